@@ -427,3 +427,94 @@ async fn proxies_are_used_as_the_environment_says_and_never_for_this_machine() -
     ensure!(proxy.asked().len() == before, "the proxy was asked for {:?}", &proxy.asked()[before..]);
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_download_that_breaks_goes_on_with_a_range() -> Result<()> {
+    if !met(NEEDS) {
+        return Ok(());
+    }
+    let bed = Bed::new("truncated").await?;
+    let moody = Moody::start(&bed.registry.host, |_| Mood::Truncating).await?;
+    let output = ended(&mut bed.convert(&moody.host, &bed.registry.host)?).await?;
+    ensure!(output.status.success(), "the conversion failed:\n{}", said(&output));
+    ensure!(said(&output).contains("download broke off"), "nothing was truncated:\n{}", said(&output));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_upload_is_cancelled_after_five_tries() -> Result<()> {
+    if !met(NEEDS) {
+        return Ok(());
+    }
+    let bed = Bed::new("cancel").await?;
+    let tally = Tally::default();
+    let counting = tally.clone();
+    let moody = Moody::start(&bed.registry.host, move |asked| {
+        if *asked.method == Method::DELETE {
+            counting.add("cancel");
+        }
+        match step(asked) {
+            "close" if asked.length == 0 => {
+                Mood::Refuse(StatusCode::TOO_MANY_REQUESTS, Some(("retry-after", "1".into())))
+            }
+            _ => Mood::Fair,
+        }
+    });
+    let moody = moody.await?;
+    let output = ended(&mut bed.convert(&bed.registry.host, &moody.host)?).await?;
+    let log = said(&output);
+    ensure!(!output.status.success(), "the conversion succeeded without its blobs");
+    // The fifth failure is the error itself.
+    ensure!(log.contains("attempt=4") && !log.contains("attempt=5"), "not five tries:\n{log}");
+    ensure!(tally.get("cancel") > 0, "the upload was left open:\n{log}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn parts_are_not_smaller_than_the_registrys_minimum() -> Result<()> {
+    if !met(NEEDS) {
+        return Ok(());
+    }
+    let bed = Bed::new("minimum").await?;
+    let tally = Tally::default();
+    let counting = tally.clone();
+    let moody = Moody::start(&bed.registry.host, move |asked| {
+        if asked.length == 2 << 20 {
+            counting.add("minimum");
+        }
+        match step(asked) {
+            "open" => Mood::Adding("oci-chunk-min-length", "2097152"),
+            "send" if asked.length > 2 << 20 => Mood::Refuse(StatusCode::PAYLOAD_TOO_LARGE, None),
+            _ => Mood::Fair,
+        }
+    });
+    let moody = moody.await?;
+    let output = ended(&mut bed.convert(&bed.registry.host, &moody.host)?).await?;
+    ensure!(output.status.success(), "the conversion failed:\n{}", said(&output));
+    // Without the header they would have 1 MiB.
+    ensure!(tally.get("minimum") >= 5, "12 MB were not sent in parts of 2 MiB: {tally:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn verification_reports_its_cost_and_no_verify_reads_nothing_back() -> Result<()> {
+    if !met(NEEDS) {
+        return Ok(());
+    }
+    let bed = Bed::new("unverified").await?;
+    let tally = Tally::default();
+    let counting = tally.clone();
+    let moody = Moody::start(&bed.registry.host, move |asked| {
+        counting.add(step(asked));
+        Mood::Fair
+    });
+    let moody = moody.await?;
+    let output = ended(bed.convert(&bed.registry.host, &moody.host)?.arg("--no-verify")).await?;
+    ensure!(output.status.success(), "the conversion failed:\n{}", said(&output));
+    ensure!(tally.get("read") == 0, "blobs were read back: {tally:?}");
+    let output = ended(&mut bed.convert(&bed.registry.host, &moody.host)?).await?;
+    ensure!(output.status.success(), "the conversion failed:\n{}", said(&output));
+    ensure!(tally.get("read") >= 3, "not every layer was read back: {tally:?}");
+    ensure!(said(&output).contains("cpu_seconds="), "the cost is not reported:\n{}", said(&output));
+    Ok(())
+}

@@ -53,6 +53,7 @@ const FEW: &[&str] = &[
     "names lost in their own layer",
     "gzip cut",
     "zstd frames",
+    "wrong digest",
     "wrong diff id",
     "config without platform",
 ];

@@ -24,6 +24,10 @@ pub enum Mood {
     Forgetful,
     /// It is passed on, and one bit of the answer's body is turned.
     Damaging,
+    /// It is passed on, and a 200 of more than 1 MiB breaks off after half of its body.
+    Truncating,
+    /// It is passed on, and the answer gets this header.
+    Adding(&'static str, &'static str),
 }
 
 /// A request as the test sees it.
@@ -79,9 +83,11 @@ async fn answer(State(inner): State<Arc<Inner>>, request: Request) -> Response {
             }
             response
         }
-        Mood::Fair | Mood::Forgetful | Mood::Damaging => pass_on(&inner.http, &inner.upstream, request, &mood)
-            .await
-            .unwrap_or_else(|_| StatusCode::BAD_GATEWAY.into_response()),
+        Mood::Fair | Mood::Forgetful | Mood::Damaging | Mood::Truncating | Mood::Adding(..) => {
+            pass_on(&inner.http, &inner.upstream, request, &mood)
+                .await
+                .unwrap_or_else(|_| StatusCode::BAD_GATEWAY.into_response())
+        }
     }
 }
 
@@ -102,6 +108,15 @@ pub(crate) async fn pass_on(http: &reqwest::Client, upstream: &str, request: Req
         let path = place.split_once("://").and_then(|(_, rest)| rest.split_once('/'));
         let relative = path.map_or_else(|| place.to_owned(), |(_, path)| format!("/{path}"));
         response.headers_mut().insert(LOCATION, HeaderValue::try_from(relative)?);
+    }
+    if let Mood::Adding(name, value) = mood {
+        response.headers_mut().insert(*name, HeaderValue::from_static(value));
+    }
+    if *mood == Mood::Truncating && answer.status() == StatusCode::OK && answer.content_length() > Some(1 << 20) {
+        let bytes = answer.bytes().await?;
+        let parts = [Ok(bytes.slice(..bytes.len() / 2)), Err(std::io::Error::other("truncated"))];
+        *response.body_mut() = Body::from_stream(futures::stream::iter(parts));
+        return Ok(response);
     }
     *response.body_mut() = Body::from_stream(answer.bytes_stream());
     if *mood == Mood::Damaging {

@@ -361,3 +361,15 @@ impl Read for Pieces {
         Ok(len)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pauses_double_and_follow_retry_after_up_to_a_minute() {
+        let pauses: Vec<u64> = (1..TRIES).map(|attempt| pause(attempt, None).as_secs()).collect();
+        assert_eq!(pauses, [1, 2, 4, 8]);
+        assert_eq!([30, 3600].map(|seconds| pause(1, Some(Duration::from_secs(seconds))).as_secs()), [30, 60]);
+    }
+}

@@ -282,3 +282,20 @@ fn now() -> u64 {
         clock_gettime(ClockId::CLOCK_MONOTONIC).map_or(0, |time| time.tv_sec() * 1000 + time.tv_nsec() / 1_000_000);
     u64::try_from(now).unwrap_or(0).max(1)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_is_given_up_after_five_crashes_or_twenty_kills() {
+        for (by_fault, limit) in [(true, 5), (false, 20)] {
+            let first = Requests::new().unwrap();
+            first.memory.unique(1).store(2, Release);
+            for death in 1..=limit {
+                let (_successor, open) = Requests::inherit(first.file().try_clone().unwrap(), by_fault).unwrap();
+                assert_eq!((open.len(), open[0].hopeless), (1, death == limit), "death {death} of {limit}");
+            }
+        }
+    }
+}

@@ -474,3 +474,15 @@ fn help_and_version_of_the_programs_are_there() {
     assert!(text.contains("/nonexistent/sock"), "{text}");
     let _ = fixtures;
 }
+
+#[test]
+fn a_start_without_verification_is_warned_of() {
+    if !can_mount() {
+        return;
+    }
+    let place = Place::new();
+    let mut config = place.localfs(&file("v6-none", "blobs"));
+    config["device"]["cache"]["skip_verification"] = true.into();
+    let _daemon = place.start_with(&file("v6-none", "bootstrap"), &config);
+    wait_for("the warning", || place.log().lines().any(|line| line.contains("WARN") && line.contains("NOT verified")));
+}

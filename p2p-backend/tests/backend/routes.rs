@@ -343,3 +343,16 @@ async fn each_way_to_fail_says_what_to_do() {
     });
     futures::future::join_all(cases).await;
 }
+
+#[tokio::test]
+async fn mirrors_are_asked_in_their_order_before_the_registry() {
+    let first = Server::start(|_| Reply::new(500)).await;
+    let (second, third, origin) = (Server::start(good).await, Server::start(good).await, Server::start(good).await);
+    let mirrors = json!([{"host": first.url("")}, {"host": second.url("")}, {"host": third.url("")}]);
+    let route = route(&origin.host(), mirrors, RouteOptions::default());
+    assert_eq!(read(&route).await.unwrap(), expected());
+    assert_eq!(
+        [&first, &second, &third, &origin].map(|server| server.count("/blobs/") > 0),
+        [true, true, false, false]
+    );
+}

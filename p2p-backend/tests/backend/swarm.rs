@@ -439,3 +439,38 @@ fn many_members_tell_their_own_zone_what_they_hold_and_all_zones_what_the_operat
         until(node.dir.path(), || holds_nothing(node).then_some(()));
     }
 }
+
+#[test]
+fn a_peer_that_restarts_causes_no_warning() {
+    let registry = Registry::start(noise(1000));
+    let mut nodes = cluster(&registry, 2);
+    let before = nodes[0].log().len();
+    for signal in [Signal::SIGTERM, Signal::SIGKILL] {
+        nodes[1].kill(signal);
+        nodes[1].run();
+        nodes[1].sees(2);
+        nodes[0].sees(2);
+    }
+    let log = nodes[0].log().split_off(before);
+    assert!(!log.contains("WARN") && !log.contains("ERROR"), "{log}");
+}
+
+#[test]
+fn a_restarted_node_serves_its_cache_to_peers() {
+    let content = noise(3_000_000);
+    let path = blob("some/repo", &content);
+    let registry = Registry::start(content.clone());
+    let mut holder = Node::start(&registry.name, 7, &[]);
+    holder.sees(1);
+    assert!(holder.get(&path) == (200, content.to_vec()));
+    holder.says(&["blob finished"]);
+    holder.kill(Signal::SIGTERM);
+    holder.run();
+    let reader = Node::start(&registry.name, 7, &[&holder]);
+    holder.sees(2);
+    reader.sees(2);
+    // Authorization needs the registry; afterwards the holder is the only source.
+    assert_eq!(ask(&reader.listen, "HEAD", &path, "").unwrap().0, 200);
+    registry.set(Mode::Down);
+    assert!(reader.get(&path) == (200, content.to_vec()));
+}

@@ -67,6 +67,13 @@ impl Bed {
         self.dir.path().join("r")
     }
 
+    /// Gives the program a configuration file with these tables. To be called once.
+    pub(crate) fn configure(&mut self, tables: &str) {
+        let path = self.dir.path().join("config.toml");
+        std::fs::write(&path, format!("version = 1\n{tables}\n")).expect("written");
+        self.flags.extend(["--config".to_owned(), path.display().to_string()]);
+    }
+
     /// Has the next start use another nydusd.
     pub(crate) fn use_nydusd(&mut self, nydusd: &Path) {
         self.nydusd = nydusd.to_path_buf();

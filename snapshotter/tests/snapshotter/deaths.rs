@@ -187,3 +187,67 @@ async fn a_socket_of_the_service_manager_is_used_and_stays() {
     assert!(child.wait().expect("it is ours").success(), "{}", bed.log());
     assert!(socket.exists(), "it is the service manager's");
 }
+
+#[tokio::test]
+async fn without_a_recover_policy_nydusd_has_no_holder_and_is_restarted_on_demand() {
+    let Some(nydusd) = bed::nydusd() else { return };
+    let Some(golden) = Golden::unpack() else { return };
+    let mut bed = Bed::unstarted(&nydusd, &golden.template(), &[]);
+    bed.configure("[daemon]\nrecover_policy = \"none\"");
+    bed.start().await;
+    let image = pull(&mut bed, &golden, "one").await;
+    bed.prepare("c", &image, labels(&[])).await.expect("prepared");
+    assert!(bed.holders().is_empty());
+    signal(bed.nydusds()[0], Signal::SIGKILL);
+    until_logged(&bed, "it stays dead until it is needed").await;
+    assert!(bed.nydusds().is_empty());
+    golden.compare(mounted(&bed.prepare("d", &image, labels(&[])).await.expect("prepared")).path());
+}
+
+#[tokio::test]
+async fn nydusd_is_upgraded_under_a_container_by_a_restart_and_by_the_system_api() {
+    use std::io::{Read as _, Write as _};
+
+    let Some(nydusd) = bed::nydusd() else { return };
+    let Some(golden) = Golden::unpack() else { return };
+    let mut bed = Bed::unstarted(&nydusd, &golden.template(), &[]);
+    let (socket, newer) = (bed.dir.path().join("system.sock"), bed.dir.path().join("newer"));
+    let script = format!(
+        "#!/bin/sh\n[ $1 != --version ] || {{ {0} --version | sed 's/Build Time:.*/Build Time: later/'; exit; }}\nexec {0} \"$@\"\n",
+        nydusd.display()
+    );
+    std::fs::write(&newer, script).expect("written");
+    std::fs::set_permissions(&newer, std::os::unix::fs::PermissionsExt::from_mode(0o755)).expect("made executable");
+    bed.configure(&format!("[system]\nenable = true\naddress = \"{}\"", socket.display()));
+    bed.start().await;
+    let image = pull(&mut bed, &golden, "one").await;
+    let container = mounted(&bed.prepare("c", &image, labels(&[])).await.expect("prepared"));
+    let holder = HolderClient::of(&bed.root().join("socket/shared/api.sock"));
+    let serving = || holder.status().expect("the holder answers").pid;
+
+    let first = serving();
+    bed.stop().await;
+    bed.use_nydusd(&newer);
+    bed.start().await;
+    until_logged(&bed, "nydusd was replaced under running containers").await;
+    let second = serving();
+    assert_ne!(second, first);
+
+    let body = serde_json::json!({"nydusd_path": nydusd}).to_string();
+    let head = "PUT /api/v1/daemons/upgrade HTTP/1.1\r\nHost: localhost\r\nConnection: close";
+    let mut connection = std::os::unix::net::UnixStream::connect(socket).expect("connected");
+    write!(connection, "{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).expect("sent");
+    let mut answer = String::new();
+    connection.read_to_string(&mut answer).expect("answered");
+    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+    assert_ne!(serving(), second);
+    golden.compare(container.path());
+}
+
+async fn until_logged(bed: &Bed, text: &str) {
+    let begun = Instant::now();
+    while !bed.log().contains(text) {
+        assert!(begun.elapsed() < Duration::from_secs(120), "`{text}` is not logged");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}

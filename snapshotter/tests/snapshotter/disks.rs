@@ -290,3 +290,18 @@ async fn a_clock_that_jumps_by_a_day_changes_nothing_but_times() {
     let now = std::time::UNIX_EPOCH.elapsed().expect("after 1970").as_secs();
     assert!(u64::try_from(told).expect("positive") > now + 80_000, "the clock of the program did not jump");
 }
+
+#[tokio::test]
+async fn with_sync_remove_the_space_is_free_when_remove_returns() {
+    if !may_mount() || !has("strace") {
+        return;
+    }
+    let mut bed = Bed::unstarted(Path::new("/bin/true"), &localfs_template(Path::new("/nonexistent")), &[]);
+    bed.configure("[snapshot]\nsync_remove = true");
+    bed.start().await;
+    layer(&mut bed, "old").await.expect("made");
+    // A removal in the background would still be under way.
+    let _slow = Injected::into(bed.pid(), "unlinkat", "delay_enter=200000");
+    bed.remove("old").await.expect("removed");
+    assert_eq!(bed.directories(), Vec::<String>::new());
+}
