@@ -2,7 +2,6 @@
 
 use std::fs::File;
 use std::io::Write as _;
-use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -17,8 +16,8 @@ use crate::process::{READY, run};
 pub struct Disk {
     at: PathBuf,
     image: tempfile::NamedTempFile,
-    /// Where the device ends, if a part of it is gone, and what was behind that.
-    lost: Option<(u64, Vec<u8>)>,
+    /// All of the device as it was before a part of it was lost.
+    lost: Option<tempfile::NamedTempFile>,
 }
 
 impl Disk {
@@ -66,11 +65,14 @@ impl Disk {
 
     /// Everything behind the first `mib` MiB of the device is gone, and what of it is not in memory cannot be read.
     pub fn lose_all_behind(&mut self, mib: u64) -> Result<()> {
-        let (file, end) = (self.image.as_file(), mib << 20);
-        let mut behind = vec![0; usize::try_from(file.metadata()?.len() - end)?];
-        file.read_exact_at(&mut behind, end)?;
-        file.set_len(end)?;
-        self.lost = Some((end, behind));
+        // The file system goes on writing to the part that is left, so that part and the old end would contradict each other.
+        let before = tempfile::NamedTempFile::new()?;
+        run(Command::new("fsfreeze").arg("--freeze").arg(&self.at))?;
+        let copied = std::fs::copy(self.image.path(), before.path());
+        run(Command::new("fsfreeze").arg("--unfreeze").arg(&self.at))?;
+        copied?;
+        self.image.as_file().set_len(mib << 20)?;
+        self.lost = Some(before);
         Ok(())
     }
 
@@ -85,8 +87,8 @@ impl Disk {
     /// Comes back with all that is on it, as after a start of the machine.
     pub fn start_again(&mut self) -> Result<()> {
         self.detach()?;
-        if let Some((end, behind)) = self.lost.take() {
-            self.image.as_file().write_all_at(&behind, end)?;
+        if let Some(before) = self.lost.take() {
+            self.image = before;
         }
         self.attach()
     }

@@ -2,10 +2,14 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::net::TcpListener;
+use std::net::TcpStream;
+use std::ops::Range;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixListener};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
@@ -183,7 +187,22 @@ pub fn run(command: &mut Command) -> Result<String> {
     Ok(printed)
 }
 
-/// Returns a port of 127.0.0.1 that is free now.
+/// Returns a port that stays free for its program, also across restarts: it lies below those that the kernel hands out, in a block that
+/// this process has reserved against other tests by the name of a socket.
 pub fn free_port() -> io::Result<u16> {
-    Ok(TcpListener::bind(("127.0.0.1", 0))?.local_addr()?.port())
+    const BLOCK: u16 = 64;
+    static RESERVED: Mutex<(Vec<UnixListener>, Range<u16>)> = Mutex::new((Vec::new(), 0..0));
+    let (locks, ports) = &mut *RESERVED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut blocks = (12_000..32_000).step_by(BLOCK.into());
+    loop {
+        // Not by listening: a child that another thread forks just then would hold the port for a moment.
+        if let Some(port) = ports.find(|port| TcpStream::connect(("127.0.0.1", *port)).is_err()) {
+            return Ok(port);
+        }
+        let first = blocks.next().ok_or_else(|| io::Error::other("other tests have reserved all ports"))?;
+        if let Ok(lock) = UnixListener::bind_addr(&SocketAddr::from_abstract_name(format!("shoal-ports-{first}"))?) {
+            locks.push(lock);
+            *ports = first..first + BLOCK;
+        }
+    }
 }
