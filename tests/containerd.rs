@@ -96,8 +96,19 @@ async fn a_converted_image_runs_lazily_through_cri() -> Result<()> {
 
     let before = bed.gate.passed();
     cri.pull(&bed.image("nydus")).await?;
-    let pulled = bed.gate.passed() - before;
-    ensure!(pulled.bytes < 400_000, "a pull of metadata alone took {pulled:?}");
+    // Streaming for the start has begun by now, through the mirror, which counts its bytes a moment after the gate.
+    let begin = std::time::Instant::now();
+    let pulled = loop {
+        let streamed = node.mirror_metric("nydus_p2p_source_bytes_total", "registry")?;
+        let pulled = bed.gate.passed() - before;
+        if pulled.bytes - streamed < 400_000 {
+            break pulled;
+        }
+        ensure!(
+            begin.elapsed() < nydus_tests::process::READY,
+            "a pull of metadata alone took {pulled:?}, less {streamed}"
+        );
+    };
 
     let ended = cri.run("check", &bed.image("nydus"), &shell(smoke::CHECK)).await?;
     ensure!(ended.code == 0 && ended.output.ends_with("checked\n"), "{ended:?}");
@@ -111,6 +122,7 @@ async fn a_converted_image_runs_lazily_through_cri() -> Result<()> {
     ensure!(ended.output == format!("new\n{sum}\n"), "{ended:?}");
 
     // A second run asks the registry for no chunk: only nydusd's cache and the kernel's are read.
+    node.wait_for_backfill()?;
     let before = bed.gate.passed();
     let ended = cri.run("again", &bed.image("nydus"), &shell(script)).await?;
     ensure!(ended.code == 0, "{ended:?}");
@@ -190,6 +202,7 @@ async fn a_second_node_takes_its_chunks_from_the_first_nodes_mirror() -> Result<
         Ok(())
     };
     read(&first).await?;
+    first.wait_for_backfill()?;
 
     let setup = Setup {
         upstream_mirrors: vec![first.mirror_url.clone()],

@@ -245,6 +245,7 @@ impl Mirror {
                 server.count_bypasses();
                 server.store.report();
                 server.fetcher.upstream.report();
+                server.metrics.incomplete.set(server.fetcher.backfill.pending() as i64);
                 let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
                 ([(CONTENT_TYPE, kind)], server.metrics.text())
             }),
@@ -285,6 +286,9 @@ impl Mirror {
         if tokio::time::timeout_at(end, drained).await.is_err() {
             tracing::warn!(after = ?self.drain, "requests are still being answered; cutting them off");
             serving.shutdown().await;
+        }
+        if tokio::time::timeout_at(end, self.server.fetcher.backfill.drain()).await.is_err() {
+            tracing::info!("incomplete pieces dropped: the registry did not send their rest in time");
         }
         self.stop.cancel();
         if let Some(driver) = driver {

@@ -29,7 +29,7 @@ use reqwest::{Request, Url};
 use tokio::sync::OnceCell;
 
 pub use auth::{Challenge, challenges};
-pub use blob::{BlobRequest, BlobStream};
+pub use blob::{BlobRequest, BlobStream, Progress};
 pub use error::{Refusal, RegistryError};
 pub use manifest::{MAX_MANIFEST, Manifest};
 pub use push::{Mounted, Upload};
@@ -42,6 +42,7 @@ use call::{MAX_EXPLANATION, Wanted};
 #[cfg(feature = "mirror")]
 pub(crate) use redirect::is_redirect;
 use token::Identity;
+#[cfg(feature = "mirror")]
 #[cfg(feature = "mirror")]
 pub(crate) use token::MARK;
 
@@ -144,7 +145,7 @@ struct Inner {
     traffic: Arc<Traffic>,
     /// Whether something will be pushed.
     pushes: AtomicBool,
-    /// Whether requests to this host carry our [`MARK`].
+    /// Whether requests to this host carry our [`token::MARK`].
     told_mark: AtomicBool,
     /// Seconds to the first byte of a whole blob.
     patience: AtomicU64,
@@ -253,7 +254,7 @@ impl Client {
         self.0.pushes.store(true, Ordering::Relaxed);
     }
 
-    /// Says that the host is a mirror which may know us by our [`MARK`] when there is no token to be had.
+    /// Says that the host is a mirror which may know us by our [`token::MARK`] when there is no token to be had.
     pub(crate) fn tell_mark(&self) {
         self.0.told_mark.store(true, Ordering::Relaxed);
     }
@@ -415,4 +416,25 @@ pub fn headers<'h>(pairs: impl IntoIterator<Item = (&'h String, &'h String)>) ->
         map.insert(key, value);
     }
     Ok(map)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_hash_of_a_password_never_crosses_the_network_in_plain_text() {
+        for (host, scheme, is_sent) in [
+            ("127.0.0.1:4001", Scheme::Http, true),
+            ("mirror.invalid", Scheme::Https, true),
+            ("mirror.invalid", Scheme::Http, false),
+        ] {
+            let credential = Credential::Basic { user: "u".into(), password: "p".into() };
+            let client = Client::new(host, ClientOptions { scheme, credential, ..ClientOptions::default() }).unwrap();
+            client.url("v2/").await.unwrap();
+            assert_eq!(client.mark(), None, "only mirrors get it");
+            client.tell_mark();
+            assert_eq!(client.mark().is_some(), is_sent, "{host}");
+        }
+    }
 }

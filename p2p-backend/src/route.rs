@@ -13,12 +13,14 @@ mod health;
 mod renewal;
 mod source;
 mod sources;
+mod warm_up;
 mod whole;
 
 use std::collections::HashMap;
 use std::fmt;
 use std::mem::Discriminant;
 use std::ops::Range;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -38,7 +40,7 @@ use crate::http::{HttpError, Pools, Timeouts};
 use crate::localfs::LocalFs;
 use crate::memory::Memory;
 use crate::metrics::Counters;
-use crate::registry::{RegistryError, lock};
+use crate::registry::{Progress, RegistryError, lock};
 use health::Weight;
 
 /// First and longest wait between two rounds.
@@ -200,6 +202,13 @@ impl Route {
         }
     }
 
+    /// Returns whether reads go to a mirror that fetches whole pieces for a few bytes; assumed until it says otherwise.
+    pub fn fetches_whole_pieces(&self) -> bool {
+        let Backend::Registry(sources) = &self.0.backend else { return false };
+        let chosen = sources.choose(Avoid::Nothing);
+        chosen.first().is_some_and(|source| source.is_mirror() && !source.exact_ranges.load(Ordering::Relaxed))
+    }
+
     /// Replaces the credential while the route is in use; reads under way finish with the old one.
     pub fn set_credential(&self, credential: Credential) {
         if let Backend::Registry(sources) = &self.0.backend {
@@ -228,6 +237,23 @@ impl Route {
         urgency: Urgency,
         avoid: Avoid,
     ) -> Result<Served, SourceError> {
+        self.read_with_progress(blob, stored, urgency, avoid, &|_| {}).await
+    }
+
+    /// As [`Route::read_from`], and shows the bytes of a registry or mirror while they arrive. Each attempt begins at the first byte
+    /// again, and one that fails may have shown wrong ones.
+    ///
+    /// # Errors
+    ///
+    /// As [`Route::read`].
+    pub async fn read_with_progress(
+        &self,
+        blob: &BlobId,
+        stored: Range<u64>,
+        urgency: Urgency,
+        avoid: Avoid,
+        progress: Progress<'_>,
+    ) -> Result<Served, SourceError> {
         let length = stored.end.saturating_sub(stored.start);
         if length == 0 {
             return Ok(Served {
@@ -240,7 +266,7 @@ impl Route {
         let began = Instant::now();
         let local = match &self.0.backend {
             Backend::Registry(sources) => {
-                let ask = Ask::Bytes { range: stored, urgency, avoid };
+                let ask = Ask::Bytes { range: stored, urgency, avoid, progress };
                 return match self.go_round(sources, blob, &ask, urgency).await? {
                     (Answer::Bytes(stream, ignores_ranges), name, from_mirror) => {
                         Ok(Served { bytes: stream, source: name, from_mirror, ignores_ranges })
@@ -323,7 +349,7 @@ impl Route {
         &self,
         sources: &Arc<Sources>,
         blob: &BlobId,
-        ask: &Ask,
+        ask: &Ask<'_>,
         urgency: Urgency,
     ) -> Result<(Answer, Arc<str>, bool), SourceError> {
         let began = Instant::now();
@@ -344,7 +370,7 @@ impl Route {
         &self,
         sources: &Arc<Sources>,
         blob: &BlobId,
-        ask: &Ask,
+        ask: &Ask<'_>,
         urgency: Urgency,
         deadline: Instant,
     ) -> Result<(Answer, Arc<str>, bool), Failure> {

@@ -40,6 +40,21 @@ pub struct Setup {
     pub mirror_quota: Option<u64>,
     /// Variables for the mirror and the snapshotter, which hands them on to nydusd.
     pub environment: Vec<(String, String)>,
+    /// Whether nydusd asks the registry and not the node's mirror.
+    pub direct: bool,
+    /// Of the snapshotter and nydusd.
+    pub log_level: &'static str,
+    /// Programs that take the place of ours.
+    pub rival: Option<Rival>,
+}
+
+/// Another snapshotter with its nydusd, which understand the same configuration.
+#[derive(Debug, Clone)]
+pub struct Rival {
+    /// The program in the place of `containerd-nydus-grpc`.
+    pub snapshotter: PathBuf,
+    /// The program in the place of `nydusd`.
+    pub nydusd: PathBuf,
 }
 
 impl Setup {
@@ -59,6 +74,9 @@ impl Setup {
             image_service: false,
             mirror_quota: None,
             environment: Vec::new(),
+            direct: false,
+            log_level: "debug",
+            rival: None,
         }
     }
 
@@ -113,6 +131,7 @@ pub struct Node {
     snapshotter_config: PathBuf,
     docker_config: Option<PathBuf>,
     environment: Vec<(String, String)>,
+    program: PathBuf,
 }
 
 impl Node {
@@ -151,6 +170,10 @@ impl Node {
         std::fs::write(&template, nydusd_config(dir, &mirror_url, health, setup).to_string())?;
         let snapshotter_config = dir.join("snapshotter.toml");
         let containerd = dir.join("ctd/c.sock");
+        let (program, nydusd) = match &setup.rival {
+            Some(rival) => (rival.snapshotter.clone(), rival.nydusd.clone()),
+            None => (shoal("containerd-nydus-grpc")?, shoal("nydusd")?),
+        };
         let image_service = setup
             .image_service
             .then(|| format!("\n[remote.auth]\nenable_cri_keychain = true\nimage_service_address = {containerd:?}\n"));
@@ -158,15 +181,17 @@ impl Node {
             &snapshotter_config,
             format!(
                 "version = 1\nroot = \"{0}/snap\"\naddress = \"{0}/snap.sock\"\ndaemon_mode = \"{3}\"\n\n[daemon]\n\
-                 nydusd_config = \"{0}/nydusd-config.json\"\nnydusd_path = \"{1}\"\n\n[log]\nlevel = \"debug\"\nlog_to_stdout = true\n{2}",
+                 nydusd_config = \"{0}/nydusd-config.json\"\nnydusd_path = \"{1}\"\n\n[log]\nlevel = \"{4}\"\nlog_to_stdout = true\n{2}",
                 dir.display(),
-                shoal("nydusd")?.display(),
+                nydusd.display(),
                 image_service.unwrap_or_default(),
-                if setup.dedicated { "dedicated" } else { "shared" }
+                if setup.dedicated { "dedicated" } else { "shared" },
+                setup.log_level
             ),
         )?;
         let docker_config = setup.private.as_ref().map(|private| private.docker_config.clone());
-        let snapshotter = start_snapshotter(dir, &snapshotter_config, docker_config.as_deref(), &setup.environment)?;
+        let snapshotter =
+            start_snapshotter(&program, dir, &snapshotter_config, docker_config.as_deref(), &setup.environment)?;
         let containerd = Containerd::start(
             &dir.join("ctd"),
             &Options {
@@ -192,6 +217,7 @@ impl Node {
             snapshotter_config,
             docker_config,
             environment: setup.environment.clone(),
+            program,
         })
     }
 
@@ -203,8 +229,13 @@ impl Node {
 
     /// Starts the snapshotter again after it was stopped or killed.
     pub fn restart_snapshotter(&mut self) -> Result<()> {
-        self.snapshotter =
-            start_snapshotter(&self.dir, &self.snapshotter_config, self.docker_config.as_deref(), &self.environment)?;
+        self.snapshotter = start_snapshotter(
+            &self.program,
+            &self.dir,
+            &self.snapshotter_config,
+            self.docker_config.as_deref(),
+            &self.environment,
+        )?;
         Ok(())
     }
 
@@ -255,6 +286,16 @@ impl Node {
         holders.filter_map(|entry| Some(Pid::from_raw(entry.file_name().to_str()?.parse().ok()?))).collect()
     }
 
+    /// Waits until the mirror has completed the pieces of which it has served ranges.
+    pub fn wait_for_backfill(&self) -> Result<()> {
+        let begin = std::time::Instant::now();
+        while self.mirror_metric("nydus_p2p_incomplete_pieces", "")? > 0 {
+            anyhow::ensure!(begin.elapsed() < READY, "the mirror does not complete its pieces");
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        Ok(())
+    }
+
     /// Returns the sum of a metric of the mirror, over all its labels that contain `label`.
     pub fn mirror_metric(&self, name: &str, label: &str) -> Result<u64> {
         let text = run(Command::new("curl").args(["-sS", &format!("http://127.0.0.1:{}/metrics", self.metrics)]))?;
@@ -290,12 +331,13 @@ pub fn start_mirror(dir: &Path, config: &Path, health: u16, environment: &[(Stri
 }
 
 fn start_snapshotter(
+    program: &Path,
     dir: &Path,
     config: &Path,
     docker_config: Option<&Path>,
     environment: &[(String, String)],
 ) -> Result<Process> {
-    let mut command = Command::new(shoal("containerd-nydus-grpc")?);
+    let mut command = Command::new(program);
     command.arg("--config").arg(config).envs(environment.iter().cloned());
     if let Some(docker_config) = docker_config {
         command.env("DOCKER_CONFIG", docker_config);
@@ -326,6 +368,9 @@ fn nydusd_config(dir: &Path, mirror: &str, health: u16, setup: &Setup) -> Value 
             "prefetch_all": setup.prefetch,
         },
     });
+    if setup.direct {
+        config["device"]["backend"]["config"]["mirrors"] = json!([]);
+    }
     if let Some(private) = &setup.private {
         let backend = &mut config["device"]["backend"]["config"];
         backend["scheme"] = json!("https");

@@ -1,18 +1,18 @@
-//! Getting pieces: one upstream request per run of missing neighbours, however many callers wait for them.
+//! Getting pieces: each byte is requested once, however many callers wait for it.
 //!
-//! A run asks the mirrors in order, then the registry; where one breaks off, the next continues at that byte. It ends
-//! early when nobody waits for what it still has to get, but not within a piece: a caller that hangs up and comes back
-//! would otherwise never get further. Two requests must never wait for each other through two mirrors, so a request
+//! Missing neighbours are one [`Run`]. A piece of which a caller wants only a part is read out of order ([`Sparse`]) if it comes
+//! straight from the registry. Two requests must never wait for each other through two mirrors, so a request
 //! that came through a mirror does not join a run that is asking one.
 
-use std::collections::VecDeque;
+mod run;
+mod sparse;
+
 use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use bytes::Bytes;
-use http::{HeaderValue, Method, StatusCode};
+use http::{HeaderValue, Method};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -21,10 +21,12 @@ use super::blob::Verdict;
 use super::driver::Driver;
 use super::filling::{Interest, Launch, Step};
 use super::metrics::Metrics;
-use super::pieces::{Claim, Giver, Look};
+use super::pieces::{Claim, Giver, Look, PIECE};
 use super::quota::Pin;
-use super::upstream::{Answer, Call, Upstream, UpstreamError, Via};
-use crate::registry::head::{content_range, length, no_blob};
+use super::upstream::{Answer, Call, Upstream, Via};
+use run::Run;
+pub(super) use sparse::urgent_part;
+use sparse::{Backfill, Sparse};
 
 /// How long a piece is not written to the disk after its last bytes have come: on a busy machine whoever waits for them would wait
 /// for that, too.
@@ -80,6 +82,10 @@ impl Errand {
             hops: &self.hops,
         }
     }
+
+    fn request(&self, range: Range<u64>) -> Call<'_> {
+        Call { method: Method::GET, range: Some(range), accept: None, ..self.question() }
+    }
 }
 
 /// What fetches.
@@ -88,6 +94,7 @@ pub(super) struct Fetcher {
     pub(super) upstream: Upstream,
     pub(super) metrics: Arc<Metrics>,
     runs: Semaphore,
+    pub(super) backfill: Backfill,
     tasks: TaskTracker,
     stop: CancellationToken,
     /// Who gets pieces where this node is one of a swarm.
@@ -100,6 +107,7 @@ impl Fetcher {
             upstream,
             metrics,
             runs: Semaphore::new(RUNS),
+            backfill: Backfill::new(),
             tasks: TaskTracker::new(),
             stop,
             driver: OnceLock::new(),
@@ -152,24 +160,38 @@ impl Fetcher {
             return Vec::new();
         }
         let numbers: Vec<u64> = claims.iter().map(Claim::piece).collect();
-        let run = Run {
-            fetcher: self.clone(),
-            pin: pin.clone(),
-            errand: errand.clone(),
-            launch,
-            // Somebody else may have claimed the first pieces meanwhile; then it is an answer to another question.
-            opened: opened.filter(|_| numbers.first() == Some(&start)),
-            claims: claims.into(),
-            asked_whole: false,
-        };
-        let stop = self.stop.clone();
-        self.tasks.spawn(async move {
-            tokio::select! {
-                () = run.go() => {}
-                () = stop.cancelled() => {}
-            }
-        });
+        // Another caller may have claimed the first pieces meanwhile; then it is an answer to another question.
+        let opened = opened.filter(|_| numbers.first() == Some(&start));
+        self.spawn(Run::new(self, pin, errand, launch, claims, opened).go());
         numbers.into_iter().zip(interests).collect()
+    }
+
+    /// Whether a range costs the link only its own bytes at first. Peers and other mirrors exchange whole pieces.
+    pub(super) fn reads_ranges(&self) -> bool {
+        self.swarm().is_none() && self.upstream.mirrors(false).next().is_none()
+    }
+
+    /// Returns the bytes that are read first if the piece at `extent` is to be read out of order for a caller of `wanted`.
+    pub(super) fn sparse_part(&self, errand: &Errand, wanted: &Range<u64>, extent: Range<u64>) -> Option<Range<u64>> {
+        let part = urgent_part(errand, wanted, extent.clone());
+        (part != extent && !errand.no_peer && self.reads_ranges()).then_some(part)
+    }
+
+    /// Starts to fetch an absent piece with its bytes `first`, to which `opened` is the answer.
+    pub(super) fn launch_sparse(
+        self: &Arc<Self>,
+        pin: &Pin,
+        errand: &Arc<Errand>,
+        first: Range<u64>,
+        opened: Option<Answer>,
+    ) -> Vec<(u64, Interest)> {
+        let piece = first.start / PIECE;
+        let Some(memory) = self.backfill.reserve() else { return self.launch(pin, errand, piece..piece + 1) };
+        let (launch, wanted) = Launch::sparse(errand.key);
+        let (claims, interests) = pin.blob().claim(piece..piece + 1, &launch);
+        let run = Run::new(self, pin, errand, launch, claims, None);
+        self.spawn(Sparse { run, first, opened, wanted, _memory: memory }.go());
+        interests.into_iter().map(|interest| (piece, interest)).collect()
     }
 
     /// Fetches what is missing of a blob, for nobody in particular.
@@ -191,6 +213,7 @@ impl Fetcher {
                 }
             };
             let length = pin.extent(number).end - pin.extent(number).start;
+            interest.launch().want(pin.extent(number));
             match interest.after(length).await {
                 Step::Bytes(_) | Step::End(super::filling::End::Stored | super::filling::End::Abandoned) => {}
                 Step::End(super::filling::End::Unstored | super::filling::End::Failed(_)) => return,
@@ -287,219 +310,5 @@ impl Fetcher {
         }
         pin.store().report();
         matches!(outcome, Ok(true))
-    }
-}
-
-/// One request upstream, and its continuations.
-struct Run {
-    fetcher: Arc<Fetcher>,
-    pin: Pin,
-    errand: Arc<Errand>,
-    launch: Arc<Launch>,
-    /// Neighbours, in order; the first may have begun. After a whole answer there may be gaps.
-    claims: VecDeque<Claim>,
-    /// What the first upstream has answered already.
-    opened: Option<(Via, Answer)>,
-    /// The upstream sends the whole blob or nothing: take all of it, once.
-    asked_whole: bool,
-}
-
-/// Why a run stopped listening to one upstream.
-enum Stop {
-    /// All pieces are there, or nobody wants the others.
-    Done,
-    /// This one is of no use any more.
-    Next(UpstreamError),
-}
-
-impl Run {
-    async fn go(mut self) {
-        let fetcher = self.fetcher.clone();
-        let Some(Ok(_permit)) = self.unless_left(fetcher.runs.acquire()).await else { return };
-        let at_registry = self.launch.at_registry.load(Ordering::Relaxed);
-        let mut sources: VecDeque<Via> =
-            if at_registry { VecDeque::new() } else { fetcher.upstream.mirrors(false).collect() };
-        // The registry twice: a connection that broke says little about the next one.
-        sources.extend([Via::Registry, Via::Registry]);
-        if let Some((via @ Via::Mirror(_), _)) = self.opened {
-            sources.retain(|other| *other != via);
-            sources.push_front(via);
-        }
-        let mut last = None;
-        while let Some(via) = sources.pop_front() {
-            if via == Via::Registry {
-                self.launch.at_registry.store(true, Ordering::Relaxed);
-            }
-            let before = self.left();
-            match self.listen(via).await {
-                Stop::Done => return,
-                Stop::Next(error) => {
-                    let name = fetcher.upstream.name(via, &self.errand.registry);
-                    tracing::debug!(by = name, %error, path = self.errand.path, "an upstream gave nothing or broke off");
-                    // As long as the registry gives something, it may break off.
-                    if via == Via::Registry && self.left() < before && sources.is_empty() {
-                        sources.push_back(via);
-                    }
-                    let hopeless = match &error {
-                        UpstreamError::Refused { .. } | UpstreamError::Busy { .. } => true,
-                        // A second silence would outlast every caller's patience.
-                        UpstreamError::Silent { .. } => self.left() == before,
-                        _ => false,
-                    };
-                    last = Some(error);
-                    if via == Via::Registry && hopeless {
-                        break;
-                    }
-                }
-            }
-        }
-        if let Some(error) = last {
-            let error = Arc::new(error);
-            for claim in self.claims.drain(..) {
-                claim.fail(error.clone());
-            }
-        }
-    }
-
-    fn left(&self) -> u64 {
-        self.claims.iter().map(|claim| claim.filling().missing()).sum()
-    }
-
-    fn wanted(&self) -> bool {
-        self.asked_whole || self.claims.iter().any(|claim| claim.filling().wanted())
-    }
-
-    /// Waits for `work` as long as somebody waits for us.
-    async fn unless_left<T>(&self, work: impl Future<Output = T>) -> Option<T> {
-        let left = async {
-            while self.wanted() {
-                self.launch.left.notified().await;
-            }
-        };
-        tokio::select! {
-            done = work => Some(done),
-            () = left => None,
-        }
-    }
-
-    /// Takes bytes from `via` until there are no more to take.
-    async fn listen(&mut self, via: Via) -> Stop {
-        let fetcher = self.fetcher.clone();
-        let errand = self.errand.clone();
-        let Some((first, last)) = self.claims.front().zip(self.claims.back()) else { return Stop::Done };
-        let start = self.pin.extent(first.piece()).start + first.filling().got();
-        let range = start..self.pin.extent(last.piece()).end;
-        let call = Call {
-            method: Method::GET,
-            registry: &errand.registry,
-            repo: &errand.repo,
-            path: &errand.path,
-            range: Some(range.clone()),
-            accept: None,
-            authorization: errand.authorization.as_ref(),
-            whole: errand.whole,
-            takes_all: true,
-            hops: &errand.hops,
-        };
-        let mut answer = match self.opened.take() {
-            Some((from, answer)) if from == via => answer,
-            _ => match self.unless_left(fetcher.upstream.send(via, &call)).await {
-                None => return Stop::Done,
-                Some(Err(error)) => return Stop::Next(error),
-                Some(Ok(answer)) => answer,
-            },
-        };
-        if answer.brings_all() {
-            // The rest of the blob would be sent again, from its beginning, to whoever wants it later.
-            let (fetcher, pin, errand) = (fetcher.clone(), self.pin.clone(), errand.clone());
-            fetcher.clone().spawn(async move { fetcher.fill(&pin, &errand).await });
-        }
-        let odd = |reason: String| {
-            Stop::Next(UpstreamError::Odd { by: fetcher.upstream.name(via, &errand.registry).to_owned(), reason })
-        };
-        let size = self.pin.size();
-        if let Some(reason) = no_blob(&answer.headers) {
-            return odd(format!("answers a range {reason}"));
-        }
-        let mut at = match answer.status {
-            StatusCode::PARTIAL_CONTENT => match content_range(&answer.headers) {
-                // A larger blob of this name is another one; an answer that does not tell is as good as its bytes.
-                Some((got, total)) if total.is_none_or(|total| total == size) && got.start == start => start,
-                got => return odd(format!("answers range {range:?} of {size} bytes with {got:?}")),
-            },
-            StatusCode::OK => {
-                if length(&answer.headers).is_some_and(|length| length != size) {
-                    return odd("answers a range with something that is not the blob".into());
-                }
-                self.take_whole();
-                0
-            }
-            status => return odd(format!("answers a range with {status}")),
-        };
-        loop {
-            let Some(front) = self.claims.front() else { return Stop::Done };
-            if front.filling().got() == 0 && !self.wanted() {
-                return Stop::Done;
-            }
-            let bytes = match fetcher.upstream.next(&mut answer).await {
-                Ok(Some(bytes)) => bytes,
-                Ok(None) => return odd("ended the body early".into()),
-                Err(error) => return Stop::Next(error),
-            };
-            self.take(via, &mut at, bytes).await;
-        }
-    }
-
-    /// A host that ignores ranges is listened to once, to the end: the next range would cost the same again.
-    fn take_whole(&mut self) {
-        if self.pin.size() > 0 && !self.asked_whole {
-            self.asked_whole = true;
-            let mut claims: Vec<Claim> = self.claims.drain(..).collect();
-            claims.extend(self.pin.blob().claim_all(&self.launch));
-            claims.sort_by_key(Claim::piece);
-            self.claims = claims.into();
-        }
-    }
-
-    /// Puts bytes that begin at offset `at` of the blob where they belong.
-    async fn take(&mut self, via: Via, at: &mut u64, mut bytes: Bytes) {
-        while let Some(front) = self.claims.front()
-            && !bytes.is_empty()
-        {
-            let place = self.pin.extent(front.piece()).start + front.filling().got();
-            let skip = place.saturating_sub(*at).min(bytes.len() as u64);
-            if skip > 0 {
-                let _ = bytes.split_to(usize::try_from(skip).unwrap_or(usize::MAX));
-                *at += skip;
-                continue;
-            }
-            let take = front.filling().missing().min(bytes.len() as u64);
-            front.filling().push(bytes.split_to(usize::try_from(take).unwrap_or(usize::MAX)));
-            *at += take;
-            if front.filling().missing() == 0
-                && let Some(claim) = self.claims.pop_front()
-            {
-                self.commit(via, claim).await;
-            }
-        }
-    }
-
-    async fn commit(&self, via: Via, claim: Claim) {
-        let giver = match via {
-            Via::Registry => Giver::Registry,
-            Via::Mirror(number) => Giver::Mirror(number),
-        };
-        let (fetcher, pin) = (self.fetcher.clone(), self.pin.clone());
-        let patience = if self.claims.is_empty() { READERS_FIRST } else { Duration::ZERO };
-        let write = move || {
-            std::thread::sleep(patience);
-            fetcher.commit_now(&pin, claim, giver)
-        };
-        let kept = self.fetcher.tasks.spawn_blocking(write).await;
-        if let Err(error) = kept {
-            // The claim went with the thread, and gave the piece back.
-            tracing::error!(%error, "the thread that writes a piece died");
-        }
-        self.fetcher.prove(&self.pin);
     }
 }

@@ -3,10 +3,11 @@
 //! One fetch writes, any number of readers follow. A reader says so by holding an [`Interest`]; when the last one goes, the
 //! fetch is told, so that nobody's bytes are asked of a registry.
 
+use std::ops::Range;
 use std::sync::{Arc, PoisonError};
 
 use bytes::Bytes;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, mpsc, watch};
 
 use super::pieces::Sum;
 use super::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -22,11 +23,34 @@ pub(super) struct Launch {
     pub(super) at_registry: AtomicBool,
     /// Told when a piece of it has lost its last reader.
     pub(super) left: Notify,
+    /// Where readers name the bytes that they wait for, if the piece is read out of order.
+    wanted: Option<mpsc::UnboundedSender<Range<u64>>>,
 }
 
 impl Launch {
     pub(super) fn new(key: [u8; 32], at_registry: bool) -> Arc<Self> {
-        Arc::new(Self { key, at_registry: AtomicBool::new(at_registry), left: Notify::new() })
+        Arc::new(Self { key, at_registry: AtomicBool::new(at_registry), left: Notify::new(), wanted: None })
+    }
+
+    /// Of one piece that is read from the registry in the order in which its bytes are [wanted](Self::want).
+    pub(super) fn sparse(key: [u8; 32]) -> (Arc<Self>, mpsc::UnboundedReceiver<Range<u64>>) {
+        let (sender, receiver) = mpsc::unbounded_channel();
+        (
+            Arc::new(Self { key, at_registry: AtomicBool::new(true), left: Notify::new(), wanted: Some(sender) }),
+            receiver,
+        )
+    }
+
+    pub(super) fn is_sparse(&self) -> bool {
+        self.wanted.is_some()
+    }
+
+    /// Says that a reader waits for these bytes of the blob.
+    pub(super) fn want(&self, bytes: Range<u64>) {
+        if let Some(wanted) = &self.wanted {
+            // Without a receiver the piece has ended, which its readers are told.
+            drop(wanted.send(bytes));
+        }
     }
 }
 
@@ -156,6 +180,31 @@ impl Filling {
         flow.segments.push((at, bytes));
         drop(flow);
         self.tick.send_replace(());
+    }
+
+    /// Adds bytes at offset `at` that have not come before. They are copied: a slice would hold its connection's whole buffer for seconds.
+    pub(super) fn insert(&self, at: u64, bytes: &[u8]) {
+        if bytes.is_empty() {
+            return;
+        }
+        let bytes = Bytes::copy_from_slice(bytes);
+        let mut flow = self.flow();
+        flow.got += bytes.len() as u64;
+        let place = flow.segments.partition_point(|(start, _)| *start < at);
+        flow.segments.insert(place, (at, bytes));
+        drop(flow);
+        self.tick.send_replace(());
+    }
+
+    /// Drops what lies behind the first gap, so that [`Filling::push`] can continue.
+    pub(super) fn keep_prefix(&self) {
+        let (mut flow, mut end) = (self.flow(), 0);
+        flow.segments.retain(|(start, bytes)| {
+            let follows = *start == end;
+            end += if follows { bytes.len() as u64 } else { 0 };
+            follows
+        });
+        flow.got = end;
     }
 
     /// Whether it has ended, however.

@@ -48,6 +48,7 @@ pub(super) struct Metrics {
     pub(super) finished: Counter,
     pub(super) refuted: Counter,
     pub(super) unkept: Counter,
+    pub(super) incomplete: Gauge,
     pub(super) disk_usage: Gauge,
     pub(super) checks: Family<Checked, Counter>,
     pub(super) members: Gauge,
@@ -72,6 +73,7 @@ impl Metrics {
             finished: Counter::default(),
             refuted: Counter::default(),
             unkept: Counter::default(),
+            incomplete: Gauge::default(),
             disk_usage: Gauge::default(),
             checks: Family::default(),
             members: Gauge::default(),
@@ -108,6 +110,11 @@ impl Metrics {
             "unkept_pieces",
             "Pieces passed on without being kept: no room or a broken disk",
             made.unkept.clone(),
+        );
+        registry.register(
+            "incomplete_pieces",
+            "Pieces in memory of which only ranges were read so far",
+            made.incomplete.clone(),
         );
         registry.register_with_unit("disk_usage", "Bytes of cached pieces", Unit::Bytes, made.disk_usage.clone());
         registry.register("auth_checks", "Checks of callers' rights upstream, by result", made.checks.clone());
@@ -166,7 +173,7 @@ mod tests {
         assert!(text.contains("nydus_p2p_requests_total{kind=\"blob\",code=\"206\"} 1"), "{text}");
         assert!(text.contains("nydus_p2p_source_bytes_total{source=\"cache\"} 5"), "{text}");
         assert!(text.contains("nydus_p2p_disk_usage_bytes 0"), "{text}");
-        let document = include_str!("../../../config/README.md");
+        let document = include_str!("../../../docs/METRICS.md");
         let types = text.lines().filter(|line| line.starts_with("# TYPE"));
         for line in types {
             let name = line.split(' ').nth(2).unwrap();
@@ -174,7 +181,7 @@ mod tests {
             assert!(text.contains(&format!("# HELP {name} ")), "{name}");
             let counted = if line.ends_with(" counter") { "_total" } else { "" };
             let row = format!("| `{name}{counted}");
-            assert!(document.lines().any(|line| line.starts_with(&row)), "{name} is not in config/README.md");
+            assert!(document.lines().any(|line| line.starts_with(&row)), "{name} is not in docs/METRICS.md");
         }
     }
 }

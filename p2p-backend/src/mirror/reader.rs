@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 
 use super::driver::Driver;
-use super::fetch::{Errand, Fetcher, WINDOW};
+use super::fetch::{Errand, Fetcher, WINDOW, urgent_part};
 use super::filling::{End, Interest, Step};
 use super::metrics::Of;
 use super::pieces::{Look, PIECE};
@@ -204,12 +204,14 @@ impl Reader {
                 Look::Ready => next += 1,
                 Look::Filling(mut interest) => {
                     let at_registry = interest.launch().at_registry.load(Ordering::Relaxed);
-                    if self.must_clean(next) && !at_registry {
+                    // A piece that is read out of order may hold the very bytes that did not verify.
+                    if self.must_clean(next) && (!at_registry || interest.launch().is_sparse()) {
                         if next > piece {
                             break;
                         }
                         // Not what we came for; it will be dropped when it is there.
                         let length = self.pin.extent(next).end - self.pin.extent(next).start;
+                        interest.launch().want(self.pin.extent(next));
                         let _ = interest.after(length).await;
                         continue;
                     }
@@ -227,18 +229,31 @@ impl Reader {
                 // Far enough ahead, it can wait until more of it is wanted at once.
                 Look::Absent if next > piece + WINDOW / 2 => break,
                 Look::Absent => {
-                    let last = (self.end - 1) / PIECE + 1;
-                    // What has to be whole to be proved is asked for as a whole.
-                    let until = if self.prover.is_some() && self.whole { last } else { (next + WINDOW).min(last) };
-                    for (number, interest) in self.fetcher.launch(&self.pin, &self.errand, next..until) {
+                    for (number, interest) in self.launch(next) {
                         self.cleaned = self.cleaned.max(number + 1);
                         self.held.insert(number, interest);
                     }
                 }
             }
         }
+        for (number, interest) in &self.held {
+            interest.launch().want(urgent_part(&self.errand, &(self.at..self.end), self.pin.extent(*number)));
+        }
         self.looked = Some(piece);
         Ok(())
+    }
+
+    /// Starts to fetch an absent piece, with the following ones that are wanted whole.
+    fn launch(&self, piece: u64) -> Vec<(u64, Interest)> {
+        let part = |piece| self.fetcher.sparse_part(&self.errand, &(self.at..self.end), self.pin.extent(piece));
+        if let Some(first) = part(piece) {
+            return self.fetcher.launch_sparse(&self.pin, &self.errand, first, None);
+        }
+        let last = (self.end - 1) / PIECE;
+        let end = if last > piece && part(last).is_some() { last } else { last + 1 };
+        // What has to be whole to be proved is asked for as a whole.
+        let until = if self.prover.is_some() && self.whole { end } else { (piece + WINDOW).min(end) };
+        self.fetcher.launch(&self.pin, &self.errand, piece..until)
     }
 
     fn must_prove(&self, piece: u64) -> bool {

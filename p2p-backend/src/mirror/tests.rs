@@ -5,6 +5,7 @@ mod disk;
 mod manners;
 mod origin;
 mod ranges;
+mod sparse;
 mod upstreams;
 
 use std::path::Path;

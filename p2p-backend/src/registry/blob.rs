@@ -25,6 +25,9 @@ use super::redirect::is_redirect;
 use super::{Call, Client, MAX_REMEMBERED, RegistryError, Traffic, Who, lock, name};
 use crate::http::{Body, loggable};
 
+/// Called whenever bytes of an answer arrive, with all that have so far.
+pub type Progress<'p> = &'p (dyn Fn(&[u8]) + Sync);
+
 /// What to fetch of a blob, and in whose name.
 #[derive(Debug, Clone, Default)]
 pub struct BlobRequest {
@@ -89,6 +92,8 @@ pub struct BlobStream {
     want: Option<u64>,
     total: Option<u64>,
     ignores_ranges: bool,
+    /// The answer has [`head::EXACT_RANGES`].
+    pub(crate) exact_ranges: bool,
 }
 
 impl BlobStream {
@@ -157,7 +162,15 @@ impl BlobStream {
     /// # Errors
     ///
     /// As [`BlobStream::next`]; and [`RegistryError::Form`] if the length is unknown and the body over `limit`.
-    pub async fn read(mut self, limit: u64) -> Result<Bytes, RegistryError> {
+    pub async fn read(self, limit: u64) -> Result<Bytes, RegistryError> {
+        self.read_with_progress(limit, &|_| {}).await
+    }
+
+    pub(crate) async fn read_with_progress(
+        mut self,
+        limit: u64,
+        progress: Progress<'_>,
+    ) -> Result<Bytes, RegistryError> {
         let too_long =
             |url: &str| RegistryError::Form { url: url.to_owned(), reason: format!("with more than {limit} bytes") };
         if self.want.is_some_and(|want| want > limit) {
@@ -171,6 +184,7 @@ impl BlobStream {
             if held.len() as u64 > limit {
                 return Err(too_long(&self.url));
             }
+            progress(&held);
         }
         Ok(held.freeze())
     }
@@ -340,6 +354,7 @@ impl Client {
             Err(Odd::Short { want, have }) => return Err(RegistryError::Short { url, want, have }),
         };
         Ok(BlobStream {
+            exact_ranges: response.headers().contains_key(head::EXACT_RANGES),
             body: self.0.http.body(response),
             url,
             traffic: std::sync::Arc::clone(&self.0.traffic),

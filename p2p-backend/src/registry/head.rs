@@ -9,6 +9,9 @@ use std::time::{Duration, SystemTime};
 use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
+/// With this header a mirror says that it reads the requested bytes before the rest of their pieces.
+pub(crate) const EXACT_RANGES: &str = "x-shoal-exact-ranges";
+
 /// How to read a body so that exactly the wanted bytes come out.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Plan {

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::health::{Health, Pause, Weight};
 use super::{Avoid, Failure, Judgement, Urgency};
 use crate::http::{HttpError, Step, step};
-use crate::registry::{BlobRequest, BlobStream, Client, RegistryError, lock};
+use crate::registry::{BlobRequest, BlobStream, Client, Progress, RegistryError, lock};
 
 /// A registry that says 429 without saying how long to wait.
 const DEFAULT_PAUSE: Duration = Duration::from_secs(1);
@@ -24,11 +24,12 @@ const DEFAULT_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 
 /// What is wanted of a source.
-pub(super) enum Ask {
+pub(super) enum Ask<'p> {
     Bytes {
         range: Range<u64>,
         urgency: Urgency,
         avoid: Avoid,
+        progress: Progress<'p>,
     },
     Size,
     /// All of it, as it comes.
@@ -37,7 +38,7 @@ pub(super) enum Ask {
     },
 }
 
-impl Ask {
+impl Ask<'_> {
     pub(super) fn avoid(&self) -> Avoid {
         match self {
             Self::Bytes { avoid, .. } => *avoid,
@@ -82,6 +83,8 @@ pub(super) struct Source {
     pub(super) probing: Mutex<bool>,
     /// Whether it was said that this mirror refuses the repository: once is enough.
     pub(super) told_refusal: AtomicBool,
+    /// Its last answer said that it reads ranges before the rest of their pieces.
+    pub(super) exact_ranges: AtomicBool,
     pub(super) common: Arc<Common>,
 }
 
@@ -104,7 +107,7 @@ impl Source {
         lock(&self.health).down_since()
     }
 
-    pub(super) async fn ask(&self, repository: &str, blob: &BlobId, ask: &Ask) -> Result<Answer, RegistryError> {
+    pub(super) async fn ask(&self, repository: &str, blob: &BlobId, ask: &Ask<'_>) -> Result<Answer, RegistryError> {
         let digest = format!("sha256:{blob}");
         match ask {
             Ask::Size => self.client.blob_size(repository, &digest).await.map(Answer::Size),
@@ -115,14 +118,15 @@ impl Source {
                 }
                 self.client.blob(repository, &digest, &request).await.map(Box::new).map(Answer::Whole)
             }
-            Ask::Bytes { range, urgency, avoid } => {
+            Ask::Bytes { range, urgency, avoid, progress } => {
                 let mut request = BlobRequest::range(range.clone());
                 if self.is_mirror() {
                     request.headers = hints(*urgency, *avoid);
                 }
                 let stream = self.client.blob(repository, &digest, &request).await?;
+                self.exact_ranges.store(stream.exact_ranges, Ordering::Relaxed);
                 let ignores_ranges = stream.ignores_ranges();
-                let bytes = step(Step::Transfer, stream.read(range.end - range.start)).await?;
+                let bytes = step(Step::Transfer, stream.read_with_progress(range.end - range.start, *progress)).await?;
                 Ok(Answer::Bytes(bytes, ignores_ranges))
             }
         }

@@ -115,6 +115,7 @@ impl Sources {
                 health: Mutex::new(Health::new(ORIGIN_LIMIT, ORIGIN_INTERVAL)),
                 probing: Mutex::new(false),
                 told_refusal: AtomicBool::new(false),
+                exact_ranges: AtomicBool::new(false),
                 common: Arc::clone(&common),
             }));
         }
@@ -256,6 +257,7 @@ fn open_mirror(
         health: Mutex::new(Health::new(mirror.failure_limit, Duration::from_secs(mirror.health_check_interval))),
         probing: Mutex::new(false),
         told_refusal: AtomicBool::new(false),
+        exact_ranges: AtomicBool::new(false),
         common: Arc::clone(common),
     })
 }
@@ -285,6 +287,7 @@ fn open_proxy(
         health: Mutex::new(Health::new(5, Duration::from_secs(*check_interval))),
         probing: Mutex::new(false),
         told_refusal: AtomicBool::new(false),
+        exact_ranges: AtomicBool::new(false),
         common: Arc::clone(common),
     })
 }

@@ -253,7 +253,11 @@ impl Server {
         let driver = self.fetcher.swarm();
         // What is here already would be moved for nothing; and bytes are asked of mirrors whose word does not count.
         let at_once = driver.is_none() && (self.fetcher.upstream.all_trusted() || errand.no_peer);
-        let part = first.clone().filter(|_| at_once && !self.store.has(&digest)).map(|first| window(&first));
+        let part = first.clone().filter(|_| at_once && !self.store.has(&digest)).map(|first| {
+            let pieces = window(&first);
+            let start = pieces.start * PIECE;
+            self.fetcher.sparse_part(errand, &first, start..start + PIECE).unwrap_or(start..pieces.end * PIECE)
+        });
         // Who wants the registry's own bytes has been let in before, as a rule.
         if let Some((driver, first)) = driver.clone().zip(first).filter(|_| !errand.no_peer) {
             let (size, ahead) = driver.admit(errand, digest, first.clone()).await?;
@@ -266,14 +270,13 @@ impl Server {
                 return Ok(Granted { size, held });
             }
         }
-        let bytes = part.as_ref().map(|pieces| pieces.start * PIECE..pieces.end * PIECE);
         // A member's word for the size is not the registry's.
         let told = driver.as_ref().is_some_and(|driver| driver.is_told(&digest));
         let known = self.store.held(&digest).filter(|_| !told).map(|pin| pin.size());
         let mut question = errand.question();
         // Another member may be the one who takes what comes undivided; but somebody has to know the size.
         question.takes_all = driver.as_ref().is_none_or(|driver| driver.takes_undivided(&digest));
-        let mut probed = self.fetcher.upstream.probe(&question, bytes, errand.no_peer, known).await;
+        let mut probed = self.fetcher.upstream.probe(&question, part.clone(), errand.no_peer, known).await;
         if matches!(probed, Err(UpstreamError::Unsized { .. })) && !question.takes_all {
             question.takes_all = true;
             probed = self.fetcher.upstream.probe(&question, None, errand.no_peer, known).await;

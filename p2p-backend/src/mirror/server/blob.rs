@@ -16,10 +16,12 @@ use super::admission::{Held, Wish};
 use super::{CONTENT_DIGEST, Server, lock, text};
 use crate::mirror::answer::Failure;
 use crate::mirror::fetch::Errand;
+use crate::mirror::pieces::PIECE;
 use crate::mirror::quota::Pin;
 use crate::mirror::range::{Wanted, begins};
 use crate::mirror::reader::Reader;
 use crate::mirror::upstream::{Answer, UpstreamError, Via};
+use crate::registry::head::EXACT_RANGES;
 
 impl Server {
     pub(super) async fn blob(
@@ -39,6 +41,9 @@ impl Server {
         told.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
         told.insert(CONTENT_DIGEST, text(&format!("sha256:{}", wish.digest)));
         told.insert(ETAG, text(&etag));
+        if wish.ask.verifies && self.fetcher.reads_ranges() {
+            told.insert(EXACT_RANGES, HeaderValue::from_static("1"));
+        }
         if wish.ask.head {
             // A Range means nothing to HEAD.
             told.insert(CONTENT_LENGTH, size.into());
@@ -135,7 +140,7 @@ impl Server {
         });
     }
 
-    /// Makes a first answer of upstream, to a request for `part`, the fetch of these pieces and of no others.
+    /// Makes a first answer of upstream, to a request for the bytes `part`, the fetch of their pieces and of no others.
     pub(super) async fn begin(
         self: &Arc<Self>,
         errand: &Arc<Errand>,
@@ -145,11 +150,16 @@ impl Server {
         opened: (Via, Answer),
     ) -> Held {
         let Some(pin) = self.store.pin(digest, size) else { return Held::new() };
-        let within = part.start..part.end.min(pin.pieces());
-        if within.is_empty() {
-            return Held::new();
+        let part = part.start..part.end.min(size);
+        if part.is_empty() {
+            Held::new()
+        } else if part.start.is_multiple_of(PIECE) && (part.end.is_multiple_of(PIECE) || part.end == size) {
+            self.fetcher.launch_with(&pin, errand, part.start / PIECE..part.end.div_ceil(PIECE), Some(opened))
+        } else {
+            // A mirror may have recovered in the moment of the request.
+            let (via, answer) = opened;
+            self.fetcher.launch_sparse(&pin, errand, part, (via == Via::Registry).then_some(answer))
         }
-        self.fetcher.launch_with(&pin, errand, within, Some(opened))
     }
 }
 

@@ -1,0 +1,31 @@
+//! Token, redirect and connection, obtained before a reader waits for them.
+
+use futures::future::join_all;
+use nydus_rafs::BlobId;
+
+use super::source::Ask;
+use super::{Avoid, Backend, Route, Urgency};
+
+/// Blobs whose redirect targets are obtained, each over a connection of its own.
+const MOST_BLOBS: usize = 8;
+
+impl Route {
+    /// Prepares the first reads of `blobs`, given with their stored sizes. It tries once, and a failure counts against no source.
+    pub async fn warm_up(&self, mut blobs: Vec<(BlobId, u64)>) {
+        let Backend::Registry(sources) = &self.0.backend else { return };
+        let Some(source) = sources.choose(Avoid::Nothing).into_iter().next() else { return };
+        blobs.sort_by_key(|(_, size)| *size);
+        let (ask, blobs) = if source.is_mirror() {
+            // A byte would cost a mirror a piece. The size costs it nothing, or the blob where the registry names none.
+            (Ask::Size, &blobs[..blobs.len().min(1)])
+        } else {
+            // Redirect targets are signed for GET.
+            let ask = Ask::Bytes { range: 0..1, urgency: Urgency::Prefetch, avoid: Avoid::Nothing, progress: &|_| {} };
+            (ask, &blobs[blobs.len().saturating_sub(MOST_BLOBS)..])
+        };
+        let answers = join_all(blobs.iter().map(|(blob, _)| source.ask(&sources.repository, blob, &ask))).await;
+        if let Some(error) = answers.into_iter().find_map(Result::err) {
+            tracing::debug!(source = %source.name(), %error, "warm-up failed; the first read connects by itself");
+        }
+    }
+}
