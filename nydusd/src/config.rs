@@ -21,10 +21,12 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 mod document;
+mod extensions;
 mod registry;
 mod shapes;
 pub mod template;
 
+pub use extensions::Extensions;
 pub use template::Template;
 
 /// Largest document that is read, in bytes (the limit of the program we replace).

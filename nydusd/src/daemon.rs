@@ -5,7 +5,7 @@
 //! take a while; callers run it on a thread of its own, and each mountpoint is worked on by one of them at a time.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -14,20 +14,20 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::types::{DaemonInfo, DaemonState, MountInfo, MountRequest};
+use crate::api::types::{DaemonInfo, DaemonState, MountInfo};
 use crate::backend_source::BackendSource;
 use crate::build;
 use crate::clock::Moment;
-use crate::config::{self, CacheKind, Config};
 use crate::events::EventLog;
 use crate::failover::{Inheritance, Link};
 use crate::fuse::namespace::saved::{Saved, Values};
-use crate::fuse::namespace::{Changed, TreeError, components};
+use crate::fuse::namespace::{Changed, TreeError};
 use crate::fuse::{Namespace, Session};
-use crate::instance::{Instance, InstanceError, Spec};
+use crate::instance::{Instance, InstanceError};
 use crate::log::LevelControl;
 use crate::store::Store;
 
+mod mounts;
 mod succession;
 
 /// How long the end may take while reads are under way. With what follows it stays below 5 s.
@@ -327,53 +327,6 @@ impl Daemon {
         self.0.namespace.all().into_iter().map(describe).collect()
     }
 
-    /// Mounts what an API request describes. Blocks.
-    pub fn mount_request(&self, mountpoint: &str, request: &MountRequest) -> Result<(), DaemonError> {
-        let _changing = self.changing(mountpoint)?;
-        if self.0.namespace.get(mountpoint).is_some() {
-            return Err(TreeError::Exists.into());
-        }
-        let spec = spec(mountpoint, request)?;
-        self.mount(spec)
-    }
-
-    /// Mounts an image. Blocks.
-    pub fn mount(&self, spec: Spec) -> Result<(), DaemonError> {
-        let instance = self.open(spec)?;
-        let changed = self.0.namespace.mount(instance.clone())?;
-        self.revoke(&changed);
-        instance.announce();
-        instance.learn(&self.0.runtime);
-        instance.start_prefetch(&self.0.runtime);
-        Ok(())
-    }
-
-    /// Puts another description in the place of a mounted image. Blocks.
-    pub fn remount_request(&self, mountpoint: &str, request: &MountRequest) -> Result<(), DaemonError> {
-        let _changing = self.changing(mountpoint)?;
-        if self.0.namespace.get(mountpoint).is_none() {
-            return Err(TreeError::Missing.into());
-        }
-        let instance = self.open(spec(mountpoint, request)?)?;
-        let old = self.0.namespace.replace(instance.clone())?;
-        old.stop();
-        instance.announce();
-        instance.learn(&self.0.runtime);
-        instance.start_prefetch(&self.0.runtime);
-        Ok(())
-    }
-
-    /// Unmounts an image. Blocks while the kernel forgets its names.
-    pub fn umount(&self, mountpoint: &str) -> Result<(), DaemonError> {
-        let _changing = self.changing(mountpoint)?;
-        let (instance, changed) = self.0.namespace.umount(mountpoint)?;
-        instance.stop();
-        lock(&self.0.dynamic).remove(instance.mountpoint());
-        self.revoke(&changed);
-        tracing::info!(mountpoint, "unmounted");
-        Ok(())
-    }
-
     /// Returns the values that were changed while mounted: of one mount, or of all with its mountpoint before each key.
     pub fn dynamic(&self, id: Option<&str>) -> BTreeMap<String, String> {
         let all = lock(&self.0.dynamic);
@@ -415,50 +368,6 @@ impl Daemon {
         self.0.namespace.revoked(changed);
     }
 
-    fn open(&self, spec: Spec) -> Result<Arc<Instance>, DaemonError> {
-        spec.config.ready_to_mount().map_err(InstanceError::from)?;
-        let store = self.store(&spec.config)?;
-        let renewal = self.0.settings.backend_source.as_ref().map(|source| source.of_mount(&spec.mountpoint));
-        Ok(Arc::new(Instance::open(spec, &store, self.0.events.clone(), self.0.pools.clone(), renewal)?))
-    }
-
-    /// Returns the store of a cache directory, opened once however many images use it.
-    fn store(&self, config: &Config) -> Result<Store, DaemonError> {
-        let (dir, verify) = (&config.cache.work_dir, !config.cache.skip_verification);
-        if config.cache.kind == CacheKind::None {
-            return Ok(Store::without_files(verify, self.0.runtime.clone()));
-        }
-        let open = if verify { Store::open } else { Store::unverified };
-        let mut stores = self.stores();
-        // One directory may have several names; one that does not exist yet has only this one.
-        if let Some(store) = dir.canonicalize().ok().and_then(|dir| stores.get(&dir)) {
-            if store.verifies() != verify {
-                return Err(DaemonError::Verification { dir: dir.clone(), verified: !verify });
-            }
-            return Ok(store.clone());
-        }
-        let store = open(dir, self.0.runtime.clone()).map_err(InstanceError::from)?;
-        // A directory whose disk is in trouble has no store to share: the next mount tries again.
-        if let Ok(dir) = dir.canonicalize() {
-            stores.insert(dir, store.clone());
-        }
-        Ok(store)
-    }
-
-    /// Takes a mountpoint for a change, which nobody else may do meanwhile.
-    fn changing(&self, mountpoint: &str) -> Result<Changing<'_>, DaemonError> {
-        let key = components(mountpoint)?.join(std::ffi::OsStr::new("/")).to_string_lossy().into_owned();
-        let changing = lock(&self.0.changing);
-        // Whoever repeats a call that is under way finds what came of it, not that it was under way.
-        let free = self.0.changed.wait_timeout_while(changing, TURN, |changing| changing.contains(&key));
-        let (mut changing, waited) = free.unwrap_or_else(PoisonError::into_inner);
-        if waited.timed_out() {
-            return Err(DaemonError::Busy(mountpoint.to_owned()));
-        }
-        changing.insert(key.clone());
-        Ok(Changing { daemon: self, key })
-    }
-
     fn state(&self) -> MutexGuard<'_, State> {
         lock(&self.0.state)
     }
@@ -468,36 +377,6 @@ impl Daemon {
     }
 }
 
-/// The right to change what is mounted at one place.
-struct Changing<'a> {
-    daemon: &'a Daemon,
-    key: String,
-}
-
-impl Drop for Changing<'_> {
-    fn drop(&mut self) {
-        lock(&self.daemon.0.changing).remove(&self.key);
-        self.daemon.0.changed.notify_all();
-    }
-}
-
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Reads what an API request describes.
-fn spec(mountpoint: &str, request: &MountRequest) -> Result<Spec, DaemonError> {
-    match request.fs_type.as_str() {
-        "rafs" => {}
-        "passthrough" | "passthroughfs" | "passthrough_fs" => return Err(DaemonError::Passthrough),
-        other => return Err(DaemonError::FsType(other.to_owned())),
-    }
-    let parsed = config::parse(&request.config).map_err(InstanceError::from)?;
-    parsed.warn();
-    Ok(Spec {
-        mountpoint: mountpoint.to_owned(),
-        source: Path::new(&request.source).to_owned(),
-        config: parsed.config,
-        prefetch_files: request.prefetch_files.clone(),
-    })
 }

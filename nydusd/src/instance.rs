@@ -1,7 +1,7 @@
 //! One mounted image: its bootstrap, its blobs, and what is fetched before anybody asks.
 //!
 //! Opening an image reads its bootstrap, which is a local file, and opens no connection: an image can be mounted
-//! while its registry is down, and its metadata can be walked. The first read of data is the first request.
+//! while its registry is down, and its metadata can be walked. Requests begin afterwards, in the background.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -15,7 +15,7 @@ use serde_json::value::RawValue;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{Config, ConfigError};
+use crate::config::{Config, ConfigError, Extensions, Prefetch};
 use crate::events::EventLog;
 use crate::metrics::FsCounters;
 use crate::store::{Blob, Counters, Options, Store, StoreError};
@@ -102,6 +102,7 @@ pub struct Spec {
 #[derive(Debug)]
 pub struct Instance {
     spec: Spec,
+    extensions: Extensions,
     bootstrap: Bootstrap<Vec<u8>>,
     blobs: Vec<Arc<Blob>>,
     route: Route,
@@ -161,8 +162,20 @@ impl Instance {
             stop: CancellationToken::new(),
             any_xattrs: OnceLock::new(),
             recipe: OnceLock::new(),
+            extensions: Extensions::default(),
             spec,
         })
+    }
+
+    pub(crate) fn with(mut self, extensions: Extensions) -> Self {
+        self.extensions = extensions;
+        self
+    }
+
+    /// Returns whether starts are learned and streamed. Local blobs are at hand anyway.
+    fn prepares_starts(&self) -> bool {
+        let wanted = self.extensions.startup_prefetch && self.spec.config.rafs.prefetch != Prefetch::REFUSED;
+        wanted && self.store.keeps() && self.route.kind() == "registry"
     }
 
     /// Says in the log what is mounted, in one line. Which mirrors are asked is said by the route when it is opened.
@@ -226,7 +239,7 @@ impl Instance {
         if let Some(known) = self.recipe.get() {
             return Ok(known.clone());
         }
-        let made: Arc<RawValue> = serde_json::value::to_raw_value(&Recipe::of(&self.spec))?.into();
+        let made: Arc<RawValue> = serde_json::value::to_raw_value(&Recipe::of(&self.spec, self.extensions))?.into();
         Ok(self.recipe.get_or_init(|| made).clone())
     }
 

@@ -143,9 +143,9 @@ async fn serve(invocation: &Invocation, role: &Role, log: log::LevelControl) -> 
         let (daemon, apisock) = (daemon.clone(), global.apisock.clone());
         tokio::task::spawn_blocking(move || inherited.take_over(&daemon, apisock.as_deref())).await??;
     } else if !wait_for_takeover {
-        if let Some(spec) = commanded(invocation)? {
+        if let Some((spec, extensions)) = commanded(invocation)? {
             let daemon = daemon.clone();
-            let mounted = tokio::task::spawn_blocking(move || daemon.mount(spec)).await?;
+            let mounted = tokio::task::spawn_blocking(move || daemon.mount_with(spec, extensions)).await?;
             mounted.with_context(|| match &global.config {
                 Some(path) => format!("could not mount the image with configuration {}", path.display()),
                 None => "could not mount the image".to_owned(),
@@ -200,11 +200,12 @@ fn backend_source(global: &cli::Global) -> anyhow::Result<Option<BackendSource>>
 }
 
 /// Returns what the command line says to mount.
-fn commanded(invocation: &Invocation) -> anyhow::Result<Option<Spec>> {
+fn commanded(invocation: &Invocation) -> anyhow::Result<Option<(Spec, config::Extensions)>> {
     let (global, fuse) = (&invocation.global, &invocation.fuse);
     let Some(bootstrap) = &fuse.bootstrap else {
         return Ok(None);
     };
+    let mut extensions = config::Extensions::default();
     let parsed = match (&global.config, &fuse.localfs_dir) {
         (Some(path), _) => {
             let mut template =
@@ -215,6 +216,7 @@ fn commanded(invocation: &Invocation) -> anyhow::Result<Option<Spec>> {
             {
                 template.set_backend("auth", auth);
             }
+            extensions = template.extensions();
             template.resolve().with_context(|| format!("could not use {}", path.display()))?
         }
         (None, Some(dir)) => config::Parsed { config: config::Config::localfs(dir)?, ignored: Vec::new() },
@@ -230,5 +232,5 @@ fn commanded(invocation: &Invocation) -> anyhow::Result<Option<Spec>> {
         }
     };
     let mountpoint = fuse.virtual_mountpoint.clone();
-    Ok(Some(Spec { mountpoint, source: bootstrap.clone(), config: parsed.config, prefetch_files }))
+    Ok(Some((Spec { mountpoint, source: bootstrap.clone(), config: parsed.config, prefetch_files }, extensions)))
 }

@@ -45,6 +45,9 @@ pub(crate) fn name(digest: &Digest) -> Name {
 /// The chunks that one start read, in the order in which it did.
 pub(crate) type Run = Vec<Name>;
 
+/// When each chunk is wanted: the lowest first.
+pub(crate) type Ranks = HashMap<Name, usize>;
+
 /// The profiles in one cache directory.
 #[derive(Debug, Clone)]
 pub(crate) struct Profiles {
@@ -62,7 +65,7 @@ impl Profiles {
     }
 
     /// Returns the rank of each chunk that the last starts from a repository have read; the lowest is wanted first.
-    pub(crate) fn ranks(&self, repository: &str) -> HashMap<Name, usize> {
+    pub(crate) fn ranks(&self, repository: &str) -> Ranks {
         let mut ranks = HashMap::new();
         for run in self.read(repository) {
             for (rank, name) in run.into_iter().enumerate() {
@@ -210,6 +213,11 @@ mod tests {
         assert!(profiles.ranks("r").is_empty());
         profiles.add("r", run(0..2)).unwrap();
         assert_eq!(profiles.ranks("r").len(), 2);
+    }
+
+    #[test]
+    fn a_run_keeps_its_first_64_kibibytes() {
+        assert_eq!(decode(&encode(&[run(0..10_000)])), Some(vec![run(0..(64 << 10) / 8)]));
     }
 
     #[test]

@@ -14,22 +14,26 @@
 //! failure is remembered; a read that a source can serve does not fail because of the cache.
 
 mod ahead;
+mod arrivals;
 mod blob;
+mod bound;
 mod cache;
 mod cache_file;
 mod claim;
 mod counters;
-mod demand;
 mod error;
 mod fill;
 mod first_reads;
-mod haste;
+mod forecast;
+mod hits;
 mod layout;
+mod link;
 mod prefetch;
 mod ready;
 mod runs;
 mod shelf;
 mod source;
+mod startup;
 #[cfg(test)]
 mod tests;
 mod usage;
@@ -46,7 +50,6 @@ use futures::future::BoxFuture;
 use nydus_backend::Route;
 use nydus_rafs::{BlobId, BlobInfo, ChunkTable};
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
 
 pub use blob::Blob;
 pub use counters::{Counter, Counters, Stamp};
@@ -54,18 +57,17 @@ pub use error::{ReadError, StoreError};
 pub use prefetch::{Hint, PrefetchOptions, prefetch};
 pub use usage::Usage;
 
-use blob::Bound;
+use bound::Bound;
 use cache::Cache;
 use cache_file::CacheFile;
-use demand::Demand;
-pub(crate) use first_reads::{FirstReads, MOST_BYTES};
-pub(crate) use haste::{Through, hasten};
+pub(crate) use first_reads::FirstReads;
+use forecast::Forecast;
+pub(crate) use hits::prefetch_metrics;
+use link::Link;
 use shelf::Shelf;
 use source::Source;
+pub(crate) use startup::stream_startup;
 
-/// Requests for what comes next to readers that are under way at once, for all blobs of a store. Prefetch has a
-/// number of its own: readers who go on do not queue behind it.
-const WINDOWS: usize = 16;
 /// How long a process that had a blob open may take to die.
 const PATIENCE: Duration = Duration::from_millis(500);
 
@@ -95,6 +97,7 @@ pub struct Store {
     options: Options,
     counters: Arc<Counters>,
     reads: Arc<FirstReads>,
+    forecast: Arc<Forecast>,
 }
 
 /// What the blobs of a store share.
@@ -109,9 +112,8 @@ struct Inner {
     runtime: Handle,
     caches: Mutex<HashMap<BlobId, Vec<Weak<Cache>>>>,
     shelf: Arc<Shelf>,
-    demand: Demand,
-    windows: Semaphore,
-    haste: Semaphore,
+    /// By registry: a silent one must not hold up the images of others.
+    links: Mutex<HashMap<String, Arc<Link>>>,
     /// Another process was seen to use the directory.
     shared: AtomicBool,
 }
@@ -185,17 +187,21 @@ impl Store {
             runtime,
             caches: Mutex::default(),
             shelf: Arc::default(),
-            demand: Demand::default(),
-            windows: Semaphore::new(WINDOWS),
-            haste: Semaphore::new(haste::UNDER_WAY as usize),
+            links: Mutex::default(),
             shared: AtomicBool::new(false),
         };
-        Self { inner: Arc::new(inner), options: Options::default(), counters: Arc::default(), reads: Arc::default() }
+        Self {
+            inner: Arc::new(inner),
+            options: Options::default(),
+            counters: Arc::default(),
+            reads: Arc::default(),
+            forecast: Arc::default(),
+        }
     }
 
     /// Returns the same store as another image uses it, with counters of its own.
     pub fn image(&self, options: Options, counters: Arc<Counters>) -> Self {
-        Self { inner: self.inner.clone(), options, counters, reads: Arc::default() }
+        Self { inner: self.inner.clone(), options, counters, reads: Arc::default(), forecast: Arc::default() }
     }
 
     /// Returns whether chunks are checked against their digests.
@@ -221,6 +227,10 @@ impl Store {
     /// Returns where the image's first reads are noted.
     pub(crate) fn first_reads(&self) -> &Arc<FirstReads> {
         &self.reads
+    }
+
+    pub(crate) fn forecast(&self) -> &Forecast {
+        &self.forecast
     }
 
     /// Opens a blob for an image. Opens no connection. Images share what is in the cache as far as they agree.
@@ -267,18 +277,10 @@ impl Inner {
         &self.runtime
     }
 
-    fn demand(&self) -> &Demand {
-        &self.demand
-    }
-
-    /// Returns where requests for what comes next to readers take their turn.
-    fn windows(&self) -> &Semaphore {
-        &self.windows
-    }
-
-    /// Returns where requests for what starts will read take their turn.
-    fn haste(&self) -> &Semaphore {
-        &self.haste
+    fn link(&self, source: &Source) -> Arc<Link> {
+        let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        links.retain(|_, link| Arc::strong_count(link) > 1);
+        links.entry(source.host()).or_default().clone()
     }
 
     fn caches(&self) -> std::sync::MutexGuard<'_, HashMap<BlobId, Vec<Weak<Cache>>>> {

@@ -18,7 +18,7 @@ use tokio::net::UnixStream;
 use super::address::Address;
 use super::types::{
     AccessPattern, BackendMetrics, CacheMetrics, DaemonChange, DaemonInfo, ErrorBody, Events, FileMetrics, FsMetrics,
-    Inflight, MountRequest, TraceChange,
+    Inflight, MountRequest, PrefetchMetrics, TraceChange,
 };
 
 /// How long a call may take unless told otherwise.
@@ -195,6 +195,11 @@ impl Client {
     /// Returns the counters of a cache (`id` is the id of the configuration).
     pub async fn cache_metrics(&self, id: Option<&str>) -> Result<CacheMetrics, ClientError> {
         self.get(&with_id("/api/v1/metrics/blobcache", id)).await
+    }
+
+    /// Returns the hits and unused bytes of prefetch (`id` is the mountpoint).
+    pub async fn prefetch_metrics(&self, id: Option<&str>) -> Result<PrefetchMetrics, ClientError> {
+        self.get(&with_id("/api/v1/metrics/prefetch", id)).await
     }
 
     /// Returns the kernel's requests that are being served.

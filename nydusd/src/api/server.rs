@@ -154,6 +154,7 @@ enum Call {
     FilesMetrics { id: Option<String>, latest: bool },
     Pattern(Option<String>),
     BackendMetrics(Option<String>),
+    PrefetchMetrics(Option<String>),
     CacheMetrics(Option<String>),
     Inflight,
     Config(Option<String>),
@@ -197,6 +198,7 @@ impl Call {
             "/api/v1/metrics/inflight" if get => bare(Self::Inflight),
             "/api/v1/config" if get => bare(Self::Config(id())),
             "/api/v1/config" if put => Ok(Self::SetConfig(id(), parse(body)?)),
+            "/api/v1/metrics/prefetch" if get => bare(Self::PrefetchMetrics(id())),
             "/api/v1/profile" if get => bare(Self::Profile(id())),
             "/api/v1/trace" if get => bare(Self::Trace),
             "/api/v1/trace" if put => Ok(Self::SetTrace(parse::<TraceChange>(body)?.enable)),
@@ -218,6 +220,7 @@ impl Call {
             | "/api/v1/metrics/blobcache"
             | "/api/v1/metrics/inflight"
             | "/api/v1/config"
+            | "/api/v1/metrics/prefetch"
             | "/api/v1/profile"
             | "/api/v1/trace"
             | "/api/v2/blobs" => Err(wrong()),
@@ -358,6 +361,7 @@ async fn carry_out(daemon: Daemon, call: Call) -> Result<Answer, Refusal> {
         Call::Pattern(id) => metrics::pattern(&daemon, id.as_deref()),
         Call::BackendMetrics(id) => metrics::backend(&daemon, id.as_deref()),
         Call::CacheMetrics(id) => metrics::cache(&daemon, id.as_deref()),
+        Call::PrefetchMetrics(id) => metrics::prefetch(&daemon, id.as_deref()),
         Call::Profile(id) => metrics::profile(&daemon, id.as_deref()).await,
         Call::SetTrace(enable) => {
             TRACE.record(enable);

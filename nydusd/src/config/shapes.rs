@@ -27,6 +27,8 @@ pub(super) struct V1 {
     pub(super) fs_prefetch: Option<V1Prefetch>,
     #[serde(default)]
     pub(super) read_deadline: Option<u64>,
+    #[serde(default)]
+    pub(super) startup_prefetch: Option<bool>,
     /// Written by snapshotters, never used by a daemon.
     #[serde(default)]
     pub(super) warmup: Option<Value>,
@@ -161,6 +163,8 @@ pub(super) struct V2Rafs {
     pub(super) prefetch: Option<V2Prefetch>,
     #[serde(default)]
     pub(super) read_deadline: Option<u64>,
+    #[serde(default)]
+    pub(super) startup_prefetch: Option<bool>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -236,6 +240,7 @@ impl From<V1> for V2 {
                 latest_read_files: v1.latest_read_files,
                 prefetch,
                 read_deadline: v1.read_deadline,
+                startup_prefetch: v1.startup_prefetch,
             }),
             overlay: None,
         }

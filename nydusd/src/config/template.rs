@@ -150,6 +150,11 @@ impl Template {
         }
     }
 
+    /// Returns Shoal's own settings.
+    pub fn extensions(&self) -> super::Extensions {
+        super::Extensions::of(&self.document)
+    }
+
     /// Writes `prefetch_all: false` where prefetch is configured and nothing is said about it, as the
     /// snapshotter that we replace does.
     pub fn default_prefetch_all(&mut self, all: bool) {

@@ -150,7 +150,8 @@ impl Daemon {
             while let Some(image) = { lock(&left).next() } {
                 let spec = image.recipe().map_err(|error| error.to_string());
                 let spec = spec.and_then(|recipe| recipe.spec().map_err(|error| error.to_string()));
-                match spec.and_then(|spec| self.open(spec).map_err(|error| error.to_string())) {
+                match spec.and_then(|(spec, extensions)| self.open(spec, extensions).map_err(|error| error.to_string()))
+                {
                     Ok(instance) => drop(lock(&opened).insert(image.mount(), instance)),
                     Err(error) => {
                         tracing::error!(mount = image.mount().0, %error, "an image could not be opened again: its readers get errors");

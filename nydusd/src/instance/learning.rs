@@ -2,26 +2,21 @@
 
 use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
-use std::sync::Arc;
 
 use nydus_rafs::{FormatError, Kind};
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
 
 use super::Instance;
-use crate::config::Prefetch;
-use crate::profile::{self, Name, Profiles};
-use crate::store::{Blob, MOST_BYTES};
+use crate::profile::{self, Profiles, Ranks};
 
 /// The environment variable that turns profiles off, with any value but an empty one.
 const OFF: &str = "NYDUSD_NO_PROFILES";
 
 /// Returns where starts of the image are remembered; `None` where they are not to be, and where blobs are at hand anyway.
 fn profiles(instance: &Instance) -> Option<Profiles> {
-    let wanted = instance.spec.config.rafs.prefetch != Prefetch::REFUSED
-        && std::env::var_os(OFF).is_none_or(|off| off.is_empty());
-    let useful = instance.store.keeps() && instance.route.kind() == "registry";
-    (wanted && useful).then(|| Profiles::below(instance.store.dir()))
+    let wanted = instance.prepares_starts() && std::env::var_os(OFF).is_none_or(|off| off.is_empty());
+    wanted.then(|| Profiles::below(instance.store.dir()))
 }
 
 /// Notes what the start of a newly mounted image reads, and remembers it when the start is over or the image goes.
@@ -47,38 +42,14 @@ pub(super) fn start(instance: &Instance, runtime: &Handle) {
     });
 }
 
-/// Returns whether chunks may be missing: all of them, where the table is still to be fetched.
-pub(super) fn lacks_some(instance: &Instance) -> bool {
-    instance.blobs.iter().any(|blob| blob.progress().is_none() || blob.missing().next().is_some())
-}
-
 /// Returns the rank of each chunk that earlier starts have read. Blocks.
-pub(super) fn ranks(instance: &Instance) -> HashMap<Name, usize> {
+pub(super) fn ranks(instance: &Instance) -> Ranks {
     profiles(instance).map(|profiles| profiles.ranks(&instance.route.place())).unwrap_or_default()
-}
-
-/// Returns the chunks with a rank that are not here, in the order in which they will be wanted. Blocks.
-pub(super) fn wanted(instance: &Instance, ranks: &HashMap<Name, usize>) -> Vec<(Arc<Blob>, usize)> {
-    let mut wanted = Vec::new();
-    for blob in &instance.blobs {
-        for (at, digest) in blob.missing() {
-            if let Some(rank) = ranks.get(&profile::name(&digest)) {
-                wanted.push((*rank, blob, at));
-            }
-        }
-    }
-    wanted.sort_by_key(|(rank, _, at)| (*rank, *at));
-    let mut bytes = 0;
-    let few = wanted.into_iter().take_while(|(_, blob, at)| {
-        bytes += blob.stored_len(*at);
-        bytes <= MOST_BYTES
-    });
-    few.map(|(_, blob, at)| (blob.clone(), at)).collect()
 }
 
 /// Lists the files that earlier starts have read, in their order, as `nydusify optimize --prefetch-files` takes it. Blocks.
 pub(crate) fn list(instance: &Instance) -> Result<Value, FormatError> {
-    let ranks = profiles(instance).map(|profiles| profiles.ranks(&instance.route.place())).unwrap_or_default();
+    let ranks = ranks(instance);
     let mut chunks = HashMap::new();
     for (index, _) in (0u16..).zip(&instance.blobs) {
         for chunk in instance.bootstrap.chunks(index)?.all() {

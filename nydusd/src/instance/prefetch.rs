@@ -1,308 +1,143 @@
-//! What of an image is fetched before anybody asks, and in which order.
+//! What of an image is fetched before a reader asks, and in which order.
 //!
-//! First what earlier starts have read ([`learning`]); without any, what the image's own table names, which `nydusify convert` fills with what the first start will
-//! read. Only that is fetched without being asked for. Then blobs that were made of what a start needs, then what the mount names, or else that table; then,
-//! if the configuration wants it or the root is named, everything. Directories stand for all files in them; a file with several
-//! names is taken once.
+//! 1. The profile: what earlier starts have read ([`learning`]).
+//! 2. The blob that `optimize` made.
+//! 3. The files that the mount names, or else the image's own table, which `nydusify convert` fills with what the first start will read.
+//! 4. What of these exceeds the limits of a start, and whole blobs where the configuration asks for them ([`hints`]).
 
-use std::collections::{HashMap, HashSet};
-use std::ffi::OsStr;
-use std::ops::Range;
+mod hints;
+mod list;
+
 use std::sync::Arc;
+use std::time::Duration;
 
+use futures::future::join_all;
 use nydus_backend::Urgency;
-use nydus_rafs::blob::format::features;
-use nydus_rafs::{BlobInfo, Chunk, ChunkTable, Extent, FormatError, Ino, Kind};
+use nydus_rafs::FormatError;
 use tokio::runtime::Handle;
-use tokio_util::sync::CancellationToken;
 
 use super::{Instance, learning};
-use crate::config::Prefetch;
-use crate::profile::{self, Name};
-use crate::store::{Hint, PrefetchOptions, Through, hasten, prefetch};
+use crate::profile::{self, Ranks};
+use crate::store::{Blob, PrefetchOptions, prefetch, stream_startup};
 
-/// Files that are fetched without being asked for.
-const MOST_FILES: usize = 20_000;
-/// Bytes of all of them, uncompressed.
-const MOST_BYTES: u64 = 1 << 30;
-/// Files of more bytes are not fetched from end to end.
-const LARGE: u64 = 16 << 20;
-/// Bytes at each end of these that come first: headers and relocations, and data.
-const ENDS: u64 = 4 << 20;
+/// How long the image's table waits after a profile that has foreseen every read: its bytes would only compete with the start.
+const TABLE_DELAY: Duration = Duration::from_secs(5);
 
-/// The largest files that `nydusify convert` names by itself.
-const PREDICTED: u64 = 48 << 20;
-
-/// Deepest directory that is followed: no path is longer than 4,096 bytes.
-const DEEPEST: usize = 2048;
+/// Chunks by blob and position.
+type Chunks = Vec<(Arc<Blob>, usize)>;
 
 /// Begins to prefetch in the background, as far as the configuration wants it.
 pub(super) fn start(instance: &Arc<Instance>, runtime: &Handle) {
+    let instance = instance.clone();
+    runtime.spawn(async move {
+        if let Some(Err(error)) = instance.stop.run_until_cancelled(run(&instance)).await {
+            tracing::warn!(%error, "prefetch: could not read the image's tree");
+        }
+    });
+}
+
+async fn run(instance: &Arc<Instance>) -> Result<(), FormatError> {
     let wanted = instance.spec.config.rafs.prefetch;
-    if instance.blobs.is_empty() {
-        return;
+    let prepares = instance.prepares_starts() && instance.blobs.iter().any(|blob| is_incomplete(blob));
+    if !prepares && !wanted.enable {
+        return Ok(());
     }
+    let learned = Arc::new(compute(instance, learning::ranks).await);
+    let named = || {
+        let learned = learned.clone();
+        compute(instance, move |instance| list::named(instance, &learned))
+    };
+    if prepares {
+        let mut stream = Stream { instance, warm_up: true };
+        let has_profile = stream.fetch(learned.clone(), 0).await;
+        stream.fetch(compute(instance, list::optimized).await?.into(), wanted.bandwidth_limit).await;
+        if has_profile && instance.spec.prefetch_files.is_none() && !wanted.prefetch_all {
+            tokio::select! {
+                () = instance.store.forecast().proves_incomplete() => {}
+                () = tokio::time::sleep(TABLE_DELAY) => {}
+            }
+        }
+        let named = named().await?;
+        let ranks = compute(instance, move |instance| list::ranks(instance, &named)).await?;
+        stream.fetch(ranks.into(), wanted.bandwidth_limit).await;
+        stream.warm_up(&Chunks::new());
+    }
+    let named = named().await?;
+    let hints = compute(instance, move |instance| hints::of(instance, &named)).await?;
     let options = PrefetchOptions {
         threads: wanted.threads,
         merging_size: wanted.batch_size,
         bandwidth_rate: wanted.bandwidth_limit,
     };
-    let stop = instance.stop.clone();
-    let instance = instance.clone();
-    runtime.spawn(async move {
-        let learned = hasten_start(&instance, &stop).await;
-        if !wanted.enable {
+    prefetch(hints, options, instance.stop.clone()).await;
+    Ok(())
+}
+
+/// The streaming for the start of one image.
+struct Stream<'i> {
+    instance: &'i Arc<Instance>,
+    /// Still to be done.
+    warm_up: bool,
+}
+
+impl Stream<'_> {
+    /// Fetches the missing chunks that have a rank; returns whether there were any.
+    async fn fetch(&mut self, ranks: Arc<Ranks>, rate: u64) -> bool {
+        if ranks.is_empty() {
+            return false;
+        }
+        // No bytes, but the tables of chunks. If one cannot be had now, a reader asks again.
+        let tables = join_all(self.instance.blobs.iter().map(|blob| blob.fill(0..0, Urgency::Prefetch))).await;
+        for error in tables.into_iter().filter_map(Result::err) {
+            tracing::debug!(%error, "the chunks of a blob are not known yet");
+        }
+        let chunks = compute(self.instance, move |instance| missing(instance, &ranks)).await;
+        if chunks.is_empty() {
+            return false;
+        }
+        self.warm_up(&chunks);
+        let store = &self.instance.store;
+        store.counters().prefetch_began.mark_once();
+        stream_startup(chunks, store.forecast(), rate).await;
+        store.counters().prefetch_ended.mark();
+        true
+    }
+
+    /// Has token, redirect and connection obtained for the blobs for which `streamed` does not, once.
+    fn warm_up(&mut self, streamed: &Chunks) {
+        if !std::mem::take(&mut self.warm_up) {
             return;
         }
-        // Walking a large tree takes a while: not on a thread that serves others.
-        let planned = tokio::task::spawn_blocking(move || hints(&instance, &learned)).await;
-        match planned {
-            Ok(Ok(hints)) if !hints.is_empty() => prefetch(hints, options, stop).await,
-            Ok(Ok(_)) => {}
-            Ok(Err(error)) => tracing::warn!(%error, "prefetch: could not read the image's tree"),
-            Err(_) => {}
-        }
-    });
+        let is_cold =
+            |blob: &&Arc<Blob>| is_incomplete(blob) && !streamed.iter().any(|(other, _)| Arc::ptr_eq(blob, other));
+        let cold = self.instance.blobs.iter().filter(is_cold).map(|blob| (blob.id().clone(), blob.info().stored_size));
+        let (cold, route, stop) = (cold.collect(), self.instance.route.clone(), self.instance.stop.clone());
+        tokio::spawn(async move { stop.run_until_cancelled(route.warm_up(cold)).await });
+    }
 }
 
-/// Fetches what earlier starts have read, or else what the image's own table names. Returns the former.
-async fn hasten_start(instance: &Arc<Instance>, stop: &CancellationToken) -> HashSet<Name> {
-    let known = instance.clone();
-    let ranks = tokio::task::spawn_blocking(move || {
-        if !learning::lacks_some(&known) {
-            return Ok((HashMap::new(), HashSet::new()));
-        }
-        let learned = learning::ranks(&known);
-        match learned.is_empty() {
-            true => predicted(&known).map(|ranks| (ranks, HashSet::new())),
-            false => Ok((learned.clone(), learned.into_keys().collect())),
-        }
-    });
-    let (ranks, learned) = match ranks.await {
-        Ok(Ok(ranks)) => ranks,
-        Ok(Err(error)) => {
-            tracing::warn!(%error, "prefetch: could not read the image's own table");
-            return HashSet::new();
-        }
-        Err(_) => return HashSet::new(),
-    };
-    if ranks.is_empty() {
-        return learned;
-    }
+/// Returns whether chunks may be missing: all of them, where the table is still to be fetched.
+fn is_incomplete(blob: &Blob) -> bool {
+    blob.progress().is_none() || blob.missing().next().is_some()
+}
+
+/// Returns the chunks with a rank that are not here, in the order in which they will be wanted.
+fn missing(instance: &Instance, ranks: &Ranks) -> Chunks {
+    let mut wanted = Vec::new();
     for blob in &instance.blobs {
-        // No bytes, but the table of chunks. If it cannot be had now, a reader asks again.
-        if let Err(error) = blob.fill(0..0, Urgency::Prefetch).await {
-            tracing::debug!(blob = %blob.id(), %error, "its chunks are not known yet");
-        }
+        wanted.extend(blob.missing().filter_map(|(at, digest)| Some((*ranks.get(&profile::name(&digest))?, blob, at))));
     }
-    let reads = instance.store.first_reads();
-    reads.expect(ranks.keys().copied().collect());
-    let known = instance.clone();
-    if let Ok(chunks) = tokio::task::spawn_blocking(move || learning::wanted(&known, &ranks)).await {
-        hasten(chunks, through(instance), stop.clone()).await;
-    }
-    reads.expect(HashSet::new());
-    learned
+    wanted.sort_by_key(|(rank, _, at)| (*rank, *at));
+    wanted.into_iter().map(|(_, blob, at)| (blob.clone(), at)).collect()
 }
 
-fn through(instance: &Instance) -> Through {
-    match &instance.spec.config.backend {
-        nydus_backend::Config::Registry(registry) if !registry.mirrors.is_empty() => Through::Mirror,
-        _ => Through::Registry,
-    }
-}
-
-/// The chunks of all blobs.
-struct Tables(Vec<ChunkTable>);
-
-impl Tables {
-    fn of(instance: &Instance) -> Result<Self, FormatError> {
-        let blobs = (0u16..).zip(&instance.blobs);
-        blobs.map(|(index, _)| instance.bootstrap.chunks(index)).collect::<Result<_, _>>().map(Self)
-    }
-
-    fn chunks(&self, extent: &Extent) -> &[Chunk] {
-        self.0.get(usize::from(extent.blob)).map_or(&[], |table| table.covering(extent.plain.clone()))
-    }
-}
-
-/// Returns the rank of each chunk of what the image's own table names; none where that is not to be used, or names all.
-fn predicted(instance: &Instance) -> Result<HashMap<Name, usize>, FormatError> {
-    let (bootstrap, wanted) = (&instance.bootstrap, instance.spec.config.rafs.prefetch);
-    let mut ranks = HashMap::new();
-    let of_use = wanted != Prefetch::REFUSED && instance.spec.prefetch_files.is_none();
-    if !of_use || instance.route.kind() != "registry" {
-        return Ok(ranks);
-    }
-    let named = bootstrap.prefetch()?;
-    if named.contains(&bootstrap.root()) {
-        return Ok(ranks);
-    }
-    let (mut files, mut seen) = (Vec::new(), HashSet::new());
-    // The next one is the last.
-    let mut todo: Vec<Ino> = named.into_iter().rev().collect();
-    while let Some(ino) = todo.pop().filter(|_| files.len() < MOST_FILES && !instance.stop.is_cancelled()) {
-        let attr = bootstrap.attr(ino)?;
-        match attr.kind {
-            _ if !seen.insert(ino) => {}
-            Kind::Regular => files.push((ino, attr.size)),
-            Kind::Directory => {
-                let first = todo.len();
-                for entry in bootstrap.entries(ino, 0)? {
-                    let entry = entry?;
-                    if !matches!(entry.name.as_encoded_bytes(), b"." | b"..") {
-                        todo.push(entry.ino);
-                    }
-                }
-                todo[first..].reverse();
-            }
-            _ => {}
-        }
-    }
-    if files.is_empty() {
-        return Ok(ranks);
-    }
-    let tables = Tables::of(instance)?;
-    // Of a large program the middle is mostly code that a start does not run.
-    let mut middles = Vec::new();
-    let mut rank = |chunk: &Chunk| {
-        let next = ranks.len();
-        chunk.digest.as_ref().map(|digest| *ranks.entry(profile::name(digest)).or_insert(next))
-    };
-    let mut left = MOST_BYTES;
-    for (ino, size) in files {
-        left = match left.checked_sub(size) {
-            Some(left) => left,
-            None => continue,
-        };
-        for extent in bootstrap.extents(ino, 0..size)? {
-            let extent = extent?;
-            let is_middle = size > LARGE && extent.file.start >= ENDS && extent.file.end + ENDS <= size;
-            for chunk in tables.chunks(&extent) {
-                if is_middle {
-                    middles.push(chunk);
-                } else {
-                    rank(chunk);
-                }
-            }
-        }
-    }
-    for chunk in middles {
-        rank(chunk);
-    }
-    Ok(ranks)
-}
-
-/// Lists what is fetched, in order; `learned` are the chunks that earlier starts have read, which are here by now.
-fn hints(instance: &Instance, learned: &HashSet<Name>) -> Result<Vec<Hint>, FormatError> {
-    let bootstrap = &instance.bootstrap;
-    let root = bootstrap.root();
-    let named: Vec<Ino> = match &instance.spec.prefetch_files {
-        Some(paths) => paths.iter().filter_map(|path| resolve(instance, path).transpose()).collect::<Result<_, _>>()?,
-        None if learned.is_empty() => bootstrap.prefetch()?,
-        None => unknown(instance, learned)?,
-    };
-    let everything = named == [root];
-    let also = instance.spec.config.rafs.prefetch.prefetch_all && !named.contains(&root);
-    let mut plan = Plan { instance, seen: HashSet::new(), hints: Vec::new() };
-    plan.blobs(|info| info.has(features::PREFETCH_BLOB));
-    for ino in named.iter().filter(|&&ino| everything || ino != root) {
-        plan.add(*ino, 0)?;
-    }
-    if everything || also {
-        plan.blobs(|_| true);
-    }
-    Ok(plan.hints)
-}
-
-/// Returns what the image's own table names, without files of which it was learned which parts are read.
-fn unknown(instance: &Instance, learned: &HashSet<Name>) -> Result<Vec<Ino>, FormatError> {
-    let (bootstrap, tables) = (&instance.bootstrap, Tables::of(instance)?);
-    let mut unknown = Vec::new();
-    for ino in bootstrap.prefetch()? {
-        let attr = bootstrap.attr(ino)?;
-        let mut is_known = false;
-        // Larger files are never predicted: they are in the table to be fetched whole.
-        if attr.kind == Kind::Regular && attr.size <= PREDICTED {
-            for extent in bootstrap.extents(ino, 0..attr.size)? {
-                let extent = extent?;
-                let mut digests = tables.chunks(&extent).iter().filter_map(|chunk| chunk.digest.as_ref());
-                is_known |= digests.any(|digest| learned.contains(&profile::name(digest)));
-            }
-        }
-        if !is_known {
-            unknown.push(ino);
-        }
-    }
-    Ok(unknown)
-}
-
-/// Finds an absolute path; `None` if the image has no such file.
-fn resolve(instance: &Instance, path: &str) -> Result<Option<Ino>, FormatError> {
-    let mut ino = instance.bootstrap.root();
-    for name in path.split('/').filter(|name| !name.is_empty()) {
-        if instance.bootstrap.attr(ino)?.kind != Kind::Directory {
-            return Ok(None);
-        }
-        match instance.bootstrap.lookup(ino, OsStr::new(name))? {
-            Some(child) => ino = child,
-            None => return Ok(None),
-        }
-    }
-    Ok(Some(ino))
-}
-
-struct Plan<'a> {
-    instance: &'a Instance,
-    seen: HashSet<Ino>,
-    hints: Vec<Hint>,
-}
-
-impl Plan<'_> {
-    fn add(&mut self, ino: Ino, depth: usize) -> Result<(), FormatError> {
-        if self.instance.stop.is_cancelled() || depth > DEEPEST || !self.seen.insert(ino) {
-            return Ok(());
-        }
-        let bootstrap = &self.instance.bootstrap;
-        let attr = bootstrap.attr(ino)?;
-        match attr.kind {
-            Kind::Regular => {
-                for extent in bootstrap.extents(ino, 0..attr.size)? {
-                    let extent = extent?;
-                    self.hint(extent.blob, extent.plain);
-                }
-                Ok(())
-            }
-            Kind::Directory => {
-                for entry in bootstrap.entries(ino, 0)? {
-                    let entry = entry?;
-                    if !matches!(entry.name.as_encoded_bytes(), b"." | b"..") {
-                        self.add(entry.ino, depth + 1)?;
-                    }
-                }
-                Ok(())
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// Adds these blobs from their beginning to their end.
-    fn blobs(&mut self, which: impl Fn(&BlobInfo) -> bool) {
-        for (index, _) in (0u16..).zip(self.instance.bootstrap.blobs()).filter(|(_, info)| which(info)) {
-            // What the bootstrap does not refer to need not be here: only chunks of this image are fetched.
-            if let Ok(chunks) = self.instance.bootstrap.chunks(index) {
-                for chunk in chunks.all() {
-                    self.hint(index, chunk.plain.clone());
-                }
-            }
-        }
-    }
-
-    fn hint(&mut self, blob: u16, plain: Range<u64>) {
-        let Some(blob) = self.instance.blob(blob) else { return };
-        match self.hints.last_mut() {
-            Some(last) if Arc::ptr_eq(&last.blob, blob) && last.plain.end == plain.start => last.plain.end = plain.end,
-            _ => self.hints.push(Hint { blob: blob.clone(), plain }),
-        }
+/// Walking a large tree takes a while: not on a thread that serves others.
+async fn compute<T: Send + 'static>(instance: &Arc<Instance>, work: impl FnOnce(&Instance) -> T + Send + 'static) -> T {
+    let instance = instance.clone();
+    match tokio::task::spawn_blocking(move || work(&instance)).await {
+        Ok(done) => done,
+        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+        // The runtime shuts down, and drops this task next.
+        Err(_) => std::future::pending().await,
     }
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::Spec;
-use crate::config::{self, ConfigError};
+use crate::config::{self, ConfigError, Extensions};
 
 /// A [`Spec`] as text. The configuration has its secrets.
 #[derive(Debug, Serialize, Deserialize)]
@@ -17,25 +17,29 @@ pub(crate) struct Recipe {
     source: Vec<u8>,
     config: Value,
     prefetch_files: Option<Vec<String>>,
+    #[serde(default)]
+    extensions: Extensions,
 }
 
 impl Recipe {
-    pub(super) fn of(spec: &Spec) -> Self {
+    pub(super) fn of(spec: &Spec, extensions: Extensions) -> Self {
         Self {
             mountpoint: spec.mountpoint.clone(),
             source: spec.source.as_os_str().as_bytes().to_vec(),
             config: spec.config.document(),
             prefetch_files: spec.prefetch_files.clone(),
+            extensions,
         }
     }
 
     /// Returns what it describes.
-    pub(crate) fn spec(self) -> Result<Spec, ConfigError> {
-        Ok(Spec {
+    pub(crate) fn spec(self) -> Result<(Spec, Extensions), ConfigError> {
+        let spec = Spec {
             mountpoint: self.mountpoint,
             source: OsString::from_vec(self.source).into(),
             config: config::parse(&self.config.to_string())?.config,
             prefetch_files: self.prefetch_files,
-        })
+        };
+        Ok((spec, self.extensions))
     }
 }

@@ -30,6 +30,8 @@ pub(super) struct Ahead {
 
 #[derive(Debug)]
 struct Stream {
+    /// The first chunk read.
+    first: usize,
     /// The chunk that comes after the last one read.
     next: usize,
     /// The chunk after the last one asked for.
@@ -48,12 +50,21 @@ impl Ahead {
         Self { streams: Vec::new(), chunks: chunks as usize, bytes }
     }
 
+    /// Finds the stream of a read: inside what was fetched ahead, or again in the last chunk, since parts of chunks are read in turn.
+    fn continued_by(&self, read: &Range<usize>) -> Option<usize> {
+        self.streams.iter().position(|s| read.end >= s.next && read.start <= s.until.max(s.next))
+    }
+
+    /// Returns the chunk at which the longest sequential read began that `read` is a part of.
+    pub(super) fn origin(&self, read: &Range<usize>) -> usize {
+        let around = self.streams.iter().filter(|s| (s.first..=s.until.max(s.next)).contains(&read.start));
+        around.map(|stream| stream.first).min().unwrap_or(read.start)
+    }
+
     /// A reader of the chunks `read` missed one, or came by a mark. `stored` gives the size of a chunk as stored,
     /// `None` past the last.
     pub(super) fn after(&mut self, read: Range<usize>, stored: impl Fn(usize) -> Option<u64>) -> Option<Window> {
-        // Inside what was fetched ahead, or again in the last chunk read: parts of chunks are read in turn.
-        let known = self.streams.iter().position(|s| read.end >= s.next && read.start <= s.until.max(s.next));
-        let (from, sequential) = match known {
+        let (from, sequential) = match self.continued_by(&read) {
             Some(at) => {
                 let mut stream = self.streams.remove(at);
                 stream.next = read.end;
@@ -63,7 +74,7 @@ impl Ahead {
             }
             None => {
                 self.streams.truncate(STREAMS - 1);
-                self.streams.insert(0, Stream { next: read.end, until: read.end });
+                self.streams.insert(0, Stream { first: read.start, next: read.end, until: read.end });
                 (read.end, false)
             }
         };

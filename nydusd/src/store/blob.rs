@@ -16,17 +16,17 @@ use std::time::{Duration, Instant};
 
 use nydus_backend::Urgency;
 use nydus_rafs::{BlobId, BlobInfo, Digest};
-use tokio::sync::{OnceCell, Semaphore};
+use tokio::sync::OnceCell;
 
 use super::ahead::Ahead;
-use super::cache::Cache;
-use super::claim::State;
+use super::bound::Bound;
+use super::claim::{Event, State};
 use super::counters::Counters;
 use super::error::ReadError;
-use super::fill::{Got, left_behind};
-use super::layout::Layout;
+use super::fill::Got;
+use super::link::{Link, Purpose};
 use super::source::Source;
-use super::{FirstReads, Inner, Options, Store, Table, cache_file, layout};
+use super::{FirstReads, Forecast, Inner, Options, Store, Table, cache_file};
 use crate::trace::TRACE;
 
 /// How often a read begins again when the cache file fails under it; the second time it is served from memory.
@@ -34,6 +34,9 @@ const TRIES: usize = 4;
 
 /// Stored bytes of one request to a source that sends all that comes before as well.
 const WHOLE: u64 = 64 << 20;
+
+/// A reader that has read so many stored bytes in order waits for its own read-ahead, which is therefore not held back for it.
+const LONG_READ: u64 = 8 << 20;
 
 /// One blob, as one image sees it.
 #[derive(Debug)]
@@ -45,6 +48,8 @@ pub struct Blob {
     options: Options,
     counters: Arc<Counters>,
     reads: Arc<FirstReads>,
+    forecast: Arc<Forecast>,
+    link: Arc<Link>,
     source: Source,
     table: Table,
     bound: OnceCell<Bound>,
@@ -53,107 +58,16 @@ pub struct Blob {
     whole: AtomicBool,
 }
 
-/// The image's chunks and the cache that it shares.
-#[derive(Debug, Clone)]
-pub(super) struct Bound {
-    pub(super) cache: Arc<Cache>,
-    pub(super) layout: Arc<Layout>,
-}
-
-impl Bound {
-    /// Returns whether nobody needs to fetch the chunk at position `at`, or somebody does.
-    pub(super) fn readable_or_claimed(&self, at: usize) -> bool {
-        matches!(self.layout.slot(at).state(), State::Ready | State::Claimed)
-    }
-
-    /// Fills `buf` from the cache file if all of `plain` is there; returns whether it did.
-    fn serve(&self, buf: &mut [u8], plain: &Range<u64>) -> bool {
-        let losses = self.cache.losses();
-        self.layout.ready(plain)
-            && self.copy(buf, plain, self.layout.covering(plain), &Got::new()).is_ok()
-            && self.believed(losses)
-            && self.doubtful(buf, plain, self.layout.covering(plain), &Got::new()).is_empty()
-    }
-
-    /// Returns the chunks of which the cache file gave zeros that it should not have given. A device that fails need
-    /// not say so: a loop device whose file was cut gives zeros where others give errors. So zeros are only believed
-    /// of a chunk that matches its digest with them.
-    fn doubtful(&self, buf: &mut [u8], plain: &Range<u64>, at: Range<usize>, got: &Got) -> Vec<usize> {
-        let zeros = |at: &usize| {
-            let chunk = self.layout.chunk(*at);
-            let (start, end) = (chunk.plain.start.max(plain.start), chunk.plain.end.min(plain.end));
-            !got.contains_key(at)
-                && chunk.digest.is_some()
-                && has_empty_block(part(buf, plain, start..end), start)
-                && left_behind(&self.cache, chunk).is_none()
-        };
-        at.filter(zeros).collect()
-    }
-
-    /// Returns whether what was read from the cache file since it had seen `losses` is what we wrote there.
-    fn believed(&self, losses: u64) -> bool {
-        self.cache.intact() && self.cache.losses() == losses
-    }
-
-    /// Fills `buf` with `plain` from `got` and from the cache file; the error names the chunk that could not be read.
-    /// Bytes in no chunk are zeros, whatever the file holds there.
-    fn copy(&self, buf: &mut [u8], plain: &Range<u64>, at: Range<usize>, got: &Got) -> Result<(), (usize, io::Error)> {
-        let mut done = plain.start;
-        let mut at = at.peekable();
-        // Bytes that follow each other in the file are read at once.
-        while let Some(first) = at.next() {
-            let chunk = self.layout.chunk(first);
-            let (start, mut end) = (chunk.plain.start.max(plain.start), chunk.plain.end.min(plain.end));
-            part(buf, plain, done..start).fill(0);
-            if let Some(bytes) = got.get(&first) {
-                let from = place(start - chunk.plain.start);
-                let into = part(buf, plain, start..end);
-                into.copy_from_slice(&bytes[from..from + into.len()]);
-            } else {
-                while let Some(next) =
-                    at.next_if(|&next| self.layout.chunk(next).plain.start == end && !got.contains_key(&next))
-                {
-                    end = self.layout.chunk(next).plain.end.min(plain.end);
-                }
-                let file = self.cache.file().ok_or_else(|| (first, io::ErrorKind::NotFound.into()))?;
-                file.read(part(buf, plain, start..end), start).map_err(|error| (first, error))?;
-            }
-            done = end;
-        }
-        part(buf, plain, done..plain.end).fill(0);
-        Ok(())
-    }
-}
-
-/// Returns whether `bytes`, which lie at `start`, hold a whole block of zeros; where they hold no whole block, whether they
-/// are nothing but zeros.
-fn has_empty_block(bytes: &[u8], start: u64) -> bool {
-    let first = place(start.next_multiple_of(layout::BLOCK) - start);
-    let empty = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);
-    match bytes.get(first..) {
-        Some(blocks) if blocks.len() >= place(layout::BLOCK) => blocks.chunks_exact(place(layout::BLOCK)).any(empty),
-        _ => empty(bytes),
-    }
-}
-
-fn place(at: u64) -> usize {
-    // Differences within one buffer or one chunk fit.
-    usize::try_from(at).unwrap_or(usize::MAX)
-}
-
-/// Returns the part of `buf`, which holds `plain`, that holds `wanted`.
-fn part<'b>(buf: &'b mut [u8], plain: &Range<u64>, wanted: Range<u64>) -> &'b mut [u8] {
-    &mut buf[place(wanted.start - plain.start)..place(wanted.end - plain.start)]
-}
-
 impl Blob {
     pub(super) fn new(info: &BlobInfo, table: Table, bound: Option<Bound>, source: Source, store: &Store) -> Arc<Self> {
-        let Store { inner, options, counters, reads } = store.clone();
+        let Store { inner, options, counters, reads, forecast } = store.clone();
         let ahead = Mutex::new(Ahead::new(options.readahead, options.amplify));
         Arc::new_cyclic(|me| Self {
             me: me.clone(),
             info: info.clone(),
             ahead,
+            link: inner.link(&source),
+            forecast,
             store: inner,
             options,
             counters,
@@ -186,6 +100,10 @@ impl Blob {
 
     pub(super) fn options(&self) -> &Options {
         &self.options
+    }
+
+    pub(super) fn link(&self) -> &Arc<Link> {
+        &self.link
     }
 
     pub(super) fn source(&self) -> &Source {
@@ -276,7 +194,7 @@ impl Blob {
         if urgency == Urgency::Prefetch {
             let bound = self.bound(&plain).await?;
             let wanted = bound.layout.covering(&plain);
-            return self.ahead(bound, wanted, self.options.amplify, self.store.windows()).await;
+            return self.ahead(bound, wanted, self.options.amplify, Purpose::Bulk).await;
         }
         let read = async {
             let bound = self.bound(&plain).await?;
@@ -304,10 +222,13 @@ impl Blob {
         [name(&path), name(&cache_file::map_path(&path))].into_iter().flatten().collect()
     }
 
-    /// Records a read for the profile of the start.
+    /// Records a read for metrics and for the profile of the start.
     fn note_read(&self, plain: &Range<u64>) {
-        if let Some(bound) = self.bound.get().filter(|_| self.reads.is_on()) {
-            self.reads.note(bound.layout.chunks()[bound.layout.covering(plain)].iter());
+        let Some(Bound { layout, .. }) = self.bound.get() else { return };
+        let at = layout.covering(plain);
+        layout.slots()[at.clone()].iter().for_each(|slot| slot.note(Event::Read));
+        if self.reads.is_on() {
+            self.reads.note(layout.chunks()[at].iter());
         }
     }
 
@@ -373,26 +294,28 @@ impl Blob {
             some if some < slots.len() => self.counters.partial_hits.add(1),
             _ => {}
         }
-        if marked && missed == 0 {
-            self.look_ahead(bound, wanted);
+        if missed == 0 && !marked {
             return Ok(Got::new());
         }
-        let began = Instant::now();
-        let got = self.obtain(bound, wanted.clone()).await;
+        let origin = self.ahead.lock().unwrap_or_else(PoisonError::into_inner).origin(&wanted);
+        let so_far = bound.span([origin, wanted.start].into_iter());
+        let is_long = so_far.end - so_far.start >= LONG_READ;
+        let is_expected = self.forecast.missed(&bound.layout.chunks()[wanted.clone()]);
+        let mut got = Ok(Got::new());
         if missed > 0 {
+            let (began, _waiting) = (Instant::now(), (!is_long).then(|| self.link.wait()));
+            got = self.obtain(bound, wanted.clone()).await;
             TRACE.waited(self.id(), wanted.clone(), began);
         }
         // After the reader's own bytes: what is fetched ahead does not compete with them.
-        if got.is_ok() && missed > 0 {
-            self.look_ahead(bound, wanted);
+        if got.is_ok() && !is_expected {
+            let purpose = if self.forecast.is_poor() { Purpose::OffForecast } else { Purpose::ReadAhead };
+            self.look_ahead(bound, wanted, purpose);
         }
         got
     }
 
-    fn look_ahead(&self, bound: &Bound, read: Range<usize>) {
-        if self.reads.expects(bound.layout.chunks()[read.clone()].iter()) {
-            return;
-        }
+    fn look_ahead(&self, bound: &Bound, read: Range<usize>, purpose: Purpose) {
         let stored = |at: usize| bound.layout.chunks().get(at).map(|chunk| chunk.stored.end - chunk.stored.start);
         let window = self.ahead.lock().unwrap_or_else(PoisonError::into_inner).after(read, stored);
         let (Some(window), Some(me)) = (window, self.me.upgrade()) else { return };
@@ -401,7 +324,7 @@ impl Blob {
         }
         let bound = bound.clone();
         self.store.runtime().spawn(async move {
-            if let Err(error) = me.ahead(&bound, window.chunks, me.options.amplify, me.store.windows()).await {
+            if let Err(error) = me.ahead(&bound, window.chunks, me.options.amplify, purpose).await {
                 // The reader who comes there asks again, and hears of it then.
                 tracing::debug!(blob = %me.id(), %error, "not fetched ahead");
             }
@@ -418,10 +341,12 @@ impl Blob {
         tracing::warn!(blob = %self.id(), "the source ignores ranges: the whole blob is fetched");
         let bound = bound.clone();
         self.store.runtime().spawn(async move {
-            let all = 0..bound.layout.chunks().len();
-            if let Err(error) = me.ahead(&bound, all, WHOLE, &Semaphore::new(1)).await {
-                tracing::debug!(blob = %me.id(), %error, "not fetched as a whole");
-                me.whole.store(false, Ordering::Relaxed);
+            for group in bound.missing_groups(0..bound.layout.chunks().len(), WHOLE) {
+                if let Err(error) = me.request_ahead(&bound, group, None).await {
+                    tracing::debug!(blob = %me.id(), %error, "not fetched as a whole");
+                    me.whole.store(false, Ordering::Relaxed);
+                    return;
+                }
             }
         });
     }

@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::layout::Layout;
 
-const STATE: u8 = 0x7f;
+const STATE: u8 = 0x03;
 const MARK: u8 = 0x80;
 
 /// What is known of a chunk's bytes in the cache file.
@@ -42,7 +42,18 @@ pub(super) enum State {
     Ready = 3,
 }
 
-/// The state of one chunk, and a mark that asks to be told when a reader comes by.
+/// What has happened to a chunk since it was opened, for metrics.
+#[derive(Debug, Clone, Copy)]
+#[repr(u8)]
+pub(super) enum Event {
+    /// A request ahead of readers brought it.
+    Prefetched = 0x10,
+    /// A reader's own request brought it.
+    Demanded = 0x20,
+    Read = 0x40,
+}
+
+/// The state of one chunk, its events, and a mark that asks to be told when a reader comes by.
 #[derive(Debug)]
 pub(super) struct Slot(AtomicU8);
 
@@ -62,7 +73,18 @@ impl Slot {
 
     /// Returns whether the chunk is ready and carries no mark.
     pub(super) fn plainly_ready(&self) -> bool {
-        self.0.load(Ordering::Acquire) == State::Ready as u8
+        self.0.load(Ordering::Acquire) & (STATE | MARK) == State::Ready as u8
+    }
+
+    pub(super) fn note(&self, event: Event) {
+        // Hot chunks are read by all processors: no write unless it is news.
+        if !self.has(event) {
+            self.0.fetch_or(event as u8, Ordering::AcqRel);
+        }
+    }
+
+    pub(super) fn has(&self, event: Event) -> bool {
+        self.0.load(Ordering::Relaxed) & event as u8 != 0
     }
 
     /// Asks that the next reader be noticed.
@@ -72,12 +94,12 @@ impl Slot {
 
     /// Takes the mark away; returns whether there was one.
     pub(super) fn unmark(&self) -> bool {
-        self.0.fetch_and(STATE, Ordering::AcqRel) & MARK != 0
+        self.0.fetch_and(!MARK, Ordering::AcqRel) & MARK != 0
     }
 
-    /// Changes the state and leaves the mark. Only under the lock of [`Claims`].
+    /// Changes the state and leaves the rest. Only under the lock of [`Claims`].
     fn set(&self, state: State) {
-        let keep = |old: u8| Some(old & MARK | state as u8);
+        let keep = |old: u8| Some(old & !STATE | state as u8);
         let _ = self.0.fetch_update(Ordering::AcqRel, Ordering::Acquire, keep);
     }
 }
@@ -200,6 +222,15 @@ impl Claim {
     /// Returns the chunk.
     pub(super) fn chunk(&self) -> &nydus_rafs::Chunk {
         self.layout.chunk(self.at)
+    }
+
+    pub(super) fn slot(&self) -> &Slot {
+        self.layout.slot(self.at)
+    }
+
+    /// Returns whether a reader waits for this chunk. One receiver is that of [`Claims`].
+    pub(super) fn is_awaited(&self) -> bool {
+        self.sender.receiver_count() > 1
     }
 
     /// Returns whether the cache file may hold the chunk already.

@@ -1,6 +1,6 @@
 //! The async half: from chunks that are missing to chunks that can be read.
 //!
-//! Claimed chunks are grouped into requests, decoded, checked against their digests, given to whoever waits, written, and
+//! Claimed chunks are grouped into requests, decoded as they arrive, checked against their digests, given to waiting readers, written, and
 //! committed, in this order. A reader's own thread does the computing while it waits; what is fetched ahead of
 //! readers is computed on the runtime's blocking threads. What a source gave and did not match is asked for once more
 //! with the mirrors left out; then it is an error that names the blob and the chunk.
@@ -13,16 +13,19 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use nydus_backend::http::Steps;
+use nydus_backend::registry::Progress;
 use nydus_backend::{Avoid, Served, Urgency};
 use nydus_rafs::Chunk;
 use nydus_rafs::verified::{ChunkError, Decoder, Verified};
-use tokio::sync::Semaphore;
 
-use super::blob::{Blob, Bound};
+use super::arrivals::{Arrivals, Arrived};
+use super::blob::Blob;
+use super::bound::Bound;
 use super::cache::{Cache, Kept};
-use super::claim::{Claim, Flight, Look, Raise};
+use super::claim::{Claim, Event, Flight, Look, Raise};
 use super::counters::Counters;
 use super::error::ReadError;
+use super::link::{Grant, Purpose, SMALL_REQUEST};
 use super::runs;
 use crate::trace::{Doing, TRACE};
 
@@ -37,7 +40,6 @@ pub(super) type Got = HashMap<usize, Bytes>;
 impl Blob {
     /// Brings the chunks at positions `wanted` for a reader. Returns those that came just now; the others are ready.
     pub(super) async fn obtain(&self, bound: &Bound, wanted: Range<usize>) -> Result<Got, ReadError> {
-        let _waiting = self.store().demand().wait();
         let mut got = Got::new();
         loop {
             let raise = Raise::default();
@@ -79,7 +81,7 @@ impl Blob {
         let (mut got, missing) = recheck(&bound.cache, self.counters(), claims);
         let groups = runs::group(missing, |claim| claim.chunk().stored.clone(), self.options().amplify);
         let fetched: Vec<Got> = stream::iter(groups)
-            .map(|group| self.fetch(bound, group, Urgency::Demand))
+            .map(|group| self.fetch(bound, group, Urgency::Demand, None))
             .buffer_unordered(AT_ONCE)
             .try_collect()
             .await?;
@@ -88,36 +90,42 @@ impl Blob {
     }
 
     /// Brings the chunks at positions `wanted` ahead of readers, in requests of at most `max` stored bytes. Chunks that
-    /// somebody else fetches are left to them. Each request waits for its turn in `lane`.
+    /// are being fetched are left out.
     pub(super) async fn ahead(
         &self,
         bound: &Bound,
         wanted: Range<usize>,
         max: u64,
-        lane: &Semaphore,
+        purpose: Purpose,
     ) -> Result<(), ReadError> {
-        let missing: Vec<usize> = wanted.filter(|&at| !bound.readable_or_claimed(at)).collect();
-        let groups = runs::group(missing, |&at| bound.layout.chunk(at).stored.clone(), max);
-        stream::iter(groups)
+        let max = if self.link().is_contended() { max.min(SMALL_REQUEST) } else { max };
+        stream::iter(bound.missing_groups(wanted, max))
             .map(|group| async move {
-                // Claims are taken when the request can go out: a reader never waits for one that is queued.
-                let _turn = lane.acquire().await;
-                let raise = Raise::default();
-                let claims: Vec<Claim> = group
-                    .into_iter()
-                    .filter_map(|at| match bound.cache.claims().claim(&bound.layout, at, &raise) {
-                        Look::Mine(claim) => Some(claim),
-                        Look::Ready | Look::Busy(_) => None,
-                    })
-                    .collect();
-                self.request_ahead(bound, claims, raise).await
+                let span = bound.span(group.iter().copied());
+                let grant = self.link().admit(purpose, span.end - span.start).await;
+                self.request_ahead(bound, group, Some(grant)).await
             })
             .buffer_unordered(AT_ONCE)
-            .try_for_each(|()| async { Ok(()) })
+            .try_collect()
             .await
     }
 
-    async fn request_ahead(&self, bound: &Bound, claims: Vec<Claim>, raise: Raise) -> Result<(), ReadError> {
+    /// Fetches those of some neighbouring chunks that are still missing. They are claimed only here: a reader never waits for a
+    /// request that is queued.
+    pub(super) async fn request_ahead(
+        &self,
+        bound: &Bound,
+        group: Vec<usize>,
+        grant: Option<Grant>,
+    ) -> Result<(), ReadError> {
+        let raise = Raise::default();
+        let claims: Vec<Claim> = group
+            .into_iter()
+            .filter_map(|at| match bound.cache.claims().claim(&bound.layout, at, &raise) {
+                Look::Mine(claim) => Some(claim),
+                Look::Ready | Look::Busy(_) => None,
+            })
+            .collect();
         let (cache, counters) = (bound.cache.clone(), self.counters().clone());
         let missing = if claims.iter().any(Claim::unsure) {
             compute(move || recheck(&cache, &counters, claims).1).await
@@ -127,8 +135,12 @@ impl Blob {
         let Some(missing) = missing.filter(|missing| !missing.is_empty()) else { return Ok(()) };
         let span = runs::span(missing.iter().map(|claim| claim.chunk().stored.clone()));
         let deadline = self.options().deadline;
+        // Readers may have taken chunks out of its middle while it was queued.
+        let groups = runs::group(missing, |claim| claim.chunk().stored.clone(), u64::MAX);
+        let fetches = groups.into_iter().map(|group| self.fetch(bound, group, Urgency::Prefetch, grant.as_ref()));
+        let fetches = futures::future::try_join_all(fetches);
         tokio::select! {
-            done = self.fetch(bound, missing, Urgency::Prefetch) => done.map(drop),
+            done = fetches => done.map(drop),
             // The claims go with the future, and the reader fetches as a reader.
             () = async { raise.raised().await; tokio::time::sleep(PATIENCE).await } => Ok(()),
             () = tokio::time::sleep(deadline) => {
@@ -138,19 +150,45 @@ impl Blob {
     }
 
     /// Fetches one group of claimed chunks with one request.
-    async fn fetch(&self, bound: &Bound, claims: Vec<Claim>, urgency: Urgency) -> Result<Got, ReadError> {
+    async fn fetch(
+        &self,
+        bound: &Bound,
+        claims: Vec<Claim>,
+        urgency: Urgency,
+        grant: Option<&Grant>,
+    ) -> Result<Got, ReadError> {
         let span = runs::span(claims.iter().map(|claim| claim.chunk().stored.clone()));
-        let served = self.ask(positions(&claims), span.clone(), urgency, Avoid::Nothing).await?;
+        let at = positions(&claims);
+        let (arrivals, mut early) = Arrivals::new(claims, span.start, self.store().verifies(), grant);
+        let asking = async {
+            let served = self.ask(at, span.clone(), urgency, Avoid::Nothing, &|bytes| arrivals.progress(bytes)).await;
+            (served, arrivals.rest())
+        };
+        let decoding = async {
+            let (mut got, mut doubtful) = (Got::new(), Vec::new());
+            while let Some(Arrived { claims, start, stored }) = early.recv().await {
+                let (right, bad) = self.settle(bound, claims, start, stored, urgency).await;
+                got.extend(right);
+                // They may be from an attempt that failed: the whole answer decides.
+                doubtful.extend(bad.into_iter().map(|(claim, _)| claim));
+            }
+            (got, doubtful)
+        };
+        let ((served, rest), (mut got, mut claims)) = futures::future::join(asking, decoding).await;
+        let served = served?;
+        claims.extend(rest);
         if served.ignores_ranges {
             self.fetch_whole(bound);
         }
-        let (mut got, bad) = self.settle(bound, claims, span.start, served.bytes, urgency).await;
+        let (right, bad) = self.settle(bound, claims, span.start, served.bytes, urgency).await;
+        got.extend(right);
         for (claim, error) in bad {
             self.counters().corrupt_chunks.add(1);
             let chunk = claim.chunk().clone();
             tracing::warn!(blob = %self.id(), chunk = chunk.index.0, stored = ?chunk.stored, source = %served.source, %error,
                 "a source gave bytes that do not match the image; asking again, without mirrors");
-            let again = self.ask(claim.at()..claim.at() + 1, chunk.stored.clone(), urgency, Avoid::Mirrors).await?;
+            let again =
+                self.ask(claim.at()..claim.at() + 1, chunk.stored.clone(), urgency, Avoid::Mirrors, &|_| {}).await?;
             let (right, bad) = self.settle(bound, vec![claim], chunk.stored.start, again.bytes, urgency).await;
             got.extend(right);
             if let Some((_, source)) = bad.into_iter().next() {
@@ -175,9 +213,10 @@ impl Blob {
         stored: Range<u64>,
         urgency: Urgency,
         avoid: Avoid,
+        progress: Progress<'_>,
     ) -> Result<Served, ReadError> {
         let (counters, began) = (self.counters(), Instant::now());
-        let asking = self.source().read(self.id(), stored.clone(), urgency, avoid);
+        let asking = self.source().read(self.id(), stored.clone(), urgency, avoid, progress);
         let answer = if TRACE.is_on() {
             let steps = Steps::default();
             let answer = steps.of(asking).await;
@@ -223,22 +262,25 @@ impl Blob {
             let (mut got, mut bad) = (Got::new(), Vec::new());
             // Small files of an original layer share a piece of its gzip stream: it is inflated once for all of them.
             let mut decoder = Decoder::default();
-            for claim in claims {
+            let (awaited, others): (Vec<_>, Vec<_>) = claims.into_iter().partition(Claim::is_awaited);
+            let demanded = urgency == Urgency::Demand;
+            for claim in awaited.into_iter().chain(others) {
                 let began = Instant::now();
-                match decode(&mut decoder, claim.chunk(), slice(&stored, start, &claim.chunk().stored), verify) {
+                match decode(&mut decoder, claim.chunk(), runs::slice(&stored, start, &claim.chunk().stored), verify) {
                     Ok((bytes, verified)) => {
                         let (at, decoded) = (claim.at(), Instant::now());
+                        claim.slot().note(if demanded { Event::Demanded } else { Event::Prefetched });
                         match cache.keep(claim, &bytes, verified) {
                             Kept::InFile => counters.chunks.add(1),
                             Kept::OnShelf => counters.unwritten_chunks.add(1),
                         }
-                        let demanded = urgency == Urgency::Demand;
                         TRACE.did(Doing::Decoding, demanded, &blob, at..at + 1, (began, decoded));
                         TRACE.did(Doing::Disk, demanded, &blob, at..at + 1, (decoded, Instant::now()));
-                        if urgency == Urgency::Prefetch {
+                        if demanded {
+                            got.insert(at, bytes);
+                        } else {
                             counters.prefetch_chunks.add(1);
                         }
-                        got.insert(at, bytes);
                     }
                     Err(error) => bad.push((claim, error)),
                 }
@@ -306,12 +348,6 @@ pub(super) fn left_behind(cache: &Cache, chunk: &Chunk) -> Option<Bytes> {
     let mut bytes = vec![0; usize::try_from(chunk.plain_len()).ok()?];
     cache.file()?.read(&mut bytes, chunk.plain.start).ok()?;
     Some(Verified::check(chunk, bytes).ok()?.into_bytes().into())
-}
-
-/// Returns the part `wanted` of bytes that begin at `start`; less if there is less.
-fn slice<'b>(bytes: &'b [u8], start: u64, wanted: &Range<u64>) -> &'b [u8] {
-    let place = |at: u64| usize::try_from(at.saturating_sub(start)).unwrap_or(usize::MAX).min(bytes.len());
-    &bytes[place(wanted.start)..place(wanted.end)]
 }
 
 /// Decodes a chunk; says whether its digest was compared.

@@ -20,14 +20,12 @@ const SILENCE: Duration = Duration::from_secs(5);
 /// And after so long whatever happens.
 const LONGEST: Duration = Duration::from_secs(60);
 /// Stored bytes that a start needs at most.
-pub(crate) const MOST_BYTES: u64 = 256 << 20;
+pub(super) const MOST_BYTES: u64 = 256 << 20;
 
 /// The chunks that were read, in order.
 #[derive(Debug, Default)]
 pub(crate) struct FirstReads {
     on: AtomicBool,
-    /// What is being fetched, because earlier starts read it.
-    known: Mutex<HashSet<Name>>,
     began: Notify,
     log: Mutex<Log>,
 }
@@ -51,18 +49,6 @@ impl FirstReads {
     /// Returns whether reads are recorded.
     pub(super) fn is_on(&self) -> bool {
         self.on.load(Ordering::Relaxed)
-    }
-
-    /// Says which chunks are being fetched because earlier starts read them; none at the end.
-    pub(crate) fn expect(&self, known: HashSet<Name>) {
-        *self.known.lock().unwrap_or_else(PoisonError::into_inner) = known;
-    }
-
-    /// Returns whether one of these chunks was expected to be read: then what comes next is on its way, and need not be guessed.
-    pub(super) fn expects<'c>(&self, chunks: impl Iterator<Item = &'c Chunk>) -> bool {
-        let known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut digests = chunks.filter_map(|chunk| chunk.digest.as_ref());
-        !known.is_empty() && digests.any(|digest| known.contains(&profile::name(digest)))
     }
 
     /// A reader wants these chunks.

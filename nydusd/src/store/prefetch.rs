@@ -1,19 +1,19 @@
 //! What will be wanted, fetched before it is: hints from the image, in their order, behind every reader.
 //!
-//! Requests are bounded (`merging_size`), so that a reader who wants what is just being fetched waits for one of them at
-//! most, and claims are taken only when a request goes out. Before each request prefetch steps aside for readers that
-//! wait. A source that fails is given time; after some failures in a row prefetch gives up, readers do not.
+//! Requests are bounded (`merging_size`) and come last on the [link](super::link). A source that fails is given time; after some failures
+//! in a row prefetch gives up, readers do not.
 
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt};
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::blob::Blob;
+use super::error::ReadError;
+use super::link::Purpose;
 use super::runs;
 
 /// Requests below this cost more than they bring; smaller settings are raised, as upstream does.
@@ -23,7 +23,7 @@ const MAX_MERGING: u64 = 4 << 20;
 /// Upstream never limits below this, and its template asks for 1 MiB/s; a drop-in is as fast.
 const MIN_RATE: u64 = 16 << 20;
 /// Failures in a row after which prefetch gives up.
-pub(super) const TRIES: u32 = 5;
+const TRIES: u32 = 5;
 
 /// Bytes of a blob that will be wanted.
 #[derive(Debug, Clone)]
@@ -47,37 +47,42 @@ pub struct PrefetchOptions {
 
 /// One request to be.
 #[derive(Debug)]
-pub(super) struct Piece {
+pub(super) struct Request {
     pub(super) blob: Arc<Blob>,
     pub(super) chunks: Range<usize>,
     pub(super) stored: u64,
+}
+
+impl Request {
+    /// For the chunks from the first to the last of these positions.
+    pub(super) fn of(blob: &Arc<Blob>, at: impl Iterator<Item = usize> + Clone) -> Option<Self> {
+        let chunks = at.clone().min()?..at.max()? + 1;
+        let span = blob.bound_now()?.span(chunks.clone());
+        Some(Self { blob: blob.clone(), chunks, stored: span.end - span.start })
+    }
 }
 
 /// Fetches `hints` in their order, behind every reader, until done or until `stop` is cancelled.
 pub async fn prefetch(hints: Vec<Hint>, options: PrefetchOptions, stop: CancellationToken) {
     let merging = options.merging_size.clamp(MIN_MERGING, MAX_MERGING);
     let pace = tokio::sync::Mutex::new(Pace::new(options.bandwidth_rate));
-    let failures = tokio::sync::Mutex::new(0);
+    let failures = Failures::default();
     if let Some(hint) = hints.first() {
         hint.blob.counters().prefetch_began.mark_once();
     }
     let last = hints.last().map(|hint| hint.blob.clone());
-    let work = stream::iter(hints).then(|hint| pieces(hint, merging)).flat_map(stream::iter).for_each_concurrent(
+    let work = stream::iter(hints).then(|hint| requests(hint, merging)).flat_map(stream::iter).for_each_concurrent(
         options.threads.max(1),
-        |piece| {
+        |Request { blob, chunks, stored }| {
             let (pace, failures) = (&pace, &failures);
             async move {
-                if *failures.lock().await >= TRIES {
+                let Some(bound) = blob.bound_now() else { return };
+                if failures.are_too_many().await || chunks.clone().all(|at| bound.readable_or_claimed(at)) {
                     return;
                 }
-                let ready = |at| piece.blob.bound_now().is_none_or(|bound| bound.readable_or_claimed(at));
-                if piece.chunks.clone().all(ready) {
-                    return;
-                }
-                let due = pace.lock().await.book(Instant::now(), piece.stored);
+                let due = pace.lock().await.book(Instant::now(), stored);
                 tokio::time::sleep_until(due).await;
-                piece.blob.store().demand().step_aside().await;
-                bring(&piece, merging, failures).await;
+                failures.note(&blob, blob.ahead(bound, chunks, merging, Purpose::Bulk).await).await;
             }
         },
     );
@@ -90,18 +95,25 @@ pub async fn prefetch(hints: Vec<Hint>, options: PrefetchOptions, stop: Cancella
     }
 }
 
-/// Fetches the chunks of one request; counts failures in a row, after which prefetch gives up.
-pub(super) async fn bring(piece: &Piece, merging: u64, failures: &tokio::sync::Mutex<u32>) {
-    let Some(bound) = piece.blob.bound_now() else { return };
-    // Pieces are single requests, and the caller bounds their number.
-    match piece.blob.ahead(bound, piece.chunks.clone(), merging, &Semaphore::new(1)).await {
-        Ok(()) => *failures.lock().await = 0,
-        Err(error) => {
-            let mut failures = failures.lock().await;
-            *failures += 1;
-            if *failures == TRIES {
-                tracing::warn!(blob = %piece.blob.id(), %error, "prefetch gives up; readers fetch what they need");
-            }
+/// Failed requests in a row.
+#[derive(Debug, Default)]
+pub(super) struct Failures(tokio::sync::Mutex<u32>);
+
+impl Failures {
+    pub(super) async fn are_too_many(&self) -> bool {
+        *self.0.lock().await >= TRIES
+    }
+
+    pub(super) async fn note(&self, blob: &Blob, outcome: Result<(), ReadError>) {
+        let mut failures = self.0.lock().await;
+        let Err(error) = outcome else {
+            *failures = 0;
+            return;
+        };
+        *failures += 1;
+        if *failures == TRIES {
+            tracing::warn!(blob = %blob.id(), %error, "prefetch gives up; readers fetch what they need");
+        } else if *failures < TRIES {
             // Others wait for the lock, and that is meant: a source in trouble is not asked by all at once.
             tokio::time::sleep(Duration::from_millis(200) * *failures).await;
         }
@@ -109,7 +121,7 @@ pub(super) async fn bring(piece: &Piece, merging: u64, failures: &tokio::sync::M
 }
 
 /// Cuts a hint into requests.
-async fn pieces(hint: Hint, merging: u64) -> Vec<Piece> {
+async fn requests(hint: Hint, merging: u64) -> Vec<Request> {
     // Bytes outside of all chunks do not matter here: nothing is fetched for them.
     let bound = match hint.blob.bound(&(0..0)).await {
         Ok(bound) => bound,
@@ -120,28 +132,23 @@ async fn pieces(hint: Hint, merging: u64) -> Vec<Piece> {
     };
     let stored = |&at: &usize| bound.layout.chunk(at).stored.clone();
     let groups = runs::group(bound.layout.covering(&hint.plain).collect(), stored, merging);
-    let piece = |group: Vec<usize>| {
-        let span = runs::span(group.iter().map(stored));
-        let (first, last) = (group.iter().min()?, group.iter().max()?);
-        Some(Piece { blob: hint.blob.clone(), chunks: *first..last + 1, stored: span.end - span.start })
-    };
-    groups.into_iter().filter_map(piece).collect()
+    groups.into_iter().filter_map(|group| Request::of(&hint.blob, group.into_iter())).collect()
 }
 
 /// When the next request may go out.
 #[derive(Debug)]
-struct Pace {
+pub(super) struct Pace {
     rate: u64,
     free: Option<Instant>,
 }
 
 impl Pace {
-    fn new(rate: u64) -> Self {
+    pub(super) fn new(rate: u64) -> Self {
         Self { rate: if rate == 0 { 0 } else { rate.max(MIN_RATE) }, free: None }
     }
 
     /// Books `bytes`; returns when they may be asked for.
-    fn book(&mut self, now: Instant, bytes: u64) -> Instant {
+    pub(super) fn book(&mut self, now: Instant, bytes: u64) -> Instant {
         if self.rate == 0 {
             return now;
         }

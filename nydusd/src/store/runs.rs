@@ -41,6 +41,12 @@ pub(super) fn span(ranges: impl Iterator<Item = Range<u64>>) -> Range<u64> {
     ranges.reduce(|a, b| a.start.min(b.start)..a.end.max(b.end)).unwrap_or(0..0)
 }
 
+/// Returns the part `wanted` of bytes that begin at `start`; less if there is less.
+pub(super) fn slice<'b>(bytes: &'b [u8], start: u64, wanted: &Range<u64>) -> &'b [u8] {
+    let place = |at: u64| usize::try_from(at.saturating_sub(start)).unwrap_or(usize::MAX).min(bytes.len());
+    &bytes[place(wanted.start)..place(wanted.end)]
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use nydus_backend::registry::Progress;
 use nydus_backend::{Avoid, Route, Served, SourceError, Urgency};
 use nydus_rafs::BlobId;
 
@@ -20,6 +21,23 @@ impl From<Route> for Source {
 }
 
 impl Source {
+    /// Returns what all repositories of one registry have in common: a place is named `registry HOST, repository NAME`.
+    pub(super) fn host(&self) -> String {
+        match self {
+            Self::Route(route) => route.place().split(',').next().unwrap_or_default().to_owned(),
+            #[cfg(test)]
+            Self::Fake(_) => String::new(),
+        }
+    }
+
+    pub(super) fn fetches_whole_pieces(&self) -> bool {
+        match self {
+            Self::Route(route) => route.fetches_whole_pieces(),
+            #[cfg(test)]
+            Self::Fake(fake) => fake.whole_pieces,
+        }
+    }
+
     /// Returns the bytes `stored` of `blob`.
     pub(super) async fn read(
         &self,
@@ -27,11 +45,12 @@ impl Source {
         stored: Range<u64>,
         urgency: Urgency,
         avoid: Avoid,
+        progress: Progress<'_>,
     ) -> Result<Served, SourceError> {
         match self {
-            Self::Route(route) => route.read_from(blob, stored, urgency, avoid).await,
+            Self::Route(route) => route.read_with_progress(blob, stored, urgency, avoid, progress).await,
             #[cfg(test)]
-            Self::Fake(fake) => fake.read(blob, stored, urgency, avoid).await,
+            Self::Fake(fake) => fake.read(blob, stored, urgency, avoid, progress).await,
         }
     }
 }

@@ -7,6 +7,7 @@ mod kills;
 mod model;
 mod prefetching;
 mod sharing;
+mod streaming;
 
 use std::ops::Range;
 use std::path::Path;

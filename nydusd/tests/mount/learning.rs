@@ -1,11 +1,17 @@
 //! What one start reads is fetched for the next one before anybody asks.
 
 use nix::sys::signal::Signal;
+use nydusd::api::types::PrefetchMetrics;
+use serde_json::json;
 
-use super::daemon::{Place, can_mount, wait_for};
+use super::daemon::{Daemon, Place, can_mount, wait_for};
 use super::fixture::{describe, differences, file, manifest};
 use super::origin::{Mood, Origin};
 use super::{BUILT, block_on, over};
+
+fn metrics(daemon: &Daemon<'_>) -> PrefetchMetrics {
+    block_on(daemon.client().prefetch_metrics(None)).unwrap()
+}
 
 #[test]
 fn the_next_start_finds_on_its_way_what_the_last_one_read() {
@@ -19,8 +25,9 @@ fn the_next_start_finds_on_its_way_what_the_last_one_read() {
         std::fs::read(place.mnt().join(name)).unwrap();
     }
     let profiles = place.path("cache/profiles");
-    wait_for("the profile", || std::fs::read_dir(&profiles).is_ok_and(|mut files| files.next().is_some()));
-    let list = block_on(daemon.client().learned_files(None)).unwrap();
+    let list = || block_on(daemon.client().learned_files(None)).unwrap();
+    wait_for("the profile", || list()["files"] != json!([]));
+    let (list, first) = (list(), metrics(&daemon));
     let paths: Vec<&str> = list["files"].as_array().unwrap().iter().filter_map(|file| file["path"].as_str()).collect();
     assert!(paths.contains(&"/hard/big1") && paths.contains(&"/sizes/m1"), "{list}");
     let place_of = |path| paths.iter().position(|known| *known == path);
@@ -36,10 +43,10 @@ fn the_next_start_finds_on_its_way_what_the_last_one_read() {
             std::fs::remove_file(path).unwrap();
         }
     }
-    origin.set(Mood::Hold);
-    let _daemon = over(&place, &origin);
-    wait_for("requests that no reader made", || origin.held() > 0);
-    origin.set(Mood::Serve);
+    let daemon = over(&place, &origin);
+    wait_for("chunks that no reader asked for", || {
+        metrics(&daemon).unused_bytes >= first.hit_bytes + first.missed_bytes
+    });
     let found = differences(&describe(&place.mnt()), &manifest("manifest-base.jsonl"), BUILT);
     assert_eq!(found, Vec::<String>::new());
 }
@@ -49,21 +56,68 @@ fn the_first_start_finds_on_its_way_what_the_image_names() {
     if !can_mount() {
         return;
     }
-    let origin = Origin::serve(file("v6-prefetch", "blobs"), Mood::Hold);
-    for (prefetch, is_fetched) in [(serde_json::json!({"enable": false}), false), (serde_json::Value::Null, true)] {
-        let place = Place::new();
+    for (key, value, is_fetched) in [
+        ("fs_prefetch", json!({"enable": false}), false),
+        ("startup_prefetch", json!(false), false),
+        ("startup_prefetch", json!(null), true),
+    ] {
+        let (origin, place) = (Origin::serve(file("v6-prefetch", "blobs"), Mood::Serve), Place::new());
         let mut config = place.config(origin.backend());
-        if !prefetch.is_null() {
-            config["fs_prefetch"] = prefetch;
-        }
+        config[key] = value;
         let daemon = place.start_with(&file("v6-prefetch", "bootstrap"), &config);
         if is_fetched {
-            wait_for("requests that no reader made", || origin.held() > 0);
-            origin.set(Mood::Serve);
+            wait_for("chunks that no reader asked for", || metrics(&daemon).unused_chunks > 0);
         } else {
-            // Its root was looked at meanwhile.
-            assert!(place.mnt().join("small").is_dir() && origin.held() == 0);
+            assert!(place.mnt().join("small").is_dir() && metrics(&daemon) == PrefetchMetrics::default());
+            assert_eq!(origin.requests(), 0, "{key}");
         }
+    }
+}
+
+#[test]
+fn a_table_that_names_the_root_fetches_whole_blobs_only_where_prefetch_is_enabled() {
+    if !can_mount() {
+        return;
+    }
+    for prefetch in [json!(null), json!({"enable": true, "prefetch_all": false})] {
+        let (origin, place) = (Origin::serve(file("v6-prefetch-root", "blobs"), Mood::Serve), Place::new());
+        let mut config = place.config(origin.backend());
+        config["fs_prefetch"] = prefetch.clone();
+        let daemon = place.start_with(&file("v6-prefetch-root", "bootstrap"), &config);
+        if prefetch.is_null() {
+            wait_for("the warm-up", || !origin.lengths().is_empty());
+            assert_eq!((metrics(&daemon).unused_chunks, origin.lengths()), (0, vec![1]));
+        } else {
+            wait_for("chunks that no reader asked for", || metrics(&daemon).unused_chunks > 0);
+        }
+    }
+}
+
+#[test]
+fn a_mount_connects_in_the_background_and_a_lying_profile_costs_nothing() {
+    if !can_mount() {
+        return;
+    }
+    let mut of_another_image = b"shoalprf".to_vec();
+    of_another_image.extend([1u32, 1, 8192].into_iter().flat_map(u32::to_le_bytes));
+    of_another_image.extend((0..8192u64).flat_map(u64::to_le_bytes));
+    of_another_image.extend(crc32c::crc32c(&of_another_image).to_le_bytes());
+    for profile in [of_another_image, vec![0xff; 20 << 20]] {
+        let (origin, place) = (Origin::serve(file("v6-none", "blobs"), Mood::Hold), Place::new());
+        let repository =
+            format!("registry {}, repository library/test", origin.backend()["config"]["host"].as_str().unwrap());
+        let name = nydus_rafs::Algorithm::Sha256.digest(repository.as_bytes()).to_string();
+        let path = place.path("cache/profiles").join(&name[..32]);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(&path, &profile).unwrap();
+        let daemon = over(&place, &origin);
+        wait_for("a request that no reader made", || origin.requests() > 0);
+        origin.set(Mood::Serve);
+        wait_for("its answer", || !origin.lengths().is_empty());
+        assert_eq!(origin.lengths(), [1]);
+        let found = differences(&describe(&place.mnt()), &manifest("manifest-base.jsonl"), BUILT);
+        assert_eq!(found, Vec::<String>::new());
+        wait_for("a true profile in its place", || path.metadata().unwrap().len() != profile.len() as u64);
         drop(daemon);
     }
 }

@@ -1,8 +1,8 @@
 //! A registry of one repository that can hold its answers back, or give wrong ones.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::Router;
@@ -31,6 +31,7 @@ struct Inner {
     mood: watch::Receiver<Mood>,
     requests: Arc<AtomicUsize>,
     held: Arc<AtomicUsize>,
+    lengths: Arc<Mutex<Vec<usize>>>,
 }
 
 /// A registry on a port of its own; it goes with its runtime.
@@ -44,7 +45,8 @@ pub(crate) struct Origin {
 impl Origin {
     pub(crate) fn serve(dir: PathBuf, mood: Mood) -> Self {
         let (sender, receiver) = watch::channel(mood);
-        let inner = Inner { dir, mood: receiver, requests: Arc::default(), held: Arc::default() };
+        let inner =
+            Inner { dir, mood: receiver, requests: Arc::default(), held: Arc::default(), lengths: Arc::default() };
         let mut origin = Self { runtime: None, mood: sender, inner, address: "127.0.0.1:0".to_owned() };
         origin.rise();
         origin
@@ -76,7 +78,12 @@ impl Origin {
         self.inner.requests.load(Ordering::SeqCst)
     }
 
-    /// How many answers are being held back.
+    /// The bytes of each answer so far.
+    pub(crate) fn lengths(&self) -> Vec<usize> {
+        self.inner.lengths.lock().unwrap().clone()
+    }
+
+    /// How many answers are being held back, without those to the one byte with which a mount warms up.
     pub(crate) fn held(&self) -> usize {
         self.inner.held.load(Ordering::SeqCst)
     }
@@ -94,9 +101,10 @@ async fn answer(State(inner): State<Inner>, request: Request) -> Response {
     };
     let mut mood = inner.mood.clone();
     if *mood.borrow_and_update() == Mood::Hold {
-        inner.held.fetch_add(1, Ordering::SeqCst);
+        let count = usize::from(request.headers().get(header::RANGE).is_none_or(|range| range != "bytes=0-0"));
+        inner.held.fetch_add(count, Ordering::SeqCst);
         let _ = mood.wait_for(|mood| *mood != Mood::Hold).await;
-        inner.held.fetch_sub(1, Ordering::SeqCst);
+        inner.held.fetch_sub(count, Ordering::SeqCst);
     }
     let Ok(mut blob) = tokio::fs::read(inner.dir.join(id)).await else {
         return status(StatusCode::NOT_FOUND);
@@ -115,6 +123,7 @@ async fn answer(State(inner): State<Inner>, request: Request) -> Response {
     };
     let head = request.method() == Method::HEAD;
     let part = if head { Vec::new() } else { blob[first..=last].to_vec() };
+    inner.lengths.lock().unwrap().push(part.len());
     let response = Response::builder().header("content-type", "application/octet-stream");
     match range {
         Some(_) => response

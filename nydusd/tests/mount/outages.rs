@@ -12,13 +12,13 @@ use super::readers::{How, reader};
 use super::{BUILT, block_on, over};
 
 #[test]
-fn a_mount_opens_no_connection_and_metadata_needs_none() {
+fn a_mount_and_its_metadata_wait_for_no_registry() {
     if !can_mount() {
         return;
     }
     // With a chunk table in the bootstrap, and with one in the blob, which the first read fetches.
     for (variant, path) in [("v6-none", "sizes/m1"), ("v6-zran", "sizes/m1"), ("v6-batch", "sizes/m1")] {
-        let origin = Origin::serve(file(variant, "blobs"), Mood::Serve);
+        let origin = Origin::serve(file(variant, "blobs"), Mood::Hold);
         let place = Place::new();
         let _daemon = place.start_with(&file(variant, "bootstrap"), &place.config(origin.backend()));
         let mut seen = 0;
@@ -33,9 +33,10 @@ fn a_mount_opens_no_connection_and_metadata_needs_none() {
             }
         }
         assert!(seen > 100, "{variant}: {seen}");
-        assert_eq!(origin.requests(), 0, "{variant}");
+        assert_eq!(origin.held(), 0, "{variant}");
+        origin.set(Mood::Serve);
         std::fs::read(place.mnt().join(path)).unwrap();
-        assert!(origin.requests() > 0, "{variant}");
+        assert!(origin.lengths().iter().any(|length| *length > 1), "{variant}");
     }
 }
 

@@ -343,7 +343,7 @@ async fn a_caller_whose_authority_is_the_path_of_the_socket_is_answered() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_asks_the_registry_until_something_is_read() {
+async fn without_prefetch_the_registry_is_not_asked_until_something_is_read() {
     let Some(nydusd) = bed::nydusd() else { return };
     let Some(golden) = Golden::unpack() else { return };
     // It accepts and never answers.
@@ -359,7 +359,7 @@ async fn nobody_asks_the_registry_until_something_is_read() {
         }
     });
     let template = r#"{"device":{"backend":{"type":"registry","config":{"scheme":"http"}},
-        "cache":{"type":"blobcache","config":{}}},"mode":"direct","read_deadline":5}"#;
+        "cache":{"type":"blobcache","config":{}}},"mode":"direct","read_deadline":5,"startup_prefetch":false}"#;
     let mut bed = Bed::new(&nydusd, template, &[]).await;
     let reference = format!("{host}/team/golden:1");
     let named = [("containerd.io/snapshot/cri.image-ref", reference.as_str())];

@@ -10,6 +10,7 @@ use super::{Answer, Refusal};
 use crate::api::types::{BackendMetrics, CacheMetrics};
 use crate::daemon::Daemon;
 use crate::instance::{Instance, learned_files};
+use crate::store::prefetch_metrics;
 
 /// What a request of each latency class took at most, in milliseconds.
 const BOUNDS: [u64; 8] = [1, 20, 50, 100, 500, 1_000, 2_000, 5_000];
@@ -54,6 +55,10 @@ pub(super) async fn profile(daemon: &Daemon, id: Option<&str>) -> Result<Answer,
     let listed = tokio::task::spawn_blocking(move || learned_files(&instance)).await;
     let files = listed.map_err(|error| failed(error.to_string()))?.map_err(|error| failed(error.to_string()))?;
     Answer::json(&files)
+}
+
+pub(super) fn prefetch(daemon: &Daemon, id: Option<&str>) -> Result<Answer, Refusal> {
+    Answer::json(&prefetch_metrics(mounted_at(daemon, "PrefetchMetrics", id)?.blobs()))
 }
 
 pub(super) fn backend(daemon: &Daemon, id: Option<&str>) -> Result<Answer, Refusal> {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use clap::error::ErrorKind;
 use clap::{CommandFactory as _, Parser, Subcommand, ValueEnum};
-use nydusd::api::types::{BackendMetrics, CacheMetrics, DaemonInfo, FsMetrics, MountRequest};
+use nydusd::api::types::{BackendMetrics, CacheMetrics, DaemonInfo, FsMetrics, MountRequest, PrefetchMetrics};
 use nydusd::api::{Client, ClientError};
 use nydusd::build;
 use nydusd::failover::HolderClient;
@@ -111,6 +111,7 @@ enum Category {
     Backend,
     Cache,
     Fsstats,
+    Prefetch,
 }
 
 impl Cli {
@@ -229,6 +230,10 @@ async fn metrics(client: &Client, category: Category, id: &str, raw: bool) -> an
             let metrics = cache_metrics(client, id).await?;
             if raw { json(&metrics)? } else { cache(&metrics) }
         }
+        Category::Prefetch => {
+            let metrics = client.prefetch_metrics(Some(id)).await?;
+            if raw { json(&metrics)? } else { prefetch(&metrics) }
+        }
         Category::Fsstats => {
             let metrics = client.fs_metrics(Some(id)).await?;
             if raw { json(&metrics)? } else { filesystem(&metrics) }
@@ -316,6 +321,15 @@ fn backend(metrics: &BackendMetrics) -> String {
     row(&mut out, "Request Count:", counts);
     out.truncate(out.trim_end().len());
     out
+}
+
+fn prefetch(metrics: &PrefetchMetrics) -> String {
+    let rows = [
+        ("Prefetched and Read:", metrics.hit_chunks, metrics.hit_bytes),
+        ("Prefetched, Unused:", metrics.unused_chunks, metrics.unused_bytes),
+        ("Fetched on Demand:", metrics.missed_chunks, metrics.missed_bytes),
+    ];
+    rows.map(|(name, chunks, bytes)| format!("{name:<28}{chunks} chunks, {} KB", bytes / 1024)).join("\n")
 }
 
 fn cache(metrics: &CacheMetrics) -> String {

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use nydus_backend::registry::Progress;
 use nydus_backend::{Avoid, Served, SourceError, Urgency};
 use nydus_rafs::BlobId;
 use tokio::sync::Semaphore;
@@ -26,6 +27,10 @@ pub(crate) enum Fault {
     Slow,
     /// No answer comes.
     Hang,
+    /// The last byte never comes.
+    Stall,
+    /// A first attempt shows wrong bytes and breaks off; the second is right.
+    WrongAttempt,
 }
 
 /// One request that was made.
@@ -46,6 +51,7 @@ pub(crate) struct Fake {
     pub(crate) gate: Option<Semaphore>,
     /// Every answer had to pass over all that comes before it.
     pub(crate) ignores_ranges: bool,
+    pub(crate) whole_pieces: bool,
     pub(crate) under_way: AtomicU64,
 }
 
@@ -56,6 +62,7 @@ impl Fake {
         stored: Range<u64>,
         urgency: Urgency,
         avoid: Avoid,
+        progress: Progress<'_>,
     ) -> Result<Served, SourceError> {
         self.requests.lock().unwrap().push(Request { stored: stored.clone(), urgency, avoid });
         self.under_way.fetch_add(1, Ordering::SeqCst);
@@ -83,7 +90,17 @@ impl Fake {
                 given
             }
             Fault::Hang => std::future::pending().await,
+            Fault::Stall => {
+                progress(&given[..given.len() - 1]);
+                std::future::pending().await
+            }
+            Fault::WrongAttempt => {
+                progress(&vec![0x55; given.len() - 1]);
+                given
+            }
         };
+        progress(&bytes[..bytes.len() / 2]);
+        progress(&bytes);
         let ignores_ranges = self.ignores_ranges;
         Ok(Served { bytes, source: "fake".into(), from_mirror: avoid == Avoid::Nothing, ignores_ranges })
     }

@@ -6,13 +6,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::fake::{Fake, Fault};
 use super::*;
-use crate::store::{Hint, PrefetchOptions, Through, hasten, prefetch};
+use crate::store::{Hint, PrefetchOptions, prefetch};
 
-fn large() -> Sample {
+pub(super) fn large() -> Sample {
     Sample::new(11, &[100_000; 30])
 }
 
-fn of(lab: &Lab, urgency: Urgency) -> Vec<Range<u64>> {
+pub(super) fn of(lab: &Lab, urgency: Urgency) -> Vec<Range<u64>> {
     let requests = lab.fake.requests.lock().unwrap();
     requests.iter().filter(|request| request.urgency == urgency).map(|request| request.stored.clone()).collect()
 }
@@ -92,33 +92,6 @@ fn hints_are_followed_in_order_in_bounded_requests_and_counted_apart() {
     assert_eq!(blob.counters().prefetch_chunks.get(), 17);
     assert_eq!((blob.counters().reads.get(), blob.counters().demand_requests.get()), (0, 0));
     assert!(blob.counters().prefetch_ended.get() >= blob.counters().prefetch_began.get());
-}
-
-#[test]
-fn what_a_start_will_want_is_asked_for_in_its_order_and_neighbours_share_a_request() {
-    let dir = tempfile::tempdir().unwrap();
-    let (lab, sample) = (Lab::new(dir.path(), exact(), Fake::default()), large());
-    let blob = lab.open(&sample);
-    let wanted = [20, 3, 25, 2, 4].map(|at| (blob.clone(), at)).to_vec();
-    lab.runtime().block_on(hasten(wanted, Through::Registry, CancellationToken::new()));
-    let span =
-        |chunks: Range<usize>| sample.chunks[chunks.start].stored.start..sample.chunks[chunks.end - 1].stored.end;
-    assert_eq!(of(&lab, Urgency::Prefetch), [span(20..21), span(2..5), span(25..26)]);
-    let ready = |at: &usize| blob.ready(sample.chunks[*at].plain.clone());
-    assert_eq!((0..30).filter(ready).collect::<Vec<_>>(), [2, 3, 4, 20, 25]);
-}
-
-#[test]
-fn what_lies_in_one_piece_of_a_mirror_is_one_request() {
-    let dir = tempfile::tempdir().unwrap();
-    let (lab, sample) = (Lab::new(dir.path(), exact(), Fake::default()), large());
-    let blob = lab.open(&sample);
-    let piece = |at: usize| sample.chunks[at].stored.start >> 20;
-    let wanted = [20, 3, 25, 2].map(|at| (blob.clone(), at)).to_vec();
-    lab.runtime().block_on(hasten(wanted.clone(), Through::Mirror, CancellationToken::new()));
-    let pieces: std::collections::BTreeSet<u64> = wanted.iter().map(|(_, at)| piece(*at)).collect();
-    assert_eq!(of(&lab, Urgency::Prefetch).len(), pieces.len());
-    assert!(wanted.iter().all(|(_, at)| blob.ready(sample.chunks[*at].plain.clone())));
 }
 
 #[test]

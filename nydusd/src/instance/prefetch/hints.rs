@@ -1,0 +1,86 @@
+//! Everything that is to be prefetched, without the limits of a start. Directories stand for all files in them; a file with several
+//! names is taken once.
+
+use std::collections::HashSet;
+use std::ops::Range;
+use std::sync::Arc;
+
+use nydus_rafs::blob::format::features;
+use nydus_rafs::{BlobInfo, FormatError, Ino, Kind};
+
+use crate::instance::Instance;
+use crate::store::Hint;
+
+/// Deepest directory that is followed: no path is longer than 4,096 bytes.
+const DEEPEST: usize = 2048;
+
+/// Lists the optimized blob, the files `named`, and whole blobs if the configuration asks for them.
+pub(super) fn of(instance: &Instance, named: &[Ino]) -> Result<Vec<Hint>, FormatError> {
+    let (root, wanted) = (instance.bootstrap.root(), instance.spec.config.rafs.prefetch);
+    let everything = wanted.enable && named == [root];
+    let also = wanted.prefetch_all && !named.contains(&root);
+    let mut plan = Plan { instance, seen: HashSet::new(), hints: Vec::new() };
+    plan.blobs(|info| info.has(features::PREFETCH_BLOB));
+    for ino in named.iter().filter(|&&ino| everything || ino != root) {
+        plan.add(*ino, 0)?;
+    }
+    if everything || also {
+        plan.blobs(|_| true);
+    }
+    Ok(plan.hints)
+}
+
+struct Plan<'a> {
+    instance: &'a Instance,
+    seen: HashSet<Ino>,
+    hints: Vec<Hint>,
+}
+
+impl Plan<'_> {
+    fn add(&mut self, ino: Ino, depth: usize) -> Result<(), FormatError> {
+        if self.instance.stop.is_cancelled() || depth > DEEPEST || !self.seen.insert(ino) {
+            return Ok(());
+        }
+        let bootstrap = &self.instance.bootstrap;
+        let attr = bootstrap.attr(ino)?;
+        match attr.kind {
+            Kind::Regular => {
+                for extent in bootstrap.extents(ino, 0..attr.size)? {
+                    let extent = extent?;
+                    self.hint(extent.blob, extent.plain);
+                }
+                Ok(())
+            }
+            Kind::Directory => {
+                for entry in bootstrap.entries(ino, 0)? {
+                    let entry = entry?;
+                    if !matches!(entry.name.as_encoded_bytes(), b"." | b"..") {
+                        self.add(entry.ino, depth + 1)?;
+                    }
+                }
+                Ok(())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Adds these blobs from their beginning to their end.
+    fn blobs(&mut self, which: impl Fn(&BlobInfo) -> bool) {
+        for (index, _) in (0u16..).zip(self.instance.bootstrap.blobs()).filter(|(_, info)| which(info)) {
+            // What the bootstrap does not refer to need not be here: only chunks of this image are fetched.
+            if let Ok(chunks) = self.instance.bootstrap.chunks(index) {
+                for chunk in chunks.all() {
+                    self.hint(index, chunk.plain.clone());
+                }
+            }
+        }
+    }
+
+    fn hint(&mut self, blob: u16, plain: Range<u64>) {
+        let Some(blob) = self.instance.blob(blob) else { return };
+        match self.hints.last_mut() {
+            Some(last) if Arc::ptr_eq(&last.blob, blob) && last.plain.end == plain.start => last.plain.end = plain.end,
+            _ => self.hints.push(Hint { blob: blob.clone(), plain }),
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! An image's chunks bound to a cache file, and how bytes are copied out of it.
+
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::cache::Cache;
+use super::claim::State;
+use super::fill::{Got, left_behind};
+use super::layout::{self, Layout};
+use super::runs;
+
+/// The image's chunks and the cache that it shares.
+#[derive(Debug, Clone)]
+pub(super) struct Bound {
+    pub(super) cache: Arc<Cache>,
+    pub(super) layout: Arc<Layout>,
+}
+
+impl Bound {
+    /// Returns whether nobody needs to fetch the chunk at position `at`, or somebody does.
+    pub(super) fn readable_or_claimed(&self, at: usize) -> bool {
+        matches!(self.layout.slot(at).state(), State::Ready | State::Claimed)
+    }
+
+    /// Returns the stored bytes from the first to the last of the chunks at these positions.
+    pub(super) fn span(&self, at: impl Iterator<Item = usize>) -> Range<u64> {
+        runs::span(at.map(|at| self.layout.chunk(at).stored.clone()))
+    }
+
+    /// Groups the chunks that are still to be fetched into requests of at most `max` stored bytes.
+    pub(super) fn missing_groups(&self, wanted: Range<usize>, max: u64) -> Vec<Vec<usize>> {
+        let missing = wanted.filter(|&at| !self.readable_or_claimed(at)).collect();
+        runs::group(missing, |&at| self.layout.chunk(at).stored.clone(), max)
+    }
+
+    /// Fills `buf` from the cache file if all of `plain` is there; returns whether it did.
+    pub(super) fn serve(&self, buf: &mut [u8], plain: &Range<u64>) -> bool {
+        let losses = self.cache.losses();
+        self.layout.ready(plain)
+            && self.copy(buf, plain, self.layout.covering(plain), &Got::new()).is_ok()
+            && self.believed(losses)
+            && self.doubtful(buf, plain, self.layout.covering(plain), &Got::new()).is_empty()
+    }
+
+    /// Returns the chunks of which the cache file gave zeros that it should not have given. A device that fails need
+    /// not say so: a loop device whose file was cut gives zeros where others give errors. So zeros are only believed
+    /// of a chunk that matches its digest with them.
+    pub(super) fn doubtful(&self, buf: &mut [u8], plain: &Range<u64>, at: Range<usize>, got: &Got) -> Vec<usize> {
+        let zeros = |at: &usize| {
+            let chunk = self.layout.chunk(*at);
+            let (start, end) = (chunk.plain.start.max(plain.start), chunk.plain.end.min(plain.end));
+            !got.contains_key(at)
+                && chunk.digest.is_some()
+                && has_empty_block(part(buf, plain, start..end), start)
+                && left_behind(&self.cache, chunk).is_none()
+        };
+        at.filter(zeros).collect()
+    }
+
+    /// Returns whether what was read from the cache file since it had seen `losses` is what we wrote there.
+    pub(super) fn believed(&self, losses: u64) -> bool {
+        self.cache.intact() && self.cache.losses() == losses
+    }
+
+    /// Fills `buf` with `plain` from `got` and from the cache file; the error names the chunk that could not be read.
+    /// Bytes in no chunk are zeros, whatever the file holds there.
+    pub(super) fn copy(
+        &self,
+        buf: &mut [u8],
+        plain: &Range<u64>,
+        at: Range<usize>,
+        got: &Got,
+    ) -> Result<(), (usize, io::Error)> {
+        let mut done = plain.start;
+        let mut at = at.peekable();
+        // Bytes that follow each other in the file are read at once.
+        while let Some(first) = at.next() {
+            let chunk = self.layout.chunk(first);
+            let (start, mut end) = (chunk.plain.start.max(plain.start), chunk.plain.end.min(plain.end));
+            part(buf, plain, done..start).fill(0);
+            if let Some(bytes) = got.get(&first) {
+                let from = place(start - chunk.plain.start);
+                let into = part(buf, plain, start..end);
+                into.copy_from_slice(&bytes[from..from + into.len()]);
+            } else {
+                while let Some(next) =
+                    at.next_if(|&next| self.layout.chunk(next).plain.start == end && !got.contains_key(&next))
+                {
+                    end = self.layout.chunk(next).plain.end.min(plain.end);
+                }
+                let file = self.cache.file().ok_or_else(|| (first, io::ErrorKind::NotFound.into()))?;
+                file.read(part(buf, plain, start..end), start).map_err(|error| (first, error))?;
+            }
+            done = end;
+        }
+        part(buf, plain, done..plain.end).fill(0);
+        Ok(())
+    }
+}
+
+/// Returns whether `bytes`, which lie at `start`, hold a whole block of zeros; where they hold no whole block, whether they
+/// are nothing but zeros.
+fn has_empty_block(bytes: &[u8], start: u64) -> bool {
+    let first = place(start.next_multiple_of(layout::BLOCK) - start);
+    let empty = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);
+    match bytes.get(first..) {
+        Some(blocks) if blocks.len() >= place(layout::BLOCK) => blocks.chunks_exact(place(layout::BLOCK)).any(empty),
+        _ => empty(bytes),
+    }
+}
+
+fn place(at: u64) -> usize {
+    // Differences within one buffer or one chunk fit.
+    usize::try_from(at).unwrap_or(usize::MAX)
+}
+
+/// Returns the part of `buf`, which holds `plain`, that holds `wanted`.
+fn part<'b>(buf: &'b mut [u8], plain: &Range<u64>, wanted: Range<u64>) -> &'b mut [u8] {
+    &mut buf[place(wanted.start - plain.start)..place(wanted.end - plain.start)]
+}

@@ -1,0 +1,71 @@
+//! The chunks that a start is expected to read, and where its readers have departed from that.
+
+use std::collections::HashMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use nydus_rafs::Chunk;
+use tokio_util::sync::CancellationToken;
+
+use crate::profile::{self, Name};
+
+/// After so many misses that it did not expect, a forecast is worth less than read-ahead. A well predicted start of Python has
+/// half as many, and is slower if read-ahead goes first.
+const POOR: usize = 32;
+
+/// What readers and the streaming of one image know of each other.
+#[derive(Debug, Default)]
+pub(crate) struct Forecast {
+    state: Mutex<State>,
+    incomplete: CancellationToken,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The number of the request that brings each chunk.
+    requests: HashMap<Name, usize>,
+    /// The request whose chunk a reader has missed last.
+    missed: Option<usize>,
+    unexpected: usize,
+}
+
+impl Forecast {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Says which request brings which chunk; none at the end.
+    pub(super) fn expect(&self, requests: HashMap<Name, usize>) {
+        *self.state() = State { requests, ..State::default() };
+    }
+
+    /// A reader has missed these chunks. Returns whether one was expected: then what comes next need not be guessed.
+    pub(super) fn missed(&self, chunks: &[Chunk]) -> bool {
+        let mut state = self.state();
+        let mut names = chunks.iter().filter_map(|chunk| chunk.digest.as_ref().map(profile::name));
+        let request = names.find_map(|name| state.requests.get(&name).copied());
+        match request {
+            Some(_) => state.missed = request,
+            None => {
+                state.unexpected += 1;
+                self.incomplete.cancel();
+            }
+        }
+        request.is_some()
+    }
+
+    /// Returns whether what is being streamed has failed to expect many reads.
+    pub(super) fn is_poor(&self) -> bool {
+        let state = self.state();
+        !state.requests.is_empty() && state.unexpected >= POOR
+    }
+
+    /// Returns the request that a reader has needed since the last call.
+    pub(super) fn take_missed(&self) -> Option<usize> {
+        self.state().missed.take()
+    }
+
+    /// Returns once a reader has missed a chunk that was not expected.
+    pub(crate) async fn proves_incomplete(&self) {
+        self.incomplete.cancelled().await;
+    }
+}

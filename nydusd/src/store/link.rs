@@ -1,0 +1,260 @@
+//! How much of the link to a registry the requests ahead of readers may use, and in which order.
+//!
+//! Requests of readers never wait here. All others take a [`Grant`] for their bytes and give it back as these arrive. A request is sent
+//! only if all outstanding bytes then stay within the limit, or if there are none:
+//!
+//! | when | limit |
+//! | --- | --- |
+//! | a reader waits | [`CONTENDED`] |
+//! | a reader has waited just now, or the request is for a start | twice what the link delivers in a round trip |
+//! | otherwise | [`OPEN`] |
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+const CONTENDED: u64 = 1 << 20;
+/// Also bounds the bytes that have arrived and are still to be decoded.
+const OPEN: u64 = 16 << 20;
+/// Stored bytes of one request while readers compete: with several within the limit, the link does not idle for a round trip between them.
+pub(super) const SMALL_REQUEST: u64 = CONTENDED / 2;
+/// Over HTTP/1.1 each request needs a connection.
+pub(super) const MOST_REQUESTS: usize = 32;
+/// A reader that has waited is likely to wait again within this time.
+const RECENTLY: Duration = Duration::from_millis(250);
+
+/// What a request is for; the first goes first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Purpose {
+    /// Read-ahead for a start that goes another way than expected.
+    OffForecast,
+    /// Chunks that a start is expected to read.
+    Startup,
+    /// Chunks after those that were read.
+    ReadAhead,
+    /// Files and blobs that are prefetched.
+    Bulk,
+}
+
+/// The link to one registry, shared by its images.
+#[derive(Debug, Default)]
+pub(super) struct Link(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    queue: BTreeMap<(Purpose, u64), (u64, oneshot::Sender<Grant>)>,
+    tickets: u64,
+    readers: usize,
+    last_wait: Option<Instant>,
+    requests: usize,
+    /// Bytes of all grants.
+    granted: u64,
+    /// Those of them that have not arrived.
+    outstanding: u64,
+    /// All bytes that ever arrived.
+    delivered: u64,
+    /// Bytes per second: the best of the last requests.
+    rate: f64,
+    /// Seconds to the first byte while little is outstanding, smoothed.
+    latency: f64,
+}
+
+/// The right to have bytes on the way.
+#[derive(Debug)]
+pub(super) struct Grant {
+    link: Arc<Link>,
+    bytes: u64,
+    /// Changed under the link's lock.
+    outstanding: AtomicU64,
+    since: Instant,
+    delivered_before: u64,
+    /// Behind a long queue the time to the first byte would measure the queue, and the limit would feed itself.
+    measures_latency: bool,
+}
+
+/// A reader that waits.
+#[derive(Debug)]
+#[must_use = "a reader waits as long as this lives"]
+pub(super) struct Waiting<'l>(&'l Arc<Link>);
+
+impl Link {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Counts a reader until the value returned is dropped.
+    pub(super) fn wait(self: &Arc<Self>) -> Waiting<'_> {
+        self.state().readers += 1;
+        Waiting(self)
+    }
+
+    /// Returns whether readers wait, or have just now.
+    pub(super) fn is_contended(&self) -> bool {
+        self.state().is_contended()
+    }
+
+    /// Waits until a request for so many bytes may be sent.
+    pub(super) async fn admit(self: &Arc<Self>, purpose: Purpose, bytes: u64) -> Grant {
+        let (sender, granted) = oneshot::channel();
+        self.change(|state| {
+            state.tickets += 1;
+            state.queue.insert((purpose, state.tickets), (bytes, sender));
+        });
+        granted.await.expect("the queue keeps the sender for as long as the receiver lives")
+    }
+
+    /// Changes the state, and admits the requests that fit then.
+    fn change(self: &Arc<Self>, change: impl FnOnce(&mut State)) {
+        let mut state = self.state();
+        change(&mut state);
+        let mut admitted = Vec::new();
+        while let Some((bytes, sender)) = state.next() {
+            let grant = Grant {
+                link: self.clone(),
+                bytes,
+                outstanding: AtomicU64::new(bytes),
+                since: Instant::now(),
+                delivered_before: state.delivered,
+                measures_latency: state.outstanding <= SMALL_REQUEST,
+            };
+            state.requests += 1;
+            state.granted += bytes;
+            state.outstanding += bytes;
+            admitted.push((sender, grant));
+        }
+        drop(state);
+        // The grant of a request that was cancelled meanwhile is dropped, which takes the lock.
+        admitted.into_iter().for_each(|(sender, grant)| drop(sender.send(grant)));
+    }
+}
+
+impl State {
+    fn is_contended(&self) -> bool {
+        self.readers > 0 || self.last_wait.is_some_and(|at| at.elapsed() < RECENTLY)
+    }
+
+    fn limit(&self, purpose: Purpose) -> u64 {
+        if self.readers > 0 {
+            CONTENDED
+        } else if purpose == Purpose::Startup || self.is_contended() {
+            ((2.0 * self.rate * self.latency) as u64).clamp(CONTENDED, OPEN)
+        } else {
+            OPEN
+        }
+    }
+
+    /// Takes the first request off the queue if it fits.
+    fn next(&mut self) -> Option<(u64, oneshot::Sender<Grant>)> {
+        while let Some(cancelled) = self.queue.first_entry().filter(|first| first.get().1.is_closed()) {
+            cancelled.remove();
+        }
+        let ((purpose, _), (bytes, _)) = self.queue.first_key_value()?;
+        let fits = self.outstanding == 0 || self.outstanding + bytes <= self.limit(*purpose);
+        let has_room = self.requests < MOST_REQUESTS && self.granted < OPEN;
+        (fits && has_room).then(|| self.queue.pop_first()).flatten().map(|(_, request)| request)
+    }
+}
+
+impl Grant {
+    /// Gives back bytes that have arrived.
+    pub(super) fn arrived(&self, bytes: u64) {
+        self.link.change(|state| {
+            let (before, seconds) = (self.outstanding.load(Ordering::Relaxed), self.since.elapsed().as_secs_f64());
+            let bytes = bytes.min(before);
+            self.outstanding.store(before - bytes, Ordering::Relaxed);
+            state.outstanding -= bytes;
+            state.delivered += bytes;
+            if before == self.bytes && self.measures_latency {
+                state.latency += (seconds - state.latency) / 4.0;
+            }
+            if bytes > 0 && bytes == before {
+                // An answer from a mirror's cache is no measure of the link.
+                let seconds = seconds.max(state.latency).max(1e-3);
+                state.rate = ((state.delivered - self.delivered_before) as f64 / seconds).max(state.rate * 0.9);
+            }
+        });
+    }
+}
+
+impl Drop for Grant {
+    fn drop(&mut self) {
+        self.link.change(|state| {
+            state.requests -= 1;
+            state.granted -= self.bytes;
+            state.outstanding -= self.outstanding.load(Ordering::Relaxed);
+        });
+    }
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.0.change(|state| {
+            state.readers -= 1;
+            state.last_wait = Some(Instant::now());
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    const QUARTER: u64 = CONTENDED / 4;
+
+    fn all_that_fit(link: &Arc<Link>, purpose: Purpose, bytes: u64) -> Vec<Grant> {
+        std::iter::from_fn(|| link.admit(purpose, bytes).now_or_never()).collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_mebibyte_is_on_the_way_while_a_reader_waits() {
+        let link = Arc::<Link>::default();
+        let reader = link.wait();
+        let grants = all_that_fit(&link, Purpose::Bulk, QUARTER);
+        assert_eq!(grants.len(), 4);
+        grants[0].arrived(QUARTER / 2);
+        assert!(all_that_fit(&link, Purpose::Bulk, QUARTER).is_empty());
+        grants[1].arrived(QUARTER / 2);
+        assert_eq!(all_that_fit(&link, Purpose::Bulk, QUARTER).len(), 1);
+        drop((grants, reader));
+        assert_eq!(all_that_fit(&link, Purpose::Bulk, 3 * CONTENDED).len(), 1, "a larger chunk goes alone");
+        tokio::time::advance(RECENTLY).await;
+        assert_eq!(all_that_fit(&link, Purpose::Bulk, CONTENDED).len(), 16);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_start_overtakes_prefetch() {
+        let link = Arc::<Link>::default();
+        let _reader = link.wait();
+        let first = link.admit(Purpose::Bulk, CONTENDED).await;
+        let [mut bulk, mut startup] =
+            [Purpose::Bulk, Purpose::Startup].map(|purpose| Box::pin(link.admit(purpose, CONTENDED)));
+        assert!((&mut bulk).now_or_never().is_none() && (&mut startup).now_or_never().is_none());
+        drop(first);
+        assert!((&mut bulk).now_or_never().is_none());
+        assert!(startup.now_or_never().is_some());
+        assert!(bulk.now_or_never().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_start_fills_a_long_fast_link_and_does_not_flood_a_slow_one() {
+        for (transfer_millis, requests) in [(0, 32), (100, 2)] {
+            let link = Arc::<Link>::default();
+            for _ in 0..10 {
+                let grants = all_that_fit(&link, Purpose::Startup, SMALL_REQUEST);
+                tokio::time::advance(Duration::from_millis(50)).await;
+                for grant in grants {
+                    grant.arrived(1);
+                    tokio::time::advance(Duration::from_millis(transfer_millis)).await;
+                    grant.arrived(SMALL_REQUEST);
+                }
+            }
+            assert_eq!(all_that_fit(&link, Purpose::Startup, SMALL_REQUEST).len(), requests);
+        }
+    }
+}

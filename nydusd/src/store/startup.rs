@@ -1,0 +1,147 @@
+//! Streams the chunks that a start is expected to read, in the order in which it will.
+//!
+//! Neighbours that are wanted at about the same time share a request. Where a reader overtakes the stream, the stream continues at the
+//! reader's place and brings what it skipped at the end.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::stream::{self, StreamExt};
+use tokio::time::Instant;
+
+use super::blob::Blob;
+use super::first_reads::MOST_BYTES;
+use super::forecast::Forecast;
+use super::link::{Grant, MOST_REQUESTS, Purpose, SMALL_REQUEST};
+use super::prefetch::{Failures, Pace, Request};
+use super::runs;
+use crate::profile::{self, Name};
+
+/// Stored bytes of the first and of later windows, within which neighbours share requests: what is wanted first is not to wait for
+/// much else.
+const WINDOW: (u64, u64) = (1 << 20, 16 << 20);
+/// Unneeded KiB between two chunks of one request: the first of these is taken that adds at most [`OVERHEAD_PERCENT`] to the bytes. A request
+/// costs a registry as much time as some 100 KB cost a link of 200 Mbit/s (distribution 2.8).
+const GAPS: [u64; 7] = [256, 192, 128, 96, 64, 48, 32];
+const OVERHEAD_PERCENT: u64 = 15;
+/// After so long no start waits for what it was prepared for.
+const LONGEST: Duration = Duration::from_secs(60);
+/// Bytes of a piece of a mirror.
+pub(super) const PIECE: u64 = 1 << 20;
+/// What the first request for a piece counts at least where the mirror fetches all of it. A cluster needs several pieces on the way,
+/// because each passes two links.
+const WHOLE_PIECE_COST: u64 = PIECE / 4;
+
+/// Fetches chunks, given by blob and position, in this order, at `rate` bytes per second at most (0: no limit).
+pub(crate) async fn stream_startup(wanted: Vec<(Arc<Blob>, usize)>, forecast: &Forecast, rate: u64) {
+    let requests = plan(&wanted, MOST_BYTES);
+    forecast.expect(names(&requests));
+    let failures = &Failures::default();
+    let requests = requests.into_iter().enumerate().collect();
+    let queue = Queue { requests, position: 0, pieces: HashSet::new(), pace: Pace::new(rate) };
+    let admitted = stream::unfold(queue, |mut queue| async move {
+        if failures.are_too_many().await {
+            return None;
+        }
+        queue.next(forecast).await.map(|next| (next, queue))
+    });
+    let work = admitted.for_each_concurrent(MOST_REQUESTS, |(Request { blob, chunks, .. }, grant)| async move {
+        let Some(bound) = blob.bound_now() else { return };
+        let outcome = blob.request_ahead(bound, chunks.collect(), Some(grant)).await;
+        failures.note(&blob, outcome).await;
+    });
+    if tokio::time::timeout(LONGEST, work).await.is_err() {
+        tracing::debug!(after = ?LONGEST, "start-up prefetch timed out");
+    }
+    forecast.expect(HashMap::new());
+}
+
+/// The requests that are still to be sent.
+struct Queue {
+    requests: BTreeMap<usize, Request>,
+    position: usize,
+    /// The mirror's pieces that were asked for, by the blob's address.
+    pieces: HashSet<(usize, u64)>,
+    pace: Pace,
+}
+
+impl Queue {
+    /// Returns the next request when it may be sent.
+    async fn next(&mut self, forecast: &Forecast) -> Option<(Request, Grant)> {
+        loop {
+            if let Some(missed) = forecast.take_missed().filter(|missed| self.requests.contains_key(missed)) {
+                self.position = missed;
+            }
+            self.position = *self.requests.range(self.position..).chain(&self.requests).next()?.0;
+            let request = self.requests.remove(&self.position)?;
+            let (blob, bound) = (&request.blob, request.blob.bound_now()?);
+            let span = bound.span(request.chunks.clone().filter(|&at| !bound.readable_or_claimed(at)));
+            if span.is_empty() {
+                continue;
+            }
+            let bytes = span.end - span.start;
+            let due = self.pace.book(Instant::now(), bytes);
+            if due > Instant::now() {
+                tokio::time::sleep_until(due).await;
+            }
+            let is_new = self.pieces.insert((Arc::as_ptr(blob).addr(), span.start / PIECE));
+            let cost = if is_new && blob.source().fetches_whole_pieces() { bytes.max(WHOLE_PIECE_COST) } else { bytes };
+            let grant = blob.link().admit(Purpose::Startup, cost).await;
+            return Some((request, grant));
+        }
+    }
+}
+
+/// Returns the number of the first request that brings each chunk.
+fn names(requests: &[Request]) -> HashMap<Name, usize> {
+    let mut names = HashMap::new();
+    for (number, Request { blob, chunks, .. }) in requests.iter().enumerate().rev() {
+        let chunks = blob.bound_now().map_or(&[][..], |bound| &bound.layout.chunks()[chunks.clone()]);
+        names.extend(chunks.iter().filter_map(|chunk| Some((profile::name(chunk.digest.as_ref()?), number))));
+    }
+    names
+}
+
+/// Turns chunks into requests, the most urgent first, of `cap` stored bytes in all.
+pub(super) fn plan(wanted: &[(Arc<Blob>, usize)], cap: u64) -> Vec<Request> {
+    let bytes = |requests: &[Request]| requests.iter().map(|request| request.stored).sum::<u64>();
+    let most = bytes(&join(wanted, 0)) / 100 * (100 + OVERHEAD_PERCENT);
+    let requests = GAPS.iter().map(|gap| join(wanted, gap << 10)).find(|requests| bytes(requests) <= most);
+    let (mut requests, mut total) = (requests.unwrap_or_else(|| join(wanted, runs::GAP)), 0);
+    requests.retain(|request| {
+        total += request.stored;
+        total <= cap
+    });
+    requests
+}
+
+/// Joins neighbours that are wanted at about the same time.
+fn join(wanted: &[(Arc<Blob>, usize)], gap: u64) -> Vec<Request> {
+    let (mut requests, mut covered) = (Vec::new(), HashSet::new());
+    let mut wanted = wanted.iter().enumerate().peekable();
+    let mut size = WINDOW.0;
+    while wanted.peek().is_some() {
+        let (mut left, mut blobs) = (size, HashMap::new());
+        while let Some((rank, (blob, at))) = wanted.next_if(|_| left > 0) {
+            if !covered.contains(&(Arc::as_ptr(blob), *at)) {
+                left = left.saturating_sub(blob.stored_len(*at));
+                blobs.entry(Arc::as_ptr(blob)).or_insert((blob, Vec::new())).1.push((rank, *at));
+            }
+        }
+        let mut window = Vec::new();
+        for (blob, chunks) in blobs.into_values() {
+            let Some(bound) = blob.bound_now() else { continue };
+            for group in runs::group_over(chunks, |(_, at)| bound.layout.chunk(*at).stored.clone(), SMALL_REQUEST, gap)
+            {
+                let Some(request) = Request::of(blob, group.iter().map(|(_, at)| *at)) else { continue };
+                covered.extend(request.chunks.clone().map(|at| (Arc::as_ptr(blob), at)));
+                window.push((group.iter().map(|(rank, _)| *rank).min(), request));
+            }
+        }
+        window.sort_by_key(|(rank, _)| *rank);
+        requests.extend(window.into_iter().map(|(_, request)| request));
+        size = (size * 4).min(WINDOW.1);
+    }
+    requests
+}

@@ -1,0 +1,134 @@
+//! What a start is expected to read, and how it shares the link with readers.
+
+use futures::FutureExt;
+use nydus_backend::Urgency;
+use tokio::sync::Semaphore;
+
+use super::fake::{Fake, Fault};
+use super::prefetching::{large, of};
+use super::*;
+use crate::store::startup::plan;
+use crate::store::{prefetch_metrics, stream_startup};
+
+fn chunks(blob: &Arc<Blob>, at: impl IntoIterator<Item = usize>) -> Vec<(Arc<Blob>, usize)> {
+    at.into_iter().map(|at| (blob.clone(), at)).collect()
+}
+
+fn gated() -> Fake {
+    Fake { gate: Some(Semaphore::new(0)), ..Fake::default() }
+}
+
+/// Polls without a thread of its own, so that the future has done all that it can.
+fn advance(lab: &Lab, future: &mut (impl Future + Unpin)) {
+    let _runtime = lab.runtime().enter();
+    assert!((0..100).all(|_| (&mut *future).now_or_never().is_none()));
+}
+
+#[test]
+fn a_start_is_streamed_in_its_order_and_hits_and_unused_bytes_are_counted() {
+    let dir = tempfile::tempdir().unwrap();
+    let (lab, sample) = (Lab::new(dir.path(), exact(), Fake::default()), large());
+    let blob = lab.open(&sample);
+    lab.runtime().block_on(stream_startup(chunks(&blob, [20, 3, 25, 2, 4]), lab.store.forecast(), 0));
+    let span = |at: Range<usize>| sample.chunks[at.start].stored.start..sample.chunks[at.end - 1].stored.end;
+    assert_eq!(of(&lab, Urgency::Prefetch), [span(20..21), span(2..5), span(25..26)]);
+    let ready = |at: &usize| blob.ready(sample.chunks[*at].plain.clone());
+    assert_eq!((0..30).filter(ready).collect::<Vec<_>>(), [2, 3, 4, 20, 25]);
+
+    for at in [20, 25, 20, 9] {
+        assert!(lab.store.forecast().proves_incomplete().now_or_never().is_none());
+        sample.check(&blob, sample.chunks[at].plain.clone());
+    }
+    assert!(lab.store.forecast().proves_incomplete().now_or_never().is_some());
+    let bytes = |at: &[usize]| at.iter().map(|at| blob.stored_len(*at)).sum::<u64>();
+    let sums = prefetch_metrics(std::slice::from_ref(&blob));
+    assert_eq!([sums.hit_chunks, sums.unused_chunks, sums.missed_chunks], [2, 3, 1]);
+    assert_eq!(
+        [sums.hit_bytes, sums.unused_bytes, sums.missed_bytes],
+        [bytes(&[20, 25]), bytes(&[2, 3, 4]), bytes(&[9])]
+    );
+}
+
+#[test]
+fn prefetch_has_one_mebibyte_on_the_way_while_a_reader_waits() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = Options { amplify: 1 << 20, ..exact() };
+    let (lab, sample) = (Lab::new(dir.path(), options, gated()), large());
+    let blob = lab.open(&sample);
+    let mut buf = [0; 10];
+    let mut reader = Box::pin(blob.read(&mut buf, 0));
+    advance(&lab, &mut reader);
+    let mut all = Box::pin(blob.fill(0..sample.len(), Urgency::Prefetch));
+    advance(&lab, &mut all);
+    let asked = || of(&lab, Urgency::Prefetch).iter().map(|range| range.end - range.start).sum::<u64>();
+    assert!((1..=1 << 20).contains(&asked()), "{}", asked());
+    lab.fake.gate.as_ref().unwrap().add_permits(100);
+    lab.runtime().block_on(all).unwrap();
+    assert!(asked() > 1 << 20);
+}
+
+#[test]
+fn the_stream_continues_where_a_reader_has_overtaken_it_and_yields_when_it_is_wrong() {
+    let dir = tempfile::tempdir().unwrap();
+    let (lab, sample) = (Lab::new(dir.path(), exact(), gated()), Sample::new(5, &[1 << 20; 13]));
+    let (blob, forecast) = (lab.open(&sample), lab.store.forecast());
+    let mut stream = Box::pin(stream_startup(chunks(&blob, 0..12), forecast, 0));
+    advance(&lab, &mut stream);
+    assert!(forecast.missed(&sample.chunks[10..11]) && !forecast.is_poor());
+    assert!((0..32).all(|_| !forecast.missed(&sample.chunks[12..])) && forecast.is_poor());
+    lab.fake.gate.as_ref().unwrap().add_permits(100);
+    lab.runtime().block_on(stream);
+    let asked = of(&lab, Urgency::Prefetch);
+    let place = |at: usize| asked.iter().position(|range| range.contains(&sample.chunks[at].stored.start)).unwrap();
+    assert!(place(0) < place(10) && place(11) < place(8), "{asked:?}");
+}
+
+#[test]
+fn a_mirror_that_fetches_whole_pieces_is_asked_for_few_at_once() {
+    let sample = Sample::new(5, &[[100, 900_000, 900_000, 900_000, 900_000]; 6].concat());
+    for (whole_pieces, at_once) in [(true, 4), (false, 6)] {
+        let dir = tempfile::tempdir().unwrap();
+        let lab = Lab::new(dir.path(), exact(), Fake { whole_pieces, ..gated() });
+        let wanted = chunks(&lab.open(&sample), (0..30).step_by(5));
+        advance(&lab, &mut Box::pin(stream_startup(wanted, lab.store.forecast(), 0)));
+        assert_eq!(lab.requests(), at_once);
+    }
+}
+
+#[test]
+fn a_chunk_is_served_before_the_rest_of_its_request_has_arrived() {
+    let dir = tempfile::tempdir().unwrap();
+    let (lab, sample) = (Lab::new(dir.path(), Options { amplify: 1 << 20, ..exact() }, Fake::default()), large());
+    let blob = lab.open(&sample);
+    *lab.fake.faults.lock().unwrap() = vec![Fault::Stall];
+    let (ahead, plain) = (blob.clone(), 0..sample.chunks[4].plain.end);
+    lab.runtime().spawn(async move { ahead.fill(plain, Urgency::Prefetch).await });
+    eventually("the first chunks are there", || blob.ready(0..sample.chunks[3].plain.end));
+    sample.check(&blob, sample.chunks[3].plain.clone());
+    assert!(!blob.ready(sample.chunks[4].plain.clone()));
+    assert_eq!(lab.requests(), 1);
+}
+
+#[test]
+fn bytes_of_an_attempt_that_failed_are_never_served_with_or_without_digests() {
+    for has_digests in [true, false] {
+        let dir = tempfile::tempdir().unwrap();
+        let (lab, mut sample) =
+            (Lab::new(dir.path(), Options { amplify: 4 << 20, ..exact() }, Fake::default()), large());
+        sample.chunks.iter_mut().for_each(|chunk| chunk.digest = chunk.digest.filter(|_| has_digests));
+        let blob = lab.open(&sample);
+        *lab.fake.faults.lock().unwrap() = vec![Fault::WrongAttempt];
+        sample.check(&blob, 0..sample.len());
+        assert_eq!((lab.requests(), blob.counters().corrupt_chunks.get()), (1, 0));
+    }
+}
+
+#[test]
+fn the_cap_of_a_profile_counts_the_gaps_between_its_chunks() {
+    let dir = tempfile::tempdir().unwrap();
+    let (lab, sample) = (Lab::new(dir.path(), exact(), Fake::default()), Sample::new(3, &[[10, 16_000]; 200].concat()));
+    let blob = lab.open(&sample);
+    let bytes = |cap| plan(&chunks(&blob, (0..400).step_by(2)), cap).iter().map(|request| request.stored).sum::<u64>();
+    assert!(bytes(u64::MAX) > 1 << 20);
+    assert!((1..=1 << 20).contains(&bytes(1 << 20)));
+}
