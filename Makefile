@@ -11,7 +11,7 @@ help:
 	@echo 'make test      lints, and all tests but the long ones (installs what they need)'
 	@echo 'make test-all  all tests, the long ones too; a summary at the end'
 	@echo 'make soak      the tests that need hours: large images, fuzzing, an hour of faults; a summary at the end (four hours)'
-	@echo 'make bench     what a user waits for and pays, beside plain containerd, as ratios (ten minutes)'
+	@echo 'make bench     what a user waits for and pays, beside plain containerd, as ratios (half an hour)'
 	@echo 'make check     the quick look before a push: format, lints, documents'
 	@echo 'make build     release binaries in $(TARGET)/release'
 

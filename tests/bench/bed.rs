@@ -7,10 +7,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use nydus_backend::registry::BlobRequest;
 use nydus_tests::containerd::Containerd;
+use nydus_tests::converted::Converted;
+use nydus_tests::fuse::Mounted;
 use nydus_tests::gate::{Gate, Pace};
 use nydus_tests::node::Setup;
-use nydus_tests::process::shoal;
+use nydus_tests::process::{run, shoal};
 use nydus_tests::registry::Registry;
 use nydus_tests::runner::{Runner, run_visibly};
 use nydus_tests::scratch::Scratch;
@@ -43,7 +46,7 @@ pub(crate) struct Bed {
 pub(crate) fn rounds() -> Result<usize> {
     let rounds = match std::env::var("ROUNDS") {
         Ok(text) => text.parse().with_context(|| format!("`ROUNDS` is `{text}`, and no number"))?,
-        Err(_) => 3,
+        Err(_) => 5,
     };
     ensure!((1..=100).contains(&rounds), "`ROUNDS` is {rounds}; from 1 to 100 are possible");
     Ok(rounds)
@@ -61,36 +64,71 @@ impl Bed {
             let script = std::env::var(variable).unwrap_or_else(|_| default.to_owned());
             vec!["/bin/sh".to_owned(), "-c".to_owned(), script]
         };
-        let (source, workloads) = match std::env::var("IMAGE") {
-            Ok(source) => {
-                let workloads = vec![
+        let source = format!("{}/image:source", registry.host);
+        let workloads = match std::env::var("IMAGE") {
+            Ok(image) => {
+                let mut copy = Command::new(shoal("nydusify")?);
+                copy.args(["copy", "--source", &image, "--target", &source, "--work-dir"]).arg(scratch.dir("copy")?);
+                run_visibly(copy, &interrupted)?;
+                let mut workloads = vec![
                     Workload { name: "SHORT", command: shell("SHORT", "true") },
                     Workload { name: "LONG", command: shell("LONG", "cat /usr/bin/* | wc -c") },
                 ];
-                (source, workloads)
+                workloads.retain(|workload| !workload.command[2].is_empty());
+                workloads
             }
             Err(_) => {
                 println!(
                     "==> making an image of Debian packages: a minimal system, python3 with numpy, an application"
                 );
                 let layers = debian::python(&scratch.dir("image")?)?;
-                image::push(&client, "image", "source", &layers, json!({"Cmd": ["python3"]})).await?;
+                image::push(&client, "image", "source", &layers, json!({"Cmd": ["python3", "/app/main.py"]})).await?;
                 let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect();
-                let workloads = vec![
+                vec![
                     Workload { name: "python3 -V", command: words(&["python3", "-V"]) },
                     Workload { name: "import numpy", command: words(&["python3", "/app/main.py"]) },
-                ];
-                (format!("{}/image:source", registry.host), workloads)
+                ]
             }
         };
         let gate = Gate::open(&registry.host, LINK)?;
         let bed = Self { registry, gate, rounds, workloads, interrupted, source, scratch };
         println!("==> nydusify convert");
-        let mut convert = Command::new(shoal("nydusify")?);
-        convert.args(["convert", "--source", &bed.source, "--target", &format!("{}/image:nydus", bed.registry.host)]);
-        convert.arg("--work-dir").arg(bed.scratch.path().join("work"));
-        run_visibly(convert, &bed.interrupted)?;
+        bed.convert(&bed.source, "nydus", &[])?;
         Ok(bed)
+    }
+
+    fn convert(&self, source: &str, tag: &str, flags: &[&str]) -> Result<()> {
+        let mut convert = Command::new(shoal("nydusify")?);
+        convert.args(["convert", "--source", source, "--target", &format!("{}/image:{tag}", self.registry.host)]);
+        convert.args(flags).arg("--work-dir").arg(self.scratch.path().join("work"));
+        run_visibly(convert, &self.interrupted)
+    }
+
+    /// Converts the image without a prefetch table.
+    pub(crate) fn convert_bare(&self) -> Result<()> {
+        self.convert(&self.source, "bare", &["--prefetch-dir", "/no/such/directory"])
+    }
+
+    /// Makes the image's next tag: all files in one layer, with other times, as a build of the same packages on another day gives them.
+    pub(crate) async fn build_again(&self) -> Result<()> {
+        println!("==> the image's next build");
+        let client = image::client(&self.registry.host)?;
+        let dir = self.dir("next")?;
+        let now = Converted::pull(&client, "image", "nydus", &dir).await?;
+        let mounted = Mounted::localfs(&now.bootstrap, &now.blobs, &dir)?;
+        let tar = dir.join("rootfs.tar");
+        let mut pack = Command::new("tar");
+        pack.args(["--create", "--numeric-owner", "--mtime=2026-01-01", "--file"]).arg(&tar);
+        run(pack.arg("--directory").arg(&mounted.path).arg("."))?;
+        drop(mounted);
+        let config = now.manifest["config"]["digest"].as_str().context("an image has a configuration")?;
+        let size = client.blob_size("image", config).await?;
+        let config = client.blob("image", config, &BlobRequest::default()).await?.read(size).await?;
+        let config: serde_json::Value = serde_json::from_slice(&config)?;
+        let layer = image::Layer::new(&std::fs::read(&tar)?)?;
+        image::push(&client, "image", "next-source", &[layer], config["config"].clone()).await?;
+        std::fs::remove_file(tar)?;
+        self.convert(&format!("{}/image:next-source", self.registry.host), "next", &[])
     }
 
     /// Says on what all this was measured.
@@ -116,6 +154,8 @@ impl Bed {
         match form {
             Form::Source => self.source.replace(&self.registry.host, &self.gate.host),
             Form::Nydus => format!("{}/image:nydus", self.gate.host),
+            Form::Bare => format!("{}/image:bare", self.gate.host),
+            Form::Next => format!("{}/image:next", self.gate.host),
         }
     }
 
@@ -126,7 +166,7 @@ impl Bed {
 
     /// Returns the setup of a node behind the link.
     pub(crate) fn setup(&self) -> Setup {
-        Setup::new(&self.gate.host, self.pause())
+        Setup { log_level: "info", ..Setup::new(&self.gate.host, self.pause()) }
     }
 
     fn pause(&self) -> String {
@@ -155,4 +195,8 @@ pub(crate) enum Form {
     Source,
     /// As we convert it.
     Nydus,
+    /// The same without a prefetch table.
+    Bare,
+    /// The same files, built once more and converted ([`Bed::build_again`]).
+    Next,
 }

@@ -108,7 +108,7 @@ impl Rival {
         self.second.push(answer(&mounted.path, workload)?);
         if records {
             let (profiles, again) = (dir.join("cache/profiles"), dir.join("learned"));
-            let learned = || std::fs::read_dir(&profiles).is_ok_and(|mut files| files.next().is_some());
+            let learned = || nydus_tests::cache::has_profile(&profiles);
             mounted.process.wait_until(process::READY, learned)?;
             drop(mounted);
             config["device"]["cache"]["config"]["work_dir"] = json!(again.join("cache"));

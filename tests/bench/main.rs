@@ -2,11 +2,11 @@
 //!
 //! Eight parts, each in turn for all that is compared, so that a busy machine is busy for everybody:
 //! [`starts`] over a link of 200 Mbit/s and 20 ms, what of them is reading ([`cold`]), [`warm`] walks and reads beside containerd's overlayfs,
-//! [`conversion`], the [`swarm`], a [`reboot`], the death of nydusd ([`failover`]), and the [`limits`] that are promised. `ROUNDS` says how often (3),
+//! [`conversion`], the [`swarm`], a [`reboot`], the death of nydusd ([`failover`]), and the [`limits`] that are promised. `ROUNDS` says how often (5),
 //! `ONLY=starts,cold,warm,conversion,swarm,reboot,failover,limits` picks parts, `IMAGE` names an image of a
-//! registry to take the place of our own (with `SHORT` and `LONG`, what its `/bin/sh` runs), and `OTHER_NYDUSIFY` and
-//! `OTHER_NYDUS_IMAGE` a second `nydusify` and `nydus-image` to convert with in turn, `OTHER_NYDUSD` a second `nydusd` for `cold`, whose
-//! last start is written to the file `TRACE` for ui.perfetto.dev.
+//! registry to take the place of our own (with `SHORT` and `LONG`, what its `/bin/sh` runs; an empty one is left out), and `OTHER_NYDUSIFY` and
+//! `OTHER_NYDUS_IMAGE` a second `nydusify` and `nydus-image` to convert with in turn, `OTHER_NYDUSD` a second `nydusd` for `cold` and, with
+//! `OTHER_SNAPSHOTTER`, for `starts`. The last start of `cold` is written to the file `TRACE` for ui.perfetto.dev.
 //!
 //! Nothing here asserts a time: what it prints is for people and for docs/PERFORMANCE.md.
 #![expect(clippy::print_stdout, reason = "a bench is a program for people")]

@@ -1,103 +1,239 @@
-//! Time and bytes to a container's first answer over the link: a plain image on overlayfs, ours on a fresh node, ours again,
-//! and ours on a second node beside one that has run it.
+//! Time and bytes to a container's first answer over the link, from the pull on: a plain image on overlayfs, Shoal with and without
+//! the node's mirror and a profile, and another snapshotter with its nydusd (`OTHER_SNAPSHOTTER`, `OTHER_NYDUSD`), in turn.
+//! `STARTS` picks rows by their [keys](CASES). The folder `TRACES` gets the trace of each row's last start.
 
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
-use nydus_tests::node::{Node, Setup};
+use anyhow::{Context, Result, ensure};
+use nydus_tests::node::{Node, Rival, Setup};
+use nydus_tests::process::{self, run as run_command};
 use nydus_tests::runner::Runner;
+use nydusd::api::Client;
 
-use crate::bed::{Bed, Form, Workload};
+use crate::bed::{Bed, Form, LINK, Workload};
 use crate::series::Series;
 
-/// What is compared; the first is what the others are ratios of.
-const RIVALS: [&str; 4] = ["OCI, pull and run", "ours, cold", "ours, again", "ours, second node"];
+/// What serves the image.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Stack {
+    Overlayfs,
+    Other,
+    Direct,
+    Mirror,
+    /// A mirror that asks the mirror of a node that has run the image.
+    SecondNode,
+}
+
+/// One row of the table.
+struct Case {
+    key: &'static str,
+    name: &'static str,
+    stack: Stack,
+    form: Form,
+    profile: bool,
+}
+
+const fn case(key: &'static str, name: &'static str, stack: Stack, form: Form, profile: bool) -> Case {
+    Case { key, name, stack, form, profile }
+}
+
+const CASES: [Case; 10] = [
+    case("oci", "OCI image on overlayfs", Stack::Overlayfs, Form::Source, false),
+    case("other-bare", "OTHER_SNAPSHOTTER, no prefetch table", Stack::Other, Form::Bare, false),
+    case("other", "OTHER_SNAPSHOTTER", Stack::Other, Form::Nydus, false),
+    case("bare", "Shoal, no prefetch table", Stack::Direct, Form::Bare, false),
+    case("direct", "Shoal", Stack::Direct, Form::Nydus, false),
+    case("profile", "Shoal, profile", Stack::Direct, Form::Nydus, true),
+    case("next", "Shoal, profile of the previous tag", Stack::Direct, Form::Next, true),
+    case("mirror", "Shoal, mirror", Stack::Mirror, Form::Nydus, false),
+    case("mirror-profile", "Shoal, mirror and profile", Stack::Mirror, Form::Nydus, true),
+    case("second", "Shoal, second node", Stack::SecondNode, Form::Nydus, false),
+];
 
 #[derive(Default)]
 struct Row {
-    seconds: Series,
-    /// Until the image was pulled.
     pull: Series,
+    create: Series,
+    /// From the container's start to its end.
+    run: Series,
+    /// Create and run.
+    first: Series,
+    total: Series,
+    /// Create and run once more.
+    second: Series,
     /// From the registry, headers included.
     megabytes: Series,
+    requests: Series,
+    /// Seconds of nydusd, for both runs.
+    cpu: Series,
+    /// Resident MB of nydusd, the snapshotter and the mirror.
+    memory: [Series; 3],
 }
 
-/// What the daemons of a node hold at the end, in MB.
-#[derive(Default)]
-struct Memory {
-    nydusd: Series,
-    snapshotter: Series,
-    mirror: Series,
+/// What a start outside of the measurement tells.
+struct Learned {
+    profiles: PathBuf,
+    /// Stored bytes of the chunks that it read.
+    touched: u64,
+    pieces: u64,
 }
 
 pub(crate) async fn run(bed: &Bed) -> Result<()> {
-    let mut memory = Memory::default();
+    let other = std::env::var_os("OTHER_SNAPSHOTTER").zip(std::env::var_os("OTHER_NYDUSD"));
+    let other = other.map(|(snapshotter, nydusd)| Rival { snapshotter: snapshotter.into(), nydusd: nydusd.into() });
+    let all = CASES.map(|case| case.key);
+    let keys = std::env::var("STARTS").unwrap_or_else(|_| all.join(","));
+    let keys: Vec<&str> = keys.split(',').collect();
+    ensure!(keys.iter().all(|key| all.contains(key)), "`STARTS` is {keys:?}; there are {}", all.join(", "));
+    let is_picked = |case: &&Case| keys.contains(&case.key) && (case.stack != Stack::Other || other.is_some());
+    let cases: Vec<&Case> = CASES.iter().filter(is_picked).collect();
+    if cases.iter().any(|case| case.form == Form::Next) {
+        bed.build_again().await?;
+    }
+    if cases.iter().any(|case| case.form == Form::Bare) {
+        bed.convert_bare()?;
+    }
     for (number, workload) in bed.workloads.iter().enumerate() {
-        let mut rows: [Row; 4] = Default::default();
+        let learned = learn(bed, workload, &bed.dir(&format!("learn-{number}"))?).await?;
+        let trial = Trial { bed, workload, learned: &learned, other: other.as_ref() };
+        let mut rows: Vec<Row> = cases.iter().map(|_| Row::default()).collect();
         for round in 0..bed.rounds {
-            one_round(bed, workload, &format!("{number}-{round}"), &mut rows, &mut memory).await?;
+            for (case, row) in cases.iter().zip(&mut rows) {
+                let dir = bed.dir(&format!("{}-{number}-{round}", case.key))?;
+                trial.measure(case, row, &dir).await.with_context(|| format!("{}: `{}`", case.name, workload.name))?;
+            }
         }
-        println!("\n## Time to the answer of `{}`, over 200 Mbit/s and 20 ms\n", workload.name);
-        println!(
-            "| | seconds | of OCI | of these the pull | MB from the registry |\n| --- | ---: | ---: | ---: | ---: |"
-        );
-        for (name, row) in RIVALS.iter().zip(&rows) {
-            let ratio = row.seconds.ratio(&rows[0].seconds);
-            println!("| {name} | {} | {ratio:.2} | {} | {} |", row.seconds, row.pull, row.megabytes);
-        }
+        print(workload, &learned, &cases, &rows);
     }
-    println!("\n## Resident memory of the daemons after two runs, MB\n");
-    println!("| nydusd | containerd-nydus-grpc | nydus-p2p |\n| ---: | ---: | ---: |");
-    println!("| {} | {} | {} |", memory.nydusd, memory.snapshotter, memory.mirror);
     Ok(())
 }
 
-async fn one_round(
-    bed: &Bed,
-    workload: &Workload,
-    unique: &str,
-    rows: &mut [Row; 4],
-    memory: &mut Memory,
-) -> Result<()> {
-    let setup = bed.setup();
-    let (oci, nydus) = (bed.over_the_link(Form::Source), bed.over_the_link(Form::Nydus));
-    {
-        let dir = bed.dir(&format!("plain-{unique}"))?;
-        let containerd = setup.plain_containerd(&dir)?;
-        let runner = bed.runner(&containerd, "overlayfs").await?;
-        rows[0].add(bed, &runner, workload, &oci, true).await?;
-    }
-    let first = Node::start(&bed.dir(&format!("n1-{unique}"))?, &setup)?;
-    let runner = bed.runner(&first.containerd, "nydus").await?;
-    rows[1].add(bed, &runner, workload, &nydus, true).await?;
-    rows[2].add(bed, &runner, workload, &nydus, false).await?;
-    for pid in first.nydusd_pids() {
-        memory.nydusd.push(resident(pid)?);
-    }
-    memory.snapshotter.push(resident(first.snapshotter.pid())?);
-    memory.mirror.push(resident(first.mirror.pid())?);
-
-    let beside = Setup { upstream_mirrors: vec![first.mirror_url.clone()], ..setup };
-    let second = Node::start(&bed.dir(&format!("n2-{unique}"))?, &beside)?;
-    let runner = bed.runner(&second.containerd, "nydus").await?;
-    rows[3].add(bed, &runner, workload, &nydus, true).await?;
-    Ok(())
+async fn learn(bed: &Bed, workload: &Workload, dir: &Path) -> Result<Learned> {
+    let mut node = Node::start(dir, &Setup { direct: true, ..bed.setup() })?;
+    let (runner, image) = (bed.runner(&node.containerd, "nydus").await?, bed.over_the_link(Form::Nydus));
+    runner.pull(&image).await?;
+    runner.time(&image, &workload.command).await?;
+    let read = api(&mut node)?.prefetch_metrics(None).await?;
+    let profiles = dir.join("cache/profiles");
+    node.snapshotter.wait_until(process::READY, || nydus_tests::cache::has_profile(&profiles))?;
+    Ok(Learned { profiles, touched: read.hit_bytes + read.missed_bytes, pieces: read.read_pieces })
 }
 
-impl Row {
-    /// Pulls (if asked) and runs, and counts both.
-    async fn add(&mut self, bed: &Bed, runner: &Runner, workload: &Workload, image: &str, pull: bool) -> Result<()> {
-        let (begin, before) = (Instant::now(), bed.gate.passed());
-        if pull {
-            runner.pull(image).await.with_context(|| format!("pulling {image}"))?;
+fn api(node: &mut Node) -> Result<Client> {
+    let socket = node.dir.join("snap/socket/shared/api.sock");
+    node.snapshotter.wait_until(process::READY, || socket.exists())?;
+    Ok(Client::new(&socket))
+}
+
+struct Trial<'t> {
+    bed: &'t Bed,
+    workload: &'t Workload,
+    learned: &'t Learned,
+    other: Option<&'t Rival>,
+}
+
+impl Trial<'_> {
+    async fn measure(&self, case: &Case, row: &mut Row, dir: &Path) -> Result<()> {
+        let (bed, image) = (self.bed, self.bed.over_the_link(case.form));
+        let mut setup = Setup { direct: matches!(case.stack, Stack::Other | Stack::Direct), ..bed.setup() };
+        let mut neighbour = None;
+        match case.stack {
+            Stack::Overlayfs => {
+                let containerd = setup.plain_containerd(dir)?;
+                return self.start(&bed.runner(&containerd, "overlayfs").await?, &image, row).await;
+            }
+            Stack::Other => setup.rival = self.other.cloned(),
+            Stack::SecondNode => {
+                let first = neighbour.insert(Node::start(&dir.join("1"), &setup)?);
+                self.start(&bed.runner(&first.containerd, "nydus").await?, &image, &mut Row::default()).await?;
+                setup.upstream_mirrors = vec![first.mirror_url.clone()];
+            }
+            Stack::Direct | Stack::Mirror => {}
         }
-        self.pull.push(begin.elapsed().as_secs_f64());
-        runner.run(image, &workload.command).await.with_context(|| format!("running `{}`", workload.name))?;
-        self.seconds.push(begin.elapsed().as_secs_f64());
-        // What is read ahead after the answer belongs to it too.
-        tokio::time::sleep(Duration::from_millis(500)).await;
-        self.megabytes.push((bed.gate.passed() - before).bytes as f64 / 1e6);
+        let dir = dir.join("n");
+        std::fs::create_dir_all(dir.join("cache"))?;
+        if case.profile {
+            run_command(Command::new("cp").arg("-r").arg(&self.learned.profiles).arg(dir.join("cache")))?;
+        }
+        let mut node = Node::start(&dir, &setup)?;
+        let runner = bed.runner(&node.containerd, "nydus").await?;
+        let traces = std::env::var_os("TRACES").filter(|_| case.stack != Stack::Other);
+        if traces.is_some() {
+            api(&mut node)?.record_trace(true).await?;
+        }
+        self.start(&runner, &image, row).await?;
+        if let Some(traces) = traces {
+            let path = Path::new(&traces).join(format!("{}.json", case.key));
+            let trace = api(&mut node)?.trace().await?;
+            std::fs::write(&path, trace.to_string()).with_context(|| format!("writing {}", path.display()))?;
+        }
+        let nydusd = node.nydusd_pids().pop().context("no program named `nydusd` runs")?;
+        row.cpu.push(process::cpu_seconds(nydusd)?);
+        for (series, pid) in row.memory.iter_mut().zip([nydusd, node.snapshotter.pid(), node.mirror.pid()]) {
+            series.push(resident(pid)?);
+        }
         Ok(())
+    }
+
+    /// Pulls, and runs twice.
+    async fn start(&self, runner: &Runner, image: &str, row: &mut Row) -> Result<()> {
+        // What the last row wrote would delay the syncs of this one.
+        nix::unistd::sync();
+        let gate = &self.bed.gate;
+        let (begin, before) = (Instant::now(), gate.passed());
+        runner.pull(image).await.with_context(|| format!("pulling {image}"))?;
+        let pull = begin.elapsed();
+        let took = runner.time(image, &self.workload.command).await?;
+        row.pull.push(pull.as_secs_f64());
+        row.create.push(took.create.as_secs_f64());
+        row.run.push(took.answer.as_secs_f64());
+        row.first.push((took.create + took.answer).as_secs_f64());
+        row.total.push((pull + took.create + took.answer).as_secs_f64());
+        // What is fetched after the answer belongs to it, until the link rests.
+        let mut passed = before;
+        while std::mem::replace(&mut passed, gate.passed()) != passed {
+            tokio::time::sleep(Duration::from_millis(250)).await;
+        }
+        row.megabytes.push((passed - before).bytes as f64 / 1e6);
+        row.requests.push((passed - before).requests as f64);
+        let took = runner.time(image, &self.workload.command).await?;
+        row.second.push((took.create + took.answer).as_secs_f64());
+        Ok(())
+    }
+}
+
+fn print(workload: &Workload, learned: &Learned, cases: &[&Case], rows: &[Row]) {
+    let transfer = learned.touched as f64 * 8.0 / LINK.bits_per_second as f64;
+    println!("\n## Time to the answer of `{}`, over 200 Mbit/s and 20 ms\n", workload.name);
+    let (touched, pieces) = (learned.touched as f64 / 1e6, learned.pieces);
+    println!("It reads chunks of {touched:.1} MB ({transfer:.2} s of the link), which lie in {pieces} pieces.\n");
+    println!(
+        "| seconds | total | of the first row | pull | create | run | first run | target | second run | MB | requests | nydusd's CPU | resident MB: nydusd, snapshotter, mirror |"
+    );
+    println!("| --- |{}", " ---: |".repeat(12));
+    for (case, row) in cases.iter().zip(rows) {
+        let (share, round_trips) = if case.profile { (0.6, 5.0) } else { (1.5, 15.0) };
+        let target = row.second.median() + share * transfer + round_trips * LINK.round_trip.as_secs_f64();
+        let target =
+            if matches!(case.stack, Stack::Overlayfs | Stack::Other) { String::new() } else { format!("{target:.2}") };
+        let cell = |series: &Series, digits: usize| match series.len() {
+            0 => String::new(),
+            _ => format!("{:.digits$}", series.median()),
+        };
+        let cells = [
+            row.total.to_string(),
+            format!("{:.2}", row.total.ratio(&rows[0].total)),
+            [&row.pull, &row.create, &row.run, &row.first].map(|series| cell(series, 2)).join(" | "),
+            target,
+            cell(&row.second, 2),
+            cell(&row.megabytes, 1),
+            cell(&row.requests, 0),
+            cell(&row.cpu, 2),
+            row.memory.each_ref().map(|series| cell(series, 0)).join(" "),
+        ];
+        println!("| {} | {} |", case.name, cells.join(" | "));
     }
 }
 

@@ -26,3 +26,9 @@ fn with_ending(dir: &Path, ending: &str) -> Vec<PathBuf> {
     paths.sort();
     paths
 }
+
+/// Returns whether nydusd has finished writing a profile into this folder.
+pub fn has_profile(profiles: &Path) -> bool {
+    let mut files = std::fs::read_dir(profiles).into_iter().flatten().flatten();
+    files.any(|file| !file.file_name().as_encoded_bytes().starts_with(b"."))
+}

@@ -244,6 +244,13 @@ impl Cri {
 
     /// Starts `command` in a container of `image`, in a pod of its own.
     pub async fn start(&self, name: &str, image: &str, command: &[&str]) -> Result<Container> {
+        let container = self.create(name, image, command).await?;
+        self.launch(&container).await?;
+        Ok(container)
+    }
+
+    /// Makes a container for `command`, in a pod of its own.
+    pub async fn create(&self, name: &str, image: &str, command: &[&str]) -> Result<Container> {
         // As kubelet does: processes of a pod do not see each other, and do not end with the first.
         let namespaces = message::NamespaceOptions { network: NODE, pid: CONTAINER };
         let pod = message::SandboxConfig {
@@ -268,9 +275,14 @@ impl Cri {
         let create =
             message::CreateContainer { sandbox: sandbox.id.clone(), config: Some(config), sandbox_config: Some(pod) };
         let container: message::Id = self.call("RuntimeService", "CreateContainer", create).await?;
+        Ok(Container { id: container.id, sandbox: sandbox.id, log: self.logs.join(log) })
+    }
+
+    /// Starts the command of a container that was created.
+    pub async fn launch(&self, container: &Container) -> Result<()> {
         let request = message::Id { id: container.id.clone() };
         let _: message::Nothing = self.call("RuntimeService", "StartContainer", request).await?;
-        Ok(Container { id: container.id, sandbox: sandbox.id, log: self.logs.join(log) })
+        Ok(())
     }
 
     /// Runs `command` in a running container to its end, which containerd forces after `limit`.

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 
@@ -68,6 +68,37 @@ impl Runner {
         }
     }
 
+    /// Runs a command to its end, in two steps, and returns how long each of them took.
+    pub async fn time(&self, image: &str, command: &[String]) -> Result<Took> {
+        let command: Vec<&str> = command.iter().map(String::as_str).collect();
+        let name = format!("time-{}", std::time::UNIX_EPOCH.elapsed().context("the clock is before 1970")?.as_nanos());
+        let begin = Instant::now();
+        match &self.client {
+            Client::Nerdctl(nerdctl) => {
+                let run = |words: &[&str]| run(nerdctl.command(self.snapshotter, words), &self.interrupted);
+                let mut words = vec!["create", "--name", &name, "--net", "host", "--pull", "never", image];
+                words.extend(&command);
+                run(&words)?;
+                let create = begin.elapsed();
+                run(&["start", "--attach", &name])?;
+                let answer = begin.elapsed() - create;
+                run(&["rm", &name])?;
+                Ok(Took { create, answer })
+            }
+            Client::Cri(cri) => {
+                let container = cri.create(&name, image, &command).await?;
+                let create = begin.elapsed();
+                cri.launch(&container).await?;
+                let ended = cri.wait(&container, Duration::from_secs(120)).await;
+                let answer = begin.elapsed() - create;
+                cri.remove(container).await?;
+                let ended = ended?;
+                ensure!(ended.code == 0, "{command:?} ended with {}:\n{}", ended.code, ended.output);
+                Ok(Took { create, answer })
+            }
+        }
+    }
+
     /// Runs a command to its end and returns what it printed.
     pub async fn run(&self, image: &str, command: &[String]) -> Result<String> {
         let command: Vec<&str> = command.iter().map(String::as_str).collect();
@@ -86,6 +117,15 @@ impl Runner {
             }
         }
     }
+}
+
+/// How long a container took.
+#[derive(Debug, Clone, Copy)]
+pub struct Took {
+    /// To be made.
+    pub create: Duration,
+    /// From its start to the end of its command.
+    pub answer: Duration,
 }
 
 /// Runs a command whose output the user sees.
