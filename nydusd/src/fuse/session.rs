@@ -40,8 +40,9 @@ use crate::sys::shared::{REQUEST, pin_written, unpin};
 /// the time. Each may hold a megabyte of reply buffer.
 const SPARE_THREADS: usize = 4;
 
-/// What the kernel reads ahead, in KiB: one request's worth. More is read ahead by the store, which knows chunks.
-const READ_AHEAD_KIB: u32 = 1024;
+/// What the kernel reads ahead, in KiB. It reads as much around each page fault: with 1 MiB nearly every fault needs two chunks. More
+/// is read ahead by the store, which knows chunks.
+const READ_AHEAD_KIB: u32 = 256;
 
 /// The bit by which the kernel marks the number of an interruption.
 const INTERRUPT_BIT: u64 = 1;

@@ -38,6 +38,10 @@ const WHOLE: u64 = 64 << 20;
 /// A reader that has read so many stored bytes in order waits for its own read-ahead, which is therefore not held back for it.
 const LONG_READ: u64 = 8 << 20;
 
+/// Until then read-ahead reaches as far as the reader has come, and at least so far: two adjacent page faults in a library are no
+/// sequential read.
+const SHORT_REACH: u64 = 2 << 20;
+
 /// One blob, as one image sees it.
 #[derive(Debug)]
 pub struct Blob {
@@ -299,7 +303,8 @@ impl Blob {
         }
         let origin = self.ahead.lock().unwrap_or_else(PoisonError::into_inner).origin(&wanted);
         let so_far = bound.span([origin, wanted.start].into_iter());
-        let is_long = so_far.end - so_far.start >= LONG_READ;
+        let so_far = so_far.end - so_far.start;
+        let is_long = so_far >= LONG_READ;
         let is_expected = self.forecast.missed(&bound.layout.chunks()[wanted.clone()]);
         let mut got = Ok(Got::new());
         if missed > 0 {
@@ -310,13 +315,19 @@ impl Blob {
         // After the reader's own bytes: what is fetched ahead does not compete with them.
         if got.is_ok() && !is_expected {
             let purpose = if self.forecast.is_poor() { Purpose::OffForecast } else { Purpose::ReadAhead };
-            self.look_ahead(bound, wanted, purpose);
+            let reach = if is_long { u64::MAX } else { so_far.max(SHORT_REACH).max(self.options.amplify) };
+            self.look_ahead(bound, wanted, reach, purpose);
         }
         got
     }
 
-    fn look_ahead(&self, bound: &Bound, read: Range<usize>, purpose: Purpose) {
-        let stored = |at: usize| bound.layout.chunks().get(at).map(|chunk| chunk.stored.end - chunk.stored.start);
+    /// Fetches what follows `read`, at most `reach` stored bytes ahead of it.
+    fn look_ahead(&self, bound: &Bound, read: Range<usize>, reach: u64, purpose: Purpose) {
+        let end = bound.span(read.clone()).end.saturating_add(reach);
+        let stored = |at: usize| {
+            let stored = &bound.layout.chunks().get(at)?.stored;
+            (stored.end <= end).then_some(stored.end - stored.start)
+        };
         let window = self.ahead.lock().unwrap_or_else(PoisonError::into_inner).after(read, stored);
         let (Some(window), Some(me)) = (window, self.me.upgrade()) else { return };
         if window.mark {

@@ -36,6 +36,18 @@ fn a_sequential_reader_finds_the_next_chunks_there_and_a_random_one_pays_for_not
 }
 
 #[test]
+fn two_adjacent_reads_fetch_two_mebibytes_ahead_at_most() {
+    let dir = tempfile::tempdir().unwrap();
+    let lab = Lab::new(dir.path(), Options { readahead: 8, ..exact() }, Fake::default());
+    let sample = Sample::new(5, &[1 << 20; 10]);
+    let blob = lab.open(&sample);
+    (0..2).for_each(|at| sample.check(&blob, sample.chunks[at].plain.clone()));
+    eventually("read-ahead has ended", || Arc::strong_count(&blob) == 1);
+    assert!(sample.chunks[9].stored.end - sample.chunks[2].stored.start > 2 << 20);
+    assert!((1..=2 << 20).contains(&blob.counters().prefetch_bytes.get()));
+}
+
+#[test]
 fn a_demanded_chunk_is_answered_before_its_neighbours_are_asked_for() {
     let dir = tempfile::tempdir().unwrap();
     let fake = Fake { gate: Some(Semaphore::new(1)), ..Fake::default() };
