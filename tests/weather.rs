@@ -252,6 +252,7 @@ async fn what_the_mirror_holds_of_a_private_image_is_read_through_an_outage_by_w
     for number in [0, 6, 12] {
         check(&cri, &container, number, &node).await?;
     }
+    node.wait_for_backfill()?;
     // No token is good any more, and there is no other one to be had.
     bed.front.shut();
     tokio::time::sleep(Duration::from_millis(1200)).await;
@@ -364,10 +365,10 @@ async fn what_kubelet_pulls_with_serves_lazy_reads_and_its_next_pull_those_of_ol
     let node = Node::start(&bed.scratch.dir("n")?, &setup)?;
     let containers = Cri::connect(&node.containerd.socket, &node.dir.join("pods")).await?;
     let images = Cri::connect(&node.dir.join("snap.sock"), &node.dir.join("pods")).await?;
-    images.pull_as(&setup.pause, USER, PASSWORD).await?;
-    images.pull_as(&bed.image(), USER, PASSWORD).await?;
     // Addresses of blobs are signed and need no secret: they must not outlive one here.
     bed.front.set_life(Duration::from_secs(2));
+    images.pull_as(&setup.pause, USER, PASSWORD).await?;
+    images.pull_as(&bed.image(), USER, PASSWORD).await?;
     let container = idle(&containers, "reader", &bed).await?;
     check(&containers, &container, 0, &node).await?;
 

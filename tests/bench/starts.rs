@@ -123,7 +123,7 @@ async fn learn(bed: &Bed, workload: &Workload, dir: &Path) -> Result<Learned> {
 
 fn api(node: &mut Node) -> Result<Client> {
     let socket = node.dir.join("snap/socket/shared/api.sock");
-    node.snapshotter.wait_until(process::READY, || socket.exists())?;
+    node.snapshotter.wait_until(process::READY, || std::os::unix::net::UnixStream::connect(&socket).is_ok())?;
     Ok(Client::new(&socket))
 }
 

@@ -241,7 +241,7 @@ impl Front {
 
     /// Returns a token that is good for pulling from `repository`.
     pub fn token(&self, repository: &str) -> String {
-        self.shared.new_token(vec![format!("repository:{repository}:pull")])
+        self.shared.new_token(vec![format!("repository:{repository}:pull")], life(&self.shared.life, &HeaderMap::new()))
     }
 
     /// Returns docker's configuration of somebody who has logged in here.
@@ -252,19 +252,21 @@ impl Front {
     }
 }
 
+/// Returns how long a token or address is good for. Short lives are for our own programs: containerd fails a pull whose token ends.
+fn life(millis: &AtomicU64, asked: &HeaderMap) -> Duration {
+    let is_containerd = asked.get("user-agent").is_some_and(|agent| agent.as_bytes().starts_with(b"containerd"));
+    Duration::from_millis(if is_containerd { 300_000 } else { millis.load(Ordering::Relaxed) })
+}
+
 impl Shared {
     fn credential(&self) -> Credential {
         Credential::Basic { user: USER.into(), password: lock(&self.password).clone() }
     }
 
-    fn life(&self) -> Duration {
-        Duration::from_millis(self.life.load(Ordering::Relaxed))
-    }
-
-    fn new_token(&self, scopes: Vec<String>) -> String {
+    fn new_token(&self, scopes: Vec<String>, life: Duration) -> String {
         let number = self.seen.tokens.fetch_add(1, Ordering::Relaxed);
         let text = format!("token-{number}");
-        lock(&self.tokens).insert(text.clone(), Token { end: Instant::now() + self.life(), scopes });
+        lock(&self.tokens).insert(text.clone(), Token { end: Instant::now() + life, scopes });
         text
     }
 
@@ -299,7 +301,7 @@ impl Shared {
     fn redirect(&self, request: &Request) -> Response {
         let path = request.uri().path();
         let now = self.begin.elapsed().as_millis();
-        let until = now + u128::from(self.address_life.load(Ordering::Relaxed));
+        let until = now + life(&self.address_life, request.headers()).as_millis();
         let manner = self.manner();
         let (mut status, mut place) =
             (StatusCode::TEMPORARY_REDIRECT, format!("{}{path}?since={now}&until={until}", self.store));
@@ -476,11 +478,11 @@ async fn token_answer(State(shared): State<Arc<Shared>>, request: Request) -> Re
     }
     let scopes = pairs.iter().filter(|(key, _)| key == "scope");
     let scopes = scopes.flat_map(|(_, value)| value.split(' ').map(str::to_owned)).collect();
-    let token = shared.new_token(scopes);
-    let life = shared.life().as_secs().max(1);
+    let life = life(&shared.life, &head.headers);
+    let token = shared.new_token(scopes, life);
     let mut given = json!({"token": token, "access_token": token});
     if manner != Manner::NoExpiry {
-        given["expires_in"] = json!(life);
+        given["expires_in"] = json!(life.as_secs().max(1));
     }
     if manner == Manner::IssuedLongAgo {
         given["issued_at"] = json!("2001-09-09T01:46:40Z");

@@ -47,7 +47,9 @@ impl Mounted {
         command.arg("fuse").arg("--config").arg(&file).arg("--bootstrap").arg(bootstrap);
         command.arg("--mountpoint").arg(&path).arg("--apisock").arg(&socket);
         let mut process = Process::start("nydusd", command, &dir.join("nydusd.log"))?;
-        process.wait_until(READY, || !mounts_below(&path).is_empty() && socket.exists())?;
+        process.wait_until(READY, || {
+            !mounts_below(&path).is_empty() && std::os::unix::net::UnixStream::connect(&socket).is_ok()
+        })?;
         Ok(Self { process, path, socket })
     }
 }

@@ -7,7 +7,7 @@ use http::HeaderValue;
 use nydus_backend::Credential;
 use nydus_backend::registry::{BlobRequest, Client, ClientOptions, RegistryError, Scheme};
 
-use crate::server::{How, Reply, Seen, Server, client, digest, hasty, sample};
+use crate::server::{How, Reply, Seen, Server, client, digest, patient, sample};
 
 fn user() -> Credential {
     Credential::Basic { user: "me".into(), password: "secret".into() }
@@ -280,7 +280,7 @@ async fn a_credential_does_not_travel_in_plain_text_to_the_token_service_of_a_tl
     })
     .await;
     let origin = Client::new("registry.example", with_user()).unwrap();
-    let options = ClientOptions { scheme: Scheme::Http, timeouts: hasty(), ..ClientOptions::default() };
+    let options = ClientOptions { scheme: Scheme::Http, timeouts: patient(), ..ClientOptions::default() };
     let through = origin.mirror(&mirror.host(), options).unwrap();
     let Err(RegistryError::Token { source, .. }) = read(&through).await else { panic!("no token can be had") };
     assert!(matches!(*source, RegistryError::WouldLeak { .. }), "{source}");

@@ -4,10 +4,10 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 
 use nydus_backend::Credential;
-use nydus_backend::http::HttpError;
-use nydus_backend::registry::{BlobRequest, ClientOptions, RegistryError};
+use nydus_backend::http::{HttpError, Timeouts};
+use nydus_backend::registry::{BlobRequest, Client, ClientOptions, RegistryError, Scheme};
 
-use crate::server::{How, Reply, Seen, Server, client, digest, sample};
+use crate::server::{How, Reply, Seen, Server, client, digest, hasty, patient, sample};
 
 fn name() -> String {
     digest(b"blob")
@@ -173,8 +173,6 @@ async fn what_cannot_be_believed_is_an_error() {
     let bytes = || sample(100).slice(10..20);
     let bad: Vec<(Reply, &str)> = vec![
         (partial(bytes()).how(How::Cut(3)), "broke"),
-        (partial(bytes()).how(How::Stall(3)), "nothing for"),
-        (partial(bytes()).how(How::Never), "did not answer"),
         (partial(bytes().slice(..9)).how(How::Chunked), "9 bytes"),
         (partial(bytes().slice(..9)), "contradicts"),
         (Reply::new(206).header("Content-Range", "bytes 20-29/100").body(bytes()), "bytes 20..30"),
@@ -192,6 +190,15 @@ async fn what_cannot_be_believed_is_an_error() {
         let text = format!("{reply:?}");
         let error = read(move |_| reply.clone()).await.unwrap_err().to_string();
         assert!(error.contains(part), "{text}: {error}");
+    }
+    let stalls = Timeouts { stall: hasty().stall, ..patient() };
+    for (how, timeouts, part) in [(How::Stall(3), stalls, "nothing for"), (How::Never, hasty(), "did not answer")] {
+        let reply = partial(bytes()).how(how);
+        let server = Server::start(move |_| reply.clone()).await;
+        let client =
+            Client::new(&server.host(), ClientOptions { scheme: Scheme::Http, timeouts, ..ClientOptions::default() });
+        let error = client.unwrap().blob_range("r", &digest(b"x"), 10..20).await.unwrap_err().to_string();
+        assert!(error.contains(part), "{error}");
     }
 }
 

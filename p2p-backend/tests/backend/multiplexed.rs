@@ -14,12 +14,12 @@ use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 
 use crate::authority::Authority;
-use crate::server::{digest, sample};
+use crate::server::{digest, patient, sample};
 
-/// Long enough for a handshake on a busy machine.
+/// For connections that are meant to stay silent.
 fn limits() -> Timeouts {
-    let second = Duration::from_secs(1);
-    Timeouts { connect: second, first_byte: second, stall: second }
+    let limit = Duration::from_secs(4);
+    Timeouts { first_byte: limit, stall: limit, ..patient() }
 }
 
 type Http2 = Connection<TlsStream<TcpStream>, Bytes>;
@@ -80,10 +80,14 @@ impl Server {
     }
 
     fn client(&self) -> Client {
+        self.client_with(patient())
+    }
+
+    fn client_with(&self, timeouts: Timeouts) -> Client {
         let options = ClientOptions {
             scheme: Scheme::Https,
             tls: self.authority.trusted(),
-            timeouts: limits(),
+            timeouts,
             ..ClientOptions::default()
         };
         Client::new(&self.host, options).unwrap()
@@ -199,7 +203,7 @@ async fn a_silent_connection_is_left_after_one_reader_waited_for_it() {
     for temper in [&[Temper::OnlyPings][..], &[Temper::StallsBodies], &[Temper::Dead]] {
         let temper: &'static [Temper] = temper;
         let Some(server) = Server::start(temper).await else { return };
-        let client = server.client();
+        let client = server.client_with(limits());
         let error = read(&client).await.unwrap_err();
         assert!(error.is_transient(), "{error}");
         assert_eq!(read(&client).await.unwrap(), expected(), "{temper:?}: the next reader gets a new connection");
@@ -212,7 +216,7 @@ async fn a_silent_connection_is_left_although_its_reader_went_before_the_limit()
     let Some(server) = Server::start(&[Temper::OnlyPings]).await else { return };
     let client = server.client();
     // The limit is longer than this reader's patience, as that of a route's deadline may be.
-    let patient = Timeouts { first_byte: Duration::from_secs(60), ..limits() };
+    let patient = Timeouts { first_byte: Duration::from_secs(60), stall: Duration::from_secs(1), ..limits() };
     let options = ClientOptions { tls: server.authority.trusted(), timeouts: patient, ..ClientOptions::default() };
     let other = Client::new(&server.host, options).unwrap();
     drop(client);

@@ -10,7 +10,7 @@ use nydus_backend::registry::{Client, ClientOptions, RegistryError, Scheme};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use crate::child;
-use crate::server::{Reply, Server, digest, hasty, sample, skipped};
+use crate::server::{Reply, Server, digest, patient, sample, skipped};
 
 /// Returns whether this is the process whose `/etc/hosts` may be written; else runs the test `name` in one.
 async fn has_own_names(name: &str) -> bool {
@@ -67,7 +67,7 @@ async fn an_address_that_swallows_connections_is_passed_over_within_one_request(
     let port = server.address.port();
     let _dead = swallow(SocketAddr::from(([127, 0, 0, 2], port))).await;
     name(&["127.0.0.2", "127.0.0.1"]);
-    let timeouts = Timeouts { connect: Duration::from_secs(2), first_byte: Duration::from_secs(4), ..hasty() };
+    let timeouts = Timeouts { connect: Duration::from_secs(2), first_byte: Duration::from_secs(4), ..patient() };
     let options = ClientOptions { scheme: Scheme::Http, timeouts, ..ClientOptions::default() };
     let client = Client::new(&format!("registry.test:{port}"), options).unwrap();
     assert_eq!(read(&client).await.unwrap(), sample(100).slice(10..20));
@@ -119,7 +119,7 @@ async fn a_name_of_the_metadata_service_is_not_asked_on_behalf_of_others() {
     let server = good().await;
     let options = ClientOptions {
         scheme: Scheme::Http,
-        timeouts: hasty(),
+        timeouts: patient(),
         reach: Reach::NotLinkLocal,
         ..ClientOptions::default()
     };

@@ -198,16 +198,19 @@ async fn readers_go_past_a_mirror_that_hangs_and_come_back_to_it() {
         assert_eq!(served.bytes, content[at as usize..at as usize + 1000]);
         served.from_mirror
     };
-    assert!(read(0).await);
+    let returns_to_mirror = async |at: u64| {
+        let begin = Instant::now();
+        while !read(at).await {
+            assert!(begin.elapsed() < Duration::from_secs(60), "the mirror was never asked again");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    returns_to_mirror(0).await;
     let pid = Pid::from_raw(daemon.child.id() as i32);
     kill(pid, Signal::SIGSTOP).unwrap();
     assert!(!read(2_000_000).await && !read(3_000_000).await);
     kill(pid, Signal::SIGCONT).unwrap();
-    let begin = Instant::now();
-    while !read(4_000_000).await {
-        assert!(begin.elapsed() < Duration::from_secs(60), "the mirror was never asked again");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    returns_to_mirror(4_000_000).await;
     daemon.end(Signal::SIGKILL);
     assert!(!read(5_000_000).await);
 }

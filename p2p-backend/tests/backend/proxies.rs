@@ -10,14 +10,14 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::authority::Authority;
 use crate::child;
-use crate::server::{Reply, Server, digest, hasty, sample};
+use crate::server::{Reply, Server, digest, patient, sample};
 
 async fn read(host: &str, options: ClientOptions) -> Result<bytes::Bytes, RegistryError> {
     Client::new(host, options).unwrap().blob_range("r", &digest(b"x"), 0..5).await
 }
 
 fn plain() -> ClientOptions {
-    ClientOptions { scheme: Scheme::Http, timeouts: hasty(), ..ClientOptions::default() }
+    ClientOptions { scheme: Scheme::Http, timeouts: patient(), ..ClientOptions::default() }
 }
 
 /// What a proxy does with a wish for a tunnel.
@@ -73,7 +73,11 @@ async fn proxy(manner: Manner, target: String) -> (String, Arc<AtomicUsize>) {
 async fn a_registry_behind_a_tunnel_is_read_and_a_proxy_that_does_not_open_one_is_named() {
     if child::is_child() {
         let tls = Tls { ca_cert_files: vec![std::env::var("AUTHORITY").unwrap().into()], ..Tls::default() };
-        let options = ClientOptions { tls, timeouts: hasty(), ..ClientOptions::default() };
+        // The child that uses this account is meant to fail, also at a silent proxy.
+        let fails = std::env::var("HTTPS_PROXY").unwrap().contains("other:hidden");
+        let mut timeouts = patient();
+        timeouts.connect /= if fails { 12 } else { 1 };
+        let options = ClientOptions { tls, timeouts, ..ClientOptions::default() };
         match read("registry.test", options).await {
             Ok(bytes) => println!("came: {bytes:?}"),
             Err(error) => println!("failed: {error}"),

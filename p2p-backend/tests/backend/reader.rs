@@ -6,7 +6,7 @@ use nydus_backend::{Config, Route, RouteOptions, SourceError, Urgency};
 use nydus_rafs::BlobId;
 use serde_json::{Value, json};
 
-use crate::server::{Reply, Seen, hasty, sample};
+use crate::server::{Reply, Seen, patient, sample};
 
 pub(crate) fn blob() -> BlobId {
     "b10b".parse().unwrap()
@@ -15,8 +15,8 @@ pub(crate) fn blob() -> BlobId {
 pub(crate) fn options() -> RouteOptions {
     RouteOptions {
         deadline: Duration::from_secs(20),
-        mirror_limits: hasty(),
-        registry_limits: hasty(),
+        mirror_limits: patient(),
+        registry_limits: patient(),
         ..RouteOptions::default()
     }
 }

@@ -90,9 +90,11 @@ fn answer(
     seen: &Mutex<Vec<Request>>,
 ) -> std::io::Result<()> {
     let (mut head, mut range, mut shown) = (false, None, String::new());
+    let mut is_ping = false;
     for (number, line) in BufReader::new(stream).lines().map_while(Result::ok).enumerate() {
         if number == 0 {
             head = line.starts_with("HEAD");
+            is_ping = line.starts_with("GET /v2/ ");
         }
         if let Some(value) = line.to_ascii_lowercase().strip_prefix("range: bytes=") {
             let (first, last) = value.split_once('-').unwrap();
@@ -139,6 +141,7 @@ fn answer(
         Mode::Cut(bytes) => cut = bytes,
     }
     let Some((first, last)) = range.filter(|_| !head) else {
+        let size = if is_ping { 0 } else { size };
         return write!(stream, "HTTP/1.1 200 OK\r\nContent-Length: {size}\r\nConnection: close\r\n\r\n");
     };
     let length = last + 1 - first;

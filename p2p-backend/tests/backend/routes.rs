@@ -9,7 +9,7 @@ use nydus_backend::{Avoid, Config, Route, RouteOptions, SourceError, Urgency};
 use serde_json::json;
 
 use crate::reader::{blob, expected, good, impatient, options, read, route};
-use crate::server::{How, Reply, Seen, Server, sample};
+use crate::server::{How, Reply, Seen, Server, hasty, sample};
 
 #[tokio::test]
 async fn a_mirror_is_asked_first_with_its_headers_and_ours() {
@@ -51,7 +51,11 @@ async fn whatever_a_mirror_answers_the_next_source_is_asked() {
         let text = format!("{reply:?}");
         let origin = Server::start(good).await;
         let mirror = Server::start(move |_| reply.clone()).await;
-        let route = route(&origin.host(), json!([{"host": mirror.url("")}]), options());
+        let route = route(
+            &origin.host(),
+            json!([{"host": mirror.url("")}]),
+            RouteOptions { mirror_limits: hasty(), ..options() },
+        );
         let served = route.read_from(&blob(), 10..20, Urgency::Demand, Avoid::Nothing).await.unwrap();
         assert_eq!((served.bytes, served.from_mirror), (expected(), false), "{text}");
         assert_eq!(origin.count("/blobs/"), 1, "{text}");
@@ -70,7 +74,7 @@ async fn a_silent_mirror_costs_one_reader_and_is_asked_again_when_it_says_that_i
     .await;
     let origin = Server::start(good).await;
     let mirrors = json!([{"host": mirror.url(""), "ping_url": mirror.url("/healthy"), "health_check_interval": 1}]);
-    let route = route(&origin.host(), mirrors, options());
+    let route = route(&origin.host(), mirrors, RouteOptions { mirror_limits: hasty(), ..options() });
     for _ in 0..3 {
         assert_eq!(read(&route).await.unwrap(), expected());
     }

@@ -151,9 +151,15 @@ impl Server {
         Self { address, seen, task }
     }
 
-    /// A port where nobody listens (any more).
+    /// A port without a listener, below those that the kernel hands out to the servers of other tests.
     pub(crate) async fn nobody() -> SocketAddr {
-        TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap()
+        static NEXT: std::sync::atomic::AtomicU16 = std::sync::atomic::AtomicU16::new(11_000);
+        loop {
+            let address = SocketAddr::from(([127, 0, 0, 1], NEXT.fetch_add(1, std::sync::atomic::Ordering::Relaxed)));
+            if TcpStream::connect(address).await.is_err() {
+                return address;
+            }
+        }
     }
 
     pub(crate) fn host(&self) -> String {
@@ -185,14 +191,20 @@ impl Server {
     }
 }
 
-/// Short limits: what does not come on loopback within this will not come.
+/// Limits that a busy machine does not reach.
+pub(crate) fn patient() -> Timeouts {
+    let long = Duration::from_secs(60);
+    Timeouts { connect: long, first_byte: long, stall: long }
+}
+
+/// Short limits, only for a server that is meant to stay silent.
 pub(crate) fn hasty() -> Timeouts {
     let short = Duration::from_millis(400);
-    Timeouts { connect: short, first_byte: short, stall: short }
+    Timeouts { first_byte: short, stall: short, ..patient() }
 }
 
 pub(crate) fn client(host: &str, options: ClientOptions) -> Client {
-    Client::new(host, ClientOptions { scheme: Scheme::Http, timeouts: hasty(), ..options }).unwrap()
+    Client::new(host, ClientOptions { scheme: Scheme::Http, timeouts: patient(), ..options }).unwrap()
 }
 
 pub(crate) fn digest(bytes: &[u8]) -> String {

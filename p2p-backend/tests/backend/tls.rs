@@ -7,10 +7,10 @@ use nydus_backend::http::{HttpError, Tls};
 use nydus_backend::registry::{Client, ClientOptions, RegistryError, Scheme};
 
 use crate::authority::Authority;
-use crate::server::{Reply, Server, digest, hasty, sample};
+use crate::server::{Reply, Server, digest, patient, sample};
 
 fn options(scheme: Scheme, tls: Tls) -> ClientOptions {
-    ClientOptions { scheme, tls, timeouts: hasty(), ..ClientOptions::default() }
+    ClientOptions { scheme, tls, timeouts: patient(), ..ClientOptions::default() }
 }
 
 fn trusting(file: &Path) -> Tls {

@@ -176,7 +176,8 @@ async fn a_socket_of_the_service_manager_is_used_and_stays() {
     let mut child =
         command.stdin(Stdio::null()).stdout(log.try_clone().expect("cloned")).stderr(log).spawn().expect("run");
     let begun = Instant::now();
-    while !socket.exists() {
+    // The file is there a moment before it accepts connections.
+    while !bed.log().contains("Listening on") {
         assert!(begun.elapsed() < Duration::from_secs(60), "{program} does not listen");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
