@@ -218,7 +218,9 @@ async fn containers_live_through_restarts_and_save_when_the_machine_is_rebooted(
     }
     let last = std::fs::read_to_string(&left)?;
     std::fs::remove_file(&left)?;
-    ensure!(last.contains("systemd-shutdown") && !last.contains("nydus"), "{last}");
+    // A zombie has ended; systemd has not collected it yet.
+    let is_left = |line: &str| line.contains("nydus") && !line.ends_with("<defunct>");
+    ensure!(last.contains("systemd-shutdown") && !last.lines().any(is_left), "{last}");
 
     // Pods come back while nobody has the registry.
     registry.process.crash()?;

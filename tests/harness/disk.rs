@@ -64,16 +64,20 @@ impl Disk {
     }
 
     /// Everything behind the first `mib` MiB of the device is gone, and what of it is not in memory cannot be read.
-    pub fn lose_all_behind(&mut self, mib: u64) -> Result<()> {
-        // The file system goes on writing to the part that is left, so that part and the old end would contradict each other.
+    pub fn lose_all_behind(&self, mib: u64) -> Result<()> {
+        Ok(self.image.as_file().set_len(mib << 20)?)
+    }
+
+    /// The same until [`Disk::start_again`], which brings back all of the device as it is now: the file system goes on writing to the
+    /// part that is left, which would contradict the old end.
+    pub fn hide_all_behind(&mut self, mib: u64) -> Result<()> {
         let before = tempfile::NamedTempFile::new()?;
         run(Command::new("fsfreeze").arg("--freeze").arg(&self.at))?;
         let copied = std::fs::copy(self.image.path(), before.path());
         run(Command::new("fsfreeze").arg("--unfreeze").arg(&self.at))?;
         copied?;
-        self.image.as_file().set_len(mib << 20)?;
         self.lost = Some(before);
-        Ok(())
+        self.lose_all_behind(mib)
     }
 
     /// The power goes: what is not on the disk by now never will be.

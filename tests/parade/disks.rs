@@ -187,7 +187,7 @@ impl Frail {
         self.start_machine_again("read-only").await?;
 
         self.sync_root()?;
-        self.root.lose_all_behind(2)?;
+        self.root.hide_all_behind(2)?;
         let snapshots = std::fs::read_dir(self.post.node.dir.join("snap/snapshots"))?.flatten();
         let images = snapshots.map(|snapshot| snapshot.path().join("fs/image/image.boot")).filter(|path| path.exists());
         for path in images.chain([self.post.node.dir.join("snap/metadata.redb")]) {
