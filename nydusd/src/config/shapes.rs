@@ -71,7 +71,7 @@ pub(super) struct V1Cache {
 #[derive(Serialize, Deserialize)]
 pub(super) struct V1Prefetch {
     #[serde(default)]
-    pub(super) enable: bool,
+    pub(super) enable: Option<bool>,
     #[serde(default = "eight")]
     pub(super) threads_count: usize,
     #[serde(default = "one_mebibyte")]
@@ -205,8 +205,9 @@ fn yes() -> bool {
 impl From<V1> for V2 {
     fn from(v1: V1) -> Self {
         let V1Device { id, backend, external_backends, cache } = v1.device;
-        let prefetch = v1.fs_prefetch.map(|given| V2Prefetch {
-            enable: given.enable,
+        // A section that does not say `enable` neither asks for prefetch nor refuses it.
+        let prefetch = v1.fs_prefetch.filter(|given| given.enable.is_some()).map(|given| V2Prefetch {
+            enable: given.enable == Some(true),
             threads: given.threads_count,
             batch_size: given.merging_size,
             bandwidth_limit: given.bandwidth_rate,

@@ -18,7 +18,7 @@ use tokio::runtime::Handle;
 
 use super::{Instance, learning};
 use crate::profile::{self, Ranks};
-use crate::store::{Blob, PrefetchOptions, prefetch, stream_startup};
+use crate::store::{Blob, Hint, PrefetchOptions, prefetch, stream_startup};
 
 /// How long the image's table waits after a profile that has foreseen every read: its bytes would only compete with the start.
 const TABLE_DELAY: Duration = Duration::from_secs(5);
@@ -30,17 +30,29 @@ type Chunks = Vec<(Arc<Blob>, usize)>;
 pub(super) fn start(instance: &Arc<Instance>, runtime: &Handle) {
     let instance = instance.clone();
     runtime.spawn(async move {
-        if let Some(Err(error)) = instance.stop.run_until_cancelled(run(&instance)).await {
-            tracing::warn!(%error, "prefetch: could not read the image's tree");
+        let (stop, wanted) = (instance.stop.clone(), instance.spec.config.rafs.prefetch);
+        let rest = stop.run_until_cancelled(prepare_start(&instance)).await;
+        // Bulk prefetch may take hours, and ends when the image is dropped.
+        drop(instance);
+        let options = PrefetchOptions {
+            threads: wanted.threads,
+            merging_size: wanted.batch_size,
+            bandwidth_rate: wanted.bandwidth_limit,
+        };
+        match rest {
+            Some(Ok(hints)) => prefetch(hints, options, stop).await,
+            Some(Err(error)) => tracing::warn!(%error, "prefetch: could not read the image's tree"),
+            None => {}
         }
     });
 }
 
-async fn run(instance: &Arc<Instance>) -> Result<(), FormatError> {
+/// Streams what a start needs; returns what is left to bulk prefetch.
+async fn prepare_start(instance: &Arc<Instance>) -> Result<Vec<Hint>, FormatError> {
     let wanted = instance.spec.config.rafs.prefetch;
     let prepares = instance.prepares_starts() && instance.blobs.iter().any(|blob| is_incomplete(blob));
     if !prepares && !wanted.enable {
-        return Ok(());
+        return Ok(Vec::new());
     }
     let learned = Arc::new(compute(instance, learning::ranks).await);
     let named = || {
@@ -63,14 +75,7 @@ async fn run(instance: &Arc<Instance>) -> Result<(), FormatError> {
         stream.warm_up(&Chunks::new());
     }
     let named = named().await?;
-    let hints = compute(instance, move |instance| hints::of(instance, &named)).await?;
-    let options = PrefetchOptions {
-        threads: wanted.threads,
-        merging_size: wanted.batch_size,
-        bandwidth_rate: wanted.bandwidth_limit,
-    };
-    prefetch(hints, options, instance.stop.clone()).await;
-    Ok(())
+    compute(instance, move |instance| hints::of(instance, &named)).await
 }
 
 /// The streaming for the start of one image.

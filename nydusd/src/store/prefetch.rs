@@ -54,10 +54,14 @@ pub(super) struct Request {
 }
 
 impl Request {
-    /// For the chunks from the first to the last of these positions.
+    /// For the chunks from the first to the last of these positions, and the rest of the batches at either end.
     pub(super) fn of(blob: &Arc<Blob>, at: impl Iterator<Item = usize> + Clone) -> Option<Self> {
-        let chunks = at.clone().min()?..at.max()? + 1;
-        let span = blob.bound_now()?.span(chunks.clone());
+        let (bound, first, last) = (blob.bound_now()?, at.clone().min()?, at.max()?);
+        let all = bound.layout.chunks();
+        let before = all[..first].iter().rev().take_while(|chunk| chunk.stored == all[first].stored).count();
+        let after = all[last..].iter().take_while(|chunk| chunk.stored == all[last].stored).count();
+        let chunks = first - before..last + after;
+        let span = bound.span(chunks.clone());
         Some(Self { blob: blob.clone(), chunks, stored: span.end - span.start })
     }
 }

@@ -9,7 +9,7 @@ use std::ops::Range;
 /// Stored bytes that nobody wants between two chunks of one request, at most.
 pub(super) const GAP: u64 = 16 << 10;
 
-/// Groups `items` by neighbourhood of their stored bytes. A group spans at most `max` bytes unless it is one item.
+/// Groups `items` by neighbourhood of their stored bytes. A group spans at most `max` bytes unless one item does.
 pub(super) fn group<T>(items: Vec<T>, stored: impl Fn(&T) -> Range<u64>, max: u64) -> Vec<Vec<T>> {
     group_over(items, stored, max, GAP)
 }
@@ -22,8 +22,10 @@ pub(super) fn group_over<T>(mut items: Vec<T>, stored: impl Fn(&T) -> Range<u64>
     for item in items {
         let range = stored(&item);
         let union = span.start..range.end.max(span.end);
+        // A further member of a batch adds no byte, however large the batch is.
+        let fits = union.end - union.start <= max || (max > 0 && union == span);
         match groups.last_mut() {
-            Some(group) if range.start <= span.end.saturating_add(gap) && union.end - union.start <= max => {
+            Some(group) if range.start <= span.end.saturating_add(gap) && fits => {
                 span = union;
                 group.push(item);
             }
@@ -74,6 +76,7 @@ mod tests {
     fn members_of_one_batch_share_a_request() {
         assert_eq!(grouped(&[0..600, 0..600, 0..600], 0).len(), 3);
         assert_eq!(grouped(&[0..600, 0..600, 0..600], 600).len(), 1);
+        assert_eq!(grouped(&[0..600, 0..600, 0..600], 100).len(), 1);
     }
 
     proptest! {
@@ -85,7 +88,7 @@ mod tests {
             let groups = grouped(&items, max);
             for group in &groups {
                 let span = span(group.iter().cloned());
-                prop_assert!(group.len() == 1 || span.end - span.start <= max);
+                prop_assert!(group[0] == span || span.end - span.start <= max);
             }
             let mut all: Vec<_> = groups.into_iter().flatten().map(|r| (r.start, r.end)).collect();
             let mut want: Vec<_> = items.into_iter().map(|r| (r.start, r.end)).collect();

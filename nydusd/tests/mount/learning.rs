@@ -58,6 +58,7 @@ fn the_first_start_finds_on_its_way_what_the_image_names() {
     }
     for (key, value, is_fetched) in [
         ("fs_prefetch", json!({"enable": false}), false),
+        ("fs_prefetch", json!({"threads_count": 4}), true),
         ("startup_prefetch", json!(false), false),
         ("startup_prefetch", json!(null), true),
     ] {
