@@ -11,6 +11,7 @@
 mod error;
 mod health;
 mod renewal;
+mod rounds;
 mod source;
 mod sources;
 mod warm_up;
@@ -36,19 +37,13 @@ pub use whole::WholeBlob;
 
 use crate::config::Config;
 use crate::credentials::Credential;
-use crate::http::{HttpError, Pools, Timeouts};
+use crate::http::{Pools, Timeouts};
 use crate::localfs::LocalFs;
 use crate::memory::Memory;
 use crate::metrics::Counters;
-use crate::registry::{Progress, RegistryError, lock};
-use health::Weight;
+use crate::registry::{Progress, lock};
+use rounds::{Failure, Judgement};
 
-/// First and longest wait between two rounds.
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
-/// Rounds that may end with an answer that makes no sense, until that is taken for the source's last word.
-const ODD_ROUNDS: u32 = 4;
-/// Rounds of a prefetch: nobody waits for it, and a demand will ask again.
-const PREFETCH_ROUNDS: u32 = 2;
 /// Between two lines about the same failure of one blob; the others are logged at the level `debug`.
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
 /// Failures whose lines are remembered.
@@ -344,113 +339,6 @@ impl Route {
         }
     }
 
-    /// Asks the sources round after round until one answers, one refuses for good, or time is up.
-    async fn go_round(
-        &self,
-        sources: &Arc<Sources>,
-        blob: &BlobId,
-        ask: &Ask<'_>,
-        urgency: Urgency,
-    ) -> Result<(Answer, Arc<str>, bool), SourceError> {
-        let began = Instant::now();
-        let mut budget = self.budget(urgency);
-        if sources.down_since().is_some_and(|since| began.duration_since(since) >= self.0.options.outage) {
-            budget = budget.min(self.0.options.outage_wait);
-        }
-        let deadline = began + budget;
-        let outcome = self.rounds(sources, blob, ask, urgency, deadline).await;
-        outcome.map_err(|failure| {
-            let error = failure.into_error(sources.place.to_string(), blob.clone(), began.elapsed());
-            self.log(blob, &error, urgency);
-            error
-        })
-    }
-
-    async fn rounds(
-        &self,
-        sources: &Arc<Sources>,
-        blob: &BlobId,
-        ask: &Ask<'_>,
-        urgency: Urgency,
-        deadline: Instant,
-    ) -> Result<(Answer, Arc<str>, bool), Failure> {
-        let mut last: Option<RegistryError> = None;
-        let mut backoff = BACKOFF.0;
-        let mut odd = 0;
-        let mut renewed = false;
-        'rounds: for round in 1_u32.. {
-            sources.note_traffic();
-            let credentials = sources.credentials_seen();
-            let chosen = sources.choose(ask.avoid());
-            let count = chosen.len();
-            for (index, source) in chosen.into_iter().enumerate() {
-                let now = Instant::now();
-                // Another source is left, so this one may not use up all the time with a trickle.
-                let limit =
-                    if index + 1 < count { now + deadline.saturating_duration_since(now) / 2 } else { deadline };
-                let outcome = timeout_at(limit, source.ask(&sources.repository, blob, ask)).await;
-                self.0.options.counters.attempt(ask.length(), now.elapsed(), matches!(outcome, Ok(Ok(_))));
-                let error = match outcome {
-                    Ok(Ok(answer)) => {
-                        source.succeeded();
-                        sources.note_round(true);
-                        self.0.options.counters.arrived(ask.length(), source.is_mirror());
-                        return Ok((answer, Arc::clone(source.name()), source.is_mirror()));
-                    }
-                    Ok(Err(error)) => error,
-                    Err(_) => {
-                        source.failed(Weight::Silent);
-                        last = last.or(Some(
-                            HttpError::Silent { host: source.name().to_string(), proxy: None, limit: now.elapsed() }
-                                .into(),
-                        ));
-                        if limit >= deadline {
-                            return Err(Failure::Deadline(last));
-                        }
-                        continue;
-                    }
-                };
-                tracing::debug!(source = %source.name(), %blob, %error, "a source did not answer as wanted");
-                match source.judge(&error, urgency) {
-                    Judgement::Ask => {}
-                    Judgement::Odd => odd += 1,
-                    Judgement::Stop(failure) => {
-                        let failure = failure(error);
-                        let denied = matches!(failure, Failure::Denied(_));
-                        if denied && !renewed && sources.has_newer_credential(credentials, deadline).await {
-                            renewed = true;
-                            continue 'rounds;
-                        }
-                        return Err(failure);
-                    }
-                }
-                last = Some(error);
-            }
-            sources.note_round(false);
-            let enough = odd >= ODD_ROUNDS || (urgency == Urgency::Prefetch && round >= PREFETCH_ROUNDS);
-            if enough && let Some(error) = last {
-                return Err(Failure::Unavailable(error));
-            }
-            let now = Instant::now();
-            let (pause, wish) = sources.pause(now);
-            let left = deadline.saturating_duration_since(now);
-            if pause >= left || left < BACKOFF.0 {
-                return Err(match last.or(wish) {
-                    Some(error) if pause > Duration::ZERO => Failure::Unavailable(error),
-                    last => Failure::Deadline(last),
-                });
-            }
-            // Towards the end the waits become short again: a source may come back in the last seconds too.
-            let wait = jittered(backoff).min(left / 2).max(pause);
-            tokio::select! {
-                () = tokio::time::sleep(wait) => {}
-                () = sources.revived() => {}
-            }
-            backoff = (backoff * 2).min(BACKOFF.1);
-        }
-        unreachable!("the rounds end by a return")
-    }
-
     /// Logs a failed read, unless it failed in the same way just now: many readers wait for one blob.
     fn log(&self, blob: &BlobId, error: &SourceError, urgency: Urgency) {
         let now = Instant::now();
@@ -464,47 +352,4 @@ impl Route {
             tracing::warn!(%error, "could not read from the backend");
         }
     }
-}
-
-/// What to do after a source's error.
-pub(crate) enum Judgement {
-    /// Ask the next source, and all of them again later.
-    Ask,
-    /// The same, but not often: the answer makes no sense and may never do.
-    Odd,
-    /// It is of no use to ask anybody.
-    Stop(fn(RegistryError) -> Failure),
-}
-
-/// Why the rounds ended.
-pub(crate) enum Failure {
-    Denied(RegistryError),
-    Missing(RegistryError),
-    Unavailable(RegistryError),
-    Deadline(Option<RegistryError>),
-}
-
-impl Failure {
-    fn into_error(self, place: String, blob: BlobId, after: Duration) -> SourceError {
-        match self {
-            Self::Denied(source) => SourceError::Denied { place, blob, source: Box::new(source) },
-            Self::Missing(source) => SourceError::Missing { place, blob, source: Box::new(source) },
-            Self::Unavailable(source) => {
-                let advice = error::advice(&source);
-                SourceError::Unavailable { place, blob, source: Box::new(source), advice }
-            }
-            Self::Deadline(last) => {
-                let advice = last.as_ref().map_or("", error::advice);
-                SourceError::Deadline { place, blob, after, last: last.map(Box::new), advice }
-            }
-        }
-    }
-}
-
-/// Returns a time between half of `wait` and `wait`, so that readers who failed together return apart.
-fn jittered(wait: Duration) -> Duration {
-    use std::hash::{BuildHasher as _, RandomState};
-    // The keys of a hasher are random enough to keep readers apart.
-    let random = RandomState::new().hash_one(0) % 512;
-    wait / 2 + wait * u32::try_from(random).unwrap_or(0) / 1024
 }

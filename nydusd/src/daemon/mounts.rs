@@ -96,11 +96,11 @@ impl Daemon {
         Ok(store)
     }
 
-    /// Takes a mountpoint for a change, which nobody else may do meanwhile.
+    /// Takes a mountpoint for one change at a time.
     fn changing(&self, mountpoint: &str) -> Result<Changing<'_>, DaemonError> {
         let key = components(mountpoint)?.join(std::ffi::OsStr::new("/")).to_string_lossy().into_owned();
         let changing = lock(&self.0.changing);
-        // Whoever repeats a call that is under way finds what came of it, not that it was under way.
+        // A repeated call waits for the first one, and finds its result.
         let free = self.0.changed.wait_timeout_while(changing, TURN, |changing| changing.contains(&key));
         let (mut changing, waited) = free.unwrap_or_else(PoisonError::into_inner);
         if waited.timed_out() {

@@ -18,7 +18,7 @@ pub(super) struct Bound {
 }
 
 impl Bound {
-    /// Returns whether nobody needs to fetch the chunk at position `at`, or somebody does.
+    /// Returns whether the chunk at position `at` is ready or being fetched.
     pub(super) fn readable_or_claimed(&self, at: usize) -> bool {
         matches!(self.layout.slot(at).state(), State::Ready | State::Claimed)
     }

@@ -36,7 +36,7 @@ pub(super) struct Run {
 
 /// Why a run stopped listening to one upstream.
 enum Stop {
-    /// All pieces are there, or nobody wants the others.
+    /// All pieces are there, or no caller wants the others.
     Done,
     /// This one is of no use any more.
     Next(UpstreamError),
@@ -112,7 +112,7 @@ impl Run {
         self.asked_whole || self.claims.iter().any(|claim| claim.filling().wanted())
     }
 
-    /// Waits for `work` as long as somebody waits for us.
+    /// Waits for `work` as long as a caller waits for this run.
     async fn unless_left<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let left = async {
             while self.wanted() {
