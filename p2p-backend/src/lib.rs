@@ -21,7 +21,7 @@ mod quantity;
 pub mod registry;
 pub mod route;
 #[cfg(feature = "swarm")]
-pub mod swarm;
+pub use nydus_scheduler as swarm;
 
 pub use config::Config;
 pub use credentials::Credential;

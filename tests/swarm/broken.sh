@@ -10,11 +10,11 @@ only=${1:-}
 copy=$(mktemp -d /tmp/shoal-broken.XXXXXX)
 trap 'rm -rf "$copy"' EXIT
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$top/target/broken}
-module=$copy/p2p-backend/src/swarm
+module=$copy/p2p-backend/scheduler/src
 unproved=()
 
 (cd "$top" && git ls-files -z | xargs -0 cp --parents -t "$copy")
-cat >>"$module.rs" <<'RUST'
+cat >>"$module/lib.rs" <<'RUST'
 
 /// Whether this run is to break a rule.
 pub(crate) fn broken(rule: &str) -> bool {

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use crate::swarm::Input;
-use crate::swarm::grid::{Mask, PIECE};
-use crate::swarm::message::{Frame, Vouch};
-use crate::swarm::port::{Credential, Exchange, Inbound, ReadEnd, Reading};
+use nydus_scheduler::Input;
+use nydus_scheduler::grid::{Mask, PIECE};
+use nydus_scheduler::message::{Frame, Vouch};
+use nydus_scheduler::port::{Credential, Exchange, Inbound, ReadEnd, Reading};
 
 use crate::event::Event;
 use crate::liar::Lie;

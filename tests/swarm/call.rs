@@ -1,7 +1,7 @@
 //! A request between nodes, as the world sees it.
 
-use crate::swarm::grid::Mask;
-use crate::swarm::port::Exchange;
+use nydus_scheduler::grid::Mask;
+use nydus_scheduler::port::Exchange;
 
 /// A request that is open.
 #[derive(Debug)]

@@ -1,10 +1,10 @@
 //! Requests between nodes: asks on their way, what is said in answer, how it ends.
 
-use crate::swarm::grid::Mask;
-use crate::swarm::message::{Ask, Frame, Holder, Manner};
-use crate::swarm::port::{End, Exchange, Inbound};
-use crate::swarm::wire::Message;
-use crate::swarm::{Input, Peer};
+use nydus_scheduler::grid::Mask;
+use nydus_scheduler::message::{Ask, Frame, Holder, Manner};
+use nydus_scheduler::port::{End, Exchange, Inbound};
+use nydus_scheduler::wire::Message;
+use nydus_scheduler::{Input, Peer};
 
 use crate::call::Call;
 use crate::event::Event;

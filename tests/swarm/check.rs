@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::swarm::grid::group_of;
-use crate::swarm::port::Blame;
-use crate::swarm::{Object, Peer};
+use nydus_scheduler::grid::group_of;
+use nydus_scheduler::port::Blame;
+use nydus_scheduler::{Object, Peer};
 
 use crate::liar::Lie;
 use crate::node::number;

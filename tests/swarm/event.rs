@@ -1,8 +1,8 @@
 //! What will happen, and when.
 
-use crate::swarm::Input;
-use crate::swarm::message::{Ask, Frame, Report};
-use crate::swarm::port::End;
+use nydus_scheduler::Input;
+use nydus_scheduler::message::{Ask, Frame, Report};
+use nydus_scheduler::port::End;
 
 /// Something that will happen.
 #[derive(Debug)]

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::swarm::Input;
-use crate::swarm::grid::{GROUP, PIECE};
-use crate::swarm::port::{End, Inbound, ReadEnd, Reading};
+use nydus_scheduler::Input;
+use nydus_scheduler::grid::{GROUP, PIECE};
+use nydus_scheduler::port::{End, Inbound, ReadEnd, Reading};
 
 use crate::call::Call;
 use crate::event::Event;

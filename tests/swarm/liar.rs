@@ -1,9 +1,9 @@
 //! Members that lie. They have the key of the cluster, so all that protects from them is what the others decide.
 
-use crate::swarm::grid::{GROUP, Mask, Pieces};
-use crate::swarm::message::{Ask, Frame, HaveMap, Holder, MOST_HOLDERS, Manner, Other, Urgency};
-use crate::swarm::port::{End, Exchange};
-use crate::swarm::{Input, Peer};
+use nydus_scheduler::grid::{GROUP, Mask, Pieces};
+use nydus_scheduler::message::{Ask, Frame, HaveMap, Holder, MOST_HOLDERS, Manner, Other, Urgency};
+use nydus_scheduler::port::{End, Exchange};
+use nydus_scheduler::{Input, Peer};
 
 use crate::event::Event;
 use crate::node::peer;

@@ -1,18 +1,10 @@
 //! A crowd of nodes in one process: the daemon's decisions, models of everything else.
 //!
-//! Each node is a [`Swarm`](swarm::Swarm), the same code as in `nydus-p2p`, driven by a [`world`] that has
+//! Each node is a [`Swarm`](nydus_scheduler::Swarm), the same code as in `nydus-p2p`, driven by a [`world`] that has
 //! a clock of integer microseconds, network cards that send 64 KiB at a time in turn, connections that cost round trips,
 //! and a registry with an uplink, a latency, manners and moods. Bodies are not bytes but what is wrong with them. Control
 //! messages are really encoded and decoded. A [`scenario`] says who starts when and what goes wrong; the same seed gives the
 //! same run, event for event, so that a seed that fails is a test.
-
-/// The files of the decisions, built once more: a thousand nodes want them optimised, and nothing else of the daemon.
-#[path = "../../p2p-backend/src"]
-mod backend {
-    pub mod swarm;
-}
-
-pub use backend::swarm;
 
 pub mod bar;
 mod bytes;

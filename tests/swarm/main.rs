@@ -58,7 +58,7 @@ fn main() -> ExitCode {
         scenario.rate = options.rate.unwrap_or(scenario.rate);
         scenario.segment = options.segment.unwrap_or(scenario.segment);
         if options.stream {
-            scenario.order = nydus_swarm::swarm::port::Order::InOrder;
+            scenario.order = nydus_scheduler::port::Order::InOrder;
         }
         for seed in options.first..options.first + options.seeds {
             let begin = std::time::Instant::now();

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::swarm::message::{Sum, Vouch};
-use crate::swarm::{Peer, Swarm};
+use nydus_scheduler::message::{Sum, Vouch};
+use nydus_scheduler::{Peer, Swarm};
 
 use crate::liar::Lie;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::swarm::port::Event;
+use nydus_scheduler::port::Event;
 
 /// The figures of a run, and what was wrong with it.
 #[derive(Debug, Default, Clone)]

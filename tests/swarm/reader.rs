@@ -1,9 +1,9 @@
 //! Who reads: what each wants, what it is given, and when it has all.
 
-use crate::swarm::grid::{PIECE, Pieces};
-use crate::swarm::message::Urgency;
-use crate::swarm::port::{Caller, Exchange, Reader, Want};
-use crate::swarm::{Input, Object};
+use nydus_scheduler::grid::{PIECE, Pieces};
+use nydus_scheduler::message::Urgency;
+use nydus_scheduler::port::{Caller, Exchange, Reader, Want};
+use nydus_scheduler::{Input, Object};
 
 use crate::event::Event;
 use crate::liar::{Lie, silent};

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::swarm::message::Urgency;
-use crate::swarm::port::Order;
-use crate::swarm::{Config, Zone};
+use nydus_scheduler::message::Urgency;
+use nydus_scheduler::port::Order;
+use nydus_scheduler::{Config, Zone};
 
 use crate::Outcome;
 use crate::liar::Lie;

@@ -4,11 +4,11 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::sync::Arc;
 
-use crate::swarm::grid::PIECE;
-use crate::swarm::message::Summary;
-use crate::swarm::port::{End, Verdict};
-use crate::swarm::{Input, Member, Object, Output, Peer, Time, View};
 use nydus_rafs::Digest;
+use nydus_scheduler::grid::PIECE;
+use nydus_scheduler::message::Summary;
+use nydus_scheduler::port::{End, Verdict};
+use nydus_scheduler::{Input, Member, Object, Output, Peer, Time, View};
 
 use crate::call::Call;
 use crate::calls::recode;
@@ -104,7 +104,7 @@ impl<'s> World<'s> {
             let mut config = scenario.config.clone();
             config.registries = vec!["registry.example".to_owned()];
             let began = Time(if number < scenario.settled { 0 } else { start });
-            let swarm = crate::swarm::Swarm::new(peer(number), 1, config, rng.u64(..), began);
+            let swarm = nydus_scheduler::Swarm::new(peer(number), 1, config, rng.u64(..), began);
             nodes.push(Node::new(swarm));
         }
         let line = |_| Line::new(scenario.rate);

@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 use super::identity::Identity;
 use super::member::{Member, Standing};
 use super::members::Table;
-use super::peer::Peer;
+use super::peer::{Peer, peer_id};
 use super::seldom::Seldom;
 
 /// Connections that a node opens to those who hear what it holds.
@@ -270,7 +270,7 @@ impl Task {
     fn link(&mut self) {
         let table = self.table.borrow().clone();
         let members: HashMap<PeerId, Peer> =
-            table.iter().filter_map(|member| Some((member.peer().id()?, member.peer()))).collect();
+            table.iter().filter_map(|member| Some((peer_id(member.peer())?, member.peer()))).collect();
         let allowed = &mut self.mesh.behaviour_mut().allowed;
         for gone in self.members.keys().filter(|id| !members.contains_key(id)) {
             allowed.disallow_peer(*gone);
@@ -281,7 +281,7 @@ impl Task {
         self.members = members;
         self.heard.retain(|_, at| at.elapsed() < OFTEN);
         for member in neighbours(&table, &self.me, self.topics.large) {
-            let Some(id) = member.peer().id() else { continue };
+            let Some(id) = peer_id(member.peer()) else { continue };
             if self.mesh.is_connected(&id) {
                 continue;
             }

@@ -263,9 +263,9 @@ mod tests {
     fn a_signature_is_of_one_peer_and_one_text() {
         let (ann, bob) = (Identity::from_seed([1; 32]), Identity::from_seed([2; 32]));
         let signature = ann.sign(b"text");
-        assert!(ann.peer().signed(b"text", &signature));
-        assert!(!ann.peer().signed(b"texT", &signature));
-        assert!(!bob.peer().signed(b"text", &signature));
+        assert!(signature.is_by(&ann.peer(), b"text"));
+        assert!(!signature.is_by(&ann.peer(), b"texT"));
+        assert!(!signature.is_by(&bob.peer(), b"text"));
         assert!(!format!("{ann:?}").contains("0101"));
     }
 }

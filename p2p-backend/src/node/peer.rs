@@ -16,33 +16,18 @@ impl fmt::Debug for Signature {
     }
 }
 
-impl Peer {
-    /// Whether this peer signed `text`.
-    pub fn signed(&self, text: &[u8], signature: &Signature) -> bool {
-        let key = ring::signature::UnparsedPublicKey::new(&ring::signature::ED25519, &self.0);
-        key.verify(text, &signature.0).is_ok()
-    }
-
-    /// Returns libp2p's name of the key; none if the bytes are no key.
-    pub fn id(&self) -> Option<PeerId> {
-        let key = ed25519::PublicKey::try_from_bytes(&self.0).ok()?;
-        Some(PublicKey::from(key).to_peer_id())
-    }
-
-    /// Returns the peer whose libp2p key this is; none if it is of another kind.
-    pub fn of(key: PublicKey) -> Option<Self> {
-        key.try_into_ed25519().ok().map(|key| Self(key.to_bytes()))
+impl Signature {
+    /// Whether `peer` signed `text` with it.
+    pub fn is_by(&self, peer: &Peer, text: &[u8]) -> bool {
+        let key = ring::signature::UnparsedPublicKey::new(&ring::signature::ED25519, &peer.0);
+        key.verify(text, &self.0).is_ok()
     }
 }
 
-/// As libp2p writes it (`12D3KooW…`).
-impl fmt::Display for Peer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.id() {
-            Some(id) => id.fmt(f),
-            None => write!(f, "(no key: {})", hex::encode(&self.0[..4])),
-        }
-    }
+/// Returns libp2p's name of a peer; none if its bytes are no key.
+pub(super) fn peer_id(peer: Peer) -> Option<PeerId> {
+    let key = ed25519::PublicKey::try_from_bytes(&peer.0).ok()?;
+    Some(PublicKey::from(key).to_peer_id())
 }
 
 #[cfg(test)]
@@ -55,6 +40,6 @@ mod tests {
         let pair = libp2p::identity::Keypair::ed25519_from_bytes(*identity.seed()).unwrap();
         assert_eq!(identity.peer().to_string(), pair.public().to_peer_id().to_string());
         assert!(identity.peer().to_string().starts_with("12D3KooW"));
-        assert_eq!(super::Peer::of(pair.public()), Some(identity.peer()));
+        assert_eq!(super::peer_id(identity.peer()), Some(pair.public().to_peer_id()));
     }
 }

@@ -125,7 +125,7 @@ impl Transcript {
         let text = self.text(role);
         // Compared in constant time: it is a blake3::Hash.
         let known = keyed(key, &text) == blake3::Hash::from_bytes(proof.proof);
-        known && (channel.peer.is_some() || peer.signed(&text, &proof.signature))
+        known && (channel.peer.is_some() || proof.signature.is_by(peer, &text))
     }
 }
 

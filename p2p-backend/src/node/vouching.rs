@@ -32,7 +32,7 @@ impl Vouched {
 
     /// Whether it was really said of this piece.
     pub fn holds(&self, object: &Digest, piece: u32) -> bool {
-        self.by.signed(&text(object, piece, &self.sum), &self.signature)
+        self.signature.is_by(&self.by, &text(object, piece, &self.sum))
     }
 }
 

@@ -21,6 +21,7 @@
 //!   progress reads the registry itself.
 //! * A referral is a hint, two are the limit: then the home has to give the bytes.
 //! * Nothing is kept, served or forwarded before its hash matched.
+#![forbid(unsafe_code)]
 
 mod ask;
 mod blob;

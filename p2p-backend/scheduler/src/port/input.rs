@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Caller, End, Exchange, Inbound, Order, ReadEnd, Reader, Reading, Verdict, Want};
-use crate::swarm::grid::{Object, Pieces};
-use crate::swarm::members::{Peer, View};
-use crate::swarm::message::{Ask, Frame, Origin, Report, Sum, Summary, Urgency, Vouch};
+use crate::grid::{Object, Pieces};
+use crate::members::{Peer, View};
+use crate::message::{Ask, Frame, Origin, Report, Sum, Summary, Urgency, Vouch};
 
 /// Something that happened.
 #[derive(Debug, Clone)]

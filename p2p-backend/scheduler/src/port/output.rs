@@ -3,9 +3,9 @@
 use std::ops::Range;
 
 use super::{Blame, Caller, Credential, Event, Exchange, Failure, Inbound, Reading, Want};
-use crate::swarm::grid::{Object, Pieces};
-use crate::swarm::members::Peer;
-use crate::swarm::message::{Ask, Frame, Origin, Report, Summary};
+use crate::grid::{Object, Pieces};
+use crate::members::Peer;
+use crate::message::{Ask, Frame, Origin, Report, Summary};
 
 /// Something to do.
 #[derive(Debug, Clone)]

@@ -1,7 +1,7 @@
 //! One among many: it takes its turn, asks for little, comes, goes and forgets.
 
 use super::*;
-use crate::swarm::wire::Message as _;
+use crate::wire::Message as _;
 
 #[test]
 fn one_who_leaves_tells_everybody_and_keeps_its_cache() {

@@ -21,6 +21,13 @@ impl fmt::Debug for Peer {
     }
 }
 
+/// As libp2p writes it (`12D3KooW…`): an identity multihash of the key's protobuf encoding, in base58.
+impl fmt::Display for Peer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&bs58::encode([&[0, 36, 8, 1, 18, 32][..], &self.0].concat()).into_string())
+    }
+}
+
 /// A zone, by number: names are the driver's. All nodes must number alike, so it hashes the name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Zone(pub u32);
