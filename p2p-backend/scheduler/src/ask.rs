@@ -10,6 +10,7 @@ use super::port::{Exchange, Output};
 use super::source::Source;
 use super::time::Time;
 use super::{Swarm, Timer};
+use crate::rules::Rule;
 
 /// An ask that is out.
 #[derive(Debug)]
@@ -201,7 +202,7 @@ impl Swarm {
             offset,
             manner,
             // Whoever looks for copies reads the registry meanwhile: it waits for nobody.
-            below: if manner == Manner::Spare { 0 } else { below.unwrap_or(u8::MAX) },
+            below: if manner == Manner::Spare { 0 } else { below.filter(|_| Rule::Depth.holds()).unwrap_or(u8::MAX) },
             urgency,
             can_read: self.may_be_told(object, piece),
             unsure: unsure.is_some(),
@@ -224,7 +225,7 @@ impl Swarm {
         let deadline = now
             + match manner {
                 Manner::Holder => self.config.deadline * 2,
-                Manner::Home | Manner::BytesOnly => self.config.deadline,
+                Manner::Home | Manner::BytesOnly => Rule::Promises.limit(self.config.deadline),
                 Manner::Spare => self.config.deadline.min(SPARE_PATIENCE),
             };
         let asked = Asked {

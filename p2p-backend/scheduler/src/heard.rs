@@ -10,6 +10,7 @@ use super::members::Peer;
 use super::message::{Frame, HaveMap, Holder, Manner, Sum, Vouch};
 use super::port::{Blame, End, Exchange, Output};
 use super::watch::EXCUSED;
+use crate::rules::Rule;
 
 impl Swarm {
     pub(super) fn sign_of_life(&mut self, exchange: Exchange) -> Option<(Peer, Object, u32, Manner)> {
@@ -141,7 +142,7 @@ impl Swarm {
         let now = self.now;
         let Some(fetch) = self.blobs.get_mut(&object).and_then(|blob| blob.fetches.get_mut(&piece)) else { return };
         let stands = depth.map_or(0, |depth| depth.saturating_add(1));
-        if depth.is_some_and(|depth| depth >= fetch.ceiling) {
+        if depth.is_some_and(|depth| depth >= fetch.ceiling) && Rule::Depth.holds() {
             // It fell behind where we stand: waiting for it could be waiting for ourselves.
             self.drop_from_ask(exchange, piece);
             if let Some(fetch) = self.blobs.get_mut(&object).and_then(|blob| blob.fetches.get_mut(&piece)) {
@@ -239,7 +240,7 @@ impl Swarm {
             return;
         };
         let mixed = fetch.mixed;
-        let vouch = vouch.filter(|vouch| vouch.sum == sum);
+        let vouch = vouch.filter(|vouch| vouch.sum == sum || !Rule::Hash.holds());
         if let Some(vouch) = vouch
             && self.standings.quarantined(&vouch.by, self.now)
         {
@@ -247,6 +248,9 @@ impl Swarm {
             self.out.push(Output::Reject { exchange, piece });
             (fetch.got, fetch.mixed, fetch.doubted) = (0, false, true);
             let until = self.now + RETRY;
+            if !Rule::Evidence.holds() {
+                self.quarantine(to, Blame::Bytes, object, piece);
+            }
             self.give_back(exchange, object, piece, to, Vain { until, skip: manner != Manner::Home });
             return;
         }

@@ -11,6 +11,7 @@ use super::grid::Mask;
 use super::members::Peer;
 use super::message::{Holder, MOST_HOLDERS};
 use super::time::Time;
+use crate::rules::Rule;
 
 /// A holder as its home sees it.
 #[derive(Debug, Clone, Copy, Default)]
@@ -118,7 +119,7 @@ impl Ledger {
     /// Notes that a peer reads these in our stead.
     pub(super) fn lease(&mut self, to: Peer, mask: Mask, until: Time, now: Time) {
         self.expect(to, mask, now);
-        self.leases.push(Lease { to, mask, until, end: now + LONGEST_LEASE, begun: false });
+        self.leases.push(Lease { to, mask, until, end: now + Rule::Lease.limit(LONGEST_LEASE), begun: false });
     }
 
     /// Gives everybody so much more time to say what they are at.

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use super::members::Peer;
 use super::time::Time;
+use crate::rules::Rule;
 
 /// One who was introduced.
 #[derive(Debug, Clone, Copy)]
@@ -86,14 +87,18 @@ impl Introduced {
 
     /// Whether a member introduced some whom nobody can find.
     fn misleads(&self, by: &Peer, now: Time) -> bool {
-        self.misled.get(by).is_some_and(|(count, at)| *count > EXCUSED && now.since(*at) < BELIEVED)
+        self.misled
+            .get(by)
+            .is_some_and(|(count, at)| Rule::Introductions.holds() && *count > EXCUSED && now.since(*at) < BELIEVED)
     }
 
     /// Whether introductions, whoever made them, lead nowhere more often than to somebody.
     fn is_misled(&self, now: Time) -> bool {
         let lately = self.misled.values().filter(|(_, at)| now.since(*at) < BELIEVED);
         let nowhere: u32 = lately.map(|(count, _)| *count).sum();
-        nowhere > ALL_EXCUSED && nowhere as usize > self.entries.values().filter(|entry| entry.met).count()
+        Rule::Introductions.holds()
+            && nowhere > ALL_EXCUSED
+            && nowhere as usize > self.entries.values().filter(|entry| entry.met).count()
     }
 
     /// Whether a peer was introduced lately.

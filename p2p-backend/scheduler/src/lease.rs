@@ -8,6 +8,7 @@ use super::port::{Event, Failure, Inbound, Output};
 use super::read::LOOK_AGAIN;
 use super::source::Source;
 use super::time::Time;
+use crate::rules::Rule;
 
 /// Returns how deep a home stands for what somebody reads in its stead. The home of a zone is told to read by that of all, and tells
 /// somebody in its zone.
@@ -80,7 +81,7 @@ impl Swarm {
 
     /// Notes that a member reads these in our stead.
     pub(super) fn lease(&mut self, object: Object, group: u32, mask: Mask, to: Peer) {
-        let (now, until, most) = (self.now, self.now + self.config.lease, self.config.neighbours);
+        let (now, until, most) = (self.now, self.now + Rule::Lease.limit(self.config.lease), self.config.neighbours);
         let Some(blob) = self.blobs.get_mut(&object) else { return };
         blob.ledgers.entry(group).or_default().lease(to, mask, until, now);
         let coming = &mut blob.known.hear(to, most, now).coming;

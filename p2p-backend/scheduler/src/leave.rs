@@ -9,6 +9,7 @@ use super::port::{Failure, Output};
 use super::time::Time;
 use super::trust::Records;
 use super::{Swarm, Timer};
+use crate::rules::Rule;
 
 /// What the operator wants forgotten.
 #[derive(Debug, Default)]
@@ -60,7 +61,13 @@ impl Swarm {
             return;
         }
         blob.withdrawn = Some(now);
-        for piece in blob.have.groups().map(|group| group * super::grid::GROUP).collect::<Vec<_>>() {
+        for piece in blob
+            .have
+            .groups()
+            .filter(|_| Rule::Withdraw.holds())
+            .map(|group| group * super::grid::GROUP)
+            .collect::<Vec<_>>()
+        {
             self.tell_loss(object, piece);
         }
         self.plan_summary();

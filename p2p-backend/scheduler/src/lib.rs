@@ -42,6 +42,7 @@ pub mod port;
 mod public;
 mod read;
 mod report;
+mod rules;
 mod serve;
 mod size;
 mod sole;

@@ -12,6 +12,7 @@ use super::members::Peer;
 use super::message::{Origin, Sum, Urgency};
 use super::port::{Credential, Failure, Output, ReadEnd, Reading, Verdict};
 use super::time::Time;
+use crate::rules::Rule;
 
 /// A request to a registry.
 #[derive(Debug)]
@@ -210,7 +211,7 @@ impl Swarm {
                 if let Some(fetch) = blob.fetches.get_mut(&other) {
                     // Not above another source that we still wait for.
                     fetch.depth = fetch.depth.or(Some(depth));
-                    fetch.got = if other == piece { offset } else { 0 };
+                    fetch.got = if other == piece || !Rule::Offset.holds() { offset } else { 0 };
                     (fetch.pure, fetch.mixed) = (true, false);
                 }
             }

@@ -14,6 +14,7 @@ use super::members::Peer;
 use super::message::{Frame, Manner, Origin, Urgency};
 use super::port::{Credential, Exchange, Inbound, Output};
 use super::time::Time;
+use crate::rules::Rule;
 
 /// After so long a time in which homes said nothing else they are not waited for. In a crowd they say something else sooner.
 const SURE: Duration = Duration::from_millis(500);
@@ -88,13 +89,13 @@ impl Swarm {
     pub(super) fn needs_no_word(&self, object: Object, piece: u32) -> bool {
         let Some(blob) = self.blobs.get(&object) else { return false };
         let Some(fetch) = blob.fetches.get(&piece) else { return false };
-        self.solitude.is_sure(&blob.origin, self.now)
+        (self.solitude.is_sure(&blob.origin, self.now) || !Rule::Company.holds())
             && fetch.urgency == Urgency::Demand
             && !fetch.duty
             && fetch.got == 0
             && fetch.sources.is_empty()
             && self.counter.backlog() == 0
-            && self.is_sole(self.me, object)
+            && (self.is_sole(self.me, object) || !Rule::Company.holds())
             && !self.is_undivided(object)
             && self.may_be_told(object, piece)
     }
@@ -125,7 +126,7 @@ impl Swarm {
         let (object, group, ahead) = (asked.object, asked.group, std::mem::take(&mut asked.ahead));
         let Some(blob) = self.blobs.get(&object) else { return };
         self.solitude.0.remove(&blob.origin);
-        if !ahead {
+        if !ahead || !Rule::Company.holds() {
             return;
         }
         let reads = |piece: u32| {

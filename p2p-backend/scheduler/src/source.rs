@@ -11,6 +11,7 @@ use super::message::{Manner, Origin, Urgency};
 use super::port::{Credential, Event, Failure, Output};
 use super::time::Time;
 use super::undivided;
+use crate::rules::Rule;
 
 /// Where to get a piece.
 #[derive(Debug)]
@@ -242,7 +243,7 @@ impl Swarm {
                     if self.fresh(fetch, peer) {
                         return Above::Home(*peer);
                     }
-                    if let Some(vain) = busy.filter(|vain| vain.until > self.now) {
+                    if let Some(vain) = busy.filter(|vain| vain.until > self.now && Rule::Busy.holds()) {
                         return Above::Busy(vain.until);
                     }
                 }
@@ -305,7 +306,7 @@ impl Swarm {
         let believes = fetch.begun.is_none_or(|begun| self.now.since(begun) < HEARSAY);
         let odd = blob.odd.filter(|until| *until > self.now);
         let mut wait = self.register.rests(&origin, believes, self.now).max(odd);
-        if wait.is_none() && fetch.urgency == Urgency::Prefetch {
+        if wait.is_none() && Rule::Budget.holds() && fetch.urgency == Urgency::Prefetch {
             let (homes, luck) = (self.prefetching_homes(object), self.rng.f64());
             wait = self.register.prefetch_turn(homes, self.config.prefetch_reads, luck, self.now);
             wait = wait.or_else(|| self.register.budget(self.config.prefetch_rate, self.now));

@@ -10,6 +10,7 @@ use super::grid::{MOST_PIECES, Object, Pieces, group_of};
 use super::members::Peer;
 use super::message::{Origin, Urgency, Vouch};
 use super::port::{Blame, Caller, Failure, Order, Output, Reader, Verdict, Want};
+use crate::rules::Rule;
 
 /// A local reader's wish.
 #[derive(Debug)]
@@ -48,6 +49,7 @@ impl Swarm {
         let asks = !reader.no_peer && self.blobs.get(&object).is_some_and(absent);
         match self.grants.want(want, reader.caller, object, &origin, self.now) {
             Known::Granted => self.out.push(Output::Grant { want }),
+            _ if !Rule::Grant.holds() => self.out.push(Output::Grant { want }),
             Known::Ask if self.put_off(reader.caller, object, &origin, asks) => {}
             Known::Ask => self.out.push(Output::Check { caller: reader.caller, object, origin: origin.clone() }),
             Known::Asked => {}

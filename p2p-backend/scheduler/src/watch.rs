@@ -7,6 +7,7 @@ use super::blob::{Place, Vain, Via};
 use super::message::Manner;
 use super::port::{Event, Exchange, Output};
 use super::{Swarm, Timer, undivided};
+use crate::rules::Rule;
 
 /// Who promised for long and then gives, or waits for a registry in trouble, is left after so many times as long.
 pub(super) const EXCUSED: u32 = 3;
@@ -47,7 +48,7 @@ impl Swarm {
     pub(super) fn watch_exchange(&mut self, exchange: Exchange) {
         let now = self.now;
         let hedge = self.standings.hedge(self.config.hedge);
-        let silence = self.intake.silence(self.config.silence);
+        let silence = Rule::Silence.limit(self.intake.silence(self.config.silence));
         let Some(asked) = self.asked.get(&exchange) else { return };
         let silent_at = asked.heard.unwrap_or(asked.at) + silence;
         let hedge_at = asked.at + hedge;
