@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use hyper::Method;
-use nydus_backend::{Credential, CredentialSource};
+use nydus_registry::{Credential, CredentialSource};
 use serde_json::Value;
 
 use crate::api::client::{Client, with_query};

@@ -180,7 +180,7 @@ pub struct Config {
     /// Identifies the instance in the metrics of the cache.
     pub id: String,
     /// Where blobs come from.
-    pub backend: nydus_backend::Config,
+    pub backend: nydus_registry::Config,
     /// Further places, carried for others and not used here.
     pub external_backends: Vec<Value>,
     /// Where chunks are kept.
@@ -276,7 +276,7 @@ impl Config {
     /// Checks what only a mount needs: that the backend names its place and that the cache is one that we have.
     pub fn ready_to_mount(&self) -> Result<(), ConfigError> {
         match &self.backend {
-            nydus_backend::Config::Registry(registry) => {
+            nydus_registry::Config::Registry(registry) => {
                 for (key, value) in [("host", &registry.host), ("repo", &registry.repo)] {
                     if value.is_empty() {
                         let key = self.dialect.backend_key("registry", key);
@@ -287,7 +287,7 @@ impl Config {
                     }
                 }
             }
-            nydus_backend::Config::LocalFs(local) => {
+            nydus_registry::Config::LocalFs(local) => {
                 if local.dir.is_empty() && local.blob_file.is_empty() {
                     let key = self.dialect.backend_key("localfs", "dir");
                     return Err(ConfigError::key(key, "is missing: give `dir` or `blob_file`"));

@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
-use nydus_backend::http::Pools;
-use nydus_backend::{Credential, CredentialSource, Route, RouteOptions, SourceError};
 use nydus_rafs::blob::section::SectionError;
 use nydus_rafs::{BlobId, Bootstrap, FormatError, Ino};
+use nydus_registry::http::Pools;
+use nydus_registry::{Credential, CredentialSource, Route, RouteOptions, SourceError};
 use serde_json::value::RawValue;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;

@@ -47,8 +47,8 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use nydus_backend::Route;
 use nydus_rafs::{BlobId, BlobInfo, ChunkTable};
+use nydus_registry::Route;
 use tokio::runtime::Handle;
 
 pub use blob::Blob;

@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use nydus_backend::http::Step;
 use nydus_rafs::BlobId;
+use nydus_registry::http::Step;
 use serde_json::{Value, json};
 
 /// Things noted at most; a recording that is forgotten must not fill the memory.

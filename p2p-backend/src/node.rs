@@ -53,7 +53,6 @@ pub use records::{Record, RecordError, Records};
 pub use server::{BrokenOff, Ear, Parts};
 pub use vouching::Vouched;
 
-use crate::http::Reach;
 use discovery::Discovery;
 use gossip::Gossip;
 use identity::{Identity, IdentityError};
@@ -63,6 +62,7 @@ use link::Linker;
 use mdns::Mdns;
 use member::{Member, Standing};
 use members::{Members, Start};
+use nydus_registry::http::Reach;
 use peer::Peer;
 use pool::Pool;
 use remembered::Remembered;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::builder::BoolishValueParser;
 use clap::{CommandFactory as _, Parser};
-use nydus_backend::go_flags::{self, Takes, Word};
+use nydus_registry::go_flags::{self, Takes, Word};
 
 /// Gives lazily loaded nydus images, and plain ones, to containerd.
 #[derive(Debug, Default, Parser)]

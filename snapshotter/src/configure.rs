@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use nydus_backend::Credential;
-use nydus_backend::registry::{Reference, host_of};
+use nydus_registry::Credential;
+use nydus_registry::registry::{Reference, host_of};
 use nydusd::config::{ConfigError, Template};
 
 use crate::credentials::{self, Found};

@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::Duration;
 
-use nydus_backend::credentials::{Credential, IDENTITY};
-use nydus_backend::registry::Reference;
+use nydus_registry::credentials::{Credential, IDENTITY};
+use nydus_registry::registry::Reference;
 
 use crate::keychain::Keychain;
 use crate::labels::PullSecret;

@@ -15,8 +15,8 @@ use std::process::Stdio;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use nydus_backend::{Route, RouteOptions, SourceError, Urgency};
 use nydus_rafs::estargz::{self, EstargzError, FOOTER_SIZE};
+use nydus_registry::{Route, RouteOptions, SourceError, Urgency};
 use nydusd::config::{ConfigError, Template};
 
 use crate::configure::{self, ConfigureError};

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use nydus_backend::registry::Reference;
+use nydus_registry::registry::Reference;
 use prost::Message;
 use tonic::body::BoxBody;
 use tonic::codegen::http::{Request, Response};

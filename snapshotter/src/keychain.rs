@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
-use nydus_backend::registry::Reference;
+use nydus_registry::registry::Reference;
 
 use crate::credentials::Found;
 use crate::labels::PullSecret;

@@ -62,7 +62,7 @@ fn start(cli: &Cli, mut warnings: Vec<String>) -> Result<()> {
 
 fn open_log(config: &Config) -> Result<()> {
     // Libraries tell every frame at debug level; what they warn of may matter.
-    let ours = ["nydus_snapshotter", "containerd_nydus_grpc", "nydus_backend", "nydusd"];
+    let ours = ["nydus_snapshotter", "containerd_nydus_grpc", "nydus_registry", "nydusd"];
     let filter = Targets::new()
         .with_default(LevelFilter::from_level(config.log_level).min(LevelFilter::WARN))
         .with_targets(ours.map(|target| (target, config.log_level)));

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
-use nydus_backend::http::{Pools, Timeouts, Tls};
-use nydus_backend::registry::{Client, ClientOptions, Reference, Scheme};
+use nydus_registry::http::{Pools, Timeouts, Tls};
+use nydus_registry::registry::{Client, ClientOptions, Reference, Scheme};
 use nydusd::config::Template;
 
 use crate::labels::{self, Labels};

@@ -8,11 +8,11 @@ use std::path::Path;
 use std::time::Instant;
 
 use anyhow::Context as _;
-use nydus_backend::Config;
 use nydus_rafs::blob::format::features;
 use nydus_rafs::blob::write::{Form, Options};
 use nydus_rafs::tree::ChunkRef;
 use nydus_rafs::{BlobId, BlobInfo, Bootstrap, Chunk};
+use nydus_registry::Config;
 
 use super::contents::Contents;
 use super::copy::Copy;

@@ -5,12 +5,12 @@ use std::ops::Range;
 
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
-use nydus_backend::{Config, Route, RouteOptions, Urgency};
 use nydus_rafs::blob::format::features;
 use nydus_rafs::blob::table::BlobTable;
 use nydus_rafs::tree::ChunkRef;
 use nydus_rafs::verified::Decoder;
 use nydus_rafs::{BlobId, BlobInfo, Bootstrap, Chunk, ChunkTable, Extent, Ino};
+use nydus_registry::{Config, Route, RouteOptions, Urgency};
 
 /// How much of a raw tar is read at once, in bytes.
 const PIECE: usize = 1 << 20;

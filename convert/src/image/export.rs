@@ -5,8 +5,8 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, bail};
-use nydus_backend::Config;
 use nydus_rafs::{Bootstrap, Device};
+use nydus_registry::Config;
 
 use super::contents::Contents;
 use super::output::write_in_place;

@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use anyhow::{Context as _, bail};
-use nydus_backend::Config;
 use nydus_rafs::blob::format::features;
 use nydus_rafs::blob::write::Form;
 use nydus_rafs::tree::ChunkRef;
 use nydus_rafs::{BlobId, BlobInfo, Bootstrap, Chunk, Compressor, Flags, NodeKind, Version};
+use nydus_registry::Config;
 
 use super::contents::Contents;
 use super::copy::Copy;

@@ -5,9 +5,9 @@ use std::fs;
 use std::io::{Cursor, Write as _};
 use std::path::{Path, PathBuf};
 
-use nydus_backend::Config;
 use nydus_rafs::tree::ChunkList;
 use nydus_rafs::{Compressor, NodeId, NodeKind, Stat, Tree, Version};
+use nydus_registry::Config;
 use proptest::prelude::*;
 
 use super::create::{BlobPlace, BootstrapPlace, PrefetchPolicy, Request, Source, create};

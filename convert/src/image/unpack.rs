@@ -8,8 +8,8 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use nydus_backend::Config;
 use nydus_rafs::{Attr, Bootstrap, Ino, Kind};
+use nydus_registry::Config;
 
 use super::contents::Contents;
 use crate::layer::IMPLIED_XATTR;

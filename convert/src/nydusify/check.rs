@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
-use nydus_backend::registry::Reference;
 use nydus_rafs::{Compressor, Version};
+use nydus_registry::registry::Reference;
 
 use super::convert::diff_ids;
 use super::fetch::{self, Found, Wanted};

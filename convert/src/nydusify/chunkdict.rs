@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, bail};
-use nydus_backend::registry::Reference;
 use nydus_rafs::BlobId;
+use nydus_registry::registry::Reference;
 use serde_json::json;
 
 use super::bundle::{self, Member};

@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
-use nydus_backend::registry::Reference;
 use nydus_rafs::{Algorithm, BlobInfo, ChunkTable, Digest};
+use nydus_registry::registry::Reference;
 use serde::Serialize;
 use tokio::sync::{Semaphore, oneshot};
 

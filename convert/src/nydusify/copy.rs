@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use anyhow::Context as _;
-use nydus_backend::registry::Reference;
+use nydus_registry::registry::Reference;
 
 use super::convert::join;
 use super::fetch::{self, Found, Wanted};

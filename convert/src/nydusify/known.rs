@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use anyhow::{Context as _, bail};
-use nydus_backend::registry::Reference;
 use nydus_rafs::{BlobInfo, Bootstrap};
+use nydus_registry::registry::Reference;
 
 use super::fetch::{self, Wanted};
 use super::place::Place;

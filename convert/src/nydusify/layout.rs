@@ -16,8 +16,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use nydus_backend::registry::{Manifest, Reference};
 use nydus_rafs::{Algorithm, Sha256};
+use nydus_registry::registry::{Manifest, Reference};
 use serde::Deserialize;
 
 use crate::layer::stream::Packing;

@@ -5,8 +5,8 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use nydus_backend::Credential;
-use nydus_backend::registry::{Client, Reference};
+use nydus_registry::Credential;
+use nydus_registry::registry::{Client, Reference};
 use serde_json::{Value, json};
 
 use super::check;

@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
-use nydus_backend::registry::Reference;
-use nydus_backend::{Config, Credential};
 use nydus_rafs::{BlobInfo, Bootstrap};
+use nydus_registry::registry::Reference;
+use nydus_registry::{Config, Credential};
 
 use super::assembly::table_file;
 use super::bundle::{self, BOOTSTRAP, Member};

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use nydus_backend::registry::{BlobRequest, BlobStream, Client, Manifest, RegistryError};
+use nydus_registry::registry::{BlobRequest, BlobStream, Client, Manifest, RegistryError};
 
 use super::layout::{Layout, LayoutError, Span};
 

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::Context as _;
 use bytes::Bytes;
-use nydus_backend::http::HttpError;
-use nydus_backend::registry::{Client, Mounted, Reference, RegistryError, Upload};
+use nydus_registry::http::HttpError;
+use nydus_registry::registry::{Client, Mounted, Reference, RegistryError, Upload};
 
 use super::fetch::persist;
 use super::layer::{self, TRIES, pause};

@@ -228,8 +228,8 @@ fn backend(
     table: &Value,
     at: &str,
     ignored: &mut Vec<String>,
-) -> Result<nydus_backend::Config, ConfigError> {
-    use nydus_backend::Config as Backend;
+) -> Result<nydus_registry::Config, ConfigError> {
+    use nydus_registry::Config as Backend;
     if !table.is_object() {
         return Err(ConfigError::key(at, "is not a table of the backend's own keys"));
     }

@@ -2,7 +2,7 @@
 //!
 //! What is blank is checked when an image is mounted: a template has no host and no repository yet.
 
-use nydus_backend::config::Registry;
+use nydus_registry::config::Registry;
 
 use super::ConfigError;
 

@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use nydus_backend::Urgency;
 use nydus_rafs::FormatError;
+use nydus_registry::Urgency;
 use tokio::runtime::Handle;
 
 use super::{Instance, learning};

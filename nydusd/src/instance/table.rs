@@ -9,10 +9,10 @@ use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use nydus_backend::{Route, Urgency};
 use nydus_rafs::blob::format::features;
 use nydus_rafs::blob::table::BlobTable;
 use nydus_rafs::{Algorithm, BlobInfo, ChunkTable, FormatError};
+use nydus_registry::{Route, Urgency};
 
 use super::bootstrap;
 use crate::store::{ReadError, Store, Table};

@@ -14,8 +14,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-use nydus_backend::Urgency;
 use nydus_rafs::{BlobId, BlobInfo, Digest};
+use nydus_registry::Urgency;
 use tokio::sync::OnceCell;
 
 use super::ahead::Ahead;

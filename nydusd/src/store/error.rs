@@ -8,9 +8,9 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use nydus_backend::SourceError;
 use nydus_rafs::verified::ChunkError;
 use nydus_rafs::{BlobId, ChunkIndex, FormatError};
+use nydus_registry::SourceError;
 
 /// Why a store or one of its blobs could not be opened.
 #[derive(Debug, thiserror::Error)]

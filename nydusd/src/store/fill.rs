@@ -12,11 +12,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt, TryStreamExt};
-use nydus_backend::http::Steps;
-use nydus_backend::registry::Progress;
-use nydus_backend::{Avoid, Served, Urgency};
 use nydus_rafs::Chunk;
 use nydus_rafs::verified::{ChunkError, Decoder, Verified};
+use nydus_registry::http::Steps;
+use nydus_registry::registry::Progress;
+use nydus_registry::{Avoid, Served, Urgency};
 
 use super::arrivals::{Arrivals, Arrived};
 use super::blob::Blob;

@@ -2,9 +2,9 @@
 
 use std::ops::Range;
 
-use nydus_backend::registry::Progress;
-use nydus_backend::{Avoid, Route, Served, SourceError, Urgency};
 use nydus_rafs::BlobId;
+use nydus_registry::registry::Progress;
+use nydus_registry::{Avoid, Route, Served, SourceError, Urgency};
 
 /// A place that serves blobs.
 #[derive(Debug, Clone)]

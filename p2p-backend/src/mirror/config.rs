@@ -11,10 +11,10 @@ use std::time::Duration;
 use serde::{Deserialize, Deserializer};
 use url::Url;
 
-use crate::http::Reach;
 use crate::node;
 use crate::quantity::{size, span};
-use crate::registry::WHOLE_BLOB;
+use nydus_registry::http::Reach;
+use nydus_registry::registry::WHOLE_BLOB;
 
 pub use crate::quantity::parse_size;
 

@@ -10,7 +10,7 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
 use nydus_rafs::Digest;
 
 use super::config::canonical;
-use crate::registry::MARK;
+use nydus_registry::registry::MARK;
 
 /// Names the registry that a request is for.
 pub(super) const REGISTRY: &str = "x-dragonfly-registry";

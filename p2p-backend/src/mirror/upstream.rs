@@ -22,11 +22,11 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use super::config::{Account, Config, Further};
 use super::metrics::{Metrics, Of};
 use super::request::{HOPS, REGISTRY};
-use crate::credentials::Credential;
-use crate::http::{Body, Pools, Proxy, Reach, Timeouts, Tls, authority};
-use crate::registry::head::{length, no_blob};
-use crate::registry::{Access, Client, ClientOptions, RegistryError, Scheme, Traffic, Who};
 use link::Link;
+use nydus_registry::credentials::Credential;
+use nydus_registry::http::{Body, Pools, Proxy, Reach, Timeouts, Tls, authority};
+use nydus_registry::registry::head::{length, no_blob};
+use nydus_registry::registry::{Access, Client, ClientOptions, RegistryError, Scheme, Traffic, Who};
 use whole::{Whole, Wholes};
 
 pub use error::PrepareError;
@@ -330,7 +330,7 @@ impl Upstream {
     async fn follow(
         &self,
         link: &Link,
-        request: &crate::registry::Call<'_>,
+        request: &nydus_registry::registry::Call<'_>,
     ) -> Result<reqwest::Response, RegistryError> {
         let answer = link.client.call(request).await?;
         let answer = link.client.follow(request, answer).await?;
@@ -343,9 +343,9 @@ impl Upstream {
         via: Via,
         link: &Link,
         call: &Call<'c>,
-    ) -> Result<crate::registry::Call<'c>, RegistryError> {
+    ) -> Result<nydus_registry::registry::Call<'c>, RegistryError> {
         let url = link.client.url(call.path.trim_start_matches('/')).await?;
-        let mut request = crate::registry::Call::new(call.method.clone(), url, call.repo, Access::Pull);
+        let mut request = nydus_registry::registry::Call::new(call.method.clone(), url, call.repo, Access::Pull);
         let mut put = |name: HeaderName, value: String| {
             if let Ok(value) = value.parse() {
                 request.headers.insert(name, value);

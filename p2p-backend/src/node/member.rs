@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use super::peer::Peer;
-use crate::http::Reach;
+use nydus_registry::http::Reach;
 
 /// Bytes of a zone's name at most.
 pub(super) const MOST_ZONE: usize = 63;

@@ -35,7 +35,7 @@ use super::members::Members;
 use super::peer::Peer;
 use super::proof::ProofError;
 use super::seldom::Seldom;
-use crate::http::Reach;
+use nydus_registry::http::Reach;
 
 /// Connections that members may have to us, and each of them.
 const CONNECTIONS: usize = 256;

@@ -6,7 +6,7 @@
 //! a restarted nydusd reads, and into the answer. Once all are refused the memory of refusals ends, because a registry
 //! may believe again what it did not.
 
-use nydus_backend::registry::Reference;
+use nydus_registry::registry::Reference;
 use nydusd::config::Template;
 use serde_json::{Value, json};
 

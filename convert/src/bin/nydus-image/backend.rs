@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 use clap::Args;
-use nydus_backend::Config;
+use nydus_registry::Config;
 use serde_json::{Value, json};
 
 /// A storage backend that flags describe.

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use nydus_backend::Config;
 use nydus_convert::image;
 use nydus_convert::image::compact::{self, Limits};
+use nydus_registry::Config;
 use serde_json::json;
 
 use crate::backend::Named;

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use clap::Args;
-use nydus_backend::Config;
 use nydus_convert::image::{self, export};
+use nydus_registry::Config;
 use serde_json::{Value, json};
 
 use crate::backend::backend_of;

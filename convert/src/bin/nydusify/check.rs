@@ -4,9 +4,9 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, bail};
 use clap::Args;
-use nydus_backend::registry::Reference;
 use nydus_convert::nydusify::check::{self, Request, Verdict};
 use nydus_convert::nydusify::progress::Progress;
+use nydus_registry::registry::Reference;
 
 use crate::flags::{Insecure, OnePlatform};
 use crate::side::{Side, WorkDir, explained};

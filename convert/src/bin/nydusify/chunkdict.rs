@@ -4,9 +4,9 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
-use nydus_backend::registry::Reference;
 use nydus_convert::nydusify::chunkdict::{self, Request};
 use nydus_convert::nydusify::progress::Progress;
+use nydus_registry::registry::Reference;
 
 use crate::flags::{Insecure, Platforms};
 use crate::side::{Side, WorkDir, explained};

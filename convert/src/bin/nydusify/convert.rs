@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use clap::{Args, ValueEnum};
-use nydus_backend::registry::Reference;
 use nydus_convert::chunk_size::{BatchSize, ChunkSize};
 use nydus_convert::nydusify::convert::{self, Metrics, Request};
 use nydus_convert::nydusify::known::{Known, Named};
@@ -17,6 +16,7 @@ use nydus_convert::pack::Recipe;
 use nydus_convert::prefetch;
 use nydus_rafs::codec::Search;
 use nydus_rafs::{Algorithm, Compressor, Version};
+use nydus_registry::registry::Reference;
 use tempfile::NamedTempFile;
 
 use crate::flags::{Insecure, Platforms};

@@ -18,8 +18,8 @@ use anyhow::{Context as _, bail};
 use clap::builder::{BoolishValueParser, Resettable};
 use clap::error::ErrorKind;
 use clap::{ArgAction, Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
-use nydus_backend::go_flags::{self, Takes, Word};
 use nydus_convert::nydusify::progress::Progress;
+use nydus_registry::go_flags::{self, Takes, Word};
 
 /// Makes RAFS images of container images in registries.
 #[derive(Debug, Parser)]

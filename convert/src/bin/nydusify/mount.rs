@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, bail};
 use clap::Args;
-use nydus_backend::registry::Reference;
 use nydus_convert::nydusify::mount::{self, Request};
+use nydus_registry::registry::Reference;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::flags::OnePlatform;

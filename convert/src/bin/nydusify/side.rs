@@ -6,12 +6,12 @@ use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use nydus_backend::Credential;
-use nydus_backend::credentials::docker_config;
-use nydus_backend::http::{Pools, Proxy, Timeouts, Tls};
-use nydus_backend::registry::{Client, ClientOptions, Reference, RegistryError, Scheme};
 use nydus_convert::nydusify::layout::Layout;
 use nydus_convert::nydusify::place::{Place, PlaceError};
+use nydus_registry::Credential;
+use nydus_registry::credentials::docker_config;
+use nydus_registry::http::{Pools, Proxy, Timeouts, Tls};
+use nydus_registry::registry::{Client, ClientOptions, Reference, RegistryError, Scheme};
 
 /// The connections of all sides, and what is needed to make them.
 static POOLS: LazyLock<Pools> = LazyLock::new(Pools::default);

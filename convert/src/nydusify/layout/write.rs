@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use nydus_backend::registry::Reference;
+use nydus_registry::registry::Reference;
 use tempfile::NamedTempFile;
 
 use super::{IMAGE_NAME, Layout, LayoutError, REF_NAME, Span, State, blob_name};

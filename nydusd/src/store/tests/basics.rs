@@ -2,7 +2,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use nydus_backend::{Avoid, SourceError, Urgency};
+use nydus_registry::{Avoid, SourceError, Urgency};
 use tokio::sync::Semaphore;
 
 use super::fake::{Fake, Fault};
@@ -29,7 +29,7 @@ fn what_is_read_is_what_the_image_was_made_of_and_is_fetched_once() {
 
 #[test]
 fn a_route_serves_what_a_blob_misses() {
-    use nydus_backend::memory::{Fault, Memory};
+    use nydus_registry::memory::{Fault, Memory};
     let dir = tempfile::tempdir().unwrap();
     let (lab, sample, memory) = (Lab::new(dir.path(), exact(), Fake::default()), Sample::small(), Memory::new());
     memory.insert(sample.info.id.clone(), sample.stored.clone());

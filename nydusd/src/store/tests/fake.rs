@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use nydus_backend::registry::Progress;
-use nydus_backend::{Avoid, Served, SourceError, Urgency};
 use nydus_rafs::BlobId;
+use nydus_registry::registry::Progress;
+use nydus_registry::{Avoid, Served, SourceError, Urgency};
 use tokio::sync::Semaphore;
 
 /// What goes wrong with one request.

@@ -1,6 +1,6 @@
 //! What is fetched before it is asked for.
 
-use nydus_backend::Urgency;
+use nydus_registry::Urgency;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 

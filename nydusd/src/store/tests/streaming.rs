@@ -1,7 +1,7 @@
 //! What a start is expected to read, and how it shares the link with readers.
 
 use futures::FutureExt;
-use nydus_backend::Urgency;
+use nydus_registry::Urgency;
 use tokio::sync::Semaphore;
 
 use super::fake::{Fake, Fault};

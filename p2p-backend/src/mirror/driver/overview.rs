@@ -3,7 +3,7 @@
 use super::{Driver, view};
 use crate::mirror::metrics::Of;
 use crate::node::member::{Member, Standing};
-use crate::overview::{Blob, Peer, Status};
+use nydus_registry::overview::{Blob, Peer, Status};
 
 fn standing(member: &Member) -> String {
     match member.standing {

@@ -17,11 +17,11 @@ use crate::mirror::quota::Pin;
 use crate::mirror::request::is_repo;
 use crate::mirror::upstream::{Answer, Call, UpstreamError, Via};
 use crate::node::Vouched;
-use crate::registry::head::{content_range, length, no_blob};
 use crate::swarm::Object;
 use crate::swarm::grid::PIECE;
 use crate::swarm::message::Origin;
 use crate::swarm::port::{Caller, Credential, Input, ReadEnd, Reading, Verdict};
+use nydus_registry::registry::head::{content_range, length, no_blob};
 
 /// How often the swarm hears that bytes come.
 const STEP: u64 = 64 << 10;

@@ -18,7 +18,7 @@ use crate::mirror::filling::Launch;
 use crate::mirror::pieces::{Claim, Giver};
 use crate::mirror::quota::Pin;
 use crate::mirror::upstream::{Answer, UpstreamError, Via};
-use crate::registry::head::{content_range, length, no_blob};
+use nydus_registry::registry::head::{content_range, length, no_blob};
 
 /// One request upstream, and its continuations.
 pub(super) struct Run {

@@ -21,7 +21,7 @@ use crate::mirror::quota::Pin;
 use crate::mirror::range::{Wanted, begins};
 use crate::mirror::reader::Reader;
 use crate::mirror::upstream::{Answer, UpstreamError, Via};
-use crate::registry::head::EXACT_RANGES;
+use nydus_registry::registry::head::EXACT_RANGES;
 
 impl Server {
     pub(super) async fn blob(

@@ -17,7 +17,7 @@ use crate::mirror::answer::Failure;
 use crate::mirror::manifests::{LARGEST, Manifest};
 use crate::mirror::request::Ask;
 use crate::mirror::upstream::{Call, UpstreamError, Via};
-use crate::registry::head::is_page;
+use nydus_registry::registry::head::is_page;
 
 impl Server {
     pub(super) async fn manifest(self: &Arc<Self>, wish: &Wish<'_>, headers: &HeaderMap) -> Result<Response, Failure> {

@@ -11,10 +11,10 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 
 use super::Server;
-use crate::http::Reach;
 use crate::mirror::answer::Failure;
 use crate::mirror::request::Refused;
 use crate::mirror::upstream::UpstreamError;
+use nydus_registry::http::Reach;
 
 /// How long connecting may take.
 const CONNECT: Duration = Duration::from_secs(5);

@@ -5,8 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{HeaderValue, StatusCode};
 
-use crate::http::HttpError;
-use crate::registry::{Refusal, RegistryError};
+use nydus_registry::http::HttpError;
+use nydus_registry::registry::{Refusal, RegistryError};
 
 /// Why an upstream could not be made from the configuration; completes "could not prepare the upstreams".
 #[derive(Debug, thiserror::Error)]

@@ -4,7 +4,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::UpstreamError;
-use crate::registry::Client;
+use nydus_registry::registry::Client;
 
 /// How long a mirror that did not answer is left alone.
 const ILL: Duration = Duration::from_secs(5);

@@ -5,8 +5,8 @@ use std::ops::Range;
 use http::{Method, StatusCode};
 
 use super::{Answer, Call, Upstream, UpstreamError, Via};
-use crate::registry::head::{content_range, is_page, length};
-use crate::registry::is_redirect;
+use nydus_registry::registry::head::{content_range, is_page, length};
+use nydus_registry::registry::is_redirect;
 
 /// The digest of nothing, of which some registries say no length.
 const EMPTY: &str = "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";

@@ -273,7 +273,8 @@ impl Client {
     }
 
     /// Sends `call` to where the registry last sent us for it, else to the registry, and returns a 200 or 206.
-    pub(crate) async fn fetch(&self, call: &Call<'_>) -> Result<Response, RegistryError> {
+    #[doc(hidden)]
+    pub async fn fetch(&self, call: &Call<'_>) -> Result<Response, RegistryError> {
         let key = target_key(call);
         if let Some(target) = self.0.targets.get(&key) {
             let answer = if target.origin() == call.url.origin() {

@@ -17,7 +17,8 @@ impl Client {
     /// Follows redirects of `response` until something else comes, and returns that.
     ///
     /// `Authorization` (of `call`) goes along only as long as scheme, host and port stay the same.
-    pub(crate) async fn follow(&self, call: &Call<'_>, mut response: Response) -> Result<Response, RegistryError> {
+    #[doc(hidden)]
+    pub async fn follow(&self, call: &Call<'_>, mut response: Response) -> Result<Response, RegistryError> {
         for _ in 0..MAX_HOPS {
             if !is_redirect(response.status()) {
                 return Ok(response);
@@ -60,6 +61,7 @@ impl Client {
     }
 }
 
-pub(crate) fn is_redirect(status: StatusCode) -> bool {
+#[doc(hidden)]
+pub fn is_redirect(status: StatusCode) -> bool {
     matches!(status.as_u16(), 301 | 302 | 303 | 307 | 308)
 }

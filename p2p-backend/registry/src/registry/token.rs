@@ -32,7 +32,8 @@ const LONGEST_LIFE: Duration = Duration::from_secs(86_400);
 const MARGIN: Duration = Duration::from_secs(20);
 /// Identifies the caller to a mirror: a hash of the credential. When there is no token to be had, the mirror still knows what the registry let
 /// this credential read.
-pub(crate) const MARK: HeaderName = HeaderName::from_static("x-shoal-caller");
+#[doc(hidden)]
+pub const MARK: HeaderName = HeaderName::from_static("x-shoal-caller");
 /// Tokens are a few kilobytes; some with many groups are larger.
 const MAX_ANSWER: usize = 1 << 20;
 

@@ -11,7 +11,8 @@ mod auth;
 mod blob;
 mod call;
 mod error;
-pub(crate) mod head;
+#[doc(hidden)]
+pub mod head;
 mod manifest;
 mod push;
 mod redirect;
@@ -37,14 +38,14 @@ pub use reference::{InvalidReference, Reference, host_of};
 
 use crate::credentials::Credential;
 use crate::http::{Http, HttpError, HttpOptions, Pools, Proxy, Reach, Timeouts, Tls, is_loopback};
-pub(crate) use call::{Access, Call, Who};
+#[doc(hidden)]
+pub use call::{Access, Call, Who};
 use call::{MAX_EXPLANATION, Wanted};
-#[cfg(feature = "mirror")]
-pub(crate) use redirect::is_redirect;
+#[doc(hidden)]
+pub use redirect::is_redirect;
 use token::Identity;
-#[cfg(feature = "mirror")]
-#[cfg(feature = "mirror")]
-pub(crate) use token::MARK;
+#[doc(hidden)]
+pub use token::MARK;
 
 /// Repositories and redirect targets remembered per client before the memory starts anew.
 const MAX_REMEMBERED: usize = 4096;
@@ -317,7 +318,8 @@ impl Client {
     }
 
     /// Returns the address of `path`, finding out about TLS first where that is left to us.
-    pub(crate) async fn url(&self, path: &str) -> Result<Url, RegistryError> {
+    #[doc(hidden)]
+    pub async fn url(&self, path: &str) -> Result<Url, RegistryError> {
         let base = self.0.base.get_or_try_init(|| self.find_base()).await?;
         base.join(path).map_err(|_| RegistryError::Name(path.to_owned()))
     }

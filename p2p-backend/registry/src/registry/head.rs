@@ -10,7 +10,7 @@ use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
 /// With this header a mirror says that it reads the requested bytes before the rest of their pieces.
-pub(crate) const EXACT_RANGES: &str = "x-shoal-exact-ranges";
+pub const EXACT_RANGES: &str = "x-shoal-exact-ranges";
 
 /// How to read a body so that exactly the wanted bytes come out.
 #[derive(Debug, PartialEq, Eq)]
@@ -82,7 +82,7 @@ pub(super) fn judge(
 }
 
 /// Returns what makes a body no blob, whatever it holds: an encoding, a web page, several parts.
-pub(crate) fn no_blob(headers: &HeaderMap) -> Option<String> {
+pub fn no_blob(headers: &HeaderMap) -> Option<String> {
     let encoding = text(headers, CONTENT_ENCODING);
     let kind = text(headers, CONTENT_TYPE).to_ascii_lowercase();
     if !encoding.is_empty() && !encoding.eq_ignore_ascii_case("identity") {
@@ -97,19 +97,19 @@ pub(crate) fn no_blob(headers: &HeaderMap) -> Option<String> {
 }
 
 /// Tells whether the body is HTML, which no registry's answer is: a login page or a proxy's error.
-pub(crate) fn is_page(headers: &HeaderMap) -> bool {
+pub fn is_page(headers: &HeaderMap) -> bool {
     text(headers, CONTENT_TYPE).to_ascii_lowercase().starts_with("text/html")
 }
 
 /// Returns what `Content-Length` says; of an answer to HEAD it is all there is to measure.
-pub(crate) fn length(headers: &HeaderMap) -> Option<u64> {
+pub fn length(headers: &HeaderMap) -> Option<u64> {
     let digits = text(headers, CONTENT_LENGTH);
     digits.bytes().all(|byte| byte.is_ascii_digit()).then(|| digits.parse().ok())?
 }
 
 /// Returns what `Content-Range: bytes first-last/total` says: the bytes in the body, and the size of the whole unless
 /// that is `*`.
-pub(crate) fn content_range(headers: &HeaderMap) -> Option<(Range<u64>, Option<u64>)> {
+pub fn content_range(headers: &HeaderMap) -> Option<(Range<u64>, Option<u64>)> {
     let text = text(headers, CONTENT_RANGE);
     let (unit, rest) = text.split_once(|character: char| character.is_ascii_whitespace() || character == '=')?;
     let (range, total) = rest.split_once('/')?;

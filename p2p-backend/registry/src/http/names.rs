@@ -25,13 +25,15 @@ pub enum Reach {
 
 impl Reach {
     /// Tells whether `address` may be asked.
-    pub(crate) fn covers(self, address: IpAddr) -> bool {
+    #[doc(hidden)]
+    pub fn covers(self, address: IpAddr) -> bool {
         self == Self::Everywhere || !is_link_local(address)
     }
 
     /// Tells whether the host of `url` may be asked as far as it is a literal address; names are judged when they are
     /// resolved.
-    pub(crate) fn covers_url(self, url: &Url) -> bool {
+    #[doc(hidden)]
+    pub fn covers_url(self, url: &Url) -> bool {
         match url.host() {
             Some(url::Host::Ipv4(address)) => self.covers(address.into()),
             Some(url::Host::Ipv6(address)) => self.covers(address.into()),

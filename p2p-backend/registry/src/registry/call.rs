@@ -20,7 +20,8 @@ pub(super) const MAX_EXPLANATION: usize = 2048;
 
 /// What a request wants to do with a repository; decides the scope of the token.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) enum Access {
+#[doc(hidden)]
+pub enum Access {
     Pull,
     Push,
     /// Push, with blobs taken from this other repository.
@@ -41,23 +42,26 @@ impl Access {
 
 /// One request before it is authorised.
 #[derive(Clone)]
-pub(crate) struct Call<'c> {
-    pub(crate) method: Method,
-    pub(crate) url: Url,
-    pub(crate) repository: &'c str,
-    pub(crate) access: Access,
-    pub(crate) headers: HeaderMap,
+#[doc(hidden)]
+#[expect(missing_debug_implementations, reason = "its headers may hold secrets")]
+pub struct Call<'c> {
+    pub method: Method,
+    pub url: Url,
+    pub repository: &'c str,
+    pub access: Access,
+    pub headers: HeaderMap,
     /// Further headers, for this host alone.
-    pub(crate) own_headers: HeaderMap,
-    pub(crate) body: Option<Bytes>,
-    pub(crate) who: Who,
+    pub own_headers: HeaderMap,
+    pub body: Option<Bytes>,
+    pub who: Who,
     /// How long the first byte of the answer may take; none: as long as the client says.
-    pub(crate) patience: Option<Duration>,
+    pub patience: Option<Duration>,
 }
 
 /// In whose name a request is sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Who {
+#[doc(hidden)]
+pub enum Who {
     /// Ours: challenges are answered with our credential.
     Ours,
     /// Somebody else's, with this proof or none. Ours is neither used nor shown, and a 401 is for them.
@@ -65,7 +69,7 @@ pub(crate) enum Who {
 }
 
 impl<'c> Call<'c> {
-    pub(crate) fn new(method: Method, url: Url, repository: &'c str, access: Access) -> Self {
+    pub fn new(method: Method, url: Url, repository: &'c str, access: Access) -> Self {
         Self {
             method,
             url,
@@ -108,7 +112,8 @@ impl Proof {
 
 impl Client {
     /// Sends a request with what proves that we may, and answers challenges. Returns any answer but a 401.
-    pub(crate) async fn call(&self, call: &Call<'_>) -> Result<Response, RegistryError> {
+    #[doc(hidden)]
+    pub async fn call(&self, call: &Call<'_>) -> Result<Response, RegistryError> {
         let (mut bare, mut renewed, mut without) = (false, false, false);
         for last in [false, false, true] {
             // A mirror may know us by our mark; where that is not enough, a token is asked for in earnest.
@@ -256,7 +261,8 @@ impl Client {
     }
 
     /// Turns an answer that is not wanted into an error.
-    pub(crate) async fn refusal(&self, method: &Method, response: Response) -> RegistryError {
+    #[doc(hidden)]
+    pub async fn refusal(&self, method: &Method, response: Response) -> RegistryError {
         let url = loggable(response.url());
         let status = response.status();
         let headers = response.headers();

@@ -311,7 +311,8 @@ impl Http {
 }
 
 /// Returns `host:port` of `url`, without what is secret in it.
-pub(crate) fn authority(url: &Url) -> String {
+#[doc(hidden)]
+pub fn authority(url: &Url) -> String {
     match (url.host_str(), url.port()) {
         (Some(host), Some(port)) => format!("{host}:{port}"),
         (Some(host), None) => host.to_owned(),

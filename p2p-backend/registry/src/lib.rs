@@ -1,0 +1,21 @@
+//! Reads and writes registries: tokens, redirects, mirrors in front of them, credentials, local directories.
+//!
+//! [`Route`] is what readers of images use: it knows the mirrors, the registry behind them, and how long to try.
+//! [`registry::Client`] speaks the OCI distribution protocol for the converter, the snapshotter and the mirror.
+//! Items that are hidden from this documentation let `nydus-p2p` relay requests, and may change in any release.
+#![forbid(unsafe_code)]
+
+pub mod config;
+pub mod credentials;
+pub mod go_flags;
+pub mod http;
+pub mod localfs;
+pub mod memory;
+pub mod metrics;
+pub mod overview;
+pub mod registry;
+pub mod route;
+
+pub use config::Config;
+pub use credentials::Credential;
+pub use route::{Avoid, CredentialSource, Route, RouteOptions, Served, SourceError, Urgency, WholeBlob};
