@@ -1,13 +1,26 @@
 //! The mirror daemon `nydus-p2p` as a library, and everything of [`nydus_registry`] under its released paths.
+//!
+//! `mirror` starts and stops the four components: `proxy` answers registry requests, `cache` holds the pieces, `transfer` fetches
+//! them as the scheduler decides, and `cluster` connects the nodes.
 #![forbid(unsafe_code)]
 
 #[cfg(feature = "mirror")]
-pub mod mirror;
+mod cache;
 #[cfg(feature = "node")]
-pub mod node;
+pub mod cluster;
+#[cfg(feature = "mirror")]
+pub mod mirror;
+#[cfg(feature = "mirror")]
+mod proxy;
 #[cfg(feature = "node")]
 mod quantity;
+#[cfg(feature = "mirror")]
+mod transfer;
 
+// `mirror::Config` has a field whose type was released under this name.
+#[cfg(feature = "node")]
+#[doc(hidden)]
+pub use cluster as node;
 pub use nydus_registry::*;
 #[cfg(feature = "swarm")]
 pub use nydus_scheduler as swarm;

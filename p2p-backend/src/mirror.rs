@@ -6,34 +6,12 @@
 //! mirrors and registries behind us (`upstream`). Nothing is believed because it is in the cache: what is whole is
 //! compared with its digest, and what was there before this process began is compared with its own sums first.
 
-mod allow;
-mod answer;
-mod blob;
 pub mod config;
 mod control;
-mod driver;
-mod fetch;
-mod filling;
 mod health;
-mod ledger;
-mod listener;
-mod manifests;
-mod map;
-mod metrics;
-mod pace;
-mod pieces;
-mod quota;
-mod range;
-mod reader;
-mod request;
-mod server;
-mod upstream;
+pub(crate) mod metrics;
 
-/// What the piece table synchronizes with; a test puts it on another one.
-mod sync {
-    pub(super) use std::sync::{Mutex, MutexGuard, atomic};
-}
-
+use crate::proxy::range;
 use std::io::Read as _;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -49,25 +27,25 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::node::{Bound, NodeError};
+use crate::cluster::{Bound, NodeError};
 
+pub use crate::cache::store::StoreError;
+pub use crate::transfer::upstream::PrepareError;
 pub use config::{Config, ConfigError, Further};
-pub use quota::StoreError;
-pub use upstream::PrepareError;
 
-use allow::Rights;
+use crate::cache::auth_file::Ledger;
+use crate::cache::store::Store;
+use crate::proxy::Server;
+use crate::proxy::allow::Rights;
+use crate::proxy::listener::Impatient;
+use crate::proxy::request::Reception;
+use crate::transfer::Driver;
+use crate::transfer::fetch::Fetcher;
+use crate::transfer::rate_limit::Limits;
+use crate::transfer::upstream::Upstream;
 use control::Control;
-use driver::Driver;
-use fetch::Fetcher;
 use health::Health;
-use ledger::Ledger;
-use listener::Impatient;
 use metrics::Metrics;
-use pace::Limits;
-use quota::Store;
-use request::Reception;
-use server::Server;
-use upstream::Upstream;
 
 /// How often what was learned about rights is written down.
 const KEEP: Duration = Duration::from_secs(1);
@@ -152,7 +130,7 @@ impl Mirror {
                 let bound = Bound::bind(section.clone(), &config.data_dir).await?;
                 let registries = config.registries.iter().map(|registry| registry.name.clone()).collect();
                 let lent = config.registries.iter().filter(|registry| registry.lend.is_some());
-                let decisions = crate::swarm::Config {
+                let decisions = nydus_scheduler::Config {
                     grant: config.rights.grant,
                     public: config.rights.public,
                     grace: config.rights.grace,

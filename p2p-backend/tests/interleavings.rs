@@ -12,14 +12,14 @@ use shuttle::thread;
 use sync::Mutex;
 use sync::atomic::{AtomicUsize, Ordering};
 
-use filling::{End, Launch, Step};
+use inflight::{End, Launch, Step};
 use pieces::{Claim, Giver, Look, PIECE, Sum, Table};
-use upstream::UpstreamError;
+use transfer::upstream::UpstreamError;
 
-#[path = "../src/mirror/filling.rs"]
+#[path = "../src/cache/inflight.rs"]
 #[expect(dead_code, reason = "what the table does not need is not tried here")]
-mod filling;
-#[path = "../src/mirror/pieces.rs"]
+mod inflight;
+#[path = "../src/cache/pieces.rs"]
 #[expect(dead_code, reason = "what only a blob on the disk needs is not tried here")]
 mod pieces;
 
@@ -27,14 +27,12 @@ mod sync {
     pub(super) use shuttle::sync::{Mutex, MutexGuard, atomic};
 }
 
-mod upstream {
-    /// Stands for the reasons why there are no bytes.
-    #[derive(Debug)]
-    pub(super) struct UpstreamError;
-}
-
-mod swarm {
-    pub(super) use nydus_backend::swarm::Peer;
+mod transfer {
+    pub(crate) mod upstream {
+        /// Stands for the reasons why there are no bytes.
+        #[derive(Debug)]
+        pub(crate) struct UpstreamError;
+    }
 }
 
 /// How many orders of threads are tried of each.

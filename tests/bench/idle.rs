@@ -4,7 +4,7 @@ use std::net::UdpSocket;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use nydus_backend::node::crowd::Crowd;
+use nydus_backend::cluster::crowd::Crowd;
 use nydus_tests::lab::Lab;
 use nydus_tests::memory::{Memory, held};
 

@@ -1,6 +1,6 @@
 //! A DNS server of a test's own.
 
-#[path = "../../p2p-backend/src/node/discovery/dns.rs"]
+#[path = "../../p2p-backend/src/cluster/discovery/dns.rs"]
 mod dns;
 
 use std::io;

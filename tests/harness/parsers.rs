@@ -6,9 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use axum::http::Method;
-use nydus_backend::node::anything;
-use nydus_backend::swarm::message::{Ask, Frame, Report, Summary};
-use nydus_backend::swarm::wire::Message;
+use nydus_backend::cluster::anything;
 use nydus_convert::layer::estargz::Toc as LayerToc;
 use nydus_convert::layer::{BodyId, LayerBuilder, Rules, reference};
 use nydus_convert::tar::Archive;
@@ -23,6 +21,8 @@ use nydus_rafs::{
     Algorithm, BlobInfo, Bootstrap, Chunk, ChunkIndex, ChunkTable, Cipher, Codec, Compressor, Container, Flags,
     Verified, Version, estargz as ends,
 };
+use nydus_scheduler::message::{Ask, Frame, Report, Summary};
+use nydus_scheduler::wire::Message;
 use nydus_snapshotter::labels::{self, Labels};
 use nydusd::api::server;
 use nydusd::api::types::MountRequest;

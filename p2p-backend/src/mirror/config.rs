@@ -11,7 +11,7 @@ use std::time::Duration;
 use serde::{Deserialize, Deserializer};
 use url::Url;
 
-use crate::node;
+use crate::cluster;
 use crate::quantity::{size, span};
 use nydus_registry::http::Reach;
 use nydus_registry::registry::WHOLE_BLOB;
@@ -82,7 +82,7 @@ pub struct Config {
     #[serde(rename = "registry")]
     pub registries: Vec<Registry>,
     /// The other nodes; none: this node is by itself.
-    pub swarm: Option<node::Config>,
+    pub swarm: Option<cluster::Config>,
 }
 
 /// How long things may take.
@@ -366,7 +366,7 @@ impl Config {
             let reason = format!("`{}` has no [[registry]] entry; add one", self.default_registry);
             return value("default_registry", reason);
         }
-        if let Some(Err((key, reason))) = self.swarm.as_ref().map(node::Config::check) {
+        if let Some(Err((key, reason))) = self.swarm.as_ref().map(cluster::Config::check) {
             return value(key, reason);
         }
         tracing_subscriber::EnvFilter::try_new(&self.log_level).map_err(|source| ConfigError::Value {
@@ -436,7 +436,7 @@ mod tests {
         assert_eq!(all.mirrors.len(), 1);
         assert_eq!(all.registries.len(), 2);
         assert!(all.registries.iter().any(|registry| registry.lend.is_some()));
-        assert_eq!(format!("{:?}", all.swarm.unwrap()), format!("{:?}", node::Config::default()));
+        assert_eq!(format!("{:?}", all.swarm.unwrap()), format!("{:?}", cluster::Config::default()));
         for key in [
             "listen",
             "health_listen",

@@ -16,21 +16,21 @@ use http::StatusCode;
 use nydus_rafs::Digest;
 use tokio::net::UnixListener;
 
-use super::driver::Driver;
+use crate::transfer::Driver;
 
 /// The socket's name.
 const NAME: &str = "control.sock";
 
 /// A socket that listens; it is removed when this is dropped.
 #[derive(Debug)]
-pub(super) struct Control {
+pub(crate) struct Control {
     listener: Option<UnixListener>,
     path: PathBuf,
 }
 
 impl Control {
     /// Listens in `data_dir`, which no other daemon has.
-    pub(super) fn bind(data_dir: &Path) -> io::Result<Self> {
+    pub(crate) fn bind(data_dir: &Path) -> io::Result<Self> {
         let (path, new) = (data_dir.join(NAME), data_dir.join("control.new"));
         // What an earlier process has left listens no more.
         for left in [&path, &new] {
@@ -47,7 +47,7 @@ impl Control {
     }
 
     /// Answers until it is dropped.
-    pub(super) async fn run(mut self, driver: Arc<Driver>) {
+    pub(crate) async fn run(mut self, driver: Arc<Driver>) {
         let forget = move |Part(digest): Part<String>| {
             let driver = driver.clone();
             async move {

@@ -12,16 +12,16 @@ const LIMIT: Duration = Duration::from_secs(2);
 
 /// What is checked.
 #[derive(Debug, Clone)]
-pub(super) struct Health {
+pub(crate) struct Health {
     /// Where the mirror listens.
-    pub(super) listen: SocketAddr,
+    pub(crate) listen: SocketAddr,
     /// Where it keeps its files.
-    pub(super) data_dir: PathBuf,
+    pub(crate) data_dir: PathBuf,
 }
 
 impl Health {
     /// Checks both, and says what does not work.
-    pub(super) async fn check(&self) -> (StatusCode, String) {
+    pub(crate) async fn check(&self) -> (StatusCode, String) {
         let mut to = self.listen;
         if to.ip().is_unspecified() {
             to.set_ip(if to.is_ipv4() { [127, 0, 0, 1].into() } else { std::net::Ipv6Addr::LOCALHOST.into() });

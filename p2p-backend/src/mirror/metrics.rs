@@ -10,56 +10,56 @@ use prometheus_client::registry::{Registry, Unit};
 
 /// What a request was for and how it was answered.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub(super) struct Answered {
-    pub(super) kind: &'static str,
-    pub(super) code: u16,
+pub(crate) struct Answered {
+    pub(crate) kind: &'static str,
+    pub(crate) code: u16,
 }
 
 /// Where bytes or answers came from.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub(super) struct Of {
-    pub(super) source: &'static str,
+pub(crate) struct Of {
+    pub(crate) source: &'static str,
 }
 
 /// How a check of a caller's right ended.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub(super) struct Checked {
-    pub(super) result: &'static str,
+pub(crate) struct Checked {
+    pub(crate) result: &'static str,
 }
 
 /// What the swarm decided.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub(super) struct Decided {
-    pub(super) event: &'static str,
+pub(crate) struct Decided {
+    pub(crate) event: &'static str,
 }
 
 /// The counters, and the registry that prints them.
 #[derive(Debug)]
-pub(super) struct Metrics {
+pub(crate) struct Metrics {
     registry: Registry,
-    pub(super) requests: Family<Answered, Counter>,
-    pub(super) served: Counter,
-    pub(super) bytes: Family<Of, Counter>,
-    pub(super) upstream_requests: Family<Of, Counter>,
-    pub(super) upstream_errors: Family<Of, Counter>,
-    pub(super) joins: Counter,
-    pub(super) evictions: Counter,
-    pub(super) blobs: Gauge,
-    pub(super) finished: Counter,
-    pub(super) refuted: Counter,
-    pub(super) unkept: Counter,
-    pub(super) incomplete: Gauge,
-    pub(super) disk_usage: Gauge,
-    pub(super) checks: Family<Checked, Counter>,
-    pub(super) members: Gauge,
-    pub(super) decisions: Family<Decided, Counter>,
-    pub(super) quarantines: Counter,
-    pub(super) to_peers: Counter,
-    pub(super) bypasses: Counter,
+    pub(crate) requests: Family<Answered, Counter>,
+    pub(crate) served: Counter,
+    pub(crate) bytes: Family<Of, Counter>,
+    pub(crate) upstream_requests: Family<Of, Counter>,
+    pub(crate) upstream_errors: Family<Of, Counter>,
+    pub(crate) joins: Counter,
+    pub(crate) evictions: Counter,
+    pub(crate) blobs: Gauge,
+    pub(crate) finished: Counter,
+    pub(crate) refuted: Counter,
+    pub(crate) unkept: Counter,
+    pub(crate) incomplete: Gauge,
+    pub(crate) disk_usage: Gauge,
+    pub(crate) checks: Family<Checked, Counter>,
+    pub(crate) members: Gauge,
+    pub(crate) decisions: Family<Decided, Counter>,
+    pub(crate) quarantines: Counter,
+    pub(crate) to_peers: Counter,
+    pub(crate) bypasses: Counter,
 }
 
 impl Metrics {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let mut registry = Registry::with_prefix("nydus_p2p");
         let mut made = Self {
             requests: Family::default(),
@@ -145,12 +145,12 @@ impl Metrics {
     }
 
     /// Counts bytes that came from members and were kept.
-    pub(super) fn count_peers(&self, bytes: u64) {
+    pub(crate) fn count_peers(&self, bytes: u64) {
         self.bytes.get_or_create(&Of { source: "peer" }).inc_by(bytes);
     }
 
     /// Returns all of them as OpenMetrics text.
-    pub(super) fn text(&self) -> String {
+    pub(crate) fn text(&self) -> String {
         let mut text = String::new();
         if prometheus_client::encoding::text::encode(&mut text, &self.registry).is_err() {
             // Writing into a String does not fail; a metric that cannot be encoded would be a mistake of ours.

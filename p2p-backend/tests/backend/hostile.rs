@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 
 use libp2p::futures::StreamExt as _;
 use libp2p::swarm::SwarmEvent;
-use nydus_backend::node::identity::Identity;
-use nydus_backend::node::peer::Peer;
-use nydus_backend::node::{Bound, BrokenOff, Config, Ear, Node as Member, Parts, Record, Vouched};
-use nydus_backend::swarm::grid::PIECE;
-use nydus_backend::swarm::message::{Ask, Frame, HaveMap, Manner, Urgency};
-use nydus_backend::swarm::wire::Message as _;
+use nydus_backend::cluster::identity::Identity;
+use nydus_backend::cluster::peer::Peer;
+use nydus_backend::cluster::{Bound, BrokenOff, Config, Ear, Node as Member, Parts, Record, Vouched};
 use nydus_rafs::Digest;
+use nydus_scheduler::grid::PIECE;
+use nydus_scheduler::message::{Ask, Frame, HaveMap, Manner, Urgency};
+use nydus_scheduler::wire::Message as _;
 use tempfile::TempDir;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::mpsc;
@@ -361,13 +361,12 @@ async fn members_without_measure_get_no_more_than_their_share() {
     // Asks whose answers nobody takes, and more connections than a member may have.
     let digest: Digest = path.rsplit_once(':').unwrap().1.parse().unwrap();
     let ask = Ask {
-        object: nydus_backend::swarm::Object(digest),
+        object: nydus_scheduler::Object(digest),
         size: Some(content.len() as u64),
         origin: format!("{}/some/repo", registry.name).into(),
         group: 0,
-        mask: (0..4).fold(nydus_backend::swarm::grid::Mask::NONE, |all, piece| {
-            all.or(nydus_backend::swarm::grid::Mask::of(piece))
-        }),
+        mask: (0..4)
+            .fold(nydus_scheduler::grid::Mask::NONE, |all, piece| all.or(nydus_scheduler::grid::Mask::of(piece))),
         offset: 0,
         manner: Manner::BytesOnly,
         below: u8::MAX,

@@ -1,0 +1,17 @@
+//! The mirror's cache: pieces on disk and in flight, within a quota.
+//!
+//! Nothing is trusted for being cached: a complete blob is compared with its digest, and a piece from an earlier process with its
+//! stored hash before its first use.
+
+pub(crate) mod attestations;
+pub(crate) mod auth_file;
+pub(crate) mod blob;
+pub(crate) mod inflight;
+mod map;
+pub(crate) mod pieces;
+pub(crate) mod store;
+
+/// The locks of the piece table; `tests/interleavings.rs` replaces them.
+mod sync {
+    pub(super) use std::sync::{Mutex, MutexGuard, atomic};
+}

@@ -1,0 +1,269 @@
+//! Answers registry requests: finds out what is asked for, and on whose behalf.
+
+mod admission;
+pub(crate) mod allow;
+mod blob;
+mod challenged;
+mod failure;
+pub(crate) mod listener;
+mod manifest;
+mod manifest_cache;
+pub(crate) mod range;
+pub(crate) mod request;
+mod tunnel;
+
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant, SystemTime};
+
+use axum::body::Body;
+use axum::extract::Request;
+use axum::response::Response;
+use bytes::Bytes;
+use futures::stream;
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE, ETAG, LINK, RANGE, WARNING};
+use http::request::Parts;
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, Version};
+use nydus_rafs::Digest;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::cache::auth_file::Ledger;
+use crate::cache::store::Store;
+use crate::mirror::config::Timeouts;
+use crate::mirror::metrics::{Answered, Metrics};
+use crate::proxy::allow::Rights;
+use crate::proxy::failure::{About, Failure};
+use crate::proxy::manifest_cache::Manifests;
+use crate::proxy::request::{Ask, Reception, Target};
+use crate::transfer::fetch::Fetcher;
+use crate::transfer::upstream::{Call, Via};
+use admission::{WeakQuestion, Wish};
+use challenged::Challenged;
+
+/// Requests answered at a time.
+const CROWD: usize = 1024;
+const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
+const NAMESPACE: HeaderName = HeaderName::from_static("oci-namespace");
+
+/// Everything that answers need.
+#[derive(Debug)]
+pub(crate) struct Server {
+    pub(crate) reception: Reception,
+    pub(crate) store: Arc<Store>,
+    pub(crate) fetcher: Arc<Fetcher>,
+    pub(crate) metrics: Arc<Metrics>,
+    rights: Mutex<Rights>,
+    manifests: Mutex<Manifests>,
+    questions: Mutex<HashMap<[u8; 32], WeakQuestion>>,
+    /// Registries that were silent when they were last asked, and when that was.
+    silent: Mutex<HashMap<String, Instant>>,
+    challenged: Mutex<Challenged>,
+    /// Blobs that are being fetched whole in the background.
+    filling: Mutex<HashSet<Digest>>,
+    crowd: Arc<Semaphore>,
+    fills: Arc<Semaphore>,
+    headers_within: Duration,
+    stall: Duration,
+    prefetch: bool,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Server {
+    pub(crate) fn new(
+        reception: Reception,
+        store: Arc<Store>,
+        fetcher: Arc<Fetcher>,
+        rights: Rights,
+        timeouts: &Timeouts,
+        prefetch: bool,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            reception,
+            store,
+            metrics: fetcher.metrics.clone(),
+            fetcher,
+            rights: Mutex::new(rights),
+            manifests: Mutex::default(),
+            questions: Mutex::default(),
+            silent: Mutex::default(),
+            challenged: Mutex::default(),
+            filling: Mutex::default(),
+            crowd: Arc::new(Semaphore::new(CROWD)),
+            fills: Arc::new(Semaphore::new(2)),
+            headers_within: timeouts.headers,
+            stall: timeouts.stall,
+            prefetch,
+        })
+    }
+
+    /// Writes down who may have what, if that has changed.
+    pub(crate) async fn keep_rights(&self, ledger: &Ledger) {
+        let Some((secret, entries)) = lock(&self.rights).entries(Instant::now()) else { return };
+        let ledger = ledger.clone();
+        let written = tokio::task::spawn_blocking(move || ledger.write(&secret, &entries, SystemTime::now())).await;
+        if let Ok(Err(error)) = written {
+            // It costs questions after a restart, and the disk has a line of its own elsewhere.
+            tracing::debug!(%error, "could not write down who may have what");
+        }
+    }
+
+    /// Answers one request.
+    pub(crate) async fn answer(self: Arc<Self>, request: Request) -> Response {
+        let head = request.method() == Method::HEAD;
+        let asked = (request.method().clone(), request.uri().path().to_owned());
+        let namespace = namespace(request.uri());
+        let about = match &asked.1 {
+            path if path.contains("/blobs/") => About::Blob,
+            path if path.contains("/manifests/") => About::Manifest,
+            _ => About::Repository,
+        };
+        let (kind, outcome) = if request.method() == Method::CONNECT {
+            ("other", self.tunnel(request).await)
+        } else {
+            self.respond(&request.into_parts().0).await
+        };
+        let mut answer = outcome.unwrap_or_else(|failure| {
+            tracing::debug!(method = %asked.0, path = asked.1, status = %failure.status(), %failure, "refused");
+            failure.answer(head, about)
+        });
+        if let Some(namespace) = namespace {
+            answer.headers_mut().insert(NAMESPACE, namespace);
+        }
+        self.metrics.requests.get_or_create(&Answered { kind, code: answer.status().as_u16() }).inc();
+        answer
+    }
+
+    async fn respond(self: &Arc<Self>, request: &Parts) -> (&'static str, Result<Response, Failure>) {
+        // In HTTP/2 every request has an authority, and it is ours.
+        let path = request.uri.path_and_query().cloned().filter(|_| request.version >= Version::HTTP_2);
+        let uri = path.map_or_else(|| request.uri.clone(), Uri::from);
+        match self.reception.read(&request.method, &uri, &request.headers) {
+            Err(refused) => ("refused", Err(refused.into())),
+            Ok(ask) => {
+                let kind = match ask.target {
+                    Target::Ping => "ping",
+                    Target::Blob { .. } => "blob",
+                    Target::Manifest { .. } | Target::Tag { .. } => "manifest",
+                    Target::Other { .. } => "other",
+                };
+                let outcome = match self.crowd.clone().try_acquire_owned() {
+                    Ok(permit) => self.carry_out(&ask, &request.headers, permit).await,
+                    Err(_) => Err(Failure::Crowded),
+                };
+                self.watch_for_tokens(&ask, outcome.as_ref().err());
+                (kind, outcome)
+            }
+        }
+    }
+
+    /// Notes who is told to bring a token, and who comes with one.
+    fn watch_for_tokens(&self, ask: &Ask, failure: Option<&Failure>) {
+        let (Some(registry), Some(repo)) = (&ask.registry, ask.target.repo()) else { return };
+        let place = format!("{registry}/{repo}");
+        let mut challenged = lock(&self.challenged);
+        match failure {
+            _ if ask.authorization.is_some() => challenged.came(&place),
+            Some(failure) if failure.status() == StatusCode::UNAUTHORIZED => {
+                challenged.sent_away(place, Instant::now());
+            }
+            _ => {}
+        }
+    }
+
+    /// Brings the count of those up to date who did not come back.
+    pub(crate) fn count_bypasses(&self) {
+        self.metrics.bypasses.inc_by(lock(&self.challenged).gone(Instant::now()));
+    }
+
+    async fn carry_out(
+        self: &Arc<Self>,
+        ask: &Ask,
+        headers: &HeaderMap,
+        permit: OwnedSemaphorePermit,
+    ) -> Result<Response, Failure> {
+        let (caller, mark) = {
+            let rights = lock(&self.rights);
+            (rights.caller(ask.authorization.as_ref()), ask.mark.as_ref().map(|mark| rights.marked(mark)))
+        };
+        let Some(registry) = ask.registry.as_deref() else {
+            return Ok(ping());
+        };
+        let wish = |repo, digest, kind| {
+            let path = format!("/v2/{repo}/{kind}/sha256:{digest}");
+            let whole = kind == "blobs" && !ask.head && !headers.contains_key(RANGE);
+            Wish { ask, registry, repo, digest, path, caller, mark, whole }
+        };
+        match &ask.target {
+            Target::Ping => self.pass_on(ask, registry, "", "/v2/", headers, permit).await,
+            Target::Other { repo, path } => self.pass_on(ask, registry, repo, path, headers, permit).await,
+            Target::Blob { repo, digest } => self.blob(&wish(repo, digest, "blobs"), headers, permit).await,
+            Target::Manifest { repo, digest } => self.manifest(&wish(repo, digest, "manifests"), headers).await,
+            Target::Tag { repo, tag } => self.tag(ask, registry, repo, tag, caller, headers).await,
+        }
+    }
+
+    /// Asks the registry and passes its answer on, keeping nothing.
+    async fn pass_on(
+        self: &Arc<Self>,
+        ask: &Ask,
+        registry: &str,
+        repo: &str,
+        path: &str,
+        headers: &HeaderMap,
+        permit: OwnedSemaphorePermit,
+    ) -> Result<Response, Failure> {
+        let accept = manifest::accepted(headers);
+        let call = Call {
+            method: if ask.head { Method::HEAD } else { Method::GET },
+            registry,
+            repo,
+            path,
+            range: None,
+            accept: accept.as_ref(),
+            authorization: ask.authorization.as_ref(),
+            whole: false,
+            takes_all: true,
+            hops: &ask.hops,
+        };
+        let upstream = self.fetcher.upstream.send(Via::Registry, &call).await?;
+        let mut answer = Response::new(Body::empty());
+        *answer.status_mut() = upstream.status;
+        let version = HeaderName::from_static("docker-distribution-api-version");
+        for name in [CONTENT_TYPE, CONTENT_LENGTH, CONTENT_DIGEST, ETAG, LINK, WARNING, version] {
+            for value in upstream.headers.get_all(&name) {
+                answer.headers_mut().append(&name, value.clone());
+            }
+        }
+        if !ask.head {
+            let rest = stream::try_unfold((self.fetcher.clone(), upstream, permit), async |mut state| {
+                let next = state.0.upstream.next(&mut state.1).await;
+                let next: Option<Bytes> = next.map_err(|error| std::io::Error::other(error.to_string()))?;
+                Ok::<_, std::io::Error>(next.map(|bytes| {
+                    state.0.metrics.served.inc_by(bytes.len() as u64);
+                    (bytes, state)
+                }))
+            });
+            *answer.body_mut() = Body::from_stream(rest);
+        }
+        Ok(answer)
+    }
+}
+
+/// Returns the registry that a request names as containerd does; the answer says that it was heard.
+fn namespace(uri: &Uri) -> Option<HeaderValue> {
+    let (_, namespace) = url::form_urlencoded::parse(uri.query()?.as_bytes()).find(|(key, _)| key == "ns")?;
+    HeaderValue::from_str(&namespace).ok()
+}
+
+fn text(text: &str) -> HeaderValue {
+    HeaderValue::try_from(text).expect("digests and numbers are visible ASCII")
+}
+
+fn ping() -> Response {
+    let mut answer = Response::new(Body::from("{}"));
+    answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    answer
+}

@@ -1,0 +1,424 @@
+//! Asking those who have what we lack: other mirrors, then the registry.
+//!
+//! Each is asked by a [`Client`], as everybody asks registries; what is ours is in whose name. A caller's Authorization
+//! goes to the registry that it is for, to mirrors that the operator trusts, and nowhere else, and what the registry says
+//! to it is relayed. A caller without one is anonymous, unless the operator lends an account. Link-local addresses are
+//! never asked, and other mirrors are told through whom a request came.
+
+mod error;
+mod link;
+mod probe;
+mod whole;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::header::{ACCEPT, ACCEPT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, RANGE};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+
+use crate::mirror::config::{Account, Config, Further};
+use crate::mirror::metrics::{Metrics, Of};
+use crate::proxy::request::{HOPS, REGISTRY};
+use link::Link;
+use nydus_registry::credentials::Credential;
+use nydus_registry::http::{Body, Pools, Proxy, Reach, Timeouts, Tls, authority};
+use nydus_registry::registry::head::{length, no_blob};
+use nydus_registry::registry::{Access, Client, ClientOptions, RegistryError, Scheme, Traffic, Who};
+use whole::{Whole, Wholes};
+
+pub use error::PrepareError;
+pub(crate) use error::{Said, UpstreamError};
+
+/// Where to ask.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Via {
+    /// The configured mirror of this number.
+    Mirror(usize),
+    /// The registry.
+    Registry,
+}
+
+impl Via {
+    fn label(self) -> Of {
+        Of { source: if self == Self::Registry { "registry" } else { "mirror" } }
+    }
+}
+
+/// What to ask, whomever.
+#[derive(Debug, Clone)]
+pub(crate) struct Call<'a> {
+    pub(crate) method: Method,
+    /// The configured registry.
+    pub(crate) registry: &'a str,
+    /// The repository; empty where it is about none.
+    pub(crate) repo: &'a str,
+    /// Path and query, from `/v2/` on.
+    pub(crate) path: &'a str,
+    pub(crate) range: Option<Range<u64>>,
+    pub(crate) accept: Option<&'a HeaderValue>,
+    pub(crate) authorization: Option<&'a HeaderValue>,
+    /// Whether it is made for somebody who wants the whole blob, and waits longer for its first byte.
+    pub(crate) whole: bool,
+    /// Whether all of a blob is taken from a registry that sends it where a part was asked for.
+    pub(crate) takes_all: bool,
+    /// The mirrors that the request came through.
+    pub(crate) hops: &'a [String],
+}
+
+impl Call<'_> {
+    fn is_blob(&self) -> bool {
+        self.path.contains("/blobs/")
+    }
+}
+
+/// A successful answer; [`Upstream::next`] gives its body.
+#[derive(Debug)]
+pub(crate) struct Answer {
+    pub(crate) status: StatusCode,
+    pub(crate) headers: HeaderMap,
+    via: Via,
+    registry: String,
+    path: String,
+    body: Source,
+}
+
+/// Where the bytes of an answer come from.
+#[derive(Debug)]
+enum Source {
+    /// From the upstream, as they come.
+    Wire(Body),
+    /// From what it sent where it would not send a part.
+    Kept { whole: Arc<Whole>, left: Range<u64> },
+}
+
+impl Answer {
+    /// Whether more than `range` of a blob comes, which was asked for.
+    pub(crate) fn is_undivided(&self, range: &Range<u64>) -> bool {
+        self.status == StatusCode::OK
+            && no_blob(&self.headers).is_none()
+            && length(&self.headers).is_none_or(|length| range.start > 0 || length > range.end)
+    }
+
+    /// Tells the first who asks that the whole blob comes, where a part was asked for: it will not come again.
+    pub(crate) fn brings_all(&self) -> bool {
+        matches!(&self.body, Source::Kept { whole, .. } if whole.take())
+    }
+}
+
+/// All that can be asked.
+#[derive(Debug)]
+pub(crate) struct Upstream {
+    id: String,
+    mirrors: Vec<Link>,
+    registries: BTreeMap<String, Link>,
+    /// Names of registries with the schemes that they are asked by.
+    schemes: BTreeMap<String, &'static str>,
+    /// How long a mirror may take to say who may read.
+    mirror_probe: Duration,
+    metrics: Arc<Metrics>,
+    /// What went to mirrors, and to registries.
+    traffic: [Arc<Traffic>; 2],
+    /// Hosts and ports of the registries.
+    places: BTreeSet<(String, u16)>,
+    wholes: Wholes,
+    whole_blob: Duration,
+}
+
+impl Upstream {
+    /// Makes clients for what `config` names; opens no connection. `id` is ours among mirrors.
+    pub(crate) fn new(
+        config: &Config,
+        further: &Further,
+        id: String,
+        metrics: Arc<Metrics>,
+    ) -> Result<Self, PrepareError> {
+        let times = &config.timeouts;
+        let traffic: [Arc<Traffic>; 2] = Default::default();
+        let limits = |first_byte| Timeouts { connect: times.connect, first_byte, stall: times.stall };
+        let pools = Pools::default();
+        let client = |name: &str, url: &url::Url, options: ClientOptions| {
+            let scheme = if url.scheme() == "https" { Scheme::Https } else { Scheme::Http };
+            let options = ClientOptions { scheme, reach: Reach::NotLinkLocal, pools: pools.clone(), ..options };
+            let client = Client::new(&authority(url), options);
+            client.map_err(|source| PrepareError::Client { of: name.to_owned(), source })
+        };
+        let mut mirrors = Vec::new();
+        for mirror in &config.mirrors {
+            let name = mirror.url.origin().ascii_serialization();
+            let first_byte = times.first_byte_mirror;
+            let options = ClientOptions {
+                tls: Tls { skip_verify: mirror.skip_verify, ca_cert_files: mirror.ca_files.clone() },
+                // Shorter than our callers' patience, so that there is time for the registry.
+                timeouts: Timeouts { stall: times.stall.min(first_byte), ..limits(first_byte) },
+                proxy: Proxy::Direct,
+                traffic: traffic[0].clone(),
+                ..ClientOptions::default()
+            };
+            let client = client(&name, &mirror.url, options)?;
+            mirrors.push(Link::new(name, client, mirror.trusted, false));
+        }
+        let (mut registries, mut schemes, mut places) = (BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
+        for registry in &config.registries {
+            let Some(url) = &registry.url else { continue };
+            let name = registry.name.clone();
+            let credential = match &registry.lend {
+                Some(account) => account.credential().map_err(|source| PrepareError::Password {
+                    of: name.clone(),
+                    path: account.password_file.clone(),
+                    source,
+                })?,
+                None => Credential::Anonymous,
+            };
+            let options = ClientOptions {
+                tls: Tls { skip_verify: registry.skip_verify, ca_cert_files: registry.ca_files.clone() },
+                timeouts: limits(times.first_byte_registry),
+                proxy: Proxy::Environment,
+                credential,
+                traffic: traffic[1].clone(),
+                ..ClientOptions::default()
+            };
+            let link = Link::new(name.clone(), client(&name, url, options)?, true, registry.lend.is_some());
+            schemes.insert(name.clone(), if url.scheme() == "https" { "https" } else { "http" });
+            registries.insert(name, link);
+            places.extend(url.host_str().map(str::to_owned).zip(url.port_or_known_default()));
+        }
+        let mirror_probe = times.first_byte_mirror.min(times.headers / 2);
+        let wholes = Wholes::new(config.data_dir.join("blobs"));
+        let whole_blob = further.whole_blob;
+        Ok(Self { id, mirrors, registries, schemes, mirror_probe, metrics, traffic, places, wholes, whole_blob })
+    }
+
+    /// Returns the mirrors in order that are not known to be ill, all or only those whose word counts.
+    pub(crate) fn mirrors(&self, only_trusted: bool) -> impl Iterator<Item = Via> + '_ {
+        let counts = move |link: &Link| (link.trusted || !only_trusted) && !link.is_ill();
+        self.mirrors.iter().enumerate().filter(move |(_, link)| counts(link)).map(|(number, _)| Via::Mirror(number))
+    }
+
+    /// Whether those who may say who may read are also those who are asked for bytes first.
+    pub(crate) fn all_trusted(&self) -> bool {
+        self.mirrors.iter().all(|link| link.trusted)
+    }
+
+    /// Tells whether a registry answers at this place.
+    pub(crate) fn is_at(&self, host: &str, port: u16) -> bool {
+        self.places.contains(&(host.to_ascii_lowercase(), port))
+    }
+
+    /// Returns how long the first byte of a whole blob may take.
+    pub(crate) fn whole_blob(&self) -> Duration {
+        self.whole_blob
+    }
+
+    /// Returns how `via` is called in logs.
+    pub(crate) fn name<'a>(&'a self, via: Via, registry: &'a str) -> &'a str {
+        match via {
+            Via::Mirror(number) => self.mirrors.get(number).map_or("?", |link| &link.name),
+            Via::Registry => registry,
+        }
+    }
+
+    /// Brings the numbers of requests up to date.
+    pub(crate) fn report(&self) {
+        for (via, traffic) in [Via::Mirror(0), Via::Registry].into_iter().zip(&self.traffic) {
+            let counter = self.metrics.upstream_requests.get_or_create(&via.label());
+            counter.inc_by(traffic.requests().saturating_sub(counter.get()));
+        }
+    }
+
+    /// Sends `call` and returns a successful answer, wherever redirects led to. Where a registry sends the whole blob instead of a part,
+    /// this is a part all the same.
+    pub(crate) async fn send(&self, via: Via, call: &Call<'_>) -> Result<Answer, UpstreamError> {
+        let link = self.link(via, call.registry)?;
+        let parted = via == Via::Registry && call.is_blob() && call.method == Method::GET;
+        let digest = call.path.rsplit('/').next().unwrap_or_default();
+        let part = call.range.clone().filter(|_| parted).map(|range| (format!("{} {digest}", call.registry), range));
+        if let Some((name, range)) = &part
+            && let Some(whole) = self.wholes.find(name).filter(|whole| whole.knows(call.path, call.authorization))
+        {
+            return self.part_of(whole, range.clone(), call).await;
+        }
+        let request = self.request(via, link, call).await;
+        let answer = match request {
+            Ok(request) if call.is_blob() && call.method == Method::GET => Box::pin(link.client.fetch(&request)).await,
+            Ok(request) => Box::pin(self.follow(link, &request)).await,
+            Err(error) => Err(error),
+        };
+        let answer = answer.map_err(|error| self.failed(via, link, call.path, UpstreamError::of(&link.name, error)))?;
+        let (status, headers) = (answer.status(), answer.headers().clone());
+        let body = Source::Wire(link.client.http().body(answer));
+        let (registry, path) = (call.registry.to_owned(), call.path.to_owned());
+        let answer = Answer { status, headers, via, registry, path, body };
+        match part {
+            Some((name, range))
+                if answer.is_undivided(&range) && (call.takes_all || self.wholes.find(&name).is_some()) =>
+            {
+                self.keep(&name, range, answer, call).await
+            }
+            _ => Ok(answer),
+        }
+    }
+
+    /// Keeps a whole blob that came where `range` was asked for.
+    async fn keep(
+        &self,
+        name: &str,
+        range: Range<u64>,
+        answer: Answer,
+        call: &Call<'_>,
+    ) -> Result<Answer, UpstreamError> {
+        let size = length(&answer.headers);
+        let Source::Wire(mut body) = answer.body else { return Ok(answer) };
+        let by = || call.registry.to_owned();
+        if let Some(whole) = self.wholes.find(name) {
+            // It comes or came already, for somebody else; this was the question whether this caller may have it.
+            whole.let_in(call.path, call.authorization);
+            return self.part_of(whole, range, call).await;
+        }
+        let whole = self.wholes.begin(name, size).map_err(|error| UpstreamError::Odd {
+            by: by(),
+            reason: format!("sends the whole blob instead of a part, and there is no place for it: {error}"),
+        })?;
+        tracing::debug!(
+            registry = call.registry,
+            path = call.path,
+            ?size,
+            "the registry sends the whole blob, and once"
+        );
+        whole.let_in(call.path, call.authorization);
+        let (kept, counter) = (whole.clone(), self.metrics.bytes.get_or_create(&Via::Registry.label()).clone());
+        tokio::spawn(async move {
+            let why = loop {
+                let bytes = match body.next().await {
+                    Ok(Some(bytes)) => bytes,
+                    Ok(None) => break None,
+                    Err(error) => break Some(error.to_string()),
+                };
+                counter.inc_by(bytes.len() as u64);
+                let writing = kept.clone();
+                match tokio::task::spawn_blocking(move || writing.push(&bytes)).await {
+                    Ok(Ok(())) => {}
+                    Ok(Err(error)) => break Some(format!("what it sends cannot be written: {error}")),
+                    Err(_) => break Some("this node is ending".to_owned()),
+                }
+            };
+            kept.end(why);
+        });
+        self.part_of(whole, range, call).await
+    }
+
+    /// Answers with a part of a blob that is sent whole.
+    async fn part_of(&self, whole: Arc<Whole>, range: Range<u64>, call: &Call<'_>) -> Result<Answer, UpstreamError> {
+        let size = whole.size(call.registry).await?;
+        let left = range.start..range.end.min(size);
+        if left.is_empty() {
+            let (by, status) = (call.registry.to_owned(), StatusCode::RANGE_NOT_SATISFIABLE);
+            return Err(UpstreamError::Refused { by, status, challenges: Vec::new(), body: Bytes::new() });
+        }
+        let mut headers = HeaderMap::new();
+        headers.insert(CONTENT_LENGTH, (left.end - left.start).into());
+        if let Ok(value) = format!("bytes {}-{}/{size}", left.start, left.end - 1).parse() {
+            headers.insert(CONTENT_RANGE, value);
+        }
+        let (registry, path) = (call.registry.to_owned(), call.path.to_owned());
+        let (status, body) = (StatusCode::PARTIAL_CONTENT, Source::Kept { whole, left });
+        Ok(Answer { status, headers, via: Via::Registry, registry, path, body })
+    }
+
+    async fn follow(
+        &self,
+        link: &Link,
+        request: &nydus_registry::registry::Call<'_>,
+    ) -> Result<reqwest::Response, RegistryError> {
+        let answer = link.client.call(request).await?;
+        let answer = link.client.follow(request, answer).await?;
+        if answer.status().is_success() { Ok(answer) } else { Err(link.client.refusal(&request.method, answer).await) }
+    }
+
+    /// Puts `call` into the form in which `link` is asked.
+    async fn request<'c>(
+        &self,
+        via: Via,
+        link: &Link,
+        call: &Call<'c>,
+    ) -> Result<nydus_registry::registry::Call<'c>, RegistryError> {
+        let url = link.client.url(call.path.trim_start_matches('/')).await?;
+        let mut request = nydus_registry::registry::Call::new(call.method.clone(), url, call.repo, Access::Pull);
+        let mut put = |name: HeaderName, value: String| {
+            if let Ok(value) = value.parse() {
+                request.headers.insert(name, value);
+            }
+        };
+        put(ACCEPT_ENCODING, "identity".to_owned());
+        if let Some(range) = &call.range {
+            put(RANGE, format!("bytes={}-{}", range.start, range.end.saturating_sub(1)));
+        }
+        if let Some(accept) = call.accept {
+            request.headers.insert(ACCEPT, accept.clone());
+        }
+        request.patience = (call.whole && via == Via::Registry).then_some(self.whole_blob);
+        request.who = match call.authorization {
+            None if link.lends => Who::Ours,
+            theirs => Who::Caller(theirs.filter(|_| link.trusted).cloned()),
+        };
+        if let Via::Mirror(_) = via {
+            let scheme = self.schemes.get(call.registry).copied().unwrap_or("https");
+            let hops: Vec<&str> = call.hops.iter().map(String::as_str).chain([self.id.as_str()]).collect();
+            for (name, value) in [(REGISTRY, format!("{scheme}://{}", call.registry)), (HOPS, hops.join(", "))] {
+                if let Ok(value) = value.parse() {
+                    request.own_headers.insert(name, value);
+                }
+            }
+        }
+        Ok(request)
+    }
+
+    /// Returns the next bytes of a body, or none at its end.
+    pub(crate) async fn next(&self, answer: &mut Answer) -> Result<Option<Bytes>, UpstreamError> {
+        let link = self.link(answer.via, &answer.registry)?;
+        let body = match &mut answer.body {
+            Source::Wire(body) => body,
+            Source::Kept { whole, left } => {
+                let bytes = whole.next(left.clone(), &answer.registry).await?;
+                left.start += bytes.as_ref().map_or(0, |bytes| bytes.len() as u64);
+                return Ok(bytes);
+            }
+        };
+        match body.next().await {
+            Ok(Some(bytes)) => {
+                self.metrics.bytes.get_or_create(&answer.via.label()).inc_by(bytes.len() as u64);
+                Ok(Some(bytes))
+            }
+            Ok(None) => Ok(None),
+            Err(error) => {
+                let error = UpstreamError::of(&link.name, error.into());
+                link.note(&error, &answer.path);
+                Err(error)
+            }
+        }
+    }
+
+    fn failed(&self, via: Via, link: &Link, path: &str, error: UpstreamError) -> UpstreamError {
+        self.metrics.upstream_errors.get_or_create(&via.label()).inc();
+        link.note(&error, path);
+        error
+    }
+
+    fn link(&self, via: Via, registry: &str) -> Result<&Link, UpstreamError> {
+        let link = match via {
+            Via::Mirror(number) => self.mirrors.get(number),
+            Via::Registry => self.registries.get(registry),
+        };
+        link.ok_or_else(|| UpstreamError::Odd { by: registry.to_owned(), reason: "is not configured".into() })
+    }
+}
+
+impl Account {
+    fn credential(&self) -> std::io::Result<Credential> {
+        let text = std::fs::read_to_string(&self.password_file)?;
+        let password = text.lines().next().unwrap_or_default().to_owned();
+        Ok(Credential::Basic { user: self.username.clone(), password })
+    }
+}
