@@ -2,33 +2,33 @@
 //!
 //! What is decided about pieces is decided elsewhere; here are the sockets. Every connection is a `link`: TLS by the keys that are
 //! the peers' names (`tls`), then a `proof` that both ends know the cluster [`key`]. `joining` makes a node a member, `members` keeps
-//! the list of them, `server` answers what they ask ([`Ear`]), [`Node::ask`] asks them, on connections that are kept (`pool`), and `gossip` tells everybody.
+//! the list of them, `server` answers what they ask ([`PeerHandler`]), [`Node::request`] asks them, on connections that are kept (`pool`), and `gossip` tells everybody.
 
-#[doc(hidden)]
-pub mod anything;
+mod attestation;
 mod config;
 #[doc(hidden)]
 pub mod crowd;
 mod discovery;
+#[doc(hidden)]
+pub mod fuzz;
 mod gossip;
 pub mod identity;
 mod joining;
 pub mod key;
 mod link;
+mod log_throttle;
 mod mdns;
 pub mod member;
 mod members;
 pub mod peer;
+mod peer_cache;
 mod pool;
 mod proof;
 mod records;
-mod remembered;
 mod sealed;
-mod seldom;
 mod server;
 mod timers;
 mod tls;
-mod vouching;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -45,13 +45,13 @@ pub use config::Config;
 pub use gossip::{Audience, GossipError};
 pub use link::LinkError;
 pub use members::Table;
-pub use pool::AskError;
+pub use pool::RequestError;
 pub use proof::ProofError;
 
+pub use attestation::SignedAttestation;
 pub use pool::Answer;
 pub use records::{Record, RecordError, Records};
-pub use server::{BrokenOff, Ear, Parts};
-pub use vouching::Vouched;
+pub use server::{BrokenOff, Parts, PeerHandler};
 
 use discovery::Discovery;
 use gossip::Gossip;
@@ -59,15 +59,15 @@ use identity::{Identity, IdentityError};
 use joining::Joining;
 use key::{ClusterKeys, KeyError};
 use link::Linker;
+use log_throttle::LogThrottle;
 use mdns::Mdns;
 use member::{Member, Standing};
 use members::{Members, Start};
 use nydus_registry::http::Reach;
 use peer::Peer;
+use peer_cache::PeerCache;
 use pool::Pool;
-use remembered::Remembered;
 use sealed::{Opener, Sealer};
-use seldom::Seldom;
 use server::Server;
 use tls::Tls;
 
@@ -116,7 +116,7 @@ const INTRODUCED: Duration = Duration::from_millis(100);
 pub struct Bound {
     config: Config,
     identity: Arc<Identity>,
-    remembered: Remembered,
+    peer_cache: PeerCache,
     keys: ClusterKeys,
     tls: Option<Tls>,
     listener: TcpListener,
@@ -149,9 +149,9 @@ impl Bound {
         let (dir, key_file) = (data_dir.to_owned(), config.cluster_key_file.clone());
         let read = move || {
             let identity = Identity::take_up(&dir)?;
-            Ok::<_, NodeError>((identity, ClusterKeys::read(&key_file)?, Remembered::read(&dir)))
+            Ok::<_, NodeError>((identity, ClusterKeys::read(&key_file)?, PeerCache::read(&dir)))
         };
-        let (identity, keys, remembered) = match tokio::task::spawn_blocking(read).await {
+        let (identity, keys, peer_cache) = match tokio::task::spawn_blocking(read).await {
             Ok(read) => read?,
             Err(panicked) => std::panic::resume_unwind(panicked.into_panic()),
         };
@@ -165,7 +165,7 @@ impl Bound {
         let bound = gossip::Bound::bind(&identity, &config.zone, config.gossip_members, address).await;
         let gossip = bound.map_err(|source| NodeError::Gossip { address, source })?;
         let tls = if config.tls { Some(Tls::new(&identity)?) } else { None };
-        Ok(Self { config, identity: Arc::new(identity), remembered, keys, tls, listener, socket, gossip })
+        Ok(Self { config, identity: Arc::new(identity), peer_cache, keys, tls, listener, socket, gossip })
     }
 
     /// Returns who it is.
@@ -179,8 +179,8 @@ impl Bound {
     }
 
     /// Begins to look for others and to answer them through `ear`.
-    pub fn start(self, ear: Arc<dyn Ear>) -> Result<Node, NodeError> {
-        let Self { config, identity, remembered, keys, tls, listener, socket, gossip } = self;
+    pub fn start(self, handler: Arc<dyn PeerHandler>) -> Result<Node, NodeError> {
+        let Self { config, identity, peer_cache, keys, tls, listener, socket, gossip } = self;
         let port = listener.local_addr().map_or(config.listen.port(), |address| address.port());
         let mut address = config.advertise.unwrap_or(SocketAddr::new(config.listen.ip(), port));
         let mdns = config.mdns.then(|| Mdns::start(identity.peer(), address, config.listen, keys.clone())).transpose();
@@ -202,22 +202,22 @@ impl Bound {
         let joining = Joining {
             me: identity.peer(),
             discovery: Discovery::new(config.seeds, mdns),
-            remembered,
+            peer_cache,
             pool: pool.clone(),
             members: members.clone(),
             advertised: config.advertise.is_some() || !config.listen.ip().is_unspecified(),
             troubles: Mutex::default(),
-            unreached: Seldom::default(),
-            alone: Seldom::default(),
+            unreached: LogThrottle::default(),
+            alone: LogThrottle::default(),
             chance: rand::make_rng(),
         };
-        let heard = ear.clone();
+        let heard = handler.clone();
         let gossip = gossip.start(identity.peer(), members.watch(), move |from, text| heard.gossiped(from, text));
         let quit = CancellationToken::new();
         let server = Arc::new(Server {
             linker,
             members: members.clone(),
-            ear,
+            handler,
             troubles: Mutex::default(),
             guests: Mutex::default(),
             strangers: Mutex::default(),
@@ -246,10 +246,10 @@ impl Node {
     }
 
     /// Sends an ask to a member.
-    pub async fn ask(&self, to: &Member, ask: Bytes) -> Result<Answer, AskError> {
+    pub async fn request(&self, to: &Member, ask: Bytes) -> Result<Answer, RequestError> {
         let own = || self.table().iter().find(|member| member.peer() == self.identity.peer()).cloned();
         let own = (self.begun.elapsed() < NEW).then(own).flatten().map(|own| members::write_list([own]));
-        self.pool.ask(to.peer(), to.address, ask, own).await
+        self.pool.request(to.peer(), to.address, ask, own).await
     }
 
     /// Returns where these are, for somebody who may not know; none if we do not know either.
@@ -273,7 +273,7 @@ impl Node {
     }
 
     /// Sends news to a member.
-    pub async fn report(&self, to: &Member, report: Bytes) -> Result<(), AskError> {
+    pub async fn report(&self, to: &Member, report: Bytes) -> Result<(), RequestError> {
         let mut answer = self.pool.report(to.peer(), to.address, report).await?;
         answer.whole(4096).await.map(drop)
     }

@@ -33,12 +33,12 @@ pub use crate::cache::store::StoreError;
 pub use crate::transfer::upstream::PrepareError;
 pub use config::{Config, ConfigError, Further};
 
-use crate::cache::auth_file::Ledger;
+use crate::cache::auth_file::AuthCacheFile;
 use crate::cache::store::Store;
-use crate::proxy::Server;
+use crate::proxy::Proxy;
 use crate::proxy::allow::Rights;
-use crate::proxy::listener::Impatient;
-use crate::proxy::request::Reception;
+use crate::proxy::listener::StallListener;
+use crate::proxy::request::RequestParser;
 use crate::transfer::Driver;
 use crate::transfer::fetch::Fetcher;
 use crate::transfer::rate_limit::Limits;
@@ -85,13 +85,13 @@ pub enum MirrorError {
 /// A mirror that listens; [`Mirror::run`] makes it answer.
 #[derive(Debug)]
 pub struct Mirror {
-    server: Arc<Server>,
+    server: Arc<Proxy>,
     health: Health,
     listeners: [TcpListener; 3],
     stop: CancellationToken,
     drain: Duration,
     stall: Duration,
-    ledger: Ledger,
+    auth_file: AuthCacheFile,
     swarm: Option<(Arc<Driver>, Bound, Control)>,
 }
 
@@ -147,19 +147,19 @@ impl Mirror {
             }
             None => None,
         };
-        let reception = Reception {
+        let parser = RequestParser {
             registries: config.registries.iter().map(|registry| registry.name.clone()).collect(),
             default_registry: Some(config.default_registry.clone()).filter(|name| !name.is_empty()),
             id,
         };
-        let ledger = Ledger::new(&config.data_dir);
-        let kept = ledger.clone();
+        let auth_file = AuthCacheFile::new(&config.data_dir);
+        let kept = auth_file.clone();
         let kept = tokio::task::spawn_blocking(move || kept.read(SystemTime::now())).await.unwrap_or_default();
         let rights = match kept {
             Some((secret, entries)) => Rights::restore(secret, config.rights, entries, Instant::now()),
             None => Rights::new(secret, config.rights),
         };
-        let server = Server::new(reception, store, fetcher, rights, &config.timeouts, config.prefetch);
+        let server = Proxy::new(parser, store, fetcher, rights, &config.timeouts, config.prefetch);
         let listeners = [
             listen("listen", config.listen).await?,
             listen("health_listen", config.health_listen).await?,
@@ -174,7 +174,7 @@ impl Mirror {
             stop,
             drain: config.timeouts.drain,
             stall: config.timeouts.stall,
-            ledger,
+            auth_file,
             swarm,
         })
     }
@@ -235,7 +235,7 @@ impl Mirror {
         let mut serving = JoinSet::new();
         for (listener, router) in [(mirror, answers), (healthy, health), (numbers, metrics)] {
             let quit = quit.clone();
-            let listener = Impatient { listener, stall: self.stall };
+            let listener = StallListener { listener, stall: self.stall };
             serving.spawn(async move {
                 if let Err(error) = axum::serve(listener, router).with_graceful_shutdown(quit.cancelled_owned()).await {
                     tracing::error!(%error, "a listener ended");
@@ -245,7 +245,7 @@ impl Mirror {
         let keeping = async {
             loop {
                 tokio::time::sleep(KEEP).await;
-                self.server.keep_rights(&self.ledger).await;
+                self.server.keep_rights(&self.auth_file).await;
             }
         };
         tokio::select! {
@@ -273,7 +273,7 @@ impl Mirror {
             driver.finish().await;
         }
         self.server.fetcher.finish().await;
-        self.server.keep_rights(&self.ledger).await;
+        self.server.keep_rights(&self.auth_file).await;
     }
 }
 
@@ -289,10 +289,13 @@ pub fn read_head(bytes: &[u8]) {
         Some((name.parse().ok()?, value.trim().parse().ok()?))
     };
     let headers = lines.filter_map(header).collect();
-    let reception =
-        Reception { registries: vec!["docker.io".into()], default_registry: Some("docker.io".into()), id: "me".into() };
-    if let Ok(ask) = reception.read(&method, &uri, &headers) {
-        assert!(ask.registry.is_none_or(|registry| registry == "docker.io"), "a registry that is not configured");
+    let parser = RequestParser {
+        registries: vec!["docker.io".into()],
+        default_registry: Some("docker.io".into()),
+        id: "me".into(),
+    };
+    if let Ok(parsed) = parser.read(&method, &uri, &headers) {
+        assert!(parsed.registry.is_none_or(|registry| registry == "docker.io"), "a registry that is not configured");
     }
     let range = headers.get(http::header::RANGE).and_then(|range| range.to_str().ok());
     for size in [0, 1, 1 << 20, u64::MAX] {

@@ -27,28 +27,28 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, Version}
 use nydus_rafs::Digest;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::cache::auth_file::Ledger;
+use crate::cache::auth_file::AuthCacheFile;
 use crate::cache::store::Store;
 use crate::mirror::config::Timeouts;
 use crate::mirror::metrics::{Answered, Metrics};
 use crate::proxy::allow::Rights;
 use crate::proxy::failure::{About, Failure};
 use crate::proxy::manifest_cache::Manifests;
-use crate::proxy::request::{Ask, Reception, Target};
+use crate::proxy::request::{ParsedRequest, RequestParser, Target};
 use crate::transfer::fetch::Fetcher;
 use crate::transfer::upstream::{Call, Via};
-use admission::{WeakQuestion, Wish};
+use admission::{ContentRequest, WeakQuestion};
 use challenged::Challenged;
 
 /// Requests answered at a time.
-const CROWD: usize = 1024;
+const MOST_REQUESTS: usize = 1024;
 const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
 const NAMESPACE: HeaderName = HeaderName::from_static("oci-namespace");
 
 /// Everything that answers need.
 #[derive(Debug)]
-pub(crate) struct Server {
-    pub(crate) reception: Reception,
+pub(crate) struct Proxy {
+    pub(crate) parser: RequestParser,
     pub(crate) store: Arc<Store>,
     pub(crate) fetcher: Arc<Fetcher>,
     pub(crate) metrics: Arc<Metrics>,
@@ -59,8 +59,8 @@ pub(crate) struct Server {
     silent: Mutex<HashMap<String, Instant>>,
     challenged: Mutex<Challenged>,
     /// Blobs that are being fetched whole in the background.
-    filling: Mutex<HashSet<Digest>>,
-    crowd: Arc<Semaphore>,
+    inflight: Mutex<HashSet<Digest>>,
+    requests: Arc<Semaphore>,
     fills: Arc<Semaphore>,
     headers_within: Duration,
     stall: Duration,
@@ -71,9 +71,9 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Server {
+impl Proxy {
     pub(crate) fn new(
-        reception: Reception,
+        parser: RequestParser,
         store: Arc<Store>,
         fetcher: Arc<Fetcher>,
         rights: Rights,
@@ -81,7 +81,7 @@ impl Server {
         prefetch: bool,
     ) -> Arc<Self> {
         Arc::new(Self {
-            reception,
+            parser,
             store,
             metrics: fetcher.metrics.clone(),
             fetcher,
@@ -90,8 +90,8 @@ impl Server {
             questions: Mutex::default(),
             silent: Mutex::default(),
             challenged: Mutex::default(),
-            filling: Mutex::default(),
-            crowd: Arc::new(Semaphore::new(CROWD)),
+            inflight: Mutex::default(),
+            requests: Arc::new(Semaphore::new(MOST_REQUESTS)),
             fills: Arc::new(Semaphore::new(2)),
             headers_within: timeouts.headers,
             stall: timeouts.stall,
@@ -100,10 +100,10 @@ impl Server {
     }
 
     /// Writes down who may have what, if that has changed.
-    pub(crate) async fn keep_rights(&self, ledger: &Ledger) {
+    pub(crate) async fn keep_rights(&self, auth_file: &AuthCacheFile) {
         let Some((secret, entries)) = lock(&self.rights).entries(Instant::now()) else { return };
-        let ledger = ledger.clone();
-        let written = tokio::task::spawn_blocking(move || ledger.write(&secret, &entries, SystemTime::now())).await;
+        let auth_file = auth_file.clone();
+        let written = tokio::task::spawn_blocking(move || auth_file.write(&secret, &entries, SystemTime::now())).await;
         if let Ok(Err(error)) = written {
             // It costs questions after a restart, and the disk has a line of its own elsewhere.
             tracing::debug!(%error, "could not write down who may have what");
@@ -140,32 +140,32 @@ impl Server {
         // In HTTP/2 every request has an authority, and it is ours.
         let path = request.uri.path_and_query().cloned().filter(|_| request.version >= Version::HTTP_2);
         let uri = path.map_or_else(|| request.uri.clone(), Uri::from);
-        match self.reception.read(&request.method, &uri, &request.headers) {
+        match self.parser.read(&request.method, &uri, &request.headers) {
             Err(refused) => ("refused", Err(refused.into())),
-            Ok(ask) => {
-                let kind = match ask.target {
+            Ok(parsed) => {
+                let kind = match parsed.target {
                     Target::Ping => "ping",
                     Target::Blob { .. } => "blob",
                     Target::Manifest { .. } | Target::Tag { .. } => "manifest",
                     Target::Other { .. } => "other",
                 };
-                let outcome = match self.crowd.clone().try_acquire_owned() {
-                    Ok(permit) => self.carry_out(&ask, &request.headers, permit).await,
-                    Err(_) => Err(Failure::Crowded),
+                let outcome = match self.requests.clone().try_acquire_owned() {
+                    Ok(permit) => self.carry_out(&parsed, &request.headers, permit).await,
+                    Err(_) => Err(Failure::Overloaded),
                 };
-                self.watch_for_tokens(&ask, outcome.as_ref().err());
+                self.watch_for_tokens(&parsed, outcome.as_ref().err());
                 (kind, outcome)
             }
         }
     }
 
     /// Notes who is told to bring a token, and who comes with one.
-    fn watch_for_tokens(&self, ask: &Ask, failure: Option<&Failure>) {
-        let (Some(registry), Some(repo)) = (&ask.registry, ask.target.repo()) else { return };
+    fn watch_for_tokens(&self, parsed: &ParsedRequest, failure: Option<&Failure>) {
+        let (Some(registry), Some(repo)) = (&parsed.registry, parsed.target.repo()) else { return };
         let place = format!("{registry}/{repo}");
         let mut challenged = lock(&self.challenged);
         match failure {
-            _ if ask.authorization.is_some() => challenged.came(&place),
+            _ if parsed.authorization.is_some() => challenged.came(&place),
             Some(failure) if failure.status() == StatusCode::UNAUTHORIZED => {
                 challenged.sent_away(place, Instant::now());
             }
@@ -180,35 +180,35 @@ impl Server {
 
     async fn carry_out(
         self: &Arc<Self>,
-        ask: &Ask,
+        parsed: &ParsedRequest,
         headers: &HeaderMap,
         permit: OwnedSemaphorePermit,
     ) -> Result<Response, Failure> {
         let (caller, mark) = {
             let rights = lock(&self.rights);
-            (rights.caller(ask.authorization.as_ref()), ask.mark.as_ref().map(|mark| rights.marked(mark)))
+            (rights.caller(parsed.authorization.as_ref()), parsed.mark.as_ref().map(|mark| rights.marked(mark)))
         };
-        let Some(registry) = ask.registry.as_deref() else {
+        let Some(registry) = parsed.registry.as_deref() else {
             return Ok(ping());
         };
-        let wish = |repo, digest, kind| {
+        let content = |repo, digest, kind| {
             let path = format!("/v2/{repo}/{kind}/sha256:{digest}");
-            let whole = kind == "blobs" && !ask.head && !headers.contains_key(RANGE);
-            Wish { ask, registry, repo, digest, path, caller, mark, whole }
+            let whole = kind == "blobs" && !parsed.head && !headers.contains_key(RANGE);
+            ContentRequest { parsed, registry, repo, digest, path, caller, mark, whole }
         };
-        match &ask.target {
-            Target::Ping => self.pass_on(ask, registry, "", "/v2/", headers, permit).await,
-            Target::Other { repo, path } => self.pass_on(ask, registry, repo, path, headers, permit).await,
-            Target::Blob { repo, digest } => self.blob(&wish(repo, digest, "blobs"), headers, permit).await,
-            Target::Manifest { repo, digest } => self.manifest(&wish(repo, digest, "manifests"), headers).await,
-            Target::Tag { repo, tag } => self.tag(ask, registry, repo, tag, caller, headers).await,
+        match &parsed.target {
+            Target::Ping => self.pass_on(parsed, registry, "", "/v2/", headers, permit).await,
+            Target::Other { repo, path } => self.pass_on(parsed, registry, repo, path, headers, permit).await,
+            Target::Blob { repo, digest } => self.blob(&content(repo, digest, "blobs"), headers, permit).await,
+            Target::Manifest { repo, digest } => self.manifest(&content(repo, digest, "manifests"), headers).await,
+            Target::Tag { repo, tag } => self.tag(parsed, registry, repo, tag, caller, headers).await,
         }
     }
 
     /// Asks the registry and passes its answer on, keeping nothing.
     async fn pass_on(
         self: &Arc<Self>,
-        ask: &Ask,
+        parsed: &ParsedRequest,
         registry: &str,
         repo: &str,
         path: &str,
@@ -217,16 +217,16 @@ impl Server {
     ) -> Result<Response, Failure> {
         let accept = manifest::accepted(headers);
         let call = Call {
-            method: if ask.head { Method::HEAD } else { Method::GET },
+            method: if parsed.head { Method::HEAD } else { Method::GET },
             registry,
             repo,
             path,
             range: None,
             accept: accept.as_ref(),
-            authorization: ask.authorization.as_ref(),
+            authorization: parsed.authorization.as_ref(),
             whole: false,
             takes_all: true,
-            hops: &ask.hops,
+            hops: &parsed.hops,
         };
         let upstream = self.fetcher.upstream.send(Via::Registry, &call).await?;
         let mut answer = Response::new(Body::empty());
@@ -237,7 +237,7 @@ impl Server {
                 answer.headers_mut().append(&name, value.clone());
             }
         }
-        if !ask.head {
+        if !parsed.head {
             let rest = stream::try_unfold((self.fetcher.clone(), upstream, permit), async |mut state| {
                 let next = state.0.upstream.next(&mut state.1).await;
                 let next: Option<Bytes> = next.map_err(|error| std::io::Error::other(error.to_string()))?;

@@ -1,26 +1,26 @@
 //! Does what the swarm decides: the one place where its decisions meet sockets, the disk and the clock.
 //!
-//! Whatever happens is told to [`Swarm::step`] under one lock, and what it wants done is begun there in order; nothing in here
+//! Whatever happens is told to [`Scheduler::step`] under one lock, and what it wants done is begun there in order; nothing in here
 //! waits. What takes time is a task that tells of its end: `asking` (a request to a member), `answering` (a member's request to
 //! us), `reading` (a request to the registry), `admitting` (a question about a caller's right). What local readers want is
 //! `wanting`, the pieces on their way are `flights`, what has come is for `keeping`, and who vouches for it is kept by `vouches`.
-//! There are no opinions in here: who is asked, believed or refused is decided in [`swarm`](nydus_scheduler).
+//! There are no opinions in here: who is asked, believed or refused is decided in [`scheduler`](nydus_scheduler).
 
-mod admitting;
-mod answering;
-mod asking;
-mod belief;
+mod authorize;
 pub(crate) mod blob_reader;
 pub(crate) mod fetch;
-mod flights;
-mod keeping;
+mod inflight;
 mod overview;
+mod peer_requests;
 pub(crate) mod rate_limit;
-mod reading;
-mod tombs;
+mod readers;
+mod registry_reads;
+mod storing;
+mod tombstones;
+mod trust;
+mod uploads;
 pub(crate) mod upstream;
 mod view;
-mod wanting;
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
@@ -32,24 +32,24 @@ use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::cache::attestations::Vouches;
+use crate::cache::attestations::Attestations;
 use crate::cache::store::Store;
 use crate::cluster::{self, Node};
 use crate::mirror::metrics::Decided;
-use crate::transfer::fetch::{Errand, Fetcher};
+use crate::transfer::fetch::{FetchContext, Fetcher};
 use crate::transfer::rate_limit::Limits;
 use crate::transfer::upstream::UpstreamError;
-use admitting::Admission;
-use answering::Saying;
-use asking::Arrived;
-use flights::{Flights, Owner};
+use authorize::Admission;
+use inflight::{InflightPieces, Owner};
 use nydus_scheduler::config::Trust;
 use nydus_scheduler::grid::Pieces;
-use nydus_scheduler::message::Origin;
-use nydus_scheduler::port::{Event, Exchange, Failure, Inbound, Input, Output, Reading, Want};
+use nydus_scheduler::port::{Command, Event, Failure, Incident, IncomingId, OutgoingId, ReaderId, RegistryReadId};
+use nydus_scheduler::protocol::Origin;
 use nydus_scheduler::wire::Message as _;
-use nydus_scheduler::{Config, Object, Peer, Swarm, Time};
-use tombs::Tombs;
+use nydus_scheduler::{Config, Object, Peer, Scheduler, Time};
+use peer_requests::Arrived;
+use tombstones::Tombstones;
+use uploads::ResponseWriter;
 
 /// How long news may take.
 const NEWS: std::time::Duration = std::time::Duration::from_secs(3);
@@ -60,15 +60,15 @@ const LOOK: std::time::Duration = std::time::Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct Driver {
     me: Weak<Self>,
-    mind: Mutex<Mind>,
-    /// Told when the swarm wants to be woken before [`Mind::alarm`].
+    state: Mutex<DriverState>,
+    /// Told when the swarm wants to be woken before [`DriverState::alarm`].
     sooner: Notify,
     begin: Instant,
     store: Arc<Store>,
     fetcher: Arc<Fetcher>,
-    vouches: Vouches,
+    attestations: Attestations,
     limits: Limits,
-    tombs: Tombs,
+    tombstones: Tombstones,
     /// What is enough for readers that do not verify.
     trust: Trust,
     /// Told when more may be given to them.
@@ -81,17 +81,17 @@ pub(crate) struct Driver {
 
 /// What is behind the lock.
 #[derive(Debug)]
-struct Mind {
-    swarm: Swarm,
+struct DriverState {
+    scheduler: Scheduler,
     /// Until when [`Driver::keep_time`] sleeps.
     alarm: Option<Time>,
-    inputs: VecDeque<Input>,
+    events: VecDeque<Event>,
     next: u64,
-    flights: Flights,
-    wants: HashMap<Want, Wanted>,
-    asking: HashMap<Exchange, asking::Asking>,
-    answering: HashMap<Inbound, Saying>,
-    reading: HashMap<Reading, reading::Read>,
+    inflight: InflightPieces,
+    wants: HashMap<ReaderId, Wanted>,
+    peer_requests: HashMap<OutgoingId, peer_requests::PeerRequest>,
+    uploads: HashMap<IncomingId, ResponseWriter>,
+    reading: HashMap<RegistryReadId, registry_reads::Read>,
     /// Pieces behind which there is more than a member's word; kept only where that is asked for.
     proved: HashMap<Digest, Pieces>,
     /// Pieces from members whose blob has no known size yet.
@@ -104,7 +104,7 @@ struct Mind {
 #[derive(Debug)]
 struct Wanted {
     digest: Digest,
-    errand: Arc<Errand>,
+    context: Arc<FetchContext>,
     /// Through which it hears whether it may.
     admission: Option<oneshot::Sender<Admission>>,
     /// It may.
@@ -126,21 +126,21 @@ impl Driver {
         let trust = config.trust;
         let seed = u64::from_le_bytes(identity.peer().0[..8].try_into().expect("eight of 32 bytes"));
         let seed = seed ^ u64::from(identity.boot());
-        let swarm = Swarm::new(identity.peer(), identity.generation(), config, seed, Time(0));
-        let vouches = Vouches::new(store.dir());
+        let scheduler = Scheduler::new(identity.peer(), identity.generation(), config, seed, Time(0));
+        let attestations = Attestations::new(store.dir());
         // Beside the blobs: among them it would be a stray file.
-        let tombs = Tombs::new(store.dir().parent().unwrap_or(store.dir()));
+        let tombstones = Tombstones::new(store.dir().parent().unwrap_or(store.dir()));
         Arc::new_cyclic(|me| Self {
             me: me.clone(),
-            mind: Mutex::new(Mind {
-                swarm,
+            state: Mutex::new(DriverState {
+                scheduler,
                 alarm: None,
-                inputs: VecDeque::new(),
+                events: VecDeque::new(),
                 next: 0,
-                flights: Flights::default(),
+                inflight: InflightPieces::default(),
                 wants: HashMap::new(),
-                asking: HashMap::new(),
-                answering: HashMap::new(),
+                peer_requests: HashMap::new(),
+                uploads: HashMap::new(),
                 reading: HashMap::new(),
                 proved: HashMap::new(),
                 early: HashMap::new(),
@@ -150,9 +150,9 @@ impl Driver {
             begin: Instant::now(),
             store,
             fetcher,
-            vouches,
+            attestations,
             limits,
-            tombs,
+            tombstones,
             trust,
             beliefs: Notify::new(),
             node: OnceLock::new(),
@@ -166,11 +166,11 @@ impl Driver {
     pub(crate) async fn attach(self: &Arc<Self>, node: Node) {
         let (driver, identity) = (self.clone(), node.identity().clone());
         let restoring = tokio::task::spawn_blocking(move || {
-            for input in driver.vouches.restore(&driver.store, &identity) {
-                driver.feed(input);
+            for event in driver.attestations.restore(&driver.store, &identity) {
+                driver.feed(event);
             }
-            for (object, lasts) in driver.tombs.read(SystemTime::now()) {
-                driver.bury(object, lasts);
+            for (object, lasts) in driver.tombstones.read(SystemTime::now()) {
+                driver.add_tombstone(object, lasts);
             }
         });
         // A part of the cache that cannot be told of is fetched again.
@@ -188,8 +188,8 @@ impl Driver {
         self.node.get()
     }
 
-    fn mind(&self) -> MutexGuard<'_, Mind> {
-        self.mind.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, DriverState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn now(&self) -> Time {
@@ -210,29 +210,29 @@ impl Driver {
     }
 
     /// Tells the swarm what happened, and begins what it wants done.
-    fn feed(&self, input: Input) {
-        let mut mind = self.mind();
-        self.feed_all(&mut mind, [input]);
+    fn feed(&self, event: Event) {
+        let mut state = self.state();
+        self.feed_all(&mut state, [event]);
     }
 
-    fn feed_all(&self, mind: &mut Mind, inputs: impl IntoIterator<Item = Input>) {
+    fn feed_all(&self, state: &mut DriverState, events: impl IntoIterator<Item = Event>) {
         let Some(own) = self.me.upgrade() else { return };
-        mind.inputs.extend(inputs);
-        while let Some(input) = mind.inputs.pop_front() {
-            if let Input::Lost { object, piece } = &input {
-                self.doubt(mind, &object.0, *piece);
+        state.events.extend(events);
+        while let Some(event) = state.events.pop_front() {
+            if let Event::Lost { object, piece } = &event {
+                self.doubt(state, &object.0, *piece);
             }
-            let mut outputs = mind.swarm.step(self.now(), input);
+            let mut commands = state.scheduler.step(self.now(), event);
             // Members are asked last: what else is to be done, above all a request to the registry, would wait for it.
-            outputs.sort_by_key(|output| matches!(output, Output::Ask { .. }));
-            for output in outputs {
-                own.carry_out(mind, output);
+            commands.sort_by_key(|command| matches!(command, Command::Request { .. }));
+            for command in commands {
+                own.carry_out(state, command);
             }
         }
         // Deadlines move with every part of an answer, nearly always further away: to be woken in vain once costs less than that.
-        let wake = mind.swarm.wake();
-        if wake.is_some_and(|wake| mind.alarm.is_none_or(|alarm| wake < alarm)) {
-            mind.alarm = wake;
+        let wake = state.scheduler.wake();
+        if wake.is_some_and(|wake| state.alarm.is_none_or(|alarm| wake < alarm)) {
+            state.alarm = wake;
             self.sooner.notify_one();
         }
     }
@@ -241,9 +241,9 @@ impl Driver {
     async fn keep_time(self: Arc<Self>) {
         loop {
             let wake = {
-                let mut mind = self.mind();
-                mind.alarm = mind.swarm.wake();
-                mind.alarm
+                let mut state = self.state();
+                state.alarm = state.scheduler.wake();
+                state.alarm
             };
             let sleeping = async {
                 match wake {
@@ -252,7 +252,7 @@ impl Driver {
                 }
             };
             tokio::select! {
-                () = sleeping => self.feed(Input::Tick),
+                () = sleeping => self.feed(Event::Tick),
                 () = self.sooner.notified() => {}
             }
         }
@@ -272,120 +272,120 @@ impl Driver {
                 }
             };
             for digest in digests {
-                self.feed(Input::Evict { object: Object(digest) });
+                self.feed(Event::Evict { object: Object(digest) });
             }
         }
     }
 
     /// Begins one thing that the swarm wants done.
-    fn carry_out(self: &Arc<Self>, mind: &mut Mind, output: Output) {
-        match output {
-            Output::Ask { exchange, to, ask } => self.ask(mind, exchange, to, ask),
-            Output::Leave { exchange } => {
-                if let Some(asking) = mind.asking.remove(&exchange) {
-                    asking.leave();
+    fn carry_out(self: &Arc<Self>, state: &mut DriverState, command: Command) {
+        match command {
+            Command::Request { outgoing, to, request } => self.request(state, outgoing, to, request),
+            Command::Cancel { outgoing } => {
+                if let Some(peer_requests) = state.peer_requests.remove(&outgoing) {
+                    peer_requests.leave();
                 }
             }
-            Output::Keep { from, object, piece } => self.keep(mind, from, object, piece),
-            Output::Reject { exchange, piece } => {
-                if let Some(asking) = mind.asking.get_mut(&exchange) {
-                    asking.take(piece);
+            Command::Keep { from, object, piece } => self.keep(state, from, object, piece),
+            Command::Reject { outgoing, piece } => {
+                if let Some(peer_requests) = state.peer_requests.get_mut(&outgoing) {
+                    peer_requests.take(piece);
                 }
             }
-            Output::Drop { object, pieces } => {
+            Command::Drop { object, pieces } => {
                 if let Some(pin) = self.store.held(&object.0) {
                     for piece in pieces.iter() {
                         pin.drop_piece(u64::from(piece));
-                        self.vouches.forget(&object.0, piece);
-                        self.doubt(mind, &object.0, piece);
+                        self.attestations.forget(&object.0, piece);
+                        self.doubt(state, &object.0, piece);
                     }
                 }
             }
-            Output::Trust { object, pieces } => self.believe(mind, object.0, &pieces),
-            Output::Answer { inbound, frame } => {
-                let introduction = self.introduction(mind, &frame);
-                if let Some(saying) = mind.answering.get(&inbound) {
-                    saying.frame(introduction, &frame);
+            Command::Trust { object, pieces } => self.believe(state, object.0, &pieces),
+            Command::Answer { incoming, frame } => {
+                let introduction = self.introduction(state, &frame);
+                if let Some(writer) = state.uploads.get(&incoming) {
+                    writer.frame(introduction, &frame);
                 }
             }
-            Output::Send { inbound, object, piece, offset, map } => {
-                self.send(mind, inbound, object, piece, offset, &map);
+            Command::Send { incoming, object, piece, offset, map } => {
+                self.send(state, incoming, object, piece, offset, &map);
             }
-            Output::Abort { inbound } => {
-                if let Some(saying) = mind.answering.remove(&inbound) {
-                    saying.abort();
+            Command::Abort { incoming } => {
+                if let Some(writer) = state.uploads.remove(&incoming) {
+                    writer.abort();
                 }
             }
             // Dropping what it is said through ends an answer.
-            Output::Close { inbound } => drop(mind.answering.remove(&inbound)),
-            Output::Read { reading, object, size, origin, pieces, offset, credential, all } => {
-                self.read(mind, reading, object, size, &origin, pieces, offset, credential, all);
+            Command::Close { incoming } => drop(state.uploads.remove(&incoming)),
+            Command::Read { reading, object, size, origin, pieces, offset, credential, all } => {
+                self.read(state, reading, object, size, &origin, pieces, offset, credential, all);
             }
-            Output::StopRead { reading } => {
-                if let Some(read) = mind.reading.remove(&reading) {
+            Command::StopRead { reading } => {
+                if let Some(read) = state.reading.remove(&reading) {
                     read.task.abort();
-                    mind.flights.give_back(Owner::Reading(reading), |_, _| None);
+                    state.inflight.give_back(Owner::Read(reading), |_, _| None);
                 }
             }
-            Output::Check { caller, object, origin } => self.check(mind, caller, object, origin),
-            Output::Told { object, size } => mind.sized(&object.0, size),
-            Output::Grant { want } => {
-                let Some(wanted) = mind.wants.get(&want) else { return };
-                let known = || mind.swarm.known_size(&Object(wanted.digest));
+            Command::Check { caller, object, origin } => self.check(state, caller, object, origin),
+            Command::PeerSize { object, size } => state.sized(&object.0, size),
+            Command::Grant { want } => {
+                let Some(wanted) = state.wants.get(&want) else { return };
+                let known = || state.scheduler.known_size(&Object(wanted.digest));
                 let size = wanted.size.or_else(|| self.store.held(&wanted.digest).map(|pin| pin.size())).or_else(known);
-                mind.admit(want, Ok(size));
+                state.admit(want, Ok(size));
             }
-            Output::Fail { want, pieces, why } => {
-                let Some(wanted) = mind.wants.get(&want) else { return };
+            Command::Fail { want, pieces, why } => {
+                let Some(wanted) = state.wants.get(&want) else { return };
                 let digest = wanted.digest;
-                let told = mind.errors.get(&digest).filter(|_| why != Failure::Forgotten).cloned();
+                let told = state.errors.get(&digest).filter(|_| why != Failure::Forgotten).cloned();
                 let error = told.unwrap_or_else(|| Arc::new(failure(why)));
                 if matches!(why, Failure::Denied | Failure::Unproved | Failure::Forgotten) {
-                    mind.admit(want, Err(error.clone()));
+                    state.admit(want, Err(error.clone()));
                 }
                 for piece in pieces.iter() {
-                    mind.flights.fail(&digest, piece, Owner::Want(want), &error);
+                    state.inflight.fail(&digest, piece, Owner::Want(want), &error);
                 }
             }
-            Output::Report { to, report } => self.report(to, report),
-            Output::Gossip { summary } => {
-                self.keep_tombs(&summary.forgotten);
+            Command::Report { to, report } => self.report(to, report),
+            Command::Gossip { summary } => {
+                self.save_tombstones(&summary.forgotten);
                 if let Some(node) = self.node() {
-                    node.gossip(self.tombs.audience(&summary.forgotten), summary.encode().into());
+                    node.gossip(self.tombstones.audience(&summary.forgotten), summary.encode().into());
                 }
             }
-            Output::Unlink { object } => {
+            Command::Unlink { object } => {
                 self.unlink(object.0);
-                self.vouches.forget_all(&object.0);
-                mind.proved.remove(&object.0);
+                self.attestations.forget_all(&object.0);
+                state.proved.remove(&object.0);
             }
-            Output::Drained => self.drained.notify_one(),
-            Output::Quarantine { peer, blame, object, piece } => {
+            Command::Drained => self.drained.notify_one(),
+            Command::Quarantine { peer, misbehavior, object, piece } => {
                 self.fetcher.metrics.quarantines.inc();
                 tracing::warn!(
-                    %peer, ?blame, digest = %format_args!("sha256:{}", object.0), piece,
+                    %peer, ?misbehavior, digest = %format_args!("sha256:{}", object.0), piece,
                     "a member gave wrong bytes, vouched for them, or named a wrong size; it is not asked for a while (`swarm.quarantine`)"
                 );
             }
-            Output::Whole { object } => {
+            Command::Verify { object } => {
                 if let Some(pin) = self.store.held(&object.0) {
                     self.prove(pin);
                 }
             }
-            Output::Count(event) => {
+            Command::Count(event) => {
                 let event = match event {
-                    Event::Hedge => "hedge",
-                    Event::Silent => "silent",
-                    Event::Alone => "alone",
-                    Event::Referral => "referral",
-                    Event::Lease => "lease",
+                    Incident::Hedge => "hedge",
+                    Incident::Silent => "silent",
+                    Incident::RegistryFallback => "alone",
+                    Incident::Referral => "referral",
+                    Incident::Lease => "lease",
                 };
                 self.fetcher.metrics.decisions.get_or_create(&Decided { event }).inc();
             }
         }
     }
 
-    fn report(self: &Arc<Self>, to: Peer, report: nydus_scheduler::message::Report) {
+    fn report(self: &Arc<Self>, to: Peer, report: nydus_scheduler::protocol::Report) {
         let own = self.clone();
         self.spawn(async move {
             let Some(node) = own.node() else { return };
@@ -404,7 +404,7 @@ impl Driver {
         if let Some(node) = self.node() {
             node.say_leaving().await;
         }
-        self.feed(Input::Drain);
+        self.feed(Event::Drain);
         let _ = tokio::time::timeout_at(end, self.drained.notified()).await;
         if let Some(node) = self.node() {
             node.leave(end).await;
@@ -435,5 +435,5 @@ fn failure(why: Failure) -> UpstreamError {
         Failure::Unavailable => "no member has it, and the registry fails",
         Failure::Forgotten => "the operator had it forgotten; see `nydusctl swarm forget`",
     };
-    UpstreamError::Odd { by: "the swarm".into(), reason: reason.into() }
+    UpstreamError::Invalid { by: "the swarm".into(), reason: reason.into() }
 }

@@ -12,8 +12,8 @@ use shuttle::thread;
 use sync::Mutex;
 use sync::atomic::{AtomicUsize, Ordering};
 
-use inflight::{End, Launch, Step};
-use pieces::{Claim, Giver, Look, PIECE, Sum, Table};
+use inflight::{End, FetchGroup, Step};
+use pieces::{Claim, Look, PIECE, PieceSource, Sum, Table};
 use transfer::upstream::UpstreamError;
 
 #[path = "../src/cache/inflight.rs"]
@@ -56,8 +56,8 @@ fn bed() -> Arc<Bed> {
 
 impl Bed {
     fn claim(&self, within: Range<u64>) -> Vec<Claim> {
-        let (claims, interests) = self.table.claim(within, &Launch::new([0; 32], true));
-        assert_eq!(claims.len(), interests.len());
+        let (claims, subscriptions) = self.table.claim(within, &FetchGroup::new([0; 32], true));
+        assert_eq!(claims.len(), subscriptions.len());
         for claim in &claims {
             let before = self.holder(claim.piece()).fetch_add(1, Ordering::SeqCst);
             assert_eq!(before, 0, "two have piece {}", claim.piece());
@@ -80,13 +80,13 @@ impl Bed {
     /// Ends a claim as a fetch does, with bytes that have `sum` or in another way.
     fn end(&self, claim: Claim, sum: Option<Sum>) {
         let piece = claim.piece();
-        claim.filling().push(vec![0; 10].into());
+        claim.inflight().push(vec![0; 10].into());
         if let Some(sum) = sum {
             self.store(piece, Some(sum));
         }
         self.holder(piece).fetch_sub(1, Ordering::SeqCst);
         match sum {
-            Some(sum) => claim.keep(sum, Giver::Registry),
+            Some(sum) => claim.keep(sum, PieceSource::Registry),
             None if thread_rng().gen_bool(0.5) => claim.fail(Arc::new(UpstreamError)),
             None => drop(claim),
         }
@@ -155,24 +155,24 @@ fn whoever_waits_for_a_piece_hears_of_its_end_and_finds_the_table_so() {
     tried(|| {
         let bed = bed();
         let filler = bed.clone();
-        let filling = thread::spawn(move || {
+        let inflight = thread::spawn(move || {
             for claim in filler.claim(0..2) {
                 let sum = thread_rng().gen_bool(0.5).then_some(RIGHT);
                 filler.end(claim, sum);
             }
         });
         let waiter = |bed: Arc<Bed>, piece: u64| {
-            let Look::Filling(mut interest) = bed.table.look(piece) else { return };
+            let Look::Inflight(mut subscription) = bed.table.look(piece) else { return };
             let mut offset = 0;
             loop {
-                match block_on(interest.after(offset)) {
+                match block_on(subscription.after(offset)) {
                     Step::Bytes(bytes) => offset += bytes.len() as u64,
                     Step::End(End::Stored) => {
                         assert_eq!(bed.table.ready(piece), Some((RIGHT, true)));
                         return;
                     }
                     Step::End(_) => {
-                        assert!(interest.failed() && !matches!(bed.table.look(piece), Look::Filling(_)));
+                        assert!(subscription.failed() && !matches!(bed.table.look(piece), Look::Inflight(_)));
                         return;
                     }
                 }
@@ -180,7 +180,7 @@ fn whoever_waits_for_a_piece_hears_of_its_end_and_finds_the_table_so() {
         };
         let waiters = (0..4).map(|number| (bed.clone(), number % 2));
         join(waiters.map(|(bed, piece)| thread::spawn(move || waiter(bed, piece))).collect());
-        filling.join().unwrap();
+        inflight.join().unwrap();
     });
 }
 
@@ -188,17 +188,18 @@ fn whoever_waits_for_a_piece_hears_of_its_end_and_finds_the_table_so() {
 fn a_fetch_hears_when_the_last_reader_has_gone() {
     tried(|| {
         let table = bed().table.clone();
-        let launch = Launch::new([0; 32], true);
-        let (claims, interests) = table.claim(0..2, &launch);
+        let launch = FetchGroup::new([0; 32], true);
+        let (claims, subscriptions) = table.claim(0..2, &launch);
         let shared: Vec<_> = claims.iter().filter_map(Claim::shared).collect();
         let late = {
             let table = table.clone();
             thread::spawn(move || drop(table.look(0)))
         };
-        let readers: Vec<_> = interests.into_iter().map(|interest| thread::spawn(move || drop(interest))).collect();
+        let readers: Vec<_> =
+            subscriptions.into_iter().map(|subscription| thread::spawn(move || drop(subscription))).collect();
         // As the driver waits; one that nobody tells would wait for ever.
         block_on(async {
-            while shared.iter().any(|filling| filling.wanted() && !filling.ended()) {
+            while shared.iter().any(|inflight| inflight.wanted() && !inflight.ended()) {
                 launch.left.notified().await;
             }
         });

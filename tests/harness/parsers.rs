@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use axum::http::Method;
-use nydus_backend::cluster::anything;
+use nydus_backend::cluster::fuzz;
 use nydus_convert::layer::estargz::Toc as LayerToc;
 use nydus_convert::layer::{BodyId, LayerBuilder, Rules, reference};
 use nydus_convert::tar::Archive;
@@ -21,7 +21,7 @@ use nydus_rafs::{
     Algorithm, BlobInfo, Bootstrap, Chunk, ChunkIndex, ChunkTable, Cipher, Codec, Compressor, Container, Flags,
     Verified, Version, estargz as ends,
 };
-use nydus_scheduler::message::{Ask, Frame, Report, Summary};
+use nydus_scheduler::protocol::{Frame, PieceRequest, Report, Summary};
 use nydus_scheduler::wire::Message;
 use nydus_snapshotter::labels::{self, Labels};
 use nydusd::api::server;
@@ -288,11 +288,11 @@ fn api(bytes: &[u8]) {
 fn node(bytes: &[u8]) {
     let Some((port, bytes)) = bytes.split_first() else { return };
     match port % 5 {
-        0 => anything::records(bytes),
-        1 => anything::packet(bytes),
-        2 => anything::greeting(bytes),
-        3 => anything::list(bytes),
-        _ => anything::gossip(bytes),
+        0 => fuzz::records(bytes),
+        1 => fuzz::packet(bytes),
+        2 => fuzz::greeting(bytes),
+        3 => fuzz::list(bytes),
+        _ => fuzz::gossip(bytes),
     }
 }
 
@@ -303,7 +303,7 @@ fn swarm(bytes: &[u8]) {
             assert_eq!(M::decode(&message.encode()).as_ref(), Ok(&message), "it is not what was written");
         }
     }
-    read::<Ask>(bytes);
+    read::<PieceRequest>(bytes);
     read::<Frame>(bytes);
     read::<Report>(bytes);
     read::<Summary>(bytes);

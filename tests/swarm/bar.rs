@@ -61,7 +61,7 @@ impl Bar {
             _ => match scenario.lie {
                 Some(Lie::WrongBytes) => Self { egress: 1.3, messages: 4.0, ..CROWD },
                 // Every reader has to find out for itself that the signer lied: a few pieces each.
-                Some(Lie::FalseVouch) => Self { egress: (2.0 + 0.02 * scenario.nodes as f64).min(6.5), ..CROWD },
+                Some(Lie::FalseAttestation) => Self { egress: (2.0 + 0.02 * scenario.nodes as f64).min(6.5), ..CROWD },
                 // Each name that it makes up costs an ask that nobody answers, until it is not believed any more.
                 Some(Lie::MadeUp) => Self { egress: 1.15, seconds: 3.0, stall: 2.0, ..CROWD },
                 Some(Lie::Promises) => Self { egress: 1.15, seconds: 10.0, messages: 6.5, stall: 6.6, ..CROWD },

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use nydus_scheduler::Input;
+use nydus_scheduler::Event;
 use nydus_scheduler::grid::{Mask, PIECE};
-use nydus_scheduler::message::{Frame, Vouch};
-use nydus_scheduler::port::{Credential, Exchange, Inbound, ReadEnd, Reading};
+use nydus_scheduler::port::{Credential, IncomingId, OutgoingId, ReadEnd, RegistryReadId};
+use nydus_scheduler::protocol::{Frame, PieceAttestation};
 
-use crate::event::Event;
+use crate::event::Happening;
 use crate::liar::Lie;
 use crate::net::{Cargo, Flow, WINDOW};
 use crate::node::{Stored, peer, sum};
@@ -24,22 +24,22 @@ impl World<'_> {
         self.flows.len() - 1
     }
 
-    pub(crate) fn send(&mut self, from: usize, inbound: Inbound, object: u32, piece: u32, offset: u64, map: Frame) {
-        let Some(call) = self.calls.get(&inbound.0) else { return };
+    pub(crate) fn send(&mut self, from: usize, incoming: IncomingId, object: u32, piece: u32, offset: u64, map: Frame) {
+        let Some(call) = self.calls.get(&incoming.0) else { return };
         let to = call.from;
         let node = &self.nodes[from];
         let unproved = match node.disk.get(&(object, piece)) {
-            Some(stored) => sum(stored.taint) != stored.vouch.sum,
+            Some(stored) => sum(stored.taint) != stored.attestation.sum,
             None => !node.coming.contains_key(&(object, piece)),
         };
         if unproved && !node.full {
             self.outcome.wrong(format!("node {from} sends on piece {piece}, which is not here or was not checked"));
         }
-        self.say(inbound.0, map);
+        self.say(incoming.0, map);
         let flow = self.flow(Flow {
             from: Some(from),
             to,
-            cargo: Cargo::Call(inbound.0),
+            cargo: Cargo::Call(incoming.0),
             object,
             piece,
             left_at: offset,
@@ -51,7 +51,7 @@ impl World<'_> {
             told: 0,
             dead: false,
         });
-        if let Some(call) = self.calls.get_mut(&inbound.0) {
+        if let Some(call) = self.calls.get_mut(&incoming.0) {
             call.flow = Some(flow);
         }
         self.feed(flow);
@@ -66,7 +66,7 @@ impl World<'_> {
     pub(crate) fn read(
         &mut self,
         number: usize,
-        reading: Reading,
+        reading: RegistryReadId,
         object: u32,
         pieces: std::ops::Range<u32>,
         offset: u64,
@@ -82,13 +82,13 @@ impl World<'_> {
             (Mood::Down, _) => Some(ReadEnd::Failed),
             (Mood::Strict, Credential::Own) => Some(ReadEnd::Denied),
             (Mood::Strict, Credential::Caller(_)) if !self.nodes[number].right => Some(ReadEnd::Denied),
-            _ if self.registry.too_many(self.now) => Some(ReadEnd::Later(Duration::from_secs(1))),
+            _ if self.registry.too_many(self.now) => Some(ReadEnd::RateLimited(Duration::from_secs(1))),
             _ => None,
         };
         let at = self.now + self.registry.latency;
         match end {
-            Some(end) => self.plan(at, Event::Input(number, Box::new(Input::ReadEnded { reading, end }))),
-            None => self.plan(at, Event::Open { node: number, reading: reading.0, object, pieces, offset }),
+            Some(end) => self.plan(at, Happening::Event(number, Box::new(Event::ReadEnded { reading, end }))),
+            None => self.plan(at, Happening::Open { node: number, reading: reading.0, object, pieces, offset }),
         }
     }
 
@@ -161,17 +161,17 @@ impl World<'_> {
         }
         flow.in_flight += 1;
         let lost = self.scenario.loss > 0.0 && self.rng.f64() < self.scenario.loss;
-        self.plan(through, Event::Left(at));
+        self.plan(through, Happening::Left(at));
         // A lost segment comes a round trip and a bit later.
         let delay = if lost { 3 * self.scenario.half + 1000 } else { self.scenario.half };
-        self.plan(through + delay, Event::Reached(at, bytes));
+        self.plan(through + delay, Happening::Reached(at, bytes));
     }
 
     /// Bytes have come to the receiver's card, and stand in line behind what came before them.
     pub(crate) fn reached(&mut self, at: usize, bytes: u64) {
         let to = self.flows[at].to;
         let landed = self.down[to].carry(self.now, bytes);
-        self.plan(landed, Event::Landed(at, bytes));
+        self.plan(landed, Happening::Landed(at, bytes));
     }
 
     pub(crate) fn left(&mut self, at: usize) {
@@ -206,7 +206,7 @@ impl World<'_> {
         match cargo {
             Cargo::Call(id) => {
                 let Some(call) = self.calls.get(&id) else { return };
-                let (from, exchange) = (call.to, call.exchange);
+                let (from, outgoing) = (call.to, call.outgoing);
                 if !self.reaches(from, to) {
                     // The call forgets it, too: its place is given to another flow.
                     self.stop_call_flow(id);
@@ -214,14 +214,14 @@ impl World<'_> {
                 }
                 if told {
                     let got = u32::try_from(got).unwrap_or(u32::MAX);
-                    self.step(to, Input::Bytes { exchange, piece, got });
+                    self.step(to, Event::Bytes { outgoing, piece, got });
                 }
                 if whole {
                     if let Some(call) = self.calls.get_mut(&id) {
                         call.flow = None;
                         call.promised = call.promised.without(Mask::of(piece));
                     }
-                    self.piece_arrives(from, to, id, exchange, object, piece);
+                    self.piece_arrives(from, to, id, outgoing, object, piece);
                 }
             }
             Cargo::Read(node, reading) => {
@@ -249,21 +249,21 @@ impl World<'_> {
         from: usize,
         to: usize,
         id: u64,
-        exchange: Exchange,
+        outgoing: OutgoingId,
         object: u32,
         piece: u32,
     ) {
-        let honest = Stored { taint: 0, vouch: Vouch { by: peer(from), sum: sum(0) } };
+        let honest = Stored { taint: 0, attestation: PieceAttestation { by: peer(from), sum: sum(0) } };
         let mut stored = self.nodes[from].disk.get(&(object, piece)).copied().unwrap_or(honest);
         if self.nodes[from].lie == Some(Lie::WrongBytes) {
             stored.taint = 2;
         }
-        self.nodes[to].arrived.insert((exchange.0, piece), stored);
-        let input = Input::Arrived { exchange, piece, sum: sum(stored.taint), vouch: Some(stored.vouch) };
-        self.step(to, input);
+        self.nodes[to].arrived.insert((outgoing.0, piece), stored);
+        let event = Event::Arrived { outgoing, piece, sum: sum(stored.taint), attestation: Some(stored.attestation) };
+        self.step(to, event);
         self.plan(
             self.now + self.scenario.half,
-            Event::Input(from, Box::new(Input::Sent { inbound: Inbound(id), piece })),
+            Happening::Event(from, Box::new(Event::Sent { incoming: IncomingId(id), piece })),
         );
     }
 
@@ -283,21 +283,21 @@ impl World<'_> {
         self.nodes[node].coming.insert(key, got);
         if told {
             let got = u32::try_from(got).unwrap_or(u32::MAX);
-            self.step(node, Input::ReadBytes { reading: Reading(reading), piece, got });
+            self.step(node, Event::ReadBytes { reading: RegistryReadId(reading), piece, got });
         }
         if whole {
-            let taint = if self.nodes[node].lie == Some(Lie::FalseVouch) { 1 } else { 0 };
-            let vouch = Vouch { by: peer(node), sum: sum(taint) };
-            self.nodes[node].disk.insert(key, Stored { taint, vouch });
+            let taint = if self.nodes[node].lie == Some(Lie::FalseAttestation) { 1 } else { 0 };
+            let attestation = PieceAttestation { by: peer(node), sum: sum(taint) };
+            self.nodes[node].disk.insert(key, Stored { taint, attestation });
             self.nodes[node].coming.remove(&key);
-            self.step(node, Input::ReadPiece { reading: Reading(reading), piece, sum: sum(taint) });
+            self.step(node, Event::ReadPiece { reading: RegistryReadId(reading), piece, sum: sum(taint) });
         }
         for flow in self.nodes[node].blocked.remove(&key).unwrap_or_default() {
             self.feed(flow);
         }
         if over {
             self.nodes[node].readings.remove(&reading);
-            self.step(node, Input::ReadEnded { reading: Reading(reading), end: ReadEnd::Finished });
+            self.step(node, Event::ReadEnded { reading: RegistryReadId(reading), end: ReadEnd::Finished });
         }
     }
 }

@@ -1,7 +1,7 @@
 //! A request between nodes, as the world sees it.
 
 use nydus_scheduler::grid::Mask;
-use nydus_scheduler::port::Exchange;
+use nydus_scheduler::port::OutgoingId;
 
 /// A request that is open.
 #[derive(Debug)]
@@ -11,7 +11,7 @@ pub struct Call {
     /// Who is asked.
     pub to: usize,
     /// The asker's number for it.
-    pub exchange: Exchange,
+    pub outgoing: OutgoingId,
     /// The object, by number.
     pub object: u32,
     /// The group.

@@ -1,25 +1,25 @@
 //! Requests between nodes: asks on their way, what is said in answer, how it ends.
 
 use nydus_scheduler::grid::Mask;
-use nydus_scheduler::message::{Ask, Frame, Holder, Manner};
-use nydus_scheduler::port::{End, Exchange, Inbound};
+use nydus_scheduler::port::{End, IncomingId, OutgoingId};
+use nydus_scheduler::protocol::{Frame, Holder, PieceRequest, RequestMode};
 use nydus_scheduler::wire::Message;
-use nydus_scheduler::{Input, Peer};
+use nydus_scheduler::{Event, Peer};
 
 use crate::call::Call;
-use crate::event::Event;
+use crate::event::Happening;
 use crate::liar::{Lie, silent};
 use crate::node::peer;
 use crate::world::{World, number_of, object_number};
 
 impl World<'_> {
-    pub(crate) fn call(&mut self, from: usize, exchange: Exchange, to: Peer, ask: Ask) {
+    pub(crate) fn call(&mut self, from: usize, outgoing: OutgoingId, to: Peer, request: PieceRequest) {
         self.outcome.messages += 1;
-        let kind = match ask.manner {
-            Manner::Holder => "ask holder",
-            Manner::Home => "ask home",
-            Manner::BytesOnly => "ask bytes only",
-            Manner::Spare => "ask spare",
+        let kind = match request.mode {
+            RequestMode::Holder => "ask holder",
+            RequestMode::Home => "ask home",
+            RequestMode::NoReferral => "ask bytes only",
+            RequestMode::CachedOnly => "ask spare",
         };
         *self.outcome.kinds.entry(kind).or_default() += 1;
         let Some(to) = number_of(&to, self.nodes.len()).filter(|to| self.knows(from, *to)) else {
@@ -28,8 +28,8 @@ impl World<'_> {
                 return;
             }
             // Somebody made it up, or our driver does not know where it is.
-            let input = Input::Ended { exchange, end: End::Refused };
-            self.plan(self.now + self.scenario.half, Event::Input(from, Box::new(input)));
+            let event = Event::Ended { outgoing, end: End::Refused };
+            self.plan(self.now + self.scenario.half, Happening::Event(from, Box::new(event)));
             return;
         };
         self.next += 1;
@@ -37,16 +37,16 @@ impl World<'_> {
         let call = Call {
             from,
             to,
-            exchange,
-            object: object_number(&ask.object),
-            group: ask.group,
+            outgoing,
+            object: object_number(&request.object),
+            group: request.group,
             promised: Mask::NONE,
             flow: None,
             left: false,
             closed: false,
         };
         self.calls.insert(id, call);
-        self.by_exchange.insert((from, exchange.0), id);
+        self.by_exchange.insert((from, outgoing.0), id);
         let idle = self.nodes[from].idle.entry(to).or_default();
         let connect = if *idle > 0 {
             *idle -= 1;
@@ -55,11 +55,12 @@ impl World<'_> {
             // Two round trips and a millisecond of work.
             4 * self.scenario.half + 1000
         };
-        let (bytes, ask) = if self.scenario.encode { (ask.encode(), None) } else { (Vec::new(), Some(Box::new(ask))) };
-        self.plan(self.now + connect + self.scenario.half, Event::Ask { call: id, bytes, ask });
+        let (bytes, request) =
+            if self.scenario.encode { (request.encode(), None) } else { (Vec::new(), Some(Box::new(request))) };
+        self.plan(self.now + connect + self.scenario.half, Happening::PieceRequest { call: id, bytes, request });
     }
 
-    pub(crate) fn ask_arrives(&mut self, id: u64, bytes: &[u8], ask: Option<Box<Ask>>) {
+    pub(crate) fn ask_arrives(&mut self, id: u64, bytes: &[u8], request: Option<Box<PieceRequest>>) {
         let Some(call) = self.calls.get(&id) else { return };
         let (from, to) = (call.from, call.to);
         if !self.reaches(from, to) {
@@ -72,10 +73,10 @@ impl World<'_> {
         self.nodes[to].asked += 1;
         // Whoever asks says where it is.
         self.nodes[to].met.insert(from);
-        let ask = match ask {
-            Some(ask) => *ask,
-            None => match Ask::decode(bytes) {
-                Ok(ask) => ask,
+        let request = match request {
+            Some(request) => *request,
+            None => match PieceRequest::decode(bytes) {
+                Ok(request) => request,
                 Err(error) => {
                     self.outcome.wrong(format!("an ask cannot be read: {error}"));
                     return;
@@ -84,12 +85,12 @@ impl World<'_> {
         };
         let lie = self.nodes[to].lie;
         match lie {
-            Some(lie) if self.lies(lie, id, to, &ask) => {}
-            _ => self.step(to, Input::Asked { from: peer(from), inbound: Inbound(id), ask }),
+            Some(lie) if self.lies(lie, id, to, &request) => {}
+            _ => self.step(to, Event::Requested { from: peer(from), incoming: IncomingId(id), request }),
         }
     }
 
-    pub(crate) fn answer(&mut self, _by: usize, inbound: Inbound, frame: Frame) {
+    pub(crate) fn answer(&mut self, _by: usize, incoming: IncomingId, frame: Frame) {
         self.outcome.messages += 1;
         *self
             .outcome
@@ -99,7 +100,7 @@ impl World<'_> {
                 Frame::Pending { .. } => "pending",
                 Frame::Refer { .. } => "refer",
                 Frame::Busy { mask, .. } => {
-                    let Some(c) = self.calls.get(&inbound.0) else { return };
+                    let Some(c) = self.calls.get(&incoming.0) else { return };
                     if mask.pieces(c.group).all(|p| self.nodes[_by].disk.contains_key(&(c.object, p))) {
                         "busy have"
                     } else {
@@ -114,9 +115,9 @@ impl World<'_> {
             })
             .or_default() += 1;
         if let Frame::Refer { holders, .. } = &frame {
-            self.check_referral(inbound.0, holders);
+            self.check_referral(incoming.0, holders);
         }
-        self.say(inbound.0, frame);
+        self.say(incoming.0, frame);
     }
 
     /// Notes who is sent to one that deleted what it is sent for; those who were told long ago should know.
@@ -135,7 +136,7 @@ impl World<'_> {
 
     pub(crate) fn say(&mut self, id: u64, frame: Frame) {
         let frame = if self.scenario.encode { recode(&frame) } else { frame };
-        self.plan(self.now + self.scenario.half, Event::Frame { call: id, frame: Box::new(frame) });
+        self.plan(self.now + self.scenario.half, Happening::Frame { call: id, frame: Box::new(frame) });
     }
 
     pub(crate) fn frame_arrives(&mut self, id: u64, frame: Frame) {
@@ -143,7 +144,7 @@ impl World<'_> {
         if call.left {
             return;
         }
-        let (from, to, exchange) = (call.from, call.to, call.exchange);
+        let (from, to, outgoing) = (call.from, call.to, call.outgoing);
         let promised = match &frame {
             Frame::Pending { mask, .. } => {
                 let new = mask.without(call.promised);
@@ -157,8 +158,8 @@ impl World<'_> {
         };
         let (object, group) = (call.object, call.group);
         if self.reaches(from, to) {
-            self.introduce(to, from, exchange, &frame);
-            self.step(from, Input::Framed { exchange, frame });
+            self.introduce(to, from, outgoing, &frame);
+            self.step(from, Event::Framed { outgoing, frame });
             for piece in promised.pieces(group) {
                 self.promises.entry((object, piece, from)).or_default().push(id);
                 self.check_waits(object, piece, from);
@@ -167,12 +168,12 @@ impl World<'_> {
     }
 
     /// A driver says where those are whom it names, and who hears of them may not have in its view.
-    fn introduce(&mut self, by: usize, to: usize, exchange: Exchange, frame: &Frame) {
-        for peer in self.nodes[by].swarm.new_in(frame) {
+    fn introduce(&mut self, by: usize, to: usize, outgoing: OutgoingId, frame: &Frame) {
+        for peer in self.nodes[by].scheduler.new_in(frame) {
             let Some(other) = number_of(&peer, self.nodes.len()) else { continue };
             if !self.knows(to, other) && self.knows(by, other) {
                 self.nodes[to].met.insert(other);
-                self.step(to, Input::Introduced { exchange, peer });
+                self.step(to, Event::Introduced { outgoing, peer });
             }
         }
     }
@@ -183,13 +184,13 @@ impl World<'_> {
             && !call.closed
         {
             call.closed = true;
-            self.plan(self.now + self.scenario.half, Event::Closed { call: id, end });
+            self.plan(self.now + self.scenario.half, Happening::Closed { call: id, end });
         }
     }
 
     pub(crate) fn closed(&mut self, id: u64, end: End) {
         let Some(call) = self.calls.remove(&id) else { return };
-        self.by_exchange.remove(&(call.from, call.exchange.0));
+        self.by_exchange.remove(&(call.from, call.outgoing.0));
         if call.left {
             return;
         }
@@ -198,26 +199,26 @@ impl World<'_> {
         }
         let cut = self.nodes[call.from].side != self.nodes[call.to].side;
         if self.nodes[call.from].alive && !cut {
-            self.step(call.from, Input::Ended { exchange: call.exchange, end });
+            self.step(call.from, Event::Ended { outgoing: call.outgoing, end });
         }
     }
 
-    pub(crate) fn leave(&mut self, from: usize, exchange: Exchange) {
-        let Some(id) = self.by_exchange.get(&(from, exchange.0)).copied() else { return };
+    pub(crate) fn leave(&mut self, from: usize, outgoing: OutgoingId) {
+        let Some(id) = self.by_exchange.get(&(from, outgoing.0)).copied() else { return };
         let Some(call) = self.calls.get_mut(&id) else { return };
         call.left = true;
         let closed = call.closed;
         self.stop_call_flow(id);
         if !closed {
-            self.plan(self.now + self.scenario.half, Event::Hung { call: id });
+            self.plan(self.now + self.scenario.half, Happening::Hung { call: id });
         }
     }
 
     pub(crate) fn hung(&mut self, id: u64) {
         let Some(call) = self.calls.remove(&id) else { return };
-        self.by_exchange.remove(&(call.from, call.exchange.0));
+        self.by_exchange.remove(&(call.from, call.outgoing.0));
         if self.reaches(call.from, call.to) && !call.closed && self.nodes[call.to].lie.is_none_or(|lie| !silent(lie)) {
-            self.step(call.to, Input::Hung { inbound: Inbound(id) });
+            self.step(call.to, Event::Disconnected { incoming: IncomingId(id) });
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use nydus_scheduler::grid::group_of;
-use nydus_scheduler::port::Blame;
+use nydus_scheduler::port::Misbehavior;
 use nydus_scheduler::{Object, Peer};
 
 use crate::liar::Lie;
@@ -11,13 +11,14 @@ use crate::node::number;
 use crate::world::World;
 
 impl World<'_> {
-    pub(crate) fn blamed(&mut self, by: usize, peer: Peer, blame: Blame, object: Object, piece: u32) {
+    pub(crate) fn blamed(&mut self, by: usize, peer: Peer, misbehavior: Misbehavior, object: Object, piece: u32) {
         let culprit = number(&peer);
-        let guilty = matches!(self.nodes[culprit].lie, Some(Lie::WrongBytes | Lie::FalseVouch));
+        let guilty = matches!(self.nodes[culprit].lie, Some(Lie::WrongBytes | Lie::FalseAttestation));
         // Whom those accuse who lie about what they read themselves proves nothing.
-        if !guilty && self.nodes[by].lie != Some(Lie::FalseVouch) {
-            let what =
-                format!("node {by} put honest node {culprit} in quarantine for {blame:?}, {object:?} piece {piece}");
+        if !guilty && self.nodes[by].lie != Some(Lie::FalseAttestation) {
+            let what = format!(
+                "node {by} put honest node {culprit} in quarantine for {misbehavior:?}, {object:?} piece {piece}"
+            );
             self.outcome.wrong(what);
         }
     }

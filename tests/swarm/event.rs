@@ -1,15 +1,15 @@
 //! What will happen, and when.
 
-use nydus_scheduler::Input;
-use nydus_scheduler::message::{Ask, Frame, Report};
+use nydus_scheduler::Event;
 use nydus_scheduler::port::End;
+use nydus_scheduler::protocol::{Frame, PieceRequest, Report};
 
 /// Something that will happen.
 #[derive(Debug)]
-pub(crate) enum Event {
+pub(crate) enum Happening {
     Tick(usize),
-    Input(usize, Box<Input>),
-    Ask { call: u64, bytes: Vec<u8>, ask: Option<Box<Ask>> },
+    Event(usize, Box<Event>),
+    PieceRequest { call: u64, bytes: Vec<u8>, request: Option<Box<PieceRequest>> },
     Frame { call: u64, frame: Box<Frame> },
     Closed { call: u64, end: End },
     Hung { call: u64 },
@@ -24,7 +24,7 @@ pub(crate) enum Event {
 }
 
 #[derive(Debug)]
-pub(crate) struct Planned(pub(crate) u64, pub(crate) u64, pub(crate) Event);
+pub(crate) struct Planned(pub(crate) u64, pub(crate) u64, pub(crate) Happening);
 
 impl PartialEq for Planned {
     fn eq(&self, other: &Self) -> bool {

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use nydus_scheduler::Input;
+use nydus_scheduler::Event;
 use nydus_scheduler::grid::{GROUP, PIECE};
-use nydus_scheduler::port::{End, Inbound, ReadEnd, Reading};
+use nydus_scheduler::port::{End, IncomingId, ReadEnd, RegistryReadId};
 
 use crate::call::Call;
-use crate::event::Event;
+use crate::event::Happening;
 use crate::node::{Node, number, peer};
 use crate::registry::Mood;
 use crate::scenario::Fault;
@@ -80,7 +80,7 @@ impl World<'_> {
 
     fn evict(&mut self, number: usize) {
         for name in 0..self.scenario.objects {
-            self.step(number, Input::Evict { object: object(name) });
+            self.step(number, Event::Evict { object: object(name) });
         }
     }
 
@@ -126,7 +126,7 @@ impl World<'_> {
                     if !closed && self.nodes[to].alive {
                         self.plan(
                             self.now + if silent { 200_000 } else { self.scenario.half },
-                            Event::Input(to, Box::new(Input::Hung { inbound: Inbound(id) })),
+                            Happening::Event(to, Box::new(Event::Disconnected { incoming: IncomingId(id) })),
                         );
                     }
                 } else if !silent {
@@ -148,7 +148,10 @@ impl World<'_> {
         for id in hurt {
             self.stop_call_flow(id);
             let to = self.calls[&id].to;
-            self.plan(self.now + 1_000_000, Event::Input(to, Box::new(Input::Hung { inbound: Inbound(id) })));
+            self.plan(
+                self.now + 1_000_000,
+                Happening::Event(to, Box::new(Event::Disconnected { incoming: IncomingId(id) })),
+            );
         }
     }
 
@@ -157,8 +160,8 @@ impl World<'_> {
             for (reading, flow) in std::mem::take(&mut self.nodes[number].readings) {
                 if flow != usize::MAX {
                     self.flows[flow].dead = true;
-                    let input = Input::ReadEnded { reading: Reading(reading), end: ReadEnd::Failed };
-                    self.plan(self.now + self.scenario.half, Event::Input(number, Box::new(input)));
+                    let event = Event::ReadEnded { reading: RegistryReadId(reading), end: ReadEnd::Failed };
+                    self.plan(self.now + self.scenario.half, Happening::Event(number, Box::new(event)));
                 }
             }
         }

@@ -1,11 +1,11 @@
 //! Members that lie. They have the key of the cluster, so all that protects from them is what the others decide.
 
 use nydus_scheduler::grid::{GROUP, Mask, Pieces};
-use nydus_scheduler::message::{Ask, Frame, HaveMap, Holder, MOST_HOLDERS, Manner, Other, Urgency};
-use nydus_scheduler::port::{End, Exchange};
-use nydus_scheduler::{Input, Peer};
+use nydus_scheduler::port::{End, OutgoingId};
+use nydus_scheduler::protocol::{Frame, HaveMap, Holder, MOST_HOLDERS, Other, PieceRequest, RequestMode, Urgency};
+use nydus_scheduler::{Event, Peer};
 
-use crate::event::Event;
+use crate::event::Happening;
 use crate::node::peer;
 use crate::world::{ORIGIN, World, object};
 
@@ -15,7 +15,7 @@ pub enum Lie {
     /// It changes the bytes that it sends.
     WrongBytes,
     /// It signs hashes of wrong bytes when it has read the registry, and sends those.
-    FalseVouch,
+    FalseAttestation,
     /// It claims to have everything, and has nothing when it is asked.
     FalseMaps,
     /// It sends everybody on to others, for ever.
@@ -39,7 +39,7 @@ pub enum Lie {
 /// All of them.
 pub const ALL: [Lie; 11] = [
     Lie::WrongBytes,
-    Lie::FalseVouch,
+    Lie::FalseAttestation,
     Lie::FalseMaps,
     Lie::Referrals,
     Lie::MadeUp,
@@ -53,11 +53,11 @@ pub const ALL: [Lie; 11] = [
 
 impl World<'_> {
     /// What a liar says to an ask; not everything is a lie.
-    pub(crate) fn lies(&mut self, lie: Lie, id: u64, liar: usize, ask: &Ask) -> bool {
-        let mask = ask.mask;
+    pub(crate) fn lies(&mut self, lie: Lie, id: u64, liar: usize, request: &PieceRequest) -> bool {
+        let mask = request.mask;
         let everything = || Frame::Map(HaveMap { have: Pieces::from(0..self.scenario.pieces), ..HaveMap::default() });
         match lie {
-            Lie::WrongBytes | Lie::FalseVouch | Lie::Floods => return false,
+            Lie::WrongBytes | Lie::FalseAttestation | Lie::Floods => return false,
             Lie::FalseMaps => {
                 let map = everything();
                 self.say(id, map);
@@ -74,11 +74,11 @@ impl World<'_> {
             }
             Lie::MadeUp => {
                 let names: Vec<Peer> = (0..4 * MOST_HOLDERS).map(|_| made_up(&mut self.rng)).collect();
-                let Some((asker, exchange)) = self.calls.get(&id).map(|call| (call.from, call.exchange)) else {
+                let Some((asker, outgoing)) = self.calls.get(&id).map(|call| (call.from, call.outgoing)) else {
                     return true;
                 };
                 for peer in &names {
-                    self.step(asker, Input::Introduced { exchange, peer: *peer });
+                    self.step(asker, Event::Introduced { outgoing, peer: *peer });
                 }
                 let holder = |peer: &Peer| Holder { peer: *peer, have: Mask::ALL, coming: Mask::NONE, backlog: 0 };
                 let have = Pieces::from(0..self.scenario.pieces);
@@ -99,15 +99,15 @@ impl World<'_> {
                     let frame = Frame::Pending { mask, depth: Some(0), retry_after: 0 };
                     self.plan(
                         self.now + self.scenario.half + turn * 100_000,
-                        Event::Frame { call: id, frame: Box::new(frame) },
+                        Happening::Frame { call: id, frame: Box::new(frame) },
                     );
                 }
             }
             Lie::Drips => {
-                if let Some(piece) = mask.pieces(ask.group).next() {
+                if let Some(piece) = mask.pieces(request.group).next() {
                     for turn in 0..100_u32 {
                         let at = self.now + self.scenario.half + u64::from(turn) * 200_000;
-                        self.plan(at, Event::Drip { call: id, piece, got: (turn + 1) * 100 });
+                        self.plan(at, Happening::Drip { call: id, piece, got: (turn + 1) * 100 });
                     }
                 }
             }
@@ -122,24 +122,24 @@ impl World<'_> {
             if to == liar {
                 continue;
             }
-            let ask = Ask {
+            let request = PieceRequest {
                 object: object(0),
                 size: None,
                 origin: ORIGIN.into(),
                 group: self.rng.u32(..self.scenario.pieces.div_ceil(GROUP)),
                 mask: Mask::ALL,
                 offset: 0,
-                manner: Manner::BytesOnly,
+                mode: RequestMode::NoReferral,
                 below: u8::MAX,
                 urgency: Urgency::Demand,
                 can_read: false,
-                unsure: false,
+                unauthorized: false,
                 have: Pieces::new(),
                 backlog: 0,
             };
             self.next += 1;
-            let exchange = Exchange(u64::MAX - self.next);
-            self.call(liar, exchange, peer(to), ask);
+            let outgoing = OutgoingId(u64::MAX - self.next);
+            self.call(liar, outgoing, peer(to), request);
             self.outcome.messages -= 1;
         }
     }
@@ -155,5 +155,5 @@ fn made_up(rng: &mut fastrand::Rng) -> Peer {
 
 /// Whether a liar answers nothing by the rules.
 pub(crate) fn silent(lie: Lie) -> bool {
-    !matches!(lie, Lie::WrongBytes | Lie::FalseVouch)
+    !matches!(lie, Lie::WrongBytes | Lie::FalseAttestation)
 }

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use nydus_scheduler::message::{Sum, Vouch};
-use nydus_scheduler::{Peer, Swarm};
+use nydus_scheduler::protocol::{PieceAttestation, Sum};
+use nydus_scheduler::{Peer, Scheduler};
 
 use crate::liar::Lie;
 
@@ -36,14 +36,14 @@ pub struct Stored {
     /// What is wrong with it.
     pub taint: Taint,
     /// Who says what it is.
-    pub vouch: Vouch,
+    pub attestation: PieceAttestation,
 }
 
 /// A node.
 #[derive(Debug)]
 pub struct Node {
     /// Its mind.
-    pub swarm: Swarm,
+    pub scheduler: Scheduler,
     /// What is on its disk, by object and piece.
     pub disk: BTreeMap<(u32, u32), Stored>,
     /// Pieces that are coming from the registry, and how much of each is there.
@@ -94,9 +94,9 @@ pub struct Node {
 
 impl Node {
     /// Returns a node that has nothing.
-    pub fn new(swarm: Swarm) -> Self {
+    pub fn new(scheduler: Scheduler) -> Self {
         Self {
-            swarm,
+            scheduler,
             disk: BTreeMap::new(),
             coming: BTreeMap::new(),
             blocked: BTreeMap::new(),

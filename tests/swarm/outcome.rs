@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use nydus_scheduler::port::Event;
+use nydus_scheduler::port::Incident;
 
 /// The figures of a run, and what was wrong with it.
 #[derive(Debug, Default, Clone)]
@@ -37,7 +37,7 @@ pub struct Outcome {
     /// Bytes that the node that gave most gave.
     pub most_given: u64,
     /// What the nodes counted.
-    pub events: BTreeMap<Event, u64>,
+    pub events: BTreeMap<Incident, u64>,
     /// Microseconds between the bytes of a reader that a fault added at most: the longest time without any progress.
     pub longest_stall: u64,
     /// Microseconds from each node's start until it had what it waited for, where the rest was only prefetched: the last one's.

@@ -1,11 +1,11 @@
 //! Who reads: what each wants, what it is given, and when it has all.
 
 use nydus_scheduler::grid::{PIECE, Pieces};
-use nydus_scheduler::message::Urgency;
-use nydus_scheduler::port::{Caller, Exchange, Reader, Want};
-use nydus_scheduler::{Input, Object};
+use nydus_scheduler::port::{Caller, OutgoingId, Reader, ReaderId};
+use nydus_scheduler::protocol::Urgency;
+use nydus_scheduler::{Event, Object};
 
-use crate::event::Event;
+use crate::event::Happening;
 use crate::liar::{Lie, silent};
 use crate::node::sum;
 use crate::world::{ORIGIN, World, object, object_number};
@@ -23,11 +23,11 @@ impl World<'_> {
             // A joiner has pulled the list of members; the others hear of it in a while.
             let view = self.view.clone();
             self.nodes[number].viewed = self.viewed;
-            self.step(number, Input::View(view));
+            self.step(number, Event::View(view));
         }
         if self.nodes[number].lie == Some(Lie::Floods) {
             self.flood(number);
-            self.plan(now + 100_000, Event::Begin(number));
+            self.plan(now + 100_000, Happening::Begin(number));
             return;
         }
         if self.nodes[number].lie.is_some_and(silent) {
@@ -38,8 +38,8 @@ impl World<'_> {
             self.nodes[number].missing.extend((0..scenario.pieces).map(|piece| (name, piece)));
         }
         for name in 0..scenario.objects {
-            let want = Input::Want {
-                want: Want(u64::from(name)),
+            let want = Event::Want {
+                want: ReaderId(u64::from(name)),
                 object: object(name),
                 size: Some(u64::from(scenario.pieces) * PIECE),
                 origin: ORIGIN.into(),
@@ -57,15 +57,15 @@ impl World<'_> {
         self.look_at_reader(number);
     }
 
-    pub(crate) fn keep(&mut self, number: usize, from: Option<Exchange>, object: u32, piece: u32) {
+    pub(crate) fn keep(&mut self, number: usize, from: Option<OutgoingId>, object: u32, piece: u32) {
         let now = self.now;
         let node = &mut self.nodes[number];
-        if let Some(exchange) = from {
-            let Some(arrived) = node.arrived.remove(&(exchange.0, piece)) else {
+        if let Some(outgoing) = from {
+            let Some(arrived) = node.arrived.remove(&(outgoing.0, piece)) else {
                 self.outcome.wrong(format!("node {number} keeps piece {piece} that never arrived"));
                 return;
             };
-            if sum(arrived.taint) != arrived.vouch.sum {
+            if sum(arrived.taint) != arrived.attestation.sum {
                 self.outcome.wrong(format!("node {number} keeps piece {piece} although its hash does not match"));
             }
             node.disk.insert((object, piece), arrived);
@@ -74,8 +74,8 @@ impl World<'_> {
         self.outcome.pieces += 1;
         if node.full {
             // It is passed on from memory for a while.
-            let input = Input::Lost { object: crate::world::object(object), piece };
-            self.plan(now + 500_000, Event::Input(number, Box::new(input)));
+            let event = Event::Lost { object: crate::world::object(object), piece };
+            self.plan(now + 500_000, Happening::Event(number, Box::new(event)));
         }
         let node = &mut self.nodes[number];
         if node.missing.contains(&(object, piece)) {
@@ -83,9 +83,9 @@ impl World<'_> {
             node.progress = now;
             if stored.taint > 0 && self.scenario.verify && node.lie.is_none() {
                 // The reader compares it with its own digest, and does not take it; a liar's reader does not mind what its node made.
-                let input =
-                    Input::Wrong { object: crate::world::object(object), pieces: Pieces::from(piece..piece + 1) };
-                self.plan(now, Event::Input(number, Box::new(input)));
+                let event =
+                    Event::Corrupt { object: crate::world::object(object), pieces: Pieces::from(piece..piece + 1) };
+                self.plan(now, Happening::Event(number, Box::new(event)));
                 return;
             }
             node.missing.remove(&(object, piece));
@@ -101,12 +101,12 @@ impl World<'_> {
     pub(crate) fn whole(&mut self, number: usize, object: Object) {
         let name = object_number(&object);
         let bad = self.nodes[number].disk.range((name, 0)..(name + 1, 0)).any(|(_, stored)| stored.taint > 0);
-        let input = if bad {
-            Input::Wrong { object, pieces: (0..self.scenario.pieces).collect() }
+        let event = if bad {
+            Event::Corrupt { object, pieces: (0..self.scenario.pieces).collect() }
         } else {
-            Input::Sealed { object }
+            Event::Verified { object }
         };
-        self.plan(self.now + 1000, Event::Input(number, Box::new(input)));
+        self.plan(self.now + 1000, Happening::Event(number, Box::new(event)));
     }
 
     /// Whether a node's reader has what it wanted.
@@ -131,7 +131,7 @@ impl World<'_> {
             self.unfinished -= 1;
         }
         for object in 0..self.scenario.objects {
-            self.plan(now, Event::Input(number, Box::new(Input::Unwant { want: Want(u64::from(object)) })));
+            self.plan(now, Happening::Event(number, Box::new(Event::Unwant { want: ReaderId(u64::from(object)) })));
         }
     }
 }

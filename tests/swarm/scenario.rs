@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use nydus_scheduler::message::Urgency;
 use nydus_scheduler::port::Order;
+use nydus_scheduler::protocol::Urgency;
 use nydus_scheduler::{Config, Zone};
 
 use crate::Outcome;
@@ -208,9 +208,9 @@ impl Scenario {
                 spread: SECOND / 5,
                 config: Config {
                     hedge: Duration::from_secs(1),
-                    silence: Duration::from_secs(5),
+                    peer_timeout: Duration::from_secs(5),
                     lease: Duration::from_secs(5),
-                    alone: Duration::from_secs(20),
+                    registry_fallback_after: Duration::from_secs(20),
                     ..Config::default()
                 },
                 ..crowd("busy machines")

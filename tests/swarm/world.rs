@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use nydus_rafs::Digest;
 use nydus_scheduler::grid::PIECE;
-use nydus_scheduler::message::Summary;
 use nydus_scheduler::port::{End, Verdict};
-use nydus_scheduler::{Input, Member, Object, Output, Peer, Time, View};
+use nydus_scheduler::protocol::Summary;
+use nydus_scheduler::{Command, Event, Member, Object, Peer, Time, View};
 
 use crate::call::Call;
 use crate::calls::recode;
-use crate::event::{Event, Planned};
+use crate::event::{Happening, Planned};
 use crate::liar::silent;
 use crate::net::{Flow, Line};
 use crate::node::{Node, number, peer};
@@ -86,12 +86,12 @@ impl<'s> World<'s> {
     }
 
     /// Returns, for a person, what an event is about.
-    fn tell(&self, event: &Event) -> String {
+    fn tell(&self, event: &Happening) -> String {
         match event {
-            Event::Tick(number) => {
-                format!("node {number} wakes for {}", self.nodes[*number].swarm.alarm().unwrap_or_default())
+            Happening::Tick(number) => {
+                format!("node {number} wakes for {}", self.nodes[*number].scheduler.alarm().unwrap_or_default())
             }
-            Event::Input(number, input) => format!("node {number} is told {:.60}", format!("{input:?}")),
+            Happening::Event(number, event) => format!("node {number} is told {:.60}", format!("{event:?}")),
             other => format!("{:.60}", format!("{other:?}")),
         }
     }
@@ -104,8 +104,8 @@ impl<'s> World<'s> {
             let mut config = scenario.config.clone();
             config.registries = vec!["registry.example".to_owned()];
             let began = Time(if number < scenario.settled { 0 } else { start });
-            let swarm = nydus_scheduler::Swarm::new(peer(number), 1, config, rng.u64(..), began);
-            nodes.push(Node::new(swarm));
+            let scheduler = nydus_scheduler::Scheduler::new(peer(number), 1, config, rng.u64(..), began);
+            nodes.push(Node::new(scheduler));
         }
         let line = |_| Line::new(scenario.rate);
         let mut world = World {
@@ -153,11 +153,11 @@ impl<'s> World<'s> {
         for number in 0..scenario.nodes {
             let within = if scenario.spread > 0 { self.rng.u64(..scenario.spread) } else { 0 };
             let join = self.joins(number);
-            self.plan(scenario.epoch + join + within, Event::Begin(number));
+            self.plan(scenario.epoch + join + within, Happening::Begin(number));
             self.unfinished += usize::from(self.nodes[number].lie.is_none());
         }
         for (at, _) in scenario.faults.iter().enumerate() {
-            self.plan(scenario.epoch + scenario.faults[at].0, Event::Fault(at));
+            self.plan(scenario.epoch + scenario.faults[at].0, Happening::Fault(at));
         }
     }
 
@@ -170,7 +170,7 @@ impl<'s> World<'s> {
         scenario.storm * (node - scenario.settled) as u64 / (scenario.nodes - scenario.settled).max(1) as u64
     }
 
-    pub(crate) fn plan(&mut self, at: u64, event: Event) {
+    pub(crate) fn plan(&mut self, at: u64, event: Happening) {
         self.turn += 1;
         self.events.push(Reverse(Planned(at.max(self.now), self.turn, event)));
     }
@@ -210,7 +210,7 @@ impl<'s> World<'s> {
             let view = views[&(self.nodes[number].side, number % splits)].clone();
             if all || self.nodes[number].began.is_some() || number < scenario.settled {
                 self.nodes[number].viewed = self.now;
-                self.step(number, Input::View(view));
+                self.step(number, Event::View(view));
             }
         }
     }
@@ -226,7 +226,7 @@ impl<'s> World<'s> {
         self.nodes[from].alive && self.nodes[to].alive && self.nodes[from].side == self.nodes[to].side
     }
 
-    pub(crate) fn step(&mut self, number: usize, input: Input) {
+    pub(crate) fn step(&mut self, number: usize, event: Event) {
         let node = &mut self.nodes[number];
         if !node.alive {
             return;
@@ -234,31 +234,31 @@ impl<'s> World<'s> {
         if node.asleep > self.now {
             // It finds it when it runs again.
             let at = node.asleep;
-            self.plan(at, Event::Input(number, Box::new(input)));
+            self.plan(at, Happening::Event(number, Box::new(event)));
             return;
         }
-        let outputs = node.swarm.step(Time(self.now), input);
-        if let Some(wake) = node.swarm.wake()
+        let commands = node.scheduler.step(Time(self.now), event);
+        if let Some(wake) = node.scheduler.wake()
             && wake.0 < node.tick
         {
             node.tick = wake.0.max(self.now);
             let at = node.tick;
-            self.plan(at, Event::Tick(number));
+            self.plan(at, Happening::Tick(number));
         }
-        for output in outputs {
-            self.carry_out(number, output);
+        for command in commands {
+            self.carry_out(number, command);
         }
     }
 
-    pub(crate) fn carry_out(&mut self, number: usize, output: Output) {
-        match output {
-            Output::Ask { exchange, to, ask } => self.call(number, exchange, to, ask),
-            Output::Leave { exchange } => self.leave(number, exchange),
-            Output::Keep { from, object, piece } => self.keep(number, from, object_number(&object), piece),
-            Output::Reject { exchange, piece } => {
-                self.nodes[number].arrived.remove(&(exchange.0, piece));
+    pub(crate) fn carry_out(&mut self, number: usize, command: Command) {
+        match command {
+            Command::Request { outgoing, to, request } => self.call(number, outgoing, to, request),
+            Command::Cancel { outgoing } => self.leave(number, outgoing),
+            Command::Keep { from, object, piece } => self.keep(number, from, object_number(&object), piece),
+            Command::Reject { outgoing, piece } => {
+                self.nodes[number].arrived.remove(&(outgoing.0, piece));
             }
-            Output::Drop { object, pieces } => {
+            Command::Drop { object, pieces } => {
                 for piece in pieces.iter() {
                     self.nodes[number].disk.remove(&(object_number(&object), piece));
                     if self.nodes[number].done.is_none() && self.nodes[number].began.is_some() {
@@ -266,27 +266,27 @@ impl<'s> World<'s> {
                     }
                 }
             }
-            Output::Trust { .. } | Output::Told { .. } | Output::Drained => {}
-            Output::Answer { inbound, frame } => self.answer(number, inbound, frame),
-            Output::Send { inbound, object, piece, offset, map } => {
-                self.send(number, inbound, object_number(&object), piece, u64::from(offset), map);
+            Command::Trust { .. } | Command::PeerSize { .. } | Command::Drained => {}
+            Command::Answer { incoming, frame } => self.answer(number, incoming, frame),
+            Command::Send { incoming, object, piece, offset, map } => {
+                self.send(number, incoming, object_number(&object), piece, u64::from(offset), map);
             }
-            Output::Abort { inbound } => {
-                self.stop_call_flow(inbound.0);
-                self.end_call(inbound.0, End::Broken);
+            Command::Abort { incoming } => {
+                self.stop_call_flow(incoming.0);
+                self.end_call(incoming.0, End::Broken);
             }
-            Output::Close { inbound } => self.end_call(inbound.0, End::Finished),
-            Output::Read { reading, object, pieces, offset, credential, .. } => {
+            Command::Close { incoming } => self.end_call(incoming.0, End::Finished),
+            Command::Read { reading, object, pieces, offset, credential, .. } => {
                 self.read(number, reading, object_number(&object), pieces, u64::from(offset), credential);
             }
-            Output::StopRead { reading } => {
+            Command::StopRead { reading } => {
                 if let Some(flow) = self.nodes[number].readings.remove(&reading.0) {
                     self.flows[flow].dead = true;
                 } else {
                     self.nodes[number].readings.insert(reading.0, usize::MAX);
                 }
             }
-            Output::Check { caller, object, origin } => {
+            Command::Check { caller, object, origin } => {
                 let may = self.nodes[number].right;
                 let verdict = match self.registry.mood {
                     Mood::Down => Verdict::Unknown,
@@ -294,17 +294,17 @@ impl<'s> World<'s> {
                     _ if !may => Verdict::Denied,
                     _ => Verdict::Granted,
                 };
-                let input = Input::Checked { caller, object, origin, verdict };
-                self.plan(self.now + self.registry.latency, Event::Input(number, Box::new(input)));
+                let event = Event::Checked { caller, object, origin, verdict };
+                self.plan(self.now + self.registry.latency, Happening::Event(number, Box::new(event)));
             }
-            Output::Grant { want } => {
+            Command::Grant { want } => {
                 self.nodes[number].granted.insert(want.0);
                 if !self.nodes[number].right {
                     self.outcome.wrong(format!("node {number} gives its reader what that has no right to"));
                 }
                 self.look_at_reader(number);
             }
-            Output::Fail { want, why, pieces } => {
+            Command::Fail { want, why, pieces } => {
                 if self.nodes[number].right {
                     let now = self.now;
                     self.outcome
@@ -312,7 +312,7 @@ impl<'s> World<'s> {
                 }
                 self.finish_reader(number);
             }
-            Output::Report { to, report } => {
+            Command::Report { to, report } => {
                 self.outcome.messages += 1;
                 *self.outcome.kinds.entry("report").or_default() += 1;
                 let to = number_of(&to, self.nodes.len());
@@ -320,21 +320,23 @@ impl<'s> World<'s> {
                 if let Some(to) = to.filter(|to| self.reaches(number, *to)) {
                     self.plan(
                         self.now + self.scenario.half,
-                        Event::Report { from: number, to, report: Box::new(report) },
+                        Happening::Report { from: number, to, report: Box::new(report) },
                     );
                 }
             }
-            Output::Gossip { summary } => self.gossip(number, summary),
-            Output::Unlink { object } => {
+            Command::Gossip { summary } => self.gossip(number, summary),
+            Command::Unlink { object } => {
                 let object = object_number(&object);
                 let now = self.now;
                 let node = &mut self.nodes[number];
                 node.disk.retain(|(other, _), _| *other != object);
                 node.unlinked.insert(object, now);
             }
-            Output::Quarantine { peer, blame, object, piece } => self.blamed(number, peer, blame, object, piece),
-            Output::Whole { object } => self.whole(number, object),
-            Output::Count(event) => *self.outcome.events.entry(event).or_default() += 1,
+            Command::Quarantine { peer, misbehavior, object, piece } => {
+                self.blamed(number, peer, misbehavior, object, piece)
+            }
+            Command::Verify { object } => self.whole(number, object),
+            Command::Count(event) => *self.outcome.events.entry(event).or_default() += 1,
         }
     }
 
@@ -345,55 +347,57 @@ impl<'s> World<'s> {
         for _ in 0..count {
             let to = self.rng.usize(..self.nodes.len());
             if to != from && self.reaches(from, to) {
-                let input = Input::Summarized { from: peer(from), summary: summary.clone() };
+                let event = Event::Summarized { from: peer(from), summary: summary.clone() };
                 let delay = self.rng.u64(100_000..1_000_000);
-                self.plan(self.now + delay, Event::Input(to, Box::new(input)));
+                self.plan(self.now + delay, Happening::Event(to, Box::new(event)));
             }
         }
     }
 
-    pub(crate) fn happen(&mut self, event: Event) {
+    pub(crate) fn happen(&mut self, event: Happening) {
         let print = &mut self.outcome.fingerprint;
         *print = (*print ^ self.now).wrapping_mul(0x0000_0100_0000_01b3).rotate_left(7);
         match event {
             // An earlier one may have taken its place since it was planned.
-            Event::Tick(number) if self.nodes[number].tick == self.now => {
+            Happening::Tick(number) if self.nodes[number].tick == self.now => {
                 self.nodes[number].tick = u64::MAX;
-                self.step(number, Input::Tick);
+                self.step(number, Event::Tick);
             }
-            Event::Tick(_) => {}
-            Event::Input(number, input) => {
-                if let Input::Lost { object, piece } = &*input {
+            Happening::Tick(_) => {}
+            Happening::Event(number, event) => {
+                if let Event::Lost { object, piece } = &*event {
                     if self.is_being_sent(number, object_number(object), *piece) {
                         // Whoever sends it holds it until it is sent.
-                        self.plan(self.now + 10_000, Event::Input(number, input));
+                        self.plan(self.now + 10_000, Happening::Event(number, event));
                         return;
                     }
                     self.nodes[number].disk.remove(&(object_number(object), *piece));
                 }
-                self.step(number, *input);
+                self.step(number, *event);
             }
-            Event::Ask { call, bytes, ask } => self.ask_arrives(call, &bytes, ask),
-            Event::Frame { call, frame } => self.frame_arrives(call, *frame),
-            Event::Closed { call, end } => self.closed(call, end),
-            Event::Hung { call } => self.hung(call),
-            Event::Report { from, to, report } => {
+            Happening::PieceRequest { call, bytes, request } => self.ask_arrives(call, &bytes, request),
+            Happening::Frame { call, frame } => self.frame_arrives(call, *frame),
+            Happening::Closed { call, end } => self.closed(call, end),
+            Happening::Hung { call } => self.hung(call),
+            Happening::Report { from, to, report } => {
                 if self.reaches(from, to) && self.nodes[to].lie.is_none_or(|lie| !silent(lie)) {
-                    self.step(to, Input::Reported { from: peer(from), report: *report });
+                    self.step(to, Event::Reported { from: peer(from), report: *report });
                 }
             }
-            Event::Open { node, reading, object, pieces, offset } => self.open(node, reading, object, pieces, offset),
-            Event::Left(flow) => self.left(flow),
-            Event::Reached(flow, bytes) => self.reached(flow, bytes),
-            Event::Landed(flow, bytes) => self.landed(flow, bytes),
-            Event::Drip { call, piece, got } => {
+            Happening::Open { node, reading, object, pieces, offset } => {
+                self.open(node, reading, object, pieces, offset)
+            }
+            Happening::Left(flow) => self.left(flow),
+            Happening::Reached(flow, bytes) => self.reached(flow, bytes),
+            Happening::Landed(flow, bytes) => self.landed(flow, bytes),
+            Happening::Drip { call, piece, got } => {
                 if let Some(call) = self.calls.get(&call).filter(|call| !call.left) {
-                    let (from, exchange) = (call.from, call.exchange);
-                    self.step(from, Input::Bytes { exchange, piece, got });
+                    let (from, outgoing) = (call.from, call.outgoing);
+                    self.step(from, Event::Bytes { outgoing, piece, got });
                 }
             }
-            Event::Begin(number) => self.begin_reader(number),
-            Event::Fault(at) => self.fault(at),
+            Happening::Begin(number) => self.begin_reader(number),
+            Happening::Fault(at) => self.fault(at),
         }
     }
 
@@ -413,7 +417,7 @@ impl<'s> World<'s> {
                     let missing: Vec<_> = node.missing.iter().take(4).collect();
                     let what = format!("node {number} is stranded, {} pieces missing: {missing:?}", node.missing.len());
                     let fetch =
-                        node.missing.first().and_then(|(name, piece)| node.swarm.explain(&object(*name), *piece));
+                        node.missing.first().and_then(|(name, piece)| node.scheduler.explain(&object(*name), *piece));
                     self.outcome.wrong(format!("{what}; {fetch:?}"));
                 }
             }

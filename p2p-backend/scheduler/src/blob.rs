@@ -3,26 +3,26 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::grid::{GROUP, Mask, Object, Pieces, group_of};
-use super::home::Ledger;
+use super::home::HolderDirectory;
 use super::known::Known;
-use super::members::{Homes, Peer};
-use super::message::{Origin, Urgency};
-use super::port::{Exchange, Inbound, Order, Reading, Want};
+use super::port::{IncomingId, Order, OutgoingId, ReaderId, RegistryReadId};
+use super::protocol::{Origin, Urgency};
 use super::public::Public;
 use super::size::Told;
 use super::time::Time;
 use super::trust::Records;
+use super::view::{Homes, Peer};
 
 /// Where a piece comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Via {
-    Ask(Exchange),
-    Read(Reading),
+    PieceRequest(OutgoingId),
+    Read(RegistryReadId),
 }
 
 /// An ask that was in vain.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Vain {
+pub(super) struct Backoff {
     /// Not to be repeated before.
     pub(super) until: Time,
     /// As a home it is out of the question until then; one that is only busy stays the home.
@@ -34,7 +34,7 @@ pub(super) struct Vain {
 pub(super) struct Fetch {
     pub(super) urgency: Urgency,
     /// Readers here that want it.
-    pub(super) wants: BTreeSet<Want>,
+    pub(super) wants: BTreeSet<ReaderId>,
     /// Whether it is fetched for others, who wait here.
     pub(super) duty: bool,
     /// Somebody wants the registry's own bytes.
@@ -58,7 +58,7 @@ pub(super) struct Fetch {
     /// It came with the word of one who lies: only the home's bytes will do, and if that is us the registry's.
     pub(super) doubted: bool,
     /// Who could not help, and until when it is not asked again.
-    pub(super) tried: BTreeMap<Peer, Vain>,
+    pub(super) tried: BTreeMap<Peer, Backoff>,
     /// A source was looked for. Until then it only waits its turn.
     pub(super) begun: Option<Time>,
     /// Since when it is wanted.
@@ -109,10 +109,10 @@ pub(super) struct Blob {
     assigned_demand: usize,
     homes: BTreeMap<u32, (u64, Homes)>,
     /// What we know as the home of groups.
-    pub(super) ledgers: BTreeMap<u32, Ledger>,
+    pub(super) ledgers: BTreeMap<u32, HolderDirectory>,
     pub(super) known: Known,
     /// Asks that wait for a piece on its way.
-    pub(super) waiting: BTreeMap<u32, Vec<Inbound>>,
+    pub(super) waiting: BTreeMap<u32, Vec<IncomingId>>,
     /// Until when the registry lets us not read this; we ask others to.
     pub(super) denied: Option<Time>,
     /// Until when the registry is not asked for this: what it said of it made no sense.

@@ -39,17 +39,17 @@ pub struct Config {
     /// The least time after which a second source is asked.
     pub hedge: Duration,
     /// A source that is silent for so long is left.
-    pub silence: Duration,
+    pub peer_timeout: Duration,
     /// How often one who waits is told that it is not in vain.
-    pub pending: Duration,
+    pub keepalive_interval: Duration,
     /// What finishes within this time is reported together.
     pub report: Duration,
     /// How often what we hold is told to everybody at most.
     pub summary: Duration,
     /// After so long without progress a node reads the registry itself.
-    pub alone: Duration,
+    pub registry_fallback_after: Duration,
     /// Over so long these reads are spread.
-    pub alone_spread: Duration,
+    pub registry_fallback_jitter: Duration,
     /// How long a node without a view waits for one.
     pub no_view: Duration,
     /// A home that answers with promises only is left after so long, another holder after twice that.
@@ -57,13 +57,13 @@ pub struct Config {
     /// A lease is void after so long a silence.
     pub lease: Duration,
     /// How long one who refused or was silent is dead for us.
-    pub dead: Duration,
+    pub peer_retry_after: Duration,
     /// Over so long holders re-report after a change of the view.
     pub rereport: Duration,
     /// Within this time after its start, a home asks the next in rank before it believes that nobody has a piece.
     pub newcomer: Duration,
     /// How long a withdrawn object is still served.
-    pub withdrawn: Duration,
+    pub eviction_notice: Duration,
     /// How long one whose bytes were wrong is not asked.
     pub quarantine: Duration,
     /// How long a caller's grant is fresh.
@@ -116,19 +116,19 @@ impl Default for Config {
             queue: 256,
             slow_upload: Duration::from_millis(100),
             hedge: Duration::from_millis(30),
-            silence: Duration::from_millis(250),
-            pending: Duration::from_millis(100),
+            peer_timeout: Duration::from_millis(250),
+            keepalive_interval: Duration::from_millis(100),
             report: Duration::from_millis(25),
             summary: Duration::from_secs(10),
-            alone: Duration::from_secs(2),
-            alone_spread: Duration::from_secs(2),
+            registry_fallback_after: Duration::from_secs(2),
+            registry_fallback_jitter: Duration::from_secs(2),
             no_view: Duration::from_secs(1),
             deadline: Duration::from_secs(3),
             lease: Duration::from_millis(250),
-            dead: Duration::from_secs(20),
+            peer_retry_after: Duration::from_secs(20),
             rereport: Duration::from_millis(500),
             newcomer: Duration::from_secs(60),
-            withdrawn: Duration::from_secs(10),
+            eviction_notice: Duration::from_secs(10),
             quarantine: Duration::from_secs(3600),
             grant: Duration::from_secs(300),
             public: Duration::from_secs(3600),

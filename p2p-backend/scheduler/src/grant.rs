@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::grid::Object;
-use super::message::Origin;
-use super::port::{Caller, Verdict, Want};
+use super::port::{Caller, ReaderId, Verdict};
+use super::protocol::Origin;
 use super::time::Time;
 
 /// A caller, an object, and where it is read.
@@ -29,7 +29,7 @@ const MOST: usize = 65_536;
 #[derive(Debug, Default)]
 pub(super) struct Grants {
     given: BTreeMap<Key, Grant>,
-    asked: BTreeMap<Key, BTreeSet<Want>>,
+    asked: BTreeMap<Key, BTreeSet<ReaderId>>,
     /// Of these, questions that are put off: a member will probably say that anybody may.
     later: BTreeSet<Key>,
     /// Places where anybody may have something, as the registry or members said, and until when that counts.
@@ -42,21 +42,21 @@ pub(super) enum Known {
     /// It may.
     Granted,
     /// The registry is to be asked.
-    Ask,
+    PieceRequest,
     /// It is being asked.
     Asked,
 }
 
 impl Grants {
     /// Tells whether a reader may have an object; remembers that it waits if that is not known.
-    pub(super) fn want(&mut self, want: Want, caller: Caller, object: Object, origin: &Origin, now: Time) -> Known {
+    pub(super) fn want(&mut self, want: ReaderId, caller: Caller, object: Object, origin: &Origin, now: Time) -> Known {
         if self.fresh(caller, object, origin, now) {
             return Known::Granted;
         }
         let waiting = self.asked.entry((caller, object, origin.clone())).or_default();
         let first = waiting.is_empty();
         waiting.insert(want);
-        if first { Known::Ask } else { Known::Asked }
+        if first { Known::PieceRequest } else { Known::Asked }
     }
 
     pub(super) fn fresh(&self, caller: Caller, object: Object, origin: &Origin, now: Time) -> bool {
@@ -80,7 +80,7 @@ impl Grants {
         verdict: Verdict,
         now: Time,
         (fresh, public, grace): (Duration, Duration, Duration),
-    ) -> (BTreeSet<Want>, bool) {
+    ) -> (BTreeSet<ReaderId>, bool) {
         let key = (caller, object, origin.clone());
         let mut waiting = self.asked.remove(&key).unwrap_or_default();
         if caller.is_none() && verdict == Verdict::Granted {
@@ -124,7 +124,7 @@ impl Grants {
     }
 
     /// Whether a reader waits to be let in.
-    pub(super) fn asks(&self, want: Want) -> bool {
+    pub(super) fn asks(&self, want: ReaderId) -> bool {
         self.asked.values().any(|waiting| waiting.contains(&want))
     }
 
@@ -173,7 +173,7 @@ impl Grants {
     }
 
     /// Forgets a reader that is gone.
-    pub(super) fn unwant(&mut self, want: Want) {
+    pub(super) fn unwant(&mut self, want: ReaderId) {
         self.asked.retain(|_, waiting| !waiting.remove(&want) || !waiting.is_empty());
     }
 }
@@ -198,17 +198,17 @@ mod tests {
         let mut grants = Grants::default();
         let (place, elsewhere): (Origin, Origin) = ("r/x".into(), "r/y".into());
         let (ann, bob) = (Some([1; 32]), Some([2; 32]));
-        assert_eq!(grants.want(Want(1), ann, THING, &place, at(0)), Known::Ask);
-        assert_eq!(grants.want(Want(2), ann, THING, &place, at(0)), Known::Asked);
+        assert_eq!(grants.want(ReaderId(1), ann, THING, &place, at(0)), Known::PieceRequest);
+        assert_eq!(grants.want(ReaderId(2), ann, THING, &place, at(0)), Known::Asked);
         let (waited, may) = grants.checked(ann, THING, &place, Verdict::Granted, at(0), TERMS);
-        assert!(may && waited == BTreeSet::from([Want(1), Want(2)]));
-        assert_eq!(grants.want(Want(3), ann, THING, &place, at(299)), Known::Granted);
+        assert!(may && waited == BTreeSet::from([ReaderId(1), ReaderId(2)]));
+        assert_eq!(grants.want(ReaderId(3), ann, THING, &place, at(299)), Known::Granted);
         for (caller, object, origin) in
             [(bob, THING, &place), (None, THING, &place), (ann, OTHER, &place), (ann, THING, &elsewhere)]
         {
-            assert_ne!(grants.want(Want(4), caller, object, origin, at(1)), Known::Granted);
+            assert_ne!(grants.want(ReaderId(4), caller, object, origin, at(1)), Known::Granted);
         }
-        assert_eq!(grants.want(Want(5), ann, THING, &place, at(301)), Known::Ask);
+        assert_eq!(grants.want(ReaderId(5), ann, THING, &place, at(301)), Known::PieceRequest);
     }
 
     #[test]
@@ -229,7 +229,7 @@ mod tests {
         let mut grants = Grants::default();
         let place: Origin = "r/x".into();
         grants.checked(None, THING, &place, Verdict::Granted, at(0), TERMS);
-        assert_eq!(grants.want(Want(1), Some([1; 32]), THING, &place, at(3599)), Known::Granted);
+        assert_eq!(grants.want(ReaderId(1), Some([1; 32]), THING, &place, at(3599)), Known::Granted);
         assert!(!grants.reads(None, THING, &place, at(1)), "there is no token to read with");
     }
 
@@ -239,7 +239,7 @@ mod tests {
         let (place, elsewhere): (Origin, Origin) = ("r/x".into(), "q/x".into());
         let ann = Some([1; 32]);
         assert!(!grants.reads(ann, THING, &place, at(0)));
-        grants.want(Want(1), ann, THING, &place, at(0));
+        grants.want(ReaderId(1), ann, THING, &place, at(0));
         assert!(grants.reads(ann, THING, &place, at(0)), "to read is to ask");
         assert!(!grants.reads(ann, THING, &elsewhere, at(0)), "a token is for one place");
         grants.checked(ann, THING, &place, Verdict::Denied, at(0), TERMS);

@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::grid::Mask;
-use super::members::Peer;
-use super::message::{Holder, MOST_HOLDERS};
+use super::protocol::{Holder, MOST_HOLDERS};
 use super::time::Time;
+use super::view::Peer;
 use crate::rules::Rule;
 
 /// A holder as its home sees it.
@@ -35,7 +35,7 @@ pub(super) struct Lease {
 
 /// The holders of a group.
 #[derive(Debug, Default)]
-pub(super) struct Ledger {
+pub(super) struct HolderDirectory {
     entries: BTreeMap<Peer, Entry>,
     pub(super) leases: Vec<Lease>,
 }
@@ -47,7 +47,7 @@ const STALE: Duration = Duration::from_secs(2);
 /// One who says for so long that it reads, and does not get done, is not believed any more: a group at 5 Mbit/s.
 const LONGEST_LEASE: Duration = Duration::from_secs(8);
 
-impl Ledger {
+impl HolderDirectory {
     /// Whether anything is noted of a peer.
     pub(super) fn lists(&self, peer: &Peer) -> bool {
         self.entries.contains_key(peer)

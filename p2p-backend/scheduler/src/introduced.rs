@@ -9,8 +9,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::members::Peer;
 use super::time::Time;
+use super::view::Peer;
 use crate::rules::Rule;
 
 /// One who was introduced.

@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 
 use super::grid::Pieces;
-use super::members::Peer;
 use super::time::Time;
+use super::view::Peer;
 
 /// A node that has some of an object.
 #[derive(Debug, Default)]

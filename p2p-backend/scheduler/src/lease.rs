@@ -1,13 +1,13 @@
 //! Leases: pieces that somebody reads from the registry in the stead of their home, which may not, or would only stand in the way.
 
-use super::Swarm;
+use super::Scheduler;
 use super::grid::{Mask, Object, group_of};
-use super::members::Peer;
-use super::message::Frame;
-use super::port::{Event, Failure, Inbound, Output};
+use super::port::{Command, Failure, Incident, IncomingId};
+use super::protocol::Frame;
 use super::read::LOOK_AGAIN;
 use super::source::Source;
 use super::time::Time;
+use super::view::Peer;
 use crate::rules::Rule;
 
 /// Returns how deep a home stands for what somebody reads in its stead. The home of a zone is told to read by that of all, and tells
@@ -16,13 +16,13 @@ pub(super) fn below_lessee(leased: bool) -> u8 {
     if leased { 1 } else { 2 }
 }
 
-impl Swarm {
+impl Scheduler {
     /// The registry does not let us read it: somebody who waits here may, or nobody.
     pub(super) fn lease_or_wait(&mut self, object: Object, piece: u32) -> Source {
         let Some(fetch) = self.blobs.get(&object).and_then(|blob| blob.fetches.get(&piece)) else {
             return Source::None(Failure::Refused);
         };
-        let tired = self.now.since(fetch.progress) >= self.config.alone + fetch.patience;
+        let tired = self.now.since(fetch.progress) >= self.config.registry_fallback_after + fetch.patience;
         match self.lease_out(object, piece) {
             None => Source::Done,
             Some(_) if tired => Source::None(Failure::Refused),
@@ -60,9 +60,9 @@ impl Swarm {
     /// the group it waits for, if nobody else does.
     pub(super) fn lessee(&mut self, object: Object, piece: u32, leased: Mask) -> Option<(Peer, Mask)> {
         let waiting = self.blobs.get(&object)?.waiting.get(&piece)?;
-        let able = |inbound: &&Inbound| self.counter.serving.get(inbound).is_some_and(|serving| serving.can_read);
-        let inbound = *waiting.iter().find(able)?;
-        let serving = self.counter.serving.get_mut(&inbound)?;
+        let able = |incoming: &&IncomingId| self.counter.serving.get(incoming).is_some_and(|serving| serving.can_read);
+        let incoming = *waiting.iter().find(able)?;
+        let serving = self.counter.serving.get_mut(&incoming)?;
         let (from, group) = (serving.from, serving.group);
         let blob = self.blobs.get_mut(&object)?;
         let idle = |piece: &u32| blob.fetches.get(piece).is_some_and(|fetch| fetch.sources.is_empty());
@@ -71,11 +71,11 @@ impl Swarm {
         serving.held = serving.held.without(mask);
         for piece in mask.pieces(group) {
             if let Some(waiting) = blob.waiting.get_mut(&piece) {
-                waiting.retain(|other| *other != inbound);
+                waiting.retain(|other| *other != incoming);
             }
         }
-        self.out.push(Output::Answer { inbound, frame: Frame::Lease { mask } });
-        self.close_if_done(inbound);
+        self.out.push(Command::Answer { incoming, frame: Frame::Lease { mask } });
+        self.close_if_done(incoming);
         Some((from, mask))
     }
 
@@ -88,7 +88,7 @@ impl Swarm {
         mask.pieces(group).for_each(|piece| {
             coming.insert(piece);
         });
-        self.out.push(Output::Count(Event::Lease));
+        self.out.push(Command::Count(Incident::Lease));
     }
 
     /// The home told us to read a piece in its stead.
@@ -98,7 +98,7 @@ impl Swarm {
         }
         if self.is_free(object) {
             self.left_alone(object);
-            self.plan_leases(self.now + self.config.pending);
+            self.plan_leases(self.now + self.config.keepalive_interval);
         } else {
             // The home may not read it, which says nothing of others: they wait there to hear that we are at it.
             self.plan_leases(self.now);

@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::grid::{Object, Pieces};
-use super::message::MOST_OBJECTS;
-use super::port::{Failure, Output};
+use super::port::{Command, Failure};
+use super::protocol::MOST_OBJECTS;
 use super::time::Time;
 use super::trust::Records;
-use super::{Swarm, Timer};
+use super::{Scheduler, Timer};
 use crate::rules::Rule;
 
 /// What the operator wants forgotten.
 #[derive(Debug, Default)]
-pub(super) struct Tombs {
+pub(super) struct Tombstones {
     /// Until when.
     ends: BTreeMap<Object, Time>,
     /// When everybody is told again, and after how long a pause.
@@ -27,7 +27,7 @@ const AGAIN: Duration = Duration::from_secs(1);
 /// How often everybody is told at least what is to be forgotten.
 const REMIND: Duration = Duration::from_secs(3600);
 
-impl Tombs {
+impl Tombstones {
     /// Whether an object is to be forgotten.
     pub(super) fn has(&self, object: &Object, now: Time) -> bool {
         self.ends.get(object).is_some_and(|until| *until > now)
@@ -49,12 +49,12 @@ impl Tombs {
     }
 }
 
-impl Swarm {
+impl Scheduler {
     /// Tells everybody that an object is going, and lets it go a while later.
     pub(super) fn withdraw(&mut self, object: Object) {
         let now = self.now;
         let Some(blob) = self.blobs.get_mut(&object) else {
-            self.out.push(Output::Unlink { object });
+            self.out.push(Command::Unlink { object });
             return;
         };
         if blob.withdrawn.is_some() {
@@ -71,7 +71,7 @@ impl Swarm {
             self.tell_loss(object, piece);
         }
         self.plan_summary();
-        self.timer(now + self.config.withdrawn, Timer::Unlink(object));
+        self.timer(now + self.config.eviction_notice, Timer::Unlink(object));
     }
 
     pub(super) fn unlink(&mut self, object: Object) {
@@ -84,7 +84,7 @@ impl Swarm {
             self.plan_summary();
             return;
         }
-        if self.is_sending(&object) && self.now.since(since) < self.config.withdrawn * 6 {
+        if self.is_sending(&object) && self.now.since(since) < self.config.eviction_notice * 6 {
             self.timer(self.now + AGAIN, Timer::Unlink(object));
             return;
         }
@@ -94,7 +94,7 @@ impl Swarm {
             blob.sealed = false;
             blob.withdrawn = None;
         }
-        self.out.push(Output::Unlink { object });
+        self.out.push(Command::Unlink { object });
     }
 
     /// Forgets an object as the operator here wants, and tells everybody to.

@@ -1,10 +1,10 @@
 //! The decisions of the swarm: who asks whom for which piece, who sends whom on, whom to believe, when to give up.
 //!
-//! [`Swarm`] is one node's mind. It has no sockets, no disk and no clock: a driver tells it what happened
-//! ([`Input`]) and does what it says ([`Output`]); the daemon's driver has real ones, the simulator's has models of a
+//! [`Scheduler`] is one node's mind. It has no sockets, no disk and no clock: a driver tells it what happened
+//! ([`Event`]) and does what it says ([`Command`]); the daemon's driver has real ones, the simulator's has models of a
 //! thousand nodes. The same inputs and the same seed give the same outputs, always.
 //!
-//! A piece that a reader [wants](Input::Want) and that is not here is a *fetch*. It is asked from somebody who is *known* to
+//! A piece that a reader [wants](Event::Want) and that is not here is a *fetch*. It is asked from somebody who is *known* to
 //! have it (`known`), else from the *home* of its group (`members`), which sends it, refers the asker to others (`home`),
 //! or gets it from the registry. Others read that where the home tells them to (`lease`), and where they read alone (`sole`);
 //! one reads for all what a registry does not divide (`undivided`).
@@ -23,25 +23,24 @@
 //! * Nothing is kept, served or forwarded before its hash matched.
 #![forbid(unsafe_code)]
 
-mod ask;
 mod blob;
 pub mod config;
 mod grant;
 pub mod grid;
 mod heard;
 mod home;
-mod intake;
 mod introduced;
 mod known;
 mod lease;
 pub mod leave;
 mod line;
-pub mod members;
-pub mod message;
 pub mod port;
+pub mod protocol;
 mod public;
+mod rate;
 mod read;
 mod report;
+mod request;
 mod rules;
 mod serve;
 mod size;
@@ -51,6 +50,7 @@ mod standing;
 pub mod time;
 mod trust;
 mod undivided;
+pub mod view;
 mod waiting;
 mod want;
 mod watch;
@@ -62,29 +62,29 @@ use std::time::Duration;
 
 pub use config::Config;
 pub use grid::Object;
-pub use members::{Member, Peer, View, Zone};
-pub use port::{Input, Output};
+pub use port::{Command, Event};
 pub use time::Time;
+pub use view::{Member, Peer, View, Zone};
 
-use ask::Asked;
 use blob::{Blob, Fetch, Place, Via};
 use grant::Grants;
-use intake::Intake;
 use introduced::Introduced;
-use leave::Tombs;
-use line::Counter;
-use message::{Frame, Urgency};
-use port::{Exchange, Inbound, Order, Verdict, Want};
-use read::Register;
-use report::News;
-use sole::Solitude;
-use standing::Standings;
+use leave::Tombstones;
+use line::UploadQueue;
+use port::{IncomingId, Order, OutgoingId, ReaderId, Verdict};
+use protocol::{Frame, Urgency};
+use rate::DownloadRate;
+use read::RegistryReads;
+use report::HolderUpdates;
+use request::Asked;
+use sole::SoleReaderTracker;
+use standing::PeerHealth;
 use undivided::Undivided;
 use want::Wanted;
 
 /// What a node does, as a function of what happened to it.
 #[derive(Debug)]
-pub struct Swarm {
+pub struct Scheduler {
     me: Peer,
     config: Config,
     rng: fastrand::Rng,
@@ -100,34 +100,34 @@ pub struct Swarm {
     /// Rises with every view; none has been seen at zero.
     views: u64,
     blobs: BTreeMap<Object, Blob>,
-    wants: BTreeMap<Want, Wanted>,
-    asked: BTreeMap<Exchange, Asked>,
-    counter: Counter,
-    intake: Intake,
-    register: Register,
-    standings: Standings,
-    solitude: Solitude,
+    wants: BTreeMap<ReaderId, Wanted>,
+    asked: BTreeMap<OutgoingId, Asked>,
+    counter: UploadQueue,
+    rate: DownloadRate,
+    register: RegistryReads,
+    health: PeerHealth,
+    solitude: SoleReaderTracker,
     undivided: Undivided,
     grants: Grants,
-    news: News,
-    tombs: Tombs,
+    updates: HolderUpdates,
+    tombs: Tombstones,
     timers: BTreeSet<(Time, Timer)>,
     /// Objects whose fetches may have got something to do.
     dirty: BTreeSet<Object>,
     /// Objects whose fetches wait until this node asks for less.
     starved: BTreeSet<(std::cmp::Reverse<Urgency>, Object)>,
     next: u64,
-    out: Vec<Output>,
+    out: Vec<Command>,
 }
 
 /// What is to be looked at later. A timer that has become pointless rings and is not answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Timer {
-    Exchange(Exchange),
-    Inbound(Inbound),
+    OutgoingId(OutgoingId),
+    IncomingId(IncomingId),
     Fetch(Place),
     Source(Object),
-    News(Peer),
+    HolderUpdate(Peer),
     Leases,
     Summary,
     Moved,
@@ -143,11 +143,11 @@ const TIDY: Duration = Duration::from_secs(60);
 /// How long it takes to tell a new home what one has.
 const TOLD: Duration = Duration::from_millis(100);
 
-impl Swarm {
+impl Scheduler {
     /// Returns the mind of node `me`, which knows nobody yet. `generation` rises with every life of the cache; equal seeds
     /// make equal choices.
     pub fn new(me: Peer, generation: u64, config: Config, seed: u64, now: Time) -> Self {
-        let mut swarm = Self {
+        let mut scheduler = Self {
             me,
             rng: fastrand::Rng::with_seed(seed),
             now,
@@ -161,15 +161,15 @@ impl Swarm {
             blobs: BTreeMap::new(),
             wants: BTreeMap::new(),
             asked: BTreeMap::new(),
-            counter: Counter::new(),
-            intake: Intake::default(),
-            register: Register::default(),
-            standings: Standings::default(),
-            solitude: Solitude::default(),
+            counter: UploadQueue::new(),
+            rate: DownloadRate::default(),
+            register: RegistryReads::default(),
+            health: PeerHealth::default(),
+            solitude: SoleReaderTracker::default(),
             undivided: Undivided::default(),
             grants: Grants::default(),
-            news: News::default(),
-            tombs: Tombs::default(),
+            updates: HolderUpdates::default(),
+            tombs: Tombstones::default(),
             timers: BTreeSet::new(),
             dirty: BTreeSet::new(),
             starved: BTreeSet::new(),
@@ -177,11 +177,11 @@ impl Swarm {
             out: Vec::new(),
             config,
         };
-        swarm.timer(now + TIDY, Timer::Tidy);
-        swarm
+        scheduler.timer(now + TIDY, Timer::Tidy);
+        scheduler
     }
 
-    /// Returns when [`Input::Tick`] is due, if nothing else happens first.
+    /// Returns when [`Event::Tick`] is due, if nothing else happens first.
     pub fn wake(&self) -> Option<Time> {
         self.timers.first().map(|(at, _)| *at)
     }
@@ -192,48 +192,48 @@ impl Swarm {
     }
 
     /// Takes what happened, and returns what is to be done, in order.
-    pub fn step(&mut self, now: Time, input: Input) -> Vec<Output> {
+    pub fn step(&mut self, now: Time, event: Event) -> Vec<Command> {
         let due = self.wake().map_or(now, |due| due.max(self.now));
         self.now = self.now.max(now);
         self.overslept(now.since(due));
         self.ring();
-        match input {
-            Input::Tick => {}
-            Input::View(view) => self.see(view),
-            Input::Introduced { exchange, peer } => self.introduce(exchange, peer),
-            Input::Want { want, object, size, origin, pieces, urgency, order, reader } => {
+        match event {
+            Event::Tick => {}
+            Event::View(view) => self.see(view),
+            Event::Introduced { outgoing, peer } => self.introduce(outgoing, peer),
+            Event::Want { want, object, size, origin, pieces, urgency, order, reader } => {
                 let terms = want::Terms { origin, urgency, order, reader };
                 self.want(want, object, size, pieces, terms);
             }
-            Input::Unwant { want } => self.unwant(want),
-            Input::Checked { caller, object, origin, verdict } => {
+            Event::Unwant { want } => self.unwant(want),
+            Event::Checked { caller, object, origin, verdict } => {
                 if verdict == Verdict::Granted {
                     self.found_public(caller, object, &origin);
                 }
                 self.checked(caller, object, &origin, verdict);
             }
-            Input::Restored { object, size, pieces, sealed } => self.restored(object, size, pieces, sealed),
-            Input::Evict { object } => self.withdraw(object),
-            Input::Lost { object, piece } => self.lost(object, piece),
-            Input::Sized { object, size } => self.sized(object, size),
-            Input::Sealed { object } => self.sealed(object),
-            Input::Undivided { object } => self.keeps(object),
-            Input::Unsized { object } => self.unsized_by_registry(object),
-            Input::Wrong { object, pieces } => self.wrong(object, &pieces),
-            Input::Forget { object, lasts } => self.forget(object, lasts),
-            Input::Drain => self.drain(),
-            Input::Asked { from, inbound, ask } => self.asked_by(from, inbound, ask),
-            Input::Sent { inbound, piece } => self.sent(inbound, piece),
-            Input::Hung { inbound } => self.hung(inbound),
-            Input::Reported { from, report } => self.reported(from, report),
-            Input::Summarized { from, summary } => self.summarized(from, summary),
-            Input::Framed { exchange, frame } => self.framed(exchange, frame),
-            Input::Bytes { exchange, piece, got } => self.bytes(exchange, piece, got),
-            Input::Arrived { exchange, piece, sum, vouch } => self.arrived(exchange, piece, sum, vouch),
-            Input::Ended { exchange, end } => self.ended(exchange, end),
-            Input::ReadBytes { reading, piece, got } => self.read_bytes(reading, piece, got),
-            Input::ReadPiece { reading, piece, sum } => self.read_piece(reading, piece, sum),
-            Input::ReadEnded { reading, end } => self.read_ended(reading, end),
+            Event::Restored { object, size, pieces, sealed } => self.restored(object, size, pieces, sealed),
+            Event::Evict { object } => self.withdraw(object),
+            Event::Lost { object, piece } => self.lost(object, piece),
+            Event::Sized { object, size } => self.sized(object, size),
+            Event::Verified { object } => self.sealed(object),
+            Event::RangesIgnored { object } => self.keeps(object),
+            Event::SizeUnknown { object } => self.unsized_by_registry(object),
+            Event::Corrupt { object, pieces } => self.wrong(object, &pieces),
+            Event::Forget { object, lasts } => self.forget(object, lasts),
+            Event::Drain => self.drain(),
+            Event::Requested { from, incoming, request } => self.asked_by(from, incoming, request),
+            Event::Sent { incoming, piece } => self.sent(incoming, piece),
+            Event::Disconnected { incoming } => self.hung(incoming),
+            Event::Reported { from, report } => self.reported(from, report),
+            Event::Summarized { from, summary } => self.summarized(from, summary),
+            Event::Framed { outgoing, frame } => self.framed(outgoing, frame),
+            Event::Bytes { outgoing, piece, got } => self.bytes(outgoing, piece, got),
+            Event::Arrived { outgoing, piece, sum, attestation } => self.arrived(outgoing, piece, sum, attestation),
+            Event::Ended { outgoing, end } => self.ended(outgoing, end),
+            Event::ReadBytes { reading, piece, got } => self.read_bytes(reading, piece, got),
+            Event::ReadPiece { reading, piece, sum } => self.read_piece(reading, piece, sum),
+            Event::ReadEnded { reading, end } => self.read_ended(reading, end),
         }
         self.settle();
         std::mem::take(&mut self.out)
@@ -269,16 +269,16 @@ impl Swarm {
     /// Lets ring what is due, each once: what is set anew for a moment that is over rings with the next step, so that a mistake
     /// costs a busy clock and not the lock around us.
     fn ring(&mut self) {
-        let later = self.timers.split_off(&(self.now + Duration::from_micros(1), Timer::Exchange(Exchange(0))));
+        let later = self.timers.split_off(&(self.now + Duration::from_micros(1), Timer::OutgoingId(OutgoingId(0))));
         for (_, timer) in std::mem::replace(&mut self.timers, later) {
             match timer {
-                Timer::Exchange(exchange) => self.watch_exchange(exchange),
-                Timer::Inbound(inbound) => self.watch_inbound(inbound),
+                Timer::OutgoingId(outgoing) => self.watch_exchange(outgoing),
+                Timer::IncomingId(incoming) => self.watch_inbound(incoming),
                 Timer::Fetch(place) => self.watch_fetch(place),
                 Timer::Source(object) => {
                     self.dirty.insert(object);
                 }
-                Timer::News(home) => self.send_news(home),
+                Timer::HolderUpdate(home) => self.send_news(home),
                 Timer::Leases => self.renew_leases(),
                 Timer::Summary => self.summarize(),
                 Timer::Moved => self.tell_new_homes(),
@@ -300,7 +300,7 @@ impl Swarm {
         // Who is a member again was cut off from us: whatever silence made it dead is over.
         let mut new = view.members().iter().filter(|member| self.view.member(&member.peer).is_none()).peekable();
         let anybody = new.peek().is_some();
-        new.for_each(|member| self.standings.back(&member.peer));
+        new.for_each(|member| self.health.back(&member.peer));
         if anybody {
             self.remind_within(self.config.summary);
         }
@@ -324,8 +324,8 @@ impl Swarm {
     }
 
     /// Somebody names a member that our view may not have yet.
-    fn introduce(&mut self, exchange: Exchange, peer: Peer) {
-        let Some(by) = self.asked.get(&exchange).map(|asked| asked.to) else { return };
+    fn introduce(&mut self, outgoing: OutgoingId, peer: Peer) {
+        let Some(by) = self.asked.get(&outgoing).map(|asked| asked.to) else { return };
         if peer != self.me && self.view.member(&peer).is_none() {
             self.introduced.note(peer, by, self.now);
         }
@@ -339,8 +339,8 @@ impl Swarm {
 
     /// Begins to fetch a piece, or makes its fetch more urgent. None if it is there.
     fn begin(&mut self, object: Object, piece: u32, urgency: Urgency, order: Order) -> Option<&mut Fetch> {
-        let (now, alone) = (self.now, self.config.alone);
-        let patience = self.config.alone_spread.mul_f64(self.rng.f64());
+        let (now, alone) = (self.now, self.config.registry_fallback_after);
+        let patience = self.config.registry_fallback_jitter.mul_f64(self.rng.f64());
         self.hurry(object, piece, urgency);
         let blob = self.blobs.get_mut(&object)?;
         if blob.have.has(piece) {
@@ -354,8 +354,8 @@ impl Swarm {
     }
 
     /// A piece is here, and good.
-    fn gain(&mut self, from: Option<Exchange>, object: Object, piece: u32) {
-        self.out.push(Output::Keep { from, object, piece });
+    fn gain(&mut self, from: Option<OutgoingId>, object: Object, piece: u32) {
+        self.out.push(Command::Keep { from, object, piece });
         // A read of the registry that would have told may end with this.
         self.ask_at_last(object);
         let Some(blob) = self.blobs.get_mut(&object) else { return };
@@ -363,7 +363,7 @@ impl Swarm {
         blob.have.insert(piece);
         let fetch = blob.end_fetch(piece);
         if blob.pieces() == Some(blob.have.len()) && !blob.sealed {
-            self.out.push(Output::Whole { object });
+            self.out.push(Command::Verify { object });
         }
         self.dirty.insert(object);
         for via in fetch.into_iter().flat_map(|fetch| fetch.sources) {
@@ -379,7 +379,7 @@ impl Swarm {
     /// One piece is not needed from a source any more; one that has nothing else to do is left.
     fn let_go(&mut self, via: Via, object: Object, piece: u32) {
         match via {
-            Via::Ask(exchange) => self.drop_from_ask(exchange, piece),
+            Via::PieceRequest(outgoing) => self.drop_from_ask(outgoing, piece),
             Via::Read(reading) => self.drop_from_read(reading, object, piece),
         }
     }
@@ -388,9 +388,9 @@ impl Swarm {
         let view = self.view.clone();
         let member = |peer: &Peer| view.member(peer).is_some();
         self.introduced.tidy(self.now, member);
-        self.standings.tidy(self.now, member);
+        self.health.tidy(self.now, member);
         self.tombs.tidy(self.now);
-        self.news.tidy(member);
+        self.updates.tidy(member);
         let mut listed = BTreeMap::new();
         for blob in self.blobs.values_mut() {
             blob.ledgers.retain(|_, ledger| {
@@ -398,7 +398,7 @@ impl Swarm {
                 !ledger.is_empty()
             });
         }
-        self.news.count(listed);
+        self.updates.count(listed);
         self.blobs.retain(|_, blob| !blob.is_idle());
         self.timer(self.now + TIDY, Timer::Tidy);
     }
@@ -409,32 +409,32 @@ impl Swarm {
 
     /// Whether a member may be asked now.
     fn usable(&self, peer: &Peer) -> bool {
-        *peer != self.me && self.standings.usable(peer, self.now)
+        *peer != self.me && self.health.usable(peer, self.now)
     }
 
     /// Notes that a peer refused or was silent.
     fn bury(&mut self, peer: Peer) {
-        self.standings.dead(peer, self.now + self.config.dead);
+        self.health.dead(peer, self.now + self.config.peer_retry_after);
         for nobody in self.introduced.missed(&peer, self.now) {
             self.forget_claims(&nobody);
             // Whoever else was asked and does not exist will be silent as well.
             let in_vain = self.asked.iter().filter(|(_, asked)| asked.to == nobody && nobody != peer);
-            let in_vain: Vec<Exchange> = in_vain.map(|(exchange, _)| *exchange).collect();
-            for exchange in in_vain {
-                self.leave(exchange, blob::Vain { until: self.now + ask::RETRY, skip: true });
+            let in_vain: Vec<OutgoingId> = in_vain.map(|(outgoing, _)| *outgoing).collect();
+            for outgoing in in_vain {
+                self.leave(outgoing, blob::Backoff { until: self.now + request::RETRY, skip: true });
             }
         }
     }
 
     /// Notes that a peer promised for too long, or hardly sent: what it says does not help it any more, only what it gives.
     fn despair(&mut self, peer: Peer) {
-        self.standings.useless(peer, self.now + self.config.deadline * 2);
+        self.health.useless(peer, self.now + self.config.deadline * 2);
         let stuck =
-            |asked: &Asked| asked.to == peer && asked.flowing.is_none() && self.now.since(asked.at) >= ask::STUCK;
-        let others: Vec<Exchange> =
-            self.asked.iter().filter(|(_, asked)| stuck(asked)).map(|(exchange, _)| *exchange).collect();
-        for exchange in others {
-            self.leave(exchange, blob::Vain { until: self.now + ask::RETRY, skip: true });
+            |asked: &Asked| asked.to == peer && asked.flowing.is_none() && self.now.since(asked.at) >= request::STUCK;
+        let others: Vec<OutgoingId> =
+            self.asked.iter().filter(|(_, asked)| stuck(asked)).map(|(outgoing, _)| *outgoing).collect();
+        for outgoing in others {
+            self.leave(outgoing, blob::Backoff { until: self.now + request::RETRY, skip: true });
         }
     }
 
@@ -457,12 +457,12 @@ impl Swarm {
     }
 
     /// Puts a peer in quarantine, on our own evidence.
-    fn quarantine(&mut self, peer: Peer, blame: port::Blame, object: Object, piece: u32) {
-        if peer != self.me && self.standings.quarantine(peer, self.now, self.now + self.config.quarantine) {
-            self.out.push(Output::Quarantine { peer, blame, object, piece });
+    fn quarantine(&mut self, peer: Peer, misbehavior: port::Misbehavior, object: Object, piece: u32) {
+        if peer != self.me && self.health.quarantine(peer, self.now, self.now + self.config.quarantine) {
+            self.out.push(Command::Quarantine { peer, misbehavior, object, piece });
         }
         self.forget_claims(&peer);
-        if blame != port::Blame::Bytes {
+        if misbehavior != port::Misbehavior::Bytes {
             self.discard_vouched(peer);
         }
     }

@@ -6,20 +6,20 @@ use std::time::Duration;
 
 use super::config::Config;
 use super::grid::{Mask, Object};
-use super::members::Peer;
-use super::message::{Frame, HaveMap, MOST_HOLDERS, Manner, Other, Urgency};
-use super::port::{Inbound, Output};
-use super::serve::Serving;
+use super::port::{Command, IncomingId};
+use super::protocol::{Frame, HaveMap, MOST_HOLDERS, Other, RequestMode, Urgency};
+use super::serve::IncomingRequest;
 use super::time::Time;
-use super::{Swarm, Timer};
+use super::view::Peer;
+use super::{Scheduler, Timer};
 
 /// Everybody who is being answered.
 #[derive(Debug)]
-pub(super) struct Counter {
-    pub(super) serving: BTreeMap<Inbound, Serving>,
+pub(super) struct UploadQueue {
+    pub(super) serving: BTreeMap<IncomingId, IncomingRequest>,
     pub(super) per_peer: BTreeMap<Peer, u32>,
-    pub(super) line: BTreeSet<(Reverse<Urgency>, u64, Inbound, u32)>,
-    pub(super) sending: BTreeMap<Inbound, Time>,
+    pub(super) line: BTreeSet<(Reverse<Urgency>, u64, IncomingId, u32)>,
+    pub(super) sending: BTreeMap<IncomingId, Time>,
     /// Those of `sending` that are not slow yet, the oldest first.
     pub(super) quick: VecDeque<Upload>,
     /// Pieces that were sent.
@@ -46,12 +46,12 @@ const PACE: Duration = Duration::from_micros(8500);
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Upload {
     begun: Time,
-    inbound: Inbound,
+    incoming: IncomingId,
     /// Pieces that had been sent by then.
     done: u64,
 }
 
-impl Counter {
+impl UploadQueue {
     pub(super) fn new() -> Self {
         Self {
             serving: BTreeMap::new(),
@@ -78,7 +78,7 @@ impl Counter {
     pub(super) fn backlog(&self) -> u8 {
         let mut each = BTreeMap::<Peer, usize>::new();
         if self.line.len() > MOST_OF_ONE {
-            for serving in self.line.iter().filter_map(|(_, _, inbound, _)| self.serving.get(inbound)) {
+            for serving in self.line.iter().filter_map(|(_, _, incoming, _)| self.serving.get(incoming)) {
                 *each.entry(serving.from).or_default() += 1;
             }
         }
@@ -87,10 +87,10 @@ impl Counter {
     }
 
     /// Whether one who is next in line may be sent a piece beside what is being sent: neither a piece nor a member takes all.
-    pub(super) fn may_send(&self, inbound: Inbound, piece: u32, config: &Config) -> bool {
-        let Some(next) = self.serving.get(&inbound) else { return true };
+    pub(super) fn may_send(&self, incoming: IncomingId, piece: u32, config: &Config) -> bool {
+        let Some(next) = self.serving.get(&incoming) else { return true };
         let (mut same, mut to_it) = (0, 0);
-        for other in self.sending.keys().filter_map(|inbound| self.serving.get(inbound)) {
+        for other in self.sending.keys().filter_map(|incoming| self.serving.get(incoming)) {
             same += usize::from(other.object == next.object && other.sending == Some(piece));
             to_it += usize::from(other.from == next.from);
         }
@@ -105,21 +105,21 @@ impl Counter {
     }
 }
 
-impl Swarm {
-    pub(super) fn queue(&mut self, inbound: Inbound, piece: u32) {
-        let Some(serving) = self.counter.serving.get_mut(&inbound) else { return };
+impl Scheduler {
+    pub(super) fn queue(&mut self, incoming: IncomingId, piece: u32) {
+        let Some(serving) = self.counter.serving.get_mut(&incoming) else { return };
         serving.queued = serving.queued.or(Mask::of(piece));
         serving.held = serving.held.without(Mask::of(piece));
         let last = self.counter.last_turn.entry(serving.from).or_default();
         *last = self.counter.turn.max(*last) + 1;
-        self.counter.line.insert((Reverse(serving.urgency), *last, inbound, piece));
+        self.counter.line.insert((Reverse(serving.urgency), *last, incoming, piece));
     }
 
     /// Begins to send, as far as the line allows.
     pub(super) fn upload(&mut self) {
         let now = self.now;
         while let Some(first) = self.counter.quick.front().copied() {
-            let over = self.counter.sending.get(&first.inbound) != Some(&first.begun);
+            let over = self.counter.sending.get(&first.incoming) != Some(&first.begun);
             let old = now.since(first.begun) >= self.config.slow_upload;
             // Others got through meanwhile: it is the receiver that is slow. Else it may be our own line, and more uploads would
             // only make each of them slower, until all look silent.
@@ -130,14 +130,14 @@ impl Swarm {
             self.counter.quick.pop_front();
         }
         while self.counter.quick.len() < self.config.uploads && self.counter.sending.len() < self.config.most_uploads {
-            let free = |(_, _, inbound, piece): &&(Reverse<Urgency>, u64, Inbound, u32)| {
-                !self.counter.sending.contains_key(inbound) && self.counter.may_send(*inbound, *piece, &self.config)
+            let free = |(_, _, incoming, piece): &&(Reverse<Urgency>, u64, IncomingId, u32)| {
+                !self.counter.sending.contains_key(incoming) && self.counter.may_send(*incoming, *piece, &self.config)
             };
             let Some(next) = self.counter.line.iter().find(free).copied() else { return };
             self.counter.line.remove(&next);
-            let (_, turn, inbound, piece) = next;
+            let (_, turn, incoming, piece) = next;
             self.counter.turn = self.counter.turn.max(turn);
-            self.send(inbound, piece);
+            self.send(incoming, piece);
         }
         if !self.counter.line.is_empty()
             && let Some(first) = self.counter.quick.front()
@@ -149,25 +149,25 @@ impl Swarm {
         }
     }
 
-    pub(super) fn send(&mut self, inbound: Inbound, piece: u32) {
+    pub(super) fn send(&mut self, incoming: IncomingId, piece: u32) {
         let now = self.now;
-        let Some(serving) = self.counter.serving.get_mut(&inbound) else { return };
+        let Some(serving) = self.counter.serving.get_mut(&incoming) else { return };
         let (object, offset) = (serving.object, serving.offset);
         let here = self.blobs.get(&object).is_some_and(|blob| blob.have.has(piece));
         if !here && !self.register.flowing(object, piece) {
             // It was lost while the asker stood in line.
             serving.queued = serving.queued.without(Mask::of(piece));
-            self.out.push(Output::Answer { inbound, frame: Frame::Gone { mask: Mask::of(piece) } });
-            self.close_if_done(inbound);
+            self.out.push(Command::Answer { incoming, frame: Frame::Gone { mask: Mask::of(piece) } });
+            self.close_if_done(incoming);
             return;
         }
         serving.sending = Some(piece);
-        self.counter.sending.insert(inbound, now);
+        self.counter.sending.insert(incoming, now);
         let done = self.counter.done;
-        self.counter.quick.push_back(Upload { begun: now, inbound, done });
-        self.tell_public(inbound);
+        self.counter.quick.push_back(Upload { begun: now, incoming, done });
+        self.tell_public(incoming);
         let map = Frame::Map(self.have_map(object));
-        self.out.push(Output::Send { inbound, object, piece, offset, map });
+        self.out.push(Command::Send { incoming, object, piece, offset, map });
     }
 
     pub(super) fn have_map(&mut self, object: Object) -> HaveMap {
@@ -182,8 +182,7 @@ impl Swarm {
         let (now, pace) = (self.now, self.counter.pace());
         let known =
             blob.known.iter().filter(|(peer, other)| !other.have.is_empty() && self.usable(peer) && self.is_met(peer));
-        let mut known: Vec<_> =
-            known.map(|(peer, other)| (self.standings.load(peer, pace, now), peer, other)).collect();
+        let mut known: Vec<_> = known.map(|(peer, other)| (self.health.load(peer, pace, now), peer, other)).collect();
         let turn = skip % known.len().max(1);
         known.rotate_left(turn);
         known.sort_by_key(|(load, ..)| *load);
@@ -196,9 +195,9 @@ impl Swarm {
         HaveMap { have: blob.have.clone(), coming, backlog, others, size: self.size_to_tell(object) }
     }
 
-    pub(super) fn sent(&mut self, inbound: Inbound, piece: u32) {
+    pub(super) fn sent(&mut self, incoming: IncomingId, piece: u32) {
         let now = self.now;
-        let Some(serving) = self.counter.serving.get_mut(&inbound) else { return };
+        let Some(serving) = self.counter.serving.get_mut(&incoming) else { return };
         if serving.sending != Some(piece) {
             return;
         }
@@ -206,8 +205,8 @@ impl Swarm {
         serving.queued = serving.queued.without(Mask::of(piece));
         serving.since = now;
         let (object, from, group, home) =
-            (serving.object, serving.from, serving.group, serving.manner != Manner::Holder);
-        if let Some(begun) = self.counter.sending.remove(&inbound) {
+            (serving.object, serving.from, serving.group, serving.mode != RequestMode::Holder);
+        if let Some(begun) = self.counter.sending.remove(&incoming) {
             self.counter.sent(begun, now);
         }
         if let Some(blob) = self.blobs.get_mut(&object) {
@@ -218,32 +217,32 @@ impl Swarm {
                 neighbour.have.insert(piece);
             }
         }
-        self.close_if_done(inbound);
+        self.close_if_done(incoming);
     }
 
     /// A piece that was flowing from the registry broke off: whoever was being sent it is told by a broken connection, and whoever
     /// stood in line for it waits again.
     pub(super) fn abort(&mut self, object: Object, piece: u32) {
-        let of = |serving: &Serving| serving.object == object && serving.sending == Some(piece);
+        let of = |serving: &IncomingRequest| serving.object == object && serving.sending == Some(piece);
         let serving = self.counter.serving.iter().filter(|(_, serving)| of(serving));
-        let broken: Vec<Inbound> = serving.map(|(inbound, _)| *inbound).collect();
-        for inbound in broken {
-            self.out.push(Output::Abort { inbound });
-            self.remove(inbound);
+        let broken: Vec<IncomingId> = serving.map(|(incoming, _)| *incoming).collect();
+        for incoming in broken {
+            self.out.push(Command::Abort { incoming });
+            self.remove(incoming);
         }
-        for inbound in self.leave_line(object, piece) {
-            self.hold(inbound, piece);
+        for incoming in self.leave_line(object, piece) {
+            self.hold(incoming, piece);
         }
     }
 
     /// Takes those out of the line who stand there for a piece, and returns them.
-    pub(super) fn leave_line(&mut self, object: Object, piece: u32) -> Vec<Inbound> {
+    pub(super) fn leave_line(&mut self, object: Object, piece: u32) -> Vec<IncomingId> {
         let mut left = Vec::new();
-        self.counter.line.retain(|(_, _, inbound, other)| {
-            let serving = self.counter.serving.get_mut(inbound).filter(|serving| serving.object == object);
+        self.counter.line.retain(|(_, _, incoming, other)| {
+            let serving = self.counter.serving.get_mut(incoming).filter(|serving| serving.object == object);
             let Some(serving) = serving.filter(|_| *other == piece) else { return true };
             serving.queued = serving.queued.without(Mask::of(piece));
-            left.push(*inbound);
+            left.push(*incoming);
             false
         });
         left

@@ -1,7 +1,7 @@
-//! What a driver tells the [`Swarm`](super::Swarm), and what it has to do for it.
+//! What a driver tells the [`Scheduler`](super::Scheduler), and what it has to do for it.
 //!
-//! The driver has sockets, disks and a clock, and no opinion. It calls [`Swarm::step`](super::Swarm::step) with each thing
-//! that happened, does every [`Output`] in order, and sends [`Input::Tick`] when [`Swarm::wake`](super::Swarm::wake) says so.
+//! The driver has sockets, disks and a clock, and no opinion. It calls [`Scheduler::step`](super::Scheduler::step) with each thing
+//! that happened, does every [`Command`] in order, and sends [`Event::Tick`] when [`Scheduler::wake`](super::Scheduler::wake) says so.
 //! It may do outputs late (that is what a busy machine looks like), but it drops none, and it never invents an input.
 //!
 //! ```text
@@ -10,29 +10,29 @@
 //!   members, news ──▶ └───────┘ ──Read──▶ registry ──ReadBytes, ReadPiece, ReadEnded──▶ back in
 //! ```
 
-mod input;
-mod output;
+mod command;
+mod event;
 
 use std::time::Duration;
 
-pub use input::Input;
-pub use output::Output;
+pub use command::Command;
+pub use event::Event;
 
 /// A request of ours to a peer, numbered by the swarm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Exchange(pub u64);
+pub struct OutgoingId(pub u64);
 
 /// A peer's request to us, numbered by the driver; never twice the same.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Inbound(pub u64);
+pub struct IncomingId(pub u64);
 
 /// A request of ours to a registry, numbered by the swarm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Reading(pub u64);
+pub struct RegistryReadId(pub u64);
 
 /// Something that a local reader wants, numbered by the driver; never twice the same.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Want(pub u64);
+pub struct ReaderId(pub u64);
 
 /// Stands for the token of a local caller: a keyed hash, so that no token is in here. None is a caller without one.
 pub type Caller = Option<[u8; 32]>;
@@ -97,11 +97,11 @@ pub enum ReadEnd {
     /// 401, 403 or 404 for this credential.
     Denied,
     /// 429 or 503; how long it wants to be left alone (a second where it does not say).
-    Later(Duration),
+    RateLimited(Duration),
     /// It would send all of the object instead of a part, which was not to be taken.
-    Undivided,
+    RangesIgnored,
     /// An answer that makes no sense for this object: another size, nothing at this range, something that is no blob.
-    Odd,
+    Invalid,
     /// Anything else: no connection, silence, 5xx, a body that ends early.
     Failed,
 }
@@ -119,13 +119,13 @@ pub enum Verdict {
 
 /// Why somebody is in quarantine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Blame {
+pub enum Misbehavior {
     /// It sent bytes that are not what it said.
     Bytes,
     /// It signed a hash that is not that of the registry's bytes.
-    Vouch,
+    FalseAttestation,
     /// It signed two hashes for one piece.
-    TwoVouches,
+    ConflictingAttestations,
     /// It said that an object has another size than it has.
     Size,
 }
@@ -147,13 +147,13 @@ pub enum Failure {
 
 /// Things worth counting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Event {
+pub enum Incident {
     /// A second source was asked because the first was slow.
     Hedge,
     /// A source was left because it was silent.
     Silent,
     /// We went to the registry although we are not the home.
-    Alone,
+    RegistryFallback,
     /// We sent somebody on.
     Referral,
     /// We read for others what they cannot read, or let them read it.

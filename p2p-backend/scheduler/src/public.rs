@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use super::config::Trust;
 use super::grid::Object;
-use super::message::{Frame, Manner, Origin};
-use super::port::{Caller, Exchange, Inbound, Output, Verdict};
+use super::port::{Caller, Command, IncomingId, OutgoingId, Verdict};
+use super::protocol::{Frame, Origin, RequestMode};
 use super::size::Told;
 use super::time::Time;
-use super::{Swarm, Timer};
+use super::{Scheduler, Timer};
 
 /// A reader waits no longer for a member's word, however patient this node is with members.
 const UNSAID: Duration = Duration::from_secs(1);
@@ -24,7 +24,7 @@ pub(super) struct Public {
     until: Time,
 }
 
-impl Swarm {
+impl Scheduler {
     /// The registry gave us an object without a credential that only we have.
     pub(super) fn found_public(&mut self, caller: Caller, object: Object, origin: &Origin) {
         let until = self.now + self.config.public;
@@ -43,29 +43,29 @@ impl Swarm {
     }
 
     /// Tells an asker who waits for it that anybody may have the object, if we found that out ourselves.
-    pub(super) fn tell_public(&mut self, inbound: Inbound) {
-        let Some(serving) = self.counter.serving.get_mut(&inbound) else { return };
+    pub(super) fn tell_public(&mut self, incoming: IncomingId) {
+        let Some(serving) = self.counter.serving.get_mut(&incoming) else { return };
         let Some(blob) = self.blobs.get(&serving.object) else { return };
         let (Some(size), Some(public), None) = (blob.size, &blob.public, blob.told) else { return };
-        if serving.unsure.as_ref() == Some(&public.origin) && public.until > self.now {
+        if serving.unauthorized.as_ref() == Some(&public.origin) && public.until > self.now {
             let lasts = u32::try_from(public.until.since(self.now).as_secs()).unwrap_or(u32::MAX);
-            serving.unsure = None;
-            self.out.push(Output::Answer { inbound, frame: Frame::Public { size, lasts } });
+            serving.unauthorized = None;
+            self.out.push(Command::Answer { incoming, frame: Frame::Public { size, lasts } });
         }
     }
 
     /// Returns where somebody here waits to be let in to an object, if a member's word would do.
-    pub(super) fn unsure(&self, object: Object, origin: &Origin, manner: Manner) -> Option<Origin> {
-        let counts = self.config.trust == Trust::Members && manner != Manner::Spare;
+    pub(super) fn unauthorized(&self, object: Object, origin: &Origin, mode: RequestMode) -> Option<Origin> {
+        let counts = self.config.trust == Trust::Members && mode != RequestMode::CachedOnly;
         (counts && self.grants.waits(object, origin)).then(|| origin.clone())
     }
 
     /// A member says that anybody may have an object of this size.
-    pub(super) fn told_public(&mut self, exchange: Exchange, size: u64, lasts: Duration) {
-        let Some(asked) = self.asked.get_mut(&exchange) else { return };
+    pub(super) fn told_public(&mut self, outgoing: OutgoingId, size: u64, lasts: Duration) {
+        let Some(asked) = self.asked.get_mut(&outgoing) else { return };
         let (object, by) = (asked.object, asked.to);
         // What was not asked for is no answer.
-        let Some(origin) = asked.unsure.take() else { return };
+        let Some(origin) = asked.unauthorized.take() else { return };
         let Some(blob) = self.blobs.get_mut(&object) else { return };
         match blob.known_size() {
             // Two say different things, and only the registry knows who is right.
@@ -82,7 +82,7 @@ impl Swarm {
         self.grants.public(&origin, self.now + public, self.now);
         let terms = (self.config.grant, public, self.config.grace);
         let (waiting, _) = self.grants.checked(None, object, &origin, Verdict::Granted, self.now, terms);
-        self.out.extend(waiting.into_iter().map(|want| Output::Grant { want }));
+        self.out.extend(waiting.into_iter().map(|want| Command::Grant { want }));
     }
 
     /// Whether a question to the registry can wait: a member is asked for pieces anyway, and will probably say it.
@@ -90,7 +90,7 @@ impl Swarm {
         let waits =
             asks && self.config.trust == Trust::Members && self.grants.put_off(caller, object, origin, self.now);
         if waits {
-            self.timer(self.now + self.config.silence.min(UNSAID), Timer::Unsaid(object));
+            self.timer(self.now + self.config.peer_timeout.min(UNSAID), Timer::Unsaid(object));
         }
         waits
     }
@@ -98,7 +98,7 @@ impl Swarm {
     /// Nobody said whether anybody may have an object: the registry is asked at last.
     pub(super) fn ask_at_last(&mut self, object: Object) {
         for (caller, origin) in self.grants.overdue(object) {
-            self.out.push(Output::Check { caller, object, origin });
+            self.out.push(Command::Check { caller, object, origin });
         }
     }
 

@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
-use super::Swarm;
+use super::Scheduler;
 use super::blob::{Blob, Via};
 use super::grid::{GROUP, Object, PIECE, group_of};
 use super::lease::below_lessee;
-use super::members::Peer;
-use super::message::{Origin, Sum, Urgency};
-use super::port::{Credential, Failure, Output, ReadEnd, Reading, Verdict};
+use super::port::{Command, Credential, Failure, ReadEnd, RegistryReadId, Verdict};
+use super::protocol::{Origin, Sum, Urgency};
 use super::time::Time;
+use super::view::Peer;
 use crate::rules::Rule;
 
 /// A request to a registry.
@@ -32,8 +32,8 @@ struct Run {
 
 /// All requests to registries.
 #[derive(Debug, Default)]
-pub(super) struct Register {
-    runs: BTreeMap<Reading, Run>,
+pub(super) struct RegistryReads {
+    runs: BTreeMap<RegistryReadId, Run>,
     /// Until when a registry wants to be left alone.
     rests: BTreeMap<String, Time>,
     /// The same, as homes say.
@@ -80,7 +80,7 @@ pub(super) fn registry(origin: &Origin) -> &str {
     origin.split('/').next().unwrap_or_default()
 }
 
-impl Register {
+impl RegistryReads {
     /// Returns how many requests are out for readers here that are as urgent or more.
     pub(super) fn for_readers(&self, urgency: Urgency) -> usize {
         self.runs.values().filter(|run| run.own && run.urgency >= urgency).count()
@@ -161,7 +161,7 @@ impl Register {
     }
 
     /// Whether the bytes of a piece are coming on a request.
-    pub(super) fn flows(&self, reading: Reading, piece: u32) -> bool {
+    pub(super) fn flows(&self, reading: RegistryReadId, piece: u32) -> bool {
         self.runs.get(&reading).is_some_and(|run| run.flowing == Some(piece))
     }
 
@@ -171,7 +171,7 @@ impl Register {
     }
 }
 
-impl Swarm {
+impl Scheduler {
     /// Reads a piece, and those behind it in its group that need the same.
     pub(super) fn read(&mut self, object: Object, piece: u32, origin: Origin, credential: Credential) {
         let Some(blob) = self.blobs.get(&object) else { return };
@@ -180,7 +180,10 @@ impl Swarm {
             let fetch = blob.fetches.get(&other)?;
             // With spares out, the neighbours have a source already, but need the registry, too.
             let needs = blob.is_todo(other)
-                || fetch.sources.iter().all(|via| matches!(via, Via::Ask(exchange) if self.is_beside(*exchange)));
+                || fetch
+                    .sources
+                    .iter()
+                    .all(|via| matches!(via, Via::PieceRequest(outgoing) if self.is_beside(*outgoing)));
             (needs
                 && fetch.got == 0
                 && fetch.no_peer == first.no_peer
@@ -199,9 +202,9 @@ impl Swarm {
         let sure = self.grants.fresh(caller, object, &origin, self.now) || (leased && caller.is_some());
         let depth = if sure { 0 } else { below_lessee(leased) };
         // What a member is getting already is taken a second time only where that does not help for long.
-        let late = first.begun.is_some_and(|begun| self.now.since(begun) >= self.config.alone);
+        let late = first.begun.is_some_and(|begun| self.now.since(begun) >= self.config.registry_fallback_after);
         let all = self.is_keeper(object) || (self.is_undivided(object) && (late || !self.is_held(object)));
-        let reading = Reading(self.number());
+        let reading = RegistryReadId(self.number());
         let run =
             Run { object, origin: origin.clone(), pieces: piece..end, credential, urgency, begun, own, flowing: None };
         self.register.runs.insert(reading, run);
@@ -216,7 +219,7 @@ impl Swarm {
                 }
             }
         }
-        self.out.push(Output::Read { reading, object, size, origin, pieces: piece..end, offset, credential, all });
+        self.out.push(Command::Read { reading, object, size, origin, pieces: piece..end, offset, credential, all });
     }
 
     /// Returns how many homes may have something of an object to prefetch.
@@ -227,7 +230,7 @@ impl Swarm {
     }
 
     /// A piece came from elsewhere, or is not wanted any more.
-    pub(super) fn drop_from_read(&mut self, reading: Reading, object: Object, piece: u32) {
+    pub(super) fn drop_from_read(&mut self, reading: RegistryReadId, object: Object, piece: u32) {
         if let Some(blob) = self.blobs.get_mut(&object) {
             blob.unassign(piece, Via::Read(reading));
         }
@@ -240,11 +243,11 @@ impl Swarm {
         });
         if !left {
             self.register.runs.remove(&reading);
-            self.out.push(Output::StopRead { reading });
+            self.out.push(Command::StopRead { reading });
         }
     }
 
-    pub(super) fn read_bytes(&mut self, reading: Reading, piece: u32, got: u32) {
+    pub(super) fn read_bytes(&mut self, reading: RegistryReadId, piece: u32, got: u32) {
         let now = self.now;
         let Some(run) = self.register.runs.get_mut(&reading) else { return };
         if !run.pieces.contains(&piece) {
@@ -271,7 +274,7 @@ impl Swarm {
         self.serve_waiting(object, piece);
     }
 
-    pub(super) fn read_piece(&mut self, reading: Reading, piece: u32, sum: Sum) {
+    pub(super) fn read_piece(&mut self, reading: RegistryReadId, piece: u32, sum: Sum) {
         let me = self.me;
         let Some(run) = self.register.runs.get_mut(&reading) else { return };
         if !run.pieces.contains(&piece) {
@@ -287,12 +290,12 @@ impl Swarm {
         let finding = blob.records.read(piece, me, sum);
         blob.unassign(piece, Via::Read(reading));
         self.judge(object, piece, &finding);
-        self.intake.took(self.now);
+        self.rate.took(self.now);
         self.gain(None, object, piece);
         self.tell(object, piece);
     }
 
-    pub(super) fn read_ended(&mut self, reading: Reading, end: ReadEnd) {
+    pub(super) fn read_ended(&mut self, reading: RegistryReadId, end: ReadEnd) {
         let Some(run) = self.register.runs.remove(&reading) else { return };
         let object = run.object;
         if run.urgency == Urgency::Prefetch {
@@ -307,7 +310,7 @@ impl Swarm {
         let own = end == ReadEnd::Denied && run.credential == Credential::Own;
         let passes_on = own && run.pieces.clone().any(|piece| self.can_read(object, piece));
         // An undivided public blob is read by its keeper and not by the node with the lease; a private one neither, if another member is receiving it.
-        let undivided = end == ReadEnd::Undivided;
+        let undivided = end == ReadEnd::RangesIgnored;
         let stays = passes_on || (undivided && !self.is_free(object) && !self.is_held(object));
         let Some(blob) = self.blobs.get_mut(&object) else { return };
         let origin = run.origin;
@@ -319,7 +322,7 @@ impl Swarm {
             if !stays {
                 lessors.extend(fetch.lessor.take().map(|lessor| (lessor, group_of(piece))));
             }
-            if matches!(end, ReadEnd::Failed | ReadEnd::Odd) {
+            if matches!(end, ReadEnd::Failed | ReadEnd::Invalid) {
                 fetch.failures = fetch.failures.saturating_add(1);
                 failures = failures.max(fetch.failures);
                 let long = fetch.begun.is_some_and(|begun| now.since(begun) >= HOPELESS);
@@ -330,16 +333,16 @@ impl Swarm {
         }
         match end {
             ReadEnd::Finished => {}
-            ReadEnd::Undivided => self.undivided.note(&origin, now),
+            ReadEnd::RangesIgnored => self.undivided.note(&origin, now),
             ReadEnd::Denied => {
                 if run.credential == Credential::Own {
                     blob.denied = Some(now + DENIED);
                 }
                 self.checked(run.credential.caller(), object, &origin, Verdict::Denied);
             }
-            ReadEnd::Later(wait) => self.register.rest(&origin, now + wait.min(LONGEST_REST)),
+            ReadEnd::RateLimited(wait) => self.register.rest(&origin, now + wait.min(LONGEST_REST)),
             // That is about this object and not about the registry, and the size may be what a member said.
-            ReadEnd::Odd => {
+            ReadEnd::Invalid => {
                 blob.doubt_size();
                 blob.odd = Some(now + FAILED * (1 << failures.min(3)) / 2);
             }

@@ -4,26 +4,26 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::grid::{Mask, Object, PIECE, Pieces};
-use super::members::Peer;
-use super::message::{Ask, Frame, Holder, MOST_HOLDERS, Manner, Origin, Urgency};
-use super::port::{Event, Inbound, Order, Output};
+use super::port::{Command, Incident, IncomingId, Order};
+use super::protocol::{Frame, Holder, MOST_HOLDERS, Origin, PieceRequest, RequestMode, Urgency};
 use super::report::MOST_KNOWN;
 use super::time::Time;
-use super::{Swarm, Timer};
+use super::view::Peer;
+use super::{Scheduler, Timer};
 
 /// An ask that we are answering.
 #[derive(Debug)]
-pub(super) struct Serving {
+pub(super) struct IncomingRequest {
     pub(super) from: Peer,
     pub(super) object: Object,
     pub(super) group: u32,
-    pub(super) manner: Manner,
+    pub(super) mode: RequestMode,
     pub(super) below: u8,
     pub(super) offset: u32,
     pub(super) urgency: Urgency,
     pub(super) can_read: bool,
     /// Where somebody there waits to be let in.
-    pub(super) unsure: Option<Origin>,
+    pub(super) unauthorized: Option<Origin>,
     /// Pieces that stand in line to be sent, or are being sent.
     pub(super) queued: Mask,
     /// Pieces that are on their way to us.
@@ -41,39 +41,39 @@ const FIRST_SIGN: Duration = Duration::from_millis(20);
 /// An upload that takes longer is broken off: whoever takes less than 17 KiB a second takes the place of others.
 const LONGEST_UPLOAD: Duration = Duration::from_secs(60);
 
-impl Serving {
+impl IncomingRequest {
     pub(super) fn left(&self) -> Mask {
         self.queued.or(self.held)
     }
 }
 
-impl Swarm {
-    pub(super) fn asked_by(&mut self, from: Peer, inbound: Inbound, ask: Ask) {
-        self.standings.spoke(&from, self.now);
-        let Ask { object, size, ref origin, group, mask, .. } = ask;
+impl Scheduler {
+    pub(super) fn asked_by(&mut self, from: Peer, incoming: IncomingId, request: PieceRequest) {
+        self.health.spoke(&from, self.now);
+        let PieceRequest { object, size, ref origin, group, mask, .. } = request;
         let have = self.blobs.get(&object).map(|blob| blob.have.in_group(group)).unwrap_or_default();
         let beyond = |piece: u32| {
             size.is_some_and(|size| u64::from(piece) * PIECE >= size.max(1))
                 || self.blobs.get(&object).is_some_and(|blob| !blob.may_have(piece))
         };
         if self.counter.draining || mask.pieces(group).any(beyond) {
-            return self.refuse(inbound, Frame::Gone { mask });
+            return self.refuse(incoming, Frame::Gone { mask });
         }
         if self.tombs.has(&object, self.now) || (!mask.without(have).is_empty() && !self.config.reads(origin)) {
-            return self.refuse(inbound, Frame::Denied { mask });
+            return self.refuse(incoming, Frame::Denied { mask });
         }
         let crowd = self.counter.per_peer.get(&from).copied().unwrap_or(0) >= MOST_PER_PEER
             || self.counter.serving.len() >= self.config.queue
-            || self.standings.quarantined(&from, self.now)
+            || self.health.quarantined(&from, self.now)
             || (self.blobs.len() >= MOST_KNOWN && !self.blobs.contains_key(&object));
         if crowd {
-            return self.refuse(inbound, Frame::Busy { mask, holders: Vec::new() });
+            return self.refuse(incoming, Frame::Busy { mask, holders: Vec::new() });
         }
-        let as_home = matches!(ask.manner, Manner::Home | Manner::BytesOnly);
+        let as_home = matches!(request.mode, RequestMode::Home | RequestMode::NoReferral);
         let as_keeper = as_home && self.is_asked_as_keeper(from, object, group);
         let fetching = as_keeper || (as_home && self.may_be_home(object, group));
         if !fetching && !self.blobs.contains_key(&object) {
-            return self.refuse(inbound, Frame::Gone { mask });
+            return self.refuse(incoming, Frame::Gone { mask });
         }
         self.introduced.met(&from);
         let (most, now) = (self.config.neighbours, self.now);
@@ -83,41 +83,41 @@ impl Swarm {
         if reads {
             blob.hear(size, origin);
         }
-        let theirs = ask.have.below(blob.of_interest());
+        let theirs = request.have.below(blob.of_interest());
         let got_on = blob.known.get(&from).is_some_and(|known| theirs.len() > known.have.len());
         blob.known.map(from, theirs, Pieces::new(), most, now);
         // A home that looks for copies does so for somebody else.
-        if ask.manner != Manner::Spare {
+        if request.mode != RequestMode::CachedOnly {
             blob.known.reads(&from, now);
         }
         if got_on {
-            self.standings.got_on(&from, self.config.deadline * 2, now);
+            self.health.got_on(&from, self.config.deadline * 2, now);
         }
-        self.standings.busy(from, ask.backlog, pace, now);
+        self.health.busy(from, request.backlog, pace, now);
         *self.counter.per_peer.entry(from).or_default() += 1;
-        let serving = Serving {
+        let serving = IncomingRequest {
             from,
             object,
             group,
-            manner: ask.manner,
-            below: ask.below,
-            offset: ask.offset,
-            urgency: ask.urgency,
-            can_read: ask.can_read,
-            unsure: ask.unsure.then_some(ask.origin),
+            mode: request.mode,
+            below: request.below,
+            offset: request.offset,
+            urgency: request.urgency,
+            can_read: request.can_read,
+            unauthorized: request.unauthorized.then_some(request.origin),
             queued: Mask::NONE,
             held: Mask::NONE,
             sending: None,
             since: self.now,
             told: false,
         };
-        self.counter.serving.insert(inbound, serving);
-        self.tell_public(inbound);
+        self.counter.serving.insert(incoming, serving);
+        self.tell_public(incoming);
         if as_keeper {
             self.take_over(object);
         }
         if fetching {
-            self.answer_as_home(inbound, mask, have);
+            self.answer_as_home(incoming, mask, have);
             let known = self.blobs.get(&object).and_then(|blob| blob.ledgers.get(&group));
             if (known.is_some_and(|ledger| ledger.lists(&from)) || self.may_list(from, object))
                 && let Some(blob) = self.blobs.get_mut(&object)
@@ -125,35 +125,35 @@ impl Swarm {
                 blob.ledgers.entry(group).or_default().expect(from, mask, now);
             }
         } else {
-            self.answer_as_holder(inbound, mask, have);
+            self.answer_as_holder(incoming, mask, have);
         }
-        if let Some(serving) = self.counter.serving.get(&inbound) {
+        if let Some(serving) = self.counter.serving.get(&incoming) {
             // One who waits for what is on its way lets others wait, too, as soon as it knows where it stands.
             let first = if serving.held.is_empty() { FIRST_SIGN } else { Duration::ZERO };
-            self.timer(now + first, Timer::Inbound(inbound));
+            self.timer(now + first, Timer::IncomingId(incoming));
         }
     }
 
-    pub(super) fn refuse(&mut self, inbound: Inbound, frame: Frame) {
-        self.out.push(Output::Answer { inbound, frame });
-        self.out.push(Output::Close { inbound });
+    pub(super) fn refuse(&mut self, incoming: IncomingId, frame: Frame) {
+        self.out.push(Command::Answer { incoming, frame });
+        self.out.push(Command::Close { incoming });
     }
 
-    pub(super) fn answer_as_holder(&mut self, inbound: Inbound, mask: Mask, have: Mask) {
+    pub(super) fn answer_as_holder(&mut self, incoming: IncomingId, mask: Mask, have: Mask) {
         let (mut busy, mut gone) = (Mask::NONE, Mask::NONE);
-        let Some(serving) = self.counter.serving.get(&inbound) else { return };
-        let (object, group, manner) = (serving.object, serving.group, serving.manner);
+        let Some(serving) = self.counter.serving.get(&incoming) else { return };
+        let (object, group, mode) = (serving.object, serving.group, serving.mode);
         for piece in mask.pieces(group) {
             let one = Mask::of(piece);
             if have.has(piece) {
                 // One who was told that we are idle may be late; twice as late is too late.
-                if u32::from(self.counter.backlog()) < 2 * self.config.backlog || manner == Manner::Spare {
-                    self.queue(inbound, piece);
+                if u32::from(self.counter.backlog()) < 2 * self.config.backlog || mode == RequestMode::CachedOnly {
+                    self.queue(incoming, piece);
                 } else {
                     busy = busy.or(one);
                 }
-            } else if self.may_wait(inbound, piece) {
-                self.hold(inbound, piece);
+            } else if self.may_wait(incoming, piece) {
+                self.hold(incoming, piece);
             } else if self.is_coming(object, piece) {
                 busy = busy.or(one);
             } else {
@@ -161,45 +161,45 @@ impl Swarm {
             }
         }
         if !busy.is_empty() {
-            self.say_busy(inbound, busy);
+            self.say_busy(incoming, busy);
         }
         if !gone.is_empty() {
-            self.out.push(Output::Answer { inbound, frame: Frame::Gone { mask: gone } });
+            self.out.push(Command::Answer { incoming, frame: Frame::Gone { mask: gone } });
         }
-        self.close_if_done(inbound);
+        self.close_if_done(incoming);
     }
 
-    pub(super) fn answer_as_home(&mut self, inbound: Inbound, mask: Mask, have: Mask) {
-        let Some(serving) = self.counter.serving.get(&inbound) else { return };
-        let (object, group, manner, urgency, below) =
-            (serving.object, serving.group, serving.manner, serving.urgency, serving.below);
+    pub(super) fn answer_as_home(&mut self, incoming: IncomingId, mask: Mask, have: Mask) {
+        let Some(serving) = self.counter.serving.get(&incoming) else { return };
+        let (object, group, mode, urgency, below) =
+            (serving.object, serving.group, serving.mode, serving.urgency, serving.below);
         let (mine, missing) = (have.and(mask), mask.without(have));
-        let stays = match manner {
-            Manner::Home => self.refer(inbound, mine, missing),
-            _ => mask.without(self.relieve(inbound, mine)),
+        let stays = match mode {
+            RequestMode::Home => self.refer(incoming, mine, missing),
+            _ => mask.without(self.relieve(incoming, mine)),
         };
-        let stays = stays.without(self.leave_alone(inbound, stays.without(have)));
+        let stays = stays.without(self.leave_alone(incoming, stays.without(have)));
         for piece in stays.pieces(group) {
             if have.has(piece) {
-                self.queue(inbound, piece);
+                self.queue(incoming, piece);
                 continue;
             }
             if let Some(fetch) = self.begin(object, piece, urgency, Order::InOrder) {
                 fetch.duty = true;
             }
             if self.depth_of(object, piece).is_some_and(|depth| depth >= below) {
-                self.say_busy(inbound, Mask::of(piece));
+                self.say_busy(incoming, Mask::of(piece));
             } else {
-                self.hold(inbound, piece);
+                self.hold(incoming, piece);
             }
         }
-        self.close_if_done(inbound);
+        self.close_if_done(incoming);
     }
 
     /// Sends the asker on, where others can do it better; returns the pieces that stay with us.
-    pub(super) fn refer(&mut self, inbound: Inbound, mine: Mask, missing: Mask) -> Mask {
+    pub(super) fn refer(&mut self, incoming: IncomingId, mine: Mask, missing: Mask) -> Mask {
         let mask = mine.or(missing);
-        let Some(serving) = self.counter.serving.get(&inbound) else { return mask };
+        let Some(serving) = self.counter.serving.get(&incoming) else { return mask };
         let (object, group, from, below) = (serving.object, serving.group, serving.from, serving.below);
         let busy = u32::from(self.counter.backlog()) + mine.len() > self.config.backlog;
         let now = self.now;
@@ -218,7 +218,7 @@ impl Swarm {
             .unwrap_or_default();
         let coming = if busy { mine.or(full) } else { full }.or(leased.and(missing));
         let pace = self.counter.pace();
-        let load = |peer: &Peer| (*peer != from && self.usable(peer)).then(|| self.standings.load(peer, pace, now));
+        let load = |peer: &Peer| (*peer != from && self.usable(peer)).then(|| self.health.load(peer, pace, now));
         let Some(ledger) = self.blobs.get(&object).and_then(|blob| blob.ledgers.get(&group)) else { return mask };
         let mut stays = mask;
         let mut referrals = Vec::new();
@@ -232,21 +232,21 @@ impl Swarm {
         }
         for (mask, holders) in referrals {
             if let Some(first) = holders.first() {
-                self.standings.charge(first.peer, first.have.or(first.coming).and(mask).len(), pace, now);
+                self.health.charge(first.peer, first.have.or(first.coming).and(mask).len(), pace, now);
             }
-            self.out.push(Output::Answer { inbound, frame: Frame::Refer { mask, holders } });
-            self.out.push(Output::Count(Event::Referral));
+            self.out.push(Command::Answer { incoming, frame: Frame::Refer { mask, holders } });
+            self.out.push(Command::Count(Incident::Referral));
         }
         stays
     }
 
     /// Who was sent on twice gets the bytes here. But where many stand in line and others who have it are idle, it is told so: a
     /// hint and no referral, so that whoever it does not help comes again. Returns the pieces that do not stay with us.
-    fn relieve(&mut self, inbound: Inbound, mine: Mask) -> Mask {
+    fn relieve(&mut self, incoming: IncomingId, mine: Mask) -> Mask {
         let most = self.config.backlog;
-        let Some(serving) = self.counter.serving.get(&inbound) else { return Mask::NONE };
+        let Some(serving) = self.counter.serving.get(&incoming) else { return Mask::NONE };
         // Many members, that is: whoever floods us shall not drive the others away.
-        let in_line = self.counter.line.iter().filter_map(|(_, _, inbound, _)| self.counter.serving.get(inbound));
+        let in_line = self.counter.line.iter().filter_map(|(_, _, incoming, _)| self.counter.serving.get(incoming));
         let members: BTreeSet<Peer> = in_line.map(|serving| serving.from).collect();
         if members.len() < 2 * most as usize || mine.is_empty() {
             return Mask::NONE;
@@ -255,7 +255,7 @@ impl Swarm {
         let start = Peer(std::array::from_fn(|_| self.rng.u8(..)));
         let (now, pace) = (self.now, self.counter.pace());
         let idle = |peer: &Peer| {
-            let load = self.standings.load(peer, pace, now);
+            let load = self.health.load(peer, pace, now);
             (*peer != from && load < most && self.usable(peer)).then_some(load)
         };
         let ledger = self.blobs.get(&object).and_then(|blob| blob.ledgers.get(&group));
@@ -263,8 +263,8 @@ impl Swarm {
             return Mask::NONE;
         };
         let Some(first) = holders.first() else { return Mask::NONE };
-        self.standings.charge(first.peer, first.have.and(mask).len(), pace, now);
-        self.out.push(Output::Answer { inbound, frame: Frame::Busy { mask, holders } });
+        self.health.charge(first.peer, first.have.and(mask).len(), pace, now);
+        self.out.push(Command::Answer { incoming, frame: Frame::Busy { mask, holders } });
         mask
     }
 
@@ -277,22 +277,22 @@ impl Swarm {
 
     /// A piece is not here any more: those who stand in line for it look elsewhere.
     pub(super) fn refuse_queued(&mut self, object: Object, piece: u32) {
-        for inbound in self.leave_line(object, piece) {
-            self.out.push(Output::Answer { inbound, frame: Frame::Gone { mask: Mask::of(piece) } });
-            self.close_if_done(inbound);
+        for incoming in self.leave_line(object, piece) {
+            self.out.push(Command::Answer { incoming, frame: Frame::Gone { mask: Mask::of(piece) } });
+            self.close_if_done(incoming);
         }
     }
 
     /// Tells an asker that we cannot, and who perhaps can.
-    pub(super) fn say_busy(&mut self, inbound: Inbound, mask: Mask) {
+    pub(super) fn say_busy(&mut self, incoming: IncomingId, mask: Mask) {
         let (now, pace) = (self.now, self.counter.pace());
-        let Some(serving) = self.counter.serving.get(&inbound) else { return };
+        let Some(serving) = self.counter.serving.get(&incoming) else { return };
         let (group, from) = (serving.group, serving.from);
         let mut found = Vec::new();
         for (peer, other) in self.blobs.get(&serving.object).into_iter().flat_map(|blob| blob.known.iter()) {
             let have = other.have.in_group(group);
             if !have.and(mask).is_empty() && *peer != from && self.usable(peer) && self.is_met(peer) {
-                found.push((self.standings.load(peer, pace, now), self.rng.u32(..), *peer, have));
+                found.push((self.health.load(peer, pace, now), self.rng.u32(..), *peer, have));
             }
         }
         found.sort_unstable();
@@ -301,18 +301,18 @@ impl Swarm {
             Holder { peer, have, coming: Mask::NONE, backlog }
         };
         let holders = found.into_iter().take(MOST_HOLDERS).map(holder).collect();
-        self.out.push(Output::Answer { inbound, frame: Frame::Busy { mask, holders } });
+        self.out.push(Command::Answer { incoming, frame: Frame::Busy { mask, holders } });
     }
 
-    pub(super) fn close_if_done(&mut self, inbound: Inbound) {
-        if self.counter.serving.get(&inbound).is_some_and(|serving| serving.left().is_empty()) {
-            self.out.push(Output::Close { inbound });
-            self.remove(inbound);
+    pub(super) fn close_if_done(&mut self, incoming: IncomingId) {
+        if self.counter.serving.get(&incoming).is_some_and(|serving| serving.left().is_empty()) {
+            self.out.push(Command::Close { incoming });
+            self.remove(incoming);
         }
     }
 
-    pub(super) fn remove(&mut self, inbound: Inbound) {
-        let Some(serving) = self.counter.serving.remove(&inbound) else { return };
+    pub(super) fn remove(&mut self, incoming: IncomingId) {
+        let Some(serving) = self.counter.serving.remove(&incoming) else { return };
         if let Some(count) = self.counter.per_peer.get_mut(&serving.from) {
             *count -= 1;
             if *count == 0 {
@@ -321,13 +321,13 @@ impl Swarm {
             }
         }
         if !serving.queued.is_empty() {
-            self.counter.line.retain(|(_, _, other, _)| *other != inbound);
+            self.counter.line.retain(|(_, _, other, _)| *other != incoming);
         }
-        self.counter.sending.remove(&inbound);
+        self.counter.sending.remove(&incoming);
         for piece in serving.held.pieces(serving.group) {
             let Some(blob) = self.blobs.get_mut(&serving.object) else { continue };
             let Some(waiting) = blob.waiting.get_mut(&piece) else { continue };
-            waiting.retain(|other| *other != inbound);
+            waiting.retain(|other| *other != incoming);
             if waiting.is_empty() {
                 blob.waiting.remove(&piece);
                 let idle = blob.fetches.get_mut(&piece).is_some_and(|fetch| {
@@ -344,21 +344,21 @@ impl Swarm {
         }
     }
 
-    pub(super) fn hung(&mut self, inbound: Inbound) {
-        self.remove(inbound);
+    pub(super) fn hung(&mut self, incoming: IncomingId) {
+        self.remove(incoming);
     }
 
     /// Tells one who waits that it is not in vain, or that it is.
-    pub(super) fn watch_inbound(&mut self, inbound: Inbound) {
-        let Some(serving) = self.counter.serving.get_mut(&inbound) else { return };
+    pub(super) fn watch_inbound(&mut self, incoming: IncomingId) {
+        let Some(serving) = self.counter.serving.get_mut(&incoming) else { return };
         let (object, group, below, held, queued) =
             (serving.object, serving.group, serving.below, serving.held, serving.queued);
         let first = !std::mem::replace(&mut serving.told, true);
         let patience = serving.since + FIRST_SIGN;
-        let mut next = self.now + self.config.pending;
-        if self.counter.sending.get(&inbound).is_some_and(|begun| self.now.since(*begun) >= LONGEST_UPLOAD) {
-            self.out.push(Output::Abort { inbound });
-            self.remove(inbound);
+        let mut next = self.now + self.config.keepalive_interval;
+        if self.counter.sending.get(&incoming).is_some_and(|begun| self.now.since(*begun) >= LONGEST_UPLOAD) {
+            self.out.push(Command::Abort { incoming });
+            self.remove(incoming);
             return;
         }
         if serving.sending.is_none() && (first || self.now >= patience) {
@@ -383,27 +383,27 @@ impl Swarm {
                     _ => {
                         if let Some(waiting) = self.blobs.get_mut(&object).and_then(|blob| blob.waiting.get_mut(&piece))
                         {
-                            waiting.retain(|other| *other != inbound);
+                            waiting.retain(|other| *other != incoming);
                         }
-                        self.stop_holding(inbound, piece);
+                        self.stop_holding(incoming, piece);
                     }
                 }
             }
             for (depth, mask) in by_depth {
                 let frame = Frame::Pending { mask, depth: Some(depth), retry_after };
-                self.out.push(Output::Answer { inbound, frame });
+                self.out.push(Command::Answer { incoming, frame });
             }
             if !queued.is_empty() && self.now < patience {
                 next = patience;
             } else if !queued.is_empty() {
-                self.out.push(Output::Answer {
-                    inbound,
+                self.out.push(Command::Answer {
+                    incoming,
                     frame: Frame::Pending { mask: queued, depth: None, retry_after: 0 },
                 });
             }
         }
-        if self.counter.serving.contains_key(&inbound) {
-            self.timer(next, Timer::Inbound(inbound));
+        if self.counter.serving.contains_key(&incoming) {
+            self.timer(next, Timer::IncomingId(incoming));
         }
     }
 
@@ -415,7 +415,7 @@ impl Swarm {
     /// Says that we are done, if we leave and nobody waits any more.
     pub(super) fn drained(&mut self) {
         if self.counter.serving.is_empty() {
-            self.out.push(Output::Drained);
+            self.out.push(Command::Drained);
         }
     }
 }

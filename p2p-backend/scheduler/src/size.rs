@@ -4,12 +4,12 @@
 //! hint, which counts once the registry has let a reader in without a word about the size: such registries send a blob undivided, and to
 //! learn it from them is to read all. Whoever said another size than the registry is found out, and what came of it is forgotten.
 
-use super::Swarm;
+use super::Scheduler;
 use super::config::Trust;
 use super::grid::Object;
-use super::members::Peer;
-use super::message::Size;
-use super::port::{Blame, Failure, Output};
+use super::port::{Command, Failure, Misbehavior};
+use super::protocol::Size;
+use super::view::Peer;
 
 /// Who said how large an object is, on whose word readers were let in.
 #[derive(Debug, Clone, Copy)]
@@ -27,7 +27,7 @@ impl Told {
     }
 }
 
-impl Swarm {
+impl Scheduler {
     /// Returns the size of an object, as the registry or a member said when somebody was let in.
     pub fn known_size(&self, object: &Object) -> Option<u64> {
         self.blobs.get(object)?.known_size()
@@ -49,19 +49,19 @@ impl Swarm {
         let told = self.blobs.get_mut(&object).and_then(|blob| blob.told.take());
         if let Some(told) = told.filter(|told| told.size != size) {
             if let Some(liar) = told.by {
-                self.quarantine(liar, Blame::Size, object, 0);
+                self.quarantine(liar, Misbehavior::Size, object, 0);
             }
             self.grants.revoke(object);
             let have = self.blobs.get(&object).map(|blob| blob.have.clone()).unwrap_or_default();
             have.iter().for_each(|piece| self.lost(object, piece));
-            self.out.push(Output::Drop { object, pieces: have });
+            self.out.push(Command::Drop { object, pieces: have });
             // Those who read something of another size begin anew. Who waits to be let in has not begun.
             let read = self.wants.iter().filter(|(want, wanted)| wanted.object == object && !self.grants.asks(**want));
             let read: Vec<_> = read.map(|(want, _)| *want).collect();
             for want in read {
                 if let Some(wanted) = self.wants.remove(&want) {
                     let pieces = wanted.pieces.clone().into();
-                    self.out.push(Output::Fail { want, pieces, why: Failure::Unavailable });
+                    self.out.push(Command::Fail { want, pieces, why: Failure::Unavailable });
                     self.release(want, &wanted);
                 }
             }
@@ -107,7 +107,7 @@ impl Swarm {
     pub(super) fn take_word(&mut self, object: Object, told: Told) {
         self.blob(object).told = Some(told);
         self.end_at(object, told.size);
-        self.out.push(Output::Told { object, size: told.size });
+        self.out.push(Command::PeerSize { object, size: told.size });
     }
 
     /// Returns what members are told of the size of an object.

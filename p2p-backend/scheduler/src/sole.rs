@@ -7,13 +7,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::Swarm;
+use super::Scheduler;
 use super::blob::Via;
 use super::grid::{GROUP, Mask, Object};
-use super::members::Peer;
-use super::message::{Frame, Manner, Origin, Urgency};
-use super::port::{Credential, Exchange, Inbound, Output};
+use super::port::{Command, Credential, IncomingId, OutgoingId};
+use super::protocol::{Frame, Origin, RequestMode, Urgency};
 use super::time::Time;
+use super::view::Peer;
 use crate::rules::Rule;
 
 /// After so long a time in which homes said nothing else they are not waited for. In a crowd they say something else sooner.
@@ -23,9 +23,9 @@ const LATELY: Duration = Duration::from_secs(2);
 
 /// Where homes say nothing but that nobody else reads what is read here: when they first did, and last.
 #[derive(Debug, Default)]
-pub(super) struct Solitude(BTreeMap<Origin, (Time, Time)>);
+pub(super) struct SoleReaderTracker(BTreeMap<Origin, (Time, Time)>);
 
-impl Solitude {
+impl SoleReaderTracker {
     fn said(&mut self, origin: &Origin, now: Time) {
         self.0.retain(|_, (_, last)| now.since(*last) < LATELY);
         self.0.entry(origin.clone()).or_insert((now, now)).1 = now;
@@ -36,7 +36,7 @@ impl Solitude {
     }
 }
 
-impl Swarm {
+impl Scheduler {
     /// Whether nobody but `reader` reads an object, or did lately, as far as is known. What others have of it is no matter: that is asked
     /// of them.
     fn is_sole(&self, reader: Peer, object: Object) -> bool {
@@ -46,10 +46,10 @@ impl Swarm {
     }
 
     /// As their home, has an asker read by itself pieces that nobody else has or wants. Returns these.
-    pub(super) fn leave_alone(&mut self, inbound: Inbound, wanted: Mask) -> Mask {
-        let Some(serving) = self.counter.serving.get(&inbound) else { return Mask::NONE };
+    pub(super) fn leave_alone(&mut self, incoming: IncomingId, wanted: Mask) -> Mask {
+        let Some(serving) = self.counter.serving.get(&incoming) else { return Mask::NONE };
         let (object, group, from) = (serving.object, serving.group, serving.from);
-        let fit = serving.manner == Manner::Home
+        let fit = serving.mode == RequestMode::Home
             && serving.urgency == Urgency::Demand
             && serving.can_read
             && self.is_free(object)
@@ -57,7 +57,7 @@ impl Swarm {
         // In a crowd, the one ahead of all others would have the only copies, and they stood in its line.
         let quiet = || {
             self.counter.serving.values().all(|other| other.from == from)
-                && self.standings.load(&from, self.counter.pace(), self.now) == 0
+                && self.health.load(&from, self.counter.pace(), self.now) == 0
         };
         if !fit
             || wanted.is_empty()
@@ -74,7 +74,7 @@ impl Swarm {
             return Mask::NONE;
         }
         self.lease(object, group, wanted, from);
-        self.out.push(Output::Answer { inbound, frame: Frame::Lease { mask: wanted } });
+        self.out.push(Command::Answer { incoming, frame: Frame::Lease { mask: wanted } });
         wanted
     }
 
@@ -109,10 +109,10 @@ impl Swarm {
         origin: Origin,
         credential: Credential,
     ) {
-        self.ask(object, piece, home, Manner::Home);
+        self.request(object, piece, home, RequestMode::Home);
         let fetch = self.blobs.get(&object).and_then(|blob| blob.fetches.get(&piece));
-        if let Some(Via::Ask(exchange)) = fetch.and_then(|fetch| fetch.sources.last())
-            && let Some(asked) = self.asked.get_mut(exchange)
+        if let Some(Via::PieceRequest(outgoing)) = fetch.and_then(|fetch| fetch.sources.last())
+            && let Some(asked) = self.asked.get_mut(outgoing)
         {
             // There is another source already.
             (asked.ahead, asked.hedged) = (true, true);
@@ -121,8 +121,8 @@ impl Swarm {
     }
 
     /// A home says that others have these, or want them: what we only read ahead is theirs to fetch again.
-    pub(super) fn in_company(&mut self, exchange: Exchange, mask: Mask) {
-        let Some(asked) = self.asked.get_mut(&exchange) else { return };
+    pub(super) fn in_company(&mut self, outgoing: OutgoingId, mask: Mask) {
+        let Some(asked) = self.asked.get_mut(&outgoing) else { return };
         let (object, group, ahead) = (asked.object, asked.group, std::mem::take(&mut asked.ahead));
         let Some(blob) = self.blobs.get(&object) else { return };
         self.solitude.0.remove(&blob.origin);

@@ -2,21 +2,21 @@
 
 use std::time::Duration;
 
-use super::Swarm;
-use super::ask::{REFERRALS, RETRY, SOON};
+use super::Scheduler;
 use super::blob::Via;
 use super::grid::{Mask, Object, group_of};
-use super::members::{Homes, Peer};
-use super::message::{Manner, Origin, Urgency};
-use super::port::{Credential, Event, Failure, Output};
+use super::port::{Command, Credential, Failure, Incident};
+use super::protocol::{Origin, RequestMode, Urgency};
+use super::request::{REFERRALS, RETRY, SOON};
 use super::time::Time;
 use super::undivided;
+use super::view::{Homes, Peer};
 use crate::rules::Rule;
 
 /// Where to get a piece.
 #[derive(Debug)]
 pub(super) enum Source {
-    Ask(Peer, Manner),
+    PieceRequest(Peer, RequestMode),
     /// From the registry, there, as that; these may have copies and are asked at the same time.
     Read(Origin, Credential, Vec<Peer>),
     /// From the registry, there, as that, while its home is asked whether anybody else wants it.
@@ -31,7 +31,7 @@ pub(super) enum Source {
 
 /// Whom to ask above us.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Above {
+pub(super) enum HomeLookup {
     Home(Peer),
     /// Nobody: we are the home.
     Us,
@@ -52,7 +52,7 @@ const PREFETCH_PATIENCE: u32 = 5;
 /// How long what others say of a registry's rests keeps a piece from being read.
 const HEARSAY: Duration = Duration::from_secs(10);
 
-impl Swarm {
+impl Scheduler {
     pub(super) fn source(&mut self, object: Object, piece: u32) -> Source {
         let (now, undivided) = (self.now, self.is_undivided(object));
         let long_in_coming = undivided && self.is_long_in_coming(object);
@@ -71,7 +71,7 @@ impl Swarm {
             Urgency::Prefetch => PREFETCH_PATIENCE,
             Urgency::Demand => 1,
         };
-        let tired = now.since(fetch.progress) >= self.config.alone * times + fetch.patience;
+        let tired = now.since(fetch.progress) >= self.config.registry_fallback_after * times + fetch.patience;
         // What a home is to read that has no right either, somebody who waits here reads.
         let denied = blob.denied.is_some_and(|until| until > now);
         let leased_out = blob.ledgers.get(&group_of(piece)).is_some_and(|ledger| ledger.is_leased(piece, now));
@@ -83,7 +83,7 @@ impl Swarm {
                 && matches!(source, Source::Read(..))
                 && self.homes(object, group_of(piece)).all.first() != Some(&self.me)
             {
-                self.out.push(Output::Count(Event::Alone));
+                self.out.push(Command::Count(Incident::RegistryFallback));
                 if let Some(fetch) = self.blobs.get_mut(&object).and_then(|blob| blob.fetches.get_mut(&piece)) {
                     fetch.alone = true;
                 }
@@ -99,7 +99,7 @@ impl Swarm {
             return Source::Wait(until);
         }
         if !doubted && let Some(peer) = self.known_holder(object, piece) {
-            return Source::Ask(peer, Manner::Holder);
+            return Source::PieceRequest(peer, RequestMode::Holder);
         }
         if self.views == 0 {
             let end = self.started + self.config.no_view;
@@ -108,28 +108,28 @@ impl Swarm {
         // Others take us for the home, and whom we take for it has nothing for us: their view is as good as ours.
         let ours = passes_on || (rebuffed && self.stands_in(object, piece));
         let above = if ours || (undivided && self.is_keeper(object)) {
-            Above::Us
+            HomeLookup::Us
         } else {
             match self.above(object, piece) {
-                Above::Us if undivided => self.above_home(object, piece),
+                HomeLookup::Us if undivided => self.above_home(object, piece),
                 above => above,
             }
         };
         match above {
-            Above::Home(home) => {
+            HomeLookup::Home(home) => {
                 let fetch = &self.blobs[&object].fetches[&piece];
                 // Whom the registry fails is not to be told to read it.
                 let needs_bytes = fetch.referrals >= REFERRALS || fetch.doubted || fetch.failures > 0;
-                let manner = if needs_bytes { Manner::BytesOnly } else { Manner::Home };
-                if manner == Manner::Home
+                let mode = if needs_bytes { RequestMode::NoReferral } else { RequestMode::Home };
+                if mode == RequestMode::Home
                     && self.needs_no_word(object, piece)
                     && let Source::Read(origin, credential, _) = self.by_registry(object, piece, Vec::new())
                 {
                     return Source::Ahead(home, origin, credential);
                 }
-                Source::Ask(home, manner)
+                Source::PieceRequest(home, mode)
             }
-            Above::Us => {
+            HomeLookup::Us => {
                 if let Some(until) = self.holder_later(object, piece).filter(|_| !doubted) {
                     return Source::Wait(until);
                 }
@@ -137,8 +137,8 @@ impl Swarm {
                 let spares = if looks { self.spares(object, piece) } else { Vec::new() };
                 self.by_registry(object, piece, spares)
             }
-            Above::Busy(until) => Source::Wait(until),
-            Above::Nobody => Source::Wait(now + RETRY / 4),
+            HomeLookup::Busy(until) => Source::Wait(until),
+            HomeLookup::Nobody => Source::Wait(now + RETRY / 4),
         }
     }
 
@@ -153,7 +153,7 @@ impl Swarm {
             if !has && !neighbour.coming.has(piece) {
                 continue;
             }
-            let load = self.standings.load(peer, pace, now);
+            let load = self.health.load(peer, pace, now);
             if load >= most || !self.usable(peer) || !self.fresh(fetch, peer) {
                 continue;
             }
@@ -205,7 +205,7 @@ impl Swarm {
 
     /// Whether a peer is worth asking for a piece: not asked at the moment, and not in vain just now.
     pub(super) fn fresh(&self, fetch: &super::blob::Fetch, peer: &Peer) -> bool {
-        let asked = |via: &Via| matches!(via, Via::Ask(exchange) if self.asked.get(exchange).is_some_and(|asked| asked.to == *peer));
+        let asked = |via: &Via| matches!(via, Via::PieceRequest(outgoing) if self.asked.get(outgoing).is_some_and(|asked| asked.to == *peer));
         !fetch.sources.iter().any(asked) && fetch.tried.get(peer).is_none_or(|vain| vain.until <= self.now)
     }
 
@@ -218,16 +218,16 @@ impl Swarm {
         }
     }
 
-    pub(super) fn above(&mut self, object: Object, piece: u32) -> Above {
+    pub(super) fn above(&mut self, object: Object, piece: u32) -> HomeLookup {
         let homes = self.homes(object, group_of(piece));
         let Some(fetch) = self.blobs.get(&object).and_then(|blob| blob.fetches.get(&piece)) else {
-            return Above::Nobody;
+            return HomeLookup::Nobody;
         };
         for line in [&homes.zone, &homes.all] {
             for peer in line {
                 if *peer == self.me {
                     if std::ptr::eq(line, &homes.all) {
-                        return Above::Us;
+                        return HomeLookup::Us;
                     }
                     break;
                 }
@@ -241,10 +241,10 @@ impl Swarm {
                         continue;
                     }
                     if self.fresh(fetch, peer) {
-                        return Above::Home(*peer);
+                        return HomeLookup::Home(*peer);
                     }
                     if let Some(vain) = busy.filter(|vain| vain.until > self.now && Rule::Busy.holds()) {
-                        return Above::Busy(vain.until);
+                        return HomeLookup::Busy(vain.until);
                     }
                 }
             }
@@ -252,16 +252,16 @@ impl Swarm {
         // All that were to be asked are dead for us: the cluster is cut, or falling apart. Whoever is left has homes, too.
         let rest = self.view.homes_among(&object, group_of(piece), |peer| *peer == self.me || self.usable(peer));
         match rest.into_iter().find(|peer| *peer == self.me || self.fresh(fetch, peer)) {
-            Some(peer) if peer == self.me => Above::Us,
-            Some(peer) => Above::Home(peer),
-            None => Above::Us,
+            Some(peer) if peer == self.me => HomeLookup::Us,
+            Some(peer) => HomeLookup::Home(peer),
+            None => HomeLookup::Us,
         }
     }
 
     /// Whether there may be copies of a piece that we as its home do not know of: we are new, the home was another one
     /// until now, or somebody says so.
     pub(super) fn may_exist(&mut self, object: Object, piece: u32) -> bool {
-        self.is_new_home(object, piece) || self.news.claimants(&object).next().is_some()
+        self.is_new_home(object, piece) || self.updates.claimants(&object).next().is_some()
     }
 
     /// Whether holders of a piece may not have told us of it yet, whoever takes us for its home.
@@ -279,11 +279,11 @@ impl Swarm {
         let mut rich: Vec<(u32, Peer)> = blob.known.iter().map(|(peer, other)| (other.have.len(), *peer)).collect();
         rich.sort_unstable_by(|a, b| b.cmp(a));
         let rich = rich.into_iter().map(|(_, peer)| peer).take(SPARES);
-        let claimed: Vec<Peer> = self.news.claimants(&object).collect();
+        let claimed: Vec<Peer> = self.updates.claimants(&object).collect();
         // Who waits here for it has none.
         let waiting = blob.waiting.get(&piece).into_iter().flatten();
         let waiting: Vec<Peer> =
-            waiting.filter_map(|inbound| self.counter.serving.get(inbound)).map(|serving| serving.from).collect();
+            waiting.filter_map(|incoming| self.counter.serving.get(incoming)).map(|serving| serving.from).collect();
         let may_have = |peer: &Peer| !waiting.contains(peer) && self.usable(peer) && self.fresh(fetch, peer);
         let mut spares: Vec<Peer> = Vec::new();
         for peer in homes.all.into_iter().take(SPARES - 1).chain(rich).chain(claimed) {
@@ -321,7 +321,7 @@ impl Swarm {
         match token {
             Some((caller, origin)) => Source::Read(origin, Credential::Caller(caller), spares),
             None if !denied => Source::Read(origin, Credential::Own, spares),
-            None if !spares.is_empty() => Source::Ask(spares[0], Manner::Spare),
+            None if !spares.is_empty() => Source::PieceRequest(spares[0], RequestMode::CachedOnly),
             None => self.lease_or_wait(object, piece),
         }
     }

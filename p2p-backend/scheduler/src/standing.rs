@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::members::Peer;
 use super::time::Time;
+use super::view::Peer;
 
 /// How a peer stands with us.
 #[derive(Debug, Default)]
@@ -36,13 +36,13 @@ const AT_ONCE: Duration = Duration::from_millis(100);
 
 /// How everybody stands with us.
 #[derive(Debug, Default)]
-pub(super) struct Standings {
+pub(super) struct PeerHealth {
     peers: BTreeMap<Peer, Standing>,
     /// Smoothed time to the first sign of an answer.
     answer: Duration,
 }
 
-impl Standings {
+impl PeerHealth {
     /// Returns how many are remembered.
     #[cfg(test)]
     pub(super) fn len(&self) -> usize {
@@ -189,69 +189,69 @@ mod tests {
 
     #[test]
     fn a_death_is_short_and_ends_with_a_sign_of_life() {
-        let mut standings = Standings::default();
+        let mut health = PeerHealth::default();
         let (peer, now) = (Peer([1; 32]), Time(1_000_000));
-        standings.dead(peer, now + Duration::from_secs(20));
-        assert!(!standings.usable(&peer, now));
-        assert!(standings.usable(&peer, now + Duration::from_secs(20)));
-        standings.heard(peer);
-        assert!(standings.usable(&peer, now));
+        health.dead(peer, now + Duration::from_secs(20));
+        assert!(!health.usable(&peer, now));
+        assert!(health.usable(&peer, now + Duration::from_secs(20)));
+        health.heard(peer);
+        assert!(health.usable(&peer, now));
     }
 
     #[test]
     fn who_speaks_to_us_lives_unless_it_was_silent_again_at_once() {
-        let mut standings = Standings::default();
+        let mut health = PeerHealth::default();
         let (peer, now) = (Peer([1; 32]), Time(10_000_000));
         for (after, lives) in [(0, true), (100, false), (1100, true)] {
             let now = now + Duration::from_millis(after);
-            standings.dead(peer, now + Duration::from_secs(20));
-            standings.spoke(&peer, now);
-            assert_eq!(standings.usable(&peer, now), lives, "after {after} ms");
+            health.dead(peer, now + Duration::from_secs(20));
+            health.spoke(&peer, now);
+            assert_eq!(health.usable(&peer, now), lives, "after {after} ms");
         }
     }
 
     #[test]
     fn who_only_promises_is_not_asked_until_it_gives() {
-        let mut standings = Standings::default();
+        let mut health = PeerHealth::default();
         let (peer, now) = (Peer([1; 32]), Time(1_000_000));
-        standings.useless(peer, now + Duration::from_secs(20));
-        standings.heard(peer);
-        assert!(!standings.usable(&peer, now));
-        standings.gave(peer);
-        assert!(standings.usable(&peer, now));
+        health.useless(peer, now + Duration::from_secs(20));
+        health.heard(peer);
+        assert!(!health.usable(&peer, now));
+        health.gave(peer);
+        assert!(health.usable(&peer, now));
     }
 
     #[test]
     fn who_promised_in_vain_and_then_got_on_is_asked_again_but_not_each_time() {
-        let mut standings = Standings::default();
+        let mut health = PeerHealth::default();
         let (peer, often) = (Peer([1; 32]), Duration::from_secs(6));
         for (seconds, usable) in [(10, true), (13, false), (16, true)] {
             let now = Time(seconds * 1_000_000);
-            standings.useless(peer, now + often);
-            standings.got_on(&peer, often, now);
-            assert_eq!(standings.usable(&peer, now), usable, "after {seconds} s");
+            health.useless(peer, now + often);
+            health.got_on(&peer, often, now);
+            assert_eq!(health.usable(&peer, now), usable, "after {seconds} s");
         }
     }
 
     #[test]
     fn a_quarantine_outlives_signs_of_life_and_membership() {
-        let mut standings = Standings::default();
+        let mut health = PeerHealth::default();
         let (peer, now) = (Peer([1; 32]), Time(1_000_000));
         let end = now + Duration::from_secs(3600);
-        assert!(standings.quarantine(peer, now, end));
-        assert!(!standings.quarantine(peer, now, end), "that is no news");
-        standings.heard(peer);
-        standings.tidy(now, |_| false);
-        assert!(!standings.usable(&peer, now) && standings.quarantined(&peer, now));
-        assert!(standings.usable(&peer, end));
+        assert!(health.quarantine(peer, now, end));
+        assert!(!health.quarantine(peer, now, end), "that is no news");
+        health.heard(peer);
+        health.tidy(now, |_| false);
+        assert!(!health.usable(&peer, now) && health.quarantined(&peer, now));
+        assert!(health.usable(&peer, end));
     }
 
     #[test]
     fn slow_answers_put_hedging_off() {
-        let mut standings = Standings::default();
+        let mut health = PeerHealth::default();
         let least = Duration::from_millis(30);
-        assert_eq!(standings.hedge(least), least);
-        (0..50).for_each(|_| standings.answered(Duration::from_millis(40)));
-        assert!(standings.hedge(least) > Duration::from_millis(110));
+        assert_eq!(health.hedge(least), least);
+        (0..50).for_each(|_| health.answered(Duration::from_millis(40)));
+        assert!(health.hedge(least) > Duration::from_millis(110));
     }
 }

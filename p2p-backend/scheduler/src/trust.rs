@@ -6,13 +6,13 @@
 
 use std::collections::BTreeMap;
 
-use super::members::Peer;
-use super::message::{Sum, Vouch};
+use super::protocol::{PieceAttestation, Sum};
+use super::view::Peer;
 
 /// What is known of a kept piece.
 #[derive(Debug, Clone, Copy)]
 struct Record {
-    vouch: Vouch,
+    attestation: PieceAttestation,
     /// We read it from the registry ourselves: more than a member's word.
     read: bool,
 }
@@ -22,7 +22,7 @@ struct Record {
 pub(super) struct Records {
     kept: BTreeMap<u32, Record>,
     /// What was said of pieces that turned out to be wrong, until they are read anew.
-    suspects: BTreeMap<u32, Vouch>,
+    suspects: BTreeMap<u32, PieceAttestation>,
 }
 
 /// What a kept piece tells about others.
@@ -38,31 +38,31 @@ pub(super) struct Finding {
 
 impl Records {
     /// Notes a piece that a peer sent, with hash and signature that fit the bytes.
-    pub(super) fn vouched(&mut self, piece: u32, vouch: Vouch) -> Finding {
-        let before = self.suspects.get(&piece).copied().or(self.kept.get(&piece).map(|record| record.vouch));
+    pub(super) fn vouched(&mut self, piece: u32, attestation: PieceAttestation) -> Finding {
+        let before = self.suspects.get(&piece).copied().or(self.kept.get(&piece).map(|record| record.attestation));
         let mut finding = Finding::default();
         if let Some(before) = before
-            && before.sum != vouch.sum
+            && before.sum != attestation.sum
         {
-            finding.two_faced = (before.by == vouch.by).then_some(vouch.by);
-            finding.disputed = before.by != vouch.by;
+            finding.two_faced = (before.by == attestation.by).then_some(attestation.by);
+            finding.disputed = before.by != attestation.by;
         }
-        self.kept.entry(piece).or_insert(Record { vouch, read: false });
+        self.kept.entry(piece).or_insert(Record { attestation, read: false });
         finding
     }
 
     /// Notes a piece that we read from the registry.
     pub(super) fn read(&mut self, piece: u32, me: Peer, sum: Sum) -> Finding {
-        let before = self.suspects.remove(&piece).or(self.kept.get(&piece).map(|record| record.vouch));
+        let before = self.suspects.remove(&piece).or(self.kept.get(&piece).map(|record| record.attestation));
         let liar = before.filter(|before| before.sum != sum && before.by != me).map(|before| before.by);
-        self.kept.insert(piece, Record { vouch: Vouch { by: me, sum }, read: true });
+        self.kept.insert(piece, Record { attestation: PieceAttestation { by: me, sum }, read: true });
         Finding { liar, ..Finding::default() }
     }
 
     /// Notes that a kept piece is wrong; it is read anew, and then we know who lied.
     pub(super) fn wrong(&mut self, piece: u32) {
         if let Some(record) = self.kept.remove(&piece) {
-            self.suspects.insert(piece, record.vouch);
+            self.suspects.insert(piece, record.attestation);
         }
     }
 
@@ -73,7 +73,7 @@ impl Records {
 
     /// Returns the kept pieces behind which there is nothing but this member's word.
     pub(super) fn only_by(&self, peer: &Peer) -> impl Iterator<Item = u32> {
-        let alone = |record: &&Record| record.vouch.by == *peer && !record.read;
+        let alone = |record: &&Record| record.attestation.by == *peer && !record.read;
         self.kept.iter().filter(move |(_, record)| alone(record)).map(|(piece, _)| *piece)
     }
 
@@ -91,8 +91,8 @@ mod tests {
     const BOB: Peer = Peer([2; 32]);
     const ME: Peer = Peer([9; 32]);
 
-    fn says(by: Peer, sum: u8) -> Vouch {
-        Vouch { by, sum: [sum; 32] }
+    fn says(by: Peer, sum: u8) -> PieceAttestation {
+        PieceAttestation { by, sum: [sum; 32] }
     }
 
     #[test]

@@ -10,15 +10,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::Swarm;
-use super::blob::Vain;
+use super::Scheduler;
+use super::blob::Backoff;
 use super::grid::{Mask, Object};
-use super::members::Peer;
-use super::message::{Manner, Origin};
-use super::port::Exchange;
+use super::port::OutgoingId;
+use super::protocol::{Origin, RequestMode};
 use super::read::registry;
-use super::source::Above;
+use super::source::HomeLookup;
 use super::time::Time;
+use super::view::Peer;
 
 /// How long a registry is expected to do as it did.
 const EXPECTED: Duration = Duration::from_secs(600);
@@ -41,7 +41,7 @@ impl Undivided {
     }
 }
 
-impl Swarm {
+impl Scheduler {
     /// Whether an object probably comes undivided. A registry that does not say how long it is mostly passes on what it gets from
     /// elsewhere: until the size is known the object counts as such.
     pub(super) fn is_undivided(&self, object: Object) -> bool {
@@ -99,15 +99,15 @@ impl Swarm {
     }
 
     /// Returns whom we, who are the home of a piece, ask for it all the same.
-    pub(super) fn above_home(&self, object: Object, piece: u32) -> Above {
-        let Some(keeper) = self.keeper(object) else { return Above::Us };
+    pub(super) fn above_home(&self, object: Object, piece: u32) -> HomeLookup {
+        let Some(keeper) = self.keeper(object) else { return HomeLookup::Us };
         let Some(fetch) = self.blobs.get(&object).and_then(|blob| blob.fetches.get(&piece)) else {
-            return Above::Nobody;
+            return HomeLookup::Nobody;
         };
         match fetch.tried.get(&keeper).filter(|vain| vain.until > self.now) {
-            Some(vain) => Above::Busy(vain.until),
-            None if self.fresh(fetch, &keeper) => Above::Home(keeper),
-            None => Above::Nobody,
+            Some(vain) => HomeLookup::Busy(vain.until),
+            None if self.fresh(fetch, &keeper) => HomeLookup::Home(keeper),
+            None => HomeLookup::Nobody,
         }
     }
 
@@ -122,11 +122,11 @@ impl Swarm {
         if self.blob(object).undivided.replace(until).is_some_and(|before| before > self.now) {
             return;
         }
-        let as_home = |manner| matches!(manner, Manner::Home | Manner::BytesOnly);
-        let asked = self.asked.iter().filter(|(_, asked)| asked.object == object && as_home(asked.manner));
-        let asked: Vec<Exchange> = asked.filter(|(_, asked)| asked.flowing.is_none()).map(|(at, _)| *at).collect();
-        for exchange in asked {
-            self.leave(exchange, Vain { until: self.now, skip: false });
+        let as_home = |mode| matches!(mode, RequestMode::Home | RequestMode::NoReferral);
+        let asked = self.asked.iter().filter(|(_, asked)| asked.object == object && as_home(asked.mode));
+        let asked: Vec<OutgoingId> = asked.filter(|(_, asked)| asked.flowing.is_none()).map(|(at, _)| *at).collect();
+        for outgoing in asked {
+            self.leave(outgoing, Backoff { until: self.now, skip: false });
         }
     }
 }

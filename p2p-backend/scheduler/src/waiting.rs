@@ -2,24 +2,24 @@
 
 use std::collections::BTreeSet;
 
-use super::Swarm;
+use super::Scheduler;
 use super::blob::Blob;
 use super::grid::{Mask, Object, group_of};
 use super::lease::below_lessee;
-use super::members::Peer;
-use super::port::Inbound;
+use super::port::IncomingId;
+use super::view::Peer;
 
 /// Members that may wait for one piece in a small cluster: with more, the last of them waits for the others' copies.
 const FEW_WAIT: usize = 3;
 /// For so many members one more may wait, so that the trees of those who wait do not become deep.
 const ONE_MORE_FOR: usize = 1000;
 
-impl Swarm {
+impl Scheduler {
     /// Whether as many members wait here for a piece as may; one that asks again and again is still one.
     pub(super) fn is_crowded(&self, blob: &Blob, piece: u32) -> bool {
         let most = (FEW_WAIT + self.view.members().len() / ONE_MORE_FOR).min(self.config.waiters_per_piece);
         let Some(waiting) = blob.waiting.get(&piece).filter(|waiting| waiting.len() >= most) else { return most == 0 };
-        let who = waiting.iter().filter_map(|inbound| self.counter.serving.get(inbound)).map(|serving| serving.from);
+        let who = waiting.iter().filter_map(|incoming| self.counter.serving.get(incoming)).map(|serving| serving.from);
         who.collect::<BTreeSet<Peer>>().len() >= most
     }
 
@@ -38,20 +38,20 @@ impl Swarm {
     }
 
     /// Whether an asker may wait here for a piece on its way to us: few others do, and we stand above all that it ever said.
-    pub(super) fn may_wait(&self, inbound: Inbound, piece: u32) -> bool {
-        let Some(serving) = self.counter.serving.get(&inbound) else { return false };
+    pub(super) fn may_wait(&self, incoming: IncomingId, piece: u32) -> bool {
+        let Some(serving) = self.counter.serving.get(&incoming) else { return false };
         let Some(depth) = self.depth_of(serving.object, piece) else { return false };
         let blob = self.blobs.get(&serving.object);
         depth < serving.below && blob.is_some_and(|blob| !self.is_crowded(blob, piece))
     }
 
-    pub(super) fn hold(&mut self, inbound: Inbound, piece: u32) {
-        let Some(serving) = self.counter.serving.get_mut(&inbound) else { return };
+    pub(super) fn hold(&mut self, incoming: IncomingId, piece: u32) {
+        let Some(serving) = self.counter.serving.get_mut(&incoming) else { return };
         serving.held = serving.held.or(Mask::of(piece));
         let object = serving.object;
         let depth = self.depth_of(object, piece);
         if let Some(blob) = self.blobs.get_mut(&object) {
-            blob.waiting.entry(piece).or_default().push(inbound);
+            blob.waiting.entry(piece).or_default().push(incoming);
             // Now somebody relies on where we stand.
             if let Some(fetch) = blob.fetches.get_mut(&piece)
                 && let Some(depth) = depth
@@ -67,31 +67,31 @@ impl Swarm {
     /// A piece is here, or flows from the registry: those who waited for it stand in line.
     pub(super) fn serve_waiting(&mut self, object: Object, piece: u32) {
         let waiting = self.blobs.get_mut(&object).and_then(|blob| blob.waiting.remove(&piece));
-        for inbound in waiting.into_iter().flatten() {
-            self.queue(inbound, piece);
+        for incoming in waiting.into_iter().flatten() {
+            self.queue(incoming, piece);
         }
     }
 
     /// A piece will not come: those who waited for it look elsewhere.
     pub(super) fn refuse_waiting(&mut self, object: Object, piece: u32) {
         let waiting = self.blobs.get_mut(&object).and_then(|blob| blob.waiting.remove(&piece));
-        for inbound in waiting.into_iter().flatten() {
-            self.stop_holding(inbound, piece);
+        for incoming in waiting.into_iter().flatten() {
+            self.stop_holding(incoming, piece);
         }
     }
 
-    pub(super) fn stop_holding(&mut self, inbound: Inbound, piece: u32) {
-        if let Some(serving) = self.counter.serving.get_mut(&inbound) {
+    pub(super) fn stop_holding(&mut self, incoming: IncomingId, piece: u32) {
+        if let Some(serving) = self.counter.serving.get_mut(&incoming) {
             serving.held = serving.held.without(Mask::of(piece));
-            self.say_busy(inbound, Mask::of(piece));
+            self.say_busy(incoming, Mask::of(piece));
         }
-        self.close_if_done(inbound);
+        self.close_if_done(incoming);
     }
 
     /// Whether the registry may be read for a piece with the right of somebody here, or of one who waits here for it.
     pub(super) fn can_read(&self, object: Object, piece: u32) -> bool {
         let waiting = self.blobs.get(&object).and_then(|blob| blob.waiting.get(&piece)).into_iter().flatten();
-        let mut waiting = waiting.filter_map(|inbound| self.counter.serving.get(inbound));
+        let mut waiting = waiting.filter_map(|incoming| self.counter.serving.get(incoming));
         self.token_for(object, piece).is_some() || waiting.any(|serving| serving.can_read)
     }
 

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use super::Swarm;
+use super::Scheduler;
 use super::config::Trust;
 use super::grant::Known;
 use super::grid::{MOST_PIECES, Object, Pieces, group_of};
-use super::members::Peer;
-use super::message::{Origin, Urgency, Vouch};
-use super::port::{Blame, Caller, Failure, Order, Output, Reader, Verdict, Want};
+use super::port::{Caller, Command, Failure, Misbehavior, Order, Reader, ReaderId, Verdict};
+use super::protocol::{Origin, PieceAttestation, Urgency};
+use super::view::Peer;
 use crate::rules::Rule;
 
 /// A local reader's wish.
@@ -30,13 +30,13 @@ pub(super) struct Terms {
     pub(super) reader: Reader,
 }
 
-impl Swarm {
-    pub(super) fn want(&mut self, want: Want, object: Object, size: Option<u64>, pieces: Range<u32>, terms: Terms) {
+impl Scheduler {
+    pub(super) fn want(&mut self, want: ReaderId, object: Object, size: Option<u64>, pieces: Range<u32>, terms: Terms) {
         let Terms { origin, urgency, order, reader } = terms;
         let end = pieces.end.min(MOST_PIECES);
         let pieces = pieces.start.min(end)..end;
         if self.tombs.has(&object, self.now) {
-            self.out.push(Output::Fail { want, pieces: pieces.into(), why: Failure::Forgotten });
+            self.out.push(Command::Fail { want, pieces: pieces.into(), why: Failure::Forgotten });
             return;
         }
         let blob = self.blob(object);
@@ -48,10 +48,12 @@ impl Swarm {
         let absent = |blob: &super::blob::Blob| pieces.clone().any(|piece| !blob.have.has(piece));
         let asks = !reader.no_peer && self.blobs.get(&object).is_some_and(absent);
         match self.grants.want(want, reader.caller, object, &origin, self.now) {
-            Known::Granted => self.out.push(Output::Grant { want }),
-            _ if !Rule::Grant.holds() => self.out.push(Output::Grant { want }),
-            Known::Ask if self.put_off(reader.caller, object, &origin, asks) => {}
-            Known::Ask => self.out.push(Output::Check { caller: reader.caller, object, origin: origin.clone() }),
+            Known::Granted => self.out.push(Command::Grant { want }),
+            _ if !Rule::Grant.holds() => self.out.push(Command::Grant { want }),
+            Known::PieceRequest if self.put_off(reader.caller, object, &origin, asks) => {}
+            Known::PieceRequest => {
+                self.out.push(Command::Check { caller: reader.caller, object, origin: origin.clone() })
+            }
             Known::Asked => {}
         }
         self.wants.insert(want, Wanted { object, pieces: pieces.clone(), reader, origin });
@@ -74,14 +76,14 @@ impl Swarm {
         }
     }
 
-    pub(super) fn unwant(&mut self, want: Want) {
+    pub(super) fn unwant(&mut self, want: ReaderId) {
         self.grants.unwant(want);
         let Some(wanted) = self.wants.remove(&want) else { return };
         self.release(want, &wanted);
     }
 
     /// Takes a reader off what it wanted; what nobody else waits for is not fetched any further, unless it is flowing.
-    pub(super) fn release(&mut self, want: Want, wanted: &Wanted) {
+    pub(super) fn release(&mut self, want: ReaderId, wanted: &Wanted) {
         let Some(blob) = self.blobs.get_mut(&wanted.object) else { return };
         let mut idle = Vec::new();
         for (piece, fetch) in blob.fetches.range_mut(wanted.pieces.clone()) {
@@ -112,7 +114,7 @@ impl Swarm {
     pub(super) fn fail(&mut self, object: Object, piece: u32, why: Failure) {
         let wants = self.blobs.get(&object).and_then(|blob| blob.fetches.get(&piece)).map(|fetch| fetch.wants.clone());
         for want in wants.into_iter().flatten() {
-            self.out.push(Output::Fail { want, pieces: Pieces::from(piece..piece + 1), why });
+            self.out.push(Command::Fail { want, pieces: Pieces::from(piece..piece + 1), why });
         }
         self.give_up(object, piece);
     }
@@ -123,9 +125,9 @@ impl Swarm {
         let why = if verdict == Verdict::Denied { Failure::Denied } else { Failure::Unproved };
         for want in waiting {
             if may {
-                self.out.push(Output::Grant { want });
+                self.out.push(Command::Grant { want });
             } else if let Some(wanted) = self.wants.remove(&want) {
-                self.out.push(Output::Fail { want, pieces: wanted.pieces.clone().into(), why });
+                self.out.push(Command::Fail { want, pieces: wanted.pieces.clone().into(), why });
                 self.release(want, &wanted);
             }
         }
@@ -153,12 +155,18 @@ impl Swarm {
         }
     }
 
-    pub(super) fn restored(&mut self, object: Object, size: Option<u64>, pieces: Vec<(u32, Vouch)>, sealed: bool) {
+    pub(super) fn restored(
+        &mut self,
+        object: Object,
+        size: Option<u64>,
+        pieces: Vec<(u32, PieceAttestation)>,
+        sealed: bool,
+    ) {
         let blob = self.blob(object);
         blob.learn(size, &Origin::default());
-        for (piece, vouch) in pieces {
+        for (piece, attestation) in pieces {
             if blob.have.insert(piece) {
-                blob.records.vouched(piece, vouch);
+                blob.records.vouched(piece, attestation);
             }
         }
         blob.sealed = sealed;
@@ -172,7 +180,7 @@ impl Swarm {
     /// Releases a kept piece to readers that do not verify, if there is enough behind it.
     pub(super) fn believe(&mut self, object: Object, piece: u32) {
         if self.config.trust == Trust::Members || self.proved(object, piece) {
-            self.out.push(Output::Trust { object, pieces: Pieces::from(piece..piece + 1) });
+            self.out.push(Command::Trust { object, pieces: Pieces::from(piece..piece + 1) });
         }
     }
 
@@ -180,7 +188,7 @@ impl Swarm {
         let Some(blob) = self.blobs.get_mut(&object) else { return };
         blob.sealed = true;
         blob.told = None;
-        self.out.push(Output::Trust { object, pieces: blob.have.clone() });
+        self.out.push(Command::Trust { object, pieces: blob.have.clone() });
     }
 
     /// Drops wrong pieces; those that readers wait for are read from the registry, which tells who lied.
@@ -197,7 +205,7 @@ impl Swarm {
         if blob.have.remove(piece) {
             blob.records.wrong(piece);
             blob.sealed = false;
-            self.out.push(Output::Drop { object, pieces: Pieces::from(piece..piece + 1) });
+            self.out.push(Command::Drop { object, pieces: Pieces::from(piece..piece + 1) });
             self.refuse_queued(object, piece);
             self.tell_loss(object, piece);
         }
@@ -217,7 +225,8 @@ impl Swarm {
     /// Fetches a piece anew that was dropped, for the readers that want it.
     fn want_again(&mut self, object: Object, piece: u32, no_peer: bool) {
         let wanted = |wanted: &&Wanted| wanted.object == object && wanted.pieces.contains(&piece);
-        let again: BTreeSet<Want> = self.wants.iter().filter(|(_, all)| wanted(all)).map(|(want, _)| *want).collect();
+        let again: BTreeSet<ReaderId> =
+            self.wants.iter().filter(|(_, all)| wanted(all)).map(|(want, _)| *want).collect();
         if !again.is_empty()
             && let Some(fetch) = self.begin(object, piece, Urgency::Demand, Order::InOrder)
         {
@@ -240,10 +249,10 @@ impl Swarm {
     /// Puts a liar in quarantine, if a record gave one away.
     pub(super) fn judge(&mut self, object: Object, piece: u32, finding: &super::trust::Finding) {
         if let Some(peer) = finding.liar {
-            self.quarantine(peer, Blame::Vouch, object, piece);
+            self.quarantine(peer, Misbehavior::FalseAttestation, object, piece);
         }
         if let Some(peer) = finding.two_faced {
-            self.quarantine(peer, Blame::TwoVouches, object, piece);
+            self.quarantine(peer, Misbehavior::ConflictingAttestations, object, piece);
         }
     }
 }

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use super::ask::{RETRY, SOON, STUCK};
-use super::blob::{Place, Vain, Via};
-use super::message::Manner;
-use super::port::{Event, Exchange, Output};
-use super::{Swarm, Timer, undivided};
+use super::blob::{Backoff, Place, Via};
+use super::port::{Command, Incident, OutgoingId};
+use super::protocol::RequestMode;
+use super::request::{RETRY, SOON, STUCK};
+use super::{Scheduler, Timer, undivided};
 use crate::rules::Rule;
 
 /// Who promised for long and then gives, or waits for a registry in trouble, is left after so many times as long.
@@ -20,7 +20,7 @@ const DRIP_TIME: Duration = Duration::from_millis(500);
 /// Who is woken so much too late did not run.
 const ASLEEP: Duration = Duration::from_millis(200);
 
-impl Swarm {
+impl Scheduler {
     /// This node did not run for so long: its processor was taken away, or it was stopped. What others sent meanwhile waits to be
     /// read, and no silence of that time speaks against them.
     pub(super) fn overslept(&mut self, late: Duration) {
@@ -39,25 +39,25 @@ impl Swarm {
             }
             blob.ledgers.values_mut().for_each(|ledger| ledger.wait(late));
         }
-        if late >= self.config.silence {
+        if late >= self.config.peer_timeout {
             // Others took us for dead, and told somebody else what they have.
             (self.present, self.untold) = (self.now, self.now + self.config.rereport);
         }
     }
 
-    pub(super) fn watch_exchange(&mut self, exchange: Exchange) {
+    pub(super) fn watch_exchange(&mut self, outgoing: OutgoingId) {
         let now = self.now;
-        let hedge = self.standings.hedge(self.config.hedge);
-        let silence = Rule::Silence.limit(self.intake.silence(self.config.silence));
-        let Some(asked) = self.asked.get(&exchange) else { return };
+        let hedge = self.health.hedge(self.config.hedge);
+        let silence = Rule::Silence.limit(self.rate.silence(self.config.peer_timeout));
+        let Some(asked) = self.asked.get(&outgoing) else { return };
         let silent_at = asked.heard.unwrap_or(asked.at) + silence;
         let hedge_at = asked.at + hedge;
         let (patience, doubted) = (asked.at + STUCK, asked.doubted);
         let (object, group, mask, to) = (asked.object, asked.group, asked.mask, asked.to);
         if now >= silent_at {
-            self.out.push(Output::Count(Event::Silent));
+            self.out.push(Command::Count(Incident::Silent));
             self.bury(to);
-            self.leave(exchange, Vain { until: now + RETRY, skip: true });
+            self.leave(outgoing, Backoff { until: now + RETRY, skip: true });
             return;
         }
         // Where the registry is in trouble, whoever waits for it is not to blame, and asking others makes them read it, too. What
@@ -74,29 +74,29 @@ impl Swarm {
             && !flows
             && now >= asked.deadline
             && now < asked.at + self.config.deadline * undivided::PATIENCE
-            && let Some(asked) = self.asked.get_mut(&exchange)
+            && let Some(asked) = self.asked.get_mut(&outgoing)
         {
             asked.deadline = now + self.config.deadline;
         }
-        let Some(asked) = self.asked.get(&exchange) else { return };
+        let Some(asked) = self.asked.get(&outgoing) else { return };
         if now >= asked.deadline && !excused {
             // A home that promised, or anybody who dripped, for so long is as good as silent. Who waits itself is not to
             // blame, and gets more time: if whom it waits for is left, it may have the piece soon. Nor is one who may have a copy.
-            if matches!(asked.manner, Manner::Home | Manner::BytesOnly) || asked.flowing.is_some() {
+            if matches!(asked.mode, RequestMode::Home | RequestMode::NoReferral) || asked.flowing.is_some() {
                 self.despair(to);
             }
-            self.leave(exchange, Vain { until: now + RETRY, skip: true });
+            self.leave(outgoing, Backoff { until: now + RETRY, skip: true });
             return;
         }
-        let drips = self.drips(exchange);
-        let Some(asked) = self.asked.get(&exchange) else { return };
+        let drips = self.drips(outgoing);
+        let Some(asked) = self.asked.get(&outgoing) else { return };
         let mut next = silent_at.min(asked.deadline.max(now + SOON));
         if asked.heard.is_none() && !asked.hedged {
             if now >= hedge_at {
-                if let Some(asked) = self.asked.get_mut(&exchange) {
+                if let Some(asked) = self.asked.get_mut(&outgoing) {
                     asked.hedged = true;
                 }
-                self.out.push(Output::Count(Event::Hedge));
+                self.out.push(Command::Count(Incident::Hedge));
                 if let Some(blob) = self.blobs.get_mut(&object) {
                     mask.pieces(group).for_each(|piece| blob.hedge(piece));
                 }
@@ -116,9 +116,9 @@ impl Swarm {
         if now >= patience && plausible {
             next = next.min(now + STUCK / 4);
         } else if now >= patience && !doubted && !flows {
-            let holder = self.asked.get(&exchange).is_some_and(|asked| asked.manner == Manner::Holder);
+            let holder = self.asked.get(&outgoing).is_some_and(|asked| asked.mode == RequestMode::Holder);
             let stands_in = holder || mask.pieces(group).any(|piece| self.stands_in(object, piece));
-            if let Some(asked) = self.asked.get_mut(&exchange) {
+            if let Some(asked) = self.asked.get_mut(&outgoing) {
                 asked.doubted = true;
             }
             if let Some(blob) = self.blobs.get_mut(&object).filter(|_| stands_in) {
@@ -128,13 +128,13 @@ impl Swarm {
         } else if now < patience {
             next = next.min(patience);
         }
-        self.timer(next, Timer::Exchange(exchange));
+        self.timer(next, Timer::OutgoingId(outgoing));
     }
 
     /// Returns the piece that comes so slowly that somebody else is asked, too; once.
-    pub(super) fn drips(&mut self, exchange: Exchange) -> Option<u32> {
+    pub(super) fn drips(&mut self, outgoing: OutgoingId) -> Option<u32> {
         let now = self.now;
-        let asked = self.asked.get_mut(&exchange)?;
+        let asked = self.asked.get_mut(&outgoing)?;
         let piece = asked.flowing.filter(|_| !asked.drips)?;
         let (since, before) = asked.mark;
         let took = now.since(since);
@@ -153,7 +153,7 @@ impl Swarm {
         let Some(blob) = self.blobs.get_mut(&place.object) else { return };
         let Some(fetch) = blob.fetches.get(&place.piece) else { return };
         let since = if fetch.begun.is_some() { fetch.progress } else { now };
-        let end = since + (self.config.alone + fetch.patience);
+        let end = since + (self.config.registry_fallback_after + fetch.patience);
         if now < end {
             self.timer(end, Timer::Fetch(place));
             return;
@@ -163,6 +163,6 @@ impl Swarm {
             blob.hedge(place.piece);
         }
         self.dirty.insert(place.object);
-        self.timer(now + self.config.alone, Timer::Fetch(place));
+        self.timer(now + self.config.registry_fallback_after, Timer::Fetch(place));
     }
 }

@@ -4,11 +4,11 @@
 //! instead of guessing. Fields that a version does not know go to the end, and are skipped.
 
 use super::grid::{MOST_PIECES, Mask, Object, PIECE, Pieces};
-use super::members::Peer;
-use super::message::{
-    Ask, Frame, HaveMap, Holder, MOST_HOLDERS, MOST_NEWS, MOST_OBJECTS, Manner, News, Other, Report, Size, Summary,
-    Urgency,
+use super::protocol::{
+    Frame, HaveMap, Holder, HolderUpdate, MOST_HOLDERS, MOST_OBJECTS, MOST_UPDATES, Other, PieceRequest, Report,
+    RequestMode, Size, Summary, Urgency,
 };
+use super::view::Peer;
 use nydus_rafs::Digest;
 
 /// The version that we speak.
@@ -161,18 +161,18 @@ fn put_count(count: usize, to: &mut Vec<u8>) {
     to.extend(u16::try_from(count).unwrap_or(u16::MAX).to_le_bytes());
 }
 
-impl Message for Ask {
+impl Message for PieceRequest {
     fn put(&self, to: &mut Vec<u8>) {
         to.extend(self.object.0.0);
         to.extend(self.size.unwrap_or(u64::MAX).to_le_bytes());
         to.extend(self.group.to_le_bytes());
         to.push(self.mask.bits());
         to.extend(self.offset.to_le_bytes());
-        to.push(match self.manner {
-            Manner::Holder => 0,
-            Manner::Home => 1,
-            Manner::BytesOnly => 2,
-            Manner::Spare => 3,
+        to.push(match self.mode {
+            RequestMode::Holder => 0,
+            RequestMode::Home => 1,
+            RequestMode::NoReferral => 2,
+            RequestMode::CachedOnly => 3,
         });
         to.push(self.below);
         to.push(u8::from(self.urgency == Urgency::Demand));
@@ -180,7 +180,7 @@ impl Message for Ask {
         put_count(self.origin.len(), to);
         to.extend(self.origin.as_bytes());
         put_pieces(&self.have, to);
-        to.extend([self.backlog, u8::from(self.unsure)]);
+        to.extend([self.backlog, u8::from(self.unauthorized)]);
     }
 
     fn take(from: &mut Bytes<'_>) -> Result<Self, WireError> {
@@ -193,11 +193,11 @@ impl Message for Ask {
         if offset > 0 && (mask.len() > 1 || u64::from(offset) >= PIECE) {
             return Err(WireError::Field("offset"));
         }
-        let manner = match from.u8()? {
-            0 => Manner::Holder,
-            1 => Manner::Home,
-            2 => Manner::BytesOnly,
-            3 => Manner::Spare,
+        let mode = match from.u8()? {
+            0 => RequestMode::Holder,
+            1 => RequestMode::Home,
+            2 => RequestMode::NoReferral,
+            3 => RequestMode::CachedOnly,
             _ => return Err(WireError::Field("manner")),
         };
         let below = from.u8()?;
@@ -207,8 +207,22 @@ impl Message for Ask {
         let origin = std::str::from_utf8(from.slice(length)?).map_err(|_| WireError::Field("origin"))?.into();
         let (have, backlog) = (from.pieces()?, from.u8()?);
         // Not all members of a cluster that is being updated say it.
-        let unsure = !from.is_at_end() && from.flag("unsure")?;
-        Ok(Self { object, size, origin, group, mask, offset, manner, below, urgency, can_read, unsure, have, backlog })
+        let unauthorized = !from.is_at_end() && from.flag("unsure")?;
+        Ok(Self {
+            object,
+            size,
+            origin,
+            group,
+            mask,
+            offset,
+            mode,
+            below,
+            urgency,
+            can_read,
+            unauthorized,
+            have,
+            backlog,
+        })
     }
 }
 
@@ -293,23 +307,23 @@ impl Message for Frame {
 impl Message for Report {
     fn put(&self, to: &mut Vec<u8>) {
         to.push(self.backlog);
-        put_count(self.news.len(), to);
-        for news in &self.news {
-            to.extend(news.object.0.0);
-            to.extend(news.group.to_le_bytes());
-            to.extend([news.have.bits(), news.reading.bits(), u8::from(news.all)]);
+        put_count(self.updates.len(), to);
+        for updates in &self.updates {
+            to.extend(updates.object.0.0);
+            to.extend(updates.group.to_le_bytes());
+            to.extend([updates.have.bits(), updates.reading.bits(), u8::from(updates.all)]);
         }
     }
 
     fn take(from: &mut Bytes<'_>) -> Result<Self, WireError> {
         let backlog = from.u8()?;
-        let count = from.count(MOST_NEWS, "news")?;
-        let news = |from: &mut Bytes<'_>| {
+        let count = from.count(MOST_UPDATES, "news")?;
+        let updates = |from: &mut Bytes<'_>| {
             let (object, group, have, reading) = (from.object()?, from.group()?, from.mask()?, from.mask()?);
-            Ok(News { object, group, have, reading, all: from.flag("all")? })
+            Ok(HolderUpdate { object, group, have, reading, all: from.flag("all")? })
         };
-        let news = (0..count).map(|_| news(from)).collect::<Result<_, _>>()?;
-        Ok(Self { backlog, news })
+        let updates = (0..count).map(|_| updates(from)).collect::<Result<_, _>>()?;
+        Ok(Self { backlog, updates })
     }
 }
 
@@ -362,16 +376,35 @@ mod tests {
         vec(0..500_u32, 0..20).prop_map(|pieces| pieces.into_iter().collect())
     }
 
-    fn ask() -> impl Strategy<Value = Ask> {
-        let manner = prop::sample::select(vec![Manner::Holder, Manner::Home, Manner::BytesOnly, Manner::Spare]);
+    fn request() -> impl Strategy<Value = PieceRequest> {
+        let mode = prop::sample::select(vec![
+            RequestMode::Holder,
+            RequestMode::Home,
+            RequestMode::NoReferral,
+            RequestMode::CachedOnly,
+        ]);
         let urgency = prop::sample::select(vec![Urgency::Prefetch, Urgency::Demand]);
         let what = (object(), option::of(0..u64::MAX), "[a-z./]{0,40}", 0..1000_u32, (1..16_u8, 0..1_u32 << 20));
-        let how = (manner, any::<u8>(), urgency, (any::<bool>(), any::<bool>()), pieces(), any::<u8>());
+        let how = (mode, any::<u8>(), urgency, (any::<bool>(), any::<bool>()), pieces(), any::<u8>());
         (what, how).prop_map(|((object, size, origin, group, (bits, offset)), how)| {
-            let (manner, below, urgency, (can_read, unsure), have, backlog) = how;
+            let (mode, below, urgency, (can_read, unauthorized), have, backlog) = how;
             let mask = Mask::from_bits(bits).unwrap();
             let (offset, origin) = (if mask.len() == 1 { offset } else { 0 }, origin.into());
-            Ask { object, size, origin, group, mask, offset, manner, below, urgency, can_read, unsure, have, backlog }
+            PieceRequest {
+                object,
+                size,
+                origin,
+                group,
+                mask,
+                offset,
+                mode,
+                below,
+                urgency,
+                can_read,
+                unauthorized,
+                have,
+                backlog,
+            }
         })
     }
 
@@ -402,9 +435,9 @@ mod tests {
     }
 
     fn report() -> impl Strategy<Value = Report> {
-        let news = (object(), 0..1000_u32, mask(), mask(), any::<bool>())
-            .prop_map(|(object, group, have, reading, all)| News { object, group, have, reading, all });
-        (any::<u8>(), vec(news, 0..9)).prop_map(|(backlog, news)| Report { backlog, news })
+        let updates = (object(), 0..1000_u32, mask(), mask(), any::<bool>())
+            .prop_map(|(object, group, have, reading, all)| HolderUpdate { object, group, have, reading, all });
+        (any::<u8>(), vec(updates, 0..9)).prop_map(|(backlog, updates)| Report { backlog, updates })
     }
 
     fn summary() -> impl Strategy<Value = Summary> {
@@ -425,8 +458,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read(ask in ask(), frame in frame(), report in report(), summary in summary()) {
-            survives(&ask, 1);
+        fn what_is_written_is_read(request in request(), frame in frame(), report in report(), summary in summary()) {
+            survives(&request, 1);
             survives(&frame, if matches!(frame, Frame::Map(_)) { 9 } else { 0 });
             survives(&report, 0);
             survives(&summary, 0);
@@ -437,7 +470,7 @@ mod tests {
             if let Some(first) = bytes.first_mut() {
                 *first = VERSION;
             }
-            let _ = (Ask::decode(&bytes), Frame::decode(&bytes), Report::decode(&bytes), Summary::decode(&bytes));
+            let _ = (PieceRequest::decode(&bytes), Frame::decode(&bytes), Report::decode(&bytes), Summary::decode(&bytes));
         }
     }
 
@@ -459,9 +492,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_ask_of_a_member_that_does_not_say_whether_it_is_unsure_is_read(ask in ask()) {
-            let text = Ask { unsure: true, ..ask.clone() }.encode();
-            prop_assert_eq!(Ask::decode(&text[..text.len() - 1]), Ok(Ask { unsure: false, ..ask }));
+        fn an_ask_of_a_member_that_does_not_say_whether_it_is_unsure_is_read(request in request()) {
+            let text = PieceRequest { unauthorized: true, ..request.clone() }.encode();
+            prop_assert_eq!(PieceRequest::decode(&text[..text.len() - 1]), Ok(PieceRequest { unauthorized: false, ..request }));
         }
     }
 }

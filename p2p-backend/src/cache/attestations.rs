@@ -15,31 +15,31 @@ use nydus_rafs::Digest;
 use tokio::sync::Notify;
 
 use crate::cache::store::Store;
-use crate::cluster::Vouched;
+use crate::cluster::SignedAttestation;
 use crate::cluster::identity::Identity;
 use crate::cluster::peer::{Peer, Signature};
 use crate::transfer::narrow;
 use nydus_scheduler::Object;
-use nydus_scheduler::message::Vouch;
-use nydus_scheduler::port::Input;
+use nydus_scheduler::port::Event;
+use nydus_scheduler::protocol::PieceAttestation;
 
 const RECORD: u64 = 96;
 
 /// Who vouches for what.
 #[derive(Debug)]
-pub(crate) struct Vouches {
+pub(crate) struct Attestations {
     dir: PathBuf,
-    known: Mutex<HashMap<Digest, HashMap<u32, Vouched>>>,
+    known: Mutex<HashMap<Digest, HashMap<u32, SignedAttestation>>>,
     /// Told when there are new ones.
     noted: Notify,
 }
 
-impl Vouches {
+impl Attestations {
     pub(crate) fn new(dir: &Path) -> Self {
         Self { dir: dir.to_owned(), known: Mutex::default(), noted: Notify::new() }
     }
 
-    fn known(&self) -> MutexGuard<'_, HashMap<Digest, HashMap<u32, Vouched>>> {
+    fn known(&self) -> MutexGuard<'_, HashMap<Digest, HashMap<u32, SignedAttestation>>> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -48,34 +48,34 @@ impl Vouches {
     }
 
     /// Remembers who vouches for a piece.
-    pub(crate) fn note(&self, digest: &Digest, piece: u32, vouched: Vouched) {
-        self.known().entry(*digest).or_default().insert(piece, vouched);
+    pub(crate) fn note(&self, digest: &Digest, piece: u32, signed: SignedAttestation) {
+        self.known().entry(*digest).or_default().insert(piece, signed);
         self.noted.notify_waiters();
     }
 
     /// Waits until somebody vouches for a piece; returns who.
-    pub(crate) async fn wait(&self, digest: &Digest, piece: u32) -> Vouched {
+    pub(crate) async fn wait(&self, digest: &Digest, piece: u32) -> SignedAttestation {
         loop {
             let mut noted = pin!(self.noted.notified());
             noted.as_mut().enable();
-            if let Some(vouched) = self.get(digest, piece) {
-                return vouched;
+            if let Some(signed) = self.get(digest, piece) {
+                return signed;
             }
             noted.await;
         }
     }
 
     /// Returns who vouches for a piece.
-    pub(crate) fn get(&self, digest: &Digest, piece: u32) -> Option<Vouched> {
+    pub(crate) fn get(&self, digest: &Digest, piece: u32) -> Option<SignedAttestation> {
         self.known().get(digest)?.get(&piece).copied()
     }
 
     /// Writes down who vouches for a piece that was stored; blocks.
     pub(crate) fn keep(&self, digest: &Digest, piece: u32) {
-        let Some(vouched) = self.get(digest, piece) else { return };
+        let Some(signed) = self.get(digest, piece) else { return };
         let write = || {
             let file = OpenOptions::new().write(true).create(true).truncate(false).open(self.path(digest))?;
-            let record = [&vouched.by.0[..], &vouched.signature.0].concat();
+            let record = [&signed.by.0[..], &signed.signature.0].concat();
             file.write_all_at(&record, u64::from(piece) * RECORD)
         };
         if let Err(error) = write() {
@@ -103,8 +103,8 @@ impl Vouches {
     /// Tells what is in the cache and may be told of; blocks.
     ///
     /// What once matched its digest as a whole is vouched for by us; of the rest, what somebody else signed.
-    pub(crate) fn restore(&self, store: &Arc<Store>, identity: &Identity) -> Vec<Input> {
-        let mut inputs = Vec::new();
+    pub(crate) fn restore(&self, store: &Arc<Store>, identity: &Identity) -> Vec<Event> {
+        let mut events = Vec::new();
         for pin in store.all() {
             let (digest, size) = (pin.digest(), pin.size());
             let (sums, sealed) = pin.inventory();
@@ -112,22 +112,26 @@ impl Vouches {
             let mut pieces = Vec::new();
             for (piece, sum) in sums {
                 let Some(piece) = narrow(piece) else { continue };
-                let kept = records.get(&piece).map(|(by, signature)| Vouched { by: *by, sum, signature: *signature });
-                let vouched = if sealed {
-                    Some(Vouched::sign(identity, &digest, piece, sum))
+                let kept = records.get(&piece).map(|(by, signature)| SignedAttestation {
+                    by: *by,
+                    sum,
+                    signature: *signature,
+                });
+                let signed = if sealed {
+                    Some(SignedAttestation::sign(identity, &digest, piece, sum))
                 } else {
-                    kept.filter(|vouched| vouched.holds(&digest, piece))
+                    kept.filter(|signed| signed.holds(&digest, piece))
                 };
-                if let Some(vouched) = vouched {
-                    self.note(&digest, piece, vouched);
-                    pieces.push((piece, Vouch { by: vouched.by, sum }));
+                if let Some(signed) = signed {
+                    self.note(&digest, piece, signed);
+                    pieces.push((piece, PieceAttestation { by: signed.by, sum }));
                 }
             }
             if !pieces.is_empty() {
-                inputs.push(Input::Restored { object: Object(digest), size: Some(size), pieces, sealed });
+                events.push(Event::Restored { object: Object(digest), size: Some(size), pieces, sealed });
             }
         }
-        inputs
+        events
     }
 
     fn read(&self, digest: &Digest) -> io::Result<HashMap<u32, (Peer, Signature)>> {
@@ -151,19 +155,19 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let ann = Identity::from_seed([1; 32]);
         let digest = Digest([7; 32]);
-        let vouches = Vouches::new(dir.path());
+        let attestations = Attestations::new(dir.path());
         for piece in [0, 5] {
-            vouches.note(&digest, piece, Vouched::sign(&ann, &digest, piece, [3; 32]));
-            vouches.keep(&digest, piece);
+            attestations.note(&digest, piece, SignedAttestation::sign(&ann, &digest, piece, [3; 32]));
+            attestations.keep(&digest, piece);
         }
-        let read = Vouches::new(dir.path()).read(&digest).unwrap();
+        let read = Attestations::new(dir.path()).read(&digest).unwrap();
         let holds = |piece: u32| {
             let (by, signature) = read[&piece];
-            Vouched { by, sum: [3; 32], signature }.holds(&digest, piece)
+            SignedAttestation { by, sum: [3; 32], signature }.holds(&digest, piece)
         };
         assert!(holds(0) && holds(5));
         assert!(!holds(3), "what was never written vouches for nothing");
-        vouches.forget_all(&digest);
-        assert!(Vouches::new(dir.path()).read(&digest).is_err());
+        attestations.forget_all(&digest);
+        assert!(Attestations::new(dir.path()).read(&digest).is_err());
     }
 }

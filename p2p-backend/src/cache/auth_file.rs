@@ -35,11 +35,11 @@ pub(crate) struct Entry {
 
 /// The file of a data directory.
 #[derive(Debug, Clone)]
-pub(crate) struct Ledger {
+pub(crate) struct AuthCacheFile {
     path: PathBuf,
 }
 
-impl Ledger {
+impl AuthCacheFile {
     pub(crate) fn new(data_dir: &Path) -> Self {
         Self { path: data_dir.join("rights") }
     }
@@ -110,11 +110,11 @@ mod tests {
     #[test]
     fn what_is_written_comes_back_older_and_ends() {
         let dir = tempfile::tempdir().unwrap();
-        let ledger = Ledger::new(dir.path());
+        let auth_file = AuthCacheFile::new(dir.path());
         let begin = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000);
-        assert!(ledger.read(begin).is_none());
+        assert!(auth_file.read(begin).is_none());
         let entry = |number: u8, left| Entry { key: [number; 32], size: 7, left: Duration::from_secs(left) };
-        ledger.write(&[9; 32], &[entry(1, 100), entry(2, 3600)], begin).unwrap();
+        auth_file.write(&[9; 32], &[entry(1, 100), entry(2, 3600)], begin).unwrap();
         for (passed, expected) in [
             (0, vec![entry(1, 100), entry(2, 3600)]),
             (60, vec![entry(1, 40), entry(2, 3540)]),
@@ -122,9 +122,9 @@ mod tests {
             (86_400, vec![]),
         ] {
             let now = begin + Duration::from_secs(passed);
-            assert_eq!(ledger.read(now), Some(([9; 32], expected)), "after {passed} s");
+            assert_eq!(auth_file.read(now), Some(([9; 32], expected)), "after {passed} s");
         }
-        assert_eq!(ledger.read(begin - Duration::from_secs(86_400)).unwrap().1[0], entry(1, 100));
+        assert_eq!(auth_file.read(begin - Duration::from_secs(86_400)).unwrap().1[0], entry(1, 100));
         use std::os::unix::fs::PermissionsExt as _;
         let path = dir.path().join("rights");
         assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);

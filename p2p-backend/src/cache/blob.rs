@@ -16,8 +16,8 @@ use nydus_rafs::{Digest, Sha256};
 use rustix::io::{ReadWriteFlags, preadv2};
 
 use crate::cache::map::Map;
-use crate::cache::pieces::{Claim, Giver, PIECE, Sum, Table};
-use crate::cache::store::Room;
+use crate::cache::pieces::{Claim, PIECE, PieceSource, Sum, Table};
+use crate::cache::store::QuotaReservation;
 
 #[derive(Debug)]
 struct Files {
@@ -55,9 +55,9 @@ pub(crate) enum Verdict {
     /// There is nothing to prove: pieces are missing, it was done, or somebody is at it.
     NotNow,
     /// The bytes are the blob; how many came from whom.
-    Proved(Vec<(Giver, u64)>),
+    Proved(Vec<(PieceSource, u64)>),
     /// They are not, and are gone; how many came from whom.
-    Refuted(Vec<(Giver, u64)>),
+    Mismatch(Vec<(PieceSource, u64)>),
 }
 
 impl Deref for Blob {
@@ -198,7 +198,7 @@ impl Blob {
     }
 
     /// Makes a ready piece absent; returns who had given it.
-    pub(crate) fn drop_piece(&self, piece: u64) -> Option<Giver> {
+    pub(crate) fn drop_piece(&self, piece: u64) -> Option<PieceSource> {
         self.table.drop_piece(piece, || {
             self.usage.fetch_sub(self.length(piece), Ordering::Relaxed);
             // If it cannot be written, the sum stays and is compared with the data again, which is all that a sum is good for.
@@ -211,18 +211,18 @@ impl Blob {
     }
 
     /// Keeps the bytes of a claim that have all come, if there is room; blocks. Returns whether they are on the disk.
-    pub(crate) fn commit(&self, claim: Claim, giver: Giver, room: Option<Room>) -> io::Result<bool> {
+    pub(crate) fn commit(&self, claim: Claim, source: PieceSource, room: Option<QuotaReservation>) -> io::Result<bool> {
         let Some(room) = room else {
             claim.pass();
             return Ok(false);
         };
-        let sum = claim.filling().sum();
-        if let Err(error) = self.store(claim.piece(), &claim.filling().segments(), &sum) {
+        let sum = claim.inflight().sum();
+        if let Err(error) = self.store(claim.piece(), &claim.inflight().segments(), &sum) {
             claim.pass();
             return Err(error);
         }
         room.keep();
-        claim.keep(sum, giver);
+        claim.keep(sum, source);
         Ok(true)
     }
 
@@ -249,17 +249,17 @@ impl Blob {
                 tracing::debug!(blob = %self.digest, %error, "could not record a proof; it is made again after a restart");
             }
         };
-        let Some(givers) = self.end_proof(proving, same, seal) else { return Verdict::NotNow };
+        let Some(sources) = self.end_proof(proving, same, seal) else { return Verdict::NotNow };
         if same == Some(true) {
-            return Verdict::Proved(givers);
+            return Verdict::Proved(sources);
         }
         for piece in 0..self.pieces() {
             self.drop_piece(piece);
         }
-        if givers.iter().any(|(giver, _)| *giver != Giver::Registry) {
+        if sources.iter().any(|(source, _)| *source != PieceSource::Registry) {
             self.registry_only.store(true, Ordering::Relaxed);
         }
-        Verdict::Refuted(givers)
+        Verdict::Mismatch(sources)
     }
 
     /// Removes its files, and its bytes from the account. For the store, when nobody has it pinned.

@@ -1,6 +1,6 @@
 //! A piece on its way: bytes that readers may have before the whole piece is there.
 //!
-//! One fetch writes, any number of readers follow. A reader says so by holding an [`Interest`]; when the last one goes, the
+//! One fetch writes, any number of readers follow. A reader says so by holding an [`PieceSubscription`]; when the last one goes, the
 //! fetch is told, so that nobody's bytes are asked of a registry.
 
 use std::ops::Range;
@@ -16,7 +16,7 @@ use crate::transfer::upstream::UpstreamError;
 
 /// What the pieces of one upstream request have in common.
 #[derive(Debug)]
-pub(crate) struct Launch {
+pub(crate) struct FetchGroup {
     /// Stands for the Authorization and the place that the bytes are asked with; its refusal is nobody else's.
     pub(crate) key: [u8; 32],
     /// Whether the registry is being asked, not another mirror.
@@ -27,7 +27,7 @@ pub(crate) struct Launch {
     wanted: Option<mpsc::UnboundedSender<Range<u64>>>,
 }
 
-impl Launch {
+impl FetchGroup {
     pub(crate) fn new(key: [u8; 32], at_registry: bool) -> Arc<Self> {
         Arc::new(Self { key, at_registry: AtomicBool::new(at_registry), left: Notify::new(), wanted: None })
     }
@@ -86,14 +86,14 @@ struct Hashed {
 
 /// A piece on its way.
 #[derive(Debug)]
-pub(crate) struct Filling {
+pub(crate) struct InflightPiece {
     length: u64,
     flow: Mutex<Flow>,
     /// Of what has come. Apart, since readers have the bytes while they are hashed.
     hashed: Mutex<Hashed>,
     tick: watch::Sender<()>,
     readers: AtomicUsize,
-    launch: Arc<Launch>,
+    launch: Arc<FetchGroup>,
 }
 
 /// What a reader finds.
@@ -105,8 +105,8 @@ pub(crate) enum Step {
     End(End),
 }
 
-impl Filling {
-    pub(crate) fn new(length: u64, launch: Arc<Launch>) -> Self {
+impl InflightPiece {
+    pub(crate) fn new(length: u64, launch: Arc<FetchGroup>) -> Self {
         Self {
             length,
             flow: Mutex::default(),
@@ -196,7 +196,7 @@ impl Filling {
         self.tick.send_replace(());
     }
 
-    /// Drops what lies behind the first gap, so that [`Filling::push`] can continue.
+    /// Drops what lies behind the first gap, so that [`InflightPiece::push`] can continue.
     pub(crate) fn keep_prefix(&self) {
         let (mut flow, mut end) = (self.flow(), 0);
         flow.segments.retain(|(start, bytes)| {
@@ -262,30 +262,30 @@ impl Filling {
 
 /// A reader's hold on a piece on its way.
 #[derive(Debug)]
-pub(crate) struct Interest {
-    filling: Arc<Filling>,
+pub(crate) struct PieceSubscription {
+    inflight: Arc<InflightPiece>,
     tick: watch::Receiver<()>,
 }
 
-impl Interest {
-    pub(crate) fn new(filling: &Arc<Filling>) -> Self {
-        filling.readers.fetch_add(1, Ordering::AcqRel);
-        Self { filling: filling.clone(), tick: filling.tick.subscribe() }
+impl PieceSubscription {
+    pub(crate) fn new(inflight: &Arc<InflightPiece>) -> Self {
+        inflight.readers.fetch_add(1, Ordering::AcqRel);
+        Self { inflight: inflight.clone(), tick: inflight.tick.subscribe() }
     }
 
     /// Returns what its fetch has in common with others.
-    pub(crate) fn launch(&self) -> &Launch {
-        &self.filling.launch
+    pub(crate) fn launch(&self) -> &FetchGroup {
+        &self.inflight.launch
     }
 
     /// Whether all of it has come: nobody is waited for any more.
     pub(crate) fn is_whole(&self) -> bool {
-        self.filling.missing() == 0
+        self.inflight.missing() == 0
     }
 
     /// Whether it ended without bytes.
     pub(crate) fn failed(&self) -> bool {
-        matches!(self.filling.flow().end, Some(End::Failed(_) | End::Abandoned))
+        matches!(self.inflight.flow().end, Some(End::Failed(_) | End::Abandoned))
     }
 
     /// Returns bytes from `offset` in the piece on, at least one, or how it ended. Cancel-safe.
@@ -301,7 +301,7 @@ impl Interest {
     }
 
     fn now(&self, offset: u64) -> Option<Step> {
-        let flow = self.filling.flow();
+        let flow = self.inflight.flow();
         if let Some(End::Stored) = flow.end {
             return Some(Step::End(End::Stored));
         }
@@ -316,16 +316,16 @@ impl Interest {
     }
 }
 
-impl Clone for Interest {
+impl Clone for PieceSubscription {
     fn clone(&self) -> Self {
-        Self::new(&self.filling)
+        Self::new(&self.inflight)
     }
 }
 
-impl Drop for Interest {
+impl Drop for PieceSubscription {
     fn drop(&mut self) {
-        if self.filling.readers.fetch_sub(1, Ordering::AcqRel) == 1 {
-            self.filling.launch.left.notify_one();
+        if self.inflight.readers.fetch_sub(1, Ordering::AcqRel) == 1 {
+            self.inflight.launch.left.notify_one();
         }
     }
 }

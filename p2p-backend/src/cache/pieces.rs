@@ -8,7 +8,7 @@
 use std::ops::Range;
 use std::sync::{Arc, PoisonError};
 
-use super::inflight::{End, Filling, Interest, Launch};
+use super::inflight::{End, FetchGroup, InflightPiece, PieceSubscription};
 use super::sync::{Mutex, MutexGuard};
 use crate::transfer::upstream::UpstreamError;
 use nydus_scheduler::Peer;
@@ -21,7 +21,7 @@ pub(crate) type Sum = [u8; 32];
 
 /// Who gave the bytes of a piece.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Giver {
+pub(crate) enum PieceSource {
     /// The registry.
     Registry,
     /// The configured mirror of this number.
@@ -35,8 +35,8 @@ pub(crate) enum Giver {
 #[derive(Debug)]
 enum Piece {
     Absent,
-    Filling(Arc<Filling>),
-    Ready { sum: Sum, checked: bool, giver: Giver },
+    Inflight(Arc<InflightPiece>),
+    Ready { sum: Sum, checked: bool, source: PieceSource },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,7 +67,7 @@ pub(crate) enum Look {
     /// From upstream.
     Absent,
     /// From the one who is getting it.
-    Filling(Interest),
+    Inflight(PieceSubscription),
     /// From the disk.
     Ready,
 }
@@ -90,7 +90,7 @@ impl Table {
     /// The pieces of a blob of `size` bytes; those that have a sum are there, and if it is `sealed`, they are the blob.
     pub(crate) fn new(size: u64, sums: &[Option<Sum>], sealed: bool) -> Self {
         let piece = |sum: &Option<Sum>| match sum {
-            Some(sum) => Piece::Ready { sum: *sum, checked: false, giver: Giver::Earlier },
+            Some(sum) => Piece::Ready { sum: *sum, checked: false, source: PieceSource::Earlier },
             None => Piece::Absent,
         };
         let (pieces, ready) = (sums.iter().map(piece).collect(), sums.iter().flatten().count());
@@ -131,10 +131,10 @@ impl Table {
         ready.map(|(piece, _)| self.length(piece)).sum()
     }
 
-    /// Tells how `piece` can be had now. A [`Look::Filling`] keeps its fetch going.
+    /// Tells how `piece` can be had now. A [`Look::Inflight`] keeps its fetch going.
     pub(crate) fn look(&self, piece: u64) -> Look {
         match self.state().at(piece) {
-            Some(Piece::Filling(filling)) => Look::Filling(Interest::new(filling)),
+            Some(Piece::Inflight(inflight)) => Look::Inflight(PieceSubscription::new(inflight)),
             Some(Piece::Ready { .. }) => Look::Ready,
             Some(Piece::Absent) | None => Look::Absent,
         }
@@ -151,21 +151,25 @@ impl Table {
     /// Claims the run of absent pieces that begins at `within.start` and ends with `within` at the latest.
     ///
     /// The interests keep the fetch going; the claims are for the one who fetches. Both are empty if somebody else was first.
-    pub(crate) fn claim(self: &Arc<Self>, within: Range<u64>, launch: &Arc<Launch>) -> (Vec<Claim>, Vec<Interest>) {
+    pub(crate) fn claim(
+        self: &Arc<Self>,
+        within: Range<u64>,
+        launch: &Arc<FetchGroup>,
+    ) -> (Vec<Claim>, Vec<PieceSubscription>) {
         let mut state = self.state();
-        let (mut claims, mut interests) = (Vec::new(), Vec::new());
+        let (mut claims, mut subscriptions) = (Vec::new(), Vec::new());
         for piece in within {
             let Some(place @ Piece::Absent) = state.at(piece) else { break };
-            let filling = Arc::new(Filling::new(self.length(piece), launch.clone()));
-            *place = Piece::Filling(filling.clone());
-            interests.push(Interest::new(&filling));
-            claims.push(Claim { table: self.clone(), piece, filling: Some(filling) });
+            let inflight = Arc::new(InflightPiece::new(self.length(piece), launch.clone()));
+            *place = Piece::Inflight(inflight.clone());
+            subscriptions.push(PieceSubscription::new(&inflight));
+            claims.push(Claim { table: self.clone(), piece, inflight: Some(inflight) });
         }
-        (claims, interests)
+        (claims, subscriptions)
     }
 
     /// Claims every absent piece, for an upstream that sends the whole blob or nothing.
-    pub(crate) fn claim_all(self: &Arc<Self>, launch: &Arc<Launch>) -> Vec<Claim> {
+    pub(crate) fn claim_all(self: &Arc<Self>, launch: &Arc<FetchGroup>) -> Vec<Claim> {
         (0..self.pieces()).flat_map(|piece| self.claim(piece..piece + 1, launch).0).collect()
     }
 
@@ -185,10 +189,10 @@ impl Table {
     }
 
     /// Makes a ready piece absent; returns who had given it. `record` is called before somebody else can fill it.
-    pub(crate) fn drop_piece(&self, piece: u64, record: impl FnOnce()) -> Option<Giver> {
+    pub(crate) fn drop_piece(&self, piece: u64, record: impl FnOnce()) -> Option<PieceSource> {
         let mut state = self.state();
         let place = state.at(piece)?;
-        let Piece::Ready { giver, .. } = *place else { return None };
+        let Piece::Ready { source, .. } = *place else { return None };
         *place = Piece::Absent;
         state.ready -= 1;
         state.drops += 1;
@@ -196,7 +200,7 @@ impl Table {
             state.proof = Proof::None;
         }
         record();
-        Some(giver)
+        Some(source)
     }
 
     /// Returns the pieces that are there with their sums, and whether the whole was compared with its name.
@@ -237,25 +241,25 @@ impl Table {
         proving: Proving,
         same: Option<bool>,
         seal: impl FnOnce(&[Option<Sum>]),
-    ) -> Option<Vec<(Giver, u64)>> {
+    ) -> Option<Vec<(PieceSource, u64)>> {
         let mut state = self.state();
         state.proof = Proof::None;
         let same = same.filter(|_| state.drops == proving.drops)?;
-        let (mut givers, mut sums) = (Vec::<(Giver, u64)>::new(), Vec::new());
+        let (mut sources, mut sums) = (Vec::<(PieceSource, u64)>::new(), Vec::new());
         for (number, piece) in (0..).zip(&state.pieces) {
-            let Piece::Ready { giver, sum, .. } = piece else { continue };
+            let Piece::Ready { source, sum, .. } = piece else { continue };
             sums.push(Some(*sum));
-            match givers.iter_mut().find(|(known, _)| known == giver) {
+            match sources.iter_mut().find(|(known, _)| known == source) {
                 Some((_, bytes)) => *bytes += self.length(number),
-                None => givers.push((*giver, self.length(number))),
+                None => sources.push((*source, self.length(number))),
             }
         }
-        givers.sort_unstable();
+        sources.sort_unstable();
         if same {
             state.proof = Proof::Done;
             seal(&sums);
         }
-        Some(givers)
+        Some(sources)
     }
 
     /// Takes a claimed piece from the one who was filling it.
@@ -279,7 +283,7 @@ pub(crate) struct Claim {
     table: Arc<Table>,
     piece: u64,
     /// Taken when the claim ends.
-    filling: Option<Arc<Filling>>,
+    inflight: Option<Arc<InflightPiece>>,
 }
 
 impl Claim {
@@ -289,18 +293,18 @@ impl Claim {
     }
 
     /// Returns where readers see the bytes come.
-    pub(crate) fn filling(&self) -> &Filling {
-        self.filling.as_ref().expect("a claim has its filling until it ends, and ending takes the claim")
+    pub(crate) fn inflight(&self) -> &InflightPiece {
+        self.inflight.as_ref().expect("a claim has its filling until it ends, and ending takes the claim")
     }
 
     /// Returns a hold on the place where readers see the bytes come, which outlives the claim.
-    pub(crate) fn shared(&self) -> Option<Arc<Filling>> {
-        self.filling.clone()
+    pub(crate) fn shared(&self) -> Option<Arc<InflightPiece>> {
+        self.inflight.clone()
     }
 
     /// Ends with all bytes on the disk.
-    pub(crate) fn keep(mut self, sum: Sum, giver: Giver) {
-        self.end(Piece::Ready { sum, checked: true, giver }, End::Stored);
+    pub(crate) fn keep(mut self, sum: Sum, source: PieceSource) {
+        self.end(Piece::Ready { sum, checked: true, source }, End::Stored);
     }
 
     /// Ends with all bytes received and not kept.
@@ -315,9 +319,9 @@ impl Claim {
 
     /// Ends once: the table first, so that nobody who hears of the end finds the piece as it was.
     fn end(&mut self, now: Piece, end: End) {
-        if let Some(filling) = self.filling.take() {
+        if let Some(inflight) = self.inflight.take() {
             self.table.settle(self.piece, now);
-            filling.end(end);
+            inflight.end(end);
         }
     }
 }

@@ -221,9 +221,9 @@ impl Store {
     }
 
     /// Evicts until `bytes` more fit, and sets them aside; blocks. None if they do not fit, and then they must not be kept.
-    pub(crate) fn make_room(&self, bytes: u64) -> Option<Room> {
+    pub(crate) fn make_room(&self, bytes: u64) -> Option<QuotaReservation> {
         // Counted first: two who come at once must not both take the last room.
-        let room = Room::new(self.usage.clone(), bytes);
+        let room = QuotaReservation::new(self.usage.clone(), bytes);
         self.evict_to(self.quota).then_some(room)
     }
 
@@ -275,12 +275,12 @@ fn remove(path: &Path) {
 /// Bytes that were set aside for a piece; dropped, they are free again.
 #[derive(Debug)]
 #[must_use = "dropping room gives it back"]
-pub(crate) struct Room {
+pub(crate) struct QuotaReservation {
     usage: Arc<AtomicU64>,
     bytes: u64,
 }
 
-impl Room {
+impl QuotaReservation {
     /// Counts `bytes` into `usage`.
     pub(crate) fn new(usage: Arc<AtomicU64>, bytes: u64) -> Self {
         usage.fetch_add(bytes, Ordering::Relaxed);
@@ -293,7 +293,7 @@ impl Room {
     }
 }
 
-impl Drop for Room {
+impl Drop for QuotaReservation {
     fn drop(&mut self) {
         self.usage.fetch_sub(self.bytes, Ordering::Relaxed);
     }

@@ -80,11 +80,11 @@ pub struct Config {
     #[serde(deserialize_with = "span")]
     pub hedge: Duration,
     /// A source that is silent for so long is left.
-    #[serde(deserialize_with = "span")]
-    pub silence: Duration,
+    #[serde(deserialize_with = "span", alias = "silence")]
+    pub peer_timeout: Duration,
     /// How often one who waits is told that it is not in vain.
-    #[serde(deserialize_with = "span")]
-    pub pending: Duration,
+    #[serde(deserialize_with = "span", alias = "pending")]
+    pub keepalive_interval: Duration,
     /// A home that only promises is left after so long; another member after twice that.
     #[serde(deserialize_with = "span")]
     pub deadline: Duration,
@@ -95,20 +95,20 @@ pub struct Config {
     #[serde(deserialize_with = "span")]
     pub report: Duration,
     /// After so long without progress a node reads the registry itself.
-    #[serde(deserialize_with = "span")]
-    pub alone: Duration,
+    #[serde(deserialize_with = "span", alias = "alone")]
+    pub registry_fallback_after: Duration,
     /// Over so long such reads are spread.
-    #[serde(deserialize_with = "span")]
-    pub alone_spread: Duration,
+    #[serde(deserialize_with = "span", alias = "alone_spread")]
+    pub registry_fallback_jitter: Duration,
     /// How long one who refused or was silent is not asked.
-    #[serde(deserialize_with = "span")]
-    pub dead: Duration,
+    #[serde(deserialize_with = "span", alias = "dead")]
+    pub peer_retry_after: Duration,
     /// How long one who gave wrong bytes, or vouched for them, is not asked.
     #[serde(deserialize_with = "span")]
     pub quarantine: Duration,
     /// How long a blob that is to be deleted is still served after members were told.
-    #[serde(deserialize_with = "span")]
-    pub withdrawn: Duration,
+    #[serde(deserialize_with = "span", alias = "withdrawn")]
+    pub eviction_notice: Duration,
     /// What is held is told to everybody at most once in this time.
     #[serde(deserialize_with = "span")]
     pub summary: Duration,
@@ -143,16 +143,16 @@ impl Default for Config {
             source_rate: 0,
             trust: decisions.trust,
             hedge: decisions.hedge,
-            silence: decisions.silence,
-            pending: decisions.pending,
+            peer_timeout: decisions.peer_timeout,
+            keepalive_interval: decisions.keepalive_interval,
             deadline: decisions.deadline,
             lease: decisions.lease,
             report: decisions.report,
-            alone: decisions.alone,
-            alone_spread: decisions.alone_spread,
-            dead: decisions.dead,
+            registry_fallback_after: decisions.registry_fallback_after,
+            registry_fallback_jitter: decisions.registry_fallback_jitter,
+            peer_retry_after: decisions.peer_retry_after,
             quarantine: decisions.quarantine,
-            withdrawn: decisions.withdrawn,
+            eviction_notice: decisions.eviction_notice,
             summary: decisions.summary,
         }
     }
@@ -197,16 +197,16 @@ impl Config {
         }
         for (key, span, least, most) in [
             ("swarm.hedge", self.hedge, 1, 600),
-            ("swarm.silence", self.silence, 50, 600),
-            ("swarm.pending", self.pending, 10, 60),
+            ("swarm.peer_timeout", self.peer_timeout, 50, 600),
+            ("swarm.keepalive_interval", self.keepalive_interval, 10, 60),
             ("swarm.deadline", self.deadline, 100, 600),
             ("swarm.lease", self.lease, 50, 600),
             ("swarm.report", self.report, 1, 10),
-            ("swarm.alone", self.alone, 100, 600),
-            ("swarm.alone_spread", self.alone_spread, 0, 600),
-            ("swarm.dead", self.dead, 100, 600),
+            ("swarm.registry_fallback_after", self.registry_fallback_after, 100, 600),
+            ("swarm.registry_fallback_jitter", self.registry_fallback_jitter, 0, 600),
+            ("swarm.peer_retry_after", self.peer_retry_after, 100, 600),
             ("swarm.quarantine", self.quarantine, 1000, 604_800),
-            ("swarm.withdrawn", self.withdrawn, 0, 600),
+            ("swarm.eviction_notice", self.eviction_notice, 0, 600),
             ("swarm.summary", self.summary, 1000, 600),
         ] {
             if span < Duration::from_millis(least) || span > Duration::from_secs(most) {
@@ -225,9 +225,9 @@ impl Config {
         }
         // Who waits, or reads in another's stead, is heard of every `pending`; whoever is left sooner was left for nothing.
         for (key, span, than, shorter) in [
-            ("swarm.silence", self.silence, "swarm.hedge", self.hedge),
-            ("swarm.silence", self.silence, "swarm.pending", self.pending),
-            ("swarm.lease", self.lease, "swarm.pending", self.pending),
+            ("swarm.peer_timeout", self.peer_timeout, "swarm.hedge", self.hedge),
+            ("swarm.peer_timeout", self.peer_timeout, "swarm.keepalive_interval", self.keepalive_interval),
+            ("swarm.lease", self.lease, "swarm.keepalive_interval", self.keepalive_interval),
         ] {
             if span <= shorter {
                 return Err((key, format!("{span:?} is not longer than {than} ({shorter:?})")));
@@ -259,16 +259,16 @@ impl Config {
             prefetch_rate: self.prefetch_rate,
             trust: self.trust,
             hedge: self.hedge,
-            silence: self.silence,
-            pending: self.pending,
+            peer_timeout: self.peer_timeout,
+            keepalive_interval: self.keepalive_interval,
             deadline: self.deadline,
             lease: self.lease,
             report: self.report,
-            alone: self.alone,
-            alone_spread: self.alone_spread,
-            dead: self.dead,
+            registry_fallback_after: self.registry_fallback_after,
+            registry_fallback_jitter: self.registry_fallback_jitter,
+            peer_retry_after: self.peer_retry_after,
             quarantine: self.quarantine,
-            withdrawn: self.withdrawn,
+            eviction_notice: self.eviction_notice,
             summary: self.summary,
             registries,
             ..nydus_scheduler::Config::default()

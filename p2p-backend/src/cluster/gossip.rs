@@ -25,10 +25,10 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::identity::Identity;
+use super::log_throttle::LogThrottle;
 use super::member::{Member, Standing};
 use super::members::Table;
 use super::peer::{Peer, peer_id};
-use super::seldom::Seldom;
 
 /// Connections that a node opens to those who hear what it holds.
 const LINKS: usize = 8;
@@ -200,7 +200,7 @@ impl Bound {
             members: HashMap::new(),
             heard: HashMap::new(),
             strangers: HashMap::new(),
-            told: Seldom::default(),
+            told: LogThrottle::default(),
         };
         let ended = end.clone();
         tokio::spawn(async move {
@@ -237,7 +237,7 @@ struct Task {
     heard: HashMap<PeerId, Instant>,
     /// Who was refused as no member.
     strangers: HashMap<PeerId, Stranger>,
-    told: Seldom,
+    told: LogThrottle,
 }
 
 impl Task {

@@ -14,13 +14,13 @@ use rand::rngs::StdRng;
 
 use super::discovery::{Discovery, MOST};
 use super::link::LinkError;
+use super::log_throttle::LogThrottle;
 use super::member::Standing;
 use super::members::{MOST_LIST, Members};
 use super::peer::Peer;
-use super::pool::{AskError, Pool};
+use super::peer_cache::PeerCache;
+use super::pool::{Pool, RequestError};
 use super::proof::ProofError;
-use super::remembered::Remembered;
-use super::seldom::Seldom;
 use super::server::{MEMBERS, REACH, Troubles};
 
 /// Between two looks at who is named.
@@ -35,14 +35,14 @@ const REMEMBERED: usize = 3;
 pub(super) struct Joining {
     pub(super) me: Peer,
     pub(super) discovery: Discovery,
-    pub(super) remembered: Remembered,
+    pub(super) peer_cache: PeerCache,
     pub(super) pool: Arc<Pool>,
     pub(super) members: Members,
     /// Whether the operator says under which address we are reached.
     pub(super) advertised: bool,
     pub(super) troubles: Mutex<Troubles>,
-    pub(super) unreached: Seldom,
-    pub(super) alone: Seldom,
+    pub(super) unreached: LogThrottle,
+    pub(super) alone: LogThrottle,
     pub(super) chance: StdRng,
 }
 
@@ -82,7 +82,7 @@ impl Joining {
         let ready = own.as_ref().is_some_and(|own| own.standing == Standing::Ready);
         let others = table.iter().filter(|member| member.peer() != self.me);
         let there: Vec<SocketAddr> = others.map(|member| member.address).collect();
-        self.remembered.note(&there).await;
+        self.peer_cache.note(&there).await;
         let mut named = self.discovery.addresses().await;
         named.retain(|address| own.as_ref().is_none_or(|own| own.address != *address));
         let count = named.len();
@@ -95,7 +95,7 @@ impl Joining {
             named.rotate_left(first);
         }
         named.truncate(MOST);
-        let gone = self.remembered.addresses().into_iter().filter(|address| !there.contains(address));
+        let gone = self.peer_cache.addresses().into_iter().filter(|address| !there.contains(address));
         let new: Vec<SocketAddr> = gone.filter(|address| !named.contains(address)).collect();
         // Not always the same ones.
         let skip = if new.is_empty() { 0 } else { self.chance.random_range(0..new.len()) };
@@ -126,7 +126,7 @@ impl Joining {
     }
 
     async fn meet(&mut self, address: SocketAddr) -> Met {
-        let (peer, list) = match self.ask(address).await {
+        let (peer, list) = match self.request(address).await {
             Ok(answer) => answer,
             Err(error) => return self.failed(address, error),
         };
@@ -153,7 +153,7 @@ impl Joining {
         if own.standing == Standing::Joining || at != own.address {
             let reach = Bytes::from(at.to_string());
             if let Err(error) = self.pool.send_unknown(address, REACH, reach).await {
-                if let AskError::Status { text, .. } = &error
+                if let RequestError::Status { text, .. } = &error
                     && self.unreached.now()
                 {
                     tracing::error!(
@@ -172,14 +172,14 @@ impl Joining {
         Met::Member
     }
 
-    async fn ask(&self, address: SocketAddr) -> Result<(Peer, Bytes), AskError> {
+    async fn request(&self, address: SocketAddr) -> Result<(Peer, Bytes), RequestError> {
         let (peer, mut answer) = self.pool.send_unknown(address, MEMBERS, Bytes::new()).await?;
         Ok((peer, answer.whole(MOST_LIST).await?))
     }
 
-    fn failed(&mut self, address: SocketAddr, error: AskError) -> Met {
+    fn failed(&mut self, address: SocketAddr, error: RequestError) -> Met {
         match &error {
-            AskError::Link(link) => {
+            RequestError::Link(link) => {
                 self.troubles().tell(address, link);
                 match link {
                     LinkError::Proof(ProofError::SamePeer(_)) => Met::Copied,

@@ -21,10 +21,10 @@ use tokio::net::UdpSocket;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
+use super::log_throttle::LogThrottle;
 use super::member::{Member, Standing};
 use super::peer::Peer;
 use super::sealed::{Dropped, OVERHEAD, Opener, Sealer};
-use super::seldom::Seldom;
 use super::timers::Timers;
 
 /// Bytes of a packet on the wire at most, so that no network cuts it.
@@ -88,9 +88,9 @@ impl Members {
             timers: Timers::default(),
             table: sender,
             runtime: AccumulatingRuntime::new(),
-            wrong_key: Seldom::default(),
-            copy: Seldom::default(),
-            full: Seldom::default(),
+            wrong_key: LogThrottle::default(),
+            copy: LogThrottle::default(),
+            full: LogThrottle::default(),
         };
         tokio::spawn(task.run(receiver));
         Self { commands, table }
@@ -192,9 +192,9 @@ struct Task {
     timers: Timers,
     table: watch::Sender<Table>,
     runtime: AccumulatingRuntime<Member>,
-    wrong_key: Seldom,
-    copy: Seldom,
-    full: Seldom,
+    wrong_key: LogThrottle,
+    copy: LogThrottle,
+    full: LogThrottle,
 }
 
 impl Task {

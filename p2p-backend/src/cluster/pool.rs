@@ -26,7 +26,7 @@ const IDLE: Duration = Duration::from_secs(8);
 
 /// Why a member gave no answer; completes "could not ask …".
 #[derive(Debug, thiserror::Error)]
-pub enum AskError {
+pub enum RequestError {
     /// There is no connection.
     #[error(transparent)]
     Link(#[from] LinkError),
@@ -87,7 +87,7 @@ struct Lease {
 
 impl Answer {
     /// Returns the next bytes of the body, or none at its end. Dropped before, it takes the connection with it.
-    pub async fn next(&mut self) -> Result<Option<Bytes>, AskError> {
+    pub async fn next(&mut self) -> Result<Option<Bytes>, RequestError> {
         while let Some(frame) = self.body.frame().await {
             if let Ok(bytes) = frame?.into_data() {
                 return Ok(Some(bytes));
@@ -103,11 +103,11 @@ impl Answer {
     }
 
     /// Returns the whole body, of at most `most` bytes.
-    pub(super) async fn whole(&mut self, most: usize) -> Result<Bytes, AskError> {
+    pub(super) async fn whole(&mut self, most: usize) -> Result<Bytes, RequestError> {
         let mut all = bytes::BytesMut::new();
         while let Some(bytes) = self.next().await? {
             if all.len() + bytes.len() > most {
-                return Err(AskError::Long(most));
+                return Err(RequestError::Long(most));
             }
             all.extend_from_slice(&bytes);
         }
@@ -134,13 +134,13 @@ impl Pool {
     }
 
     /// Asks the member `peer` at `address`; `own` is where we are, if it may not know.
-    pub(super) async fn ask(
+    pub(super) async fn request(
         self: &Arc<Self>,
         peer: Peer,
         address: SocketAddr,
         ask: Bytes,
         own: Option<Bytes>,
-    ) -> Result<Answer, AskError> {
+    ) -> Result<Answer, RequestError> {
         let mut request = request(address, ASK, ask);
         if let Some(own) = own {
             let own = HeaderValue::try_from(hex::encode(own)).expect("hex is visible ASCII");
@@ -155,7 +155,7 @@ impl Pool {
         peer: Peer,
         address: SocketAddr,
         report: Bytes,
-    ) -> Result<Answer, AskError> {
+    ) -> Result<Answer, RequestError> {
         self.send(peer, address, request(address, REPORT, report)).await
     }
 
@@ -165,7 +165,7 @@ impl Pool {
         peer: Peer,
         address: SocketAddr,
         request: Request<Full<Bytes>>,
-    ) -> Result<Answer, AskError> {
+    ) -> Result<Answer, RequestError> {
         let places = {
             let mut slots = self.slots();
             let slot = slots.entry(peer).or_default();
@@ -202,7 +202,7 @@ impl Pool {
         address: SocketAddr,
         path: &'static str,
         body: Bytes,
-    ) -> Result<(Peer, Answer), AskError> {
+    ) -> Result<(Peer, Answer), RequestError> {
         let link = self.linker.connect(address, None).await?;
         let mut sender = begin(link.stream).await?;
         let answer = sender.send_request(request(address, path, body)).await?;
@@ -216,22 +216,22 @@ impl Pool {
         sender: Sender,
         place: OwnedSemaphorePermit,
         answer: http::Response<Incoming>,
-    ) -> Result<Answer, AskError> {
+    ) -> Result<Answer, RequestError> {
         let (head, body) = answer.into_parts();
         let lease = Lease { pool: self.clone(), peer, sender, _place: place };
         good(Answer { body, lease: Some(lease) }, head.status).await
     }
 }
 
-async fn good(mut answer: Answer, status: StatusCode) -> Result<Answer, AskError> {
+async fn good(mut answer: Answer, status: StatusCode) -> Result<Answer, RequestError> {
     if status.is_success() {
         return Ok(answer);
     }
     let text = answer.whole(4096).await.unwrap_or_default();
-    Err(AskError::Status { status, text: String::from_utf8_lossy(&text).trim().to_owned() })
+    Err(RequestError::Status { status, text: String::from_utf8_lossy(&text).trim().to_owned() })
 }
 
-async fn begin(stream: Box<dyn super::link::Duplex>) -> Result<Sender, AskError> {
+async fn begin(stream: Box<dyn super::link::Duplex>) -> Result<Sender, RequestError> {
     let (sender, connection) = handshake(TokioIo::new(stream)).await?;
     tokio::spawn(async move {
         if let Err(error) = connection.await {

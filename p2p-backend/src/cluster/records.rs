@@ -12,8 +12,8 @@
 
 use bytes::{Buf as _, Bytes, BytesMut};
 
+use super::attestation::SignedAttestation;
 use super::peer::{Peer, Signature};
-use super::vouching::Vouched;
 
 /// Bytes of a message at most; the longest is a have-map of the largest object.
 const MOST_MESSAGE: usize = 1 << 20;
@@ -38,11 +38,11 @@ pub enum Record {
     /// The next bytes of the piece that has begun.
     Bytes(Bytes),
     /// Who says what the piece is.
-    Vouch {
+    Attestation {
         /// Which.
         piece: u32,
         /// Who, and what; not checked.
-        vouched: Vouched,
+        signed: SignedAttestation,
     },
     /// Where some are whom the next message names, as [`Node::introduce`](super::Node::introduce) takes it.
     Introduction(Bytes),
@@ -74,12 +74,12 @@ impl Record {
                 to.extend([piece, offset, length].iter().flat_map(|number| number.to_le_bytes()));
             }
             Self::Bytes(bytes) => return bytes.clone(),
-            Self::Vouch { piece, vouched } => {
+            Self::Attestation { piece, signed } => {
                 to.extend([3]);
                 to.extend(piece.to_le_bytes());
-                to.extend(vouched.by.0);
-                to.extend(vouched.sum);
-                to.extend(vouched.signature.0);
+                to.extend(signed.by.0);
+                to.extend(signed.sum);
+                to.extend(signed.signature.0);
             }
         }
         to.freeze()
@@ -156,7 +156,7 @@ impl Records {
                 let by = Peer(part(5, 37).try_into().expect("32 bytes"));
                 let sum = part(37, 69).try_into().expect("32 bytes");
                 let signature = Signature(part(69, 133).try_into().expect("64 bytes"));
-                Record::Vouch { piece: number(1), vouched: Vouched { by, sum, signature } }
+                Record::Attestation { piece: number(1), signed: SignedAttestation { by, sum, signature } }
             }
         };
         self.waiting.clear();
@@ -180,11 +180,11 @@ mod tests {
 
     fn record() -> impl Strategy<Value = Vec<Record>> {
         let bytes = |most| prop::collection::vec(any::<u8>(), 0..most).prop_map(Bytes::from);
-        let vouched = (any::<[u8; 32]>(), any::<[u8; 32]>(), any::<[u8; 32]>())
+        let signed = (any::<[u8; 32]>(), any::<[u8; 32]>(), any::<[u8; 32]>())
             .prop_map(|(by, sum, half)| [by, sum, half])
             .prop_map(|[by, sum, half]| {
                 let signature = Signature([half, half].concat().try_into().unwrap());
-                Vouched { by: Peer(by), sum, signature }
+                SignedAttestation { by: Peer(by), sum, signature }
             });
         prop_oneof![
             bytes(300).prop_map(|message| vec![Record::Message(message)]),
@@ -193,7 +193,7 @@ mod tests {
                 let head = Record::Piece { piece, offset, length: bytes.len() as u32 };
                 if bytes.is_empty() { vec![head] } else { vec![head, Record::Bytes(bytes)] }
             }),
-            (any::<u32>(), vouched).prop_map(|(piece, vouched)| vec![Record::Vouch { piece, vouched }]),
+            (any::<u32>(), signed).prop_map(|(piece, signed)| vec![Record::Attestation { piece, signed }]),
         ]
     }
 

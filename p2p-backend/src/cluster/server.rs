@@ -30,11 +30,11 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::link::{LinkError, Linker};
+use super::log_throttle::LogThrottle;
 use super::member::Member;
 use super::members::Members;
 use super::peer::Peer;
 use super::proof::ProofError;
-use super::seldom::Seldom;
 use nydus_registry::http::Reach;
 
 /// Connections that members may have to us, and each of them.
@@ -69,9 +69,9 @@ pub struct BrokenOff;
 pub type Parts = mpsc::Receiver<Result<Bytes, BrokenOff>>;
 
 /// Who listens to what members say.
-pub trait Ear: Send + Sync {
+pub trait PeerHandler: Send + Sync {
     /// A member asks; returns the answer as it comes, or what is wrong with the question.
-    fn asked(&self, from: Peer, ask: &[u8]) -> Result<Parts, String>;
+    fn requested(&self, from: Peer, ask: &[u8]) -> Result<Parts, String>;
     /// A member reports.
     fn reported(&self, from: Peer, report: &[u8]) -> Result<(), String>;
     /// A member tells everybody something; `from` wrote it.
@@ -82,7 +82,7 @@ pub trait Ear: Send + Sync {
 pub(super) struct Server {
     pub(super) linker: Linker,
     pub(super) members: Members,
-    pub(super) ear: Arc<dyn Ear>,
+    pub(super) handler: Arc<dyn PeerHandler>,
     pub(super) troubles: Mutex<Troubles>,
     /// How many connections each member has.
     pub(super) guests: Mutex<HashMap<Peer, usize>>,
@@ -125,10 +125,10 @@ impl<K: Eq + Hash> Drop for Guest<'_, K> {
 /// What is worth a line in the log from time to time.
 #[derive(Debug, Default)]
 pub(super) struct Troubles {
-    proof: Seldom,
-    copy: Seldom,
-    other: Seldom,
-    crowd: Seldom,
+    proof: LogThrottle,
+    copy: LogThrottle,
+    other: LogThrottle,
+    crowd: LogThrottle,
 }
 
 impl Troubles {
@@ -250,11 +250,11 @@ impl Server {
         };
         let body = body.to_bytes();
         match path.as_str() {
-            ASK => match self.ear.asked(from, &body) {
+            ASK => match self.handler.requested(from, &body) {
                 Ok(parts) => Response::new(Reply::Parts(parts)),
                 Err(reason) => status(StatusCode::BAD_REQUEST, &reason),
             },
-            REPORT => match self.ear.reported(from, &body) {
+            REPORT => match self.handler.reported(from, &body) {
                 Ok(()) => status(StatusCode::OK, ""),
                 Err(reason) => status(StatusCode::BAD_REQUEST, &reason),
             },

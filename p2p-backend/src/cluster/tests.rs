@@ -13,8 +13,8 @@ struct Echo {
     heard: Mutex<Vec<(Peer, Vec<u8>)>>,
 }
 
-impl Ear for Echo {
-    fn asked(&self, from: Peer, ask: &[u8]) -> Result<Parts, String> {
+impl PeerHandler for Echo {
+    fn requested(&self, from: Peer, ask: &[u8]) -> Result<Parts, String> {
         if ask == b"nonsense" {
             return Err("that is no ask".into());
         }
@@ -92,7 +92,7 @@ async fn nodes_find_each_other_through_one_seed_and_answer_each_other() {
     }
     let to = third.own();
     let whole = async |ask: &'static [u8]| {
-        let mut answer = second.ask(&to, Bytes::from_static(ask)).await?;
+        let mut answer = second.request(&to, Bytes::from_static(ask)).await?;
         answer.whole(1000).await
     };
     for _ in 0..3 {
@@ -104,7 +104,7 @@ async fn nodes_find_each_other_through_one_seed_and_answer_each_other() {
     assert!(whole(b"and again").await.is_ok());
     // Whoever lives at the address now is not who was meant.
     let other = Member::new(first.identity.peer(), to.address, "", 1, 1);
-    let refused = second.ask(&other, Bytes::new()).await.unwrap_err().to_string();
+    let refused = second.request(&other, Bytes::new()).await.unwrap_err().to_string();
     assert!(refused.contains(&first.identity.peer().to_string()), "{refused}");
 
     let gone = third.identity.peer();
@@ -125,12 +125,12 @@ async fn what_one_says_to_everybody_is_heard_by_all_members_and_by_nobody_else()
     for node in [&first, &second, &third] {
         node.until(ready(3)).await;
     }
-    let heard = |ear: &Echo| ear.heard.lock().unwrap().clone();
+    let heard = |handler: &Echo| handler.heard.lock().unwrap().clone();
     let begin = Instant::now();
     // What is said before the mesh is there is lost; the next one is not.
     let mut number = 0;
-    while !(ears[..2].iter().all(|ear| heard(ear).iter().any(|(from, _)| *from == third.identity.peer()))) {
-        assert!(begin.elapsed() < Duration::from_secs(30), "{:?}", ears.each_ref().map(|ear| heard(ear)));
+    while !(ears[..2].iter().all(|handler| heard(handler).iter().any(|(from, _)| *from == third.identity.peer()))) {
+        assert!(begin.elapsed() < Duration::from_secs(30), "{:?}", ears.each_ref().map(|handler| heard(handler)));
         number += 1;
         third.gossip(Audience::Near, format!("news {number}").into());
         tokio::time::sleep(Duration::from_millis(1100)).await;
@@ -150,7 +150,7 @@ async fn who_asks_and_is_new_says_where_it_is_and_can_be_introduced() {
     }
     let new = joiner.identity.peer();
     assert!(home.introduction(&[new]).is_none(), "nobody can say where it is");
-    joiner.ask(&home.own(), Bytes::from_static(b"what have you")).await.unwrap().whole(1000).await.unwrap();
+    joiner.request(&home.own(), Bytes::from_static(b"what have you")).await.unwrap().whole(1000).await.unwrap();
     // A busy machine takes longer than those wait who ask.
     let knows = |table: &Table| table.iter().any(|member| member.peer() == new);
     home.until(knows).await;
@@ -159,7 +159,7 @@ async fn who_asks_and_is_new_says_where_it_is_and_can_be_introduced() {
     third.until(knows).await;
     assert_eq!(third.introduce(&introduction).await, [new]);
     let to = third.table().iter().find(|member| member.peer() == new).cloned().expect("it is in the list");
-    assert!(third.ask(&to, Bytes::from_static(b"and you")).await.is_ok());
+    assert!(third.request(&to, Bytes::from_static(b"and you")).await.is_ok());
     assert!(third.introduce(b"nonsense").await.is_empty());
 }
 

@@ -46,8 +46,8 @@ pub(crate) struct Metrics {
     pub(crate) evictions: Counter,
     pub(crate) blobs: Gauge,
     pub(crate) finished: Counter,
-    pub(crate) refuted: Counter,
-    pub(crate) unkept: Counter,
+    pub(crate) digest_mismatches: Counter,
+    pub(crate) uncached: Counter,
     pub(crate) incomplete: Gauge,
     pub(crate) disk_usage: Gauge,
     pub(crate) checks: Family<Checked, Counter>,
@@ -71,8 +71,8 @@ impl Metrics {
             evictions: Counter::default(),
             blobs: Gauge::default(),
             finished: Counter::default(),
-            refuted: Counter::default(),
-            unkept: Counter::default(),
+            digest_mismatches: Counter::default(),
+            uncached: Counter::default(),
             incomplete: Gauge::default(),
             disk_usage: Gauge::default(),
             checks: Family::default(),
@@ -104,12 +104,12 @@ impl Metrics {
         registry.register(
             "refuted_blobs",
             "Blobs that were complete and did not match their sha256, so that all their pieces were dropped",
-            made.refuted.clone(),
+            made.digest_mismatches.clone(),
         );
         registry.register(
             "unkept_pieces",
             "Pieces passed on without being kept: no room or a broken disk",
-            made.unkept.clone(),
+            made.uncached.clone(),
         );
         registry.register(
             "incomplete_pieces",

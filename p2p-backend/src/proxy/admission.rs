@@ -13,22 +13,22 @@ use futures::future::{self, BoxFuture, FutureExt, Shared, WeakShared};
 use http::{HeaderValue, Method, StatusCode};
 use nydus_rafs::Digest;
 
-use super::{Server, lock};
-use crate::cache::inflight::Interest;
+use super::{Proxy, lock};
+use crate::cache::inflight::PieceSubscription;
 use crate::cache::pieces::PIECE;
 use crate::mirror::metrics::Checked;
 use crate::proxy::allow::{Caller, Claimed, Known};
 use crate::proxy::failure::Failure;
 use crate::proxy::range::is_behind;
-use crate::proxy::request::Ask;
-use crate::transfer::fetch::{Errand, WINDOW};
+use crate::proxy::request::ParsedRequest;
+use crate::transfer::fetch::{FetchContext, WINDOW};
 use crate::transfer::upstream::{Call, UpstreamError};
 
 /// After this time a registry that was silent is asked again.
 const SILENCE: Duration = Duration::from_secs(5);
 
 /// Pieces on their way that nobody has taken yet.
-pub(super) type Held = Vec<(u64, Interest)>;
+pub(super) type Held = Vec<(u64, PieceSubscription)>;
 
 /// That somebody may have a blob.
 #[derive(Debug, Clone)]
@@ -42,8 +42,8 @@ type Question = Shared<BoxFuture<'static, Result<Granted, Arc<UpstreamError>>>>;
 pub(super) type WeakQuestion = WeakShared<BoxFuture<'static, Result<Granted, Arc<UpstreamError>>>>;
 
 /// A blob or manifest that is asked for, on somebody's behalf.
-pub(super) struct Wish<'a> {
-    pub(super) ask: &'a Ask,
+pub(super) struct ContentRequest<'a> {
+    pub(super) parsed: &'a ParsedRequest,
     pub(super) registry: &'a str,
     pub(super) repo: &'a str,
     pub(super) digest: &'a Digest,
@@ -55,7 +55,7 @@ pub(super) struct Wish<'a> {
     pub(super) whole: bool,
 }
 
-impl<'a> Wish<'a> {
+impl<'a> ContentRequest<'a> {
     pub(super) fn what(&self) -> Claimed<'_> {
         Claimed { registry: self.registry, repo: self.repo, digest: self.digest }
     }
@@ -68,32 +68,32 @@ impl<'a> Wish<'a> {
             path: &self.path,
             range: None,
             accept,
-            authorization: self.ask.authorization.as_ref(),
+            authorization: self.parsed.authorization.as_ref(),
             whole: self.whole,
             takes_all: true,
-            hops: &self.ask.hops,
+            hops: &self.parsed.hops,
         }
     }
 
     /// Returns the same on behalf of the same caller, for a fetch that outlives the request.
-    pub(super) fn errand(&self, key: [u8; 32]) -> Arc<Errand> {
-        Arc::new(Errand {
+    pub(super) fn context(&self, key: [u8; 32]) -> Arc<FetchContext> {
+        Arc::new(FetchContext {
             registry: self.registry.to_owned(),
             repo: self.repo.to_owned(),
             path: self.path.clone(),
-            authorization: self.ask.authorization.clone(),
+            authorization: self.parsed.authorization.clone(),
             key,
-            hops: self.ask.hops.clone(),
-            no_peer: self.ask.no_peer,
-            verifies: self.ask.verifies,
-            caller: self.ask.authorization.is_some().then_some(self.caller),
+            hops: self.parsed.hops.clone(),
+            no_peer: self.parsed.no_peer,
+            verifies: self.parsed.verifies,
+            caller: self.parsed.authorization.is_some().then_some(self.caller),
             prefetch: false,
             whole: self.whole,
         })
     }
 }
 
-impl Server {
+impl Proxy {
     /// Returns the size of a blob if the caller may have it; takes no longer than a caller waits for headers, unless that wants the whole
     /// blob and the registry takes its time.
     ///
@@ -101,14 +101,14 @@ impl Server {
     /// way already come along.
     pub(super) async fn admit(
         self: &Arc<Self>,
-        wish: &Wish<'_>,
+        content: &ContentRequest<'_>,
         first: Option<Range<u64>>,
     ) -> Result<(u64, Held), Failure> {
         let now = Instant::now();
         let known = {
             let rights = lock(&self.rights);
-            match (rights.known(&wish.caller, wish.what(), now), &wish.mark) {
-                (Known::Nothing, Some(mark)) => rights.known_by_mark(mark, wish.what(), now),
+            match (rights.known(&content.caller, content.what(), now), &content.mark) {
+                (Known::Nothing, Some(mark)) => rights.known_by_mark(mark, content.what(), now),
                 (known, _) => known,
             }
         };
@@ -118,25 +118,25 @@ impl Server {
             return Ok((size, Held::new()));
         }
         if let Known::Stale(size) = known
-            && self.is_silent(wish)
+            && self.is_silent(content)
         {
             count("unknown_but_known_before");
             return Ok((size, Held::new()));
         }
         let limit = self.headers_within;
         let (begun, patience) = (Instant::now(), self.fetcher.upstream.whole_blob());
-        let asked = if wish.whole {
-            match self.question(wish, first.clone()).await {
+        let asked = if content.whole {
+            match self.question(content, first.clone()).await {
                 // Somebody less patient had asked.
                 Err(error) if matches!(*error, UpstreamError::Silent { .. }) && begun.elapsed() < patience / 2 => {
-                    Ok(self.question(wish, first).await)
+                    Ok(self.question(content, first).await)
                 }
                 answer => Ok(answer),
             }
         } else {
-            tokio::time::timeout(limit, self.question(wish, first)).await
+            tokio::time::timeout(limit, self.question(content, first)).await
         };
-        let silent = || Err(Arc::new(UpstreamError::Silent { by: wish.registry.to_owned(), limit }));
+        let silent = || Err(Arc::new(UpstreamError::Silent { by: content.registry.to_owned(), limit }));
         match asked.unwrap_or_else(|_| silent()) {
             Ok(Granted { size, held }) => {
                 count("granted");
@@ -145,11 +145,11 @@ impl Server {
             Err(error) if error.is_refusal() => {
                 count("denied");
                 let mut rights = lock(&self.rights);
-                rights.revoke(&wish.caller, wish.what());
+                rights.revoke(&content.caller, content.what());
                 // A 401 is about the token, missing or expired, and not about the credential.
                 let is_about_token = matches!(*error, UpstreamError::Refused { status: StatusCode::UNAUTHORIZED, .. });
-                if let Some(mark) = wish.mark.filter(|_| !is_about_token && wish.ask.authorization.is_some()) {
-                    rights.revoke(&mark, wish.what());
+                if let Some(mark) = content.mark.filter(|_| !is_about_token && content.parsed.authorization.is_some()) {
+                    rights.revoke(&mark, content.what());
                 }
                 drop(rights);
                 Err(Failure::Upstream(error))
@@ -157,10 +157,10 @@ impl Server {
             Err(error) => match known {
                 Known::Stale(size) => {
                     if error.is_silence() {
-                        lock(&self.silent).insert(wish.registry.to_owned(), Instant::now());
+                        lock(&self.silent).insert(content.registry.to_owned(), Instant::now());
                     }
                     count("unknown_but_known_before");
-                    tracing::debug!(%error, path = wish.path, "the registry cannot say who may read; an earlier grant stands");
+                    tracing::debug!(%error, path = content.path, "the registry cannot say who may read; an earlier grant stands");
                     Ok((size, Held::new()))
                 }
                 Known::Fresh(_) | Known::Nothing => {
@@ -176,8 +176,8 @@ impl Server {
 
     /// Returns whether the registry left the last question unanswered: callers with a remembered right are served at once then. From time
     /// to time it is asked again in the background.
-    fn is_silent(self: &Arc<Self>, wish: &Wish<'_>) -> bool {
-        let again = match lock(&self.silent).get_mut(wish.registry) {
+    fn is_silent(self: &Arc<Self>, content: &ContentRequest<'_>) -> bool {
+        let again = match lock(&self.silent).get_mut(content.registry) {
             Some(asked) if asked.elapsed() < SILENCE => false,
             Some(asked) => {
                 *asked = Instant::now();
@@ -186,19 +186,19 @@ impl Server {
             None => return false,
         };
         if again {
-            let question = self.question(wish, None);
+            let question = self.question(content, None);
             self.fetcher.spawn(question.map(drop));
         }
         true
     }
 
     /// Asks upstream about a wish; callers who ask the same share one question.
-    fn question(self: &Arc<Self>, wish: &Wish<'_>, first: Option<Range<u64>>) -> Question {
+    fn question(self: &Arc<Self>, content: &ContentRequest<'_>, first: Option<Range<u64>>) -> Question {
         // Two mirrors that ask each other must not wait for each other: what came another way is another question.
         let key = {
             let mut key = blake3::Hasher::new();
-            key.update(&lock(&self.rights).key(&wish.caller, wish.what()));
-            key.update(wish.ask.hops.join(",").as_bytes()).update(&[u8::from(wish.ask.no_peer)]);
+            key.update(&lock(&self.rights).key(&content.caller, content.what()));
+            key.update(content.parsed.hops.join(",").as_bytes()).update(&[u8::from(content.parsed.no_peer)]);
             *key.finalize().as_bytes()
         };
         let mut questions = lock(&self.questions);
@@ -206,10 +206,10 @@ impl Server {
             return question;
         }
         // It may have been answered since this caller looked.
-        if let Known::Fresh(size) = lock(&self.rights).known(&wish.caller, wish.what(), Instant::now()) {
+        if let Known::Fresh(size) = lock(&self.rights).known(&content.caller, content.what(), Instant::now()) {
             return future::ready(Ok(Granted { size, held: Held::new() })).boxed().shared();
         }
-        let question = self.ask(key, wish, first);
+        let question = self.parsed(key, content, first);
         questions.retain(|_, other| other.upgrade().is_some());
         if let Some(weak) = question.downgrade() {
             questions.insert(key, weak);
@@ -217,19 +217,19 @@ impl Server {
         question
     }
 
-    fn ask(self: &Arc<Self>, key: [u8; 32], wish: &Wish<'_>, first: Option<Range<u64>>) -> Question {
-        let errand = wish.errand(lock(&self.rights).key(&wish.caller, wish.what()));
-        let (server, digest, callers) = (self.clone(), *wish.digest, [Some(wish.caller), wish.mark]);
+    fn parsed(self: &Arc<Self>, key: [u8; 32], content: &ContentRequest<'_>, first: Option<Range<u64>>) -> Question {
+        let context = content.context(lock(&self.rights).key(&content.caller, content.what()));
+        let (server, digest, callers) = (self.clone(), *content.digest, [Some(content.caller), content.mark]);
         async move {
-            let answer = server.look_up(&errand, digest, first).await;
+            let answer = server.look_up(&context, digest, first).await;
             if answer.as_ref().map_or_else(|error| error.is_refusal(), |_| true) {
-                lock(&server.silent).remove(&errand.registry);
+                lock(&server.silent).remove(&context.registry);
             }
             // What a member said of its size is the swarm's to remember, until the registry says it.
             if let Ok(granted) = &answer
                 && !server.fetcher.swarm().is_some_and(|driver| driver.is_told(&digest))
             {
-                let what = Claimed { registry: &errand.registry, repo: &errand.repo, digest: &digest };
+                let what = Claimed { registry: &context.registry, repo: &context.repo, digest: &digest };
                 let mut rights = lock(&server.rights);
                 for caller in callers.iter().flatten() {
                     rights.grant(caller, what, granted.size, Instant::now());
@@ -246,25 +246,25 @@ impl Server {
     /// Has the swarm or the registry say whether a blob may be read, and how large it is.
     async fn look_up(
         self: &Arc<Self>,
-        errand: &Arc<Errand>,
+        context: &Arc<FetchContext>,
         digest: Digest,
         first: Option<Range<u64>>,
     ) -> Result<Granted, Arc<UpstreamError>> {
         let driver = self.fetcher.swarm();
         // What is here already would be moved for nothing; and bytes are asked of mirrors whose word does not count.
-        let at_once = driver.is_none() && (self.fetcher.upstream.all_trusted() || errand.no_peer);
+        let at_once = driver.is_none() && (self.fetcher.upstream.all_trusted() || context.no_peer);
         let part = first.clone().filter(|_| at_once && !self.store.has(&digest)).map(|first| {
             let pieces = window(&first);
             let start = pieces.start * PIECE;
-            self.fetcher.sparse_part(errand, &first, start..start + PIECE).unwrap_or(start..pieces.end * PIECE)
+            self.fetcher.sparse_part(context, &first, start..start + PIECE).unwrap_or(start..pieces.end * PIECE)
         });
         // Who wants the registry's own bytes has been let in before, as a rule.
-        if let Some((driver, first)) = driver.clone().zip(first).filter(|_| !errand.no_peer) {
-            let (size, ahead) = driver.admit(errand, digest, first.clone()).await?;
+        if let Some((driver, first)) = driver.clone().zip(first).filter(|_| !context.no_peer) {
+            let (size, ahead) = driver.admit(context, digest, first.clone()).await?;
             // What the swarm remembers may have no size; and that there is no more than a member says is for the registry to say.
             if let Some(size) = size.filter(|size| !(is_behind(&first, *size) && driver.is_told(&digest))) {
                 let held = match self.store.pin(digest, size) {
-                    Some(pin) => ahead.take_over(&pin, errand),
+                    Some(pin) => ahead.take_over(&pin, context),
                     None => Held::new(),
                 };
                 return Ok(Granted { size, held });
@@ -273,20 +273,20 @@ impl Server {
         // A member's word for the size is not the registry's.
         let told = driver.as_ref().is_some_and(|driver| driver.is_told(&digest));
         let known = self.store.held(&digest).filter(|_| !told).map(|pin| pin.size());
-        let mut question = errand.question();
+        let mut question = context.question();
         // Another member may be the one who takes what comes undivided; but somebody has to know the size.
         question.takes_all = driver.as_ref().is_none_or(|driver| driver.takes_undivided(&digest));
-        let mut probed = self.fetcher.upstream.probe(&question, part.clone(), errand.no_peer, known).await;
+        let mut probed = self.fetcher.upstream.probe(&question, part.clone(), context.no_peer, known).await;
         if matches!(probed, Err(UpstreamError::Unsized { .. })) && !question.takes_all {
             question.takes_all = true;
-            probed = self.fetcher.upstream.probe(&question, None, errand.no_peer, known).await;
+            probed = self.fetcher.upstream.probe(&question, None, context.no_peer, known).await;
         }
         let probed = probed.map_err(Arc::new)?;
         if let Some(driver) = driver {
             driver.confirm_size(digest, probed.size);
         }
         let held = match (probed.opened, part) {
-            (Some(opened), Some(part)) => self.begin(errand, digest, probed.size, part, opened).await,
+            (Some(opened), Some(part)) => self.begin(context, digest, probed.size, part, opened).await,
             _ => Held::new(),
         };
         Ok(Granted { size: probed.size, held })

@@ -12,39 +12,39 @@ use http::{HeaderMap, HeaderValue, StatusCode};
 use nydus_rafs::Digest;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::admission::{Held, Wish};
-use super::{CONTENT_DIGEST, Server, lock, text};
+use super::admission::{ContentRequest, Held};
+use super::{CONTENT_DIGEST, Proxy, lock, text};
 use crate::cache::pieces::PIECE;
 use crate::cache::store::Pin;
 use crate::proxy::failure::Failure;
 use crate::proxy::range::{Wanted, begins};
 use crate::transfer::blob_reader::Reader;
-use crate::transfer::fetch::Errand;
+use crate::transfer::fetch::FetchContext;
 use crate::transfer::upstream::{Answer, UpstreamError, Via};
 use nydus_registry::registry::head::EXACT_RANGES;
 
-impl Server {
+impl Proxy {
     pub(super) async fn blob(
         self: &Arc<Self>,
-        wish: &Wish<'_>,
+        content: &ContentRequest<'_>,
         headers: &HeaderMap,
         permit: OwnedSemaphorePermit,
     ) -> Result<Response, Failure> {
         let begun = Instant::now();
         let asked = headers.get(RANGE).and_then(|range| range.to_str().ok());
-        let first = if wish.ask.head || headers.contains_key(IF_RANGE) { None } else { begins(asked) };
-        let (size, held) = self.admit(wish, first).await?;
-        let etag = format!("\"sha256:{}\"", wish.digest);
+        let first = if content.parsed.head || headers.contains_key(IF_RANGE) { None } else { begins(asked) };
+        let (size, held) = self.admit(content, first).await?;
+        let etag = format!("\"sha256:{}\"", content.digest);
         let mut answer = Response::new(Body::empty());
         let told = answer.headers_mut();
         told.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
         told.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-        told.insert(CONTENT_DIGEST, text(&format!("sha256:{}", wish.digest)));
+        told.insert(CONTENT_DIGEST, text(&format!("sha256:{}", content.digest)));
         told.insert(ETAG, text(&etag));
-        if wish.ask.verifies && self.fetcher.reads_ranges() {
+        if content.parsed.verifies && self.fetcher.reads_ranges() {
             told.insert(EXACT_RANGES, HeaderValue::from_static("1"));
         }
-        if wish.ask.head {
+        if content.parsed.head {
             // A Range means nothing to HEAD.
             told.insert(CONTENT_LENGTH, size.into());
             return Ok(answer);
@@ -61,45 +61,45 @@ impl Server {
             Wanted::Unsatisfiable => return Err(Failure::Range { size }),
         };
         answer.headers_mut().insert(CONTENT_LENGTH, (range.end - range.start).into());
-        *answer.body_mut() = self.body(wish, size, range, held, begun, permit).await?;
+        *answer.body_mut() = self.body(content, size, range, held, begun, permit).await?;
         Ok(answer)
     }
 
     async fn body(
         self: &Arc<Self>,
-        wish: &Wish<'_>,
+        content: &ContentRequest<'_>,
         size: u64,
         range: Range<u64>,
         held: Held,
         begun: Instant,
         permit: OwnedSemaphorePermit,
     ) -> Result<Body, Failure> {
-        let Some(pin) = self.store.pin(*wish.digest, size) else { return Err(Failure::Size) };
-        let errand = wish.errand(lock(&self.rights).key(&wish.caller, wish.what()));
-        if self.prefetch && range.end - range.start < size && wish.ask.hops.is_empty() {
-            self.fill(&pin, &errand);
+        let Some(pin) = self.store.pin(*content.digest, size) else { return Err(Failure::Size) };
+        let context = content.context(lock(&self.rights).key(&content.caller, content.what()));
+        if self.prefetch && range.end - range.start < size && content.parsed.hops.is_empty() {
+            self.fill(&pin, &context);
         }
-        let mut reader = Reader::new(self.fetcher.clone(), pin, errand, range, held);
+        let mut reader = Reader::new(self.fetcher.clone(), pin, context, range, held);
         // An error before the first byte can still be told as a status; nobody waits for that longer than for headers.
-        let patience = if wish.whole { self.fetcher.upstream.whole_blob() } else { self.headers_within };
+        let patience = if content.whole { self.fetcher.upstream.whole_blob() } else { self.headers_within };
         let patience = patience.saturating_sub(begun.elapsed());
         let first = match tokio::time::timeout(patience, reader.next()).await {
             Ok(Ok(first)) => first,
             Ok(Err(error)) => {
-                if let UpstreamError::Odd { .. } = *error {
+                if let UpstreamError::Invalid { .. } = *error {
                     // Perhaps it is the size that we remember that is odd.
                     let mut rights = lock(&self.rights);
                     let nobody = rights.caller(None);
-                    rights.revoke(&wish.caller, wish.what());
-                    rights.revoke(&nobody, wish.what());
+                    rights.revoke(&content.caller, content.what());
+                    rights.revoke(&nobody, content.what());
                 }
                 return Err(Failure::Upstream(error));
             }
             Err(_) => None,
         };
-        let stall = if wish.whole { self.fetcher.upstream.whole_blob().max(self.stall) } else { self.stall };
+        let stall = if content.whole { self.fetcher.upstream.whole_blob().max(self.stall) } else { self.stall };
         let served = self.metrics.served.clone();
-        let path = wish.path.clone();
+        let path = content.path.clone();
         let rest = stream::try_unfold((first, reader, permit), move |(first, mut reader, permit)| {
             let (served, path) = (served.clone(), path.clone());
             async move {
@@ -125,16 +125,16 @@ impl Server {
     }
 
     /// Fetches the rest of a blob in the background, once at a time.
-    fn fill(self: &Arc<Self>, pin: &Pin, errand: &Arc<Errand>) {
-        if !lock(&self.filling).insert(pin.digest()) {
+    fn fill(self: &Arc<Self>, pin: &Pin, context: &Arc<FetchContext>) {
+        if !lock(&self.inflight).insert(pin.digest()) {
             return;
         }
         let duty = Filled { server: self.clone(), digest: pin.digest() };
-        let (pin, errand) = (pin.clone(), errand.clone());
+        let (pin, context) = (pin.clone(), context.clone());
         self.fetcher.spawn(async move {
             let server = duty.server.clone();
             if let Ok(_permit) = server.fills.acquire().await {
-                server.fetcher.fill(&pin, &errand).await;
+                server.fetcher.fill(&pin, &context).await;
             }
             drop(duty);
         });
@@ -143,7 +143,7 @@ impl Server {
     /// Makes a first answer of upstream, to a request for the bytes `part`, the fetch of their pieces and of no others.
     pub(super) async fn begin(
         self: &Arc<Self>,
-        errand: &Arc<Errand>,
+        context: &Arc<FetchContext>,
         digest: Digest,
         size: u64,
         part: Range<u64>,
@@ -154,23 +154,23 @@ impl Server {
         if part.is_empty() {
             Held::new()
         } else if part.start.is_multiple_of(PIECE) && (part.end.is_multiple_of(PIECE) || part.end == size) {
-            self.fetcher.launch_with(&pin, errand, part.start / PIECE..part.end.div_ceil(PIECE), Some(opened))
+            self.fetcher.launch_with(&pin, context, part.start / PIECE..part.end.div_ceil(PIECE), Some(opened))
         } else {
             // A mirror may have recovered in the moment of the request.
             let (via, answer) = opened;
-            self.fetcher.launch_sparse(&pin, errand, part, (via == Via::Registry).then_some(answer))
+            self.fetcher.launch_sparse(&pin, context, part, (via == Via::Registry).then_some(answer))
         }
     }
 }
 
 /// Takes a blob off the list of those that are being fetched whole.
 struct Filled {
-    server: Arc<Server>,
+    server: Arc<Proxy>,
     digest: Digest,
 }
 
 impl Drop for Filled {
     fn drop(&mut self) {
-        lock(&self.server.filling).remove(&self.digest);
+        lock(&self.server.inflight).remove(&self.digest);
     }
 }

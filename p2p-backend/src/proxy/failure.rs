@@ -34,7 +34,7 @@ pub(crate) enum Failure {
     Size,
     /// Too many at once.
     #[error("too many requests are being answered; try again")]
-    Crowded,
+    Overloaded,
 }
 
 /// What a request was about, as errors of the protocol tell them apart.
@@ -71,7 +71,7 @@ impl Failure {
         match self {
             Self::Request(refused) => refused.status(),
             Self::Range { .. } => StatusCode::RANGE_NOT_SATISFIABLE,
-            Self::Unchecked(_) | Self::Size | Self::Crowded => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Unchecked(_) | Self::Size | Self::Overloaded => StatusCode::SERVICE_UNAVAILABLE,
             Self::Upstream(error) => match &**error {
                 UpstreamError::Refused { status, .. } if matches!(status.as_u16(), 401 | 403 | 404 | 410) => *status,
                 UpstreamError::Busy { .. } => StatusCode::TOO_MANY_REQUESTS,
@@ -131,7 +131,7 @@ impl Failure {
                     headers.insert(http::header::CONTENT_RANGE, value);
                 }
             }
-            Self::Request(_) | Self::Unchecked(_) | Self::Size | Self::Crowded => {}
+            Self::Request(_) | Self::Unchecked(_) | Self::Size | Self::Overloaded => {}
         }
         if ours {
             headers.insert("x-dragonfly-error-type", HeaderValue::from_static("proxy"));

@@ -17,12 +17,12 @@ use tokio::time::{Instant, Sleep, sleep};
 
 /// A listener whose connections are cut if they take nothing for `stall`.
 #[derive(Debug)]
-pub(crate) struct Impatient {
+pub(crate) struct StallListener {
     pub(crate) listener: TcpListener,
     pub(crate) stall: Duration,
 }
 
-impl Listener for Impatient {
+impl Listener for StallListener {
     type Io = Connection;
     type Addr = SocketAddr;
 
@@ -111,7 +111,7 @@ mod tests {
     async fn small_parts_of_answers_are_sent_at_once() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let mut listener = Impatient { listener, stall: Duration::from_secs(1) };
+        let mut listener = StallListener { listener, stall: Duration::from_secs(1) };
         let _caller = TcpStream::connect(address).await.unwrap();
         let (connection, _) = listener.accept().await;
         assert!(connection.stream.nodelay().unwrap());

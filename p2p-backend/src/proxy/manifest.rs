@@ -10,38 +10,42 @@ use http::header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE, ETAG, WARNING};
 use http::{HeaderMap, HeaderValue, Method};
 use nydus_rafs::{Algorithm, Digest};
 
-use super::admission::Wish;
-use super::{CONTENT_DIGEST, Server, lock, text};
+use super::admission::ContentRequest;
+use super::{CONTENT_DIGEST, Proxy, lock, text};
 use crate::proxy::allow::{Caller, Claimed};
 use crate::proxy::failure::Failure;
 use crate::proxy::manifest_cache::{LARGEST, Manifest};
-use crate::proxy::request::Ask;
+use crate::proxy::request::ParsedRequest;
 use crate::transfer::upstream::{Call, UpstreamError, Via};
 use nydus_registry::registry::head::is_page;
 
-impl Server {
-    pub(super) async fn manifest(self: &Arc<Self>, wish: &Wish<'_>, headers: &HeaderMap) -> Result<Response, Failure> {
-        let kept = lock(&self.manifests).get(wish.digest);
-        if let Some(manifest) = kept.filter(|_| !wish.ask.no_peer) {
-            self.admit(wish, None).await?;
-            return Ok(tell(&manifest, wish.ask.head, &[]));
+impl Proxy {
+    pub(super) async fn manifest(
+        self: &Arc<Self>,
+        content: &ContentRequest<'_>,
+        headers: &HeaderMap,
+    ) -> Result<Response, Failure> {
+        let kept = lock(&self.manifests).get(content.digest);
+        if let Some(manifest) = kept.filter(|_| !content.parsed.no_peer) {
+            self.admit(content, None).await?;
+            return Ok(tell(&manifest, content.parsed.head, &[]));
         }
         let accept = accepted(headers);
-        let call = wish.call(accept.as_ref());
-        if wish.ask.head
+        let call = content.call(accept.as_ref());
+        if content.parsed.head
             && let Some(answer) = self.look(&call).await?
         {
             return Ok(relay(&answer));
         }
-        let (manifest, warnings) = self.fetch_manifest(&call, Some(wish.digest)).await?;
+        let (manifest, warnings) = self.fetch_manifest(&call, Some(content.digest)).await?;
         let size = manifest.body.len() as u64;
-        lock(&self.rights).grant(&wish.caller, wish.what(), size, Instant::now());
-        Ok(tell(&manifest, wish.ask.head, &warnings))
+        lock(&self.rights).grant(&content.caller, content.what(), size, Instant::now());
+        Ok(tell(&manifest, content.parsed.head, &warnings))
     }
 
     pub(super) async fn tag(
         &self,
-        ask: &Ask,
+        parsed: &ParsedRequest,
         registry: &str,
         repo: &str,
         tag: &str,
@@ -67,31 +71,31 @@ impl Server {
             path: &path,
             range: None,
             accept: accept.as_ref(),
-            authorization: ask.authorization.as_ref(),
+            authorization: parsed.authorization.as_ref(),
             whole: false,
             takes_all: true,
-            hops: &ask.hops,
+            hops: &parsed.hops,
         };
         // Registries count who gets a manifest, not who asks for its digest: what is here is not got again.
         let known = lock(&self.manifests).was_asked(place);
-        let looked = if ask.head || known { self.look(&call).await } else { Ok(None) };
+        let looked = if parsed.head || known { self.look(&call).await } else { Ok(None) };
         if let Ok(Some(answer)) = &looked {
             if let Some(manifest) = digest_of(answer).and_then(|digest| lock(&self.manifests).get(&digest)) {
                 self.name(&caller, (registry, repo), key, &manifest);
-                return Ok(tell(&manifest, ask.head, &warnings(answer)));
+                return Ok(tell(&manifest, parsed.head, &warnings(answer)));
             }
-            if ask.head {
+            if parsed.head {
                 return Ok(relay(answer));
             }
         }
         let fetched = match looked {
-            Err(error) if ask.head => Err(error),
+            Err(error) if parsed.head => Err(error),
             _ => self.fetch_manifest(&call, None).await,
         };
         match fetched {
             Ok((manifest, warnings)) => {
                 self.name(&caller, (registry, repo), key, &manifest);
-                Ok(tell(&manifest, ask.head, &warnings))
+                Ok(tell(&manifest, parsed.head, &warnings))
             }
             Err(error) if error.is_refusal() => {
                 lock(&self.manifests).forget(&key);
@@ -100,7 +104,7 @@ impl Server {
             Err(error) => match lock(&self.manifests).last(&key, Instant::now()) {
                 Some(manifest) => {
                     tracing::warn!(%error, path, digest = %manifest.digest, "the registry cannot say what the tag names; its last answer stands");
-                    Ok(tell(&manifest, ask.head, &[]))
+                    Ok(tell(&manifest, parsed.head, &[]))
                 }
                 None => Err(error.into()),
             },
@@ -147,27 +151,27 @@ impl Server {
     async fn manifest_via(&self, via: Via, call: &Call<'_>, digest: Option<&Digest>) -> Result<Warned, UpstreamError> {
         let upstream = &self.fetcher.upstream;
         let mut answer = upstream.send(via, call).await?;
-        let odd = |reason: &str| UpstreamError::Odd {
+        let invalid = |reason: &str| UpstreamError::Invalid {
             by: upstream.name(via, call.registry).to_owned(),
             reason: format!("{}: {reason}", call.path),
         };
         let mut body = BytesMut::new();
         while let Some(bytes) = upstream.next(&mut answer).await? {
             if body.len() + bytes.len() > LARGEST {
-                return Err(odd("the manifest is larger than 8 MiB"));
+                return Err(invalid("the manifest is larger than 8 MiB"));
             }
             body.extend_from_slice(&bytes);
         }
         let found = Algorithm::Sha256.digest(&body);
         if digest.is_some_and(|digest| *digest != found) {
-            return Err(odd("the manifest does not match its digest"));
+            return Err(invalid("the manifest does not match its digest"));
         }
         let said = answer.headers.get(CONTENT_DIGEST).and_then(|said| said.to_str().ok());
         if said.is_some_and(|said| said.starts_with("sha256:") && said != format!("sha256:{found}")) {
-            return Err(odd("the manifest does not match the digest in its header"));
+            return Err(invalid("the manifest does not match the digest in its header"));
         }
         let media_type = match answer.headers.get(CONTENT_TYPE) {
-            Some(_) if is_page(&answer.headers) => return Err(odd("answers with a web page")),
+            Some(_) if is_page(&answer.headers) => return Err(invalid("answers with a web page")),
             Some(is) => is.clone(),
             None => HeaderValue::from_static("application/vnd.oci.image.manifest.v1+json"),
         };

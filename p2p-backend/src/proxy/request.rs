@@ -74,7 +74,7 @@ impl Target {
 
 /// A request that may be answered.
 #[derive(Debug, Clone)]
-pub(crate) struct Ask {
+pub(crate) struct ParsedRequest {
     /// The configured registry that it is for; none only for a ping.
     pub(crate) registry: Option<String>,
     /// What it is for.
@@ -138,7 +138,7 @@ impl Refused {
 
 /// What requests are read against.
 #[derive(Debug)]
-pub(crate) struct Reception {
+pub(crate) struct RequestParser {
     /// The canonical names of the configured registries.
     pub(crate) registries: Vec<String>,
     /// The registry of requests that name none.
@@ -147,9 +147,9 @@ pub(crate) struct Reception {
     pub(crate) id: String,
 }
 
-impl Reception {
+impl RequestParser {
     /// Reads a request.
-    pub(crate) fn read(&self, method: &Method, uri: &Uri, headers: &HeaderMap) -> Result<Ask, Refused> {
+    pub(crate) fn read(&self, method: &Method, uri: &Uri, headers: &HeaderMap) -> Result<ParsedRequest, Refused> {
         let head = match *method {
             Method::GET => false,
             Method::HEAD => true,
@@ -176,7 +176,7 @@ impl Reception {
             value.set_sensitive(true);
             Some(value)
         };
-        Ok(Ask {
+        Ok(ParsedRequest {
             registry,
             target,
             head,
@@ -306,20 +306,20 @@ mod tests {
 
     const HEX: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 
-    fn reception() -> Reception {
-        Reception {
+    fn parser() -> RequestParser {
+        RequestParser {
             registries: vec!["docker.io".into(), "localhost:5000".into()],
             default_registry: None,
             id: "me".into(),
         }
     }
 
-    fn read(uri: &str, headers: &[(&'static str, &str)]) -> Result<Ask, Refused> {
+    fn read(uri: &str, headers: &[(&'static str, &str)]) -> Result<ParsedRequest, Refused> {
         let mut map = HeaderMap::new();
         for (name, value) in headers {
             map.insert(*name, value.parse().unwrap());
         }
-        reception().read(&Method::GET, &uri.parse().unwrap(), &map)
+        parser().read(&Method::GET, &uri.parse().unwrap(), &map)
     }
 
     #[test]
@@ -334,9 +334,9 @@ mod tests {
             (format!("{path}?ns=docker.io"), Some("localhost:5000"), "localhost:5000"),
         ] {
             let headers: Vec<_> = header.map(|value| (REGISTRY, value)).into_iter().collect();
-            let ask = read(&uri, &headers).unwrap();
-            assert_eq!(ask.registry.as_deref(), Some(registry), "{uri} {header:?}");
-            assert_eq!(ask.target, Target::Blob { repo: "library/py.thon".into(), digest: HEX.parse().unwrap() });
+            let parsed = read(&uri, &headers).unwrap();
+            assert_eq!(parsed.registry.as_deref(), Some(registry), "{uri} {header:?}");
+            assert_eq!(parsed.target, Target::Blob { repo: "library/py.thon".into(), digest: HEX.parse().unwrap() });
         }
         assert_eq!(read(&path, &[]).unwrap_err(), Refused::NoRegistry);
     }
@@ -344,12 +344,13 @@ mod tests {
     #[test]
     fn the_address_of_a_request_to_a_proxy_names_the_registry() {
         let path = format!("/v2/a/blobs/sha256:{HEX}");
-        let registry = |uri: String, headers: &[(&'static str, &str)]| read(&uri, headers).map(|ask| ask.registry);
+        let registry =
+            |uri: String, headers: &[(&'static str, &str)]| read(&uri, headers).map(|parsed| parsed.registry);
         let hub = Ok(Some("docker.io".to_owned()));
         assert_eq!(registry(format!("http://registry-1.docker.io{path}"), &[]), hub);
         assert_eq!(registry(format!("http://index.docker.io:80{path}"), &[(REGISTRY, "localhost:5000")]), hub);
         assert_eq!(registry(format!("http://localhost:5000{path}"), &[]), Ok(Some("localhost:5000".to_owned())));
-        let other = Reception { default_registry: Some("docker.io".into()), ..reception() };
+        let other = RequestParser { default_registry: Some("docker.io".into()), ..parser() };
         let asked = other.read(&Method::GET, &format!("http://else.example{path}").parse().unwrap(), &HeaderMap::new());
         assert_eq!(asked.unwrap_err(), Refused::Registry("else.example".into()));
     }
@@ -372,7 +373,7 @@ mod tests {
     #[test]
     fn paths_are_either_understood_or_refused() {
         let header = [(REGISTRY, "docker.io")];
-        let target = |path: &str| read(path, &header).map(|ask| ask.target);
+        let target = |path: &str| read(path, &header).map(|parsed| parsed.target);
         assert_eq!(target("/v2/"), Ok(Target::Ping));
         assert_eq!(target("/v2"), Ok(Target::Ping));
         assert_eq!(target("/v2/a/b/c/manifests/v1.2"), Ok(Target::Tag { repo: "a/b/c".into(), tag: "v1.2".into() }));
@@ -410,14 +411,14 @@ mod tests {
         assert_eq!(read(&path, &[(REGISTRY, "docker.io"), (HOPS, "you")]).unwrap().hops, ["you"]);
         let output = read(&path, &[(REGISTRY, "docker.io"), ("x-dragonfly-output-path", "/etc/passwd")]);
         assert_eq!(output.unwrap_err(), Refused::OutputPath);
-        let put = reception().read(&Method::PUT, &path.parse().unwrap(), &HeaderMap::new());
+        let put = parser().read(&Method::PUT, &path.parse().unwrap(), &HeaderMap::new());
         assert_eq!(put.unwrap_err(), Refused::Method);
     }
 
     #[test]
     fn authorization_is_never_printed() {
         let path = format!("/v2/a/blobs/sha256:{HEX}");
-        let ask = read(&path, &[(REGISTRY, "docker.io"), ("authorization", "Bearer secret")]).unwrap();
-        assert!(!format!("{ask:?}").contains("secret"));
+        let parsed = read(&path, &[(REGISTRY, "docker.io"), ("authorization", "Bearer secret")]).unwrap();
+        assert!(!format!("{parsed:?}").contains("secret"));
     }
 }

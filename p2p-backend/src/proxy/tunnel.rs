@@ -10,7 +10,7 @@ use axum::response::Response;
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 
-use super::Server;
+use super::Proxy;
 use crate::proxy::failure::Failure;
 use crate::proxy::request::Refused;
 use crate::transfer::upstream::UpstreamError;
@@ -19,21 +19,21 @@ use nydus_registry::http::Reach;
 /// How long connecting may take.
 const CONNECT: Duration = Duration::from_secs(5);
 
-impl Server {
+impl Proxy {
     /// Connects a caller to a configured registry.
     pub(super) async fn tunnel(self: &Arc<Self>, request: Request) -> Result<Response, Failure> {
         let place = request.uri().authority().map(|authority| authority.as_str().to_owned()).unwrap_or_default();
-        let permit = self.crowd.clone().try_acquire_owned().map_err(|_| Failure::Crowded)?;
+        let permit = self.requests.clone().try_acquire_owned().map_err(|_| Failure::Overloaded)?;
         let named = place.parse::<http::uri::Authority>().ok();
         let named = named.as_ref().map(|named| (named.host(), named.port_u16().unwrap_or(443)));
         let Some((host, port)) = named.filter(|(host, port)| self.leads_to_a_registry(host, *port)) else {
             return Err(Refused::Registry(place).into());
         };
-        let odd = |reason: String| Failure::from(UpstreamError::Odd { by: place.clone(), reason });
+        let invalid = |reason: String| Failure::from(UpstreamError::Invalid { by: place.clone(), reason });
         let reached = tokio::time::timeout(CONNECT, connect(host, port)).await;
         let mut registry = reached
             .unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()))
-            .map_err(|error| odd(format!("could not be reached: {error}")))?;
+            .map_err(|error| invalid(format!("could not be reached: {error}")))?;
         tracing::debug!(place, "a caller speaks with the registry itself");
         self.fetcher.spawn(async move {
             match hyper::upgrade::on(request).await {
@@ -47,7 +47,7 @@ impl Server {
     }
 
     fn leads_to_a_registry(&self, host: &str, port: u16) -> bool {
-        let named = |name: &str| self.reception.knows(name);
+        let named = |name: &str| self.parser.knows(name);
         (port == 443 && named(host)) || named(&format!("{host}:{port}")) || self.fetcher.upstream.is_at(host, port)
     }
 }

@@ -10,12 +10,12 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
-use crate::cache::inflight::{End, Interest, Step};
+use crate::cache::inflight::{End, PieceSubscription, Step};
 use crate::cache::pieces::{Look, PIECE};
 use crate::cache::store::Pin;
 use crate::mirror::metrics::Of;
 use crate::transfer::Driver;
-use crate::transfer::fetch::{Errand, Fetcher, WINDOW, urgent_part};
+use crate::transfer::fetch::{FetchContext, Fetcher, WINDOW, urgent_part};
 use crate::transfer::upstream::UpstreamError;
 
 /// Bytes of one read from the disk.
@@ -28,10 +28,10 @@ const TRIES: u32 = 8;
 pub(crate) struct Reader {
     fetcher: Arc<Fetcher>,
     pin: Pin,
-    errand: Arc<Errand>,
+    context: Arc<FetchContext>,
     at: u64,
     end: u64,
-    held: BTreeMap<u64, Interest>,
+    held: BTreeMap<u64, PieceSubscription>,
     /// The piece from which the window was last looked at.
     looked: Option<u64>,
     /// Pieces below it were dropped already for a caller that wants the registry's own bytes.
@@ -48,18 +48,19 @@ impl Reader {
     pub(crate) fn new(
         fetcher: Arc<Fetcher>,
         pin: Pin,
-        errand: Arc<Errand>,
+        context: Arc<FetchContext>,
         range: Range<u64>,
-        held: Vec<(u64, Interest)>,
+        held: Vec<(u64, PieceSubscription)>,
     ) -> Self {
         fetcher.prove(&pin);
         let Range { start: at, end } = range;
         let pieces = at / PIECE..end.div_ceil(PIECE);
-        let held: BTreeMap<u64, Interest> = held.into_iter().filter(|(piece, _)| pieces.contains(piece)).collect();
+        let held: BTreeMap<u64, PieceSubscription> =
+            held.into_iter().filter(|(piece, _)| pieces.contains(piece)).collect();
         let cleaned = held.keys().last().map_or(pieces.start, |last| last + 1);
-        let prover = fetcher.swarm().filter(|driver| driver.wants_proof() && !errand.verifies);
+        let prover = fetcher.swarm().filter(|driver| driver.wants_proof() && !context.verifies);
         let whole = at == 0 && end == pin.size();
-        Self { fetcher, pin, errand, at, end, held, looked: None, cleaned, tries: 0, prover, whole }
+        Self { fetcher, pin, context, at, end, held, looked: None, cleaned, tries: 0, prover, whole }
     }
 
     /// Returns how many bytes are still to come.
@@ -78,10 +79,10 @@ impl Reader {
             // What is not proved is waited for to its end.
             let from = if self.prover.is_some() { extent.end } else { self.at } - extent.start;
             let got = match self.held.get_mut(&piece) {
-                Some(interest) => match interest.after(from).await {
+                Some(subscription) => match subscription.after(from).await {
                     Step::Bytes(bytes) => Some(bytes),
                     Step::End(end) => {
-                        let other = interest.launch().key != self.errand.key;
+                        let other = subscription.launch().key != self.context.key;
                         self.held.remove(&piece);
                         match end {
                             End::Stored => None,
@@ -125,7 +126,7 @@ impl Reader {
             return Ok(());
         }
         let reason = format!("piece {} could not be had in {TRIES} tries", self.at / PIECE);
-        Err(Arc::new(UpstreamError::Odd { by: self.errand.registry.clone(), reason }))
+        Err(Arc::new(UpstreamError::Invalid { by: self.context.registry.clone(), reason }))
     }
 
     /// Whether a piece that is here may be given to this reader, who may have to wait for that.
@@ -147,15 +148,15 @@ impl Reader {
     /// Has all that is missing of the blob fetched: only the whole proves what is here.
     fn want_rest(&mut self, piece: u64) -> Result<(), Arc<UpstreamError>> {
         // Who wants the registry's own bytes gets them one after the other, and each is a proof.
-        if self.errand.no_peer || self.pin.next_absent(piece).is_none() {
+        if self.context.no_peer || self.pin.next_absent(piece).is_none() {
             return Ok(());
         }
         self.again()?;
         let mut from = piece;
         while let Some(absent) = self.pin.next_absent(from) {
             from = absent + 1;
-            for (number, interest) in self.fetcher.launch(&self.pin, &self.errand, absent..self.pin.pieces()) {
-                self.held.insert(number, interest);
+            for (number, subscription) in self.fetcher.launch(&self.pin, &self.context, absent..self.pin.pieces()) {
+                self.held.insert(number, subscription);
                 from = number + 1;
             }
         }
@@ -173,15 +174,15 @@ impl Reader {
     async fn look_ahead(&mut self, piece: u64) -> Result<(), Arc<UpstreamError>> {
         self.held = self.held.split_off(&piece);
         // What failed before we came is no answer to us.
-        self.held.retain(|_, interest| !interest.failed());
+        self.held.retain(|_, subscription| !subscription.failed());
         let end = (piece + WINDOW).min((self.end - 1) / PIECE + 1);
         for piece in (piece..end).filter(|piece| self.must_clean(*piece)) {
             // All of them first, so that they are asked for in one request.
             if let Look::Ready = self.pin.look(piece)
-                && let Some(giver) = self.pin.drop_piece(piece)
+                && let Some(source) = self.pin.drop_piece(piece)
             {
                 tracing::warn!(
-                    digest = %self.pin.digest(), piece, ?giver,
+                    digest = %self.pin.digest(), piece, ?source,
                     "a reader says that this piece does not verify; reading it from the registry"
                 );
             }
@@ -202,20 +203,20 @@ impl Reader {
                     self.pin.drop_piece(next);
                 }
                 Look::Ready => next += 1,
-                Look::Filling(mut interest) => {
-                    let at_registry = interest.launch().at_registry.load(Ordering::Relaxed);
+                Look::Inflight(mut subscription) => {
+                    let at_registry = subscription.launch().at_registry.load(Ordering::Relaxed);
                     // A piece that is read out of order may hold the very bytes that did not verify.
-                    if self.must_clean(next) && (!at_registry || interest.launch().is_sparse()) {
+                    if self.must_clean(next) && (!at_registry || subscription.launch().is_sparse()) {
                         if next > piece {
                             break;
                         }
                         // Not what we came for; it will be dropped when it is there.
                         let length = self.pin.extent(next).end - self.pin.extent(next).start;
-                        interest.launch().want(self.pin.extent(next));
-                        let _ = interest.after(length).await;
+                        subscription.launch().want(self.pin.extent(next));
+                        let _ = subscription.after(length).await;
                         continue;
                     }
-                    if !self.errand.hops.is_empty() && !at_registry && !interest.is_whole() {
+                    if !self.context.hops.is_empty() && !at_registry && !subscription.is_whole() {
                         if next > piece {
                             break;
                         }
@@ -223,37 +224,37 @@ impl Reader {
                     }
                     self.fetcher.metrics.joins.inc();
                     self.cleaned = self.cleaned.max(next + 1);
-                    self.held.insert(next, interest);
+                    self.held.insert(next, subscription);
                     next += 1;
                 }
                 // Far enough ahead, it can wait until more of it is wanted at once.
                 Look::Absent if next > piece + WINDOW / 2 => break,
                 Look::Absent => {
-                    for (number, interest) in self.launch(next) {
+                    for (number, subscription) in self.launch(next) {
                         self.cleaned = self.cleaned.max(number + 1);
-                        self.held.insert(number, interest);
+                        self.held.insert(number, subscription);
                     }
                 }
             }
         }
-        for (number, interest) in &self.held {
-            interest.launch().want(urgent_part(&self.errand, &(self.at..self.end), self.pin.extent(*number)));
+        for (number, subscription) in &self.held {
+            subscription.launch().want(urgent_part(&self.context, &(self.at..self.end), self.pin.extent(*number)));
         }
         self.looked = Some(piece);
         Ok(())
     }
 
     /// Starts to fetch an absent piece, with the following ones that are wanted whole.
-    fn launch(&self, piece: u64) -> Vec<(u64, Interest)> {
-        let part = |piece| self.fetcher.sparse_part(&self.errand, &(self.at..self.end), self.pin.extent(piece));
+    fn launch(&self, piece: u64) -> Vec<(u64, PieceSubscription)> {
+        let part = |piece| self.fetcher.sparse_part(&self.context, &(self.at..self.end), self.pin.extent(piece));
         if let Some(first) = part(piece) {
-            return self.fetcher.launch_sparse(&self.pin, &self.errand, first, None);
+            return self.fetcher.launch_sparse(&self.pin, &self.context, first, None);
         }
         let last = (self.end - 1) / PIECE;
         let end = if last > piece && part(last).is_some() { last } else { last + 1 };
         // What has to be whole to be proved is asked for as a whole.
         let until = if self.prover.is_some() && self.whole { end } else { (piece + WINDOW).min(end) };
-        self.fetcher.launch(&self.pin, &self.errand, piece..until)
+        self.fetcher.launch(&self.pin, &self.context, piece..until)
     }
 
     fn must_prove(&self, piece: u64) -> bool {
@@ -261,6 +262,6 @@ impl Reader {
     }
 
     fn must_clean(&self, piece: u64) -> bool {
-        self.errand.no_peer && piece >= self.cleaned
+        self.context.no_peer && piece >= self.cleaned
     }
 }

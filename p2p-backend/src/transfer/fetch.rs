@@ -18,8 +18,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::cache::blob::Verdict;
-use crate::cache::inflight::{Interest, Launch, Step};
-use crate::cache::pieces::{Claim, Giver, Look, PIECE};
+use crate::cache::inflight::{FetchGroup, PieceSubscription, Step};
+use crate::cache::pieces::{Claim, Look, PIECE, PieceSource};
 use crate::cache::store::Pin;
 use crate::mirror::metrics::Metrics;
 use crate::transfer::Driver;
@@ -39,7 +39,7 @@ const RUNS: usize = 64;
 
 /// On whose behalf bytes of a blob are fetched, and from where.
 #[derive(Debug)]
-pub(crate) struct Errand {
+pub(crate) struct FetchContext {
     pub(crate) registry: String,
     pub(crate) repo: String,
     /// `/v2/<repo>/blobs/<digest>`.
@@ -66,7 +66,7 @@ static ANY_MANIFEST: HeaderValue = HeaderValue::from_static(
      application/vnd.oci.image.manifest.v1+json, application/vnd.docker.distribution.manifest.v2+json, */*",
 );
 
-impl Errand {
+impl FetchContext {
     /// Returns the request that asks whether the caller may have the blob, and how large it is.
     pub(crate) fn question(&self) -> Call<'_> {
         Call {
@@ -129,41 +129,41 @@ impl Fetcher {
     pub(crate) fn launch(
         self: &Arc<Self>,
         pin: &Pin,
-        errand: &Arc<Errand>,
+        context: &Arc<FetchContext>,
         within: Range<u64>,
-    ) -> Vec<(u64, Interest)> {
-        self.launch_with(pin, errand, within, None)
+    ) -> Vec<(u64, PieceSubscription)> {
+        self.launch_with(pin, context, within, None)
     }
 
     /// As [`Fetcher::launch`], with an answer to the request for `within` from its beginning.
     pub(crate) fn launch_with(
         self: &Arc<Self>,
         pin: &Pin,
-        errand: &Arc<Errand>,
+        context: &Arc<FetchContext>,
         within: Range<u64>,
         opened: Option<(Via, Answer)>,
-    ) -> Vec<(u64, Interest)> {
+    ) -> Vec<(u64, PieceSubscription)> {
         if let Some(driver) = self.swarm() {
-            return driver.launch(pin, errand, within);
+            return driver.launch(pin, context, within);
         }
         let at_registry = match &opened {
             Some((via, _)) => *via == Via::Registry,
             None => {
                 let no_mirror = self.upstream.mirrors(false).next().is_none();
-                no_mirror || errand.no_peer || pin.registry_only.load(Ordering::Relaxed)
+                no_mirror || context.no_peer || pin.registry_only.load(Ordering::Relaxed)
             }
         };
         let start = within.start;
-        let launch = Launch::new(errand.key, at_registry);
-        let (claims, interests) = pin.blob().claim(within, &launch);
+        let launch = FetchGroup::new(context.key, at_registry);
+        let (claims, subscriptions) = pin.blob().claim(within, &launch);
         if claims.is_empty() {
             return Vec::new();
         }
         let numbers: Vec<u64> = claims.iter().map(Claim::piece).collect();
         // Another caller may have claimed the first pieces meanwhile; then it is an answer to another question.
         let opened = opened.filter(|_| numbers.first() == Some(&start));
-        self.spawn(Run::new(self, pin, errand, launch, claims, opened).go());
-        numbers.into_iter().zip(interests).collect()
+        self.spawn(Run::new(self, pin, context, launch, claims, opened).go());
+        numbers.into_iter().zip(subscriptions).collect()
     }
 
     /// Whether a range costs the link only its own bytes at first. Peers and other mirrors exchange whole pieces.
@@ -172,49 +172,54 @@ impl Fetcher {
     }
 
     /// Returns the bytes that are read first if the piece at `extent` is to be read out of order for a caller of `wanted`.
-    pub(crate) fn sparse_part(&self, errand: &Errand, wanted: &Range<u64>, extent: Range<u64>) -> Option<Range<u64>> {
-        let part = urgent_part(errand, wanted, extent.clone());
-        (part != extent && !errand.no_peer && self.reads_ranges()).then_some(part)
+    pub(crate) fn sparse_part(
+        &self,
+        context: &FetchContext,
+        wanted: &Range<u64>,
+        extent: Range<u64>,
+    ) -> Option<Range<u64>> {
+        let part = urgent_part(context, wanted, extent.clone());
+        (part != extent && !context.no_peer && self.reads_ranges()).then_some(part)
     }
 
     /// Starts to fetch an absent piece with its bytes `first`, to which `opened` is the answer.
     pub(crate) fn launch_sparse(
         self: &Arc<Self>,
         pin: &Pin,
-        errand: &Arc<Errand>,
+        context: &Arc<FetchContext>,
         first: Range<u64>,
         opened: Option<Answer>,
-    ) -> Vec<(u64, Interest)> {
+    ) -> Vec<(u64, PieceSubscription)> {
         let piece = first.start / PIECE;
-        let Some(memory) = self.backfill.reserve() else { return self.launch(pin, errand, piece..piece + 1) };
-        let (launch, wanted) = Launch::sparse(errand.key);
-        let (claims, interests) = pin.blob().claim(piece..piece + 1, &launch);
-        let run = Run::new(self, pin, errand, launch, claims, None);
+        let Some(memory) = self.backfill.reserve() else { return self.launch(pin, context, piece..piece + 1) };
+        let (launch, wanted) = FetchGroup::sparse(context.key);
+        let (claims, subscriptions) = pin.blob().claim(piece..piece + 1, &launch);
+        let run = Run::new(self, pin, context, launch, claims, None);
         self.spawn(Sparse { run, first, opened, wanted, _memory: memory }.go());
-        interests.into_iter().map(|interest| (piece, interest)).collect()
+        subscriptions.into_iter().map(|subscription| (piece, subscription)).collect()
     }
 
     /// Fetches what is missing of a blob, for nobody in particular.
-    pub(crate) async fn fill(self: &Arc<Self>, pin: &Pin, errand: &Arc<Errand>) {
+    pub(crate) async fn fill(self: &Arc<Self>, pin: &Pin, context: &Arc<FetchContext>) {
         let mut piece = 0;
         while piece < pin.pieces() {
-            let (number, mut interest) = match pin.look(piece) {
+            let (number, mut subscription) = match pin.look(piece) {
                 Look::Ready => {
                     piece += 1;
                     continue;
                 }
-                Look::Filling(interest) => (piece, interest),
+                Look::Inflight(subscription) => (piece, subscription),
                 Look::Absent => {
-                    let mut held = self.launch(pin, errand, piece..(piece + WINDOW).min(pin.pieces()));
+                    let mut held = self.launch(pin, context, piece..(piece + WINDOW).min(pin.pieces()));
                     match held.pop() {
-                        Some((number, interest)) => (number, interest),
+                        Some((number, subscription)) => (number, subscription),
                         None => continue,
                     }
                 }
             };
             let length = pin.extent(number).end - pin.extent(number).start;
-            interest.launch().want(pin.extent(number));
-            match interest.after(length).await {
+            subscription.launch().want(pin.extent(number));
+            match subscription.after(length).await {
                 Step::Bytes(_)
                 | Step::End(crate::cache::inflight::End::Stored | crate::cache::inflight::End::Abandoned) => {}
                 Step::End(crate::cache::inflight::End::Unstored | crate::cache::inflight::End::Failed(_)) => return,
@@ -244,35 +249,35 @@ impl Fetcher {
 
     /// Compares a complete blob with its name, if nobody has; tells whether they match. Blocks.
     pub(crate) fn prove_now(&self, pin: &Pin) -> Option<bool> {
-        let bytes = |givers: &[(Giver, u64)], is: fn(&Giver) -> bool| -> u64 {
-            givers.iter().filter(|(giver, _)| is(giver)).map(|(_, bytes)| bytes).sum()
+        let bytes = |sources: &[(PieceSource, u64)], is: fn(&PieceSource) -> bool| -> u64 {
+            sources.iter().filter(|(source, _)| is(source)).map(|(_, bytes)| bytes).sum()
         };
         let matches = match pin.prove() {
             Verdict::NotNow => None,
-            Verdict::Proved(givers) => {
+            Verdict::Proved(sources) => {
                 self.metrics.finished.inc();
                 tracing::info!(
                     digest = %format_args!("sha256:{}", pin.digest()),
                     size = pin.size(),
-                    from_registry = bytes(&givers, |giver| *giver == Giver::Registry),
-                    from_mirrors = bytes(&givers, |giver| matches!(giver, Giver::Mirror(_))),
-                    from_peers = bytes(&givers, |giver| matches!(giver, Giver::Peer(_))),
-                    from_before = bytes(&givers, |giver| *giver == Giver::Earlier),
+                    from_registry = bytes(&sources, |source| *source == PieceSource::Registry),
+                    from_mirrors = bytes(&sources, |source| matches!(source, PieceSource::Mirror(_))),
+                    from_peers = bytes(&sources, |source| matches!(source, PieceSource::Peer(_))),
+                    from_before = bytes(&sources, |source| *source == PieceSource::Earlier),
                     "blob finished"
                 );
                 Some(true)
             }
-            Verdict::Refuted(givers) => {
-                self.metrics.refuted.inc();
-                let from: Vec<String> = givers
+            Verdict::Mismatch(sources) => {
+                self.metrics.digest_mismatches.inc();
+                let from: Vec<String> = sources
                     .iter()
-                    .map(|(giver, bytes)| match giver {
-                        Giver::Registry => format!("the registry: {bytes}"),
-                        Giver::Mirror(number) => {
+                    .map(|(source, bytes)| match source {
+                        PieceSource::Registry => format!("the registry: {bytes}"),
+                        PieceSource::Mirror(number) => {
                             format!("{}: {bytes}", self.upstream.name(Via::Mirror(*number), "?"))
                         }
-                        Giver::Peer(peer) => format!("member {peer}: {bytes}"),
-                        Giver::Earlier => format!("an earlier run: {bytes}"),
+                        PieceSource::Peer(peer) => format!("member {peer}: {bytes}"),
+                        PieceSource::Earlier => format!("an earlier run: {bytes}"),
                     })
                     .collect();
                 tracing::error!(
@@ -289,15 +294,15 @@ impl Fetcher {
     }
 
     /// Keeps a piece whose bytes are all there; tells whether it is on the disk. Blocks.
-    pub(crate) fn commit_now(&self, pin: &Pin, claim: Claim, giver: Giver) -> bool {
+    pub(crate) fn commit_now(&self, pin: &Pin, claim: Claim, source: PieceSource) -> bool {
         let piece = claim.piece();
         let length = pin.extent(piece).end - pin.extent(piece).start;
         let room = pin.store().make_room(length);
-        let outcome = pin.blob().commit(claim, giver, room);
+        let outcome = pin.blob().commit(claim, source, room);
         match &outcome {
             Ok(true) => {}
             Ok(false) => {
-                self.metrics.unkept.inc();
+                self.metrics.uncached.inc();
                 tracing::debug!(digest = %pin.digest(), piece, "no room for a piece within the quota; passed on without keeping it");
             }
             Err(error) => {
@@ -305,7 +310,7 @@ impl Fetcher {
                     // Too late for this piece; the next ones find room.
                     pin.store().give_up(WINDOW * length);
                 }
-                self.metrics.unkept.inc();
+                self.metrics.uncached.inc();
                 tracing::warn!(digest = %pin.digest(), piece, %error, "could not write a piece to the cache; passed on without keeping it");
             }
         }

@@ -17,13 +17,13 @@ const PART: u64 = 10;
 
 /// A limit that is shared by all who hold it.
 #[derive(Debug)]
-pub(crate) struct Pace {
+pub(crate) struct RateLimit {
     /// Bytes per second; zero is no limit.
     rate: u64,
     free_at: Mutex<Instant>,
 }
 
-impl Pace {
+impl RateLimit {
     pub(crate) fn new(rate: u64) -> Self {
         Self { rate, free_at: Mutex::new(Instant::now()) }
     }
@@ -53,16 +53,16 @@ impl Pace {
 #[derive(Debug)]
 pub(crate) struct Limits {
     /// To members.
-    pub(crate) up: Pace,
+    pub(crate) up: RateLimit,
     /// From members.
-    pub(crate) down: Pace,
+    pub(crate) down: RateLimit,
     /// From registries.
-    pub(crate) source: Pace,
+    pub(crate) source: RateLimit,
 }
 
 impl Limits {
     pub(crate) fn new(config: &cluster::Config) -> Self {
-        let [up, down, source] = [config.upload_rate, config.download_rate, config.source_rate].map(Pace::new);
+        let [up, down, source] = [config.upload_rate, config.download_rate, config.source_rate].map(RateLimit::new);
         Self { up, down, source }
     }
 }
@@ -73,7 +73,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn so_many_bytes_pass_in_a_second_whoever_passes_them() {
-        let pace = Pace::new(1000);
+        let pace = RateLimit::new(1000);
         tokio::time::sleep(Duration::from_secs(60)).await;
         let begin = Instant::now();
         let pass = async || {
@@ -84,12 +84,12 @@ mod tests {
         tokio::join!(pass(), pass());
         let took = begin.elapsed();
         assert!((Duration::from_millis(9_800)..Duration::from_millis(10_100)).contains(&took), "{took:?}");
-        assert_eq!([pace.part(1 << 20), Pace::new(0).part(1 << 20)], [100, 1 << 20]);
+        assert_eq!([pace.part(1 << 20), RateLimit::new(0).part(1 << 20)], [100, 1 << 20]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn no_limit_costs_no_time() {
-        let (pace, begin) = (Pace::new(0), Instant::now());
+        let (pace, begin) = (RateLimit::new(0), Instant::now());
         pace.take(u64::MAX).await;
         assert_eq!(begin.elapsed(), Duration::ZERO);
     }

@@ -8,7 +8,7 @@
 mod error;
 mod link;
 mod probe;
-mod whole;
+mod spool;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -27,7 +27,7 @@ use nydus_registry::credentials::Credential;
 use nydus_registry::http::{Body, Pools, Proxy, Reach, Timeouts, Tls, authority};
 use nydus_registry::registry::head::{length, no_blob};
 use nydus_registry::registry::{Access, Client, ClientOptions, RegistryError, Scheme, Traffic, Who};
-use whole::{Whole, Wholes};
+use spool::{Spool, Spools};
 
 pub use error::PrepareError;
 pub(crate) use error::{Said, UpstreamError};
@@ -91,12 +91,12 @@ enum Source {
     /// From the upstream, as they come.
     Wire(Body),
     /// From what it sent where it would not send a part.
-    Kept { whole: Arc<Whole>, left: Range<u64> },
+    Spooled { whole: Arc<Spool>, left: Range<u64> },
 }
 
 impl Answer {
     /// Whether more than `range` of a blob comes, which was asked for.
-    pub(crate) fn is_undivided(&self, range: &Range<u64>) -> bool {
+    pub(crate) fn ignores_range(&self, range: &Range<u64>) -> bool {
         self.status == StatusCode::OK
             && no_blob(&self.headers).is_none()
             && length(&self.headers).is_none_or(|length| range.start > 0 || length > range.end)
@@ -104,7 +104,7 @@ impl Answer {
 
     /// Tells the first who asks that the whole blob comes, where a part was asked for: it will not come again.
     pub(crate) fn brings_all(&self) -> bool {
-        matches!(&self.body, Source::Kept { whole, .. } if whole.take())
+        matches!(&self.body, Source::Spooled { whole, .. } if whole.take())
     }
 }
 
@@ -123,7 +123,7 @@ pub(crate) struct Upstream {
     traffic: [Arc<Traffic>; 2],
     /// Hosts and ports of the registries.
     places: BTreeSet<(String, u16)>,
-    wholes: Wholes,
+    spools: Spools,
     whole_blob: Duration,
 }
 
@@ -186,14 +186,14 @@ impl Upstream {
             places.extend(url.host_str().map(str::to_owned).zip(url.port_or_known_default()));
         }
         let mirror_probe = times.first_byte_mirror.min(times.headers / 2);
-        let wholes = Wholes::new(config.data_dir.join("blobs"));
+        let spools = Spools::new(config.data_dir.join("blobs"));
         let whole_blob = further.whole_blob;
-        Ok(Self { id, mirrors, registries, schemes, mirror_probe, metrics, traffic, places, wholes, whole_blob })
+        Ok(Self { id, mirrors, registries, schemes, mirror_probe, metrics, traffic, places, spools, whole_blob })
     }
 
     /// Returns the mirrors in order that are not known to be ill, all or only those whose word counts.
     pub(crate) fn mirrors(&self, only_trusted: bool) -> impl Iterator<Item = Via> + '_ {
-        let counts = move |link: &Link| (link.trusted || !only_trusted) && !link.is_ill();
+        let counts = move |link: &Link| (link.trusted || !only_trusted) && !link.is_unreachable();
         self.mirrors.iter().enumerate().filter(move |(_, link)| counts(link)).map(|(number, _)| Via::Mirror(number))
     }
 
@@ -236,7 +236,7 @@ impl Upstream {
         let digest = call.path.rsplit('/').next().unwrap_or_default();
         let part = call.range.clone().filter(|_| parted).map(|range| (format!("{} {digest}", call.registry), range));
         if let Some((name, range)) = &part
-            && let Some(whole) = self.wholes.find(name).filter(|whole| whole.knows(call.path, call.authorization))
+            && let Some(whole) = self.spools.find(name).filter(|whole| whole.knows(call.path, call.authorization))
         {
             return self.part_of(whole, range.clone(), call).await;
         }
@@ -253,7 +253,7 @@ impl Upstream {
         let answer = Answer { status, headers, via, registry, path, body };
         match part {
             Some((name, range))
-                if answer.is_undivided(&range) && (call.takes_all || self.wholes.find(&name).is_some()) =>
+                if answer.ignores_range(&range) && (call.takes_all || self.spools.find(&name).is_some()) =>
             {
                 self.keep(&name, range, answer, call).await
             }
@@ -272,12 +272,12 @@ impl Upstream {
         let size = length(&answer.headers);
         let Source::Wire(mut body) = answer.body else { return Ok(answer) };
         let by = || call.registry.to_owned();
-        if let Some(whole) = self.wholes.find(name) {
+        if let Some(whole) = self.spools.find(name) {
             // It comes or came already, for somebody else; this was the question whether this caller may have it.
             whole.let_in(call.path, call.authorization);
             return self.part_of(whole, range, call).await;
         }
-        let whole = self.wholes.begin(name, size).map_err(|error| UpstreamError::Odd {
+        let whole = self.spools.begin(name, size).map_err(|error| UpstreamError::Invalid {
             by: by(),
             reason: format!("sends the whole blob instead of a part, and there is no place for it: {error}"),
         })?;
@@ -310,7 +310,7 @@ impl Upstream {
     }
 
     /// Answers with a part of a blob that is sent whole.
-    async fn part_of(&self, whole: Arc<Whole>, range: Range<u64>, call: &Call<'_>) -> Result<Answer, UpstreamError> {
+    async fn part_of(&self, whole: Arc<Spool>, range: Range<u64>, call: &Call<'_>) -> Result<Answer, UpstreamError> {
         let size = whole.size(call.registry).await?;
         let left = range.start..range.end.min(size);
         if left.is_empty() {
@@ -323,7 +323,7 @@ impl Upstream {
             headers.insert(CONTENT_RANGE, value);
         }
         let (registry, path) = (call.registry.to_owned(), call.path.to_owned());
-        let (status, body) = (StatusCode::PARTIAL_CONTENT, Source::Kept { whole, left });
+        let (status, body) = (StatusCode::PARTIAL_CONTENT, Source::Spooled { whole, left });
         Ok(Answer { status, headers, via: Via::Registry, registry, path, body })
     }
 
@@ -380,7 +380,7 @@ impl Upstream {
         let link = self.link(answer.via, &answer.registry)?;
         let body = match &mut answer.body {
             Source::Wire(body) => body,
-            Source::Kept { whole, left } => {
+            Source::Spooled { whole, left } => {
                 let bytes = whole.next(left.clone(), &answer.registry).await?;
                 left.start += bytes.as_ref().map_or(0, |bytes| bytes.len() as u64);
                 return Ok(bytes);
@@ -411,7 +411,7 @@ impl Upstream {
             Via::Mirror(number) => self.mirrors.get(number),
             Via::Registry => self.registries.get(registry),
         };
-        link.ok_or_else(|| UpstreamError::Odd { by: registry.to_owned(), reason: "is not configured".into() })
+        link.ok_or_else(|| UpstreamError::Invalid { by: registry.to_owned(), reason: "is not configured".into() })
     }
 }
 

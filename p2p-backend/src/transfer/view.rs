@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use super::Driver;
 use crate::cluster::Table;
 use crate::cluster::member::{Member, Standing};
-use nydus_scheduler::port::Input;
+use nydus_scheduler::port::Event;
 use nydus_scheduler::{Peer, Time, View, Zone};
 
 /// Changes within this time are one.
@@ -50,7 +50,7 @@ impl Driver {
             let ready = members.iter().filter(|member| member.standing == Standing::Ready).count();
             // One who has not begun to look knows nobody, which is another thing than being alone.
             if !alone || known {
-                self.feed(Input::View(view.clone()));
+                self.feed(Event::View(view.clone()));
             }
             self.fetcher.metrics.members.set(i64::try_from(ready).unwrap_or(i64::MAX));
             let settled = async {

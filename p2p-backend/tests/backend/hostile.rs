@@ -11,16 +11,16 @@ use libp2p::futures::StreamExt as _;
 use libp2p::swarm::SwarmEvent;
 use nydus_backend::cluster::identity::Identity;
 use nydus_backend::cluster::peer::Peer;
-use nydus_backend::cluster::{Bound, BrokenOff, Config, Ear, Node as Member, Parts, Record, Vouched};
+use nydus_backend::cluster::{Bound, BrokenOff, Config, Node as Member, Parts, PeerHandler, Record, SignedAttestation};
 use nydus_rafs::Digest;
 use nydus_scheduler::grid::PIECE;
-use nydus_scheduler::message::{Ask, Frame, HaveMap, Manner, Urgency};
+use nydus_scheduler::protocol::{Frame, HaveMap, PieceRequest, RequestMode, Urgency};
 use nydus_scheduler::wire::Message as _;
 use tempfile::TempDir;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::mpsc;
 
-use crate::node::{Node, ask, cluster_with, until};
+use crate::node::{Node, cluster_with, request, until};
 use crate::registry::{Registry, blob, noise};
 
 /// A member that answers every ask with bytes of its own, and signs them as if the registry had sent them.
@@ -33,25 +33,26 @@ struct Liar {
     let_in: AtomicUsize,
 }
 
-impl Ear for Liar {
-    fn asked(&self, _: Peer, ask: &[u8]) -> Result<Parts, String> {
-        let ask = Ask::decode(ask).map_err(|error| error.to_string())?;
+impl PeerHandler for Liar {
+    fn requested(&self, _: Peer, request: &[u8]) -> Result<Parts, String> {
+        let request = PieceRequest::decode(request).map_err(|error| error.to_string())?;
         let (sender, parts) = mpsc::channel(64);
         let say = |record: Record| sender.try_send(Ok::<_, BrokenOff>(record.encode())).expect("there is room");
         let size = self.size.load(Ordering::SeqCst);
-        if size > 0 && ask.unsure {
+        if size > 0 && request.unauthorized {
             say(Record::Message(Frame::Public { size, lasts: 60 }.encode().into()));
             self.let_in.fetch_add(1, Ordering::SeqCst);
         }
-        for piece in ask.mask.pieces(ask.group) {
+        for piece in request.mask.pieces(request.group) {
             let start = u64::from(piece) * PIECE;
-            let length = ask.size.map_or(PIECE, |size| size.saturating_sub(start).min(PIECE));
+            let length = request.size.map_or(PIECE, |size| size.saturating_sub(start).min(PIECE));
             let lie = vec![0x66; usize::try_from(length).unwrap()];
-            let vouched = Vouched::sign(&self.identity, &ask.object.0, piece, *blake3::hash(&lie).as_bytes());
+            let signed =
+                SignedAttestation::sign(&self.identity, &request.object.0, piece, *blake3::hash(&lie).as_bytes());
             say(Record::Message(Frame::Map(HaveMap::default()).encode().into()));
             say(Record::Piece { piece, offset: 0, length: u32::try_from(length).unwrap() });
             say(Record::Bytes(lie.into()));
-            say(Record::Vouch { piece, vouched });
+            say(Record::Attestation { piece, signed });
             self.told.fetch_add(1, Ordering::SeqCst);
         }
         Ok(parts)
@@ -103,7 +104,7 @@ async fn a_member_that_signs_wrong_bytes_is_found_out_by_a_reader_that_verifies(
     let part = |at: usize, headers: &str| {
         let end = (at + PIECE as usize).min(content.len());
         let headers = format!("Range: bytes={at}-{}\r\nX-Shoal-Verifies: 1\r\n{headers}", end - 1);
-        let (status, bytes) = ask(&node.listen, "GET", &path, &headers).unwrap();
+        let (status, bytes) = request(&node.listen, "GET", &path, &headers).unwrap();
         assert_eq!(status, 206);
         (bytes == content[at..end], bytes.len() == end - at)
     };
@@ -132,7 +133,7 @@ async fn a_member_that_names_a_wrong_size_is_found_out_where_it_matters() {
     node.sees(1);
     let read = |name: u8, begin: usize| {
         let path = format!("/v2/some/repo/blobs/sha256:{}", hex::encode([name; 32]));
-        ask(&node.listen, "GET", &path, &format!("Range: bytes={begin}-{}\r\n", begin + 99)).unwrap()
+        request(&node.listen, "GET", &path, &format!("Range: bytes={begin}-{}\r\n", begin + 99)).unwrap()
     };
     // The registry lets anybody read something there, and so is asked nothing about what members say that of.
     assert_eq!(read(0, 0).0, 206);
@@ -183,7 +184,7 @@ async fn where_proof_is_asked_for_nobody_is_given_a_member_s_word() {
     node.sees(1);
     let (liar, _member, _dir) = Liar::join(&node).await;
     node.sees(2);
-    let (status, part) = ask(&node.listen, "GET", &path, "Range: bytes=3000000-14000000\r\n").unwrap();
+    let (status, part) = request(&node.listen, "GET", &path, "Range: bytes=3000000-14000000\r\n").unwrap();
     assert!(status == 206 && part == content[3_000_000..=14_000_000], "a part is read from the registry");
     assert_eq!(liar.told.load(Ordering::SeqCst), 0);
     let (status, bytes) = node.get(&path);
@@ -360,7 +361,7 @@ async fn members_without_measure_get_no_more_than_their_share() {
 
     // Asks whose answers nobody takes, and more connections than a member may have.
     let digest: Digest = path.rsplit_once(':').unwrap().1.parse().unwrap();
-    let ask = Ask {
+    let request = PieceRequest {
         object: nydus_scheduler::Object(digest),
         size: Some(content.len() as u64),
         origin: format!("{}/some/repo", registry.name).into(),
@@ -368,11 +369,11 @@ async fn members_without_measure_get_no_more_than_their_share() {
         mask: (0..4)
             .fold(nydus_scheduler::grid::Mask::NONE, |all, piece| all.or(nydus_scheduler::grid::Mask::of(piece))),
         offset: 0,
-        manner: Manner::BytesOnly,
+        mode: RequestMode::NoReferral,
         below: u8::MAX,
         urgency: Urgency::Demand,
         can_read: false,
-        unsure: false,
+        unauthorized: false,
         have: Default::default(),
         backlog: 0,
     }
@@ -381,8 +382,8 @@ async fn members_without_measure_get_no_more_than_their_share() {
     for _ in 0..40 {
         use tokio::io::AsyncWriteExt as _;
         let Ok(mut raw) = Raw::connect(&node.swarm, 7, 2).await else { continue };
-        let head = format!("POST /swarm/1/ask HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n", ask.len());
-        let _ = raw.0.write_all(&[head.as_bytes(), &ask].concat()).await;
+        let head = format!("POST /swarm/1/ask HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n", request.len());
+        let _ = raw.0.write_all(&[head.as_bytes(), &request].concat()).await;
         held.lock().unwrap().push(raw);
     }
     // Another member is served meanwhile.

@@ -3,7 +3,7 @@
 use sha2::Digest as _;
 
 use super::*;
-use crate::cache::inflight::{End, Launch, Step};
+use crate::cache::inflight::{End, FetchGroup, Step};
 use crate::cache::pieces::Look;
 use crate::transfer::upstream::UpstreamError;
 
@@ -31,9 +31,9 @@ fn bed() -> Bed {
 }
 
 impl Bed {
-    fn fill(&self, pieces: Range<u64>, giver: Giver) {
-        for claim in self.blob.claim(pieces, &Launch::new([0; 32], true)).0 {
-            give(&self.blob, claim, giver, &content());
+    fn fill(&self, pieces: Range<u64>, source: PieceSource) {
+        for claim in self.blob.claim(pieces, &FetchGroup::new([0; 32], true)).0 {
+            give(&self.blob, claim, source, &content());
         }
     }
 
@@ -54,14 +54,14 @@ impl Bed {
     }
 }
 
-fn give(blob: &Blob, claim: Claim, giver: Giver, content: &[u8]) {
+fn give(blob: &Blob, claim: Claim, source: PieceSource, content: &[u8]) {
     let extent = blob.extent(claim.piece());
     let bytes = &content[extent.start as usize..extent.end as usize];
     for part in bytes.chunks(300_000) {
-        claim.filling().push(Bytes::copy_from_slice(part));
+        claim.inflight().push(Bytes::copy_from_slice(part));
     }
-    let room = Room::new(blob.usage.clone(), bytes.len() as u64);
-    assert!(blob.commit(claim, giver, Some(room)).unwrap());
+    let room = QuotaReservation::new(blob.usage.clone(), bytes.len() as u64);
+    assert!(blob.commit(claim, source, Some(room)).unwrap());
 }
 
 fn is_ready(blob: &Blob, piece: u64) -> bool {
@@ -72,7 +72,7 @@ fn is_ready(blob: &Blob, piece: u64) -> bool {
 fn what_is_read_from_memory_is_what_the_disk_has_and_was_checked() {
     let bed = bed();
     assert_eq!(bed.blob.read_cached(0, &(0..10)), None, "absent");
-    bed.fill(0..2, Giver::Registry);
+    bed.fill(0..2, PieceSource::Registry);
     // It may lie elsewhere than in memory, or the file system may not tell.
     let cached = bed.blob.read_cached(1, &(PIECE + 5..2 * PIECE));
     assert!(cached.is_none_or(|bytes| bytes == content()[PIECE as usize + 5..2 * PIECE as usize]));
@@ -88,11 +88,11 @@ fn what_is_read_from_memory_is_what_the_disk_has_and_was_checked() {
 #[test]
 fn a_run_of_claims_ends_before_what_somebody_else_has() {
     let bed = bed();
-    let launch = Launch::new([0; 32], true);
+    let launch = FetchGroup::new([0; 32], true);
     let (other, _) = bed.blob.claim(2..3, &launch);
-    let (mine, interests) = bed.blob.claim(0..4, &launch);
+    let (mine, subscriptions) = bed.blob.claim(0..4, &launch);
     assert_eq!(mine.iter().map(Claim::piece).collect::<Vec<_>>(), [0, 1]);
-    assert_eq!(interests.len(), 2);
+    assert_eq!(subscriptions.len(), 2);
     assert!(bed.blob.claim(1..4, &launch).0.is_empty());
     drop((other, mine));
     assert_eq!(bed.blob.claim(0..4, &launch).0.len(), 4);
@@ -101,70 +101,72 @@ fn a_run_of_claims_ends_before_what_somebody_else_has() {
 #[tokio::test]
 async fn a_dropped_claim_gives_the_piece_back_and_wakes_its_waiters() {
     let bed = bed();
-    let (claims, mut interests) = bed.blob.claim(0..1, &Launch::new([0; 32], true));
-    let Look::Filling(mut joined) = bed.blob.look(0) else { panic!("not being filled") };
+    let (claims, mut subscriptions) = bed.blob.claim(0..1, &FetchGroup::new([0; 32], true));
+    let Look::Inflight(mut joined) = bed.blob.look(0) else { panic!("not being filled") };
     let waiting = tokio::spawn(async move { joined.after(0).await });
     tokio::task::yield_now().await;
     drop(claims);
     let woken = tokio::time::timeout(std::time::Duration::from_secs(30), waiting).await.expect("nobody woke it");
     assert!(matches!(woken.unwrap(), Step::End(End::Abandoned)));
-    assert!(matches!(interests[0].after(0).await, Step::End(End::Abandoned)));
+    assert!(matches!(subscriptions[0].after(0).await, Step::End(End::Abandoned)));
     assert!(matches!(bed.blob.look(0), Look::Absent));
 }
 
 #[tokio::test]
 async fn a_failure_reaches_those_who_wait_and_is_not_remembered() {
     let bed = bed();
-    let (claims, mut interests) = bed.blob.claim(0..2, &Launch::new([0; 32], true));
+    let (claims, mut subscriptions) = bed.blob.claim(0..2, &FetchGroup::new([0; 32], true));
     for claim in claims {
         claim.fail(Arc::new(UpstreamError::Entangled));
     }
-    for interest in &mut interests {
-        assert!(matches!(interest.after(0).await, Step::End(End::Failed(_))));
+    for subscription in &mut subscriptions {
+        assert!(matches!(subscription.after(0).await, Step::End(End::Failed(_))));
     }
     assert!(matches!(bed.blob.look(0), Look::Absent));
-    assert_eq!(bed.blob.claim(0..4, &Launch::new([0; 32], true)).0.len(), 4);
+    assert_eq!(bed.blob.claim(0..4, &FetchGroup::new([0; 32], true)).0.len(), 4);
 }
 
 #[tokio::test]
 async fn readers_have_bytes_before_the_piece_is_whole_and_the_disk_after() {
     let bed = bed();
-    let (mut claims, mut interests) = bed.blob.claim(0..1, &Launch::new([0; 32], true));
+    let (mut claims, mut subscriptions) = bed.blob.claim(0..1, &FetchGroup::new([0; 32], true));
     let claim = claims.pop().unwrap();
-    claim.filling().push(Bytes::copy_from_slice(&content()[..10]));
-    assert!(matches!(interests[0].after(4).await, Step::Bytes(bytes) if bytes == content()[4..10]));
-    claim.filling().push(Bytes::copy_from_slice(&content()[10..PIECE as usize]));
-    assert!(bed.blob.commit(claim, Giver::Registry, Some(Room::new(bed.usage.clone(), PIECE))).unwrap());
-    assert!(matches!(interests[0].after(10).await, Step::End(End::Stored)));
+    claim.inflight().push(Bytes::copy_from_slice(&content()[..10]));
+    assert!(matches!(subscriptions[0].after(4).await, Step::Bytes(bytes) if bytes == content()[4..10]));
+    claim.inflight().push(Bytes::copy_from_slice(&content()[10..PIECE as usize]));
+    assert!(
+        bed.blob.commit(claim, PieceSource::Registry, Some(QuotaReservation::new(bed.usage.clone(), PIECE))).unwrap()
+    );
+    assert!(matches!(subscriptions[0].after(10).await, Step::End(End::Stored)));
     assert_eq!(bed.blob.read(0, 100..200).unwrap(), content()[100..200]);
 }
 
 #[tokio::test]
 async fn what_is_not_kept_is_still_there_for_those_who_hold_it() {
     let bed = bed();
-    let (mut claims, mut interests) = bed.blob.claim(0..1, &Launch::new([0; 32], true));
+    let (mut claims, mut subscriptions) = bed.blob.claim(0..1, &FetchGroup::new([0; 32], true));
     let claim = claims.pop().unwrap();
-    claim.filling().push(Bytes::copy_from_slice(&content()[..PIECE as usize]));
-    assert!(!bed.blob.commit(claim, Giver::Registry, None).unwrap());
+    claim.inflight().push(Bytes::copy_from_slice(&content()[..PIECE as usize]));
+    assert!(!bed.blob.commit(claim, PieceSource::Registry, None).unwrap());
     assert!(matches!(bed.blob.look(0), Look::Absent));
-    assert!(matches!(interests[0].after(7).await, Step::Bytes(bytes) if bytes == content()[7..PIECE as usize]));
+    assert!(matches!(subscriptions[0].after(7).await, Step::Bytes(bytes) if bytes == content()[7..PIECE as usize]));
     assert_eq!(bed.usage.load(Ordering::Relaxed), 0);
 }
 
 #[test]
 fn pieces_and_their_proof_survive_the_process() {
     let bed = bed();
-    bed.fill(1..3, Giver::Registry);
+    bed.fill(1..3, PieceSource::Registry);
     let again = bed.reopened().unwrap();
     assert_eq!((0..4).map(|piece| is_ready(&again, piece)).collect::<Vec<_>>(), [false, true, true, false]);
     assert_eq!(bed.usage.load(Ordering::Relaxed), 2 * PIECE);
     assert_eq!(again.read(2, 2 * PIECE + 5..2 * PIECE + 9).unwrap(), content()[2 * PIECE as usize + 5..][..4]);
 
-    bed.fill(0..1, Giver::Registry);
-    bed.fill(3..4, Giver::Mirror(0));
+    bed.fill(0..1, PieceSource::Registry);
+    bed.fill(3..4, PieceSource::Mirror(0));
     assert!(bed.blob.wants_proof());
-    let givers = vec![(Giver::Registry, 3 * PIECE), (Giver::Mirror(0), 100)];
-    assert_eq!(bed.blob.prove(), Verdict::Proved(givers));
+    let sources = vec![(PieceSource::Registry, 3 * PIECE), (PieceSource::Mirror(0), 100)];
+    assert_eq!(bed.blob.prove(), Verdict::Proved(sources));
     assert_eq!(bed.blob.prove(), Verdict::NotNow, "once is enough");
     let again = bed.reopened().unwrap();
     assert!(again.proved() && !again.wants_proof());
@@ -173,7 +175,7 @@ fn pieces_and_their_proof_survive_the_process() {
 #[test]
 fn a_flipped_byte_on_the_disk_is_found_on_first_use() {
     let bed = bed();
-    bed.fill(0..4, Giver::Registry);
+    bed.fill(0..4, PieceSource::Registry);
     assert!(matches!(bed.blob.prove(), Verdict::Proved(_)));
     bed.flip("data", PIECE + 777);
     let again = bed.reopened().unwrap();
@@ -187,7 +189,7 @@ fn a_flipped_byte_on_the_disk_is_found_on_first_use() {
 #[test]
 fn no_flip_and_no_cut_in_the_map_makes_wrong_bytes_readable() {
     let bed = bed();
-    bed.fill(0..4, Giver::Registry);
+    bed.fill(0..4, PieceSource::Registry);
     assert!(matches!(bed.blob.prove(), Verdict::Proved(_)));
     let good = std::fs::read(bed.path("pieces")).unwrap();
     let look = || {
@@ -217,7 +219,7 @@ fn no_flip_and_no_cut_in_the_map_makes_wrong_bytes_readable() {
 fn sums_without_their_data_are_not_believed() {
     // What a power cut leaves when the map reached the disk and the data did not.
     let bed = bed();
-    bed.fill(0..4, Giver::Registry);
+    bed.fill(0..4, PieceSource::Registry);
     let data = OpenOptions::new().write(true).open(bed.path("data")).unwrap();
     data.set_len(0).unwrap();
     data.set_len(SIZE).unwrap();
@@ -231,13 +233,13 @@ fn sums_without_their_data_are_not_believed() {
 #[test]
 fn a_whole_that_is_not_the_blob_is_dropped_and_its_givers_are_named() {
     let bed = bed();
-    bed.fill(0..3, Giver::Registry);
+    bed.fill(0..3, PieceSource::Registry);
     let mut lie = content();
     lie[3 * PIECE as usize + 1] ^= 1;
-    let (mut claims, _held) = bed.blob.claim(3..4, &Launch::new([0; 32], false));
-    give(&bed.blob, claims.pop().unwrap(), Giver::Mirror(2), &lie);
-    let givers = vec![(Giver::Registry, 3 * PIECE), (Giver::Mirror(2), 100)];
-    assert_eq!(bed.blob.prove(), Verdict::Refuted(givers));
+    let (mut claims, _held) = bed.blob.claim(3..4, &FetchGroup::new([0; 32], false));
+    give(&bed.blob, claims.pop().unwrap(), PieceSource::Mirror(2), &lie);
+    let sources = vec![(PieceSource::Registry, 3 * PIECE), (PieceSource::Mirror(2), 100)];
+    assert_eq!(bed.blob.prove(), Verdict::Mismatch(sources));
     assert!((0..4).all(|piece| !is_ready(&bed.blob, piece)));
     assert!(bed.blob.registry_only.load(Ordering::Relaxed));
     assert!(bed.reopened().is_none(), "nothing of it is taken in again");
@@ -259,9 +261,9 @@ fn meddle(blob: &Arc<Blob>, holders: &[AtomicUsize], content: &[u8], seed: u64) 
         let extent = blob.extent(piece);
         match random.u8(..8) {
             0..=3 => {
-                let launch = Launch::new([seed as u8; 32], true);
-                let (claims, interests) = blob.claim(piece..blob.pieces().min(piece + random.u64(1..4)), &launch);
-                assert_eq!(claims.len(), interests.len());
+                let launch = FetchGroup::new([seed as u8; 32], true);
+                let (claims, subscriptions) = blob.claim(piece..blob.pieces().min(piece + random.u64(1..4)), &launch);
+                assert_eq!(claims.len(), subscriptions.len());
                 for claim in &claims {
                     let before = holders[claim.piece() as usize].fetch_add(1, Ordering::SeqCst);
                     assert_eq!(before, 0, "two have piece {}", claim.piece());
@@ -271,7 +273,7 @@ fn meddle(blob: &Arc<Blob>, holders: &[AtomicUsize], content: &[u8], seed: u64) 
                     match random.u8(..4) {
                         0 => drop(claim),
                         1 => claim.fail(Arc::new(UpstreamError::Entangled)),
-                        _ => give(blob, claim, Giver::Registry, content),
+                        _ => give(blob, claim, PieceSource::Registry, content),
                     }
                 }
             }
@@ -282,14 +284,14 @@ fn meddle(blob: &Arc<Blob>, holders: &[AtomicUsize], content: &[u8], seed: u64) 
                 }
             }
             6 => {
-                if let Look::Filling(mut interest) = blob.look(piece) {
+                if let Look::Inflight(mut subscription) = blob.look(piece) {
                     // Whoever fills it comes to an end, and tells everybody.
-                    let step = futures::executor::block_on(interest.after(extent.end - extent.start));
+                    let step = futures::executor::block_on(subscription.after(extent.end - extent.start));
                     assert!(matches!(step, Step::End(_)));
                 }
             }
             _ => match random.u8(..4) {
-                0 => assert!(!matches!(blob.prove(), Verdict::Refuted(_)), "what is right is refuted"),
+                0 => assert!(!matches!(blob.prove(), Verdict::Mismatch(_)), "what is right is refuted"),
                 _ => drop(blob.drop_piece(piece)),
             },
         }
@@ -313,10 +315,10 @@ fn many_threads_leave_a_blob_as_one_would() {
         let there = |blob: &Arc<Blob>| -> Vec<u64> { (0..4).filter(|piece| is_ready(blob, *piece)).collect() };
         let kept = again.as_ref().map(there);
         assert_eq!(kept.unwrap_or_default(), ready, "the disk knows the same");
-        bed.fill(0..4, Giver::Registry);
+        bed.fill(0..4, PieceSource::Registry);
         for piece in 0..4 {
-            let claims = bed.blob.claim(piece..piece + 1, &Launch::new([0; 32], true)).0;
-            claims.into_iter().for_each(|claim| give(&bed.blob, claim, Giver::Registry, &content));
+            let claims = bed.blob.claim(piece..piece + 1, &FetchGroup::new([0; 32], true)).0;
+            claims.into_iter().for_each(|claim| give(&bed.blob, claim, PieceSource::Registry, &content));
         }
         assert!(matches!(bed.blob.prove(), Verdict::Proved(_)) || bed.blob.proved());
     }

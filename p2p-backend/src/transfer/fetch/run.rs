@@ -13,9 +13,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::StatusCode;
 
-use super::{Errand, Fetcher, READERS_FIRST};
-use crate::cache::inflight::Launch;
-use crate::cache::pieces::{Claim, Giver};
+use super::{FetchContext, Fetcher, READERS_FIRST};
+use crate::cache::inflight::FetchGroup;
+use crate::cache::pieces::{Claim, PieceSource};
 use crate::cache::store::Pin;
 use crate::transfer::upstream::{Answer, UpstreamError, Via};
 use nydus_registry::registry::head::{content_range, length, no_blob};
@@ -24,8 +24,8 @@ use nydus_registry::registry::head::{content_range, length, no_blob};
 pub(super) struct Run {
     pub(super) fetcher: Arc<Fetcher>,
     pub(super) pin: Pin,
-    pub(super) errand: Arc<Errand>,
-    pub(super) launch: Arc<Launch>,
+    pub(super) context: Arc<FetchContext>,
+    pub(super) launch: Arc<FetchGroup>,
     /// Neighbours, in order; the first may have begun. After a whole answer there may be gaps.
     pub(super) claims: VecDeque<Claim>,
     /// What the first upstream has answered already.
@@ -46,18 +46,18 @@ impl Run {
     pub(super) fn new(
         fetcher: &Arc<Fetcher>,
         pin: &Pin,
-        errand: &Arc<Errand>,
-        launch: Arc<Launch>,
+        context: &Arc<FetchContext>,
+        launch: Arc<FetchGroup>,
         claims: Vec<Claim>,
         opened: Option<(Via, Answer)>,
     ) -> Self {
-        let (fetcher, pin, errand) = (fetcher.clone(), pin.clone(), errand.clone());
-        Self { fetcher, pin, errand, launch, claims: claims.into(), opened, asked_whole: false }
+        let (fetcher, pin, context) = (fetcher.clone(), pin.clone(), context.clone());
+        Self { fetcher, pin, context, launch, claims: claims.into(), opened, asked_whole: false }
     }
 
     pub(super) async fn go(mut self) {
         let fetcher = self.fetcher.clone();
-        let _urgent = self.errand.verifies.then(|| fetcher.backfill.hold_back());
+        let _urgent = self.context.verifies.then(|| fetcher.backfill.hold_back());
         let Some(Ok(_permit)) = self.unless_left(fetcher.runs.acquire()).await else { return };
         let at_registry = self.launch.at_registry.load(Ordering::Relaxed);
         let mut sources: VecDeque<Via> =
@@ -77,8 +77,8 @@ impl Run {
             match self.listen(via).await {
                 Stop::Done => return,
                 Stop::Next(error) => {
-                    let name = fetcher.upstream.name(via, &self.errand.registry);
-                    tracing::debug!(by = name, %error, path = self.errand.path, "an upstream gave nothing or broke off");
+                    let name = fetcher.upstream.name(via, &self.context.registry);
+                    tracing::debug!(by = name, %error, path = self.context.path, "an upstream gave nothing or broke off");
                     // As long as the registry gives something, it may break off.
                     if via == Via::Registry && self.left() < before && sources.is_empty() {
                         sources.push_back(via);
@@ -105,11 +105,11 @@ impl Run {
     }
 
     fn left(&self) -> u64 {
-        self.claims.iter().map(|claim| claim.filling().missing()).sum()
+        self.claims.iter().map(|claim| claim.inflight().missing()).sum()
     }
 
     fn wanted(&self) -> bool {
-        self.asked_whole || self.claims.iter().any(|claim| claim.filling().wanted())
+        self.asked_whole || self.claims.iter().any(|claim| claim.inflight().wanted())
     }
 
     /// Waits for `work` as long as a caller waits for this run.
@@ -128,11 +128,11 @@ impl Run {
     /// Takes bytes from `via` until there are no more to take.
     async fn listen(&mut self, via: Via) -> Stop {
         let fetcher = self.fetcher.clone();
-        let errand = self.errand.clone();
+        let context = self.context.clone();
         let Some((first, last)) = self.claims.front().zip(self.claims.back()) else { return Stop::Done };
-        let start = self.pin.extent(first.piece()).start + first.filling().got();
+        let start = self.pin.extent(first.piece()).start + first.inflight().got();
         let range = start..self.pin.extent(last.piece()).end;
-        let call = errand.request(range.clone());
+        let call = context.request(range.clone());
         let mut answer = match self.opened.take() {
             Some((from, answer)) if from == via => answer,
             _ => match self.unless_left(fetcher.upstream.send(via, &call)).await {
@@ -150,12 +150,12 @@ impl Run {
         }
         loop {
             let Some(front) = self.claims.front() else { return Stop::Done };
-            if front.filling().got() == 0 && !self.wanted() {
+            if front.inflight().got() == 0 && !self.wanted() {
                 return Stop::Done;
             }
             let bytes = match fetcher.upstream.next(&mut answer).await {
                 Ok(Some(bytes)) => bytes,
-                Ok(None) => return Stop::Next(self.odd(via, "ended the body early".into())),
+                Ok(None) => return Stop::Next(self.invalid(via, "ended the body early".into())),
                 Err(error) => return Stop::Next(error),
             };
             self.take(via, &mut at, bytes).await;
@@ -166,12 +166,12 @@ impl Run {
     pub(super) fn accept(&self, via: Via, answer: &Answer, range: &Range<u64>) -> Result<u64, UpstreamError> {
         if answer.brings_all() {
             // The rest of the blob would be sent again, from its beginning, for a later caller.
-            let (fetcher, pin, errand) = (self.fetcher.clone(), self.pin.clone(), self.errand.clone());
-            self.fetcher.spawn(async move { fetcher.fill(&pin, &errand).await });
+            let (fetcher, pin, context) = (self.fetcher.clone(), self.pin.clone(), self.context.clone());
+            self.fetcher.spawn(async move { fetcher.fill(&pin, &context).await });
         }
-        let (size, odd) = (self.pin.size(), |reason| Err(self.odd(via, reason)));
+        let (size, invalid) = (self.pin.size(), |reason| Err(self.invalid(via, reason)));
         if let Some(reason) = no_blob(&answer.headers) {
-            return odd(format!("answers a range {reason}"));
+            return invalid(format!("answers a range {reason}"));
         }
         match answer.status {
             StatusCode::PARTIAL_CONTENT => match content_range(&answer.headers) {
@@ -179,16 +179,16 @@ impl Run {
                 Some((got, total)) if total.is_none_or(|total| total == size) && got.start == range.start => {
                     Ok(got.start)
                 }
-                got => odd(format!("answers range {range:?} of {size} bytes with {got:?}")),
+                got => invalid(format!("answers range {range:?} of {size} bytes with {got:?}")),
             },
             StatusCode::OK if length(&answer.headers).is_none_or(|length| length == size) => Ok(0),
-            StatusCode::OK => odd("answers a range with something that is not the blob".into()),
-            status => odd(format!("answers a range with {status}")),
+            StatusCode::OK => invalid("answers a range with something that is not the blob".into()),
+            status => invalid(format!("answers a range with {status}")),
         }
     }
 
-    pub(super) fn odd(&self, via: Via, reason: String) -> UpstreamError {
-        UpstreamError::Odd { by: self.fetcher.upstream.name(via, &self.errand.registry).to_owned(), reason }
+    pub(super) fn invalid(&self, via: Via, reason: String) -> UpstreamError {
+        UpstreamError::Invalid { by: self.fetcher.upstream.name(via, &self.context.registry).to_owned(), reason }
     }
 
     /// A host that ignores ranges is listened to once, to the end: the next range would cost the same again.
@@ -207,17 +207,17 @@ impl Run {
         while let Some(front) = self.claims.front()
             && !bytes.is_empty()
         {
-            let place = self.pin.extent(front.piece()).start + front.filling().got();
+            let place = self.pin.extent(front.piece()).start + front.inflight().got();
             let skip = place.saturating_sub(*at).min(bytes.len() as u64);
             if skip > 0 {
                 let _ = bytes.split_to(usize::try_from(skip).unwrap_or(usize::MAX));
                 *at += skip;
                 continue;
             }
-            let take = front.filling().missing().min(bytes.len() as u64);
-            front.filling().push(bytes.split_to(usize::try_from(take).unwrap_or(usize::MAX)));
+            let take = front.inflight().missing().min(bytes.len() as u64);
+            front.inflight().push(bytes.split_to(usize::try_from(take).unwrap_or(usize::MAX)));
             *at += take;
-            if front.filling().missing() == 0
+            if front.inflight().missing() == 0
                 && let Some(claim) = self.claims.pop_front()
             {
                 self.commit(via, claim).await;
@@ -226,15 +226,15 @@ impl Run {
     }
 
     pub(super) async fn commit(&self, via: Via, claim: Claim) {
-        let giver = match via {
-            Via::Registry => Giver::Registry,
-            Via::Mirror(number) => Giver::Mirror(number),
+        let source = match via {
+            Via::Registry => PieceSource::Registry,
+            Via::Mirror(number) => PieceSource::Mirror(number),
         };
         let (fetcher, pin) = (self.fetcher.clone(), self.pin.clone());
         let patience = if self.claims.is_empty() { READERS_FIRST } else { Duration::ZERO };
         let write = move || {
             std::thread::sleep(patience);
-            fetcher.commit_now(&pin, claim, giver)
+            fetcher.commit_now(&pin, claim, source)
         };
         let kept = self.fetcher.tasks.spawn_blocking(write).await;
         if let Err(error) = kept {

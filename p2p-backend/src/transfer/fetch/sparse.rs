@@ -13,9 +13,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, watch}
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::Errand;
+use super::FetchContext;
 use super::run::Run;
-use crate::cache::inflight::Filling;
+use crate::cache::inflight::InflightPiece;
 use crate::transfer::upstream::{Answer, UpstreamError, Via};
 
 /// Fewer bytes at either end of a piece are not worth a request of their own.
@@ -33,9 +33,9 @@ const LONGEST_DELAY: Duration = Duration::from_secs(10);
 
 /// Returns the bytes of the piece at `extent` that are read first for a caller of `wanted`. nydusd reads ahead by itself; other
 /// callers mostly continue where they stopped, so for them it is read to the end of the piece.
-pub(crate) fn urgent_part(errand: &Errand, wanted: &Range<u64>, extent: Range<u64>) -> Range<u64> {
+pub(crate) fn urgent_part(context: &FetchContext, wanted: &Range<u64>, extent: Range<u64>) -> Range<u64> {
     let skips_start = wanted.start.saturating_sub(extent.start) >= SMALLEST_REST;
-    let skips_end = errand.verifies && extent.end.saturating_sub(wanted.end) >= SMALLEST_REST;
+    let skips_end = context.verifies && extent.end.saturating_sub(wanted.end) >= SMALLEST_REST;
     (if skips_start { wanted.start } else { extent.start })..(if skips_end { wanted.end } else { extent.end })
 }
 
@@ -147,15 +147,15 @@ pub(super) struct Sparse {
 impl Sparse {
     pub(super) async fn go(mut self) {
         let Some(claim) = self.run.claims.pop_front() else { return };
-        match self.read(claim.filling(), self.run.pin.extent(claim.piece())).await {
-            Ok(()) if claim.filling().missing() == 0 => self.run.commit(Via::Registry, claim).await,
+        match self.read(claim.inflight(), self.run.pin.extent(claim.piece())).await {
+            Ok(()) if claim.inflight().missing() == 0 => self.run.commit(Via::Registry, claim).await,
             Ok(()) => {}
             Err(
                 error @ (UpstreamError::Refused { .. } | UpstreamError::Busy { .. } | UpstreamError::Silent { .. }),
             ) => claim.fail(Arc::new(error)),
             Err(error) => {
-                tracing::debug!(%error, path = self.run.errand.path, "range request failed, reading the piece in order");
-                claim.filling().keep_prefix();
+                tracing::debug!(%error, path = self.run.context.path, "range request failed, reading the piece in order");
+                claim.inflight().keep_prefix();
                 self.run.claims.push_front(claim);
                 self.run.go().await;
             }
@@ -163,17 +163,17 @@ impl Sparse {
     }
 
     /// Fills the piece, unless all callers leave before its first byte.
-    async fn read(&mut self, filling: &Filling, extent: Range<u64>) -> Result<(), UpstreamError> {
+    async fn read(&mut self, inflight: &InflightPiece, extent: Range<u64>) -> Result<(), UpstreamError> {
         let Self { run, first, opened, wanted, .. } = self;
         let (run, backfill) = (&*run, &run.fetcher.backfill);
-        let begin = |range, opened, urgent| transfer(run, filling, extent.start, range, opened, urgent);
-        let latest = Instant::now() + if run.errand.verifies { LONGEST_DELAY } else { Duration::ZERO };
+        let begin = |range, opened, urgent| transfer(run, inflight, extent.start, range, opened, urgent);
+        let latest = Instant::now() + if run.context.verifies { LONGEST_DELAY } else { Duration::ZERO };
         let mut unrequested = Unrequested(vec![extent.clone()]);
         unrequested.take(first);
         let mut transfers = FuturesUnordered::new();
         transfers.push(begin(first.clone(), opened.take(), Some(backfill.hold_back())));
         let (mut requests, mut _turn) = (1, None);
-        while filling.missing() > 0 {
+        while inflight.missing() > 0 {
             let is_idle = transfers.is_empty();
             tokio::select! {
                 Some(done) = transfers.next() => done?,
@@ -189,8 +189,8 @@ impl Sparse {
                     _turn = turn;
                     transfers.extend(unrequested.take(&extent).into_iter().map(|range| begin(range, None, None)));
                 }
-                () = run.launch.left.notified(), if filling.got() == 0 => {
-                    if !filling.wanted() && filling.got() == 0 {
+                () = run.launch.left.notified(), if inflight.got() == 0 => {
+                    if !inflight.wanted() && inflight.got() == 0 {
                         break;
                     }
                 }
@@ -203,7 +203,7 @@ impl Sparse {
 /// Reads the bytes `range` of the blob into the piece that begins at `base`.
 async fn transfer(
     run: &Run,
-    filling: &Filling,
+    inflight: &InflightPiece,
     base: u64,
     range: Range<u64>,
     opened: Option<Answer>,
@@ -212,18 +212,18 @@ async fn transfer(
     let upstream = &run.fetcher.upstream;
     let mut answer = match opened {
         Some(answer) => answer,
-        None => upstream.send(Via::Registry, &run.errand.request(range.clone())).await?,
+        None => upstream.send(Via::Registry, &run.context.request(range.clone())).await?,
     };
     run.accept(Via::Registry, &answer, &range)?;
     if answer.status != StatusCode::PARTIAL_CONTENT {
-        return Err(run.odd(Via::Registry, "answers a range with the whole blob".into()));
+        return Err(run.invalid(Via::Registry, "answers a range with the whole blob".into()));
     }
     let mut at = range.start;
     while at < range.end {
         let bytes = upstream.next(&mut answer).await?;
-        let bytes = bytes.ok_or_else(|| run.odd(Via::Registry, "ended the body early".into()))?;
+        let bytes = bytes.ok_or_else(|| run.invalid(Via::Registry, "ended the body early".into()))?;
         let length = bytes.len().min(usize::try_from(range.end - at).unwrap_or(usize::MAX));
-        filling.insert(at - base, &bytes[..length]);
+        inflight.insert(at - base, &bytes[..length]);
         at += length as u64;
     }
     Ok(())

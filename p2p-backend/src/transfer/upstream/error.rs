@@ -60,7 +60,7 @@ pub(crate) enum UpstreamError {
     Silent { by: String, limit: Duration },
     /// It answers something that cannot be the answer.
     #[error("{by}: {reason}")]
-    Odd { by: String, reason: String },
+    Invalid { by: String, reason: String },
     /// It gives the blob, and does not say how large it is.
     #[error("{by}: says no size")]
     Unsized { by: String },
@@ -81,21 +81,21 @@ impl UpstreamError {
                     Self::Refused { by, status, challenges, body }
                 }
                 500.. => Self::Broken { by, status: refusal.status, body: refusal.body },
-                _ => Self::Odd { by, reason: refusal.to_string() },
+                _ => Self::Invalid { by, reason: refusal.to_string() },
             },
             RegistryError::Http(HttpError::Silent { limit, .. } | HttpError::Stalled { limit, .. }) => {
                 Self::Silent { by, limit }
             }
-            RegistryError::Http(error @ HttpError::Forbidden { .. }) => Self::Odd { by, reason: error.to_string() },
+            RegistryError::Http(error @ HttpError::Forbidden { .. }) => Self::Invalid { by, reason: error.to_string() },
             RegistryError::Http(source) => Self::Unreachable { by, source },
             RegistryError::Token { .. } if error.status() == Some(StatusCode::TOO_MANY_REQUESTS) => {
                 Self::Busy { by, retry_after: error.retry_after(), body: Bytes::new() }
             }
             // A token is asked for with an account that is lent, so what comes of it is not the caller's affair.
             error @ RegistryError::Token { .. } => {
-                Self::Odd { by, reason: format!("{error}; check its [registry.lend]") }
+                Self::Invalid { by, reason: format!("{error}; check its [registry.lend]") }
             }
-            other => Self::Odd { by, reason: other.to_string() },
+            other => Self::Invalid { by, reason: other.to_string() },
         }
     }
 
@@ -130,7 +130,7 @@ impl UpstreamError {
     }
 
     /// Whether the upstream is dead or silent.
-    pub(super) fn is_illness(&self) -> bool {
+    pub(super) fn is_outage(&self) -> bool {
         matches!(self, Self::Unreachable { .. } | Self::Silent { .. })
     }
 

@@ -7,7 +7,7 @@ use super::UpstreamError;
 use nydus_registry::registry::Client;
 
 /// How long a mirror that did not answer is left alone.
-const ILL: Duration = Duration::from_secs(5);
+const RETRY_UNREACHABLE: Duration = Duration::from_secs(5);
 /// How often the log tells of one upstream's trouble: every caller's request meets it.
 const TOLD: Duration = Duration::from_secs(30);
 
@@ -22,26 +22,29 @@ pub(super) struct Link {
     /// An account is lent to callers who bring none.
     pub(super) lends: bool,
     /// Until when a mirror that was dead or silent is not asked.
-    ill: Mutex<Option<Instant>>,
+    unreachable_until: Mutex<Option<Instant>>,
     /// When the log told of its trouble.
     told: Mutex<Option<Instant>>,
 }
 
 impl Link {
     pub(super) fn new(name: String, client: Client, trusted: bool, lends: bool) -> Self {
-        Self { name, client, trusted, lends, ill: Mutex::default(), told: Mutex::default() }
+        Self { name, client, trusted, lends, unreachable_until: Mutex::default(), told: Mutex::default() }
     }
 
-    pub(super) fn is_ill(&self) -> bool {
-        self.ill.lock().unwrap_or_else(PoisonError::into_inner).is_some_and(|until| Instant::now() < until)
+    pub(super) fn is_unreachable(&self) -> bool {
+        self.unreachable_until
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .is_some_and(|until| Instant::now() < until)
     }
 
     /// Leaves the link alone for a while if it is dead or silent, and tells the log of its trouble. That it is ill is
     /// looked at for mirrors only: nobody stands in for a registry.
     pub(super) fn note(&self, error: &UpstreamError, what: &str) {
         let now = Instant::now();
-        if error.is_illness() {
-            *self.ill.lock().unwrap_or_else(PoisonError::into_inner) = Some(now + ILL);
+        if error.is_outage() {
+            *self.unreachable_until.lock().unwrap_or_else(PoisonError::into_inner) = Some(now + RETRY_UNREACHABLE);
         }
         if error.is_trouble() && is_news(&mut self.told.lock().unwrap_or_else(PoisonError::into_inner), now) {
             let advice = error.advice();
@@ -49,8 +52,8 @@ impl Link {
         }
     }
 
-    pub(super) fn odd(&self, reason: &str) -> UpstreamError {
-        UpstreamError::Odd { by: self.name.clone(), reason: reason.into() }
+    pub(super) fn invalid(&self, reason: &str) -> UpstreamError {
+        UpstreamError::Invalid { by: self.name.clone(), reason: reason.into() }
     }
 }
 

@@ -109,7 +109,7 @@ impl Upstream {
         };
         let error = match answer {
             Ok(answer) if answer.status().is_success() && is_page(answer.headers()) => {
-                return Err(link.odd("answers with a web page"));
+                return Err(link.invalid("answers with a web page"));
             }
             Ok(answer) if answer.status().is_success() => {
                 // Those who do not know the length may say none of it.
@@ -138,7 +138,7 @@ impl Upstream {
         let answer = self.send(via, &part).await?;
         let size = match answer.status {
             _ if is_page(&answer.headers) => {
-                return Err(self.link(via, call.registry)?.odd("answers with a web page"));
+                return Err(self.link(via, call.registry)?.invalid("answers with a web page"));
             }
             StatusCode::PARTIAL_CONTENT => content_range(&answer.headers).and_then(|(_, total)| total),
             StatusCode::OK => length(&answer.headers),

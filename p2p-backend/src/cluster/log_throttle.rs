@@ -7,9 +7,9 @@ const SPAN: Duration = Duration::from_secs(30);
 
 /// When something was last told.
 #[derive(Debug, Default)]
-pub(super) struct Seldom(Option<Instant>);
+pub(super) struct LogThrottle(Option<Instant>);
 
-impl Seldom {
+impl LogThrottle {
     /// Whether it is to be told now.
     pub(super) fn now(&mut self) -> bool {
         let due = self.0.is_none_or(|before| before.elapsed() >= SPAN);

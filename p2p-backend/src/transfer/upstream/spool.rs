@@ -27,15 +27,15 @@ const PART: u64 = 256 << 10;
 
 /// The blobs that are or were sent whole lately.
 #[derive(Debug)]
-pub(super) struct Wholes {
+pub(super) struct Spools {
     dir: PathBuf,
-    all: Mutex<HashMap<String, Arc<Whole>>>,
+    all: Mutex<HashMap<String, Arc<Spool>>>,
     next: AtomicU64,
 }
 
 /// One of them.
 #[derive(Debug)]
-pub(super) struct Whole {
+pub(super) struct Spool {
     file: File,
     flow: watch::Sender<Flow>,
     /// At which paths, and with whose Authorization, the registry was asked and sent it.
@@ -59,14 +59,14 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Wholes {
+impl Spools {
     /// Files are made in `dir`, where a stray one is removed at the next start.
     pub(super) fn new(dir: PathBuf) -> Self {
         Self { dir, all: Mutex::default(), next: AtomicU64::new(0) }
     }
 
     /// Returns what is or was sent of the blob that `name` stands for.
-    pub(super) fn find(&self, name: &str) -> Option<Arc<Whole>> {
+    pub(super) fn find(&self, name: &str) -> Option<Arc<Spool>> {
         let mut all = lock(&self.all);
         all.retain(|_, whole| whole.is_of_use());
         let whole = all.get(name)?.clone();
@@ -75,11 +75,11 @@ impl Wholes {
     }
 
     /// Makes the file for a blob of which `size` bytes will come, if that was said.
-    pub(super) fn begin(&self, name: &str, size: Option<u64>) -> io::Result<Arc<Whole>> {
+    pub(super) fn begin(&self, name: &str, size: Option<u64>) -> io::Result<Arc<Spool>> {
         let path = self.dir.join(format!("whole-{}", self.next.fetch_add(1, Ordering::Relaxed)));
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&path)?;
         std::fs::remove_file(&path)?;
-        let whole = Arc::new(Whole {
+        let whole = Arc::new(Spool {
             file,
             flow: watch::Sender::new(Flow { size, ..Flow::default() }),
             callers: Mutex::default(),
@@ -91,7 +91,7 @@ impl Wholes {
     }
 }
 
-impl Whole {
+impl Spool {
     fn is_of_use(&self) -> bool {
         match self.flow.borrow().end {
             None => true,
@@ -141,7 +141,7 @@ impl Whole {
         let known = flow.wait_for(|flow| flow.size.is_some() || flow.end.is_some()).await;
         let flow = known.map_err(|_| gone(by))?.clone();
         flow.size
-            .ok_or_else(|| UpstreamError::Odd { by: by.to_owned(), reason: flow.end.flatten().unwrap_or_default() })
+            .ok_or_else(|| UpstreamError::Invalid { by: by.to_owned(), reason: flow.end.flatten().unwrap_or_default() })
     }
 
     /// Returns the first bytes of `within` that are there, waiting for one at least; none at its end.
@@ -157,7 +157,7 @@ impl Whole {
         };
         if got <= within.start {
             let reason = end.flatten().unwrap_or_else(|| "ended the body early".to_owned());
-            return Err(UpstreamError::Odd { by: by.to_owned(), reason });
+            return Err(UpstreamError::Invalid { by: by.to_owned(), reason });
         }
         let (whole, length) = (self.clone(), (got.min(within.end) - within.start).min(PART));
         let reading = tokio::task::spawn_blocking(move || {
@@ -168,7 +168,7 @@ impl Whole {
         match reading.await {
             Ok(Ok(bytes)) => Ok(Some(bytes)),
             Ok(Err(error)) => {
-                Err(UpstreamError::Odd { by: by.to_owned(), reason: format!("what it sent is lost: {error}") })
+                Err(UpstreamError::Invalid { by: by.to_owned(), reason: format!("what it sent is lost: {error}") })
             }
             Err(_) => Err(gone(by)),
         }
@@ -176,7 +176,7 @@ impl Whole {
 }
 
 fn gone(by: &str) -> UpstreamError {
-    UpstreamError::Odd { by: by.to_owned(), reason: "this node is ending".into() }
+    UpstreamError::Invalid { by: by.to_owned(), reason: "this node is ending".into() }
 }
 
 #[cfg(test)]
@@ -186,8 +186,8 @@ mod tests {
     #[tokio::test]
     async fn what_comes_is_given_while_it_comes_and_afterwards() {
         let dir = tempfile::tempdir().unwrap();
-        let wholes = Wholes::new(dir.path().to_owned());
-        let whole = wholes.begin("a", None).unwrap();
+        let spools = Spools::new(dir.path().to_owned());
+        let whole = spools.begin("a", None).unwrap();
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "the file has no name");
         whole.push(&Bytes::from_static(b"hello")).unwrap();
         assert_eq!(whole.next(1..100, "r").await.unwrap().unwrap(), "ello");
@@ -199,26 +199,26 @@ mod tests {
         whole.end(None);
         assert_eq!(sized.await.unwrap(), 9);
         assert_eq!(whole.next(9..9, "r").await.unwrap(), None);
-        assert!(wholes.find("a").is_some() && wholes.find("b").is_none());
+        assert!(spools.find("a").is_some() && spools.find("b").is_none());
         assert!(whole.take() && !whole.take());
     }
 
     #[tokio::test]
     async fn one_that_broke_off_is_told_and_not_used_again() {
         let dir = tempfile::tempdir().unwrap();
-        let wholes = Wholes::new(dir.path().to_owned());
-        let whole = wholes.begin("a", Some(10)).unwrap();
+        let spools = Spools::new(dir.path().to_owned());
+        let whole = spools.begin("a", Some(10)).unwrap();
         whole.push(&Bytes::from_static(b"hello")).unwrap();
         assert_eq!(whole.size("r").await.unwrap(), 10);
         whole.end(None);
         assert!(whole.next(5..10, "r").await.unwrap_err().to_string().contains("5 of 10 bytes"));
-        assert!(wholes.find("a").is_none());
+        assert!(spools.find("a").is_none());
     }
 
     #[test]
     fn only_those_are_let_in_whom_the_registry_let_in() {
         let dir = tempfile::tempdir().unwrap();
-        let whole = Wholes::new(dir.path().to_owned()).begin("a", None).unwrap();
+        let whole = Spools::new(dir.path().to_owned()).begin("a", None).unwrap();
         let (one, other) = (HeaderValue::from_static("Bearer one"), HeaderValue::from_static("Bearer other"));
         whole.let_in("/a", Some(&one));
         assert!(whole.knows("/a", Some(&one)) && !whole.knows("/a", Some(&other)) && !whole.knows("/a", None));

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use super::blob::{Vain, Via};
+use super::blob::{Backoff, Via};
 use super::grid::{GROUP, Mask, Object, group_of};
-use super::members::Peer;
-use super::message::{Ask, Manner, Origin, Urgency};
-use super::port::{Exchange, Output};
+use super::port::{Command, OutgoingId};
+use super::protocol::{Origin, PieceRequest, RequestMode, Urgency};
 use super::source::Source;
 use super::time::Time;
-use super::{Swarm, Timer};
+use super::view::Peer;
+use super::{Scheduler, Timer};
 use crate::rules::Rule;
 
 /// An ask that is out.
@@ -20,7 +20,7 @@ pub(super) struct Asked {
     pub(super) group: u32,
     /// What is still to come of it.
     pub(super) mask: Mask,
-    pub(super) manner: Manner,
+    pub(super) mode: RequestMode,
     pub(super) at: Time,
     /// When it last gave a sign of life; none before the first.
     pub(super) heard: Option<Time>,
@@ -44,7 +44,7 @@ pub(super) struct Asked {
     /// The registry is read meanwhile, since probably nobody else wants it.
     pub(super) ahead: bool,
     /// Where somebody here waits to be let in, which a member's word may do.
-    pub(super) unsure: Option<Origin>,
+    pub(super) unauthorized: Option<Origin>,
 }
 
 /// How long one who was busy, or had not got it, is not asked for the same piece again.
@@ -60,11 +60,11 @@ const AHEAD: Duration = Duration::from_millis(150);
 /// One that looks for copies while it reads the registry waits no longer for those who only promise.
 const SPARE_PATIENCE: Duration = Duration::from_millis(500);
 
-impl Swarm {
+impl Scheduler {
     /// Finds sources for what needs one, as far as the window goes.
     pub(super) fn pump(&mut self, object: Object) {
         let Some(blob) = self.blobs.get(&object) else { return };
-        let window = self.intake.window(self.config.window, AHEAD);
+        let window = self.rate.window(self.config.window, AHEAD);
         let window = window + self.stuck(Some(object)).max(self.ahead(object).min(self.config.window));
         let todo = blob.wishes(self.now);
         for piece in todo {
@@ -88,11 +88,11 @@ impl Swarm {
                 break;
             }
             match self.source(object, piece) {
-                Source::Ask(to, manner) => self.ask(object, piece, to, manner),
+                Source::PieceRequest(to, mode) => self.request(object, piece, to, mode),
                 Source::Read(origin, credential, spares) => {
                     let looks = self.now < self.untold && !spares.is_empty() && !self.is_hedged(object, piece);
                     for peer in spares {
-                        self.ask(object, piece, peer, Manner::Spare);
+                        self.request(object, piece, peer, RequestMode::CachedOnly);
                     }
                     if !looks {
                         self.read(object, piece, origin, credential);
@@ -122,10 +122,10 @@ impl Swarm {
         }
         let sources: Vec<Via> = fetch.sources.clone();
         for via in sources {
-            if let Via::Ask(exchange) = via
-                && self.asked.get(&exchange).is_some_and(|asked| asked.flowing.is_none())
+            if let Via::PieceRequest(outgoing) = via
+                && self.asked.get(&outgoing).is_some_and(|asked| asked.flowing.is_none())
             {
-                self.leave(exchange, Vain { until: self.now, skip: false });
+                self.leave(outgoing, Backoff { until: self.now, skip: false });
             }
         }
     }
@@ -137,7 +137,7 @@ impl Swarm {
             asked.object == object
                 && asked.flowing.is_none()
                 && asked.heard.is_some()
-                && matches!(asked.manner, Manner::Home | Manner::BytesOnly)
+                && matches!(asked.mode, RequestMode::Home | RequestMode::NoReferral)
         };
         self.asked.values().filter(of).map(|asked| asked.mask.len() as usize).sum()
     }
@@ -156,11 +156,11 @@ impl Swarm {
     }
 
     /// Whether the registry is read beside an exchange: that only looks for copies, or for others who want them.
-    pub(super) fn is_beside(&self, exchange: Exchange) -> bool {
-        self.asked.get(&exchange).is_some_and(|asked| asked.manner == Manner::Spare || asked.ahead)
+    pub(super) fn is_beside(&self, outgoing: OutgoingId) -> bool {
+        self.asked.get(&outgoing).is_some_and(|asked| asked.mode == RequestMode::CachedOnly || asked.ahead)
     }
 
-    pub(super) fn ask(&mut self, object: Object, piece: u32, to: Peer, manner: Manner) {
+    pub(super) fn request(&mut self, object: Object, piece: u32, to: Peer, mode: RequestMode) {
         let group = group_of(piece);
         let now = self.now;
         let Some(blob) = self.blobs.get(&object) else { return };
@@ -175,12 +175,12 @@ impl Swarm {
             if offset > 0 || !needs || (fetch.got > 0 && !fetch.pure) || *other == piece || !self.fresh(fetch, &to) {
                 continue;
             }
-            let useful = match manner {
-                Manner::Home | Manner::Spare => fetch.referrals < REFERRALS && !fetch.doubted,
-                Manner::BytesOnly => fetch.referrals >= REFERRALS || fetch.doubted,
-                Manner::Holder => {
+            let useful = match mode {
+                RequestMode::Home | RequestMode::CachedOnly => fetch.referrals < REFERRALS && !fetch.doubted,
+                RequestMode::NoReferral => fetch.referrals >= REFERRALS || fetch.doubted,
+                RequestMode::Holder => {
                     let neighbour = blob.known.get(&to);
-                    let load = self.standings.load(&to, self.counter.pace(), now);
+                    let load = self.health.load(&to, self.counter.pace(), now);
                     neighbour.is_some_and(|neighbour| neighbour.have.has(*other))
                         && load + mask.len() < self.config.backlog
                         && mask.len() < self.config.run
@@ -192,48 +192,52 @@ impl Swarm {
         }
         let below = mask.pieces(group).filter_map(|piece| blob.fetches.get(&piece)).map(|fetch| fetch.ceiling).min();
         let own = mask.pieces(group).filter_map(|piece| blob.fetches.get(&piece)).any(|fetch| !fetch.wants.is_empty());
-        let unsure = self.unsure(object, &blob.origin, manner);
-        let ask = Ask {
+        let unauthorized = self.unauthorized(object, &blob.origin, mode);
+        let request = PieceRequest {
             object,
             size: blob.size,
             origin: blob.origin.clone(),
             group,
             mask,
             offset,
-            manner,
+            mode,
             // Whoever looks for copies reads the registry meanwhile: it waits for nobody.
-            below: if manner == Manner::Spare { 0 } else { below.filter(|_| Rule::Depth.holds()).unwrap_or(u8::MAX) },
+            below: if mode == RequestMode::CachedOnly {
+                0
+            } else {
+                below.filter(|_| Rule::Depth.holds()).unwrap_or(u8::MAX)
+            },
             urgency,
             can_read: self.may_be_told(object, piece),
-            unsure: unsure.is_some(),
+            unauthorized: unauthorized.is_some(),
             have: blob.told(),
             backlog: self.counter.backlog(),
         };
-        let exchange = Exchange(self.number());
+        let outgoing = OutgoingId(self.number());
         let Some(blob) = self.blobs.get_mut(&object) else { return };
         for piece in mask.pieces(group) {
-            blob.assign(piece, Via::Ask(exchange));
+            blob.assign(piece, Via::PieceRequest(outgoing));
             if let Some(fetch) = blob.fetches.get_mut(&piece) {
                 fetch.mixed |= offset > 0;
                 // Who looks for copies goes on to read the registry where that broke off.
-                if manner != Manner::Spare && std::mem::take(&mut fetch.pure) {
+                if mode != RequestMode::CachedOnly && std::mem::take(&mut fetch.pure) {
                     fetch.got = 0;
                 }
             }
         }
-        self.standings.asked(to, mask.len());
+        self.health.asked(to, mask.len());
         let deadline = now
-            + match manner {
-                Manner::Holder => self.config.deadline * 2,
-                Manner::Home | Manner::BytesOnly => Rule::Promises.limit(self.config.deadline),
-                Manner::Spare => self.config.deadline.min(SPARE_PATIENCE),
+            + match mode {
+                RequestMode::Holder => self.config.deadline * 2,
+                RequestMode::Home | RequestMode::NoReferral => Rule::Promises.limit(self.config.deadline),
+                RequestMode::CachedOnly => self.config.deadline.min(SPARE_PATIENCE),
             };
         let asked = Asked {
             to,
             object,
             group,
             mask,
-            manner,
+            mode,
             at: now,
             heard: None,
             deadline,
@@ -246,16 +250,16 @@ impl Swarm {
             urgency,
             own,
             ahead: false,
-            unsure,
+            unauthorized,
         };
-        self.asked.insert(exchange, asked);
-        self.timer(deadline.min(now + self.standings.hedge(self.config.hedge)), Timer::Exchange(exchange));
-        self.out.push(Output::Ask { exchange, to, ask });
+        self.asked.insert(outgoing, asked);
+        self.timer(deadline.min(now + self.health.hedge(self.config.hedge)), Timer::OutgoingId(outgoing));
+        self.out.push(Command::Request { outgoing, to, request });
     }
 
     /// Takes a piece off an exchange; without any it is over. Tells whether it had it.
-    pub(super) fn settle_piece(&mut self, exchange: Exchange, piece: u32) -> bool {
-        let Some(asked) = self.asked.get_mut(&exchange) else { return false };
+    pub(super) fn settle_piece(&mut self, outgoing: OutgoingId, piece: u32) -> bool {
+        let Some(asked) = self.asked.get_mut(&outgoing) else { return false };
         if group_of(piece) != asked.group || !asked.mask.has(piece) {
             return false;
         }
@@ -265,21 +269,21 @@ impl Swarm {
         }
         let (to, object, over) = (asked.to, asked.object, asked.mask.is_empty());
         if over {
-            self.asked.remove(&exchange);
+            self.asked.remove(&outgoing);
         }
         if let Some(blob) = self.blobs.get_mut(&object) {
-            blob.unassign(piece, Via::Ask(exchange));
-            self.standings.settled(&to);
+            blob.unassign(piece, Via::PieceRequest(outgoing));
+            self.health.settled(&to);
             self.dirty.insert(object);
         }
         true
     }
 
     /// A piece came from elsewhere, or is not wanted any more.
-    pub(super) fn drop_from_ask(&mut self, exchange: Exchange, piece: u32) {
-        let drips = self.asked.get(&exchange).filter(|asked| asked.drips).map(|asked| asked.to);
-        if self.settle_piece(exchange, piece) && !self.asked.contains_key(&exchange) {
-            self.out.push(Output::Leave { exchange });
+    pub(super) fn drop_from_ask(&mut self, outgoing: OutgoingId, piece: u32) {
+        let drips = self.asked.get(&outgoing).filter(|asked| asked.drips).map(|asked| asked.to);
+        if self.settle_piece(outgoing, piece) && !self.asked.contains_key(&outgoing) {
+            self.out.push(Command::Cancel { outgoing });
             if let Some(peer) = drips {
                 // Somebody else was faster: it is not that we cannot take more.
                 self.despair(peer);
@@ -288,18 +292,18 @@ impl Swarm {
     }
 
     /// Leaves a source; its pieces need another one. Until then it is not asked for them.
-    pub(super) fn leave(&mut self, exchange: Exchange, vain: Vain) {
-        let Some(asked) = self.asked.get(&exchange) else { return };
+    pub(super) fn leave(&mut self, outgoing: OutgoingId, vain: Backoff) {
+        let Some(asked) = self.asked.get(&outgoing) else { return };
         let (object, group, mask, to) = (asked.object, asked.group, asked.mask, asked.to);
-        self.out.push(Output::Leave { exchange });
+        self.out.push(Command::Cancel { outgoing });
         for piece in mask.pieces(group) {
-            self.give_back(exchange, object, piece, to, vain);
+            self.give_back(outgoing, object, piece, to, vain);
         }
     }
 
     /// A source will not give a piece.
-    pub(super) fn give_back(&mut self, exchange: Exchange, object: Object, piece: u32, to: Peer, vain: Vain) {
-        if self.settle_piece(exchange, piece)
+    pub(super) fn give_back(&mut self, outgoing: OutgoingId, object: Object, piece: u32, to: Peer, vain: Backoff) {
+        if self.settle_piece(outgoing, piece)
             && let Some(fetch) = self.blobs.get_mut(&object).and_then(|blob| blob.fetches.get_mut(&piece))
         {
             fetch.tried.insert(to, vain);

@@ -3,7 +3,7 @@
 use nydus_rafs::Digest;
 use tokio::sync::futures::Notified;
 
-use super::{Driver, Mind, narrow};
+use super::{Driver, DriverState, narrow};
 use crate::cache::store::Pin;
 use nydus_scheduler::config::Trust;
 use nydus_scheduler::grid::Pieces;
@@ -15,16 +15,16 @@ impl Driver {
     }
 
     /// Notes that a piece is not what it was believed to be, or not here any more.
-    pub(super) fn doubt(&self, mind: &mut Mind, digest: &Digest, piece: u32) {
-        if let Some(proved) = mind.proved.get_mut(digest) {
+    pub(super) fn doubt(&self, state: &mut DriverState, digest: &Digest, piece: u32) {
+        if let Some(proved) = state.proved.get_mut(digest) {
             proved.remove(piece);
         }
         self.beliefs.notify_waiters();
     }
 
-    pub(super) fn believe(&self, mind: &mut Mind, digest: Digest, pieces: &Pieces) {
+    pub(super) fn believe(&self, state: &mut DriverState, digest: Digest, pieces: &Pieces) {
         if self.wants_proof() {
-            let proved = mind.proved.entry(digest).or_default();
+            let proved = state.proved.entry(digest).or_default();
             for piece in pieces.iter() {
                 proved.insert(piece);
             }
@@ -34,7 +34,7 @@ impl Driver {
 
     /// Whether there is more than a member's word behind a piece.
     pub(crate) fn believes(&self, pin: &Pin, piece: u64) -> bool {
-        let proved = |piece| self.mind().proved.get(&pin.digest()).is_some_and(|proved| proved.has(piece));
+        let proved = |piece| self.state().proved.get(&pin.digest()).is_some_and(|proved| proved.has(piece));
         pin.proved() || narrow(piece).is_some_and(proved)
     }
 

@@ -2,33 +2,33 @@
 
 use std::ops::Range;
 
-use super::{Blame, Caller, Credential, Event, Exchange, Failure, Inbound, Reading, Want};
+use super::{Caller, Credential, Failure, Incident, IncomingId, Misbehavior, OutgoingId, ReaderId, RegistryReadId};
 use crate::grid::{Object, Pieces};
-use crate::members::Peer;
-use crate::message::{Ask, Frame, Origin, Report, Summary};
+use crate::protocol::{Frame, Origin, PieceRequest, Report, Summary};
+use crate::view::Peer;
 
 /// Something to do.
 #[derive(Debug, Clone)]
-pub enum Output {
+pub enum Command {
     /// Send an ask to a peer on a kept connection, or a new one; at most four per peer. Feed what comes back.
-    Ask {
+    Request {
         /// Its number.
-        exchange: Exchange,
+        outgoing: OutgoingId,
         /// Whom.
         to: Peer,
         /// What.
-        ask: Ask,
+        request: PieceRequest,
     },
     /// Take no more from this request: close its connection unless what is left of it is little. Nothing is fed for it any more.
-    Leave {
+    Cancel {
         /// Which.
-        exchange: Exchange,
+        outgoing: OutgoingId,
     },
     /// Keep the bytes that arrived for this piece, on the disk and for those who wait. If the disk is full pass them on and
-    /// feed [`Input::Lost`](super::Input::Lost) when they are gone.
+    /// feed [`Event::Lost`](super::Event::Lost) when they are gone.
     Keep {
         /// On which request they came; none if from the registry.
-        from: Option<Exchange>,
+        from: Option<OutgoingId>,
         /// Of what.
         object: Object,
         /// Which.
@@ -37,7 +37,7 @@ pub enum Output {
     /// Forget what arrived for this piece on this request: it is not what it should be, or came too late.
     Reject {
         /// On which request.
-        exchange: Exchange,
+        outgoing: OutgoingId,
         /// Which.
         piece: u32,
     },
@@ -59,15 +59,15 @@ pub enum Output {
     /// Say this to the asker.
     Answer {
         /// On which request.
-        inbound: Inbound,
+        incoming: IncomingId,
         /// What.
         frame: Frame,
     },
     /// Send a piece to the asker from this offset on, with [`Frame::Map`] before it and our record of who vouches after
-    /// it; if it is just coming from the registry, as it comes. Feed [`Input::Sent`](super::Input::Sent).
+    /// it; if it is just coming from the registry, as it comes. Feed [`Event::Sent`](super::Event::Sent).
     Send {
         /// On which request.
-        inbound: Inbound,
+        incoming: IncomingId,
         /// Of what.
         object: Object,
         /// Which.
@@ -80,18 +80,18 @@ pub enum Output {
     /// A piece that is being sent will not be completed: break the connection.
     Abort {
         /// Which request.
-        inbound: Inbound,
+        incoming: IncomingId,
     },
     /// The answer is whole.
     Close {
         /// Which request.
-        inbound: Inbound,
+        incoming: IncomingId,
     },
 
     /// Read neighbouring pieces from the registry in one ranged request. Feed what comes.
     Read {
         /// Its number.
-        reading: Reading,
+        reading: RegistryReadId,
         /// Of what.
         object: Object,
         /// Its size, if known.
@@ -104,16 +104,16 @@ pub enum Output {
         offset: u32,
         /// As whom.
         credential: Credential,
-        /// Whether all of it is taken if the registry gives no part. Else that is [said](super::ReadEnd::Undivided), and nothing taken.
+        /// Whether all of it is taken if the registry gives no part. Else that is [said](super::ReadEnd::RangesIgnored), and nothing taken.
         all: bool,
     },
     /// Take no more from this request. Nothing is fed for it any more.
     StopRead {
         /// Which.
-        reading: Reading,
+        reading: RegistryReadId,
     },
-    /// Ask the registry whether this caller may have this object, beside all else, and feed [`Input::Checked`](super::Input::Checked); not needed if an
-    /// [`Output::Read`] with the same right is answered first.
+    /// Ask the registry whether this caller may have this object, beside all else, and feed [`Event::Checked`](super::Event::Checked); not needed if an
+    /// [`Command::Read`] with the same right is answered first.
     Check {
         /// Who.
         caller: Caller,
@@ -122,9 +122,9 @@ pub enum Output {
         /// Where.
         origin: Origin,
     },
-    /// A member says how large an object is, for readers that are [let in](Output::Grant) next. Feed [`Input::Sized`](super::Input::Sized) when the registry
+    /// A member says how large an object is, for readers that are [let in](Command::Grant) next. Feed [`Event::Sized`](super::Event::Sized) when the registry
     /// says it.
-    Told {
+    PeerSize {
         /// Which.
         object: Object,
         /// In bytes, as stored.
@@ -133,12 +133,12 @@ pub enum Output {
     /// The reader may have bytes now. Before it, none; after it, each piece that is there and that it may believe.
     Grant {
         /// Which.
-        want: Want,
+        want: ReaderId,
     },
     /// The reader will not get these.
     Fail {
         /// Which reader.
-        want: Want,
+        want: ReaderId,
         /// Which pieces.
         pieces: Pieces,
         /// Why.
@@ -169,17 +169,17 @@ pub enum Output {
         /// Who.
         peer: Peer,
         /// Why.
-        blame: Blame,
+        misbehavior: Misbehavior,
         /// Of what.
         object: Object,
         /// Which piece gave it away.
         piece: u32,
     },
-    /// Log it: an object is whole. Compare it with its digest, and feed [`Input::Sealed`](super::Input::Sealed) or [`Input::Wrong`](super::Input::Wrong).
-    Whole {
+    /// Log it: an object is whole. Compare it with its digest, and feed [`Event::Verified`](super::Event::Verified) or [`Event::Corrupt`](super::Event::Corrupt).
+    Verify {
         /// Which.
         object: Object,
     },
     /// Count it.
-    Count(Event),
+    Count(Incident),
 }

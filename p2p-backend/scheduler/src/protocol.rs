@@ -1,12 +1,12 @@
 //! What nodes say to each other about pieces. How it looks as bytes is `wire`'s.
 //!
-//! An [`Ask`] is the body of a request and names pieces of one group. The answer is a stream of [`Frame`]s and pieces that
+//! An [`PieceRequest`] is the body of a request and names pieces of one group. The answer is a stream of [`Frame`]s and pieces that
 //! ends when every piece that was asked for has been sent, referred or refused. [`Report`] and [`Summary`] expect no answer.
 
 use std::sync::Arc;
 
 use super::grid::{Mask, Object, Pieces};
-use super::members::Peer;
+use super::view::Peer;
 
 /// Where the bytes come from in the end: `<registry>/<repository>`, as the first caller named it.
 pub type Origin = Arc<str>;
@@ -22,20 +22,20 @@ pub enum Urgency {
 
 /// As what a node is asked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Manner {
+pub enum RequestMode {
     /// As one who has it or will have it: bytes, busy, or gone.
     Holder,
     /// As the home: bytes, a referral, or patience while it is fetched.
     Home,
     /// As the home that has referred twice already, or to no good: bytes, or patience.
-    BytesOnly,
+    NoReferral,
     /// By another home that looks for copies: bytes that are there, or gone. Nothing is fetched.
-    Spare,
+    CachedOnly,
 }
 
 /// A question for some pieces of a group.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ask {
+pub struct PieceRequest {
     /// Of what.
     pub object: Object,
     /// The size of the object as stored, if the asker knows it.
@@ -49,7 +49,7 @@ pub struct Ask {
     /// Bytes of the first piece that the asker has got elsewhere; the answer goes on there. Only with a single piece.
     pub offset: u32,
     /// As what the other is asked.
-    pub manner: Manner,
+    pub mode: RequestMode,
     /// One who waits for a piece itself may let the asker wait only if it stands above this depth, so that nobody waits in a circle.
     pub below: u8,
     /// How soon.
@@ -57,7 +57,7 @@ pub struct Ask {
     /// The registry accepted a token of the asker's caller, or wants none: the asker may be told to read it itself.
     pub can_read: bool,
     /// Somebody there waits to hear whether it may have the object: [`Frame::Public`] would tell.
-    pub unsure: bool,
+    pub unauthorized: bool,
     /// What the asker has: whoever is asked is somebody who will look for holders, too, or name them to others.
     pub have: Pieces,
     /// Pieces that the asker has to send.
@@ -114,7 +114,7 @@ pub struct Other {
 
 /// Who says what the bytes of a piece are: the one that took it from the registry, and signed its hash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Vouch {
+pub struct PieceAttestation {
     /// Who.
     pub by: Peer,
     /// The BLAKE3 of the piece.
@@ -124,10 +124,10 @@ pub struct Vouch {
 /// The BLAKE3 of a piece.
 pub type Sum = [u8; 32];
 
-/// A part of the answer to an [`Ask`].
+/// A part of the answer to an [`PieceRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Frame {
-    /// Patience: these will come. Sent every [`pending`](super::Config::pending) to each who waits.
+    /// Patience: these will come. Sent every [`pending`](super::Config::keepalive_interval) to each who waits.
     Pending {
         /// Which pieces.
         mask: Mask,
@@ -206,7 +206,7 @@ pub const MOST_HOLDERS: usize = 3;
 
 /// News about one group, for its home.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct News {
+pub struct HolderUpdate {
     /// Of what.
     pub object: Object,
     /// Which group.
@@ -224,12 +224,12 @@ pub struct News {
 pub struct Report {
     /// Pieces that the sender has to send.
     pub backlog: u8,
-    /// The news, at most [`MOST_NEWS`].
-    pub news: Vec<News>,
+    /// The news, at most [`MOST_UPDATES`].
+    pub updates: Vec<HolderUpdate>,
 }
 
 /// News in one report at most.
-pub const MOST_NEWS: usize = 1024;
+pub const MOST_UPDATES: usize = 1024;
 
 /// What a node holds, for everybody; the newest one counts.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

@@ -6,10 +6,10 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use nydus_rafs::Digest;
 
-use crate::cache::inflight::Filling;
+use crate::cache::inflight::InflightPiece;
 use crate::cache::pieces::Claim;
 use crate::transfer::upstream::UpstreamError;
-use nydus_scheduler::port::{Reading, Want};
+use nydus_scheduler::port::{ReaderId, RegistryReadId};
 
 /// Bytes of a piece that a peer has sent so far; nobody has checked them.
 pub(super) type Draft = Arc<Mutex<Vec<u8>>>;
@@ -19,14 +19,14 @@ type WeakDraft = Weak<Mutex<Vec<u8>>>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Owner {
     /// A local reader's.
-    Want(Want),
+    Want(ReaderId),
     /// A request's to the registry.
-    Reading(Reading),
+    Read(RegistryReadId),
 }
 
 /// What is on its way.
 #[derive(Debug, Default)]
-pub(super) struct Flights {
+pub(super) struct InflightPieces {
     /// Those that somebody here waits for, or that come from the registry.
     claims: HashMap<(Digest, u32), (Claim, Owner)>,
     /// What senders have sent of pieces, and may still be.
@@ -35,20 +35,20 @@ pub(super) struct Flights {
     broken: HashMap<(Digest, u32), Vec<u8>>,
 }
 
-impl Flights {
+impl InflightPieces {
     /// Takes over the duty to fill a piece.
-    pub(super) fn board(&mut self, digest: &Digest, claim: Claim, owner: Owner) {
+    pub(super) fn insert(&mut self, digest: &Digest, claim: Claim, owner: Owner) {
         let Ok(piece) = u32::try_from(claim.piece()) else { return };
         self.claims.insert((*digest, piece), (claim, owner));
     }
 
     /// Returns where readers see the bytes of a piece come.
-    pub(super) fn filling(&self, digest: &Digest, piece: u32) -> Option<Arc<Filling>> {
+    pub(super) fn inflight(&self, digest: &Digest, piece: u32) -> Option<Arc<InflightPiece>> {
         self.claims.get(&(*digest, piece)).and_then(|(claim, _)| claim.shared())
     }
 
     /// Ends the flight of a piece that is here.
-    pub(super) fn land(&mut self, digest: &Digest, piece: u32) -> Option<Claim> {
+    pub(super) fn remove(&mut self, digest: &Digest, piece: u32) -> Option<Claim> {
         self.drafts.remove(&(*digest, piece));
         self.broken.remove(&(*digest, piece));
         self.claims.remove(&(*digest, piece)).map(|(claim, _)| claim)
@@ -57,7 +57,7 @@ impl Flights {
     /// Ends the flight of a piece that `owner` cannot have.
     pub(super) fn fail(&mut self, digest: &Digest, piece: u32, owner: Owner, error: &Arc<UpstreamError>) {
         if self.claims.get(&(*digest, piece)).is_some_and(|(_, now)| *now == owner)
-            && let Some(claim) = self.land(digest, piece)
+            && let Some(claim) = self.remove(digest, piece)
         {
             claim.fail(error.clone());
         }

@@ -12,17 +12,17 @@ use std::time::{Duration, Instant};
 use nydus_rafs::Digest;
 use tokio::sync::oneshot;
 
-use super::asking::Arrived;
-use super::reading::Read;
-use super::{Driver, Mind, Wanted, narrow, origin};
-use crate::cache::inflight::Interest;
+use super::peer_requests::Arrived;
+use super::registry_reads::Read;
+use super::{Driver, DriverState, Wanted, narrow, origin};
+use crate::cache::inflight::PieceSubscription;
 use crate::cache::pieces::{Look, PIECE};
 use crate::cache::store::Pin;
-use crate::transfer::fetch::Errand;
+use crate::transfer::fetch::FetchContext;
 use crate::transfer::upstream::UpstreamError;
 use nydus_scheduler::grid::{GROUP, group_of};
-use nydus_scheduler::message::{Origin, Urgency};
-use nydus_scheduler::port::{Caller, Input, Order, Reader, Verdict, Want};
+use nydus_scheduler::port::{Caller, Event, Order, Reader, ReaderId, Verdict};
+use nydus_scheduler::protocol::{Origin, Urgency};
 use nydus_scheduler::{Object, grid};
 
 /// How often it is looked whether the size of a blob is known.
@@ -36,37 +36,37 @@ pub(super) type Admission = Result<Option<u64>, Arc<UpstreamError>>;
 pub(crate) struct Ahead {
     driver: Arc<Driver>,
     digest: Digest,
-    want: Want,
+    want: ReaderId,
     within: Range<u64>,
 }
 
 impl Drop for Ahead {
     fn drop(&mut self) {
         self.driver.unwant(self.want);
-        let mut mind = self.driver.mind();
-        if mind.is_ahead(&self.digest) {
+        let mut state = self.driver.state();
+        if state.is_ahead(&self.digest) {
             return;
         }
-        let (object, left) = (Object(self.digest), mind.take_early(&self.digest));
-        self.driver.feed_all(&mut mind, left.into_iter().map(|((_, piece), _)| Input::Lost { object, piece }));
+        let (object, left) = (Object(self.digest), state.take_early(&self.digest));
+        self.driver.feed_all(&mut state, left.into_iter().map(|((_, piece), _)| Event::Lost { object, piece }));
     }
 }
 
 impl Ahead {
     /// Takes over what has come and what is on its way, now that the caller is let in and the size is known.
-    pub(crate) fn take_over(self, pin: &Pin, errand: &Arc<Errand>) -> Vec<(u64, Interest)> {
+    pub(crate) fn take_over(self, pin: &Pin, context: &Arc<FetchContext>) -> Vec<(u64, PieceSubscription)> {
         self.driver.unpack(pin);
         let (mut held, mut next) = (Vec::new(), self.within.start);
         let end = self.within.end.min(pin.pieces());
         while next < end {
             match pin.look(next) {
                 Look::Ready => next += 1,
-                Look::Filling(interest) => {
-                    held.push((next, interest));
+                Look::Inflight(subscription) => {
+                    held.push((next, subscription));
                     next += 1;
                 }
                 Look::Absent => {
-                    let launched = self.driver.launch(pin, errand, next..end);
+                    let launched = self.driver.launch(pin, context, next..end);
                     // Somebody else may have been first; whoever reads will see.
                     next = launched.last().map_or(end, |(piece, _)| piece + 1);
                     held.extend(launched);
@@ -77,7 +77,7 @@ impl Ahead {
     }
 }
 
-impl Mind {
+impl DriverState {
     /// Whether somebody waits to be let in to a blob.
     pub(super) fn is_ahead(&self, digest: &Digest) -> bool {
         self.wants.values().any(|wanted| wanted.admission.is_some() && wanted.digest == *digest)
@@ -105,7 +105,7 @@ impl Mind {
     }
 
     /// Tells one who waits whether it may.
-    pub(super) fn admit(&mut self, want: Want, admission: Admission) {
+    pub(super) fn admit(&mut self, want: ReaderId, admission: Admission) {
         if let Some(wanted) = self.wants.get_mut(&want)
             && let Some(waiting) = wanted.admission.take()
         {
@@ -121,104 +121,104 @@ impl Driver {
     /// meanwhile.
     pub(crate) async fn admit(
         self: &Arc<Self>,
-        errand: &Arc<Errand>,
+        context: &Arc<FetchContext>,
         digest: Digest,
         first: Range<u64>,
     ) -> Result<(Option<u64>, Ahead), Arc<UpstreamError>> {
         let pin = self.store.held(&digest);
         let mut within = ahead(&first, pin.as_ref());
-        if self.wants_proof() && !errand.verifies {
+        if self.wants_proof() && !context.verifies {
             // It would be a part, and read from the registry by every node for itself.
             within.end = within.start;
         }
         let (sender, answer) = oneshot::channel();
         let ahead = {
-            let mut mind = self.mind();
-            mind.next += 1;
-            let want = Want(mind.next);
+            let mut state = self.state();
+            state.next += 1;
+            let want = ReaderId(state.next);
             let waiting =
-                Wanted { digest, errand: errand.clone(), admission: Some(sender), admitted: false, size: None };
-            mind.wants.insert(want, waiting);
-            let wish = Input::Want {
+                Wanted { digest, context: context.clone(), admission: Some(sender), admitted: false, size: None };
+            state.wants.insert(want, waiting);
+            let content = Event::Want {
                 want,
                 object: Object(digest),
                 size: pin.as_ref().map(|pin| pin.size()),
-                origin: origin(&errand.registry, &errand.repo),
+                origin: origin(&context.registry, &context.repo),
                 pieces: narrow(within.start).unwrap_or(0)..narrow(within.end).unwrap_or(0),
                 urgency: Urgency::Demand,
                 order: Order::InOrder,
-                reader: Reader { caller: errand.caller, verifies: errand.verifies, no_peer: errand.no_peer },
+                reader: Reader { caller: context.caller, verifies: context.verifies, no_peer: context.no_peer },
             };
-            self.feed_all(&mut mind, [wish]);
+            self.feed_all(&mut state, [content]);
             Ahead { driver: self.clone(), digest, want, within }
         };
         match answer.await {
             Ok(admission) => Ok((admission?, ahead)),
             Err(_) => {
-                Err(Arc::new(UpstreamError::Odd { by: "the swarm".into(), reason: "this node is ending".into() }))
+                Err(Arc::new(UpstreamError::Invalid { by: "the swarm".into(), reason: "this node is ending".into() }))
             }
         }
     }
 
     /// Asks whether a caller may have an object, and how large it is.
-    pub(super) fn check(self: &Arc<Self>, mind: &mut Mind, caller: Caller, object: Object, place: Origin) {
+    pub(super) fn check(self: &Arc<Self>, state: &mut DriverState, caller: Caller, object: Object, place: Origin) {
         let same = |wanted: &&Wanted| {
-            let errand = &wanted.errand;
-            wanted.digest == object.0 && errand.caller == caller && origin(&errand.registry, &errand.repo) == place
+            let context = &wanted.context;
+            wanted.digest == object.0 && context.caller == caller && origin(&context.registry, &context.repo) == place
         };
-        let mut asking = mind.wants.values().filter(same);
+        let mut peer_requests = state.wants.values().filter(same);
         // Whom the server has let in is let in for as long as it reads.
-        if asking.clone().any(|wanted| wanted.admitted) {
-            mind.inputs.push_back(Input::Checked { caller, object, origin: place, verdict: Verdict::Granted });
+        if peer_requests.clone().any(|wanted| wanted.admitted) {
+            state.events.push_back(Event::Checked { caller, object, origin: place, verdict: Verdict::Granted });
             return;
         }
         // Nobody can be asked for who is gone, and nobody hears what would be said.
-        let Some(errand) = asking.next().map(|wanted| wanted.errand.clone()) else {
-            mind.inputs.push_back(Input::Checked { caller, object, origin: place, verdict: Verdict::Unknown });
+        let Some(context) = peer_requests.next().map(|wanted| wanted.context.clone()) else {
+            state.events.push_back(Event::Checked { caller, object, origin: place, verdict: Verdict::Unknown });
             return;
         };
         let own = self.clone();
         self.spawn(async move {
             let tells = |read: &&Read| read.tells(&object.0, caller, &place);
-            let reading = own.mind().reading.values().find(tells).map(Read::told);
+            let reading = own.state().reading.values().find(tells).map(Read::told);
             if let Some(told) = reading
                 && let Some(verdict) = told.await
             {
                 // The swarm may have left that read, and then does not know what was said on it.
-                own.feed(Input::Checked { caller, object, origin: place, verdict });
+                own.feed(Event::Checked { caller, object, origin: place, verdict });
                 return;
             }
-            let mut call = errand.question();
+            let mut call = context.question();
             call.takes_all = own.takes_undivided(&object.0);
             let known = own.store.held(&object.0).filter(|_| !own.is_told(&object.0)).map(|pin| pin.size());
-            let mut probed = own.fetcher.upstream.probe(&call, None, errand.no_peer, known).await;
+            let mut probed = own.fetcher.upstream.probe(&call, None, context.no_peer, known).await;
             if matches!(probed, Err(UpstreamError::Unsized { .. })) && !call.takes_all {
                 if own.hears_size(object).await {
-                    own.feed(Input::Checked { caller, object, origin: place, verdict: Verdict::Granted });
+                    own.feed(Event::Checked { caller, object, origin: place, verdict: Verdict::Granted });
                     return;
                 }
                 call.takes_all = true;
-                probed = own.fetcher.upstream.probe(&call, None, errand.no_peer, known).await;
+                probed = own.fetcher.upstream.probe(&call, None, context.no_peer, known).await;
             }
-            let mut mind = own.mind();
+            let mut state = own.state();
             let verdict = match probed {
                 Ok(probed) => {
-                    own.learn_size(&mut mind, object, probed.size);
+                    own.learn_size(&mut state, object, probed.size);
                     Verdict::Granted
                 }
                 Err(error) => {
                     let verdict = if error.is_refusal() { Verdict::Denied } else { Verdict::Unknown };
-                    mind.errors.insert(object.0, Arc::new(error));
+                    state.errors.insert(object.0, Arc::new(error));
                     verdict
                 }
             };
-            own.feed_all(&mut mind, [Input::Checked { caller, object, origin: place, verdict }]);
+            own.feed_all(&mut state, [Event::Checked { caller, object, origin: place, verdict }]);
         });
     }
 
     /// Whether this node is to take a blob from the registry if that sends it undivided.
     pub(crate) fn takes_undivided(&self, digest: &Digest) -> bool {
-        self.mind().swarm.takes_undivided(Object(*digest))
+        self.state().scheduler.takes_undivided(Object(*digest))
     }
 
     /// Waits until a member has said how large a blob is that the registry gives without a word about that. False if pieces come and nobody
@@ -228,15 +228,15 @@ impl Driver {
             return false;
         }
         let end = Instant::now() + self.fetcher.upstream.whole_blob();
-        self.feed(Input::Unsized { object });
+        self.feed(Event::SizeUnknown { object });
         loop {
             {
-                let mind = self.mind();
-                if mind.swarm.believed_size(&object).is_some() {
+                let state = self.state();
+                if state.scheduler.believed_size(&object).is_some() {
                     return true;
                 }
-                let come = mind.early.keys().any(|(digest, _)| *digest == object.0);
-                if come || !mind.is_ahead(&object.0) || Instant::now() >= end {
+                let come = state.early.keys().any(|(digest, _)| *digest == object.0);
+                if come || !state.is_ahead(&object.0) || Instant::now() >= end {
                     return false;
                 }
             }
@@ -245,32 +245,32 @@ impl Driver {
     }
 
     /// Takes the registry's word for the size of a blob.
-    pub(super) fn learn_size(&self, mind: &mut Mind, object: Object, size: u64) {
-        mind.sized(&object.0, size);
-        self.feed_all(mind, [Input::Sized { object, size }]);
+    pub(super) fn learn_size(&self, state: &mut DriverState, object: Object, size: u64) {
+        state.sized(&object.0, size);
+        self.feed_all(state, [Event::Sized { object, size }]);
     }
 
     /// The same, where a member's word was all that there was; tells whether it was.
     pub(crate) fn confirm_size(&self, digest: Digest, size: u64) {
-        let mut mind = self.mind();
-        if mind.swarm.is_told(&Object(digest)) {
-            self.learn_size(&mut mind, Object(digest), size);
+        let mut state = self.state();
+        if state.scheduler.is_told(&Object(digest)) {
+            self.learn_size(&mut state, Object(digest), size);
         }
     }
 
     /// Whether the size of a blob is a member's word.
     pub(crate) fn is_told(&self, digest: &Digest) -> bool {
-        self.mind().swarm.is_told(&Object(*digest))
+        self.state().scheduler.is_told(&Object(*digest))
     }
 
     /// Keeps what came of a blob before its size was known.
     fn unpack(self: &Arc<Self>, pin: &Pin) {
-        let mut mind = self.mind();
+        let mut state = self.state();
         let digest = pin.digest();
-        for ((_, piece), arrived) in mind.take_early(&digest) {
-            self.keep_in(&mut mind, pin, piece, Some(arrived));
+        for ((_, piece), arrived) in state.take_early(&digest) {
+            self.keep_in(&mut state, pin, piece, Some(arrived));
         }
-        self.feed_all(&mut mind, []);
+        self.feed_all(&mut state, []);
     }
 }
 

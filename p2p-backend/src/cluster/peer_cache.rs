@@ -17,13 +17,13 @@ const MOST: usize = 64;
 
 /// Addresses where members were.
 #[derive(Debug)]
-pub(super) struct Remembered {
+pub(super) struct PeerCache {
     path: PathBuf,
     /// The last seen at the end.
     addresses: VecDeque<SocketAddr>,
 }
 
-impl Remembered {
+impl PeerCache {
     /// Reads what an earlier life has left in `data_dir`. Blocks.
     pub(super) fn read(data_dir: &Path) -> Self {
         let path = data_dir.join("members");
@@ -82,16 +82,16 @@ mod tests {
     #[tokio::test]
     async fn members_are_remembered_over_a_restart_and_those_who_left_for_a_while() {
         let dir = tempfile::tempdir().unwrap();
-        let mut remembered = Remembered::read(dir.path());
-        assert_eq!(remembered.addresses(), []);
-        remembered.note(&[at(1), at(2)]).await;
-        remembered.note(&[at(2), at(3)]).await;
-        assert_eq!(Remembered::read(dir.path()).addresses(), [at(3), at(2), at(1)]);
+        let mut peer_cache = PeerCache::read(dir.path());
+        assert_eq!(peer_cache.addresses(), []);
+        peer_cache.note(&[at(1), at(2)]).await;
+        peer_cache.note(&[at(2), at(3)]).await;
+        assert_eq!(PeerCache::read(dir.path()).addresses(), [at(3), at(2), at(1)]);
         let many: Vec<SocketAddr> = (100..300).map(at).collect();
-        remembered.note(&many).await;
-        let addresses = Remembered::read(dir.path()).addresses();
+        peer_cache.note(&many).await;
+        let addresses = PeerCache::read(dir.path()).addresses();
         assert_eq!((addresses.len(), addresses[0]), (MOST, at(299)));
         std::fs::write(dir.path().join("members"), "10.0.0.1:4011\nnonsense\n\u{0}").unwrap();
-        assert_eq!(Remembered::read(dir.path()).addresses(), [SocketAddr::from(([10, 0, 0, 1], 4011))]);
+        assert_eq!(PeerCache::read(dir.path()).addresses(), [SocketAddr::from(([10, 0, 0, 1], 4011))]);
     }
 }

@@ -9,19 +9,19 @@ use nydus_rafs::Digest;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
-use super::flights::Owner;
-use super::{Driver, Mind, narrow};
-use crate::cache::inflight::{Filling, Launch};
+use super::inflight::Owner;
+use super::{Driver, DriverState, narrow};
+use crate::cache::inflight::{FetchGroup, InflightPiece};
 use crate::cache::store::Pin;
-use crate::cluster::Vouched;
+use crate::cluster::SignedAttestation;
 use crate::proxy::request::is_repo;
-use crate::transfer::fetch::{Errand, READERS_FIRST};
+use crate::transfer::fetch::{FetchContext, READERS_FIRST};
 use crate::transfer::upstream::{Answer, Call, UpstreamError, Via};
 use nydus_registry::registry::head::{content_range, length, no_blob};
 use nydus_scheduler::Object;
 use nydus_scheduler::grid::PIECE;
-use nydus_scheduler::message::Origin;
-use nydus_scheduler::port::{Caller, Credential, Input, ReadEnd, Reading, Verdict};
+use nydus_scheduler::port::{Caller, Credential, Event, ReadEnd, RegistryReadId, Verdict};
+use nydus_scheduler::protocol::Origin;
 
 /// How often the swarm hears that bytes come.
 const STEP: u64 = 64 << 10;
@@ -53,7 +53,7 @@ impl Read {
 
 /// A request that is to be made.
 struct Plan {
-    reading: Reading,
+    reading: RegistryReadId,
     object: Object,
     size: Option<u64>,
     registry: String,
@@ -64,7 +64,7 @@ struct Plan {
     /// Whether all of the blob is taken if no part is given.
     all: bool,
     /// Whose token it is read with.
-    errand: Option<Arc<Errand>>,
+    context: Option<Arc<FetchContext>>,
     said: watch::Sender<Option<Verdict>>,
 }
 
@@ -80,8 +80,8 @@ impl Driver {
     #[expect(clippy::too_many_arguments, reason = "they are the fields of one output")]
     pub(super) fn read(
         self: &Arc<Self>,
-        mind: &mut Mind,
-        reading: Reading,
+        state: &mut DriverState,
+        reading: RegistryReadId,
         object: Object,
         size: Option<u64>,
         origin: &Origin,
@@ -90,74 +90,74 @@ impl Driver {
         credential: Credential,
         all: bool,
     ) {
-        let errand = match credential {
+        let context = match credential {
             Credential::Own => None,
             Credential::Caller(caller) => {
                 // A token is shown to the registry that its owner named, and to no other.
-                let of = |errand: &&Arc<Errand>| {
-                    errand.caller == Some(caller) && *super::origin(&errand.registry, &errand.repo) == **origin
+                let of = |context: &&Arc<FetchContext>| {
+                    context.caller == Some(caller) && *super::origin(&context.registry, &context.repo) == **origin
                 };
-                let found = mind.wants.values().map(|wanted| &wanted.errand).find(of).cloned();
+                let found = state.wants.values().map(|wanted| &wanted.context).find(of).cloned();
                 if found.is_none() {
                     // The caller is gone, and its token with it.
-                    mind.inputs.push_back(Input::ReadEnded { reading, end: ReadEnd::Denied });
+                    state.events.push_back(Event::ReadEnded { reading, end: ReadEnd::Denied });
                     return;
                 }
                 found
             }
         };
         let Some((registry, repo)) = origin.split_once('/').filter(|(_, repo)| is_repo(repo)) else {
-            mind.inputs.push_back(Input::ReadEnded { reading, end: ReadEnd::Failed });
+            state.events.push_back(Event::ReadEnded { reading, end: ReadEnd::Failed });
             return;
         };
         let (registry, repo) = (registry.to_owned(), repo.to_owned());
         let range = pieces.clone();
         tracing::debug!(digest = %object.0, ?pieces, ?credential, "reading the registry");
-        let filling = mind.flights.filling(&object.0, pieces.start).filter(|_| offset > 0);
-        let begun = filling.map(|filling| filling.segments()).unwrap_or_default();
+        let inflight = state.inflight.inflight(&object.0, pieces.start).filter(|_| offset > 0);
+        let begun = inflight.map(|inflight| inflight.segments()).unwrap_or_default();
         let (sender, said) = watch::channel(None);
-        let caller = errand.as_ref().and_then(|errand| errand.caller);
-        let plan = Plan { reading, object, size, registry, repo, pieces, begun, all, errand, said: sender };
+        let caller = context.as_ref().and_then(|context| context.caller);
+        let plan = Plan { reading, object, size, registry, repo, pieces, begun, all, context, said: sender };
         let own = self.clone();
         let task = self.spawn(async move {
             let outcome = own.carry_reading_out(&plan).await;
-            let mut mind = own.mind();
+            let mut state = own.state();
             let end = match outcome {
                 Ok(Outcome::Read) => ReadEnd::Finished,
-                Ok(Outcome::Undivided) => ReadEnd::Undivided,
+                Ok(Outcome::Undivided) => ReadEnd::RangesIgnored,
                 Err(error) => {
                     let end = match &error {
                         UpstreamError::Refused { status, .. } if [401, 403, 404].contains(&status.as_u16()) => {
                             ReadEnd::Denied
                         }
                         UpstreamError::Busy { retry_after, .. } => {
-                            ReadEnd::Later(retry_after.unwrap_or(std::time::Duration::from_secs(1)))
+                            ReadEnd::RateLimited(retry_after.unwrap_or(std::time::Duration::from_secs(1)))
                         }
                         // Another 4xx is about this object, such as a range behind its end.
-                        UpstreamError::Odd { .. } | UpstreamError::Refused { .. } => ReadEnd::Odd,
+                        UpstreamError::Invalid { .. } | UpstreamError::Refused { .. } => ReadEnd::Invalid,
                         _ => ReadEnd::Failed,
                     };
                     // Members may ask for anything; what is told to nobody is not remembered.
-                    if mind.wants.values().any(|wanted| wanted.digest == plan.object.0) {
-                        mind.errors.insert(plan.object.0, Arc::new(error));
+                    if state.wants.values().any(|wanted| wanted.digest == plan.object.0) {
+                        state.errors.insert(plan.object.0, Arc::new(error));
                     }
                     end
                 }
             };
-            mind.reading.remove(&plan.reading);
-            own.feed_all(&mut mind, [Input::ReadEnded { reading: plan.reading, end }]);
+            state.reading.remove(&plan.reading);
+            own.feed_all(&mut state, [Event::ReadEnded { reading: plan.reading, end }]);
             if end == ReadEnd::Denied {
                 plan.said.send_replace(Some(Verdict::Denied));
             }
-            mind.flights.give_back(Owner::Reading(plan.reading), |_, _| None);
+            state.inflight.give_back(Owner::Read(plan.reading), |_, _| None);
         });
         let origin = origin.clone();
-        mind.reading.insert(reading, Read { task, digest: object.0, pieces: range, caller, origin, said });
+        state.reading.insert(reading, Read { task, digest: object.0, pieces: range, caller, origin, said });
     }
 
     async fn carry_reading_out(self: &Arc<Self>, plan: &Plan) -> Result<Outcome, UpstreamError> {
         let upstream = &self.fetcher.upstream;
-        let odd = |reason: String| UpstreamError::Odd { by: plan.registry.clone(), reason };
+        let invalid = |reason: String| UpstreamError::Invalid { by: plan.registry.clone(), reason };
         let path = format!("/v2/{}/blobs/sha256:{}", plan.repo, plan.object.0);
         let begun: u64 = plan.begun.iter().map(|bytes| bytes.len() as u64).sum();
         let from = u64::from(plan.pieces.start) * PIECE + begun;
@@ -170,19 +170,19 @@ impl Driver {
             path: &path,
             range: Some(from..to),
             accept: None,
-            authorization: plan.errand.as_ref().and_then(|errand| errand.authorization.as_ref()),
-            whole: plan.errand.as_ref().is_some_and(|errand| errand.whole),
+            authorization: plan.context.as_ref().and_then(|context| context.authorization.as_ref()),
+            whole: plan.context.as_ref().is_some_and(|context| context.whole),
             takes_all: plan.all,
             hops: &[],
         };
         let mut answer = upstream.send(Via::Registry, &call).await?;
         if let Some(reason) = no_blob(&answer.headers) {
-            return Err(odd(format!("answers a range {reason}")));
+            return Err(invalid(format!("answers a range {reason}")));
         }
-        if answer.is_undivided(&(from..to)) {
+        if answer.ignores_range(&(from..to)) {
             tracing::debug!(digest = %plan.object.0, pieces = ?plan.pieces, "the registry sends the whole blob, which another member takes");
             if let Some(size) = length(&answer.headers) {
-                self.learn_size(&mut self.mind(), plan.object, size);
+                self.learn_size(&mut self.state(), plan.object, size);
                 plan.said.send_replace(Some(Verdict::Granted));
             }
             return Ok(Outcome::Undivided);
@@ -190,24 +190,24 @@ impl Driver {
         let (start, size) = match answer.status {
             StatusCode::PARTIAL_CONTENT => match content_range(&answer.headers) {
                 Some((got, total)) if got.start == from => (from, total.or(plan.size)),
-                got => return Err(odd(format!("answers the range from {from} with {got:?}"))),
+                got => return Err(invalid(format!("answers the range from {from} with {got:?}"))),
             },
             StatusCode::OK => (0, length(&answer.headers).or(plan.size)),
-            status => return Err(odd(format!("answers a range with {status}"))),
+            status => return Err(invalid(format!("answers a range with {status}"))),
         };
         let digest = plan.object.0;
         if let Some(size) = size {
             self.confirm_size(digest, size);
         }
         let Some(size) = size.filter(|size| plan.size.is_none_or(|known| known == *size)) else {
-            return Err(odd(format!("says {size:?} where the blob has {:?} bytes", plan.size)));
+            return Err(invalid(format!("says {size:?} where the blob has {:?} bytes", plan.size)));
         };
         let pin = self
             .store
             .pin(digest, size)
-            .ok_or_else(|| odd("disagrees with others about the size of the blob".into()))?;
+            .ok_or_else(|| invalid("disagrees with others about the size of the blob".into()))?;
         if plan.size.is_none() {
-            self.learn_size(&mut self.mind(), plan.object, size);
+            self.learn_size(&mut self.state(), plan.object, size);
         }
         if answer.brings_all() {
             self.take_all(plan, &pin);
@@ -223,10 +223,10 @@ impl Driver {
 
     /// Brings all of a blob into the cache that the registry sends where a part was asked for: it would send it again.
     fn take_all(self: &Arc<Self>, plan: &Plan, pin: &Pin) {
-        self.feed(Input::Undivided { object: plan.object });
+        self.feed(Event::RangesIgnored { object: plan.object });
         let digest = plan.object.0;
-        let errand = plan.errand.clone().unwrap_or_else(|| {
-            Arc::new(Errand {
+        let context = plan.context.clone().unwrap_or_else(|| {
+            Arc::new(FetchContext {
                 registry: plan.registry.clone(),
                 repo: plan.repo.clone(),
                 path: format!("/v2/{}/blobs/sha256:{digest}", plan.repo),
@@ -241,7 +241,7 @@ impl Driver {
             })
         });
         let (own, pin) = (self.clone(), pin.clone());
-        self.spawn(async move { own.fetcher.fill(&pin, &errand).await });
+        self.spawn(async move { own.fetcher.fill(&pin, &context).await });
     }
 
     /// Takes the bytes of one piece; `at` is where the next ones belong, `rest` those that came already.
@@ -256,7 +256,7 @@ impl Driver {
     ) -> Result<(), UpstreamError> {
         let Some(number) = narrow(piece) else { return Ok(()) };
         let (extent, digest) = (pin.extent(piece), plan.object.0);
-        let filling = self.filling(plan.reading, pin, number);
+        let inflight = self.inflight(plan.reading, pin, number);
         // Of what the registry sends, whoever fills the piece meanwhile: that is what we sign.
         let mut hash = blake3::Hasher::new();
         // A host that ignores ranges sends it again.
@@ -266,7 +266,7 @@ impl Driver {
         let mut told = 0;
         while *at < extent.end {
             if rest.is_empty() {
-                *rest = self.fetcher.upstream.next(answer).await?.ok_or_else(|| UpstreamError::Odd {
+                *rest = self.fetcher.upstream.next(answer).await?.ok_or_else(|| UpstreamError::Invalid {
                     by: plan.registry.clone(),
                     reason: "ended the body early".into(),
                 })?;
@@ -283,8 +283,8 @@ impl Driver {
             let bytes = rest.split_to(usize::try_from(take).unwrap_or(usize::MAX));
             let place = *at - extent.start;
             *at += take;
-            if let Some(filling) = &filling {
-                filling.go_on(place, &bytes);
+            if let Some(inflight) = &inflight {
+                inflight.go_on(place, &bytes);
             }
             let got = *at - extent.start;
             let at_once = told == 0;
@@ -292,7 +292,7 @@ impl Driver {
             if told == 0 || (got >= told + STEP && *at < extent.end) {
                 told = got;
                 let got = u32::try_from(got).unwrap_or(u32::MAX);
-                self.feed(Input::ReadBytes { reading: plan.reading, piece: number, got });
+                self.feed(Event::ReadBytes { reading: plan.reading, piece: number, got });
                 plan.said.send_replace(Some(Verdict::Granted));
             }
             if *at == extent.end {
@@ -301,26 +301,26 @@ impl Driver {
             hash.update(&bytes);
         }
         let sum = *hash.finalize().as_bytes();
-        if let Some(filling) = &filling {
-            filling.know(sum);
+        if let Some(inflight) = &inflight {
+            inflight.know(sum);
         }
-        if filling.is_none() && pin.ready(piece).is_some_and(|(stored, _)| stored != sum) {
+        if inflight.is_none() && pin.ready(piece).is_some_and(|(stored, _)| stored != sum) {
             // What a member gave, or what lies here from an earlier life, is not what the registry has.
             pin.drop_piece(piece);
-            self.feed(Input::Wrong { object: plan.object, pieces: std::iter::once(number).collect() });
+            self.feed(Event::Corrupt { object: plan.object, pieces: std::iter::once(number).collect() });
             return Ok(());
         }
         if let Some(node) = self.node() {
-            self.vouches.note(&digest, number, Vouched::sign(node.identity(), &digest, number, sum));
+            self.attestations.note(&digest, number, SignedAttestation::sign(node.identity(), &digest, number, sum));
         }
-        self.feed(Input::ReadPiece { reading: plan.reading, piece: number, sum });
+        self.feed(Event::ReadPiece { reading: plan.reading, piece: number, sum });
         Ok(())
     }
 
     /// Lets those have the last bytes of a piece who wait for them: its hash and signature take longer than the rest of their way.
     async fn let_readers_go_first(&self, at_once: bool) {
         // A caller that slept until now wakes up on this processor, which the system expects to be free in a moment.
-        if at_once && !self.wants_proof() && self.mind().answering.is_empty() {
+        if at_once && !self.wants_proof() && self.state().uploads.is_empty() {
             tokio::time::sleep(READERS_FIRST).await;
         } else {
             tokio::task::yield_now().await;
@@ -328,20 +328,20 @@ impl Driver {
     }
 
     /// Returns where the bytes of a piece go; none if it is here already, or the request is over.
-    fn filling(&self, reading: Reading, pin: &Pin, piece: u32) -> Option<Arc<Filling>> {
-        let mut mind = self.mind();
-        if !mind.reading.contains_key(&reading) {
+    fn inflight(&self, reading: RegistryReadId, pin: &Pin, piece: u32) -> Option<Arc<InflightPiece>> {
+        let mut state = self.state();
+        if !state.reading.contains_key(&reading) {
             // Stopped a moment ago, and its task runs on until it waits: nobody would give back what it claimed now.
             return None;
         }
         let digest = pin.digest();
-        if mind.flights.filling(&digest, piece).is_none() {
+        if state.inflight.inflight(&digest, piece).is_none() {
             // For others: nobody here has claimed it.
-            let launch = Launch::new([0; 32], true);
+            let launch = FetchGroup::new([0; 32], true);
             let within = u64::from(piece)..u64::from(piece) + 1;
             let claim = pin.blob().claim(within, &launch).0.pop()?;
-            mind.flights.board(&digest, claim, Owner::Reading(reading));
+            state.inflight.insert(&digest, claim, Owner::Read(reading));
         }
-        mind.flights.filling(&digest, piece)
+        state.inflight.inflight(&digest, piece)
     }
 }

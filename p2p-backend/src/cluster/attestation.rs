@@ -10,7 +10,7 @@ use super::peer::{Peer, Signature};
 
 /// A statement about a piece; its signature may be of anything until it [holds](Self::holds).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Vouched {
+pub struct SignedAttestation {
     /// Who says it.
     pub by: Peer,
     /// The BLAKE3 of the piece.
@@ -23,7 +23,7 @@ fn text(object: &Digest, piece: u32, sum: &[u8; 32]) -> Vec<u8> {
     [&b"shoal swarm vouch 1 "[..], &object.0, &piece.to_le_bytes(), sum].concat()
 }
 
-impl Vouched {
+impl SignedAttestation {
     /// Says in our name that `piece` of `object` has this `sum`.
     pub fn sign(identity: &Identity, object: &Digest, piece: u32, sum: [u8; 32]) -> Self {
         let signature = identity.sign(&text(object, piece, &sum));
@@ -43,11 +43,11 @@ mod tests {
     #[test]
     fn a_vouch_is_for_one_piece_of_one_object_and_one_sum() {
         let (a, b) = (Digest([1; 32]), Digest([2; 32]));
-        let vouched = Vouched::sign(&Identity::from_seed([1; 32]), &a, 3, [9; 32]);
-        assert!(vouched.holds(&a, 3));
-        assert!(!vouched.holds(&a, 4) && !vouched.holds(&b, 3));
-        assert!(!Vouched { sum: [8; 32], ..vouched }.holds(&a, 3));
+        let signed = SignedAttestation::sign(&Identity::from_seed([1; 32]), &a, 3, [9; 32]);
+        assert!(signed.holds(&a, 3));
+        assert!(!signed.holds(&a, 4) && !signed.holds(&b, 3));
+        assert!(!SignedAttestation { sum: [8; 32], ..signed }.holds(&a, 3));
         let other = Identity::from_seed([2; 32]).peer();
-        assert!(!Vouched { by: other, ..vouched }.holds(&a, 3));
+        assert!(!SignedAttestation { by: other, ..signed }.holds(&a, 3));
     }
 }

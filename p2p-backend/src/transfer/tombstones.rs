@@ -16,21 +16,21 @@ use nydus_rafs::Digest;
 use super::Driver;
 use crate::cluster::Audience;
 use nydus_scheduler::Object;
-use nydus_scheduler::port::Input;
+use nydus_scheduler::port::Event;
 
 /// How often it is tried to remove what is being read.
 const AGAIN: Duration = Duration::from_secs(1);
 
 /// The file, and what belongs into it.
 #[derive(Debug)]
-pub(super) struct Tombs {
+pub(super) struct Tombstones {
     path: PathBuf,
     /// Each with the seconds that it holds from when it was told.
     kept: Mutex<Vec<(Object, u32)>>,
     /// One writer at a time, so that the last one writes what was kept last.
     writing: Mutex<()>,
     /// What was to be forgotten when it was last heard of.
-    buried: Mutex<HashSet<Digest>>,
+    active: Mutex<HashSet<Digest>>,
     /// What the operator said here.
     own: Mutex<HashSet<Digest>>,
 }
@@ -39,13 +39,13 @@ fn seconds(time: SystemTime) -> u64 {
     time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
-impl Tombs {
+impl Tombstones {
     pub(super) fn new(dir: &Path) -> Self {
         Self {
             path: dir.join("forgotten"),
             kept: Mutex::default(),
             writing: Mutex::default(),
-            buried: Mutex::default(),
+            active: Mutex::default(),
             own: Mutex::default(),
         }
     }
@@ -54,8 +54,8 @@ impl Tombs {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn buried(&self) -> MutexGuard<'_, HashSet<Digest>> {
-        self.buried.lock().unwrap_or_else(PoisonError::into_inner)
+    fn active(&self) -> MutexGuard<'_, HashSet<Digest>> {
+        self.active.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn own(&self) -> MutexGuard<'_, HashSet<Digest>> {
@@ -97,25 +97,25 @@ impl Driver {
     /// Has a blob forgotten here and everywhere, for as long as may be.
     pub(crate) fn forget(&self, digest: Digest) {
         tracing::warn!(digest = %format_args!("sha256:{digest}"), "the operator has a blob forgotten by all members, for a day");
-        self.tombs.own().insert(digest);
-        self.bury(Object(digest), nydus_scheduler::leave::TOMB);
+        self.tombstones.own().insert(digest);
+        self.add_tombstone(Object(digest), nydus_scheduler::leave::TOMB);
     }
 
     /// Forgets an object for a while.
-    pub(super) fn bury(&self, object: Object, lasts: Duration) {
-        self.tombs.buried().insert(object.0);
-        self.feed(Input::Forget { object, lasts });
+    pub(super) fn add_tombstone(&self, object: Object, lasts: Duration) {
+        self.tombstones.active().insert(object.0);
+        self.feed(Event::Forget { object, lasts });
     }
 
     /// Notes what others have forgotten.
-    pub(super) fn hear_of_tombs(&self, forgotten: &[(Object, u32)]) {
-        self.tombs.buried().extend(forgotten.iter().map(|(object, _)| object.0));
+    pub(super) fn note_tombstones(&self, forgotten: &[(Object, u32)]) {
+        self.tombstones.active().extend(forgotten.iter().map(|(object, _)| object.0));
     }
 
     /// Removes a blob's files; what is to be forgotten goes as soon as nobody here reads it any more.
     pub(super) fn unlink(self: &Arc<Self>, digest: Digest) {
         self.store.unlink(&digest);
-        if !self.tombs.buried().contains(&digest) {
+        if !self.tombstones.active().contains(&digest) {
             return;
         }
         let own = self.clone();
@@ -128,17 +128,17 @@ impl Driver {
     }
 
     /// Keeps what is to be forgotten, if that is not what was kept last.
-    pub(super) fn keep_tombs(&self, forgotten: &[(Object, u32)]) {
+    pub(super) fn save_tombstones(&self, forgotten: &[(Object, u32)]) {
         let digests: HashSet<Digest> = forgotten.iter().map(|(object, _)| object.0).collect();
-        let mut kept = self.tombs.kept();
+        let mut kept = self.tombstones.kept();
         if kept.len() == digests.len() && kept.iter().all(|(object, _)| digests.contains(&object.0)) {
             return;
         }
         *kept = forgotten.to_vec();
         drop(kept);
-        self.tombs.buried().retain(|digest| digests.contains(digest));
+        self.tombstones.active().retain(|digest| digests.contains(digest));
         let Some(own) = self.me.upgrade() else { return };
-        self.tasks.spawn_blocking(move || own.tombs.write(SystemTime::now()));
+        self.tasks.spawn_blocking(move || own.tombstones.write(SystemTime::now()));
     }
 }
 
@@ -151,13 +151,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let begin = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000);
         let (one, other) = (Object(Digest([1; 32])), Object(Digest([2; 32])));
-        let tombs = Tombs::new(dir.path());
-        assert_eq!(tombs.read(begin), []);
-        *tombs.kept() = vec![(one, 100), (other, 5)];
-        tombs.write(begin);
+        let tombstones = Tombstones::new(dir.path());
+        assert_eq!(tombstones.read(begin), []);
+        *tombstones.kept() = vec![(one, 100), (other, 5)];
+        tombstones.write(begin);
         let later = begin + Duration::from_secs(10);
-        assert_eq!(Tombs::new(dir.path()).read(later), [(one, Duration::from_secs(90))]);
+        assert_eq!(Tombstones::new(dir.path()).read(later), [(one, Duration::from_secs(90))]);
         std::fs::write(dir.path().join("forgotten"), "nonsense\n\u{0} 7\n").unwrap();
-        assert_eq!(tombs.read(begin), []);
+        assert_eq!(tombstones.read(begin), []);
     }
 }

@@ -5,13 +5,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
-use super::{Driver, Mind};
-use crate::cache::inflight::{End, Interest, Step};
+use super::{Driver, DriverState};
+use crate::cache::inflight::{End, PieceSubscription, Step};
 use crate::cache::pieces::Look;
 use crate::cache::store::Pin;
-use crate::cluster::{BrokenOff, Ear, Parts, Record};
-use nydus_scheduler::message::{Ask, Frame, Report, Summary};
-use nydus_scheduler::port::{Inbound, Input};
+use crate::cluster::{BrokenOff, Parts, PeerHandler, Record};
+use nydus_scheduler::port::{Event, IncomingId};
+use nydus_scheduler::protocol::{Frame, PieceRequest, Report, Summary};
 use nydus_scheduler::wire::Message as _;
 use nydus_scheduler::{Object, Peer};
 
@@ -24,11 +24,11 @@ const READ: u64 = 256 << 10;
 
 /// Through which an answer is said; dropped, the answer is whole.
 #[derive(Debug)]
-pub(super) struct Saying(mpsc::UnboundedSender<Say>);
+pub(super) struct ResponseWriter(mpsc::UnboundedSender<ResponsePart>);
 
 /// What is to be said. The swarm limits how much waits here: a few pieces for each of a limited number of asks.
 #[derive(Debug)]
-enum Say {
+enum ResponsePart {
     Introduction(Bytes),
     Frame(Bytes),
     Piece(Sending),
@@ -44,20 +44,20 @@ struct Sending {
     offset: u64,
     map: Bytes,
     /// Where its bytes come, if they are not on the disk.
-    interest: Option<Interest>,
+    subscription: Option<PieceSubscription>,
 }
 
-impl Saying {
+impl ResponseWriter {
     pub(super) fn frame(&self, introduction: Option<Bytes>, frame: &Frame) {
         if let Some(introduction) = introduction {
-            let _ = self.0.send(Say::Introduction(introduction));
+            let _ = self.0.send(ResponsePart::Introduction(introduction));
         }
         // An asker that is gone is told of by its task.
-        let _ = self.0.send(Say::Frame(frame.encode().into()));
+        let _ = self.0.send(ResponsePart::Frame(frame.encode().into()));
     }
 
     pub(super) fn abort(&self) {
-        let _ = self.0.send(Say::Abort);
+        let _ = self.0.send(ResponsePart::Abort);
     }
 }
 
@@ -67,30 +67,30 @@ async fn hand_over(parts: &mpsc::Sender<Result<Bytes, BrokenOff>>, part: Bytes) 
 }
 
 /// What became of an answer.
-enum Said {
+enum Outcome {
     Whole,
-    Hung,
+    Disconnected,
     Aborted,
 }
 
-impl Ear for Driver {
-    fn asked(&self, from: Peer, ask: &[u8]) -> Result<Parts, String> {
-        let ask = Ask::decode(ask).map_err(|error| error.to_string())?;
+impl PeerHandler for Driver {
+    fn requested(&self, from: Peer, request: &[u8]) -> Result<Parts, String> {
+        let request = PieceRequest::decode(request).map_err(|error| error.to_string())?;
         let Some(own) = self.me.upgrade() else { return Err("this node is ending".into()) };
-        let (saying, says) = mpsc::unbounded_channel();
+        let (writer, queued) = mpsc::unbounded_channel();
         let (sender, parts) = mpsc::channel(WAITING);
-        tracing::trace!(%from, group = ask.group, mask = ?ask.mask, manner = ?ask.manner, "a member asks");
-        let mut mind = self.mind();
-        mind.next += 1;
-        let inbound = Inbound(mind.next);
-        mind.answering.insert(inbound, Saying(saying));
-        self.feed_all(&mut mind, [Input::Asked { from, inbound, ask }]);
-        drop(mind);
+        tracing::trace!(%from, group = request.group, mask = ?request.mask, mode = ?request.mode, "a member asks");
+        let mut state = self.state();
+        state.next += 1;
+        let incoming = IncomingId(state.next);
+        state.uploads.insert(incoming, ResponseWriter(writer));
+        self.feed_all(&mut state, [Event::Requested { from, incoming, request }]);
+        drop(state);
         self.spawn(async move {
-            if let Said::Hung = own.say(inbound, says, &sender).await {
-                let mut mind = own.mind();
-                mind.answering.remove(&inbound);
-                own.feed_all(&mut mind, [Input::Hung { inbound }]);
+            if let Outcome::Disconnected = own.say(incoming, queued, &sender).await {
+                let mut state = own.state();
+                state.uploads.remove(&incoming);
+                own.feed_all(&mut state, [Event::Disconnected { incoming }]);
             }
         });
         Ok(parts)
@@ -98,7 +98,7 @@ impl Ear for Driver {
 
     fn reported(&self, from: Peer, report: &[u8]) -> Result<(), String> {
         let report = Report::decode(report).map_err(|error| error.to_string())?;
-        self.feed(Input::Reported { from, report });
+        self.feed(Event::Reported { from, report });
         Ok(())
     }
 
@@ -106,8 +106,8 @@ impl Ear for Driver {
         match Summary::decode(summary) {
             Ok(summary) => {
                 tracing::trace!(%from, objects = summary.objects.len(), "a member tells what it holds");
-                self.hear_of_tombs(&summary.forgotten);
-                self.feed(Input::Summarized { from, summary });
+                self.note_tombstones(&summary.forgotten);
+                self.feed(Event::Summarized { from, summary });
             }
             Err(error) => tracing::debug!(%from, %error, "a member gossips nonsense"),
         }
@@ -116,76 +116,84 @@ impl Ear for Driver {
 
 impl Driver {
     /// Returns where those are whom a frame names and who are new, to be said before it.
-    pub(super) fn introduction(&self, mind: &Mind, frame: &Frame) -> Option<Bytes> {
-        let new = mind.swarm.new_in(frame);
+    pub(super) fn introduction(&self, state: &DriverState, frame: &Frame) -> Option<Bytes> {
+        let new = state.scheduler.new_in(frame);
         if new.is_empty() { None } else { self.node()?.introduction(&new) }
     }
 
-    pub(super) fn send(&self, mind: &mut Mind, inbound: Inbound, object: Object, piece: u32, offset: u32, map: &Frame) {
-        let introduction = self.introduction(mind, map);
+    pub(super) fn send(
+        &self,
+        state: &mut DriverState,
+        incoming: IncomingId,
+        object: Object,
+        piece: u32,
+        offset: u32,
+        map: &Frame,
+    ) {
+        let introduction = self.introduction(state, map);
         let Some(pin) = self.store.held(&object.0) else {
-            if let Some(saying) = mind.answering.remove(&inbound) {
-                saying.abort();
+            if let Some(writer) = state.uploads.remove(&incoming) {
+                writer.abort();
             }
             // Else it would count as being sent until nobody believes that any more.
-            mind.inputs.extend([Input::Lost { object, piece }, Input::Hung { inbound }]);
+            state.events.extend([Event::Lost { object, piece }, Event::Disconnected { incoming }]);
             return;
         };
-        let Some(saying) = mind.answering.get(&inbound) else { return };
-        let interest = match pin.look(u64::from(piece)) {
-            Look::Filling(interest) => Some(interest),
+        let Some(writer) = state.uploads.get(&incoming) else { return };
+        let subscription = match pin.look(u64::from(piece)) {
+            Look::Inflight(subscription) => Some(subscription),
             Look::Ready | Look::Absent => None,
         };
-        let sending = Sending { pin, object, piece, offset: u64::from(offset), map: map.encode().into(), interest };
+        let sending = Sending { pin, object, piece, offset: u64::from(offset), map: map.encode().into(), subscription };
         if let Some(introduction) = introduction {
-            let _ = saying.0.send(Say::Introduction(introduction));
+            let _ = writer.0.send(ResponsePart::Introduction(introduction));
         }
-        let _ = saying.0.send(Say::Piece(sending));
+        let _ = writer.0.send(ResponsePart::Piece(sending));
     }
 
     async fn say(
         &self,
-        inbound: Inbound,
-        mut says: mpsc::UnboundedReceiver<Say>,
+        incoming: IncomingId,
+        mut queued: mpsc::UnboundedReceiver<ResponsePart>,
         parts: &mpsc::Sender<Result<Bytes, BrokenOff>>,
-    ) -> Said {
+    ) -> Outcome {
         loop {
             let say = tokio::select! {
-                say = says.recv() => say,
-                () = parts.closed() => return Said::Hung,
+                say = queued.recv() => say,
+                () = parts.closed() => return Outcome::Disconnected,
             };
             let went = match say {
-                None => return Said::Whole,
-                Some(Say::Introduction(list)) => hand_over(parts, Record::Introduction(list).encode()).await,
-                Some(Say::Frame(frame)) => hand_over(parts, Record::Message(frame).encode()).await,
-                Some(Say::Piece(sending)) => {
+                None => return Outcome::Whole,
+                Some(ResponsePart::Introduction(list)) => hand_over(parts, Record::Introduction(list).encode()).await,
+                Some(ResponsePart::Frame(frame)) => hand_over(parts, Record::Message(frame).encode()).await,
+                Some(ResponsePart::Piece(sending)) => {
                     let piece = sending.piece;
                     match self.send_piece(sending, parts).await {
                         Some(true) => {
-                            self.feed(Input::Sent { inbound, piece });
+                            self.feed(Event::Sent { incoming, piece });
                             true
                         }
                         Some(false) => false,
                         None => {
                             let _ = parts.send(Err(BrokenOff)).await;
-                            return Said::Hung;
+                            return Outcome::Disconnected;
                         }
                     }
                 }
-                Some(Say::Abort) => {
+                Some(ResponsePart::Abort) => {
                     let _ = parts.send(Err(BrokenOff)).await;
-                    return Said::Aborted;
+                    return Outcome::Aborted;
                 }
             };
             if !went {
-                return Said::Hung;
+                return Outcome::Disconnected;
             }
         }
     }
 
     /// Sends a piece; false if the asker is gone, none if the piece is.
     async fn send_piece(&self, sending: Sending, parts: &mpsc::Sender<Result<Bytes, BrokenOff>>) -> Option<bool> {
-        let Sending { pin, object, piece, offset, map, mut interest } = sending;
+        let Sending { pin, object, piece, offset, map, mut subscription } = sending;
         let extent = pin.extent(u64::from(piece));
         let mut at = extent.start + offset;
         let length = u32::try_from(extent.end.checked_sub(at)?).ok()?;
@@ -196,8 +204,8 @@ impl Driver {
             }
         }
         while at < extent.end {
-            let coming = match &mut interest {
-                Some(interest) => match interest.after(at - extent.start).await {
+            let coming = match &mut subscription {
+                Some(subscription) => match subscription.after(at - extent.start).await {
                     Step::Bytes(bytes) => Some(bytes),
                     Step::End(End::Stored) => None,
                     Step::End(_) => return None,
@@ -207,10 +215,10 @@ impl Driver {
             let bytes = match coming {
                 Some(bytes) => bytes,
                 None => {
-                    interest = None;
+                    subscription = None;
                     let within = at..extent.end.min(at + self.limits.up.part(READ));
                     let Some(bytes) = pin.bytes(u64::from(piece), within).await else {
-                        self.feed(Input::Lost { object, piece });
+                        self.feed(Event::Lost { object, piece });
                         return None;
                     };
                     bytes
@@ -227,15 +235,15 @@ impl Driver {
                 }
             }
         }
-        let vouched = match interest {
+        let signed = match subscription {
             // What just came from the registry is signed when it is whole, which is before it is on the disk.
-            Some(mut interest) => tokio::select! {
-                vouched = self.vouches.wait(&object.0, piece) => Some(vouched),
-                _ = interest.after(extent.end - extent.start) => self.vouches.get(&object.0, piece),
+            Some(mut subscription) => tokio::select! {
+                signed = self.attestations.wait(&object.0, piece) => Some(signed),
+                _ = subscription.after(extent.end - extent.start) => self.attestations.get(&object.0, piece),
             },
-            None => self.vouches.get(&object.0, piece),
+            None => self.attestations.get(&object.0, piece),
         }?;
         self.fetcher.metrics.to_peers.inc_by(u64::from(length));
-        Some(hand_over(parts, Record::Vouch { piece, vouched }.encode()).await)
+        Some(hand_over(parts, Record::Attestation { piece, signed }.encode()).await)
     }
 }

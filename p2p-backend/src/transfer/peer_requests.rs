@@ -7,12 +7,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::task::AbortHandle;
 
-use super::flights::Draft;
-use super::{Driver, Mind, view};
-use crate::cluster::{Answer, AskError, Record, Records, Vouched};
+use super::inflight::Draft;
+use super::{Driver, DriverState, view};
+use crate::cluster::{Answer, Record, Records, RequestError, SignedAttestation};
 use nydus_scheduler::grid::PIECE;
-use nydus_scheduler::message::{Ask, Frame, Sum, Vouch};
-use nydus_scheduler::port::{End, Exchange, Input};
+use nydus_scheduler::port::{End, Event, OutgoingId};
+use nydus_scheduler::protocol::{Frame, PieceAttestation, PieceRequest, Sum};
 use nydus_scheduler::wire::Message as _;
 use nydus_scheduler::{Object, Peer};
 
@@ -27,7 +27,7 @@ const INTRODUCTIONS: usize = 64;
 
 /// A request that is out.
 #[derive(Debug)]
-pub(super) struct Asking {
+pub(super) struct PeerRequest {
     to: Peer,
     task: AbortHandle,
     /// Pieces that have come whole and wait for what becomes of them.
@@ -40,10 +40,10 @@ pub(super) struct Arrived {
     pub(super) from: Peer,
     pub(super) bytes: Bytes,
     pub(super) sum: Sum,
-    pub(super) vouched: Vouched,
+    pub(super) signed: SignedAttestation,
 }
 
-impl Asking {
+impl PeerRequest {
     /// Takes no more from it.
     pub(super) fn leave(self) {
         self.task.abort();
@@ -68,45 +68,52 @@ struct Coming {
 /// Receives the answer to one ask.
 struct Receiver {
     driver: Arc<Driver>,
-    exchange: Exchange,
+    outgoing: OutgoingId,
     object: Object,
     size: Option<u64>,
     coming: Option<Coming>,
 }
 
 impl Driver {
-    pub(super) fn ask(self: &Arc<Self>, mind: &mut Mind, exchange: Exchange, to: Peer, ask: Ask) {
+    pub(super) fn request(
+        self: &Arc<Self>,
+        state: &mut DriverState,
+        outgoing: OutgoingId,
+        to: Peer,
+        request: PieceRequest,
+    ) {
         let member = self.node().and_then(|node| view::find(&node.table(), &to));
         let Some(member) = member else {
-            mind.inputs.push_back(Input::Ended { exchange, end: End::Refused });
+            state.events.push_back(Event::Ended { outgoing, end: End::Refused });
             return;
         };
-        tracing::trace!(%to, ?exchange, group = ask.group, mask = ?ask.mask, manner = ?ask.manner, "asking a member");
+        tracing::trace!(%to, ?outgoing, group = request.group, mask = ?request.mask, mode = ?request.mode, "asking a member");
         let own = self.clone();
         let mut receiver =
-            Receiver { driver: self.clone(), exchange, object: ask.object, size: ask.size, coming: None };
+            Receiver { driver: self.clone(), outgoing, object: request.object, size: request.size, coming: None };
         let task = self.spawn(async move {
-            if own.reads(&ask) {
+            if own.reads(&request) {
                 tokio::time::sleep(REGISTRY_FIRST).await;
             }
             let Some(node) = own.node() else { return };
-            let end = match node.ask(&member, ask.encode().into()).await {
+            let end = match node.request(&member, request.encode().into()).await {
                 Ok(answer) => receiver.receive(answer).await,
                 Err(error) => {
                     tracing::debug!(%to, %error, "could not ask a member");
-                    if matches!(error, AskError::Status { .. }) { End::Declined } else { End::Refused }
+                    if matches!(error, RequestError::Status { .. }) { End::Declined } else { End::Refused }
                 }
             };
             receiver.end(end);
         });
-        mind.asking.insert(exchange, Asking { to, task, arrived: HashMap::new() });
+        state.peer_requests.insert(outgoing, PeerRequest { to, task, arrived: HashMap::new() });
     }
 
     /// Whether the registry is being read for something that is asked for.
-    fn reads(&self, ask: &Ask) -> bool {
-        let mind = self.mind();
-        let of = |piece| mind.reading.values().any(|read| read.digest == ask.object.0 && read.pieces.contains(&piece));
-        ask.mask.pieces(ask.group).any(of)
+    fn reads(&self, request: &PieceRequest) -> bool {
+        let state = self.state();
+        let of =
+            |piece| state.reading.values().any(|read| read.digest == request.object.0 && read.pieces.contains(&piece));
+        request.mask.pieces(request.group).any(of)
     }
 }
 
@@ -154,7 +161,7 @@ impl Receiver {
         self.arrive(None);
         let Some(node) = self.driver.node() else { return };
         for peer in node.introduce(list).await {
-            self.driver.feed(Input::Introduced { exchange: self.exchange, peer });
+            self.driver.feed(Event::Introduced { outgoing: self.outgoing, peer });
         }
     }
 
@@ -164,8 +171,8 @@ impl Receiver {
             Record::Message(message) => {
                 self.arrive(None);
                 let Ok(frame) = Frame::decode(&message) else { return false };
-                tracing::trace!(exchange = ?self.exchange, ?frame, "a member says");
-                self.driver.feed(Input::Framed { exchange: self.exchange, frame });
+                tracing::trace!(outgoing = ?self.outgoing, ?frame, "a member says");
+                self.driver.feed(Event::Framed { outgoing: self.outgoing, frame });
             }
             Record::Piece { piece, offset, length } => {
                 self.arrive(None);
@@ -175,7 +182,7 @@ impl Receiver {
                     return false;
                 }
                 let within = offset as usize..(offset + length) as usize;
-                let draft = self.driver.mind().flights.draft(&self.object.0, piece, within);
+                let draft = self.driver.state().inflight.draft(&self.object.0, piece, within);
                 let Some(draft) = draft else { return false };
                 let mut hash = Box::new(blake3::Hasher::new());
                 hash.update(&draft.lock().unwrap_or_else(PoisonError::into_inner));
@@ -193,51 +200,51 @@ impl Receiver {
                 if coming.told == 0 || got >= coming.told + STEP {
                     coming.told = got;
                     let (piece, got) = (coming.piece, u32::try_from(got).unwrap_or(u32::MAX));
-                    self.driver.feed(Input::Bytes { exchange: self.exchange, piece, got });
+                    self.driver.feed(Event::Bytes { outgoing: self.outgoing, piece, got });
                 }
             }
             // Taken by [`Self::meet`].
             Record::Introduction(_) => return false,
-            Record::Vouch { piece, vouched } => {
+            Record::Attestation { piece, signed } => {
                 if self.coming.as_ref().is_none_or(|coming| coming.piece != piece || coming.left > 0) {
                     return false;
                 }
-                self.arrive(Some(vouched));
+                self.arrive(Some(signed));
             }
         }
         true
     }
 
     /// The piece that was coming is here, or never will be whole.
-    fn arrive(&mut self, vouched: Option<Vouched>) {
+    fn arrive(&mut self, signed: Option<SignedAttestation>) {
         let Some(Coming { piece, draft, hash, left, .. }) = self.coming.take() else { return };
-        let (exchange, object) = (self.exchange, self.object);
+        let (outgoing, object) = (self.outgoing, self.object);
         if left > 0 {
-            return self.driver.mind().flights.break_off(&object.0, piece, &draft);
+            return self.driver.state().inflight.break_off(&object.0, piece, &draft);
         }
         let bytes = Bytes::from(std::mem::take(&mut *draft.lock().unwrap_or_else(PoisonError::into_inner)));
         let sum = *hash.finalize().as_bytes();
-        let vouched = vouched.filter(|vouched| vouched.holds(&object.0, piece));
-        let vouch = vouched.map(|vouched| Vouch { by: vouched.by, sum: vouched.sum });
-        let mut mind = self.driver.mind();
-        if let Some((asking, vouched)) = mind.asking.get_mut(&exchange).zip(vouched) {
-            let from = asking.to;
-            asking.arrived.insert(piece, Arrived { from, bytes, sum, vouched });
+        let signed = signed.filter(|signed| signed.holds(&object.0, piece));
+        let attestation = signed.map(|signed| PieceAttestation { by: signed.by, sum: signed.sum });
+        let mut state = self.driver.state();
+        if let Some((peer_requests, signed)) = state.peer_requests.get_mut(&outgoing).zip(signed) {
+            let from = peer_requests.to;
+            peer_requests.arrived.insert(piece, Arrived { from, bytes, sum, signed });
         }
-        self.driver.feed_all(&mut mind, [Input::Arrived { exchange, piece, sum, vouch }]);
+        self.driver.feed_all(&mut state, [Event::Arrived { outgoing, piece, sum, attestation }]);
     }
 
     fn end(&mut self, end: End) {
         self.break_off();
-        tracing::trace!(exchange = ?self.exchange, ?end, "an ask ended");
-        let mut mind = self.driver.mind();
-        self.driver.feed_all(&mut mind, [Input::Ended { exchange: self.exchange, end }]);
-        mind.asking.remove(&self.exchange);
+        tracing::trace!(outgoing = ?self.outgoing, ?end, "an ask ended");
+        let mut state = self.driver.state();
+        self.driver.feed_all(&mut state, [Event::Ended { outgoing: self.outgoing, end }]);
+        state.peer_requests.remove(&self.outgoing);
     }
 
     fn break_off(&mut self) {
         if let Some(coming) = self.coming.take() {
-            self.driver.mind().flights.break_off(&self.object.0, coming.piece, &coming.draft);
+            self.driver.state().inflight.break_off(&self.object.0, coming.piece, &coming.draft);
         }
     }
 }

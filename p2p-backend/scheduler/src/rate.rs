@@ -8,7 +8,7 @@ use super::time::Time;
 
 /// How fast pieces come in.
 #[derive(Debug, Default)]
-pub(super) struct Intake {
+pub(super) struct DownloadRate {
     /// Smoothed time between two pieces.
     pace: Duration,
     last: Time,
@@ -17,7 +17,7 @@ pub(super) struct Intake {
 /// A longer pause is no sign of slowness.
 const PAUSE: Duration = Duration::from_secs(1);
 
-impl Intake {
+impl DownloadRate {
     /// Notes that a piece has come.
     pub(super) fn took(&mut self, now: Time) {
         let since = now.since(self.last).min(PAUSE);
@@ -44,12 +44,12 @@ mod tests {
 
     #[test]
     fn a_slow_node_asks_for_less() {
-        let mut intake = Intake::default();
+        let mut rate = DownloadRate::default();
         let ahead = Duration::from_millis(150);
-        assert_eq!(intake.window(6, ahead), 6, "nothing is known yet");
-        (0..50).for_each(|turn| intake.took(Time(1_000_000 + turn * 8_500)));
-        assert_eq!(intake.window(6, ahead), 6);
-        (0..50).for_each(|turn| intake.took(Time(2_000_000 + turn * 170_000)));
-        assert_eq!(intake.window(6, ahead), 2);
+        assert_eq!(rate.window(6, ahead), 6, "nothing is known yet");
+        (0..50).for_each(|turn| rate.took(Time(1_000_000 + turn * 8_500)));
+        assert_eq!(rate.window(6, ahead), 6);
+        (0..50).for_each(|turn| rate.took(Time(2_000_000 + turn * 170_000)));
+        assert_eq!(rate.window(6, ahead), 2);
     }
 }

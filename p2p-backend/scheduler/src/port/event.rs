@@ -4,14 +4,14 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Caller, End, Exchange, Inbound, Order, ReadEnd, Reader, Reading, Verdict, Want};
+use super::{Caller, End, IncomingId, Order, OutgoingId, ReadEnd, Reader, ReaderId, RegistryReadId, Verdict};
 use crate::grid::{Object, Pieces};
-use crate::members::{Peer, View};
-use crate::message::{Ask, Frame, Origin, Report, Sum, Summary, Urgency, Vouch};
+use crate::protocol::{Frame, Origin, PieceAttestation, PieceRequest, Report, Sum, Summary, Urgency};
+use crate::view::{Peer, View};
 
 /// Something that happened.
 #[derive(Debug, Clone)]
-pub enum Input {
+pub enum Event {
     /// Time has passed.
     Tick,
     /// The members are these now. Changes within 100 ms should come as one.
@@ -19,7 +19,7 @@ pub enum Input {
     /// A member told the driver of another one, and where it is, before the view has it. It comes before what names it.
     Introduced {
         /// On which request; nobody is introduced otherwise.
-        exchange: Exchange,
+        outgoing: OutgoingId,
         /// Who.
         peer: Peer,
     },
@@ -27,7 +27,7 @@ pub enum Input {
     /// A local reader wants pieces. What is there already may be left out, and does no harm.
     Want {
         /// Its number.
-        want: Want,
+        want: ReaderId,
         /// Of what.
         object: Object,
         /// Its size as stored, if known.
@@ -46,9 +46,9 @@ pub enum Input {
     /// The reader has what it wanted, or is gone. Always sent, in the end.
     Unwant {
         /// Which.
-        want: Want,
+        want: ReaderId,
     },
-    /// What the registry said to an [`Output::Check`](super::Output::Check). What it says to an [`Output::Read`](super::Output::Read) with the same right is said by that.
+    /// What the registry said to an [`Command::Check`](super::Command::Check). What it says to an [`Command::Read`](super::Command::Read) with the same right is said by that.
     Checked {
         /// Whose right.
         caller: Caller,
@@ -67,11 +67,11 @@ pub enum Input {
         /// Its size.
         size: Option<u64>,
         /// The pieces.
-        pieces: Vec<(u32, Vouch)>,
+        pieces: Vec<(u32, PieceAttestation)>,
         /// Whether the whole was compared with its digest once.
         sealed: bool,
     },
-    /// The cache wants to delete an object, or parts could not be read any more. [`Output::Unlink`](super::Output::Unlink) follows when it may.
+    /// The cache wants to delete an object, or parts could not be read any more. [`Command::Unlink`](super::Command::Unlink) follows when it may.
     Evict {
         /// Which.
         object: Object,
@@ -91,22 +91,22 @@ pub enum Input {
         size: u64,
     },
     /// The registry sends us all of an object where we asked for a part. Any other part can be read there at once, or soon.
-    Undivided {
+    RangesIgnored {
         /// Which.
         object: Object,
     },
     /// The registry let somebody in to an object, and does not say how large it is.
-    Unsized {
+    SizeUnknown {
         /// Which.
         object: Object,
     },
     /// All pieces are there, and the whole matches its digest.
-    Sealed {
+    Verified {
         /// Which.
         object: Object,
     },
     /// A reader that verifies, or the whole's digest, says that these pieces are wrong.
-    Wrong {
+    Corrupt {
         /// Of what.
         object: Object,
         /// Which.
@@ -123,25 +123,25 @@ pub enum Input {
     Drain,
 
     /// A member asks. `from` is proved.
-    Asked {
+    Requested {
         /// Who.
         from: Peer,
         /// The number of the request.
-        inbound: Inbound,
+        incoming: IncomingId,
         /// What.
-        ask: Ask,
+        request: PieceRequest,
     },
-    /// All bytes of a piece that we [sent](super::Output::Send) were taken by the other side's connection.
+    /// All bytes of a piece that we [sent](super::Command::Send) were taken by the other side's connection.
     Sent {
         /// On which request.
-        inbound: Inbound,
+        incoming: IncomingId,
         /// Which.
         piece: u32,
     },
-    /// The asker hung up, or its connection broke. Not after [`Output::Close`](super::Output::Close).
-    Hung {
+    /// The asker hung up, or its connection broke. Not after [`Command::Close`](super::Command::Close).
+    Disconnected {
         /// Which request.
-        inbound: Inbound,
+        incoming: IncomingId,
     },
     /// A member has news for a home. `from` is proved.
     Reported {
@@ -161,35 +161,35 @@ pub enum Input {
     /// The peer whom we asked says something. A [`Frame::Map`] comes before the bytes of the piece that it goes with.
     Framed {
         /// To which request.
-        exchange: Exchange,
+        outgoing: OutgoingId,
         /// What.
         frame: Frame,
     },
     /// Bytes of a piece have come from a peer; at least once for the first byte, and then every 64 KiB or so.
     Bytes {
         /// On which request.
-        exchange: Exchange,
+        outgoing: OutgoingId,
         /// Which piece.
         piece: u32,
         /// How many of it are there now, those that came from others before included.
         got: u32,
     },
     /// All bytes of a piece have come from a peer. The driver has hashed them, and holds them until it is told to
-    /// [keep](super::Output::Keep) or to [reject](super::Output::Reject) them.
+    /// [keep](super::Command::Keep) or to [reject](super::Command::Reject) them.
     Arrived {
         /// On which request.
-        exchange: Exchange,
+        outgoing: OutgoingId,
         /// Which.
         piece: u32,
         /// The BLAKE3 of what came.
         sum: Sum,
         /// What the sender says that it is, if the signature on it is good.
-        vouch: Option<Vouch>,
+        attestation: Option<PieceAttestation>,
     },
     /// No more will come.
     Ended {
         /// On which request.
-        exchange: Exchange,
+        outgoing: OutgoingId,
         /// Why.
         end: End,
     },
@@ -197,7 +197,7 @@ pub enum Input {
     /// Bytes have come from the registry; at least once for the first byte of each piece, and every 64 KiB or so.
     ReadBytes {
         /// On which request.
-        reading: Reading,
+        reading: RegistryReadId,
         /// Which piece.
         piece: u32,
         /// How many of it are there now.
@@ -206,7 +206,7 @@ pub enum Input {
     /// All bytes of a piece have come from the registry. The driver signs its hash in our name and stores it with the piece.
     ReadPiece {
         /// On which request.
-        reading: Reading,
+        reading: RegistryReadId,
         /// Which.
         piece: u32,
         /// Its BLAKE3.
@@ -215,7 +215,7 @@ pub enum Input {
     /// No more will come.
     ReadEnded {
         /// On which request.
-        reading: Reading,
+        reading: RegistryReadId,
         /// Why.
         end: ReadEnd,
     },
