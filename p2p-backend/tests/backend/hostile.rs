@@ -20,7 +20,7 @@ use tempfile::TempDir;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::mpsc;
 
-use crate::node::{Node, cluster_with, request, until};
+use crate::node::{Node, ask, cluster_with, until};
 use crate::registry::{Registry, blob, noise};
 
 /// A member that answers every ask with bytes of its own, and signs them as if the registry had sent them.
@@ -104,7 +104,7 @@ async fn a_member_that_signs_wrong_bytes_is_found_out_by_a_reader_that_verifies(
     let part = |at: usize, headers: &str| {
         let end = (at + PIECE as usize).min(content.len());
         let headers = format!("Range: bytes={at}-{}\r\nX-Shoal-Verifies: 1\r\n{headers}", end - 1);
-        let (status, bytes) = request(&node.listen, "GET", &path, &headers).unwrap();
+        let (status, bytes) = ask(&node.listen, "GET", &path, &headers).unwrap();
         assert_eq!(status, 206);
         (bytes == content[at..end], bytes.len() == end - at)
     };
@@ -133,7 +133,7 @@ async fn a_member_that_names_a_wrong_size_is_found_out_where_it_matters() {
     node.sees(1);
     let read = |name: u8, begin: usize| {
         let path = format!("/v2/some/repo/blobs/sha256:{}", hex::encode([name; 32]));
-        request(&node.listen, "GET", &path, &format!("Range: bytes={begin}-{}\r\n", begin + 99)).unwrap()
+        ask(&node.listen, "GET", &path, &format!("Range: bytes={begin}-{}\r\n", begin + 99)).unwrap()
     };
     // The registry lets anybody read something there, and so is asked nothing about what members say that of.
     assert_eq!(read(0, 0).0, 206);
@@ -184,7 +184,7 @@ async fn where_proof_is_asked_for_nobody_is_given_a_member_s_word() {
     node.sees(1);
     let (liar, _member, _dir) = Liar::join(&node).await;
     node.sees(2);
-    let (status, part) = request(&node.listen, "GET", &path, "Range: bytes=3000000-14000000\r\n").unwrap();
+    let (status, part) = ask(&node.listen, "GET", &path, "Range: bytes=3000000-14000000\r\n").unwrap();
     assert!(status == 206 && part == content[3_000_000..=14_000_000], "a part is read from the registry");
     assert_eq!(liar.told.load(Ordering::SeqCst), 0);
     let (status, bytes) = node.get(&path);
