@@ -227,7 +227,7 @@ impl Proxy {
             }
             // What a member said of its size is the swarm's to remember, until the registry says it.
             if let Ok(granted) = &answer
-                && !server.fetcher.swarm().is_some_and(|driver| driver.is_told(&digest))
+                && !server.fetcher.swarm().is_some_and(|driver| driver.size_is_claimed(&digest))
             {
                 let what = Claimed { registry: &context.registry, repo: &context.repo, digest: &digest };
                 let mut rights = lock(&server.rights);
@@ -262,7 +262,7 @@ impl Proxy {
         if let Some((driver, first)) = driver.clone().zip(first).filter(|_| !context.no_peer) {
             let (size, ahead) = driver.admit(context, digest, first.clone()).await?;
             // What the swarm remembers may have no size; and that there is no more than a member says is for the registry to say.
-            if let Some(size) = size.filter(|size| !(is_behind(&first, *size) && driver.is_told(&digest))) {
+            if let Some(size) = size.filter(|size| !(is_behind(&first, *size) && driver.size_is_claimed(&digest))) {
                 let held = match self.store.pin(digest, size) {
                     Some(pin) => ahead.take_over(&pin, context),
                     None => Held::new(),
@@ -271,11 +271,11 @@ impl Proxy {
             }
         }
         // A member's word for the size is not the registry's.
-        let told = driver.as_ref().is_some_and(|driver| driver.is_told(&digest));
+        let told = driver.as_ref().is_some_and(|driver| driver.size_is_claimed(&digest));
         let known = self.store.held(&digest).filter(|_| !told).map(|pin| pin.size());
         let mut question = context.question();
         // Another member may be the one who takes what comes undivided; but somebody has to know the size.
-        question.takes_all = driver.as_ref().is_none_or(|driver| driver.takes_undivided(&digest));
+        question.takes_all = driver.as_ref().is_none_or(|driver| driver.takes_unranged(&digest));
         let mut probed = self.fetcher.upstream.probe(&question, part.clone(), context.no_peer, known).await;
         if matches!(probed, Err(UpstreamError::Unsized { .. })) && !question.takes_all {
             question.takes_all = true;

@@ -189,8 +189,8 @@ impl Driver {
                 return;
             }
             let mut call = context.question();
-            call.takes_all = own.takes_undivided(&object.0);
-            let known = own.store.held(&object.0).filter(|_| !own.is_told(&object.0)).map(|pin| pin.size());
+            call.takes_all = own.takes_unranged(&object.0);
+            let known = own.store.held(&object.0).filter(|_| !own.size_is_claimed(&object.0)).map(|pin| pin.size());
             let mut probed = own.fetcher.upstream.probe(&call, None, context.no_peer, known).await;
             if matches!(probed, Err(UpstreamError::Unsized { .. })) && !call.takes_all {
                 if own.hears_size(object).await {
@@ -217,8 +217,8 @@ impl Driver {
     }
 
     /// Whether this node is to take a blob from the registry if that sends it undivided.
-    pub(crate) fn takes_undivided(&self, digest: &Digest) -> bool {
-        self.state().scheduler.takes_undivided(Object(*digest))
+    pub(crate) fn takes_unranged(&self, digest: &Digest) -> bool {
+        self.state().scheduler.takes_unranged(Object(*digest))
     }
 
     /// Waits until a member has said how large a blob is that the registry gives without a word about that. False if pieces come and nobody
@@ -232,7 +232,7 @@ impl Driver {
         loop {
             {
                 let state = self.state();
-                if state.scheduler.believed_size(&object).is_some() {
+                if state.scheduler.undoubted_size(&object).is_some() {
                     return true;
                 }
                 let come = state.early.keys().any(|(digest, _)| *digest == object.0);
@@ -253,14 +253,14 @@ impl Driver {
     /// The same, where a member's word was all that there was; tells whether it was.
     pub(crate) fn confirm_size(&self, digest: Digest, size: u64) {
         let mut state = self.state();
-        if state.scheduler.is_told(&Object(digest)) {
+        if state.scheduler.size_is_claimed(&Object(digest)) {
             self.learn_size(&mut state, Object(digest), size);
         }
     }
 
     /// Whether the size of a blob is a member's word.
-    pub(crate) fn is_told(&self, digest: &Digest) -> bool {
-        self.state().scheduler.is_told(&Object(*digest))
+    pub(crate) fn size_is_claimed(&self, digest: &Digest) -> bool {
+        self.state().scheduler.size_is_claimed(&Object(*digest))
     }
 
     /// Keeps what came of a blob before its size was known.

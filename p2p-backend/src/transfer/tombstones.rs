@@ -98,7 +98,7 @@ impl Driver {
     pub(crate) fn forget(&self, digest: Digest) {
         tracing::warn!(digest = %format_args!("sha256:{digest}"), "the operator has a blob forgotten by all members, for a day");
         self.tombstones.own().insert(digest);
-        self.add_tombstone(Object(digest), nydus_scheduler::leave::TOMB);
+        self.add_tombstone(Object(digest), nydus_scheduler::TOMBSTONE_LIFETIME);
     }
 
     /// Forgets an object for a while.

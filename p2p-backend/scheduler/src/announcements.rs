@@ -1,0 +1,73 @@
+//! Batches and paces what this node announces: holder updates and lease renewals to home nodes, summaries to all.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::context::{Context, Timer};
+use crate::grid::Object;
+use crate::protocol::MOST_UPDATES;
+use crate::time::Time;
+use crate::view::Peer;
+
+#[derive(Debug, Default)]
+pub(crate) struct Announcements {
+    /// Changed groups by home node, each with whether it lost pieces.
+    updates: BTreeMap<Peer, BTreeMap<(Object, u32), bool>>,
+    renewal_planned: bool,
+    renewed: BTreeSet<(Peer, Object, u32)>,
+    summary_planned: bool,
+    last_summary: Option<Time>,
+}
+
+impl Announcements {
+    pub(crate) fn plan_update(&mut self, cx: &mut Context, home: Peer, group: (Object, u32), lost: bool) {
+        let updates = self.updates.entry(home).or_default();
+        if updates.is_empty() {
+            cx.set_timer(cx.now + cx.config.report, Timer::Report(home));
+        }
+        *updates.entry(group).or_default() |= lost;
+    }
+
+    pub(crate) fn next_home(&self) -> Option<Peer> {
+        self.updates.keys().next().copied()
+    }
+
+    /// Takes as many as fit into one report.
+    pub(crate) fn take_updates(&mut self, cx: &mut Context, home: Peer) -> BTreeMap<(Object, u32), bool> {
+        let mut updates = self.updates.remove(&home).unwrap_or_default();
+        if let Some(rest) = updates.keys().nth(MOST_UPDATES).copied() {
+            self.updates.insert(home, updates.split_off(&rest));
+            cx.set_timer(cx.now + cx.config.report, Timer::Report(home));
+        }
+        updates
+    }
+
+    pub(crate) fn plan_renewal(&mut self, cx: &mut Context, after: Duration) {
+        if !std::mem::replace(&mut self.renewal_planned, true) {
+            cx.set_timer(cx.now + after, Timer::Leases);
+        }
+    }
+
+    /// Returns the leases to report. One that has ended is reported once more, because reports can overtake each other.
+    pub(crate) fn renew(&mut self, cx: &mut Context, held: BTreeSet<(Peer, Object, u32)>) -> Vec<(Peer, Object, u32)> {
+        let due: Vec<_> = held.union(&self.renewed).copied().collect();
+        (self.renewed, self.renewal_planned) = (held, false);
+        if !due.is_empty() {
+            self.plan_renewal(cx, cx.config.keepalive_interval);
+        }
+        due
+    }
+
+    pub(crate) fn plan_summary(&mut self, cx: &mut Context) {
+        if !std::mem::replace(&mut self.summary_planned, true) {
+            let jitter = cx.config.summary.mul_f64(cx.rng.f64());
+            // Peers drop summaries that come more often.
+            let earliest = self.last_summary.map_or(cx.now, |last| last + cx.config.summary);
+            cx.set_timer(earliest.max(cx.now + jitter), Timer::Summary);
+        }
+    }
+
+    pub(crate) fn summary_sent(&mut self, now: Time) {
+        (self.summary_planned, self.last_summary) = (false, Some(now));
+    }
+}

@@ -1,0 +1,162 @@
+//! What this node knows of each blob itself: its cached pieces, its size, and how its registry serves it.
+
+mod attestations;
+mod size;
+
+use std::collections::BTreeMap;
+
+use crate::grid::{Object, Pieces};
+use crate::place::Place;
+use crate::protocol::{MOST_OBJECTS, Origin};
+use crate::time::Time;
+use crate::view::Peer;
+use attestations::Attestations;
+pub(crate) use attestations::Finding;
+pub(crate) use size::{BlobSize, SizeClaim};
+
+/// Blobs that are tracked because peers named them.
+pub(crate) const MOST_BLOBS: usize = 65_536;
+/// Pieces whose holders are remembered while a blob's size is unknown: 4 GiB.
+const MOST_UNSIZED_PIECES: u32 = 4096;
+
+#[derive(Debug, Default)]
+pub(crate) struct Catalog {
+    blobs: BTreeMap<Object, Blob>,
+    /// Stands for every untracked blob.
+    unknown: Blob,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Blob {
+    pub(crate) size: BlobSize,
+    /// Used if the registry states no size.
+    pub(crate) size_hint: Option<SizeClaim>,
+    pub(crate) registry: RegistryRecord,
+    pub(crate) attestations: Attestations,
+    /// Since when it is no longer advertised, and due to be deleted.
+    pub(crate) withdrawn: Option<Time>,
+    origin: Origin,
+    /// A local reader named the origin, not a peer.
+    local_origin: bool,
+    have: Pieces,
+    /// The whole matched its digest.
+    verified: bool,
+}
+
+/// How the registry has answered for a blob.
+#[derive(Debug, Default)]
+pub(crate) struct RegistryRecord {
+    /// It refused this node's own credential.
+    pub(crate) denied_until: Time,
+    pub(crate) invalid_until: Time,
+    /// It ignores ranges, and this node reads the blob for the cluster.
+    pub(crate) unranged_until: Time,
+    /// It sends all of the blob to this node, so any range is available without another transfer.
+    pub(crate) spooled_until: Time,
+    /// Where this node read it without a credential, and until when that holds.
+    pub(crate) public: Option<(Origin, Time)>,
+    pub(crate) states_no_size: bool,
+}
+
+impl Catalog {
+    pub(crate) fn get(&self, object: Object) -> &Blob {
+        self.blobs.get(&object).unwrap_or(&self.unknown)
+    }
+
+    pub(crate) fn entry(&mut self, object: Object) -> &mut Blob {
+        self.blobs.entry(object).or_default()
+    }
+
+    pub(crate) fn contains(&self, object: Object) -> bool {
+        self.blobs.contains_key(&object)
+    }
+
+    pub(crate) fn has_room_for(&self, object: Object) -> bool {
+        self.blobs.len() < MOST_BLOBS || self.contains(object)
+    }
+
+    pub(crate) fn has(&self, at: Place) -> bool {
+        self.get(at.object).have.has(at.piece)
+    }
+
+    pub(crate) fn origin(&self, object: Object) -> &Origin {
+        &self.get(object).origin
+    }
+
+    pub(crate) fn objects(&self) -> Vec<Object> {
+        self.blobs.keys().copied().collect()
+    }
+
+    pub(crate) fn remove(&mut self, object: Object) {
+        self.blobs.remove(&object);
+    }
+
+    /// Returns the cached pieces that rest on this peer's attestation alone.
+    pub(crate) fn attested_only_by(&self, peer: Peer) -> Vec<Place> {
+        let unverified = self.blobs.iter().filter(|(_, blob)| !blob.verified);
+        unverified.flat_map(|(object, blob)| blob.attestations.only_by(peer).map(|piece| object.at(piece))).collect()
+    }
+
+    /// Returns the advertised blobs with the tenths of each that are cached.
+    pub(crate) fn summary(&self) -> Vec<(Object, u8)> {
+        let tenths = |blob: &Blob| blob.size.pieces().and_then(|all| (blob.have.len() * 10).checked_div(all));
+        let held = self.blobs.iter().filter(|(_, blob)| !blob.have.is_empty() && blob.withdrawn.is_none());
+        held.map(|(object, blob)| (*object, tenths(blob).unwrap_or(0).min(10) as u8)).take(MOST_OBJECTS).collect()
+    }
+}
+
+impl Blob {
+    pub(crate) fn have(&self) -> &Pieces {
+        &self.have
+    }
+
+    pub(crate) fn advertised(&self) -> Option<&Pieces> {
+        self.withdrawn.is_none().then_some(&self.have)
+    }
+
+    /// Returns whether the piece is new.
+    pub(crate) fn insert(&mut self, piece: u32) -> bool {
+        self.have.insert(piece)
+    }
+
+    pub(crate) fn remove(&mut self, piece: u32) {
+        self.have.remove(piece);
+        self.attestations.forget(piece);
+        self.verified = false;
+    }
+
+    pub(crate) fn clear(&mut self) {
+        (self.have, self.attestations, self.verified, self.withdrawn) = Default::default();
+    }
+
+    pub(crate) fn needs_verification(&self) -> bool {
+        !self.verified && self.size.pieces() == Some(self.have.len())
+    }
+
+    pub(crate) fn mark_verified(&mut self) {
+        self.verified = true;
+        self.size = self.size.known().map_or(self.size, BlobSize::Confirmed);
+    }
+
+    /// Whether a piece rests on more than attestations.
+    pub(crate) fn is_proved(&self, piece: u32) -> bool {
+        self.verified || self.attestations.proved(piece)
+    }
+
+    /// Cuts a peer's map to the pieces whose holders are remembered.
+    pub(crate) fn bound(&self, pieces: Pieces) -> Pieces {
+        pieces.below(self.size.known_pieces().unwrap_or(MOST_UNSIZED_PIECES))
+    }
+
+    /// A local reader's origin replaces a peer's, and either replaces one of its kind at which the registry refused.
+    pub(crate) fn offer_origin(&mut self, origin: &Origin, local: bool) {
+        let replaceable = self.origin.is_empty() || self.registry.denied_until > Time::default();
+        if origin.is_empty() || !(if local == self.local_origin { replaceable } else { local }) {
+            return;
+        }
+        if self.origin != *origin {
+            (self.registry.denied_until, self.registry.invalid_until) = Default::default();
+        }
+        (self.origin, self.local_origin) = (origin.clone(), local);
+    }
+}

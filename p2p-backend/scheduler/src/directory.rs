@@ -1,0 +1,250 @@
+//! Where pieces are: home nodes, holders and leases, from reports, responses and gossip.
+
+mod availability;
+mod group;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::catalog::MOST_BLOBS;
+use crate::context::Context;
+use crate::grid::{Mask, Object};
+use crate::peers::Peers;
+use crate::place::{Place, Scope};
+use crate::port::{Command, Incident};
+use crate::protocol::{Holder, HolderUpdate, MOST_HOLDERS, Other, RequestMode, Summary};
+use crate::rules::Rule;
+use crate::time::Time;
+use crate::view::{Homes, Peer};
+use availability::PeerAvailability;
+use group::HolderDirectory;
+pub(crate) use group::WAITING_COST;
+
+/// Groups of a blob whose home nodes are cached.
+const MOST_HOMES: usize = 4096;
+/// Peers per blob that are remembered from summaries.
+const MOST_CLAIMS: usize = 8;
+/// Groups in which one peer is listed: 256 GiB at one home node.
+const MOST_LISTED: u32 = 65_536;
+
+#[derive(Debug, Default)]
+pub(crate) struct Directory {
+    blobs: BTreeMap<Object, BlobDirectory>,
+    /// Stands for every untracked blob.
+    unknown: BlobDirectory,
+    claims: BTreeMap<Object, BTreeSet<Peer>>,
+    generations: BTreeMap<Peer, u64>,
+    listed: BTreeMap<Peer, u32>,
+}
+
+#[derive(Debug, Default)]
+struct BlobDirectory {
+    /// With the epoch of the view that they were computed from.
+    homes: BTreeMap<u32, (u64, Homes)>,
+    groups: BTreeMap<u32, HolderDirectory>,
+    neighbours: PeerAvailability,
+}
+
+/// Returns a number of pieces as messages carry it.
+pub(crate) fn saturate(pieces: impl TryInto<u8>) -> u8 {
+    pieces.try_into().unwrap_or(u8::MAX)
+}
+
+impl Directory {
+    fn get(&self, object: Object) -> &BlobDirectory {
+        self.blobs.get(&object).unwrap_or(&self.unknown)
+    }
+
+    fn entry(&mut self, object: Object) -> &mut BlobDirectory {
+        self.blobs.entry(object).or_default()
+    }
+
+    pub(crate) fn track(&mut self, object: Object) {
+        self.entry(object);
+    }
+
+    pub(crate) fn untrack(&mut self, object: Object) {
+        self.blobs.remove(&object);
+    }
+
+    pub(crate) fn homes(&mut self, peers: &Peers, object: Object, group: u32) -> Homes {
+        let compute = || peers.view().homes(&peers.me, &object, group);
+        let Some(BlobDirectory { homes, .. }) = self.blobs.get_mut(&object) else { return compute() };
+        if homes.len() >= MOST_HOMES && !homes.contains_key(&group) {
+            homes.clear();
+        }
+        let cached = homes.entry(group).or_default();
+        if cached.0 != peers.epoch() {
+            *cached = (peers.epoch(), compute());
+        }
+        cached.1.clone()
+    }
+
+    /// Whether a group has another home node than when it was last looked up.
+    pub(crate) fn home_moved(&mut self, peers: &Peers, object: Object, group: u32) -> bool {
+        let first = |homes: &Homes| (homes.zone.first().copied(), homes.all.first().copied());
+        self.get(object).homes.get(&group).map(|(_, homes)| first(homes))
+            != Some(first(&self.homes(peers, object, group)))
+    }
+
+    pub(crate) fn neighbours(&self, object: Object) -> &PeerAvailability {
+        &self.get(object).neighbours
+    }
+
+    pub(crate) fn neighbours_mut(&mut self, object: Object) -> &mut PeerAvailability {
+        &mut self.entry(object).neighbours
+    }
+
+    pub(crate) fn group(&self, object: Object, group: u32) -> Option<&HolderDirectory> {
+        self.get(object).groups.get(&group)
+    }
+
+    pub(crate) fn group_count(&self, object: Object) -> usize {
+        self.get(object).groups.len()
+    }
+
+    /// Returns the holders that reported to this node as the home node.
+    pub(crate) fn listed_holders(&self, at: Place) -> impl Iterator<Item = &Peer> {
+        self.group(at.object, at.group()).into_iter().flat_map(move |group| group.holders(at.piece))
+    }
+
+    pub(crate) fn holders(&self, at: Place) -> impl Iterator<Item = &Peer> {
+        let neighbours = self.neighbours(at.object).iter().filter(move |(_, other)| other.have.has(at.piece));
+        neighbours.map(|(peer, _)| peer).chain(self.listed_holders(at))
+    }
+
+    /// Returns peers whose summaries name a blob.
+    pub(crate) fn claimants(&self, object: Object) -> impl Iterator<Item = Peer> {
+        self.claims.get(&object).into_iter().flatten().copied()
+    }
+
+    /// Whether no peer except `reader` has requested a blob for itself since `since`.
+    pub(crate) fn is_sole_reader(&self, reader: Peer, object: Object, since: Time) -> bool {
+        self.neighbours(object).iter().all(|(peer, other)| *peer == reader || other.read_at <= Some(since))
+    }
+
+    /// Returns the least loaded holders of some of `mask`, as a hint with a busy reply.
+    pub(crate) fn alternatives(&self, cx: &mut Context, peers: &Peers, scope: Scope, mask: Mask) -> Vec<Holder> {
+        let mut found = Vec::new();
+        for (peer, other) in self.neighbours(scope.object).iter() {
+            let have = other.have.in_group(scope.group);
+            if !have.and(mask).is_empty() && *peer != scope.peer && peers.can_recommend(peer, cx.now) {
+                found.push((peers.health.load(peer, cx.now), cx.rng.u32(..), *peer, have));
+            }
+        }
+        found.sort_unstable();
+        let holder = |(load, _, peer, have)| Holder { peer, have, coming: Mask::NONE, backlog: saturate(load) };
+        found.into_iter().take(MOST_HOLDERS).map(holder).collect()
+    }
+
+    /// Returns the least loaded holders of a blob, for a have-map: the well-known ones are the busiest.
+    pub(crate) fn idlest(&self, cx: &mut Context, peers: &Peers, object: Object) -> Vec<Other> {
+        let (now, skip) = (cx.now, cx.rng.usize(..cx.config.neighbours.max(1)));
+        let holders = self.neighbours(object).iter().map(|(peer, other)| (*peer, &other.have));
+        let holders = holders.filter(|(peer, have)| !have.is_empty() && peers.can_recommend(peer, now));
+        let mut holders: Vec<_> = holders.map(|(peer, have)| (peers.health.load(&peer, now), peer, have)).collect();
+        let first = skip % holders.len().max(1);
+        holders.rotate_left(first);
+        holders.sort_by_key(|(load, ..)| *load);
+        let idlest = holders.into_iter().take(MOST_HOLDERS);
+        idlest.map(|(load, peer, have)| Other { peer, have: have.clone(), backlog: saturate(load) }).collect()
+    }
+
+    /// Whether a peer is listed in a group or, with `add`, may be; a new listing is counted.
+    pub(crate) fn admit(&mut self, peer: Peer, object: Object, group: u32, add: bool) -> bool {
+        if self.group(object, group).is_some_and(|group| group.lists(&peer)) {
+            return true;
+        }
+        let listed = self.listed.entry(peer).or_default();
+        let adds = add && *listed < MOST_LISTED;
+        *listed += u32::from(adds);
+        adds
+    }
+
+    /// A peer requested pieces from this node as their home node, and will hold them soon.
+    pub(crate) fn expect(&mut self, scope: Scope, mask: Mask, now: Time) {
+        if self.admit(scope.peer, scope.object, scope.group, true) {
+            self.entry(scope.object).groups.entry(scope.group).or_default().expect(scope.peer, mask, now);
+        }
+    }
+
+    pub(crate) fn uploaded(&mut self, scope: Scope, piece: u32, now: Time) {
+        let Some(blob) = self.blobs.get_mut(&scope.object) else { return };
+        if let Some(group) = blob.groups.get_mut(&scope.group).filter(|_| scope.mode != RequestMode::Holder) {
+            group.record(scope.peer, Mask::of(piece), false, now);
+        }
+        blob.neighbours.uploaded(&scope.peer, piece);
+    }
+
+    /// Returns whether the peer holds new pieces.
+    pub(crate) fn apply(&mut self, cx: &Context, from: Peer, update: &HolderUpdate) -> bool {
+        let blob = self.entry(update.object);
+        let group = blob.groups.entry(update.group).or_default();
+        let new = group.record(from, update.have, update.all, cx.now);
+        let returned = group.renew(from, update, cx.now + cx.config.lease).without(update.have);
+        returned.pieces(update.group).for_each(|piece| blob.neighbours.miss(&from, piece));
+        new
+    }
+
+    /// Returns false for a summary of an earlier generation of the peer's cache.
+    pub(crate) fn apply_summary(&mut self, from: Peer, summary: &Summary) -> bool {
+        let generation = self.generations.entry(from).or_insert(summary.generation);
+        if summary.generation < *generation {
+            return false;
+        }
+        if std::mem::replace(generation, summary.generation) < summary.generation {
+            self.forget(&from);
+        }
+        self.claims.retain(|_, peers| !(peers.remove(&from) && peers.is_empty()));
+        for (object, _) in &summary.objects {
+            if self.claims.len() < MOST_BLOBS || self.claims.contains_key(object) {
+                let peers = self.claims.entry(*object).or_default();
+                peers.extend((peers.len() < MOST_CLAIMS).then_some(from));
+            }
+        }
+        true
+    }
+
+    pub(crate) fn lease(&mut self, cx: &mut Context, scope: Scope, mask: Mask) {
+        let (blob, until) = (self.entry(scope.object), cx.now + Rule::Lease.limit(cx.config.lease));
+        blob.groups.entry(scope.group).or_default().lease(scope.peer, mask, until, cx.now);
+        blob.neighbours.entry(cx, scope.peer).coming.extend(&mask.pieces(scope.group).collect());
+        cx.emit(Command::Count(Incident::Lease));
+    }
+
+    pub(crate) fn is_leased(&self, at: Place, now: Time) -> bool {
+        self.group(at.object, at.group()).is_some_and(|group| group.leased(now).has(at.piece))
+    }
+
+    /// Drops a group's expired leases, and returns the pieces that are still leased.
+    pub(crate) fn live_leases(&mut self, object: Object, group: u32, now: Time) -> Mask {
+        let Some(group) = self.entry(object).groups.get_mut(&group) else { return Mask::NONE };
+        group.expire_leases(now);
+        group.leased(now)
+    }
+
+    /// Drops all pieces that a peer was said to hold.
+    pub(crate) fn forget(&mut self, peer: &Peer) {
+        for blob in self.blobs.values_mut() {
+            blob.neighbours.forget(peer);
+            blob.groups.values_mut().for_each(|group| group.forget(peer));
+        }
+    }
+
+    pub(crate) fn compensate_stall(&mut self, stall: Duration) {
+        self.blobs
+            .values_mut()
+            .flat_map(|blob| blob.groups.values_mut())
+            .for_each(|group| group.compensate_stall(stall));
+    }
+
+    pub(crate) fn tidy(&mut self, peers: &Peers, now: Time) {
+        self.generations.retain(|peer, _| peers.in_view(peer));
+        self.claims.values_mut().for_each(|claimants| claimants.retain(|peer| peers.in_view(peer)));
+        self.claims.retain(|_, claimants| !claimants.is_empty());
+        self.listed.clear();
+        for blob in self.blobs.values_mut() {
+            blob.groups.retain(|_, group| group.tidy(now, peers, &mut self.listed));
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! What the home node of a group knows: the holders of its pieces, and its leases.
+//!
+//! Reports arrive late, so the home node predicts: a peer that requested a piece will hold it soon. Referring the next request to that peer
+//! makes the readers form a tree.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::directory::saturate;
+use crate::grid::Mask;
+use crate::peers::Peers;
+use crate::protocol::{Holder, HolderUpdate, MOST_HOLDERS};
+use crate::rules::Rule;
+use crate::time::Time;
+use crate::view::Peer;
+
+/// Holders that are considered for a referral: enough to find an idle one, however large the cluster.
+const SAMPLE: usize = 48;
+/// A prediction expires after this time.
+const STALE: Duration = Duration::from_secs(2);
+/// A lease cannot be renewed beyond the time of a group at 5 Mbit/s.
+const LONGEST_LEASE: Duration = Duration::from_secs(8);
+/// A peer that still waits for a piece costs as much as one with so many pieces to send first.
+pub(crate) const WAITING_COST: u32 = 2;
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Entry {
+    have: Mask,
+    coming: Mask,
+    heard: Time,
+}
+
+/// Pieces that a peer reads from the registry in place of the home node.
+#[derive(Debug, Clone, Copy)]
+struct Lease {
+    to: Peer,
+    mask: Mask,
+    until: Time,
+    limit: Time,
+    /// Reports before the first that names it may have been sent before it was granted.
+    acknowledged: bool,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct HolderDirectory {
+    entries: BTreeMap<Peer, Entry>,
+    leases: Vec<Lease>,
+}
+
+impl HolderDirectory {
+    pub(super) fn lists(&self, peer: &Peer) -> bool {
+        self.entries.contains_key(peer)
+    }
+
+    pub(super) fn holders(&self, piece: u32) -> impl Iterator<Item = &Peer> {
+        self.entries.iter().filter(move |(_, entry)| entry.have.has(piece)).map(|(peer, _)| peer)
+    }
+
+    pub(super) fn expect(&mut self, peer: Peer, mask: Mask, now: Time) {
+        let entry = self.entries.entry(peer).or_default();
+        (entry.coming, entry.heard) = (entry.coming.or(mask.without(entry.have)), now);
+    }
+
+    /// A peer holds these pieces and, with `all`, no others. Returns whether any are new.
+    pub(super) fn record(&mut self, peer: Peer, mask: Mask, all: bool, now: Time) -> bool {
+        let entry = self.entries.entry(peer).or_default();
+        let new = !mask.without(entry.have).is_empty();
+        entry.have = if all { mask } else { entry.have.or(mask) };
+        (entry.coming, entry.heard) = (entry.coming.without(entry.have), now);
+        if entry.have.or(entry.coming).is_empty() {
+            self.entries.remove(&peer);
+        }
+        new
+    }
+
+    pub(super) fn forget(&mut self, peer: &Peer) {
+        self.entries.remove(peer);
+        self.leases.retain(|lease| lease.to != *peer);
+    }
+
+    pub(super) fn lease(&mut self, to: Peer, mask: Mask, until: Time, now: Time) {
+        self.expect(to, mask, now);
+        self.leases.push(Lease { to, mask, until, limit: now + Rule::Lease.limit(LONGEST_LEASE), acknowledged: false });
+    }
+
+    pub(super) fn leased(&self, now: Time) -> Mask {
+        self.leases.iter().filter(|lease| lease.until > now).fold(Mask::NONE, |all, lease| all.or(lease.mask))
+    }
+
+    pub(super) fn expire_leases(&mut self, now: Time) {
+        for lease in self.leases.extract_if(.., |lease| lease.until <= now) {
+            self.entries.entry(lease.to).and_modify(|entry| entry.coming = entry.coming.without(lease.mask));
+        }
+    }
+
+    /// Renews what a peer still reads; returns the pieces whose lease has ended.
+    pub(super) fn renew(&mut self, peer: Peer, update: &HolderUpdate, until: Time) -> Mask {
+        let mut ended = Mask::NONE;
+        for lease in self.leases.iter_mut().filter(|lease| lease.to == peer) {
+            lease.acknowledged |= !lease.mask.and(update.reading.or(update.have)).is_empty();
+            if lease.acknowledged {
+                ended = ended.or(lease.mask.without(update.reading));
+                (lease.mask, lease.until) = (lease.mask.and(update.reading), until.min(lease.limit));
+            }
+        }
+        self.leases.retain(|lease| !lease.mask.is_empty());
+        self.entries.entry(peer).and_modify(|entry| entry.coming = entry.coming.without(ended));
+        ended
+    }
+
+    /// Returns the pieces of `mask` that can be referred, and the best peers for them. The sample begins at `start`; `complete`
+    /// leaves predictions out; `load` is none for a peer that must not be named.
+    pub(crate) fn refer(
+        &self,
+        mask: Mask,
+        start: Peer,
+        complete: bool,
+        load: impl Fn(&Peer) -> Option<u32>,
+        now: Time,
+    ) -> (Mask, Vec<Holder>) {
+        let sample = self.entries.range(start..).chain(self.entries.range(..start)).take(SAMPLE);
+        let candidates = sample.filter_map(|(peer, entry)| {
+            let coming = if complete || now.since(entry.heard) > STALE { Mask::NONE } else { entry.coming };
+            let useful = entry.have.or(coming).and(mask);
+            let load = load(peer).filter(|_| !useful.is_empty())?;
+            let waits = if entry.have.and(mask) == useful { 0 } else { WAITING_COST };
+            let holder = Holder { peer: *peer, have: entry.have, coming, backlog: saturate(load) };
+            Some(((load.saturating_add(waits), Reverse(useful.len()), *peer), holder))
+        });
+        let mut candidates: Vec<_> = candidates.collect();
+        candidates.sort_by_key(|(cost, _)| *cost);
+        let holders: Vec<Holder> = candidates.into_iter().take(MOST_HOLDERS).map(|(_, holder)| holder).collect();
+        (holders.iter().fold(Mask::NONE, |all, holder| all.or(holder.have.or(holder.coming))).and(mask), holders)
+    }
+
+    pub(super) fn compensate_stall(&mut self, stall: Duration) {
+        self.entries.values_mut().for_each(|entry| entry.heard = entry.heard + stall);
+        for lease in &mut self.leases {
+            (lease.until, lease.limit) = (lease.until + stall, lease.limit + stall);
+        }
+    }
+
+    /// Drops former members and stale predictions, and counts the rest into `listed`. Returns whether anything is left.
+    pub(super) fn tidy(&mut self, now: Time, peers: &Peers, listed: &mut BTreeMap<Peer, u32>) -> bool {
+        self.entries.retain(|peer, entry| {
+            if now.since(entry.heard) > STALE {
+                entry.coming = Mask::NONE;
+            }
+            peers.in_view(peer) && !entry.have.or(entry.coming).is_empty()
+        });
+        self.entries.keys().for_each(|peer| *listed.entry(*peer).or_default() += 1);
+        self.leases.retain(|lease| lease.until > now);
+        !self.entries.is_empty() || !self.leases.is_empty()
+    }
+}

@@ -1,0 +1,312 @@
+//! A missing piece on its way to this node.
+//!
+//! ```text
+//!   Queued ──no source yet──▶ BackingOff, AwaitingRegistry ──timer──▶ Queued
+//!     │ ▲
+//!     ▼ │ last source failed
+//!   Fetching: a request to a peer (Requested ▶ Waiting ▶ Receiving) or a registry read (Requested ▶ Receiving),
+//!             a second of them while the first is slow; ends when the piece is cached or no longer wanted
+//! ```
+
+mod queue;
+mod rate;
+mod reads;
+mod requests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::port::{OutgoingId, ReaderId, RegistryReadId};
+use crate::protocol::Urgency;
+use crate::rules::Rule;
+use crate::time::Time;
+use crate::view::Peer;
+pub(crate) use queue::Downloads;
+pub(crate) use reads::{RegistryRead, RegistryReads};
+pub(crate) use requests::{Limits, OutgoingRequest, OutgoingRequests, Timeout};
+
+/// How long a peer that could not deliver a piece is not asked for it.
+pub(crate) const RETRY: Duration = Duration::from_millis(500);
+/// When to look again for a source that is only busy.
+pub(crate) const SOON: Duration = Duration::from_millis(10);
+/// Referrals after which the home node has to send the bytes.
+const MOST_REFERRALS: u32 = 2;
+
+/// What the download of a piece is doing. With two sources it is the later of their states in this list.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PieceState {
+    /// It waits for room in the window.
+    Queued,
+    /// No source may be asked yet.
+    BackingOff,
+    /// A peer reads it from the registry under a lease from this node.
+    Leased,
+    /// A peer was asked.
+    Requested,
+    /// A peer sends it.
+    Receiving,
+    /// This node reads it from the registry.
+    ReadingRegistry,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Source {
+    Peer(OutgoingId),
+    Upstream(RegistryReadId),
+}
+
+#[derive(Debug, Default)]
+enum State {
+    #[default]
+    Queued,
+    BackingOff,
+    /// The registry is read as soon as its backoff or the prefetch budget allows.
+    AwaitingRegistry,
+    Fetching {
+        /// One, or two while hedging; a home node that looks for replicas adds up to four `CachedOnly` requests.
+        sources: Vec<Source>,
+        /// Nodes between this one and the registry, once known.
+        depth: Option<u8>,
+        wants_hedge: bool,
+    },
+}
+
+/// Which sources may deliver a piece; it only ever narrows.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Accepts {
+    #[default]
+    AnyPeer,
+    /// A copy came with the attestation of a quarantined peer, and other holders have the same.
+    HomeOnly,
+    RegistryOnly,
+}
+
+/// Why a node that is not the home node reads the registry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Mandate {
+    LeaseFrom(Peer),
+    /// Peers made no progress.
+    Fallback,
+}
+
+/// Where the received bytes of a piece are from.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Provenance {
+    #[default]
+    Peers,
+    Registry,
+}
+
+/// The beginning of a piece, from which the next source may resume.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Received {
+    pub(crate) bytes: u32,
+    pub(crate) from: Provenance,
+}
+
+/// Until when a peer is not asked for a piece.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Backoff {
+    /// It remains the home node.
+    Busy(Time),
+    /// The next in rank is the home node meanwhile.
+    Failed(Time),
+}
+
+impl Backoff {
+    pub(crate) fn until(self) -> Time {
+        let (Self::Busy(until) | Self::Failed(until)) = self;
+        until
+    }
+}
+
+/// What was tried without success.
+#[derive(Debug, Default)]
+pub(crate) struct Attempts {
+    pub(crate) referrals: u32,
+    pub(crate) home_busy: u32,
+    pub(crate) registry_failures: u32,
+    /// No peer is asked before.
+    pub(crate) not_before: Time,
+    holder_busy: u32,
+    backoff: BTreeMap<Peer, Backoff>,
+}
+
+impl Attempts {
+    pub(crate) fn backoff(&self, peer: &Peer) -> Option<Backoff> {
+        self.backoff.get(peer).copied()
+    }
+
+    pub(crate) fn back_off(&mut self, peer: Peer, backoff: Backoff) {
+        self.backoff.insert(peer, backoff);
+    }
+}
+
+/// The clock of the registry fallback.
+#[derive(Debug, Default)]
+pub(crate) struct Progress {
+    pub(crate) last: Time,
+    created: Time,
+    /// When the search for a source began; none while the piece only waits for the window.
+    started: Option<Time>,
+    jitter: Duration,
+}
+
+impl Progress {
+    pub(crate) fn elapsed(&self, now: Time) -> Duration {
+        self.started.map_or(Duration::ZERO, |started| now.since(started))
+    }
+
+    /// Returns when a download without progress has waited for `limit`.
+    pub(crate) fn deadline(&self, limit: Duration, now: Time) -> Time {
+        self.started.map_or(now, |_| self.last) + (limit + self.jitter)
+    }
+
+    /// A busy reply counts as progress, but only so long after the start.
+    pub(crate) fn postpone_within(&mut self, limit: Duration, now: Time) {
+        if self.started.is_some() && self.elapsed(now) < limit {
+            self.last = now;
+        }
+    }
+
+    pub(crate) fn is_overdue(&self, limit: Duration, now: Time) -> bool {
+        now.since(self.last) >= limit + self.jitter
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Download {
+    /// Peers wait here for it.
+    pub(crate) for_peers: bool,
+    pub(crate) mandate: Option<Mandate>,
+    pub(crate) received: Received,
+    pub(crate) attempts: Attempts,
+    pub(crate) progress: Progress,
+    state: State,
+    readers: BTreeSet<ReaderId>,
+    accepts: Accepts,
+    /// The least depth that was told to a peer. Waiting for a peer at or beyond it could close a cycle.
+    ceiling: Option<u8>,
+    priority: queue::Priority,
+}
+
+impl Download {
+    pub(crate) fn urgency(&self) -> Urgency {
+        self.priority.urgency.0
+    }
+
+    /// The oldest first.
+    pub(crate) fn readers(&self) -> impl Iterator<Item = ReaderId> {
+        self.readers.iter().copied()
+    }
+
+    pub(crate) fn has_readers(&self) -> bool {
+        !self.readers.is_empty()
+    }
+
+    pub(crate) fn add_reader(&mut self, reader: ReaderId) {
+        self.readers.insert(reader);
+    }
+
+    /// A piece that has begun to arrive is completed: a reader that reconnects would otherwise never get further.
+    pub(crate) fn is_unwanted(&self) -> bool {
+        !self.has_readers() && !self.for_peers && self.received.bytes == 0
+    }
+
+    pub(crate) fn accepts(&self) -> Accepts {
+        self.accepts
+    }
+
+    pub(crate) fn restrict(&mut self, accepts: Accepts) {
+        self.accepts = self.accepts.max(accepts);
+    }
+
+    pub(crate) fn refuses_referrals(&self) -> bool {
+        self.attempts.referrals >= MOST_REFERRALS || self.accepts != Accepts::AnyPeer
+    }
+
+    pub(crate) fn lease_from(&self) -> Option<Peer> {
+        if let Some(Mandate::LeaseFrom(home)) = self.mandate { Some(home) } else { None }
+    }
+
+    pub(crate) fn end_lease(&mut self) -> Option<Peer> {
+        self.lease_from().inspect(|_| self.mandate = None)
+    }
+
+    pub(crate) fn sources(&self) -> &[Source] {
+        if let State::Fetching { sources, .. } = &self.state { sources } else { &[] }
+    }
+
+    pub(crate) fn read(&self) -> Option<Source> {
+        self.sources().iter().copied().find(|source| matches!(source, Source::Upstream(_)))
+    }
+
+    pub(crate) fn is_queued(&self) -> bool {
+        matches!(self.state, State::Queued)
+    }
+
+    pub(crate) fn wants_hedge(&self) -> bool {
+        matches!(self.state, State::Fetching { wants_hedge: true, .. })
+    }
+
+    pub(crate) fn needs_source(&self) -> bool {
+        self.sources().is_empty() || self.wants_hedge()
+    }
+
+    /// The search for a source begins.
+    pub(crate) fn start(&mut self, now: Time) {
+        if self.progress.started.is_none() {
+            (self.progress.started, self.progress.last) = (Some(now), now);
+        }
+        if self.sources().is_empty() {
+            self.state = State::Queued;
+        }
+    }
+
+    /// Waiting for the window is no lack of progress, unless peers have failed it for `long`.
+    pub(crate) fn wait_for_window(&mut self, long: Duration, now: Time) {
+        if self.attempts.backoff.is_empty() || now.since(self.progress.created) < long {
+            self.progress.started = None;
+        }
+    }
+
+    pub(crate) fn wait_for_peers(&mut self) {
+        if self.is_queued() {
+            self.state = State::BackingOff;
+        }
+    }
+
+    pub(crate) fn wait_for_registry(&mut self) {
+        if self.is_queued() {
+            self.state = State::AwaitingRegistry;
+        }
+    }
+
+    pub(crate) fn depth(&self) -> Option<u8> {
+        match self.state {
+            State::Fetching { depth, .. } => depth,
+            State::AwaitingRegistry => Some(0),
+            State::Queued | State::BackingOff => None,
+        }
+    }
+
+    /// Of two sources the deeper counts, because the other one may fail.
+    pub(crate) fn deepen(&mut self, to: u8) {
+        if let State::Fetching { depth, .. } = &mut self.state {
+            *depth = Some(to).max(*depth);
+        }
+    }
+
+    pub(crate) fn set_depth_if_unknown(&mut self, to: u8) {
+        self.deepen(self.depth().unwrap_or(to));
+    }
+
+    pub(crate) fn ceiling(&self) -> u8 {
+        self.ceiling.filter(|_| Rule::Depth.holds()).unwrap_or(u8::MAX)
+    }
+
+    /// A peer relies on this depth from now on.
+    pub(crate) fn commit_depth(&mut self, depth: u8) {
+        self.ceiling = Some(self.ceiling().min(depth));
+    }
+}

@@ -1,0 +1,118 @@
+//! The other nodes: which exist, and which may be asked.
+
+mod health;
+mod unconfirmed;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::context::Context;
+use crate::time::Time;
+use crate::view::{Peer, View};
+use health::PeerHealth;
+use unconfirmed::UnconfirmedPeers;
+
+/// Time for a holder's report to reach a new home node.
+const REPORT_LATENCY: Duration = Duration::from_millis(100);
+
+#[derive(Debug)]
+pub(crate) struct Peers {
+    pub(crate) me: Peer,
+    pub(crate) health: PeerHealth,
+    pub(crate) unconfirmed: UnconfirmedPeers,
+    view: Arc<View>,
+    /// Counts views; zero before the first.
+    epoch: u64,
+    /// Since when this node has been reachable without a break.
+    present_since: Time,
+    /// Until then holders may not have reported to this node, which is new or was stalled.
+    reports_due: Time,
+}
+
+impl Peers {
+    pub(crate) fn new(me: Peer, now: Time) -> Self {
+        let (health, unconfirmed, view) = Default::default();
+        Self { me, health, unconfirmed, view, epoch: 0, present_since: now, reports_due: now }
+    }
+
+    pub(crate) fn view(&self) -> &View {
+        &self.view
+    }
+
+    pub(crate) fn epoch(&self) -> u64 {
+        self.epoch
+    }
+
+    /// Returns whether a member joined. One that returns was cut off, and is reachable again.
+    pub(crate) fn set_view(&mut self, cx: &Context, view: Arc<View>) -> bool {
+        let mut joined = false;
+        for member in view.members().iter().filter(|member| self.view.member(&member.peer).is_none()) {
+            self.health.mark_reachable(&member.peer);
+            joined = true;
+        }
+        if self.epoch == 0 {
+            self.reports_due = cx.now + cx.config.rereport + REPORT_LATENCY;
+        }
+        (self.view, self.epoch) = (view, self.epoch + 1);
+        joined
+    }
+
+    /// Peers timed this node out, and reported their pieces to other home nodes meanwhile.
+    pub(crate) fn was_absent(&mut self, cx: &Context) {
+        (self.present_since, self.reports_due) = (cx.now, cx.now + cx.config.rereport);
+    }
+
+    /// Returns until when downloads wait for the first view.
+    pub(crate) fn view_deadline(&self, cx: &Context) -> Option<Time> {
+        (self.epoch == 0).then(|| self.present_since + cx.config.no_view)
+    }
+
+    pub(crate) fn is_newcomer(&self, cx: &Context) -> bool {
+        cx.now.since(self.present_since) < cx.config.newcomer
+    }
+
+    pub(crate) fn awaits_reports(&self, now: Time) -> bool {
+        now < self.reports_due
+    }
+
+    /// Whether a request may be sent to a peer now.
+    pub(crate) fn usable(&self, peer: &Peer, now: Time) -> bool {
+        *peer != self.me && self.health.usable(peer, now)
+    }
+
+    /// Returns the first of ranked nodes that is usable, unless that is this node.
+    pub(crate) fn first_usable(&self, ranked: &[Peer], now: Time) -> Option<Peer> {
+        ranked.iter().copied().take_while(|peer| *peer != self.me).find(|peer| self.usable(peer, now))
+    }
+
+    pub(crate) fn in_view(&self, peer: &Peer) -> bool {
+        self.view.member(peer).is_some()
+    }
+
+    /// Whether a peer that another one names is worth remembering.
+    pub(crate) fn exists(&self, peer: &Peer, now: Time) -> bool {
+        *peer != self.me && (self.in_view(peer) || self.unconfirmed.has(peer, now))
+    }
+
+    /// Whether a peer may be named to others: it is usable, and known first-hand.
+    pub(crate) fn can_recommend(&self, peer: &Peer, now: Time) -> bool {
+        self.usable(peer, now) && (self.in_view(peer) || self.unconfirmed.has_met(peer))
+    }
+
+    /// Whether the views of other nodes may still lack a peer.
+    pub(crate) fn is_recent(&self, peer: &Peer, now: Time) -> bool {
+        self.view.member(peer).is_none_or(|member| now.since(member.since) < unconfirmed::LIFETIME)
+    }
+
+    pub(crate) fn introduce(&mut self, peer: Peer, by: Peer, now: Time) {
+        if peer != self.me && !self.in_view(&peer) {
+            self.unconfirmed.note(peer, by, now);
+        }
+    }
+
+    pub(crate) fn tidy(&mut self, now: Time) {
+        let member = |peer: &Peer| self.view.member(peer).is_some();
+        self.unconfirmed.tidy(now, member);
+        self.health.tidy(now, member);
+    }
+}

@@ -1,0 +1,247 @@
+//! Timeouts, backoff, load and quarantine of each peer.
+//!
+//! Unreachability is this node's own, short-lived guess: the membership protocol needs 15 s, and a read cannot wait for that.
+//! Quarantine needs evidence that this node saw itself ([`Misbehavior`](crate::port::Misbehavior)).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::time::Time;
+use crate::view::Peer;
+
+/// A peer that breaks connections, or falls silent again, within this time is not worth another try.
+const OFTEN: Duration = Duration::from_secs(1);
+/// Breaks within this time have one cause: a home node whose registry fails aborts all its uploads.
+const SAME_CAUSE: Duration = Duration::from_millis(100);
+/// A piece at 1 Gbit/s.
+const FIRST_PIECE_TIME: Duration = Duration::from_micros(8500);
+
+/// A time during which a peer is not asked.
+#[derive(Debug, Default)]
+struct Penalty {
+    until: Time,
+    pardoned_at: Time,
+}
+
+impl Penalty {
+    /// Ends it on the peer's own claim, at most once per `interval`.
+    fn pardon(&mut self, interval: Duration, now: Time) {
+        if self.until > now && now.since(self.pardoned_at) >= interval {
+            *self = Self { until: Time::default(), pardoned_at: now };
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct Health {
+    unreachable: Penalty,
+    /// It sent only keepalives, or hardly any bytes.
+    unproductive: Penalty,
+    quarantined_until: Time,
+    last_break: Option<Time>,
+    /// When its upload queue is probably empty.
+    idle_at: Time,
+    /// Pieces requested from it.
+    requested: u32,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct PeerHealth {
+    peers: BTreeMap<Peer, Health>,
+    /// Smoothed time to the first frame of a response.
+    latency: Duration,
+    piece_time: Option<Duration>,
+}
+
+impl PeerHealth {
+    #[cfg(test)]
+    pub(crate) fn len(&self) -> usize {
+        self.peers.len()
+    }
+
+    fn of(&mut self, peer: Peer) -> &mut Health {
+        self.peers.entry(peer).or_default()
+    }
+
+    pub(crate) fn usable(&self, peer: &Peer, now: Time) -> bool {
+        let until = |of: &Health| of.unreachable.until.max(of.unproductive.until).max(of.quarantined_until);
+        self.peers.get(peer).is_none_or(|health| until(health) <= now)
+    }
+
+    pub(crate) fn mark_unreachable(&mut self, peer: Peer, until: Time) {
+        self.of(peer).unreachable.until = until;
+    }
+
+    pub(crate) fn mark_reachable(&mut self, peer: &Peer) {
+        if let Some(health) = self.peers.get_mut(peer) {
+            health.unreachable.until = Time::default();
+        }
+    }
+
+    /// A message from a peer does not always end its penalty: the link may work in one direction only.
+    pub(crate) fn contacted_by(&mut self, peer: &Peer, now: Time) {
+        if let Some(health) = self.peers.get_mut(peer) {
+            health.unreachable.pardon(OFTEN, now);
+        }
+    }
+
+    /// Returns whether its connections break too often.
+    pub(crate) fn connection_broke(&mut self, peer: Peer, now: Time) -> bool {
+        let last = &mut self.of(peer).last_break;
+        if last.is_some_and(|last| now.since(last) < SAME_CAUSE) {
+            return false;
+        }
+        last.replace(now).is_some_and(|last| now.since(last) < OFTEN)
+    }
+
+    pub(crate) fn mark_unproductive(&mut self, peer: Peer, until: Time) {
+        self.of(peer).unproductive.until = until;
+    }
+
+    pub(crate) fn delivered(&mut self, peer: Peer) {
+        self.of(peer).unproductive.until = Time::default();
+    }
+
+    /// A peer claims more pieces than before, so it had only been waiting itself.
+    pub(crate) fn made_progress(&mut self, peer: &Peer, interval: Duration, now: Time) {
+        if let Some(health) = self.peers.get_mut(peer) {
+            health.unproductive.pardon(interval, now);
+        }
+    }
+
+    /// Returns whether the peer was not in quarantine yet.
+    pub(crate) fn quarantine(&mut self, peer: Peer, now: Time, until: Time) -> bool {
+        std::mem::replace(&mut self.of(peer).quarantined_until, until) <= now
+    }
+
+    pub(crate) fn quarantined(&self, peer: &Peer, now: Time) -> bool {
+        self.peers.get(peer).is_some_and(|health| health.quarantined_until > now)
+    }
+
+    /// The time that a peer needs to upload a piece, estimated from this node's own uploads.
+    pub(crate) fn piece_time(&self) -> Duration {
+        self.piece_time.unwrap_or(FIRST_PIECE_TIME)
+    }
+
+    pub(crate) fn sample_piece_time(&mut self, took: Duration) {
+        let took = took.clamp(Duration::from_micros(100), Duration::from_secs(1));
+        self.piece_time = Some((self.piece_time() * 7 + took) / 8);
+    }
+
+    /// As the peer reports it.
+    pub(crate) fn set_backlog(&mut self, peer: Peer, pieces: u8, now: Time) {
+        self.of(peer).idle_at = now + self.piece_time() * u32::from(pieces);
+    }
+
+    /// As a third peer reports it, which may know less than this node.
+    pub(crate) fn hint_backlog(&mut self, peer: Peer, pieces: u8, now: Time) {
+        self.of(peer).idle_at = self.of(peer).idle_at.max(now + self.piece_time() * u32::from(pieces));
+    }
+
+    /// A request for so many pieces was referred to the peer.
+    pub(crate) fn add_backlog(&mut self, peer: Peer, pieces: u32, now: Time) {
+        self.of(peer).idle_at = self.of(peer).idle_at.max(now) + self.piece_time() * pieces;
+    }
+
+    pub(crate) fn requested(&mut self, peer: Peer, pieces: u32) {
+        self.of(peer).requested += pieces;
+    }
+
+    /// A requested piece arrived, or will not.
+    pub(crate) fn settled(&mut self, peer: Peer) {
+        self.of(peer).requested = self.of(peer).requested.saturating_sub(1);
+    }
+
+    /// Returns how many pieces a peer probably sends before one that is requested now.
+    pub(crate) fn load(&self, peer: &Peer, now: Time) -> u32 {
+        let Some(health) = self.peers.get(peer) else { return 0 };
+        let queued = health.idle_at.since(now).as_micros() / self.piece_time().as_micros().max(1);
+        u32::try_from(queued).unwrap_or(u32::MAX).saturating_add(health.requested)
+    }
+
+    pub(crate) fn sample_latency(&mut self, took: Duration) {
+        self.latency = if self.latency.is_zero() { took } else { (self.latency * 7 + took) / 8 };
+    }
+
+    /// Returns how long a first frame may take before a second source is asked.
+    pub(crate) fn hedge(&self, least: Duration) -> Duration {
+        least.max(self.latency * 3)
+    }
+
+    pub(super) fn tidy(&mut self, now: Time, member: impl Fn(&Peer) -> bool) {
+        self.peers.retain(|peer, health| health.quarantined_until > now || health.requested > 0 || member(peer));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unreachability_expires_and_ends_with_a_response() {
+        let mut health = PeerHealth::default();
+        let (peer, now) = (Peer([1; 32]), Time(1_000_000));
+        health.mark_unreachable(peer, now + Duration::from_secs(20));
+        assert!(!health.usable(&peer, now));
+        assert!(health.usable(&peer, now + Duration::from_secs(20)));
+        health.mark_reachable(&peer);
+        assert!(health.usable(&peer, now));
+    }
+
+    #[test]
+    fn a_message_ends_unreachability_once_per_second() {
+        let mut health = PeerHealth::default();
+        let (peer, now) = (Peer([1; 32]), Time(10_000_000));
+        for (after, reachable) in [(0, true), (100, false), (1100, true)] {
+            let now = now + Duration::from_millis(after);
+            health.mark_unreachable(peer, now + Duration::from_secs(20));
+            health.contacted_by(&peer, now);
+            assert_eq!(health.usable(&peer, now), reachable, "after {after} ms");
+        }
+    }
+
+    #[test]
+    fn an_unproductive_peer_is_not_asked_until_it_delivers() {
+        let mut health = PeerHealth::default();
+        let (peer, now) = (Peer([1; 32]), Time(1_000_000));
+        health.mark_unproductive(peer, now + Duration::from_secs(20));
+        health.mark_reachable(&peer);
+        assert!(!health.usable(&peer, now));
+        health.delivered(peer);
+        assert!(health.usable(&peer, now));
+    }
+
+    #[test]
+    fn claimed_progress_pardons_a_peer_once_per_interval() {
+        let mut health = PeerHealth::default();
+        let (peer, often) = (Peer([1; 32]), Duration::from_secs(6));
+        for (seconds, usable) in [(10, true), (13, false), (16, true)] {
+            let now = Time(seconds * 1_000_000);
+            health.mark_unproductive(peer, now + often);
+            health.made_progress(&peer, often, now);
+            assert_eq!(health.usable(&peer, now), usable, "after {seconds} s");
+        }
+    }
+
+    #[test]
+    fn a_quarantine_outlives_signs_of_life_and_membership() {
+        let mut health = PeerHealth::default();
+        let (peer, now) = (Peer([1; 32]), Time(1_000_000));
+        let end = now + Duration::from_secs(3600);
+        assert!(health.quarantine(peer, now, end));
+        assert!(!health.quarantine(peer, now, end), "that is no news");
+        health.mark_reachable(&peer);
+        health.tidy(now, |_| false);
+        assert!(!health.usable(&peer, now) && health.quarantined(&peer, now));
+        assert!(health.usable(&peer, end));
+    }
+
+    #[test]
+    fn slow_answers_put_hedging_off() {
+        let mut health = PeerHealth::default();
+        let least = Duration::from_millis(30);
+        assert_eq!(health.hedge(least), least);
+        (0..50).for_each(|_| health.sample_latency(Duration::from_millis(40)));
+        assert!(health.hedge(least) > Duration::from_millis(110));
+    }
+}

@@ -1,0 +1,149 @@
+//! When a registry may be read: its backoff, and the budget of prefetch.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::context::Context;
+use crate::download::SOON;
+use crate::grid::{GROUP, PIECE};
+use crate::protocol::Origin;
+use crate::time::Time;
+use crate::view::Peer;
+
+/// How long a registry that ignored a range is expected to do so again.
+pub(crate) const UNRANGED_FOR: Duration = Duration::from_secs(600);
+/// How many times longer the pieces of such a registry are waited for.
+pub(crate) const UNRANGED_PATIENCE: u32 = 60;
+const LONGEST_BACKOFF: Duration = Duration::from_secs(60);
+/// How long after a backoff the registry's readers may still be behind.
+const RECOVERY: Duration = Duration::from_secs(3);
+/// Home nodes that must report a backoff to confirm it.
+const WITNESSES: usize = 2;
+/// The first estimate of a prefetch read: a group at 1 Gbit/s, and a round trip.
+const FIRST_READ_TIME: Duration = Duration::from_millis(60);
+
+/// Whether a registry failed or limited its rate a moment ago.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Trouble {
+    None,
+    /// By one peer.
+    Reported,
+    Confirmed,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Registries {
+    pub(crate) prefetch: PrefetchBudget,
+    by_name: BTreeMap<String, Registry>,
+}
+
+#[derive(Debug, Default)]
+struct Registry {
+    backoff: Option<Time>,
+    /// The backoff that home nodes report, some of those nodes, and the time of the last report.
+    reported: Option<Time>,
+    witnesses: BTreeSet<Peer>,
+    reported_at: Time,
+    unranged_until: Time,
+}
+
+/// Splits an origin into registry and repository.
+pub(crate) fn split_origin(origin: &str) -> (&str, &str) {
+    origin.split_once('/').unwrap_or((origin, ""))
+}
+
+impl Registries {
+    fn get(&self, origin: &Origin) -> Option<&Registry> {
+        self.by_name.get(split_origin(origin).0)
+    }
+
+    fn entry(&mut self, origin: &Origin) -> &mut Registry {
+        self.by_name.entry(split_origin(origin).0.to_owned()).or_default()
+    }
+
+    pub(crate) fn back_off(&mut self, origin: &Origin, wait: Duration, now: Time) {
+        let registry = self.entry(origin);
+        registry.backoff = registry.backoff.max(Some(now + wait.min(LONGEST_BACKOFF)));
+    }
+
+    pub(crate) fn backoff_reported(&mut self, origin: &Origin, by: Peer, wait: Duration, now: Time) {
+        let registry = self.entry(origin);
+        if now.since(std::mem::replace(&mut registry.reported_at, now)) >= RECOVERY {
+            registry.witnesses.clear();
+        }
+        registry.witnesses.extend((registry.witnesses.len() < WITNESSES).then_some(by));
+        registry.reported = registry.reported.max(Some(now + wait.min(LONGEST_BACKOFF)));
+    }
+
+    /// Returns the end of a backoff that this node met itself.
+    pub(crate) fn backoff(&self, origin: &Origin, now: Time) -> Option<Time> {
+        self.get(origin)?.backoff.filter(|until| *until > now)
+    }
+
+    /// The same, including what peers reported.
+    pub(crate) fn any_backoff(&self, origin: &Origin, now: Time) -> Option<Time> {
+        self.get(origin)?.reported.filter(|until| *until > now).max(self.backoff(origin, now))
+    }
+
+    pub(crate) fn trouble(&self, origin: &Origin, now: Time) -> Trouble {
+        let Some(registry) = self.get(origin) else { return Trouble::None };
+        let recent = |at| now.since(at) < RECOVERY;
+        match if recent(registry.reported_at) { registry.witnesses.len() } else { 0 } {
+            witnesses if witnesses >= WITNESSES || registry.backoff.is_some_and(recent) => Trouble::Confirmed,
+            0 => Trouble::None,
+            _ => Trouble::Reported,
+        }
+    }
+
+    pub(crate) fn ignored_range(&mut self, origin: &Origin, now: Time) {
+        self.entry(origin).unranged_until = now + UNRANGED_FOR;
+    }
+
+    pub(crate) fn ignores_ranges(&self, origin: &Origin, now: Time) -> bool {
+        self.get(origin).is_some_and(|registry| registry.unranged_until > now)
+    }
+}
+
+/// Keeps prefetch within `prefetch_rate` on this node and near `prefetch_reads` in the cluster. Home nodes do not see each other's
+/// reads, so after its own each waits as long as the others need for theirs.
+#[derive(Debug, Default)]
+pub(crate) struct PrefetchBudget {
+    next_byte: Time,
+    next_turn: Time,
+    /// Smoothed.
+    read_time: Duration,
+}
+
+impl PrefetchBudget {
+    /// Charges one piece, or returns when to try again. `homes` nodes may be prefetching, this one with `running` reads.
+    pub(crate) fn acquire(&mut self, cx: &mut Context, homes: usize, running: usize) -> Option<Time> {
+        let (now, most, rate, pause) = (cx.now, cx.config.prefetch_reads, cx.config.prefetch_rate, pause(cx, homes));
+        if running >= (most / homes).max(1) {
+            return Some(now + SOON);
+        }
+        if homes > most && self.read_time.is_zero() {
+            (self.read_time, self.next_turn) = (FIRST_READ_TIME, now + FIRST_READ_TIME.mul_f64(pause));
+        }
+        if homes > most && self.next_turn > now {
+            return Some(self.next_turn);
+        }
+        if self.next_byte > now {
+            return Some(self.next_byte);
+        }
+        // Unused budget carries over, up to a group.
+        let cost = Duration::from_micros((PIECE * 1_000_000).checked_div(rate)?);
+        self.next_byte = self.next_byte.max(now - cost * GROUP) + cost;
+        None
+    }
+
+    pub(crate) fn read_ended(&mut self, cx: &mut Context, homes: usize, started: Time) {
+        let took = cx.now.since(started);
+        self.read_time = if self.read_time.is_zero() { took } else { (self.read_time * 3 + took) / 4 };
+        self.next_turn = cx.now + self.read_time.mul_f64(pause(cx, homes));
+    }
+}
+
+/// Returns the pause between two turns, in read times.
+fn pause(cx: &mut Context, homes: usize) -> f64 {
+    (homes as f64 / cx.config.prefetch_reads as f64 - 1.0).max(0.0) * (0.5 + cx.rng.f64())
+}

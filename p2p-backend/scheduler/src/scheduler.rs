@@ -1,0 +1,343 @@
+//! The loop: an event changes the components, then downloads get sources and uploads start.
+//!
+//! Four rules hold throughout:
+//!
+//! * No cycle of waits: a node that lets peers wait tells its depth (0 reads the registry), and waits only for peers of less depth than
+//!   it ever told.
+//! * Every wait ends: requests time out, and a download without progress falls back to the registry.
+//! * After two referrals the home node has to send the bytes.
+//! * A peer's piece is not cached, served or forwarded before its hash has matched.
+
+mod announcing;
+mod distrust;
+mod leasing;
+mod reading;
+mod requesting;
+mod serving;
+mod sources;
+mod unranged;
+mod wanting;
+
+use std::time::Duration;
+
+use crate::access::Grants;
+use crate::announcements::Announcements;
+use crate::catalog::{Blob, Catalog};
+use crate::config::{Config, Trust};
+use crate::context::{Context, Timer};
+use crate::directory::Directory;
+use crate::download::{
+    Backoff, Download, Downloads, OutgoingRequest, OutgoingRequests, PieceState, RegistryReads, Source,
+};
+use crate::grid::{MOST_PIECES, Object};
+use crate::peers::Peers;
+use crate::place::Place;
+use crate::port::{Command, Event, Failure, Order, OutgoingId};
+use crate::protocol::{Frame, Urgency};
+use crate::readers::{LocalReader, Readers};
+use crate::registries::Registries;
+use crate::sole_reader::SoleReaderTracker;
+use crate::time::Time;
+use crate::tombstones::Tombstones;
+use crate::upload::Uploads;
+use crate::view::{Homes, Peer};
+
+const TIDY_INTERVAL: Duration = Duration::from_secs(60);
+/// A timer that fires so late shows that the process did not run.
+const STALL: Duration = Duration::from_millis(200);
+
+/// The decisions of one node.
+#[derive(Debug)]
+pub struct Scheduler {
+    cx: Context,
+    generation: u64,
+    peers: Peers,
+    catalog: Catalog,
+    directory: Directory,
+    downloads: Downloads,
+    requests: OutgoingRequests,
+    reads: RegistryReads,
+    registries: Registries,
+    uploads: Uploads,
+    readers: Readers,
+    access: Grants,
+    announcements: Announcements,
+    tombstones: Tombstones,
+    sole_reader: SoleReaderTracker,
+}
+
+impl Scheduler {
+    /// Creates the scheduler of node `me`, without a view. `generation` rises whenever the cache is lost; equal seeds make equal choices.
+    pub fn new(me: Peer, generation: u64, config: Config, seed: u64, now: Time) -> Self {
+        let mut cx = Context::new(config, seed, now);
+        cx.set_timer(now + TIDY_INTERVAL, Timer::Tidy);
+        Self {
+            cx,
+            generation,
+            peers: Peers::new(me, now),
+            catalog: Catalog::default(),
+            directory: Directory::default(),
+            downloads: Downloads::default(),
+            requests: OutgoingRequests::default(),
+            reads: RegistryReads::default(),
+            registries: Registries::default(),
+            uploads: Uploads::default(),
+            readers: Readers::default(),
+            access: Grants::default(),
+            announcements: Announcements::default(),
+            tombstones: Tombstones::default(),
+            sole_reader: SoleReaderTracker::default(),
+        }
+    }
+
+    /// Takes an event, and returns the commands to carry out, in order.
+    pub fn step(&mut self, now: Time, event: Event) -> Vec<Command> {
+        let due = self.wake().map_or(now, |due| due.max(self.cx.now));
+        self.cx.now = self.cx.now.max(now);
+        self.compensate_stall(now.since(due));
+        for (_, timer) in self.cx.take_due() {
+            self.fire(timer);
+        }
+        self.handle(event);
+        while let Some(object) = self
+            .downloads
+            .next_ready(|urgency| self.requests.has_room(&self.cx, urgency, self.reads.for_readers(urgency)))
+        {
+            self.schedule(object);
+        }
+        self.start_uploads();
+        self.cx.take_commands()
+    }
+
+    /// Returns when [`Event::Tick`] is due.
+    pub fn wake(&self) -> Option<Time> {
+        self.cx.timers().next().map(|(at, _)| *at)
+    }
+
+    /// Describes the timer behind [`Self::wake`], for diagnostics.
+    pub fn alarm(&self) -> Option<String> {
+        self.cx.timers().next().map(|(_, timer)| format!("{timer:?}"))
+    }
+
+    /// Returns the state of a piece that is being downloaded.
+    pub fn piece_state(&self, object: &Object, piece: u32) -> Option<PieceState> {
+        let download = self.downloads.get(object.at(piece))?;
+        let state = |source: &Source| match source {
+            Source::Upstream(_) => PieceState::ReadingRegistry,
+            Source::Peer(_) if self.is_receiving(*source, piece) => PieceState::Receiving,
+            Source::Peer(_) => PieceState::Requested,
+        };
+        let idle = if download.is_queued() { PieceState::Queued } else { PieceState::BackingOff };
+        let leased = self.directory.is_leased(object.at(piece), self.cx.now).then_some(PieceState::Leased);
+        download.sources().iter().map(state).chain(leased).chain([idle]).max()
+    }
+
+    /// Describes a download in full, for diagnostics.
+    pub fn explain(&self, object: &Object, piece: u32) -> Option<String> {
+        let (state, download) = self.piece_state(object, piece).zip(self.downloads.get(object.at(piece)))?;
+        Some(format!("{state:?} at {:?}: {download:?}", self.cx.now))
+    }
+
+    /// Returns the peers in a frame that its receiver may not know yet.
+    pub fn new_in(&self, frame: &Frame) -> Vec<Peer> {
+        frame.named().filter(|peer| self.peers.is_recent(peer, self.cx.now)).collect()
+    }
+
+    /// Returns the size with which readers are served: the registry's, or a peer's claim.
+    pub fn known_size(&self, object: &Object) -> Option<u64> {
+        self.catalog.get(*object).size.known()
+    }
+
+    /// The same, unless it is a claim that was contradicted.
+    pub fn undoubted_size(&self, object: &Object) -> Option<u64> {
+        self.catalog.get(*object).size.undoubted()
+    }
+
+    /// Whether the size of a blob is only a peer's claim.
+    pub fn size_is_claimed(&self, object: &Object) -> bool {
+        self.catalog.get(*object).size.claim().is_some()
+    }
+
+    fn handle(&mut self, event: Event) {
+        match event {
+            Event::Tick => {}
+            Event::View(view) => self.view_changed(view),
+            Event::Want { want, object, size, origin, pieces, urgency, order, reader } => {
+                let end = pieces.end.min(MOST_PIECES);
+                let reader = LocalReader { object, origin, pieces: pieces.start.min(end)..end, terms: reader };
+                self.want(want, reader, size, urgency, order);
+            }
+            Event::Unwant { want } => self.unwant(want),
+            Event::Checked { caller, object, origin, verdict } => self.checked(caller, object, &origin, verdict),
+            Event::Sized { object, size } => self.size_confirmed(object, size),
+            Event::SizeUnknown { object } => self.size_unknown(object),
+            Event::Restored { object, size, pieces, sealed } => self.restored(object, size, pieces, sealed),
+            Event::Lost { object, piece } => self.lost(object.at(piece)),
+            Event::Verified { object } => self.verified(object),
+            Event::Corrupt { object, pieces } => self.corrupt(object, &pieces),
+            Event::Evict { object } => self.withdraw(object),
+            Event::Forget { object, lasts } => {
+                self.tombstones.make_room();
+                self.add_tombstone(object, lasts);
+            }
+            Event::Drain => self.drain(),
+            Event::Reported { from, report } => self.reported(from, &report),
+            Event::Summarized { from, summary } => self.summarized(from, &summary),
+            Event::Requested { from, incoming, request } => self.requested(from, incoming, request),
+            Event::Sent { incoming, piece } => self.sent(incoming, piece),
+            Event::Disconnected { incoming } => self.end_incoming(incoming),
+            Event::Introduced { outgoing, peer } => self.introduced(outgoing, peer),
+            Event::Framed { outgoing, frame } => self.framed(outgoing, frame),
+            Event::Bytes { outgoing, piece, got } => self.peer_bytes(outgoing, piece, got),
+            Event::Arrived { outgoing, piece, sum, attestation } => self.arrived(outgoing, piece, sum, attestation),
+            Event::Ended { outgoing, end } => self.request_ended(outgoing, end),
+            Event::RangesIgnored { object } => self.spooling(object),
+            Event::ReadBytes { reading, piece, got } => self.read_bytes(reading, piece, got),
+            Event::ReadPiece { reading, piece, sum } => self.read_piece(reading, piece, sum),
+            Event::ReadEnded { reading, end } => self.read_ended(reading, end),
+        }
+    }
+
+    fn fire(&mut self, timer: Timer) {
+        match timer {
+            Timer::Outgoing(id) => self.check_request(id),
+            Timer::Incoming(id) => self.keep_alive(id),
+            Timer::Download(at) => self.check_progress(at),
+            Timer::Retry(object) => self.downloads.wake(object),
+            Timer::Report(home) => self.send_updates(home),
+            Timer::Leases => self.renew_leases(),
+            Timer::Summary => self.send_summary(),
+            Timer::HomesMoved => self.report_to_new_homes(),
+            Timer::Upload => {}
+            Timer::Unlink(object) => self.unlink(object),
+            Timer::Tombstones => {
+                if self.tombstones.take_due(&mut self.cx) {
+                    self.announcements.plan_summary(&mut self.cx);
+                }
+            }
+            Timer::DeferredCheck(object) => self.not_public(object),
+            Timer::Tidy => self.tidy(),
+        }
+    }
+
+    /// The process did not run for so long. Responses wait unread, so this silence counts against no peer.
+    fn compensate_stall(&mut self, stall: Duration) {
+        if stall < STALL || self.peers.epoch() == 0 {
+            return;
+        }
+        self.requests.compensate_stall(stall);
+        self.downloads.compensate_stall(stall);
+        self.directory.compensate_stall(stall);
+        if stall >= self.cx.config.peer_timeout {
+            self.peers.was_absent(&self.cx);
+        }
+    }
+
+    fn track(&mut self, object: Object) -> &mut Blob {
+        self.downloads.track(&mut self.cx, object);
+        self.directory.track(object);
+        self.catalog.entry(object)
+    }
+
+    fn tidy(&mut self) {
+        let now = self.cx.now;
+        self.peers.tidy(now);
+        self.tombstones.tidy(now);
+        self.directory.tidy(&self.peers, now);
+        for object in self.catalog.objects() {
+            let in_use = self.downloads.is_active(object) || self.directory.group_count(object) > 0;
+            if !in_use && self.catalog.get(object).have().is_empty() {
+                self.catalog.remove(object);
+                self.downloads.untrack(object);
+                self.directory.untrack(object);
+            }
+        }
+        self.cx.set_timer(now + TIDY_INTERVAL, Timer::Tidy);
+    }
+
+    fn usable(&self, peer: &Peer) -> bool {
+        self.peers.usable(peer, self.cx.now)
+    }
+
+    fn homes(&mut self, object: Object, group: u32) -> Homes {
+        self.directory.homes(&self.peers, object, group)
+    }
+
+    /// Begins a download or raises its urgency; none if the piece is cached.
+    fn begin(&mut self, at: Place, urgency: Urgency, order: Order) -> Option<&mut Download> {
+        let jitter = self.cx.config.registry_fallback_jitter.mul_f64(self.cx.rng.f64());
+        if self.catalog.has(at) {
+            return None;
+        }
+        // Peers that were told a lower urgency are asked again.
+        if self.downloads.is(at, |download| download.urgency() < urgency) {
+            self.cancel_where(Backoff::Busy(self.cx.now), |request| {
+                request.scope.object == at.object && request.expects(at.piece) && request.receiving().is_none()
+            });
+        }
+        self.downloads.begin(&mut self.cx, at, urgency, order, jitter);
+        self.downloads.get_mut(at)
+    }
+
+    /// A piece has arrived and is good.
+    fn complete_piece(&mut self, from: Option<OutgoingId>, at: Place) {
+        let Place { object, piece } = at;
+        self.cx.emit(Command::Keep { from, object, piece });
+        self.downloads.rate.piece_arrived(self.cx.now);
+        // The read that would have authorized a reader may end here.
+        self.run_deferred_checks(object);
+        let blob = self.catalog.entry(object);
+        let is_first = blob.have().is_empty();
+        blob.insert(piece);
+        if blob.needs_verification() {
+            self.cx.emit(Command::Verify { object });
+        }
+        if self.cx.config.trust == Trust::Members || blob.is_proved(piece) {
+            self.cx.emit(Command::Trust { object, pieces: at.pieces() });
+        }
+        self.end_download(at);
+        self.downloads.wake(object);
+        self.uploads.enqueue_waiters(at);
+        if is_first {
+            self.announcements.plan_summary(&mut self.cx);
+        }
+    }
+
+    /// Ends a download without its piece.
+    fn abandon(&mut self, at: Place) {
+        self.return_lease(at);
+        self.end_download(at);
+        self.dismiss_waiters(at);
+    }
+
+    fn fail(&mut self, at: Place, why: Failure) {
+        for want in self.downloads.get(at).into_iter().flat_map(Download::readers) {
+            self.cx.emit(Command::Fail { want, pieces: at.pieces(), why });
+        }
+        self.abandon(at);
+    }
+
+    fn end_download(&mut self, at: Place) {
+        let Some(download) = self.downloads.remove(at) else { return };
+        download.sources().iter().for_each(|source| self.drop_source(*source, at));
+    }
+
+    /// A piece is no longer needed from a source, which ends if it has no other piece to deliver.
+    fn drop_source(&mut self, source: Source, at: Place) {
+        match source {
+            Source::Peer(id) => self.drop_from_request(id, at),
+            Source::Upstream(id) => self.drop_from_read(id, at),
+        }
+    }
+
+    fn is_receiving(&self, source: Source, piece: u32) -> bool {
+        let receiving = match source {
+            Source::Peer(id) => self.requests.get(id).and_then(OutgoingRequest::receiving),
+            Source::Upstream(id) => self.reads.get(id).and_then(|read| read.receiving),
+        };
+        receiving == Some(piece)
+    }
+}
+
+#[cfg(test)]
+mod tests;

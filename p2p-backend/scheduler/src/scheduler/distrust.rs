@@ -1,0 +1,129 @@
+//! Checks what peers deliver, and what follows when it is wrong. Every reason for a quarantine is here.
+
+use crate::catalog::{BlobSize, Finding};
+use crate::download::{Accepts, Backoff, RETRY, Received};
+use crate::grid::{Object, Pieces};
+use crate::place::Place;
+use crate::port::{Command, Failure, Misbehavior, Order, OutgoingId};
+use crate::protocol::{PieceAttestation, RequestMode, Sum, Urgency};
+use crate::rules::Rule;
+use crate::scheduler::Scheduler;
+use crate::view::Peer;
+
+impl Scheduler {
+    /// All bytes of a piece have arrived from a peer.
+    pub(super) fn arrived(&mut self, id: OutgoingId, piece: u32, sum: Sum, attestation: Option<PieceAttestation>) {
+        let reject = Command::Reject { outgoing: id, piece };
+        let Some(request) = self.heard(id).filter(|request| request.expects(piece)) else {
+            return self.cx.emit(reject);
+        };
+        let (scope, resumes) = (request.scope, request.resumes);
+        let (at, now) = (scope.object.at(piece), self.cx.now);
+        let (backoff, accepts) = match attestation.filter(|attested| attested.sum == sum || !Rule::Hash.holds()) {
+            None => {
+                if !resumes {
+                    self.quarantine(scope.peer, Misbehavior::Bytes, at);
+                }
+                (Backoff::Failed(now + RETRY), Accepts::AnyPeer)
+            }
+            // The sender could not know, and other holders have the same bytes.
+            Some(attestation) if self.peers.health.quarantined(&attestation.by, now) => {
+                if !Rule::Evidence.holds() {
+                    self.quarantine(scope.peer, Misbehavior::Bytes, at);
+                }
+                let backoff = if scope.mode == RequestMode::Home { Backoff::Busy } else { Backoff::Failed };
+                (backoff(now + RETRY), Accepts::HomeOnly)
+            }
+            Some(attestation) => match self.catalog.entry(at.object).attestations.attested(piece, attestation) {
+                Finding::Consistent => return self.delivered(id, scope, at),
+                finding => {
+                    self.judge(&finding, at);
+                    (Backoff::Busy(now), Accepts::RegistryOnly)
+                }
+            },
+        };
+        self.cx.emit(reject);
+        self.give_back(id, at, backoff);
+        self.downloads.update(at, |download| {
+            download.received = Received::default();
+            download.restrict(accepts);
+        });
+    }
+
+    /// The registry states a size, which confirms or refutes a peer's claim.
+    pub(super) fn size_confirmed(&mut self, object: Object, size: u64) {
+        let before = std::mem::replace(&mut self.track(object).size, BlobSize::Confirmed(size));
+        if let Some(claim) = before.claim().filter(|claim| claim.bytes != size) {
+            if let Some(peer) = claim.by {
+                self.quarantine(peer, Misbehavior::Size, object.at(0));
+            }
+            self.access.revoke(object);
+            let pieces = self.catalog.get(object).have().clone();
+            pieces.iter().for_each(|piece| self.lost(object.at(piece)));
+            self.cx.emit(Command::Drop { object, pieces });
+            // Readers that were served with the wrong size start over.
+            for want in self.readers.of(object, |_| true) {
+                if !self.access.asks(want) {
+                    self.fail_reader(want, Failure::Unavailable);
+                }
+            }
+        }
+        self.abandon_beyond_end(object);
+    }
+
+    /// The next reader is authorized by the registry, which then states the size.
+    pub(super) fn doubt_size(&mut self, object: Object) {
+        if let Some(claim) = self.catalog.get(object).size.claim() {
+            self.catalog.entry(object).size = BlobSize::Doubted(claim);
+            self.access.revoke(object);
+        }
+    }
+
+    pub(super) fn verified(&mut self, object: Object) {
+        self.track(object).mark_verified();
+        self.cx.emit(Command::Trust { object, pieces: self.catalog.get(object).have().clone() });
+    }
+
+    /// Corrupt pieces are read from the registry, which reveals a false attestation.
+    pub(super) fn corrupt(&mut self, object: Object, pieces: &Pieces) {
+        self.doubt_size(object);
+        pieces.iter().for_each(|piece| self.replace(object.at(piece), Accepts::RegistryOnly));
+    }
+
+    pub(super) fn judge(&mut self, finding: &Finding, at: Place) {
+        if let Finding::Guilty(peer, misbehavior) = *finding {
+            self.quarantine(peer, misbehavior, at);
+        }
+    }
+
+    fn quarantine(&mut self, peer: Peer, misbehavior: Misbehavior, at: Place) {
+        let now = self.cx.now;
+        if peer != self.peers.me && self.peers.health.quarantine(peer, now, now + self.cx.config.quarantine) {
+            self.cx.emit(Command::Quarantine { peer, misbehavior, object: at.object, piece: at.piece });
+        }
+        self.directory.forget(&peer);
+        if misbehavior != Misbehavior::Bytes {
+            self.catalog.attested_only_by(peer).into_iter().for_each(|at| self.replace(at, Accepts::HomeOnly));
+        }
+    }
+
+    /// Discards a piece, and downloads it again if it has readers.
+    fn replace(&mut self, at: Place, accepts: Accepts) {
+        self.discard(at);
+        let readers = self.readers.of(at.object, |reader| reader.pieces.contains(&at.piece));
+        if !readers.is_empty()
+            && let Some(download) = self.begin(at, Urgency::Demand, Order::InOrder)
+        {
+            readers.into_iter().for_each(|reader| download.add_reader(reader));
+            download.restrict(accepts);
+        }
+    }
+
+    pub(super) fn discard(&mut self, at: Place) {
+        if self.catalog.has(at) {
+            self.catalog.entry(at.object).attestations.suspect(at.piece);
+            self.cx.emit(Command::Drop { object: at.object, pieces: at.pieces() });
+            self.lost(at);
+        }
+    }
+}

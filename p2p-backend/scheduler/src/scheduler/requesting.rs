@@ -1,0 +1,379 @@
+//! The life of a request to a peer: sending it, its responses, its timeouts.
+
+use std::time::Duration;
+
+use crate::catalog::SizeClaim;
+use crate::config::Trust;
+use crate::context::Timer;
+use crate::directory::saturate;
+use crate::download::{
+    Accepts, Backoff, Download, Limits, Mandate, OutgoingRequest, Provenance, RETRY, Received, SOON, Source, Timeout,
+};
+use crate::grid::{Mask, Object, Pieces};
+use crate::place::{Place, Scope};
+use crate::port::{Command, End, Incident, OutgoingId};
+use crate::protocol::{Frame, HaveMap, Holder, Other, PieceRequest, RequestMode, Size};
+use crate::registries::Trouble;
+use crate::rules::Rule;
+use crate::scheduler::Scheduler;
+use crate::view::Peer;
+
+impl Scheduler {
+    /// Requests a piece, and those of its group that need the same source.
+    pub(super) fn request(&mut self, at: Place, peer: Peer, mode: RequestMode, speculative: bool) {
+        let Some(first) = self.downloads.get(at) else { return };
+        let (object, group) = (at.object, at.group());
+        let scope = Scope { peer, object, group, mode };
+        // Peers resume only peers' bytes. The last byte comes again, because the piece may lack nothing but its attestation.
+        let offset = if first.received.from == Provenance::Peers { first.received.bytes.saturating_sub(1) } else { 0 };
+        let mask = if offset > 0 { at.mask() } else { self.batch(at, first, scope) };
+        let batch = || scope.places(mask).filter_map(|at| self.downloads.get(at));
+        let (blob, origin, is_probe) =
+            (self.catalog.get(object), self.catalog.origin(object), mode == RequestMode::CachedOnly);
+        let request = PieceRequest {
+            object,
+            size: blob.size.any(),
+            origin: origin.clone(),
+            group,
+            mask,
+            offset,
+            mode,
+            below: batch().map(Download::ceiling).min().filter(|_| !is_probe).unwrap_or(0),
+            urgency: first.urgency(),
+            can_read: self.can_take_lease(at),
+            unauthorized: !is_probe && self.cx.config.trust == Trust::Members && self.access.waits(object, origin),
+            have: blob.advertised().cloned().unwrap_or_default(),
+            backlog: self.uploads.backlog(),
+        };
+        let mut state = OutgoingRequest::new(&self.cx, scope, &request, batch().any(Download::has_readers));
+        state.speculative = speculative;
+        let hedge = self.peers.health.hedge(self.cx.config.hedge);
+        let outgoing = self.requests.insert(&mut self.cx, state, hedge);
+        for at in scope.places(mask) {
+            self.downloads.assign(at, Source::Peer(outgoing));
+            // Beside a search for replicas the registry's bytes are resumed.
+            if let Some(download) = self.downloads.get_mut(at)
+                && !is_probe
+                && download.received.from != Provenance::Peers
+            {
+                download.received = Received::default();
+            }
+        }
+        self.peers.health.requested(peer, mask.len());
+        self.cx.emit(Command::Request { outgoing, to: peer, request });
+    }
+
+    fn batch(&self, at: Place, first: &Download, scope: Scope) -> Mask {
+        let (config, load) = (&self.cx.config, self.peers.health.load(&scope.peer, self.cx.now));
+        let holder = self.directory.neighbours(at.object).get(&scope.peer);
+        self.downloads.in_group(at.object, scope.group).fold(at.mask(), |mask, (other, download)| {
+            let suits = match scope.mode {
+                RequestMode::Home | RequestMode::CachedOnly => !download.refuses_referrals(),
+                RequestMode::NoReferral => download.refuses_referrals(),
+                RequestMode::Holder => {
+                    holder.is_some_and(|holder| holder.have.has(other.piece))
+                        && mask.len() < config.run.min(config.backlog.saturating_sub(load))
+                }
+            };
+            let joins = suits
+                && download.needs_source()
+                && download.wants_hedge() == first.wants_hedge()
+                && download.accepts() != Accepts::RegistryOnly
+                && download.lease_from().is_none()
+                && (download.received.bytes == 0 || download.received.from != Provenance::Peers)
+                && self.is_untried(download, &scope.peer);
+            if joins { mask.or(other.mask()) } else { mask }
+        })
+    }
+
+    /// Notes a sign of life on a request, and returns it unless it has ended.
+    pub(super) fn heard(&mut self, id: OutgoingId) -> Option<&OutgoingRequest> {
+        let request = self.requests.get_mut(id)?;
+        if let Some(latency) = request.heard(self.cx.now) {
+            self.peers.health.sample_latency(latency);
+        }
+        self.peers.health.mark_reachable(&request.scope.peer);
+        self.peers.unconfirmed.met(&request.scope.peer);
+        Some(request)
+    }
+
+    pub(super) fn introduced(&mut self, id: OutgoingId, peer: Peer) {
+        if let Some(request) = self.requests.get(id) {
+            self.peers.introduce(peer, request.scope.peer, self.cx.now);
+        }
+    }
+
+    pub(super) fn framed(&mut self, id: OutgoingId, frame: Frame) {
+        let Some(request) = self.heard(id) else { return };
+        let (scope, mask, now) = (request.scope, frame.mask().and(request.mask()), self.cx.now);
+        // A notice that the blob is public would have come before these.
+        if scope.mode != RequestMode::CachedOnly
+            && matches!(frame, Frame::Map(_) | Frame::Busy { .. } | Frame::Gone { .. } | Frame::Denied { .. })
+        {
+            self.not_public(scope.object);
+        }
+        if matches!(frame, Frame::Pending { .. } | Frame::Refer { .. } | Frame::Busy { .. }) {
+            self.has_other_readers(id, scope, mask);
+        }
+        match frame {
+            Frame::Pending { depth, retry_after, .. } => {
+                if retry_after > 0 && depth == Some(0) && scope.is_to_home() {
+                    let wait = Duration::from_millis(retry_after.into());
+                    self.registries.backoff_reported(self.catalog.origin(scope.object), scope.peer, wait, now);
+                }
+                scope.places(mask).for_each(|at| self.pending(id, scope.peer, at, depth));
+            }
+            Frame::Refer { holders, .. } => self.referred(id, scope, mask, &holders),
+            Frame::Busy { holders, .. } => self.busy(id, scope, mask, &holders),
+            Frame::Gone { .. } | Frame::Denied { .. } => {
+                for at in scope.places(mask) {
+                    self.directory.neighbours_mut(at.object).miss(&scope.peer, at.piece);
+                    self.give_back(id, at, Backoff::Failed(now + RETRY));
+                }
+            }
+            Frame::Lease { .. } => scope.places(mask).for_each(|at| self.lease_offered(id, scope, at)),
+            Frame::Map(map) => self.mapped(scope, map),
+            Frame::Public { size, lasts } => self.declared_public(id, scope, size, Duration::from_secs(lasts.into())),
+        }
+    }
+
+    /// This node is not the sole reader: a speculative read leaves these pieces to their home node.
+    fn has_other_readers(&mut self, id: OutgoingId, scope: Scope, mask: Mask) {
+        self.sole_reader.shared(self.catalog.origin(scope.object));
+        let speculated = self.requests.get_mut(id).is_some_and(|request| std::mem::take(&mut request.speculative));
+        if speculated && Rule::Company.holds() {
+            scope.places(mask).for_each(|at| self.drop_unstarted_read(at));
+        }
+    }
+
+    fn drop_unstarted_read(&mut self, at: Place) {
+        if let Some(read) =
+            self.downloads.get(at).filter(|download| download.received.bytes == 0).and_then(Download::read)
+        {
+            self.drop_source(read, at);
+        }
+    }
+
+    fn pending(&mut self, id: OutgoingId, peer: Peer, at: Place, depth: Option<u8>) {
+        let now = self.cx.now;
+        let Some(download) = self.downloads.get_mut(at) else { return };
+        if depth.is_some_and(|depth| depth >= download.ceiling()) {
+            // The peer may be waiting for this node.
+            download.attempts.back_off(peer, Backoff::Failed(now + RETRY));
+            return self.drop_from_request(id, at);
+        }
+        download.progress.last = now;
+        download.deepen(depth.map_or(1, |depth| depth.saturating_add(1)));
+        if download.accepts() != Accepts::RegistryOnly && download.mandate != Some(Mandate::Fallback) {
+            self.drop_unstarted_read(at);
+        }
+        // A second source would wait for the same failing registry.
+        if depth.is_some() && self.registries.trouble(self.catalog.origin(at.object), now) != Trouble::None {
+            self.downloads.set_hedge(at, false);
+        }
+    }
+
+    fn referred(&mut self, id: OutgoingId, scope: Scope, mask: Mask, holders: &[Holder]) {
+        let now = self.cx.now;
+        let useful = scope.mode == RequestMode::Home && holders.iter().any(|holder| self.usable(&holder.peer));
+        if useful {
+            self.note_holders(scope, holders);
+        }
+        for at in scope.places(mask) {
+            self.give_back(id, at, if useful { Backoff::Busy(now) } else { Backoff::Failed(now + RETRY) });
+            self.downloads.update(at, |download| {
+                download.attempts.referrals += 1;
+                download.progress.last = now;
+            });
+        }
+    }
+
+    fn busy(&mut self, id: OutgoingId, scope: Scope, mask: Mask, holders: &[Holder]) {
+        let now = self.cx.now;
+        self.note_holders(scope, holders);
+        self.peers.health.set_backlog(scope.peer, saturate(2 * self.cx.config.backlog), now);
+        for at in scope.places(mask) {
+            self.give_back(id, at, Backoff::Busy(now + RETRY / 4));
+            if scope.mode == RequestMode::Holder {
+                self.downloads.holder_busy(at, self.peers.health.piece_time(), now);
+            } else if let Some(download) = self.downloads.get_mut(at).filter(|_| scope.is_to_home()) {
+                download.attempts.home_busy += 1;
+                download.progress.postpone_within(self.cx.config.deadline, now);
+            }
+        }
+    }
+
+    fn mapped(&mut self, scope: Scope, map: HaveMap) {
+        let (Scope { peer, object, .. }, now) = (scope, self.cx.now);
+        if let Some(Size { bytes, sure }) = map.size.filter(|_| self.known_size(&object).is_none()) {
+            self.catalog.entry(object).size_hint = Some(SizeClaim { bytes, by: sure.then_some(peer) });
+            self.use_size_hint(object);
+        }
+        let (blob, sender) = (self.catalog.get(object), self.directory.neighbours_mut(object).entry(&self.cx, peer));
+        (sender.have, sender.coming) = (blob.bound(map.have), blob.bound(map.coming));
+        self.peers.health.set_backlog(peer, map.backlog, now);
+        for other in map.others {
+            if !self.peers.health.quarantined(&other.peer, now) {
+                let have = self.catalog.get(object).bound(other.have);
+                self.note_hearsay(object, &Other { have, ..other }, &Pieces::new());
+            }
+        }
+    }
+
+    fn note_holders(&mut self, scope: Scope, holders: &[Holder]) {
+        let pieces = |mask: Mask| mask.pieces(scope.group).collect();
+        for &Holder { peer, have, coming, backlog } in holders {
+            self.note_hearsay(scope.object, &Other { peer, have: pieces(have), backlog }, &pieces(coming));
+        }
+    }
+
+    /// What a peer says of a third one only adds pieces, and cannot make it look busy for long.
+    fn note_hearsay(&mut self, object: Object, other: &Other, coming: &Pieces) {
+        if self.peers.exists(&other.peer, self.cx.now) {
+            let neighbour = self.directory.neighbours_mut(object).entry(&self.cx, other.peer);
+            neighbour.have.extend(&other.have);
+            neighbour.coming.extend(coming);
+            let backlog = other.backlog.min(saturate(2 * self.cx.config.backlog));
+            self.peers.health.hint_backlog(other.peer, backlog, self.cx.now);
+        }
+    }
+
+    pub(super) fn peer_bytes(&mut self, id: OutgoingId, piece: u32, got: u32) {
+        self.heard(id);
+        let Some(request) = self.requests.get_mut(id).filter(|request| request.expects(piece)) else { return };
+        let (at, are_first) = (request.scope.object.at(piece), request.received(&self.cx, piece, got));
+        let Some(download) = self.downloads.get_mut(at) else { return };
+        let before = if download.received.from == Provenance::Peers { download.received.bytes } else { 0 };
+        download.received = Received { bytes: before.max(got), from: Provenance::Peers };
+        download.progress.last = self.cx.now;
+        download.set_depth_if_unknown(1);
+        if are_first {
+            for source in download.sources().to_vec() {
+                if !self.is_receiving(source, piece) {
+                    self.drop_source(source, at);
+                }
+            }
+        }
+    }
+
+    /// A piece has passed its checks.
+    pub(super) fn delivered(&mut self, id: OutgoingId, scope: Scope, at: Place) {
+        if let Some(request) = self.requests.get_mut(id) {
+            request.renew_deadline(&self.cx);
+        }
+        if scope.mode != RequestMode::CachedOnly {
+            self.not_public(at.object);
+        }
+        self.peers.health.delivered(scope.peer);
+        self.has_other_readers(id, scope, at.mask());
+        self.settle(id, at);
+        self.complete_piece(Some(id), at);
+        // A home node knows what it has sent.
+        if !scope.is_to_home() {
+            self.plan_update(at.object, scope.group, false);
+        }
+    }
+
+    pub(super) fn request_ended(&mut self, id: OutgoingId, end: End) {
+        let Some(request) = self.requests.get(id) else { return };
+        let (scope, mask, now) = (request.scope, request.mask(), self.cx.now);
+        let mut backoff = Backoff::Failed(now + RETRY);
+        match end {
+            End::Finished | End::Declined => {}
+            // A dead peer will refuse the next connection.
+            End::Broken if !self.peers.health.connection_broke(scope.peer, now) => backoff = Backoff::Busy(now + SOON),
+            End::Broken | End::Refused => self.mark_unreachable(scope.peer),
+        }
+        scope.places(mask).for_each(|at| self.give_back(id, at, backoff));
+    }
+
+    pub(super) fn check_request(&mut self, id: OutgoingId) {
+        let Some(request) = self.requests.get(id) else { return };
+        let (scope, mask, now) = (request.scope, request.mask(), self.cx.now);
+        let limits = Limits {
+            hedge: self.peers.health.hedge(self.cx.config.hedge),
+            silence: Rule::Silence.limit(self.downloads.rate.peer_timeout(self.cx.config.peer_timeout)),
+            registry: self.registries.trouble(self.catalog.origin(scope.object), now),
+            unranged: self.is_slow_to_come(scope.object),
+        };
+        let Some(request) = self.requests.get_mut(id) else { return };
+        match request.check(&self.cx, &limits) {
+            Timeout::Silent => {
+                self.cx.emit(Command::Count(Incident::Silent));
+                self.mark_unreachable(scope.peer);
+            }
+            Timeout::Deadline { unproductive: true } => self.mark_unproductive(scope.peer),
+            Timeout::Deadline { unproductive: false } => {}
+            Timeout::NotYet { next, unanswered, stalled, slow } => {
+                if unanswered {
+                    self.cx.emit(Command::Count(Incident::Hedge));
+                }
+                // A holder may itself wait without success, and a stand-in's peers have already given up on this home node.
+                let doubted =
+                    stalled && (scope.mode == RequestMode::Holder || scope.places(mask).any(|at| self.stands_in(at)));
+                for at in scope.places(mask).filter(|at| unanswered || doubted || slow == Some(at.piece)) {
+                    self.downloads.set_hedge(at, true);
+                    self.downloads.wake(at.object);
+                }
+                return self.cx.set_timer(next, Timer::Outgoing(id));
+            }
+        }
+        self.cancel(id, Backoff::Failed(now + RETRY));
+    }
+
+    fn mark_unreachable(&mut self, peer: Peer) {
+        let now = self.cx.now;
+        self.peers.health.mark_unreachable(peer, now + self.cx.config.peer_retry_after);
+        for invented in self.peers.unconfirmed.missed(&peer, now) {
+            self.directory.forget(&invented);
+            self.cancel_where(Backoff::Failed(now + RETRY), |request| {
+                request.scope.peer == invented && invented != peer
+            });
+        }
+    }
+
+    fn mark_unproductive(&mut self, peer: Peer) {
+        let now = self.cx.now;
+        self.peers.health.mark_unproductive(peer, now + self.cx.config.deadline * 2);
+        self.cancel_where(Backoff::Failed(now + RETRY), |request| {
+            request.scope.peer == peer && request.is_stalled(now)
+        });
+    }
+
+    /// Takes a piece off a request; returns the peer if it was expected there.
+    fn settle(&mut self, id: OutgoingId, at: Place) -> Option<Peer> {
+        let peer = self.requests.settle(id, at.piece)?;
+        self.peers.health.settled(peer);
+        self.downloads.unassign(at, Source::Peer(id));
+        self.downloads.wake(at.object);
+        Some(peer)
+    }
+
+    /// The peer will not deliver a piece.
+    pub(super) fn give_back(&mut self, id: OutgoingId, at: Place, backoff: Backoff) {
+        if let Some(peer) = self.settle(id, at) {
+            self.downloads.update(at, |download| download.attempts.back_off(peer, backoff));
+        }
+    }
+
+    pub(super) fn drop_from_request(&mut self, id: OutgoingId, at: Place) {
+        let was_slow = self.requests.get(id).is_some_and(OutgoingRequest::is_slow);
+        if let Some(peer) = self.settle(id, at).filter(|_| self.requests.get(id).is_none()) {
+            self.cx.emit(Command::Cancel { outgoing: id });
+            // Another source was faster, so this node's link was not the limit.
+            if was_slow {
+                self.mark_unproductive(peer);
+            }
+        }
+    }
+
+    fn cancel(&mut self, id: OutgoingId, backoff: Backoff) {
+        let Some(request) = self.requests.get(id) else { return };
+        self.cx.emit(Command::Cancel { outgoing: id });
+        request.scope.places(request.mask()).for_each(|at| self.give_back(id, at, backoff));
+    }
+
+    pub(super) fn cancel_where(&mut self, backoff: Backoff, test: impl Fn(&OutgoingRequest) -> bool) {
+        self.requests.matching(test).into_iter().for_each(|id| self.cancel(id, backoff));
+    }
+}

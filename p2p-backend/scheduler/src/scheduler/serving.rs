@@ -1,0 +1,337 @@
+//! The life of a peer's request: each piece is sent, waits for its download, is referred or is refused.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::leasing::lessor_depth;
+use crate::context::Timer;
+use crate::download::Download;
+use crate::grid::{Mask, Object, PIECE, Pieces};
+use crate::place::{Place, Scope};
+use crate::port::{Command, Incident, IncomingId, Order};
+use crate::protocol::{Frame, HaveMap, PieceRequest, RequestMode, Size};
+use crate::scheduler::Scheduler;
+use crate::upload::IncomingRequest;
+use crate::view::Peer;
+
+/// The latest first keepalive; before the peer hedges.
+const FIRST_KEEPALIVE: Duration = Duration::from_millis(20);
+/// A receiver of less than 17 KiB/s is cut off.
+const LONGEST_UPLOAD: Duration = Duration::from_secs(60);
+
+impl Scheduler {
+    pub(super) fn requested(&mut self, peer: Peer, incoming: IncomingId, request: PieceRequest) {
+        let PieceRequest { object, group, mask, mode, .. } = request;
+        let (scope, now) = (Scope { peer, object, group, mode }, self.cx.now);
+        self.peers.health.contacted_by(&peer, now);
+        let as_keeper = self.is_asked_as_keeper(scope);
+        let as_home = as_keeper || (scope.is_to_home() && self.may_be_home(scope));
+        let missing = mask.without(self.catalog.get(scope.object).have().in_group(scope.group));
+        if let Some(frame) = self.refusal(scope, &request, missing, as_home) {
+            self.cx.answer(incoming, frame);
+            return self.cx.emit(Command::Close { incoming });
+        }
+        self.uploads.accept(incoming, scope, &request, now);
+        self.note_requester(peer, request);
+        self.declare_public(incoming);
+        if as_keeper {
+            self.become_keeper(scope.object);
+        }
+        if as_home {
+            self.answer_as_home(incoming, mask, missing);
+            self.directory.expect(scope, mask, now);
+        } else {
+            self.answer_as_holder(incoming, mask, missing);
+        }
+        self.uploads.close_if_done(&mut self.cx, incoming);
+        if let Some(request) = self.uploads.get(incoming) {
+            // A waiting peer can take waiters of its own as soon as it knows its depth.
+            let delay = if request.waiting().is_empty() { FIRST_KEEPALIVE } else { Duration::ZERO };
+            self.cx.set_timer(now + delay, Timer::Incoming(incoming));
+        }
+    }
+
+    /// Whether an honest peer can take this node for the home node; otherwise any peer could make it read anything.
+    fn may_be_home(&mut self, scope: Scope) -> bool {
+        let homes = self.homes(scope.object, scope.group);
+        let ranks = || homes.all.iter().chain(&homes.zone);
+        ranks().any(|peer| *peer == self.peers.me) || ranks().all(|peer| !self.usable(peer))
+    }
+
+    fn refusal(&self, scope: Scope, request: &PieceRequest, missing: Mask, as_home: bool) -> Option<Frame> {
+        let (object, mask, now, config) = (scope.object, request.mask, self.cx.now, &self.cx.config);
+        let beyond_end = |piece: u32| {
+            request.size.is_some_and(|size| u64::from(piece) * PIECE >= size.max(1))
+                || self.catalog.get(object).size.excludes(piece)
+        };
+        let has_room = self.uploads.has_room_for(&scope.peer, config) && self.catalog.has_room_for(object);
+        if self.uploads.draining || mask.pieces(scope.group).any(beyond_end) {
+            Some(Frame::Gone { mask })
+        } else if self.tombstones.has(object, now) || (!missing.is_empty() && !config.reads(&request.origin)) {
+            Some(Frame::Denied { mask })
+        } else if !has_room || self.peers.health.quarantined(&scope.peer, now) {
+            Some(Frame::Busy { mask, holders: Vec::new() })
+        } else {
+            (!as_home && !self.catalog.contains(object)).then_some(Frame::Gone { mask })
+        }
+    }
+
+    /// A request carries the peer's pieces and backlog; without them only the first holders would be known.
+    fn note_requester(&mut self, peer: Peer, request: PieceRequest) {
+        let (now, is_configured) = (self.cx.now, self.cx.config.reads(&request.origin));
+        let blob = self.track(request.object);
+        if is_configured {
+            blob.size.hear(request.size);
+            blob.offer_origin(&request.origin, false);
+        }
+        let have = blob.bound(request.have);
+        let neighbours = self.directory.neighbours_mut(request.object);
+        if neighbours.get(&peer).is_some_and(|before| have.len() > before.have.len()) {
+            self.peers.health.made_progress(&peer, self.cx.config.deadline * 2, now);
+        }
+        let neighbour = neighbours.entry(&self.cx, peer);
+        (neighbour.have, neighbour.coming) = (have, Pieces::new());
+        // A home node that looks for replicas is no reader.
+        if request.mode != RequestMode::CachedOnly {
+            neighbour.read_at = Some(now);
+        }
+        self.peers.unconfirmed.met(&peer);
+        self.peers.health.set_backlog(peer, request.backlog, now);
+    }
+
+    /// Tells a peer that waits for authorization that the blob is public, if this node found that out itself.
+    fn declare_public(&mut self, id: IncomingId) {
+        let Some(request) = self.uploads.get_mut(id) else { return };
+        let blob = self.catalog.get(request.scope.object);
+        if let (Some(size), None, Some((origin, until))) = (blob.size.any(), blob.size.claim(), &blob.registry.public)
+            && request.unauthorized.take_if(|asked| asked == origin && *until > self.cx.now).is_some()
+        {
+            let lasts = u32::try_from(until.since(self.cx.now).as_secs()).unwrap_or(u32::MAX);
+            self.cx.answer(id, Frame::Public { size, lasts });
+        }
+    }
+
+    fn answer_as_holder(&mut self, id: IncomingId, mask: Mask, missing: Mask) {
+        let Some(&IncomingRequest { scope, below, .. }) = self.uploads.get(id) else { return };
+        let (mut busy, mut gone) = (Mask::NONE, Mask::NONE);
+        for at in scope.places(mask) {
+            let is_cached = !missing.has(at.piece);
+            // The peer's picture of this node is old, so twice the backlog at which it would not ask is accepted.
+            if is_cached
+                && (scope.mode == RequestMode::CachedOnly
+                    || u32::from(self.uploads.backlog()) < 2 * self.cx.config.backlog)
+            {
+                self.uploads.enqueue(id, at);
+            } else if self.depth(at).is_some_and(|depth| depth < below) && !self.has_most_waiters(at) {
+                self.add_waiter(id, at);
+            } else if is_cached || self.downloads.get(at).is_some() {
+                busy = busy.or(at.mask());
+            } else {
+                gone = gone.or(at.mask());
+            }
+        }
+        if !busy.is_empty() {
+            self.answer_busy(id, busy);
+        }
+        if !gone.is_empty() {
+            self.cx.answer(id, Frame::Gone { mask: gone });
+        }
+    }
+
+    fn answer_as_home(&mut self, id: IncomingId, mask: Mask, missing: Mask) {
+        let Some(&IncomingRequest { scope, urgency, below, .. }) = self.uploads.get(id) else { return };
+        let cached = mask.without(missing);
+        let mut mask = mask.without(match scope.mode {
+            RequestMode::Home => self.refer(id, scope, below, cached, missing),
+            _ => self.shed_load(id, scope, cached),
+        });
+        if self.lease_to_sole_reader(id, mask.and(missing)) {
+            mask = mask.and(cached);
+        }
+        for at in scope.places(mask) {
+            if cached.has(at.piece) {
+                self.uploads.enqueue(id, at);
+                continue;
+            }
+            if let Some(download) = self.begin(at, urgency, Order::InOrder) {
+                download.for_peers = true;
+            }
+            if self.depth(at).is_some_and(|depth| depth >= below) {
+                self.answer_busy(id, at.mask());
+            } else {
+                self.add_waiter(id, at);
+            }
+        }
+    }
+
+    /// Refers missing pieces to their holders. Peers that are still downloading are named, too, for pieces that are leased, have
+    /// enough waiters, or are cached while this node is busy. Returns the referred pieces.
+    fn refer(&mut self, id: IncomingId, scope: Scope, below: u8, cached: Mask, missing: Mask) -> Mask {
+        let (now, start) = (self.cx.now, self.random_peer());
+        let is_busy = u32::from(self.uploads.backlog()) + cached.len() > self.cx.config.backlog;
+        let leased = self.directory.live_leases(scope.object, scope.group, now);
+        let eager: Mask =
+            scope.places(missing).filter(|at| leased.has(at.piece) || self.has_most_waiters(*at)).collect();
+        let eager = if is_busy { eager.or(cached) } else { eager };
+        let Some(group) = self.directory.group(scope.object, scope.group) else { return Mask::NONE };
+        let load = |peer: &Peer| (*peer != scope.peer && self.usable(peer)).then(|| self.peers.health.load(peer, now));
+        let referrals = [
+            group.refer(missing.without(eager), start, true, load, now),
+            group.refer(eager, start, below < u8::MAX, load, now),
+        ];
+        referrals.into_iter().fold(Mask::NONE, |referred, (mask, holders)| {
+            let Some(first) = holders.first() else { return referred };
+            self.peers.health.add_backlog(first.peer, first.have.or(first.coming).and(mask).len(), now);
+            self.cx.answer(id, Frame::Refer { mask, holders });
+            self.cx.emit(Command::Count(Incident::Referral));
+            referred.or(mask)
+        })
+    }
+
+    /// Names idle holders even to a peer that refuses referrals, if many peers queue here. It is a busy reply, so the peer may come back.
+    /// Returns the pieces that were shed.
+    fn shed_load(&mut self, id: IncomingId, scope: Scope, cached: Mask) -> Mask {
+        let (now, most) = (self.cx.now, self.cx.config.backlog);
+        // Peers count, not pieces: one that floods this node must not drive the others away.
+        if cached.is_empty() || self.uploads.queued_peers() < 2 * most as usize {
+            return Mask::NONE;
+        }
+        let start = self.random_peer();
+        let Some(group) = self.directory.group(scope.object, scope.group) else { return Mask::NONE };
+        let idle = |peer: &Peer| {
+            Some(self.peers.health.load(peer, now))
+                .filter(|load| *peer != scope.peer && *load < most && self.usable(peer))
+        };
+        let (mask, holders) = group.refer(cached, start, true, idle, now);
+        let Some(first) = holders.first() else { return Mask::NONE };
+        self.peers.health.add_backlog(first.peer, first.have.and(mask).len(), now);
+        self.cx.answer(id, Frame::Busy { mask, holders });
+        mask
+    }
+
+    fn random_peer(&mut self) -> Peer {
+        Peer(std::array::from_fn(|_| self.cx.rng.u8(..)))
+    }
+
+    fn answer_busy(&mut self, id: IncomingId, mask: Mask) {
+        let Some(request) = self.uploads.get(id) else { return };
+        let holders = self.directory.alternatives(&mut self.cx, &self.peers, request.scope, mask);
+        self.cx.answer(id, Frame::Busy { mask, holders });
+    }
+
+    fn depth(&self, at: Place) -> Option<u8> {
+        let download = self.downloads.get(at)?;
+        download.depth().or_else(|| self.directory.is_leased(at, self.cx.now).then(|| lessor_depth(download)))
+    }
+
+    fn has_most_waiters(&self, at: Place) -> bool {
+        self.uploads.has_most_waiters(at, self.peers.view(), &self.cx.config)
+    }
+
+    fn add_waiter(&mut self, id: IncomingId, at: Place) {
+        self.uploads.wait(id, at);
+        if let Some(depth) = self.depth(at) {
+            self.downloads.update(at, |download| download.commit_depth(depth));
+        }
+        if self.reads.is_streaming(at) {
+            self.uploads.enqueue_waiters(at);
+        }
+    }
+
+    fn dismiss(&mut self, id: IncomingId, at: Place) {
+        self.uploads.stop_waiting(id, at);
+        self.answer_busy(id, at.mask());
+        self.uploads.close_if_done(&mut self.cx, id);
+    }
+
+    pub(super) fn dismiss_waiters(&mut self, at: Place) {
+        let waiters: Vec<IncomingId> = self.uploads.waiters(at).map(|(id, _)| id).collect();
+        waiters.into_iter().for_each(|id| self.dismiss(id, at));
+    }
+
+    /// Tells a peer that its pieces will come, or dismisses it if their depth is unknown or too great.
+    pub(super) fn keep_alive(&mut self, id: IncomingId) {
+        let (now, sending_since) = (self.cx.now, self.uploads.sending_since(id));
+        let Some(request) = self.uploads.get_mut(id) else { return };
+        let (scope, below, waiting, queued) = (request.scope, request.below, request.waiting(), request.queued());
+        let (is_first, due) =
+            (!std::mem::replace(&mut request.acknowledged, true), request.idle_since + FIRST_KEEPALIVE);
+        if sending_since.is_some_and(|since| now.since(since) >= LONGEST_UPLOAD) {
+            return self.abort(id);
+        }
+        let mut next = now + self.cx.config.keepalive_interval;
+        if sending_since.is_none() && (is_first || now >= due) {
+            let mut by_depth = BTreeMap::<u8, Mask>::new();
+            for at in scope.places(waiting) {
+                match self.depth(at).filter(|depth| *depth < below) {
+                    Some(depth) => {
+                        by_depth.entry(depth).and_modify(|mask| *mask = mask.or(at.mask())).or_insert(at.mask());
+                        self.downloads.update(at, |download| download.commit_depth(depth));
+                    }
+                    None if now < due => next = due,
+                    None => self.dismiss(id, at),
+                }
+            }
+            let backoff = self.registries.backoff(self.catalog.origin(scope.object), now).unwrap_or(now).since(now);
+            let retry_after = u32::try_from(backoff.as_millis()).unwrap_or(u32::MAX);
+            for (depth, mask) in by_depth {
+                self.cx.answer(id, Frame::Pending { mask, depth: Some(depth), retry_after });
+            }
+            if !queued.is_empty() && now < due {
+                next = due;
+            } else if !queued.is_empty() {
+                self.cx.answer(id, Frame::Pending { mask: queued, depth: None, retry_after: 0 });
+            }
+        }
+        if self.uploads.get(id).is_some() {
+            self.cx.set_timer(next, Timer::Incoming(id));
+        }
+    }
+
+    pub(super) fn start_uploads(&mut self) {
+        self.uploads.free_slots(&self.cx);
+        while let Some(upload) =
+            self.uploads.start_next(&mut self.cx, |at| self.catalog.has(at) || self.reads.is_streaming(at))
+        {
+            let (incoming, Place { object, piece }) = (upload.incoming, upload.at);
+            let offset = self.uploads.get(incoming).map_or(0, |request| request.offset);
+            self.declare_public(incoming);
+            let map = Frame::Map(self.have_map(object));
+            self.cx.emit(Command::Send { incoming, object, piece, offset, map });
+        }
+    }
+
+    pub(super) fn have_map(&mut self, object: Object) -> HaveMap {
+        let (blob, others) = (self.catalog.get(object), self.directory.idlest(&mut self.cx, &self.peers, object));
+        let Some(have) = blob.advertised().cloned() else { return HaveMap::default() };
+        let size = blob.size.undoubted().map(|bytes| Size { bytes, sure: blob.size.claim().is_none() });
+        HaveMap { have, coming: self.downloads.coming(object), backlog: self.uploads.backlog(), others, size }
+    }
+
+    pub(super) fn sent(&mut self, id: IncomingId, piece: u32) {
+        let Some((scope, took)) = self.uploads.finish(id, piece, self.cx.now) else { return };
+        self.peers.health.sample_piece_time(took);
+        self.directory.uploaded(scope, piece, self.cx.now);
+        self.uploads.close_if_done(&mut self.cx, id);
+    }
+
+    /// A read broke off within a piece. Its receivers lose their connections; queued requests wait again.
+    pub(super) fn abort_uploads(&mut self, at: Place) {
+        self.uploads.receivers(at).into_iter().for_each(|id| self.abort(id));
+        self.uploads.dequeue(at).into_iter().for_each(|id| self.add_waiter(id, at));
+    }
+
+    fn abort(&mut self, incoming: IncomingId) {
+        self.cx.emit(Command::Abort { incoming });
+        self.end_incoming(incoming);
+    }
+
+    pub(super) fn end_incoming(&mut self, id: IncomingId) {
+        for at in self.uploads.remove(&mut self.cx, id) {
+            self.downloads.update(at, |download| download.for_peers = false);
+            if self.downloads.is(at, Download::is_unwanted) {
+                self.abandon(at);
+            }
+        }
+    }
+}

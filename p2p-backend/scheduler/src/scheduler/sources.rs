@@ -1,0 +1,344 @@
+//! Chooses the source of a piece: a known holder, else its home node, else the registry.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use crate::context::Timer;
+use crate::directory::WAITING_COST;
+use crate::download::{Accepts, Backoff, Download, Mandate, RETRY, SOON, Source};
+use crate::grid::Object;
+use crate::place::Place;
+use crate::port::{Command, Credential, Failure, Incident};
+use crate::protocol::{Origin, RequestMode, Urgency};
+use crate::registries::{Registries, UNRANGED_PATIENCE};
+use crate::rules::Rule;
+use crate::scheduler::Scheduler;
+use crate::sole_reader::RECENT;
+use crate::time::Time;
+use crate::view::{Homes, Peer};
+
+/// A node requests no more than it can receive within this time.
+const WINDOW_TIME: Duration = Duration::from_millis(150);
+/// Peers that a home node asks for a replica.
+const REPLICA_CANDIDATES: usize = 4;
+/// Busy replies after which a node that peers take for the home node acts as one.
+const BUSY_UNTIL_STAND_IN: u32 = 2;
+/// Busy replies after which, given half a deadline, the next home node is asked.
+const BUSY_UNTIL_NEXT_HOME: u32 = 8;
+/// Prefetch falls back to the registry so many times later, because home nodes take turns.
+const PREFETCH_PATIENCE: u32 = 5;
+/// How long a backoff that peers reported delays a download.
+const HEARSAY: Duration = Duration::from_secs(10);
+
+#[derive(Debug)]
+enum Plan {
+    Request(Peer, RequestMode),
+    /// These peers are asked for replicas meanwhile.
+    Read(Origin, Credential, Vec<Peer>),
+    /// The home node is asked meanwhile whether the piece has other readers.
+    ReadSpeculatively(Origin, Credential, Peer),
+    Wait(Time),
+    Fail(Failure),
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum HomeLookup {
+    Peer(Peer),
+    ThisNode,
+    NotBefore(Time),
+}
+
+impl Scheduler {
+    /// Gives sources to the downloads of a blob, as far as the windows allow.
+    pub(super) fn schedule(&mut self, object: Object) {
+        let now = self.cx.now;
+        let window = self.downloads.rate.window(self.cx.config.window, WINDOW_TIME)
+            + self.requests.window_credit(&self.cx, object);
+        for at in self.downloads.in_need(object, now).into_iter().map(|piece| object.at(piece)) {
+            let Some(download) = self.downloads.get(at).filter(|download| download.needs_source()) else { continue };
+            let (urgency, hedges) = (download.urgency(), download.wants_hedge());
+            let is_owed = download.for_peers || download.lease_from().is_some();
+            if !hedges && !is_owed && self.downloads.fetching(object, urgency) >= window {
+                self.downloads.update(at, |download| download.wait_for_window(2 * self.cx.config.deadline, now));
+            } else if !is_owed && !self.requests.has_room(&self.cx, urgency, self.reads.for_readers(urgency)) {
+                return self.downloads.starve(object, urgency);
+            } else if let Some(plan) = self.plan(at) {
+                self.execute(plan, at, hedges);
+            }
+        }
+    }
+
+    fn execute(&mut self, plan: Plan, at: Place, hedges: bool) {
+        match plan {
+            Plan::Request(peer, mode) => self.request(at, peer, mode, false),
+            Plan::Read(origin, credential, candidates) => {
+                candidates.iter().for_each(|peer| self.request(at, *peer, RequestMode::CachedOnly, false));
+                // A new home node waits for their answers: a registry that is nearer than they are would always win.
+                if candidates.is_empty() || hedges || !self.peers.awaits_reports(self.cx.now) {
+                    self.read(at, origin, credential);
+                }
+            }
+            Plan::ReadSpeculatively(origin, credential, home) => {
+                self.request(at, home, RequestMode::Home, true);
+                self.read(at, origin, credential);
+            }
+            Plan::Wait(until) => {
+                self.downloads.update(at, Download::wait_for_peers);
+                self.cx.set_timer(until, Timer::Retry(at.object));
+            }
+            Plan::Fail(why) => self.fail(at, why),
+        }
+    }
+
+    /// None if the download has ended.
+    fn plan(&mut self, at: Place) -> Option<Plan> {
+        let (now, object) = (self.cx.now, at.object);
+        self.downloads.get_mut(at)?.start(now);
+        let download = self.downloads.get(at)?;
+        let (accepts, not_before, has_lease) =
+            (download.accepts(), download.attempts.not_before, download.lease_from().is_some());
+        // The home node of a zone that cannot read a leased piece passes the lease on.
+        let passes_lease = has_lease && (self.directory.is_leased(at, now) || self.credential_for(at).is_none());
+        let must_read = accepts == Accepts::RegistryOnly || (has_lease && !passes_lease);
+        let patience = match download.urgency() {
+            _ if self.is_slow_to_come(object) => UNRANGED_PATIENCE,
+            Urgency::Prefetch => PREFETCH_PATIENCE,
+            Urgency::Demand => 1,
+        };
+        let is_overdue = download.progress.is_overdue(self.cx.config.registry_fallback_after * patience, now);
+        if must_read || is_overdue {
+            let plan = self.plan_read(at, Vec::new())?;
+            if is_overdue && matches!(plan, Plan::Read(..)) && !self.is_first_home(at) {
+                self.cx.emit(Command::Count(Incident::RegistryFallback));
+                self.downloads.get_mut(at)?.mandate.get_or_insert(Mandate::Fallback);
+            }
+            if must_read || !matches!(plan, Plan::Wait(_)) {
+                return Some(plan);
+            }
+        }
+        if self.catalog.get(object).registry.spooled_until > now {
+            return self.plan_read(at, Vec::new());
+        }
+        if not_before > now {
+            return Some(Plan::Wait(not_before));
+        }
+        if accepts == Accepts::AnyPeer
+            && let Some(holder) = self.best_holder(at)
+        {
+            return Some(Plan::Request(holder, RequestMode::Holder));
+        }
+        if let Some(deadline) = self.peers.view_deadline(&self.cx) {
+            return if now < deadline { Some(Plan::Wait(deadline)) } else { self.plan_read(at, Vec::new()) };
+        }
+        match if passes_lease { HomeLookup::ThisNode } else { self.find_home(at)? } {
+            HomeLookup::Peer(home) => self.plan_home_request(at, home),
+            HomeLookup::NotBefore(until) => Some(Plan::Wait(until)),
+            HomeLookup::ThisNode if accepts != Accepts::AnyPeer => self.plan_read(at, Vec::new()),
+            HomeLookup::ThisNode => self.holder_available_at(at).map(Plan::Wait).or_else(|| {
+                let candidates = if passes_lease { Vec::new() } else { self.replica_candidates(at) };
+                self.plan_read(at, candidates)
+            }),
+        }
+    }
+
+    fn plan_home_request(&mut self, at: Place, home: Peer) -> Option<Plan> {
+        let (download, now) = (self.downloads.get(at)?, self.cx.now);
+        // A node that the registry fails must not get a lease.
+        if download.refuses_referrals() || download.attempts.registry_failures > 0 {
+            return Some(Plan::Request(home, RequestMode::NoReferral));
+        }
+        let is_sole_reader = self.sole_reader.is_confirmed(self.catalog.origin(at.object), now)
+            && self.directory.is_sole_reader(self.peers.me, at.object, now - RECENT);
+        let is_new = download.received.bytes == 0 && download.sources().is_empty();
+        if (is_sole_reader || !Rule::Company.holds())
+            && is_new
+            && download.urgency() == Urgency::Demand
+            && !download.for_peers
+            && self.uploads.backlog() == 0
+            && !self.is_unranged(at.object)
+            && self.can_take_lease(at)
+            && let Plan::Read(origin, credential, _) = self.plan_read(at, Vec::new())?
+        {
+            return Some(Plan::ReadSpeculatively(origin, credential, home));
+        }
+        Some(Plan::Request(home, RequestMode::Home))
+    }
+
+    /// Decides with which credential the registry is read, and whether it may be now.
+    fn plan_read(&mut self, at: Place, candidates: Vec<Peer>) -> Option<Plan> {
+        let (download, now) = (self.downloads.get(at)?, self.cx.now);
+        let (credential, origin) = self.credential_for(at).unzip();
+        let origin = origin.unwrap_or(self.catalog.origin(at.object)).clone();
+        if !self.cx.config.reads(&origin) {
+            return Some(Plan::Fail(Failure::Refused));
+        }
+        let backoff =
+            if download.progress.elapsed(now) < HEARSAY { Registries::any_backoff } else { Registries::backoff };
+        let invalid_until = self.catalog.get(at.object).registry.invalid_until;
+        let mut wait = backoff(&self.registries, &origin, now).max(Some(invalid_until).filter(|until| *until > now));
+        if wait.is_none() && download.urgency() == Urgency::Prefetch && Rule::Budget.holds() {
+            let homes = self.prefetching_homes(at.object);
+            wait = self.registries.prefetch.acquire(&mut self.cx, homes, self.reads.prefetching());
+        }
+        if let Some(until) = wait {
+            self.downloads.update(at, Download::wait_for_registry);
+            return Some(Plan::Wait(until));
+        }
+        let is_overdue = download.progress.is_overdue(self.cx.config.registry_fallback_after, now);
+        match (credential, candidates.first()) {
+            (Some(credential), _) => Some(Plan::Read(origin, credential, candidates)),
+            (None, Some(peer)) => Some(Plan::Request(*peer, RequestMode::CachedOnly)),
+            (None, None) => {
+                self.lease_to_waiter(at);
+                self.downloads.get(at)?;
+                Some(if is_overdue { Plan::Fail(Failure::Refused) } else { Plan::Wait(now + SOON) })
+            }
+        }
+    }
+
+    fn credential_for(&self, at: Place) -> Option<(Credential, &Origin)> {
+        let own = self.catalog.get(at.object).registry.denied_until <= self.cx.now;
+        self.token_for(at).or(own.then(|| (Credential::Own, self.catalog.origin(at.object))))
+    }
+
+    /// Whether a peer is neither a source of a download nor backed off from.
+    pub(super) fn is_untried(&self, download: &Download, peer: &Peer) -> bool {
+        let is_source = |source: &Source| self.requests.of(*source).is_some_and(|request| request.scope.peer == *peer);
+        !download.sources().iter().any(is_source)
+            && download.attempts.backoff(peer).is_none_or(|backoff| backoff.until() <= self.cx.now)
+    }
+
+    fn may_request(&self, download: &Download, peer: &Peer) -> bool {
+        self.usable(peer) && self.is_untried(download, peer)
+    }
+
+    /// Returns the least loaded holder, if one is idle enough; ties are broken at random.
+    fn best_holder(&mut self, at: Place) -> Option<Peer> {
+        let download = self.downloads.get(at)?;
+        let mut best: Option<(u32, u32, Peer)> = None;
+        let neighbours = self.directory.neighbours(at.object).iter();
+        for (peer, other) in neighbours.filter(|(_, other)| other.have.has(at.piece) || other.coming.has(at.piece)) {
+            let load = self.peers.health.load(peer, self.cx.now);
+            let cost = load.saturating_add(if other.have.has(at.piece) { 0 } else { WAITING_COST });
+            if load < self.cx.config.backlog
+                && best.is_none_or(|best| cost <= best.0)
+                && self.may_request(download, peer)
+            {
+                best = best.into_iter().chain([(cost, self.cx.rng.u32(..), *peer)]).min();
+            }
+        }
+        if let Some((.., peer)) = best {
+            return Some(peer);
+        }
+        let listed = *self.directory.listed_holders(at).find(|peer| self.may_request(download, peer))?;
+        self.directory.neighbours_mut(at.object).entry(&self.cx, listed).have.insert(at.piece);
+        Some(listed)
+    }
+
+    /// Returns when a busy holder or a lease holder can be asked: a home node rather waits than reads a piece twice.
+    fn holder_available_at(&mut self, at: Place) -> Option<Time> {
+        let soon = self.cx.now + SOON;
+        let leased = self.directory.live_leases(at.object, at.group(), self.cx.now).has(at.piece);
+        let download = self.downloads.get(at)?;
+        let available_at = |peer: &Peer| match download.attempts.backoff(peer) {
+            None => Some(soon),
+            Some(Backoff::Busy(until)) => Some(until.max(soon)),
+            Some(Backoff::Failed(_)) => None,
+        };
+        let holders = self.directory.holders(at).filter(|peer| self.usable(peer));
+        holders.filter_map(available_at).chain(leased.then_some(soon)).min()
+    }
+
+    fn find_home(&mut self, at: Place) -> Option<HomeLookup> {
+        let (now, is_unranged) = (self.cx.now, self.is_unranged(at.object));
+        let keeper = is_unranged.then(|| self.keeper(at.object)).flatten();
+        // Peers take this node for the home node, and its own has nothing for it: their view is as good as this one.
+        let stands_in = self.downloads.get(at)?.attempts.home_busy >= BUSY_UNTIL_STAND_IN && self.stands_in(at);
+        if stands_in || (is_unranged && keeper.is_none()) {
+            return Some(HomeLookup::ThisNode);
+        }
+        let homes = self.homes(at.object, at.group());
+        let download = self.downloads.get(at)?;
+        Some(match (self.ranked_home(at, download, &homes), keeper) {
+            (HomeLookup::ThisNode, Some(keeper)) if self.is_untried(download, &keeper) => HomeLookup::Peer(keeper),
+            (HomeLookup::ThisNode, Some(keeper)) => {
+                let until = download.attempts.backoff(&keeper).map(Backoff::until).filter(|until| *until > now);
+                HomeLookup::NotBefore(until.unwrap_or(now + RETRY / 4))
+            }
+            (lookup, _) => lookup,
+        })
+    }
+
+    fn ranked_home(&self, at: Place, download: &Download, homes: &Homes) -> HomeLookup {
+        let (now, me) = (self.cx.now, self.peers.me);
+        // A busy home node remains the home node, because the next one would read the registry again. But not for ever.
+        let skips_busy = download.attempts.home_busy >= BUSY_UNTIL_NEXT_HOME
+            && download.progress.elapsed(now) >= self.cx.config.deadline / 2;
+        let above =
+            [&homes.zone, &homes.all].into_iter().flat_map(|ranks| ranks.iter().take_while(|peer| **peer != me));
+        for peer in above.filter(|peer| self.usable(peer)) {
+            match download.attempts.backoff(peer) {
+                Some(Backoff::Busy(_)) if skips_busy => {}
+                _ if self.is_untried(download, peer) => return HomeLookup::Peer(*peer),
+                Some(Backoff::Busy(until)) if until > now && Rule::Busy.holds() => return HomeLookup::NotBefore(until),
+                _ => {}
+            }
+        }
+        if homes.all.contains(&me) {
+            return HomeLookup::ThisNode;
+        }
+        // All ranks are unreachable, as in a partition: the remaining nodes have home nodes of their own.
+        let rest = self.peers.view().homes_among(&at.object, at.group(), |peer| *peer == me || self.usable(peer));
+        let mut above = rest.into_iter().take_while(|peer| *peer != me);
+        above.find(|peer| self.is_untried(download, peer)).map_or(HomeLookup::ThisNode, HomeLookup::Peer)
+    }
+
+    fn is_first_home(&mut self, at: Place) -> bool {
+        self.homes(at.object, at.group()).all.first() == Some(&self.peers.me)
+    }
+
+    /// Whether all holders of a piece have had time to report to this node.
+    pub(super) fn is_settled_home(&mut self, at: Place) -> bool {
+        self.is_first_home(at) && !self.peers.is_newcomer(&self.cx)
+    }
+
+    /// Whether peers take this node for the home node of a piece although it does not.
+    pub(super) fn stands_in(&mut self, at: Place) -> bool {
+        self.downloads.is(at, |download| download.for_peers)
+            && self.homes(at.object, at.group()).zone.first() != Some(&self.peers.me)
+    }
+
+    /// Returns the peers that may hold a piece without having reported it: other home nodes, large holders, and claimants.
+    fn replica_candidates(&mut self, at: Place) -> Vec<Peer> {
+        let mut found = Vec::new();
+        if self.is_settled_home(at) && self.directory.claimants(at.object).next().is_none() {
+            return found;
+        }
+        let homes = self.homes(at.object, at.group()).all.into_iter().take(REPLICA_CANDIDATES - 1);
+        let holders = self.directory.neighbours(at.object).iter().map(|(peer, other)| (other.have.len(), *peer));
+        let largest = holders.collect::<BTreeSet<_>>().into_iter().rev().map(|(_, peer)| peer).take(REPLICA_CANDIDATES);
+        for peer in homes.chain(largest).chain(self.directory.claimants(at.object)) {
+            let waits = self.uploads.waiters(at).any(|(_, request)| request.scope.peer == peer);
+            if !waits && !found.contains(&peer) && self.downloads.is(at, |download| self.may_request(download, &peer)) {
+                found.push(peer);
+            }
+        }
+        found.truncate(REPLICA_CANDIDATES);
+        found
+    }
+
+    /// Hedges a download without progress, which then falls back to the registry.
+    pub(super) fn check_progress(&mut self, at: Place) {
+        let Some(download) = self.downloads.get(at) else { return };
+        let (now, limit) = (self.cx.now, self.cx.config.registry_fallback_after);
+        let deadline = download.progress.deadline(limit, now);
+        if now < deadline {
+            return self.cx.set_timer(deadline, Timer::Download(at));
+        }
+        if download.read().is_none() && !self.is_slow_to_come(at.object) {
+            self.downloads.set_hedge(at, true);
+        }
+        self.downloads.wake(at.object);
+        self.cx.set_timer(now + limit, Timer::Download(at));
+    }
+}

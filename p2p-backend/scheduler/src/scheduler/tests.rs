@@ -1,0 +1,155 @@
+//! One node and what the tests say to it: among members that mean no good, among many, and with readers of all rights.
+
+use std::sync::Arc;
+
+use nydus_rafs::Digest;
+
+use super::*;
+use crate::grid::{GROUP, Mask, PIECE, Pieces};
+use crate::port::{self, IncomingId, ReaderId};
+use crate::port::{Credential, End, ReadEnd, Reader, Verdict};
+use crate::protocol::{Frame, HaveMap, Holder, HolderUpdate, Origin, PieceRequest, Report, RequestMode, Size, Summary};
+use crate::{Member, View, Zone, protocol};
+
+mod access;
+mod cluster;
+mod hostile;
+mod sizes;
+mod sole;
+mod stalls;
+mod unranged;
+
+const ME: Peer = Peer([9; 32]);
+const THING: Object = Object(Digest([7; 32]));
+const HERE: &str = "a.example/team/image";
+
+fn other(number: u8) -> Peer {
+    Peer([number; 32])
+}
+
+fn new_scheduler(config: Config) -> Scheduler {
+    let registries = vec!["a.example".to_owned(), "b.example".to_owned()];
+    Scheduler::new(ME, 1, Config { registries, ..config }, 1, Time(0))
+}
+
+/// A view of these and us, long ago.
+fn view(others: &[Peer]) -> Event {
+    let member = |peer| Member { peer, zone: Zone::default(), since: Time(0), home: true };
+    let members = others.iter().copied().chain([ME]).map(member).collect();
+    Event::View(Arc::new(View::new(members, at(100_000))))
+}
+
+fn at(milliseconds: u64) -> Time {
+    Time(milliseconds * 1000)
+}
+
+fn want(number: u64, pieces: std::ops::Range<u32>, urgency: Urgency, caller: port::Caller) -> Event {
+    Event::Want {
+        want: ReaderId(number),
+        object: THING,
+        size: Some(100 * PIECE),
+        origin: HERE.into(),
+        pieces,
+        urgency,
+        order: Order::InOrder,
+        reader: Reader { caller, verifies: true, no_peer: false },
+    }
+}
+
+fn request(object: Object, origin: &str, group: u32, mode: RequestMode, urgency: Urgency) -> PieceRequest {
+    PieceRequest {
+        object,
+        size: None,
+        origin: origin.into(),
+        group,
+        mask: Mask::ALL,
+        offset: 0,
+        mode,
+        below: u8::MAX,
+        urgency,
+        can_read: false,
+        unauthorized: false,
+        have: Pieces::new(),
+        backlog: 0,
+    }
+}
+
+fn asked(from: Peer, number: u64, request: PieceRequest) -> Event {
+    Event::Requested { from, incoming: IncomingId(number), request }
+}
+
+fn reads(commands: &[Command]) -> Vec<(Origin, Credential, std::ops::Range<u32>, u32)> {
+    let read = |command: &Command| match command {
+        Command::Read { origin, credential, pieces, offset, .. } => {
+            Some((origin.clone(), *credential, pieces.clone(), *offset))
+        }
+        _ => None,
+    };
+    commands.iter().filter_map(read).collect()
+}
+
+fn reading(commands: &[Command]) -> port::RegistryReadId {
+    let found = commands.iter().find_map(|command| match command {
+        Command::Read { reading, .. } => Some(*reading),
+        _ => None,
+    });
+    found.expect("the registry is read")
+}
+
+fn asks(commands: &[Command]) -> Vec<(OutgoingId, Peer, PieceRequest)> {
+    let asks = |command: &Command| match command {
+        Command::Request { outgoing, to, request } => Some((*outgoing, *to, request.clone())),
+        _ => None,
+    };
+    commands.iter().filter_map(asks).collect()
+}
+
+/// Lets time pass until nothing is due.
+fn until(scheduler: &mut Scheduler, end: Time) -> Vec<Command> {
+    let mut all = Vec::new();
+    while let Some(next) = scheduler.wake().filter(|next| *next <= end) {
+        all.extend(scheduler.step(next, Event::Tick));
+    }
+    all.extend(scheduler.step(end, Event::Tick));
+    all
+}
+
+/// Somebody wants the first piece of an object of which nothing is known.
+fn begin(number: u8, caller: port::Caller) -> Event {
+    Event::Want {
+        want: ReaderId(number.into()),
+        object: Object(Digest([number; 32])),
+        size: None,
+        origin: HERE.into(),
+        pieces: 0..1,
+        urgency: Urgency::Demand,
+        order: Order::InOrder,
+        reader: Reader { caller, verifies: true, no_peer: false },
+    }
+}
+
+/// Lets a reader begin with the next object of which others are asked in this manner; returns its number and what came of that.
+fn begin_asking(
+    scheduler: &mut Scheduler,
+    numbers: &mut std::ops::Range<u8>,
+    caller: port::Caller,
+    mode: RequestMode,
+) -> (u8, Vec<Command>) {
+    let begun = numbers.map(|number| (number, scheduler.step(at(100_000), begin(number, caller))));
+    let asks = |commands: &[Command]| asks(commands).iter().any(|(.., request)| request.mode == mode);
+    begun.into_iter().find(|(_, commands)| asks(commands)).expect("there is one among so many")
+}
+
+/// The same with the next object whose home is somebody else.
+fn begin_elsewhere(
+    scheduler: &mut Scheduler,
+    numbers: &mut std::ops::Range<u8>,
+    caller: port::Caller,
+) -> (u8, Vec<Command>) {
+    begin_asking(scheduler, numbers, caller, RequestMode::Home)
+}
+
+fn grants(commands: &[Command]) -> Vec<u64> {
+    let grant = |command: &Command| if let Command::Grant { want } = command { Some(want.0) } else { None };
+    commands.iter().filter_map(grant).collect()
+}

@@ -1,0 +1,146 @@
+//! Who may have what: callers, tokens and what members say of them.
+
+use super::*;
+
+#[test]
+fn a_token_is_shown_only_where_its_owner_reads() {
+    let mut scheduler = new_scheduler(Config::default());
+    scheduler.step(at(100_000), view(&[]));
+    // A member names another place first, which this node reads, too.
+    scheduler.step(
+        at(100_000),
+        asked(other(1), 1, request(THING, "b.example/evil/image", 0, RequestMode::Holder, Urgency::Demand)),
+    );
+    scheduler.step(
+        at(100_000),
+        asked(other(1), 2, request(THING, "b.example/evil/image", 9, RequestMode::Home, Urgency::Demand)),
+    );
+    let caller = Some([3; 32]);
+    let mut commands = scheduler.step(at(100_010), want(1, 0..4, Urgency::Demand, caller));
+    let checked = Event::Checked { caller, object: THING, origin: HERE.into(), verdict: Verdict::Granted };
+    commands.extend(scheduler.step(at(100_020), checked));
+    commands.extend(until(&mut scheduler, at(110_000)));
+    let reads = reads(&commands);
+    assert!(!reads.is_empty());
+    assert!(reads.iter().all(|(origin, ..)| **origin == *HERE), "{reads:?}");
+}
+
+fn checks(commands: &[Command]) -> usize {
+    commands.iter().filter(|command| matches!(command, Command::Check { .. })).count()
+}
+
+#[test]
+fn a_member_that_read_it_without_a_credential_lets_readers_in_and_spares_the_registry_the_next_question() {
+    let mut scheduler = new_scheduler(Config::default());
+    scheduler.step(at(100_000), view(&[other(1)]));
+    let (mut numbers, ann) = (1..200, Some([3; 32]));
+    let public = Frame::Public { size: 70_000, lasts: 100 };
+    for (caller, questions) in [(ann, 1), (None, 0), (ann, 0)] {
+        let (number, commands) = begin_elsewhere(&mut scheduler, &mut numbers, caller);
+        let (outgoing, _, request) = asks(&commands).remove(0);
+        assert_eq!((request.unauthorized, checks(&commands), grants(&commands)), (true, questions, vec![]));
+        let commands = scheduler.step(at(100_001), Event::Framed { outgoing, frame: public.clone() });
+        assert_eq!(grants(&commands), [u64::from(number)]);
+        assert!(matches!(commands[0], Command::PeerSize { size: 70_000, .. }), "{commands:?}");
+        assert_eq!(
+            checks(&scheduler.step(at(100_002), Event::Framed { outgoing, frame: Frame::Map(Default::default()) })),
+            0
+        );
+    }
+    // Who gives it and does not say so leaves the question to the registry, and the next one is asked at once.
+    let (_, commands) = begin_elsewhere(&mut scheduler, &mut numbers, ann);
+    let (outgoing, ..) = asks(&commands)[0];
+    assert_eq!(checks(&commands), 0);
+    let commands = scheduler.step(at(100_003), Event::Framed { outgoing, frame: Frame::Map(Default::default()) });
+    assert_eq!((checks(&commands), grants(&commands)), (1, vec![]));
+    assert_eq!(checks(&begin_elsewhere(&mut scheduler, &mut numbers, ann).1), 1);
+}
+
+#[test]
+fn a_copy_that_comes_while_the_registry_is_read_says_nothing_of_who_may_have_it() {
+    // For so long a node looks for copies of what it reads as their home.
+    let mut scheduler = new_scheduler(Config { newcomer: Duration::from_secs(1000), ..Config::default() });
+    scheduler.step(at(90_000), view(&[other(1)]));
+    until(&mut scheduler, at(100_000));
+    let mut numbers = 1..200;
+    let (_, commands) = begin_elsewhere(&mut scheduler, &mut numbers, None);
+    let public = Frame::Public { size: 70_000, lasts: 100 };
+    scheduler.step(at(100_001), Event::Framed { outgoing: asks(&commands)[0].0, frame: public });
+    let (_, commands) = begin_asking(&mut scheduler, &mut numbers, None, RequestMode::CachedOnly);
+    assert_eq!((reads(&commands).len(), checks(&commands)), (1, 0));
+    let (outgoing, attestation) =
+        (asks(&commands)[0].0, Some(protocol::PieceAttestation { by: other(1), sum: [5; 32] }));
+    let commands = scheduler.step(at(100_002), Event::Arrived { outgoing, piece: 0, sum: [5; 32], attestation });
+    assert_eq!(checks(&commands), 1, "the read of the registry that would have told is over");
+    assert_eq!(checks(&begin_elsewhere(&mut scheduler, &mut numbers, None).1), 0, "a home says it as before");
+}
+
+#[test]
+fn who_is_refused_by_the_registry_gives_its_lease_back_and_the_next_one_gets_it() {
+    let mut scheduler = new_scheduler(Config::default());
+    scheduler.step(at(100_000), view(&[]));
+    // Somebody who sends to others is not alone, and the home tries first.
+    let busy =
+        PieceRequest { can_read: true, backlog: 1, ..request(THING, HERE, 0, RequestMode::Home, Urgency::Demand) };
+    let request = PieceRequest { mask: Mask::of(0), ..busy };
+    let reading = reading(&scheduler.step(at(100_000), asked(other(1), 1, request.clone())));
+    // It is not sent to the first one.
+    scheduler.step(at(100_009), asked(other(2), 2, PieceRequest { mode: RequestMode::NoReferral, ..request }));
+    let leased = |commands: &[Command]| {
+        let lease = |command: &Command| match command {
+            Command::Answer { incoming, frame: Frame::Lease { .. } } => Some(incoming.0),
+            _ => None,
+        };
+        commands.iter().filter_map(lease).collect::<Vec<_>>()
+    };
+    assert_eq!(leased(&scheduler.step(at(100_010), Event::ReadEnded { reading, end: ReadEnd::Denied })), [1]);
+    // Before anybody is told that we do not know who reads it.
+    let mut says = |time, reading, end| {
+        let updates = HolderUpdate { object: THING, group: 0, have: Mask::NONE, reading, all: false };
+        scheduler
+            .step(at(time), Event::Reported { from: other(1), report: Report { backlog: 0, updates: vec![updates] } });
+        leased(&until(&mut scheduler, at(end)))
+    };
+    assert!(says(100_011, Mask::NONE, 100_012).is_empty(), "that was on its way when it got the lease");
+    assert!(says(100_013, Mask::of(0), 100_014).is_empty());
+    assert_eq!(says(100_015, Mask::NONE, 100_028), [2]);
+}
+
+#[test]
+fn where_proof_is_asked_for_a_member_lets_nobody_in() {
+    let mut scheduler = new_scheduler(Config { trust: Trust::Proof, ..Config::default() });
+    scheduler.step(at(100_000), view(&[other(1)]));
+    let (_, commands) = begin_elsewhere(&mut scheduler, &mut (1..200), None);
+    let (outgoing, _, request) = asks(&commands).remove(0);
+    assert!(!request.unauthorized && checks(&commands) == 1);
+    let frame = Frame::Public { size: 70_000, lasts: 100 };
+    assert!(grants(&scheduler.step(at(100_001), Event::Framed { outgoing, frame })).is_empty());
+}
+
+#[test]
+fn a_home_says_that_anybody_may_have_what_it_read_without_a_credential_to_those_who_wait_for_that() {
+    let unauthorized = |unauthorized| PieceRequest {
+        unauthorized,
+        mask: Mask::of(0),
+        ..request(THING, HERE, 0, RequestMode::Home, Urgency::Demand)
+    };
+    let lent = vec!["a.example".to_owned()];
+    for (lent, request, says) in
+        [(vec![], unauthorized(true), true), (vec![], unauthorized(false), false), (lent, unauthorized(true), false)]
+    {
+        let mut scheduler = new_scheduler(Config { lent, ..Config::default() });
+        scheduler.step(at(100_000), view(&[]));
+        let reading = reading(&scheduler.step(at(100_000), asked(other(1), 1, request)));
+        scheduler.step(at(100_001), Event::Sized { object: THING, size: 70_000 });
+        let commands = scheduler.step(at(100_001), Event::ReadBytes { reading, piece: 0, got: 1000 });
+        let public = |command: &Command| {
+            matches!(command, Command::Answer { frame: Frame::Public { size: 70_000, lasts: 3600 }, .. })
+        };
+        let (said, sent) = (
+            commands.iter().position(public),
+            commands.iter().position(|command| matches!(command, Command::Send { .. })),
+        );
+        assert_eq!((said.is_some(), sent.is_some()), (says, true), "{commands:?}");
+        assert!(said < sent, "before the bytes");
+    }
+}

@@ -1,0 +1,225 @@
+//! One among many: it takes its turn, asks for little, comes, goes and forgets.
+
+use super::*;
+use crate::wire::Message as _;
+
+#[test]
+fn one_who_leaves_tells_everybody_and_keeps_its_cache() {
+    let mut scheduler = new_scheduler(Config::default());
+    scheduler.step(at(100_000), view(&[other(1), other(2)]));
+    let pieces = (0..8).map(|piece| (piece, protocol::PieceAttestation { by: ME, sum: [0; 32] })).collect();
+    scheduler.step(at(100_000), Event::Restored { object: THING, size: Some(8 * PIECE), pieces, sealed: true });
+    let commands = scheduler.step(at(100_001), Event::Drain);
+    let place = |what: fn(&Command) -> bool| commands.iter().position(what);
+    let told = place(
+        |command| matches!(command, Command::Report { report, .. } if report.updates.iter().all(|updates| updates.have.is_empty())),
+    );
+    let gossip = place(|command| matches!(command, Command::Gossip { summary } if summary.objects.is_empty()));
+    let drained = place(|command| matches!(command, Command::Drained));
+    assert!(told.is_some() && told < drained && gossip.is_some() && gossip < drained, "{commands:?}");
+    let later = until(&mut scheduler, at(160_000));
+    assert!(!later.iter().any(|command| matches!(command, Command::Unlink { .. })));
+    let commands =
+        scheduler.step(at(160_000), asked(other(1), 1, request(THING, HERE, 0, RequestMode::Home, Urgency::Demand)));
+    assert!(matches!(commands[0], Command::Answer { frame: Frame::Gone { .. }, .. }));
+}
+
+#[test]
+fn what_somebody_waits_for_is_asked_for_again_if_it_was_only_prefetched() {
+    let mut scheduler = new_scheduler(Config::default());
+    scheduler.step(at(100_000), view(&[other(1)]));
+    let commands = scheduler.step(at(100_000), want(1, 0..100, Urgency::Prefetch, None));
+    let (early, _, question) = asks(&commands)[0].clone();
+    assert_eq!(question.urgency, Urgency::Prefetch);
+    let piece = question.mask.pieces(question.group).next().unwrap();
+    let commands = scheduler.step(at(100_001), want(2, piece..piece + 1, Urgency::Demand, None));
+    assert!(commands.iter().any(|command| matches!(command, Command::Cancel { outgoing } if *outgoing == early)));
+    let urgent = |request: &PieceRequest| {
+        request.urgency == Urgency::Demand && request.group == question.group && request.mask.has(piece)
+    };
+    assert!(asks(&commands).iter().any(|(_, _, request)| urgent(request)), "{commands:?}");
+}
+
+#[test]
+fn a_piece_that_broke_off_goes_on_elsewhere_even_if_only_who_vouches_for_it_is_missing() {
+    let whole = u32::try_from(PIECE).unwrap();
+    for (came, from) in [(0, 0), (1, 0), (1000, 999), (whole, whole - 1)] {
+        let mut scheduler = new_scheduler(Config::default());
+        scheduler.step(at(100_000), view(&[other(1), other(2)]));
+        let commands = scheduler.step(at(100_000), want(1, 0..100, Urgency::Demand, None));
+        let (outgoing, to, question) = asks(&commands)[0].clone();
+        let piece = question.mask.pieces(question.group).next().unwrap();
+        scheduler.step(at(100_001), Event::Bytes { outgoing, piece, got: came });
+        let mut commands = scheduler.step(at(100_002), Event::Ended { outgoing, end: End::Refused });
+        commands.extend(until(&mut scheduler, at(102_000)));
+        let again = |(_, other, request): &(OutgoingId, Peer, PieceRequest)| {
+            *other != to && request.group == question.group && request.mask.has(piece)
+        };
+        let (_, _, request) = asks(&commands).into_iter().find(again).expect("somebody else is asked");
+        assert_eq!((came, request.offset), (came, from));
+        assert_eq!(PieceRequest::decode(&request.encode()), Ok(request), "whoever is asked understands it");
+    }
+}
+
+#[test]
+fn who_declines_is_not_dead() {
+    for (end, lives) in [(End::Declined, true), (End::Finished, true), (End::Refused, false)] {
+        let mut scheduler = new_scheduler(Config::default());
+        scheduler.step(at(100_000), view(&[other(1), other(2)]));
+        let commands = scheduler.step(at(100_000), want(1, 0..100, Urgency::Demand, None));
+        let (outgoing, to, question) = asks(&commands)[0].clone();
+        let commands = scheduler.step(at(100_001), Event::Ended { outgoing, end });
+        assert_eq!(scheduler.usable(&to), lives, "{end:?}");
+        let same =
+            |(_, peer, request): &(OutgoingId, Peer, PieceRequest)| *peer == to && request.group == question.group;
+        assert!(!asks(&commands).iter().any(same), "it is not asked for the same again at once: {end:?}");
+    }
+}
+
+#[test]
+fn a_home_reads_little_ahead_at_a_time_and_at_once_what_somebody_waits_for() {
+    let mut scheduler = new_scheduler(Config { prefetch_reads: 1, ..Config::default() });
+    scheduler.step(at(100_000), view(&[]));
+    let commands = scheduler.step(at(100_000), want(1, 0..100, Urgency::Prefetch, None));
+    assert_eq!(reads(&commands).len(), 1);
+    // And so for others.
+    let early =
+        scheduler.step(at(100_000), asked(other(1), 1, request(THING, HERE, 20, RequestMode::Home, Urgency::Prefetch)));
+    assert!(reads(&early).is_empty());
+    let commands =
+        scheduler.step(at(100_000), asked(other(1), 2, request(THING, HERE, 22, RequestMode::Home, Urgency::Demand)));
+    assert_eq!(reads(&commands).len(), 1);
+    // Once one is done, the next one begins.
+    let first = reading(&early_reads(&mut scheduler));
+    assert!(first.0 > 0);
+}
+
+/// Ends the oldest request; returns what follows.
+fn early_reads(scheduler: &mut Scheduler) -> Vec<Command> {
+    let mut commands =
+        scheduler.step(at(100_050), Event::ReadEnded { reading: port::RegistryReadId(1), end: ReadEnd::Finished });
+    commands.extend(until(scheduler, at(100_100)));
+    commands
+}
+
+#[test]
+fn a_new_life_of_a_cache_voids_what_was_said_of_the_old_one() {
+    let mut scheduler = new_scheduler(Config::default());
+    scheduler.step(at(100_000), view(&[other(1)]));
+    let summary = |generation| Summary { generation, objects: vec![(THING, 10)], forgotten: Vec::new() };
+    scheduler.step(at(100_000), Event::Summarized { from: other(1), summary: summary(4) });
+    let updates = HolderUpdate { object: THING, group: 0, have: Mask::ALL, reading: Mask::NONE, all: true };
+    scheduler
+        .step(at(100_000), Event::Reported { from: other(1), report: Report { backlog: 0, updates: vec![updates] } });
+    assert!(scheduler.is_held(THING));
+    scheduler.step(at(100_000), Event::Summarized { from: other(1), summary: summary(3) });
+    scheduler.step(at(100_000), Event::Summarized { from: other(1), summary: summary(4) });
+    assert!(scheduler.is_held(THING), "an older or the same one is no news");
+    scheduler.step(at(100_000), Event::Summarized { from: other(1), summary: summary(5) });
+    assert!(!scheduler.is_held(THING));
+}
+
+#[test]
+fn one_piece_is_sent_to_few_at_a_time_and_the_others_wait_in_line() {
+    let mut scheduler = new_scheduler(Config { uploads: 16, uploads_per_piece: 2, ..Config::default() });
+    scheduler.step(at(100_000), view(&[other(1)]));
+    let pieces = (0..8).map(|piece| (piece, protocol::PieceAttestation { by: ME, sum: [0; 32] })).collect();
+    scheduler.step(at(100_000), Event::Restored { object: THING, size: Some(8 * PIECE), pieces, sealed: true });
+    let one = |piece: u32| PieceRequest {
+        mask: Mask::of(piece),
+        ..request(THING, HERE, 0, RequestMode::CachedOnly, Urgency::Demand)
+    };
+    let mut sent = Vec::new();
+    for number in 1..=5 {
+        sent.extend(scheduler.step(at(100_000), asked(other(number), u64::from(number), one(0))));
+    }
+    sent.extend(scheduler.step(at(100_000), asked(other(6), 6, one(1))));
+    let sends = |commands: &[Command]| {
+        let send =
+            |command: &Command| if let Command::Send { incoming, .. } = command { Some(incoming.0) } else { None };
+        commands.iter().filter_map(send).collect::<Vec<_>>()
+    };
+    assert_eq!(sends(&sent), [1, 2, 6]);
+    assert_eq!(sends(&scheduler.step(at(100_005), Event::Sent { incoming: IncomingId(1), piece: 0 })), [3]);
+}
+
+#[test]
+fn one_who_is_told_to_read_what_it_cannot_does_not_ask_at_once_again() {
+    let mut scheduler = new_scheduler(Config::default());
+    scheduler.step(at(100_000), view(&[other(1)]));
+    let commands = scheduler.step(at(100_000), want(1, 0..100, Urgency::Demand, None));
+    let (outgoing, _, question) = asks(&commands)[0].clone();
+    let frame = Frame::Lease { mask: question.mask };
+    let commands = scheduler.step(at(100_001), Event::Framed { outgoing, frame });
+    assert!(
+        !asks(&commands).iter().any(|(_, to, request)| *to == other(1) && request.group == question.group),
+        "{commands:?}"
+    );
+    let _ = scheduler.step(at(100_002), Event::Ended { outgoing, end: End::Finished });
+}
+
+#[test]
+fn a_node_that_nobody_asks_says_what_it_holds_once_and_nothing_more() {
+    let mut scheduler = new_scheduler(Config::default());
+    scheduler.step(at(100_000), view(&[other(1), other(2)]));
+    let pieces = (0..8).map(|piece| (piece, protocol::PieceAttestation { by: ME, sum: [0; 32] })).collect();
+    scheduler.step(at(100_000), Event::Restored { object: THING, size: Some(8 * PIECE), pieces, sealed: true });
+    let said = until(&mut scheduler, at(700_000));
+    let gossip = said.iter().filter(|command| matches!(command, Command::Gossip { .. })).count();
+    // Two groups are told to their homes, in one report to each.
+    assert!(gossip == 1 && said.len() <= 3, "{said:?}");
+}
+
+#[test]
+fn who_was_cut_off_and_is_a_member_again_is_asked_again() {
+    let mut scheduler = new_scheduler(Config::default());
+    scheduler.step(at(100_000), view(&[other(1), other(2)]));
+    scheduler.peers.health.mark_unreachable(other(1), at(900_000));
+    scheduler.peers.health.mark_unreachable(other(2), at(900_000));
+    scheduler.step(at(100_010), view(&[other(2)]));
+    scheduler.step(at(100_020), view(&[other(1), other(2)]));
+    assert!(scheduler.usable(&other(1)), "it is back");
+    assert!(!scheduler.usable(&other(2)), "nobody said that it was gone");
+}
+
+#[test]
+fn what_is_to_be_forgotten_is_told_again_to_whom_gossip_did_not_reach() {
+    let mut scheduler = new_scheduler(Config::default());
+    scheduler.step(at(100_000), view(&[other(1)]));
+    scheduler.step(at(100_000), Event::Forget { object: THING, lasts: Duration::from_secs(7200) });
+    let mut told = |hours: std::ops::Range<u64>, joins: Option<Peer>| {
+        let begin = at(100_000 + hours.start * 3_600_000);
+        let mut said = scheduler.step(begin, view(&[Some(other(1)), joins].into_iter().flatten().collect::<Vec<_>>()));
+        // Within what a summary and its jitter take.
+        said.extend(until(&mut scheduler, begin + Duration::from_secs(30)));
+        let soon = gossips(&said);
+        said.extend(until(&mut scheduler, at(100_000 + hours.end * 3_600_000)));
+        (soon, gossips(&said))
+    };
+    let (soon, all) = told(0..1, None);
+    assert!(soon >= 2 && all <= 12, "{soon} times soon, {all} times in an hour");
+    let (soon, all) = told(1..2, Some(other(2)));
+    assert!(soon >= 1 && all <= 12, "{soon} times soon after somebody came, {all} times in an hour");
+    assert_eq!(told(3..9, None).1, 0, "nothing is to be forgotten any more");
+}
+
+/// Counts the messages that tell everybody of something to be forgotten.
+fn gossips(said: &[Command]) -> usize {
+    said.iter()
+        .filter(|command| matches!(command, Command::Gossip { summary } if !summary.forgotten.is_empty()))
+        .count()
+}
+
+#[test]
+fn a_new_home_hears_the_others_before_it_reads_a_registry_that_is_nearer() {
+    let mut scheduler = new_scheduler(Config { newcomer: Duration::from_secs(1000), ..Config::default() });
+    scheduler.step(at(100_000), view(&[other(1), other(2)]));
+    let (_, commands) = begin_asking(&mut scheduler, &mut (10..200), None, RequestMode::CachedOnly);
+    let spares = asks(&commands);
+    assert!(spares.len() == 2 && reads(&commands).is_empty(), "{commands:?}");
+    // None of them has it.
+    let nothing = |outgoing| Event::Ended { outgoing, end: End::Finished };
+    let after: Vec<usize> =
+        spares.into_iter().map(|(outgoing, ..)| reads(&scheduler.step(at(100_001), nothing(outgoing))).len()).collect();
+    assert_eq!(after, [0, 1]);
+}

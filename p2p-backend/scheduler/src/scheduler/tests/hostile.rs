@@ -1,0 +1,155 @@
+//! Members that mean no good, or are mistaken.
+
+use super::*;
+
+#[test]
+fn a_member_cannot_name_a_place_that_is_not_read() {
+    let mut scheduler = new_scheduler(Config::default());
+    scheduler.step(at(100_000), view(&[other(1)]));
+    let pieces = vec![(0, protocol::PieceAttestation { by: ME, sum: [0; 32] })];
+    scheduler.step(at(100_000), Event::Restored { object: THING, size: Some(8 * PIECE), pieces, sealed: false });
+    let one = PieceRequest {
+        mask: Mask::of(0),
+        ..request(THING, "169.254.169.254/x/y", 0, RequestMode::Home, Urgency::Demand)
+    };
+    scheduler.step(at(100_000), asked(other(1), 1, one));
+    let commands = scheduler
+        .step(at(100_000), asked(other(1), 2, request(THING, HERE, 1, RequestMode::NoReferral, Urgency::Demand)));
+    let mut all = commands;
+    all.extend(until(&mut scheduler, at(110_000)));
+    assert!(reads(&all).iter().all(|(origin, ..)| **origin == *HERE), "{all:?}");
+}
+
+#[test]
+fn what_came_of_one_piece_is_not_taken_for_another() {
+    let mut scheduler = new_scheduler(Config::default());
+    scheduler.step(at(100_000), view(&[]));
+    let commands = scheduler.step(at(100_000), want(1, 0..4, Urgency::Demand, None));
+    let first = reading(&commands);
+    scheduler.step(at(100_010), Event::ReadBytes { reading: first, piece: 0, got: 70_000 });
+    let mut commands = scheduler.step(at(100_020), Event::ReadEnded { reading: first, end: ReadEnd::Failed });
+    commands.extend(until(&mut scheduler, at(101_000)));
+    assert_eq!(reads(&commands)[0].2.start, 0);
+    assert_eq!(reads(&commands)[0].3, 70_000, "it goes on where it broke off");
+    let again = reading(&commands);
+    // This time the first piece comes, and nothing of the second.
+    scheduler.step(at(101_010), Event::ReadPiece { reading: again, piece: 0, sum: [0; 32] });
+    let mut commands = scheduler.step(at(101_020), Event::ReadEnded { reading: again, end: ReadEnd::Failed });
+    commands.extend(until(&mut scheduler, at(103_000)));
+    let next = reads(&commands);
+    assert_eq!((next[0].2.start, next[0].3), (1, 0));
+}
+
+#[test]
+fn names_that_are_made_up_are_not_remembered() {
+    let mut scheduler = new_scheduler(Config::default());
+    scheduler.step(at(100_000), view(&[other(1)]));
+    let mut commands = scheduler.step(at(100_000), want(1, 0..100, Urgency::Demand, None));
+    let exchanges = asks(&commands);
+    assert!(!exchanges.is_empty(), "another one is home of some");
+    for (turn, (outgoing, _, request)) in exchanges.into_iter().enumerate() {
+        let made_up = |number: u8| Holder {
+            peer: Peer([100 + 10 * u8::try_from(turn).unwrap() + number; 32]),
+            have: Mask::ALL,
+            coming: Mask::NONE,
+            backlog: 255,
+        };
+        let frame = Frame::Refer { mask: request.mask, holders: vec![made_up(0), made_up(1), made_up(2)] };
+        commands = scheduler.step(at(100_001), Event::Framed { outgoing, frame });
+        assert!(asks(&commands).iter().all(|(_, to, _)| *to == other(1)), "{commands:?}");
+    }
+    assert!(scheduler.peers.health.len() <= 2);
+}
+
+#[test]
+fn who_was_introduced_is_asked_although_the_view_has_it_not_yet() {
+    let mut scheduler = new_scheduler(Config::default());
+    scheduler.step(at(100_000), view(&[other(1)]));
+    let commands = scheduler.step(at(100_000), want(1, 0..100, Urgency::Demand, None));
+    let (outgoing, _, request) = asks(&commands).remove(0);
+    let holder = Holder { peer: other(2), have: Mask::ALL, coming: Mask::NONE, backlog: 0 };
+    let frame = Frame::Refer { mask: request.mask, holders: vec![holder] };
+    scheduler.step(at(100_001), Event::Introduced { outgoing, peer: other(2) });
+    let commands = scheduler.step(at(100_002), Event::Framed { outgoing, frame: frame.clone() });
+    assert!(asks(&commands).iter().any(|(_, to, _)| *to == other(2)), "{commands:?}");
+    assert_eq!(scheduler.new_in(&frame), [other(2)], "whom we send there has to be told where it is");
+    scheduler.step(at(100_003), view(&[other(1), other(2)]));
+    assert!(scheduler.new_in(&frame).is_empty(), "all know it");
+}
+
+#[test]
+fn what_members_say_is_remembered_within_bounds() {
+    let mut scheduler = new_scheduler(Config::default());
+    scheduler.step(at(100_000), view(&[other(1)]));
+    let mut number = 0_u32;
+    for _ in 0..80 {
+        let updates = |_| {
+            number += 1;
+            let mut name = [1; 32];
+            name[..4].copy_from_slice(&(number / 8).to_le_bytes());
+            let (object, group) = (Object(Digest(name)), number % 8);
+            HolderUpdate { object, group, have: Mask::ALL, reading: Mask::NONE, all: true }
+        };
+        let report = Report { backlog: 0, updates: (0..1024).map(updates).collect() };
+        scheduler.step(at(100_001), Event::Reported { from: other(1), report });
+    }
+    let groups: usize =
+        scheduler.catalog.objects().into_iter().map(|object| scheduler.directory.group_count(object)).sum();
+    assert!(number > 80_000 && groups <= 65_536, "{groups}");
+    // The one that said so is gone, and so is what it said.
+    scheduler.step(at(100_002), view(&[]));
+    until(&mut scheduler, at(300_000));
+    assert!(scheduler.catalog.objects().is_empty());
+}
+
+#[test]
+fn asks_for_what_does_not_exist_leave_nothing_behind() {
+    let mut scheduler = new_scheduler(Config::default());
+    scheduler.step(at(100_000), view(&[other(1)]));
+    for number in 0..200_u8 {
+        let object = Object(Digest([number; 32]));
+        let question = request(object, HERE, 3, RequestMode::NoReferral, Urgency::Demand);
+        let commands = scheduler.step(at(100_000), asked(other(1), u64::from(number), question));
+        for command in commands {
+            if let Command::Read { reading, .. } = command {
+                scheduler.step(at(100_000), Event::ReadEnded { reading, end: ReadEnd::Denied });
+            }
+        }
+        scheduler.step(at(100_001), Event::Disconnected { incoming: IncomingId(u64::from(number)) });
+    }
+    until(&mut scheduler, at(300_000));
+    assert!(scheduler.catalog.objects().is_empty(), "{}", scheduler.catalog.objects().len());
+    assert!(scheduler.cx.timers().count() < 4, "{:?}", scheduler.cx);
+}
+
+#[test]
+fn nothing_is_read_beyond_the_end() {
+    let mut scheduler = new_scheduler(Config::default());
+    scheduler.step(at(100_000), view(&[other(1)]));
+    scheduler.step(at(100_000), want(1, 0..1, Urgency::Demand, None));
+    let question = request(THING, HERE, 100 / GROUP, RequestMode::NoReferral, Urgency::Demand);
+    let commands = scheduler.step(at(100_000), asked(other(1), 1, question));
+    assert!(reads(&commands).is_empty());
+    assert!(commands.iter().any(|command| matches!(command, Command::Answer { frame: Frame::Gone { .. }, .. })));
+}
+
+#[test]
+fn a_wrong_size_is_forgotten_with_what_came_of_it_once_the_registry_says_another_one() {
+    for (said, lies) in [(70_000, false), (70_001, true)] {
+        let mut scheduler = new_scheduler(Config::default());
+        scheduler.step(at(100_000), view(&[other(1)]));
+        let (number, commands) = begin_elsewhere(&mut scheduler, &mut (1..200), None);
+        let (object, outgoing) = (Object(Digest([number; 32])), asks(&commands)[0].0);
+        scheduler.step(at(100_001), Event::Framed { outgoing, frame: Frame::Public { size: said, lasts: 100 } });
+        assert!(scheduler.size_is_claimed(&object));
+        let commands = scheduler.step(at(100_002), Event::Sized { object, size: 70_000 });
+        let blamed = |command: &Command| matches!(command, Command::Quarantine { peer, misbehavior: port::Misbehavior::Size, .. } if *peer == other(1));
+        let cut = |command: &Command| matches!(command, Command::Fail { .. });
+        assert_eq!((commands.iter().any(blamed), commands.iter().any(cut)), (lies, lies), "{commands:?}");
+        assert!(!scheduler.size_is_claimed(&object));
+        scheduler.step(at(100_003), Event::Unwant { want: ReaderId(number.into()) });
+        let commands = scheduler.step(at(100_004), begin(number, None));
+        // With nobody left to ask, to read the registry is to ask it.
+        assert_eq!((reads(&commands).len(), grants(&commands).len()), if lies { (1, 0) } else { (0, 1) });
+    }
+}

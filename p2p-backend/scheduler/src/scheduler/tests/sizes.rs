@@ -1,0 +1,57 @@
+//! How large an object is of which the registry says nothing.
+
+use super::*;
+
+fn told(commands: &[Command]) -> Vec<u64> {
+    let told = |command: &Command| if let Command::PeerSize { size, .. } = command { Some(*size) } else { None };
+    commands.iter().filter_map(told).collect()
+}
+
+fn map(bytes: u64) -> Frame {
+    let size = Some(Size { bytes, sure: true });
+    Frame::Map(HaveMap { have: Pieces::from(0..2), size, ..HaveMap::default() })
+}
+
+/// A reader whom the registry has to let in, and a member that is asked for what it wants.
+fn beginning(trust: Trust) -> (Scheduler, Object, OutgoingId, Peer) {
+    let mut scheduler = new_scheduler(Config { trust, ..Config::default() });
+    scheduler.step(at(100_000), view(&[other(1)]));
+    let (number, commands) = begin_elsewhere(&mut scheduler, &mut (1..200), Some([3; 32]));
+    let (outgoing, to, _) = asks(&commands).remove(0);
+    (scheduler, Object(Digest([number; 32])), outgoing, to)
+}
+
+#[test]
+fn a_member_says_the_size_that_the_registry_does_not_say_and_lets_nobody_in_by_that() {
+    let (mut scheduler, object, outgoing, _) = beginning(Trust::Members);
+    let commands = scheduler.step(at(100_001), Event::Framed { outgoing, frame: map(1_500_000) });
+    assert!(told(&commands).is_empty() && scheduler.undoubted_size(&object).is_none(), "the registry may say it yet");
+    let commands = scheduler.step(at(100_002), Event::SizeUnknown { object });
+    assert_eq!((told(&commands), grants(&commands)), (vec![1_500_000], vec![]));
+    assert_eq!(scheduler.undoubted_size(&object), Some(1_500_000));
+    // It is told on as what it is.
+    assert_eq!(scheduler.have_map(object).size, Some(Size { bytes: 1_500_000, sure: false }));
+    scheduler.step(at(100_003), Event::Sized { object, size: 1_500_000 });
+    assert_eq!(scheduler.have_map(object).size, Some(Size { bytes: 1_500_000, sure: true }));
+}
+
+#[test]
+fn a_size_that_a_member_says_later_is_heard_and_one_that_is_wrong_is_asked_of_the_registry() {
+    let (mut scheduler, object, outgoing, liar) = beginning(Trust::Members);
+    assert!(told(&scheduler.step(at(100_001), Event::SizeUnknown { object })).is_empty());
+    let commands = scheduler.step(at(100_002), Event::Framed { outgoing, frame: map(700) });
+    assert_eq!(told(&commands), [700]);
+    scheduler.step(at(100_003), Event::Corrupt { object, pieces: Pieces::from(0..1) });
+    assert_eq!(scheduler.undoubted_size(&object), None);
+    let commands = scheduler.step(at(100_004), Event::Sized { object, size: 1_500_000 });
+    let blamed = |command: &Command| matches!(command, Command::Quarantine { peer, .. } if *peer == liar);
+    assert!(commands.iter().any(blamed), "{commands:?}");
+    assert_eq!(scheduler.undoubted_size(&object), Some(1_500_000));
+}
+
+#[test]
+fn where_proof_is_asked_for_a_members_size_is_none() {
+    let (mut scheduler, object, outgoing, _) = beginning(Trust::Proof);
+    scheduler.step(at(100_001), Event::SizeUnknown { object });
+    assert!(told(&scheduler.step(at(100_002), Event::Framed { outgoing, frame: map(700) })).is_empty());
+}

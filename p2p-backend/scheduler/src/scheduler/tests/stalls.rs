@@ -1,0 +1,79 @@
+//! Nodes that do not run for a while: ourselves, and those whom we ask.
+
+use super::*;
+
+const SILENCE: Duration = Duration::from_millis(250);
+
+/// Somebody who reads, and was told that what it waits for will come.
+fn waiting() -> (Scheduler, OutgoingId, Peer, PieceRequest) {
+    let mut scheduler = new_scheduler(Config { peer_timeout: SILENCE, ..Config::default() });
+    scheduler.step(at(100_000), view(&[other(1), other(2), other(3)]));
+    let commands = scheduler.step(at(100_000), want(1, 0..100, Urgency::Demand, None));
+    let (outgoing, to, request) =
+        asks(&commands).into_iter().find(|(.., request)| request.mode == RequestMode::Home).expect("a home is asked");
+    let frame = Frame::Pending { mask: request.mask, depth: Some(0), retry_after: 0 };
+    scheduler.step(at(100_010), Event::Framed { outgoing, frame });
+    (scheduler, outgoing, to, request)
+}
+
+fn left(commands: &[Command], outgoing: OutgoingId) -> bool {
+    commands.iter().any(|command| matches!(command, Command::Cancel { outgoing: left } if *left == outgoing))
+}
+
+#[test]
+fn who_did_not_run_blames_nobody_for_the_silence() {
+    let (mut scheduler, outgoing, to, _) = waiting();
+    let commands = until(&mut scheduler, at(100_100));
+    assert!(!left(&commands, outgoing));
+    // All that was due meanwhile is due at once.
+    let commands = scheduler.step(at(107_000), Event::Tick);
+    assert!(!left(&commands, outgoing) && scheduler.usable(&to), "{commands:?}");
+    // From now on its silence counts.
+    let commands = until(&mut scheduler, at(107_400));
+    assert!(left(&commands, outgoing) && !scheduler.usable(&to), "{commands:?}");
+}
+
+#[test]
+fn a_home_that_did_not_run_asks_for_copies_before_it_reads_again() {
+    let mut scheduler = new_scheduler(Config { peer_timeout: SILENCE, ..Config::default() });
+    scheduler.step(at(10_000), view(&[other(1), other(2), other(3)]));
+    until(&mut scheduler, at(100_000));
+    let first = |scheduler: &mut Scheduler, now: u64, group: u32| {
+        let request = request(THING, HERE, group, RequestMode::Home, Urgency::Demand);
+        let commands = scheduler.step(at(now), asked(other(1), u64::from(group), request));
+        (
+            !reads(&commands).is_empty(),
+            asks(&commands).iter().any(|(.., request)| request.mode == RequestMode::CachedOnly),
+        )
+    };
+    let mut ours = (0..200).filter(|group| {
+        let homes = scheduler.peers.view().homes(&ME, &THING, *group);
+        homes.all.first() == Some(&ME)
+    });
+    let (before, after) = (ours.next().unwrap(), ours.next().unwrap());
+    drop(ours);
+    assert_eq!(first(&mut scheduler, 100_001, before), (true, false));
+    scheduler.step(at(110_000), Event::Tick);
+    assert_eq!(first(&mut scheduler, 110_001, after), (false, true));
+}
+
+#[test]
+fn who_was_silent_and_turns_to_us_is_asked_again() {
+    let (mut scheduler, _, to, question) = waiting();
+    until(&mut scheduler, at(101_000));
+    assert!(!scheduler.usable(&to));
+    scheduler
+        .step(at(101_000), asked(to, 1, request(THING, HERE, question.group, RequestMode::Holder, Urgency::Demand)));
+    assert!(scheduler.usable(&to));
+}
+
+#[test]
+fn a_spare_that_says_nothing_is_left_after_half_a_second_however_patient_we_are() {
+    let (patient, newcomer) = (Duration::from_secs(5), Duration::from_secs(1000));
+    let mut scheduler = new_scheduler(Config { peer_timeout: patient, hedge: patient, newcomer, ..Config::default() });
+    scheduler.step(at(100_000), view(&[other(1)]));
+    let (_, commands) = begin_asking(&mut scheduler, &mut (1..200), None, RequestMode::CachedOnly);
+    let outgoing = asks(&commands)[0].0;
+    assert!(!left(&until(&mut scheduler, at(100_400)), outgoing));
+    assert!(left(&until(&mut scheduler, at(100_600)), outgoing));
+}

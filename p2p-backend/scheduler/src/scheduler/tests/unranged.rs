@@ -1,0 +1,105 @@
+//! What a registry sends whole or not at all.
+
+use super::*;
+
+/// Returns what is asked of the registry: which pieces, and whether all would be taken.
+fn taken(commands: &[Command]) -> Vec<(std::ops::Range<u32>, bool)> {
+    let read = |command: &Command| match command {
+        Command::Read { pieces, all, .. } => Some((pieces.clone(), *all)),
+        _ => None,
+    };
+    commands.iter().filter_map(read).collect()
+}
+
+/// Returns a node among others, and a group of which the first of `homes` is the home while the second keeps the whole.
+fn among(homes: [Peer; 2]) -> (Scheduler, u32) {
+    let object = |number: u8| Object(Digest([number; 32]));
+    assert_eq!(object(7), THING);
+    let others = (1..60).map(other).filter(|peer| homes.contains(peer));
+    let mut scheduler = new_scheduler(Config::default());
+    let all: Vec<Peer> = others.collect();
+    scheduler.step(at(100_000), view(&all));
+    let first = |group| scheduler.peers.view().homes(&ME, &THING, group).all[0];
+    let group = (1..24).find(|group| first(*group) == homes[0] && first(0) == homes[1]);
+    (scheduler, group.unwrap_or(0))
+}
+
+/// Finds a member with which [`among`] finds a group.
+fn with(homes: impl Fn(Peer) -> [Peer; 2]) -> (Scheduler, u32, Peer) {
+    let found = (1..8).chain(10..60).map(other).find_map(|peer| {
+        let (scheduler, group) = among(homes(peer));
+        (group > 0).then_some((scheduler, group, peer))
+    });
+    found.expect("one of fifty ranks right")
+}
+
+#[test]
+fn a_home_leaves_it_to_the_keeper_and_asks_that() {
+    let (mut scheduler, group, keeper) = with(|peer| [ME, peer]);
+    let piece = group * GROUP;
+    let commands = scheduler.step(at(100_001), want(1, piece..piece + 1, Urgency::Demand, None));
+    let mut commands = [commands, until(&mut scheduler, at(100_900))].concat();
+    assert_eq!(taken(&commands), [(piece..piece + 1, false)], "{commands:?}");
+    let reading = reading(&commands);
+    commands = scheduler.step(at(101_000), Event::ReadEnded { reading, end: ReadEnd::RangesIgnored });
+    let asked = asks(&commands);
+    assert!(asked.len() == 1 && asked[0].1 == keeper && asked[0].2.group == group, "{commands:?}");
+    // However long that takes, as long as it is promised.
+    let outgoing = asked[0].0;
+    for second in 1..60 {
+        let frame = Frame::Pending { mask: Mask::of(piece), depth: Some(0), retry_after: 0 };
+        let mut commands = scheduler.step(at(101_000 + second * 200), Event::Framed { outgoing, frame });
+        commands.extend(until(&mut scheduler, at(101_100 + second * 200)));
+        assert!(taken(&commands).is_empty() && asks(&commands).is_empty(), "{commands:?}");
+    }
+    // But where the registry fails the keeper, it may not fail us.
+    let mut commands = Vec::new();
+    for time in (114_000..130_000).step_by(200) {
+        let frame = Frame::Pending { mask: Mask::of(piece), depth: Some(0), retry_after: 500 };
+        commands.extend(scheduler.step(at(time), Event::Framed { outgoing, frame }));
+        commands.extend(until(&mut scheduler, at(time + 100)));
+    }
+    assert_eq!(taken(&commands), [(piece..piece + 1, true)], "{commands:?}");
+}
+
+#[test]
+fn the_keeper_reads_what_a_home_asks_it_for_and_does_not_ask_that_home() {
+    let (mut scheduler, group, home) = with(|peer| [peer, ME]);
+    let piece = group * GROUP;
+    // It wanted the same, and had asked the home.
+    let commands = scheduler.step(at(100_001), want(1, piece..piece + 1, Urgency::Demand, None));
+    assert_eq!(asks(&commands)[0].1, home, "{commands:?}");
+    let question = PieceRequest {
+        group,
+        mask: Mask::of(piece),
+        ..request(THING, HERE, group, RequestMode::Home, Urgency::Demand)
+    };
+    let mut commands = scheduler.step(at(100_002), asked(home, 1, question));
+    commands.extend(until(&mut scheduler, at(100_900)));
+    assert_eq!(taken(&commands), [(piece..piece + 1, true)], "{commands:?}");
+    // All of it comes: nobody is asked for the rest.
+    scheduler.step(at(100_901), Event::RangesIgnored { object: THING });
+    let commands = scheduler.step(at(100_902), want(2, 0..24, Urgency::Demand, None));
+    assert!(asks(&commands).is_empty() && !taken(&commands).is_empty(), "{commands:?}");
+}
+
+#[test]
+fn who_hears_no_size_waits_for_the_keeper_however_long_it_reads() {
+    let mut scheduler = new_scheduler(Config::default());
+    scheduler.step(at(99_000), view(&[other(1), other(2)]));
+    let (number, commands) = begin_elsewhere(&mut scheduler, &mut (20..60), None);
+    let outgoing = asks(&commands).remove(0).0;
+    let object = Object(Digest([number; 32]));
+    scheduler.step(at(100_020), Event::SizeUnknown { object });
+    for time in (100_050..112_000).step_by(50) {
+        let frame = Frame::Pending { mask: Mask::of(0), depth: Some(0), retry_after: 0 };
+        let mut commands = scheduler.step(at(time), Event::Framed { outgoing, frame });
+        commands.extend(until(&mut scheduler, at(time + 40)));
+        let gives_up = |command: &Command| match command {
+            Command::Read { object: read, .. } => *read == object,
+            Command::Cancel { outgoing: left } => *left == outgoing,
+            _ => false,
+        };
+        assert!(!commands.iter().any(gives_up), "at {time}: {commands:?}");
+    }
+}

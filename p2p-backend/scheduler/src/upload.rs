@@ -1,0 +1,228 @@
+//! Piece requests from peers. Each accepted piece is *waiting* for its download or *queued* until it is sent.
+
+mod queue;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::config::Config;
+use crate::context::Context;
+use crate::grid::{Mask, Object};
+use crate::place::{Place, Scope};
+use crate::port::{Command, IncomingId};
+use crate::protocol::{Frame, Origin, PieceRequest, Urgency};
+use crate::time::Time;
+use crate::view::{Peer, View};
+use queue::{Upload, UploadQueue};
+
+/// Concurrent requests of one peer.
+const MOST_REQUESTS: u32 = 24;
+/// Peers that may wait for one piece in a small cluster: with more, the last would wait for the others' uploads.
+const FEW_WAITERS: usize = 3;
+/// One more may wait for each so many members, which keeps the tree of waiters shallow.
+const MEMBERS_PER_WAITER: usize = 1000;
+
+#[derive(Debug)]
+pub(crate) struct IncomingRequest {
+    pub(crate) scope: Scope,
+    pub(crate) urgency: Urgency,
+    pub(crate) offset: u32,
+    /// The peer may wait only for downloads of less depth.
+    pub(crate) below: u8,
+    /// The peer can take a lease.
+    pub(crate) can_read: bool,
+    /// Where a reader on the peer waits for authorization.
+    pub(crate) unauthorized: Option<Origin>,
+    /// The arrival of the request, or the end of its last piece.
+    pub(crate) idle_since: Time,
+    pub(crate) acknowledged: bool,
+    waiting: Mask,
+    /// Including the piece that is being sent.
+    queued: Mask,
+}
+
+impl IncomingRequest {
+    pub(crate) fn waiting(&self) -> Mask {
+        self.waiting
+    }
+
+    pub(crate) fn queued(&self) -> Mask {
+        self.queued
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Uploads {
+    /// The node is leaving, and accepts no more requests.
+    pub(crate) draining: bool,
+    requests: BTreeMap<IncomingId, IncomingRequest>,
+    per_peer: BTreeMap<Peer, u32>,
+    waiters: BTreeMap<Place, Vec<IncomingId>>,
+    queue: UploadQueue,
+}
+
+impl Uploads {
+    pub(crate) fn has_room_for(&self, peer: &Peer, config: &Config) -> bool {
+        self.per_peer.get(peer).is_none_or(|count| *count < MOST_REQUESTS) && self.requests.len() < config.queue
+    }
+
+    pub(crate) fn accept(&mut self, id: IncomingId, scope: Scope, request: &PieceRequest, now: Time) {
+        let &PieceRequest { urgency, offset, below, can_read, .. } = request;
+        let unauthorized = request.unauthorized.then(|| request.origin.clone());
+        *self.per_peer.entry(scope.peer).or_default() += 1;
+        let request = IncomingRequest {
+            scope,
+            urgency,
+            offset,
+            below,
+            can_read,
+            unauthorized,
+            idle_since: now,
+            acknowledged: false,
+            waiting: Mask::NONE,
+            queued: Mask::NONE,
+        };
+        self.requests.insert(id, request);
+    }
+
+    pub(crate) fn get(&self, id: IncomingId) -> Option<&IncomingRequest> {
+        self.requests.get(&id)
+    }
+
+    pub(crate) fn get_mut(&mut self, id: IncomingId) -> Option<&mut IncomingRequest> {
+        self.requests.get_mut(&id)
+    }
+
+    /// Ends a request. Returns the pieces that have lost their last waiter.
+    pub(crate) fn remove(&mut self, cx: &mut Context, id: IncomingId) -> Vec<Place> {
+        let Some(IncomingRequest { scope, waiting, queued, .. }) = self.requests.remove(&id) else { return Vec::new() };
+        match self.per_peer.get_mut(&scope.peer) {
+            Some(count @ 2..) => *count -= 1,
+            _ => {
+                self.per_peer.remove(&scope.peer);
+                self.queue.forget(&scope.peer);
+            }
+        }
+        if !queued.is_empty() {
+            self.queue.remove(id);
+        }
+        self.report_drained(cx);
+        scope.places(waiting).filter(|at| self.stop_waiting(id, *at)).collect()
+    }
+
+    pub(crate) fn close_if_done(&mut self, cx: &mut Context, incoming: IncomingId) {
+        if self.get(incoming).is_some_and(|request| request.waiting.or(request.queued).is_empty()) {
+            cx.emit(Command::Close { incoming });
+            self.remove(cx, incoming);
+        }
+    }
+
+    pub(crate) fn report_drained(&self, cx: &mut Context) {
+        if self.draining && self.requests.is_empty() {
+            cx.emit(Command::Drained);
+        }
+    }
+
+    pub(crate) fn serves(&self, object: Object) -> bool {
+        self.requests.values().any(|request| request.scope.object == object)
+    }
+
+    pub(crate) fn serves_only(&self, peer: Peer) -> bool {
+        self.per_peer.keys().all(|other| *other == peer)
+    }
+
+    pub(crate) fn wait(&mut self, id: IncomingId, at: Place) {
+        let Some(request) = self.requests.get_mut(&id) else { return };
+        request.waiting = request.waiting.or(at.mask());
+        self.waiters.entry(at).or_default().push(id);
+    }
+
+    /// Returns whether this was the piece's last waiter.
+    pub(crate) fn stop_waiting(&mut self, id: IncomingId, at: Place) -> bool {
+        self.requests.entry(id).and_modify(|request| request.waiting = request.waiting.without(at.mask()));
+        let Some(waiters) = self.waiters.get_mut(&at) else { return false };
+        waiters.retain(|other| *other != id);
+        waiters.is_empty() && self.waiters.remove(&at).is_some()
+    }
+
+    /// In order of arrival.
+    pub(crate) fn waiters(&self, at: Place) -> impl Iterator<Item = (IncomingId, &IncomingRequest)> {
+        self.waiters.get(&at).into_iter().flatten().filter_map(|id| Some((*id, self.get(*id)?)))
+    }
+
+    /// Whether no further peer should wait for a piece; several requests of one peer count once.
+    pub(crate) fn has_most_waiters(&self, at: Place, view: &View, config: &Config) -> bool {
+        let most = (FEW_WAITERS + view.members().len() / MEMBERS_PER_WAITER).min(config.waiters_per_piece);
+        self.waiters(at).map(|(_, request)| request.scope.peer).collect::<BTreeSet<_>>().len() >= most
+    }
+
+    pub(crate) fn enqueue(&mut self, incoming: IncomingId, at: Place) {
+        let Some(request) = self.requests.get_mut(&incoming) else { return };
+        (request.queued, request.waiting) = (request.queued.or(at.mask()), request.waiting.without(at.mask()));
+        self.queue.push(Upload { incoming, at, to: request.scope.peer }, request.urgency);
+    }
+
+    /// A piece can be sent now.
+    pub(crate) fn enqueue_waiters(&mut self, at: Place) {
+        self.waiters.remove(&at).into_iter().flatten().for_each(|id| self.enqueue(id, at));
+    }
+
+    fn unqueue(&mut self, id: IncomingId, piece: u32) {
+        self.requests.entry(id).and_modify(|request| request.queued = request.queued.without(Mask::of(piece)));
+    }
+
+    /// Takes a piece out of the queue, and returns the requests that were queued for it.
+    pub(crate) fn dequeue(&mut self, at: Place) -> Vec<IncomingId> {
+        self.queue.remove_queued(at).into_iter().inspect(|id| self.unqueue(*id, at.piece)).collect()
+    }
+
+    /// Answers that a queued piece is no longer cached.
+    pub(crate) fn refuse(&mut self, cx: &mut Context, id: IncomingId, at: Place) {
+        self.unqueue(id, at.piece);
+        cx.answer(id, Frame::Gone { mask: at.mask() });
+        self.close_if_done(cx, id);
+    }
+
+    pub(crate) fn free_slots(&mut self, cx: &Context) {
+        self.queue.free_slots(cx);
+    }
+
+    /// Starts the next upload that the limits allow and whose piece is still `available`.
+    pub(crate) fn start_next(&mut self, cx: &mut Context, available: impl Fn(Place) -> bool) -> Option<Upload> {
+        loop {
+            let upload = self.queue.pop(cx)?;
+            if available(upload.at) {
+                self.queue.start(upload, cx.now);
+                return Some(upload);
+            }
+            self.refuse(cx, upload.incoming, upload.at);
+        }
+    }
+
+    /// Returns the request and the link time of the piece, if it was being sent.
+    pub(crate) fn finish(&mut self, id: IncomingId, piece: u32, now: Time) -> Option<(Scope, Duration)> {
+        let took = self.queue.finish(id, piece, now)?;
+        self.unqueue(id, piece);
+        let request = self.requests.get_mut(&id)?;
+        request.idle_since = now;
+        Some((request.scope, took))
+    }
+
+    pub(crate) fn sending_since(&self, id: IncomingId) -> Option<Time> {
+        self.queue.started(id)
+    }
+
+    /// Returns the requests to which a piece is being sent.
+    pub(crate) fn receivers(&self, at: Place) -> Vec<IncomingId> {
+        self.queue.receivers(at)
+    }
+
+    pub(crate) fn queued_peers(&self) -> usize {
+        self.queue.queued_by_peer().len()
+    }
+
+    /// Returns about how many pieces are sent before one that a new peer requests.
+    pub(crate) fn backlog(&self) -> u8 {
+        self.queue.backlog()
+    }
+}
