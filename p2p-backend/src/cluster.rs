@@ -1,8 +1,8 @@
-//! A node among others: how members find each other, know each other, and send each other what they have.
+//! Cluster membership, discovery and peer transport. Decisions about pieces belong to the scheduler.
 //!
-//! What is decided about pieces is decided elsewhere; here are the sockets. Every connection is a `link`: TLS by the keys that are
-//! the peers' names (`tls`), then a `proof` that both ends know the cluster [`key`]. `joining` makes a node a member, `members` keeps
-//! the list of them, `server` answers what they ask ([`PeerHandler`]), [`Node::request`] asks them, on connections that are kept (`pool`), and `gossip` tells everybody.
+//! Every connection is a `link`: TLS with the peers' identity keys (`tls`), then a `proof` that both ends know the
+//! cluster [`key`]. `joining` joins the cluster, `members` keeps the member list, `server` passes requests to a
+//! [`PeerHandler`], [`Node::request`] sends them over a connection `pool`, and `gossip` broadcasts.
 
 mod attestation;
 mod config;
@@ -71,25 +71,25 @@ use sealed::{Opener, Sealer};
 use server::Server;
 use tls::Tls;
 
-/// Why a node cannot be one; completes "could not start the swarm".
+/// Why a cluster node cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
-    /// It has no identity.
-    #[error("cannot take up the node's identity: {0}")]
+    /// The identity cannot be loaded or created.
+    #[error("cannot load the node identity: {0}")]
     Identity(#[from] IdentityError),
-    /// It has no cluster key.
+    /// The cluster key cannot be loaded.
     #[error("cannot read the cluster key: {0}")]
     Key(#[from] KeyError),
     /// An address cannot be listened on.
     #[error("cannot listen on {address} ({key}, {protocol}): {source}; is another nydus-p2p running?")]
     Listen {
-        /// The key of the configuration.
+        /// The configuration key.
         key: &'static str,
         /// The address.
         address: SocketAddr,
         /// TCP or UDP.
         protocol: &'static str,
-        /// What the system said.
+        /// The OS error.
         source: std::io::Error,
     },
     /// Gossip cannot be set up.
@@ -97,7 +97,7 @@ pub enum NodeError {
     Gossip {
         /// The address.
         address: SocketAddr,
-        /// What is wrong.
+        /// The cause.
         source: GossipError,
     },
     /// TLS cannot be set up.
@@ -105,13 +105,13 @@ pub enum NodeError {
     Tls(#[from] rustls::Error),
 }
 
-/// For so long a node says to whomever it asks where it is: rumours of it may not have got there yet.
-const NEW: Duration = Duration::from_secs(60);
+/// For this long after its start, a node adds its address to piece requests: SWIM may not have spread it yet.
+const ADVERTISE_PERIOD: Duration = Duration::from_secs(60);
 
-/// How long the list of members takes to have somebody at most.
-const INTRODUCED: Duration = Duration::from_millis(100);
+/// Longest wait for an introduced peer to appear in the member list.
+const INTRODUCTION_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// A node that listens; [`Bound::start`] makes it one of the cluster.
+/// A node with bound sockets; [`Bound::start`] joins the cluster.
 #[derive(Debug)]
 pub struct Bound {
     config: Config,
@@ -131,20 +131,20 @@ pub struct Node {
     pool: Arc<Pool>,
     members: Members,
     gossip: Gossip,
-    begun: Instant,
+    started: Instant,
     quit: CancellationToken,
     joining: JoinHandle<()>,
     serving: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl Bound {
-    /// Reads every file that [`Bound::bind`] would take a key from; opens no socket and changes nothing. Blocks.
+    /// Validates the key files that [`Bound::bind`] reads; opens no socket and changes nothing. Blocks.
     pub fn check(config: &Config, data_dir: &Path) -> Result<(), NodeError> {
         ClusterKeys::read(&config.cluster_key_file)?;
         Ok(Identity::check(data_dir)?)
     }
 
-    /// Takes up the identity in `data_dir`, reads the key, and opens the sockets.
+    /// Loads the identity in `data_dir` and the cluster key, and binds the sockets.
     pub async fn bind(config: Config, data_dir: &Path) -> Result<Self, NodeError> {
         let (dir, key_file) = (data_dir.to_owned(), config.cluster_key_file.clone());
         let read = move || {
@@ -158,7 +158,7 @@ impl Bound {
         let address = config.listen;
         let failed = |protocol| move |source| NodeError::Listen { key: "swarm.listen", address, protocol, source };
         let listener = TcpListener::bind(address).await.map_err(failed("TCP"))?;
-        // The port that the system chose is the same for both.
+        // If the OS chose the TCP port, UDP uses the same one.
         let address = listener.local_addr().map_err(failed("TCP"))?;
         let socket = UdpSocket::bind(address).await.map_err(failed("UDP"))?;
         let address = config.gossip_listen;
@@ -168,25 +168,25 @@ impl Bound {
         Ok(Self { config, identity: Arc::new(identity), peer_cache, keys, tls, listener, socket, gossip })
     }
 
-    /// Returns who it is.
+    /// Returns this node's identity.
     pub fn identity(&self) -> &Arc<Identity> {
         &self.identity
     }
 
-    /// Returns where it listens.
+    /// Returns the listen address.
     pub fn address(&self) -> SocketAddr {
         self.listener.local_addr().unwrap_or(self.config.listen)
     }
 
-    /// Begins to look for others and to answer them through `ear`.
+    /// Starts discovery, and serves peers through `handler`.
     pub fn start(self, handler: Arc<dyn PeerHandler>) -> Result<Node, NodeError> {
         let Self { config, identity, peer_cache, keys, tls, listener, socket, gossip } = self;
         let port = listener.local_addr().map_or(config.listen.port(), |address| address.port());
         let mut address = config.advertise.unwrap_or(SocketAddr::new(config.listen.ip(), port));
         let mdns = config.mdns.then(|| Mdns::start(identity.peer(), address, config.listen, keys.clone())).transpose();
         let mdns = mdns.unwrap_or_else(|error| {
-            // It is a hint.
-            tracing::warn!(%error, "could not listen for members on the local link; see swarm.mdns, and name some in swarm.seeds");
+            // Not fatal: mDNS only provides hints.
+            tracing::warn!(%error, "could not start mDNS discovery; see swarm.mdns, and list members in swarm.seeds");
             None
         });
         if address.ip().is_unspecified() {
@@ -196,7 +196,7 @@ impl Bound {
         me.gossip = gossip.port;
         let sealer = Sealer::new(&identity, &keys)?;
         let opener = Opener::new(identity.peer(), keys.clone());
-        let members = Members::start(Start { me, socket, sealer, opener, most: config.most_members });
+        let members = Members::start(Start { me, socket, sealer, opener, capacity: config.most_members });
         let linker = Linker { identity: identity.clone(), keys, tls };
         let pool = Pool::new(linker.clone());
         let joining = Joining {
@@ -206,53 +206,53 @@ impl Bound {
             pool: pool.clone(),
             members: members.clone(),
             advertised: config.advertise.is_some() || !config.listen.ip().is_unspecified(),
-            troubles: Mutex::default(),
-            unreached: LogThrottle::default(),
-            alone: LogThrottle::default(),
-            chance: rand::make_rng(),
+            failure_log: Mutex::default(),
+            dial_back_log: LogThrottle::default(),
+            no_seed_log: LogThrottle::default(),
+            rng: rand::make_rng(),
         };
-        let heard = handler.clone();
-        let gossip = gossip.start(identity.peer(), members.watch(), move |from, text| heard.gossiped(from, text));
+        let receiver = handler.clone();
+        let gossip = gossip.start(identity.peer(), members.watch(), move |from, text| receiver.gossiped(from, text));
         let quit = CancellationToken::new();
         let server = Arc::new(Server {
             linker,
             members: members.clone(),
             handler,
-            troubles: Mutex::default(),
-            guests: Mutex::default(),
-            strangers: Mutex::default(),
+            failure_log: Mutex::default(),
+            connections: Mutex::default(),
+            handshakes: Mutex::default(),
         });
         let serving = tokio::spawn(server.run(listener, quit.clone()));
         let joining = tokio::spawn(joining.run());
-        let (begun, serving) = (Instant::now(), Mutex::new(Some(serving)));
-        Ok(Node { identity, pool, members, gossip, begun, quit, joining, serving })
+        let (started, serving) = (Instant::now(), Mutex::new(Some(serving)));
+        Ok(Node { identity, pool, members, gossip, started, quit, joining, serving })
     }
 }
 
 impl Node {
-    /// Returns who we are.
+    /// Returns this node's identity.
     pub fn identity(&self) -> &Arc<Identity> {
         &self.identity
     }
 
-    /// Returns the members that are alive now.
+    /// Returns the live members.
     pub fn table(&self) -> Table {
         self.members.table()
     }
 
-    /// Returns the list of members as it changes.
+    /// Subscribes to changes of the member list.
     pub fn watch(&self) -> watch::Receiver<Table> {
         self.members.watch()
     }
 
-    /// Sends an ask to a member.
-    pub async fn request(&self, to: &Member, ask: Bytes) -> Result<Answer, RequestError> {
+    /// Sends an encoded piece request to a member.
+    pub async fn request(&self, to: &Member, body: Bytes) -> Result<Answer, RequestError> {
         let own = || self.table().iter().find(|member| member.peer() == self.identity.peer()).cloned();
-        let own = (self.begun.elapsed() < NEW).then(own).flatten().map(|own| members::write_list([own]));
-        self.pool.request(to.peer(), to.address, ask, own).await
+        let own = (self.started.elapsed() < ADVERTISE_PERIOD).then(own).flatten().map(|own| members::write_list([own]));
+        self.pool.request(to.peer(), to.address, body, own).await
     }
 
-    /// Returns where these are, for somebody who may not know; none if we do not know either.
+    /// Encodes the addresses of `peers` for a node that may lack them; none if all are unknown.
     pub fn introduction(&self, peers: &[Peer]) -> Option<Bytes> {
         let table = self.table();
         let known = peers.iter().filter_map(|peer| table.binary_search_by_key(peer, Member::peer).ok());
@@ -260,41 +260,41 @@ impl Node {
         (!known.is_empty()).then(|| members::write_list(known))
     }
 
-    /// Takes a member's word for where others are; returns who they are. They are probed soon, as all members are.
+    /// Applies a member's introduction and returns the accepted peers. SWIM probes them like any other member.
     pub async fn introduce(&self, list: &[u8]) -> Vec<Peer> {
         let mut watch = self.watch();
         let found = self.members.apply(list).await.unwrap_or_default();
         let peers: Vec<Peer> = found.iter().map(Member::peer).collect();
         let all = |table: &Table| peers.iter().all(|peer| table.binary_search_by_key(peer, Member::peer).is_ok());
-        // One who is known to be dead does not come to life by this.
-        let _ = tokio::time::timeout(INTRODUCED, watch.wait_for(all)).await;
+        // May time out: an introduction does not revive a peer that is marked down.
+        let _ = tokio::time::timeout(INTRODUCTION_TIMEOUT, watch.wait_for(all)).await;
         let table = self.table();
         peers.into_iter().filter(|peer| table.binary_search_by_key(peer, Member::peer).is_ok()).collect()
     }
 
-    /// Sends news to a member.
+    /// Sends holder updates to a member.
     pub async fn report(&self, to: &Member, report: Bytes) -> Result<(), RequestError> {
         let mut answer = self.pool.report(to.peer(), to.address, report).await?;
         answer.whole(4096).await.map(drop)
     }
 
-    /// Tells others.
+    /// Broadcasts a message.
     pub fn gossip(&self, audience: Audience, text: Bytes) {
-        self.gossip.say(audience, text);
+        self.gossip.publish(audience, text);
     }
 
-    /// Forgets connections to those who left.
+    /// Drops pooled connections to former members.
     pub fn forget(&self, table: &Table) {
         self.pool.forget(|peer| table.binary_search_by_key(peer, Member::peer).is_ok());
     }
 
-    /// Tells the others that we are about to go: nothing new is to be asked of us.
+    /// Announces that this node is draining, so that peers send it no new requests.
     pub async fn say_leaving(&self) {
         self.joining.abort();
         self.members.change(Standing::Leaving, None).await;
     }
 
-    /// Leaves: tells the others, answers no more, and cuts off what is still under way at `end`.
+    /// Announces the departure, stops accepting requests, and aborts those still in flight at `end`.
     pub async fn leave(&self, end: tokio::time::Instant) {
         self.joining.abort();
         self.gossip.end();
@@ -309,16 +309,15 @@ impl Node {
     }
 }
 
-/// Returns the address by which this machine reaches others: where no route leads out, that of an interface, and loopback if it
-/// has none.
+/// Returns the source address of the default route, else an interface address, else loopback.
 fn own_address() -> IpAddr {
-    // Nothing is sent: to connect a UDP socket is to ask the routing table.
-    let ask = || {
+    // Connecting a UDP socket only consults the routing table; nothing is sent.
+    let route = || {
         let socket = std::net::UdpSocket::bind(("0.0.0.0", 0))?;
         socket.connect(("192.0.2.1", 9))?;
         socket.local_addr()
     };
-    if let Ok(address) = ask() {
+    if let Ok(address) = route() {
         return address.ip();
     }
     let interfaces = if_addrs::get_if_addrs().unwrap_or_default();

@@ -1,21 +1,21 @@
-//! Signed statements about what the bytes of a piece are.
+//! Signed piece hashes.
 //!
-//! The node that takes a piece from the registry signs its BLAKE3, and whoever passes the piece on passes that on too, so that it stays
-//! known who brought which bytes into the cluster.
+//! The node that reads a piece from the registry signs its BLAKE3. The attestation travels with the piece, so bytes can
+//! be traced to the node that brought them into the cluster.
 
 use nydus_rafs::Digest;
 
 use super::identity::Identity;
 use super::peer::{Peer, Signature};
 
-/// A statement about a piece; its signature may be of anything until it [holds](Self::holds).
+/// A signed piece hash; untrusted until [`holds`](Self::holds) has verified it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SignedAttestation {
-    /// Who says it.
+    /// The signer.
     pub by: Peer,
     /// The BLAKE3 of the piece.
     pub sum: [u8; 32],
-    /// Of object, piece and sum.
+    /// Covers object, piece and sum.
     pub signature: Signature,
 }
 
@@ -24,13 +24,13 @@ fn text(object: &Digest, piece: u32, sum: &[u8; 32]) -> Vec<u8> {
 }
 
 impl SignedAttestation {
-    /// Says in our name that `piece` of `object` has this `sum`.
+    /// Attests that `piece` of `object` hashes to `sum`.
     pub fn sign(identity: &Identity, object: &Digest, piece: u32, sum: [u8; 32]) -> Self {
         let signature = identity.sign(&text(object, piece, &sum));
         Self { by: identity.peer(), sum, signature }
     }
 
-    /// Whether it was really said of this piece.
+    /// Whether the signature is valid for this piece.
     pub fn holds(&self, object: &Digest, piece: u32) -> bool {
         self.signature.is_by(&self.by, &text(object, piece, &self.sum))
     }
@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_vouch_is_for_one_piece_of_one_object_and_one_sum() {
+    fn an_attestation_binds_signer_object_piece_and_sum() {
         let (a, b) = (Digest([1; 32]), Digest([2; 32]));
         let signed = SignedAttestation::sign(&Identity::from_seed([1; 32]), &a, 3, [9; 32]);
         assert!(signed.holds(&a, 3));

@@ -1,4 +1,4 @@
-//! Many members in one process who do nothing but know each other: for measuring what that costs, and for nothing else.
+//! Many idle members in one process, only for benchmarking the cost of membership.
 
 use std::io;
 use std::net::UdpSocket;
@@ -9,34 +9,34 @@ use super::member::Member;
 use super::members::{Members, Start, write_list};
 use super::sealed::{Opener, Sealer};
 
-/// The members; they leave without a word when this is dropped.
+/// The members; dropping this stops them without a leave message.
 #[derive(Debug)]
 pub struct Crowd(Vec<Members>);
 
 impl Crowd {
-    /// Makes a member of each socket, and tells each of all of them.
+    /// Starts one member per socket, each with the full member list.
     pub async fn start(sockets: Vec<UdpSocket>) -> io::Result<Self> {
         let keys: ClusterKeys = ClusterKey::new([7; 32]).into();
-        let (mut everybody, mut crowd) = (Vec::new(), Vec::new());
-        let most = sockets.len() * 2;
+        let (mut all, mut crowd) = (Vec::new(), Vec::new());
+        let capacity = sockets.len() * 2;
         for (number, socket) in sockets.into_iter().enumerate() {
             socket.set_nonblocking(true)?;
             let identity = Identity::from_seed(*blake3::hash(&number.to_le_bytes()).as_bytes());
             let me = Member::new(identity.peer(), socket.local_addr()?, "a", 1, 1);
-            everybody.push(me.clone());
+            all.push(me.clone());
             let sealer = Sealer::new(&identity, &keys).map_err(io::Error::other)?;
             let opener = Opener::new(identity.peer(), keys.clone());
             let socket = tokio::net::UdpSocket::from_std(socket)?;
-            crowd.push(Members::start(Start { me, socket, sealer, opener, most }));
+            crowd.push(Members::start(Start { me, socket, sealer, opener, capacity }));
         }
-        let list = write_list(everybody);
+        let list = write_list(all);
         for members in &crowd {
             members.apply(&list).await;
         }
         Ok(Self(crowd))
     }
 
-    /// Returns how many members the one knows who knows the fewest.
+    /// Returns the length of the shortest member list.
     pub fn fewest_known(&self) -> usize {
         self.0.iter().map(|members| members.table().len()).min().unwrap_or(0)
     }

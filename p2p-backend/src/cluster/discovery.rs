@@ -1,4 +1,4 @@
-//! Where other members may be: a list, names that are asked again and again, and what is heard on the local link.
+//! Peer discovery: static seeds, DNS names that are resolved periodically, and mDNS.
 
 #[cfg(test)]
 mod dns;
@@ -13,50 +13,52 @@ use hickory_resolver::proto::rr::RData;
 
 use super::mdns::Mdns;
 
-/// Addresses that are tried at a time.
-pub(super) const MOST: usize = 8;
-/// Targets of one SRV name that are looked at.
-const MOST_TARGETS: usize = 32;
-/// How long a name may take.
-const LIMIT: Duration = Duration::from_secs(5);
+/// Addresses tried per round.
+pub(super) const MAX_CANDIDATES: usize = 8;
+/// Targets resolved per SRV name.
+const MAX_SRV_TARGETS: usize = 32;
+/// Timeout for resolving one seed.
+const DNS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The port where the configuration names none.
+/// The default peer port.
 pub(super) const PORT: u16 = 4011;
 
-/// Where to look.
+/// Sources of peer addresses.
 #[derive(Debug)]
 pub(super) struct Discovery {
     /// `host[:port]`, each one member or a name with many, and names of SRV records.
     seeds: Vec<String>,
-    /// Asks for SRV records, if some are named.
+    /// Present if a seed is an SRV name.
     resolver: Option<TokioResolver>,
-    /// Hears of members on the local link, if it is to.
+    /// Present if `swarm.mdns` is on.
     mdns: Option<Mdns>,
 }
 
 impl Discovery {
-    /// Looks at `seeds`, as the system's DNS knows them, and at what `mdns` hears.
+    /// Uses the system's DNS configuration to resolve `seeds`.
     pub(super) fn new(seeds: Vec<String>, mdns: Option<Mdns>) -> Self {
-        let resolver = if seeds.iter().any(|seed| is_service(seed)) { system() } else { None };
+        let resolver = if seeds.iter().any(|seed| is_service(seed)) { system_resolver() } else { None };
         Self { seeds, resolver, mdns }
     }
 
-    /// Waits until somebody else is heard of; for ever, if nobody listens.
-    pub(super) async fn news(&self) {
+    /// Waits until mDNS finds a new peer; never returns without mDNS.
+    pub(super) async fn changed(&self) {
         match &self.mdns {
-            Some(mdns) => mdns.news().await,
+            Some(mdns) => mdns.changed().await,
             None => std::future::pending().await,
         }
     }
 
-    /// Returns the addresses that the names have now, and those that were heard.
+    /// Resolves the seeds and adds the addresses found by mDNS.
     pub(super) async fn addresses(&self) -> Vec<SocketAddr> {
         let mut all: BTreeSet<SocketAddr> = self.mdns.iter().flat_map(Mdns::addresses).collect();
         for seed in &self.seeds {
-            match tokio::time::timeout(LIMIT, self.look_up(seed)).await {
+            match tokio::time::timeout(DNS_TIMEOUT, self.look_up(seed)).await {
                 Ok(Ok(found)) => all.extend(found),
-                Ok(Err(error)) => tracing::debug!(seed, %error, "a name of swarm.seeds has no address"),
-                Err(_) => tracing::debug!(seed, limit = ?LIMIT, "a name of swarm.seeds is not answered"),
+                Ok(Err(error)) => tracing::debug!(seed, %error, "DNS lookup failed for an entry of swarm.seeds"),
+                Err(_) => {
+                    tracing::debug!(seed, limit = ?DNS_TIMEOUT, "DNS lookup timed out for an entry of swarm.seeds")
+                }
             }
         }
         all.into_iter().collect()
@@ -71,12 +73,12 @@ impl Discovery {
                     RData::SRV(service) => Some((service.target.clone(), service.port)),
                     _ => None,
                 });
-                // Whoever is named is as good as any other, so priorities and weights are not looked at.
-                for (target, port) in records.take(MOST_TARGETS) {
+                // Any member will do, so priorities and weights are ignored.
+                for (target, port) in records.take(MAX_SRV_TARGETS) {
                     match resolver.lookup_ip(target.clone()).await {
                         Ok(addresses) => found.extend(addresses.iter().map(|ip| SocketAddr::new(ip, port))),
                         Err(error) => {
-                            tracing::debug!(seed, %target, %error, "a target of an SRV record has no address");
+                            tracing::debug!(seed, %target, %error, "DNS lookup failed for an SRV target");
                         }
                     }
                 }
@@ -92,7 +94,7 @@ fn is_service(seed: &str) -> bool {
     seed.starts_with('_')
 }
 
-fn system() -> Option<TokioResolver> {
+fn system_resolver() -> Option<TokioResolver> {
     match TokioResolver::builder_tokio().and_then(|builder| builder.build()) {
         Ok(resolver) => Some(resolver),
         Err(error) => {
@@ -102,7 +104,7 @@ fn system() -> Option<TokioResolver> {
     }
 }
 
-/// Adds the port that is meant where none is given.
+/// Appends the default port if the seed has none.
 fn with_port(seed: &str) -> String {
     let has_port = match seed.rsplit_once(':') {
         Some((host, port)) => port.parse::<u16>().is_ok() && (!host.contains(':') || host.ends_with(']')),

@@ -1,12 +1,12 @@
-//! What everybody is told: gossipsub between members.
+//! Broadcasts between members, over gossipsub.
 //!
-//! Few words that are for all (what a node holds, and what is to be forgotten) go through a mesh of connections of their own, so
-//! that bulk never delays them. Noise proves who is at the other end, and only members are let in: those in the list that the cluster
-//! key guards. Each node connects to those at distances 1, 2, 4, … in the order of the peers, which keeps the
-//! mesh whole as long as every node reaches its neighbour.
+//! Cache summaries and tombstones use a separate mesh, so that bulk transfers never delay them. Noise authenticates the
+//! remote peer, and only peers in the member list, which the cluster key guards, are admitted. Each node dials the
+//! peers at distances 1, 2, 4, … in id order, so the mesh stays connected while every node reaches its successor.
 //!
-//! In a large cluster a node speaks to its own zone only, so that nobody hears of thousands; it listens to both, as members do not
-//! grow many at the same moment, and what an operator has said is for all. Messages are signed by their authors, and passed on only if the author is a member and did not speak a moment ago.
+//! In a large cluster a node publishes to its zone only, which bounds the traffic per node. It subscribes to both
+//! topics, since nodes cross the size threshold at different times and operator commands are cluster-wide. Messages are
+//! signed, and forwarded only if the author is a member and within its rate limit.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -30,31 +30,29 @@ use super::member::{Member, Standing};
 use super::members::Table;
 use super::peer::{Peer, peer_id};
 
-/// Connections that a node opens to those who hear what it holds.
+/// Outgoing connections to peers that receive this node's summaries.
 const LINKS: usize = 8;
-/// How often it looks whether they are there.
-const LOOK: Duration = Duration::from_secs(2);
-/// An author that speaks more often is not passed on: once in 10 s is what is agreed, once a second the most that can be configured,
-/// and messages can be late.
-const OFTEN: Duration = Duration::from_millis(500);
-/// Bytes of a message: a summary of the most objects.
-const MOST: usize = 320 << 10;
+/// How often missing connections are redialled.
+const REDIAL_INTERVAL: Duration = Duration::from_secs(2);
+/// Rate limit per author. Summaries are sent every 10 s by default and every 1 s at most, and may be delayed.
+const MIN_INTERVAL: Duration = Duration::from_millis(500);
+/// Fits the largest summary.
+const MAX_MESSAGE_BYTES: usize = 320 << 10;
 
-/// How long it may take until a member that joins is known here.
-const JOINING: Duration = Duration::from_secs(5);
-/// Strangers that are remembered, and how long they are after they were last seen: a member that is refused tries every [`LOOK`].
-const MOST_STRANGERS: usize = 64;
-const PAUSE: Duration = Duration::from_secs(8);
+/// How long a joining node may take to appear in the member list.
+const JOIN_GRACE: Duration = Duration::from_secs(5);
+/// How many rejected peers are tracked, and for how long after their last attempt; they redial every [`REDIAL_INTERVAL`].
+const MAX_REJECTED: usize = 64;
+const REJECTED_TTL: Duration = Duration::from_secs(8);
 
-/// What is spoken of to whom.
 struct Topics {
     all: IdentTopic,
     zone: IdentTopic,
-    /// With more members than this, each speaks to its own zone only.
+    /// Above this cluster size, a node publishes to its zone only.
     large: usize,
 }
 
-/// Whom something is for.
+/// The recipients of a broadcast.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Audience {
     /// All members, or in a large cluster those of our zone.
@@ -69,31 +67,30 @@ impl Topics {
         Self { all: IdentTopic::new(all), zone: IdentTopic::new(format!("{all}/zone/{zone}")), large }
     }
 
-    /// Returns the topic on which one of so many members speaks.
-    fn for_whom(&self, audience: Audience, members: usize) -> &IdentTopic {
+    /// Returns the topic to publish on in a cluster of this size.
+    fn select(&self, audience: Audience, members: usize) -> &IdentTopic {
         if members > self.large && audience == Audience::Near { &self.zone } else { &self.all }
     }
 }
 
-/// Gossip among those who are allowed to be there.
+/// Gossipsub behind an allow list.
 #[derive(NetworkBehaviour)]
-struct Talk {
+struct MeshBehaviour {
     allowed: allow_block_list::Behaviour<AllowedPeers>,
     gossip: gossipsub::Behaviour,
 }
 
-type Mesh = libp2p::Swarm<Talk>;
+type Mesh = libp2p::Swarm<MeshBehaviour>;
 
-/// Why there is no gossip; completes "cannot set up gossip".
+/// Why gossip cannot start.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct GossipError(String);
 
-/// A mesh that listens.
+/// A mesh with a bound listener.
 pub(super) struct Bound {
     mesh: Mesh,
     topics: Topics,
-    /// Where it listens.
     pub(super) port: u16,
 }
 
@@ -103,22 +100,22 @@ impl std::fmt::Debug for Bound {
     }
 }
 
-/// Says things to everybody.
+/// A handle for publishing.
 #[derive(Debug, Clone)]
 pub(super) struct Gossip {
-    say: mpsc::Sender<(Audience, Bytes)>,
+    publish: mpsc::Sender<(Audience, Bytes)>,
     end: CancellationToken,
 }
 
 impl Gossip {
-    /// Says it, unless much is waiting to be said.
-    pub(super) fn say(&self, audience: Audience, text: Bytes) {
-        if self.say.try_send((audience, text)).is_err() {
-            tracing::debug!("gossip is not keeping up");
+    /// Queues a message; drops it if the queue is full.
+    pub(super) fn publish(&self, audience: Audience, text: Bytes) {
+        if self.publish.try_send((audience, text)).is_err() {
+            tracing::debug!("gossip queue full, message dropped");
         }
     }
 
-    /// Ends all connections: others are about to strike us off their list, and would take us for a stranger who insists.
+    /// Closes all connections: peers are about to remove this node, and would warn about its redials.
     pub(super) fn end(&self) {
         self.end.cancel();
     }
@@ -127,7 +124,7 @@ impl Gossip {
 fn configuration() -> Result<gossipsub::Config, GossipError> {
     let mut builder = gossipsub::ConfigBuilder::default();
     builder
-        // The default of 5 s is longer than many a crowd lasts.
+        // Many pulls finish within the default of 5 s.
         .heartbeat_initial_delay(Duration::from_millis(200))
         .heartbeat_interval(Duration::from_secs(1))
         // Clusters of two or three are meshes, too.
@@ -137,12 +134,12 @@ fn configuration() -> Result<gossipsub::Config, GossipError> {
         .mesh_outbound_min(1)
         .validation_mode(ValidationMode::Strict)
         .validate_messages()
-        .max_transmit_size(MOST);
+        .max_transmit_size(MAX_MESSAGE_BYTES);
     builder.build().map_err(|error| GossipError(error.to_string()))
 }
 
 impl Bound {
-    /// Opens the listener. With more than `large` members, each speaks to its own zone only.
+    /// Opens the listener. With more than `large` members, the node publishes to its zone only.
     pub(super) async fn bind(
         identity: &Identity,
         zone: &str,
@@ -158,7 +155,7 @@ impl Bound {
             .map_err(|error| failed(&error))?
             .with_behaviour(|pair| {
                 let gossip = gossipsub::Behaviour::new(MessageAuthenticity::Signed(pair.clone()), config)?;
-                Ok(Talk { allowed: allow_block_list::Behaviour::default(), gossip })
+                Ok(MeshBehaviour { allowed: allow_block_list::Behaviour::default(), gossip })
             })
             .map_err(|error| failed(&error))?
             .build();
@@ -183,14 +180,14 @@ impl Bound {
         }
     }
 
-    /// Begins to listen to members and to speak; what members say goes to `hear`.
+    /// Starts the gossip task, which passes members' messages to `on_message`.
     pub(super) fn start(
         self,
         me: Peer,
         table: watch::Receiver<Table>,
-        hear: impl Fn(Peer, &[u8]) + Send + 'static,
+        on_message: impl Fn(Peer, &[u8]) + Send + 'static,
     ) -> Gossip {
-        let (say, says) = mpsc::channel(16);
+        let (publish, outbox) = mpsc::channel(16);
         let end = CancellationToken::new();
         let task = Task {
             mesh: self.mesh,
@@ -198,18 +195,18 @@ impl Bound {
             me,
             table,
             members: HashMap::new(),
-            heard: HashMap::new(),
-            strangers: HashMap::new(),
-            told: LogThrottle::default(),
+            last_message: HashMap::new(),
+            rejected: HashMap::new(),
+            rejection_log: LogThrottle::default(),
         };
         let ended = end.clone();
         tokio::spawn(async move {
             tokio::select! {
-                () = task.run(says, hear) => {}
+                () = task.run(outbox, on_message) => {}
                 () = ended.cancelled() => {}
             }
         });
-        Gossip { say, end }
+        Gossip { publish, end }
     }
 }
 
@@ -217,12 +214,12 @@ fn address(at: SocketAddr) -> Multiaddr {
     Multiaddr::from(at.ip()).with(Protocol::Tcp(at.port()))
 }
 
-/// One who is refused.
+/// A non-member whose connections are rejected.
 #[derive(Clone, Copy)]
-struct Stranger {
-    /// When that began.
+struct RejectedPeer {
+    /// First attempt.
     since: Instant,
-    /// When it last was.
+    /// Latest attempt.
     last: Instant,
 }
 
@@ -231,43 +228,42 @@ struct Task {
     topics: Topics,
     me: Peer,
     table: watch::Receiver<Table>,
-    /// Who is let in.
+    /// The allow list.
     members: HashMap<PeerId, Peer>,
-    /// When each author last spoke.
-    heard: HashMap<PeerId, Instant>,
-    /// Who was refused as no member.
-    strangers: HashMap<PeerId, Stranger>,
-    told: LogThrottle,
+    /// Per author, for the rate limit.
+    last_message: HashMap<PeerId, Instant>,
+    rejected: HashMap<PeerId, RejectedPeer>,
+    rejection_log: LogThrottle,
 }
 
 impl Task {
-    async fn run(mut self, mut says: mpsc::Receiver<(Audience, Bytes)>, hear: impl Fn(Peer, &[u8])) {
-        let mut look = tokio::time::interval(LOOK);
+    async fn run(mut self, mut outbox: mpsc::Receiver<(Audience, Bytes)>, on_message: impl Fn(Peer, &[u8])) {
+        let mut redial = tokio::time::interval(REDIAL_INTERVAL);
         let mut changes = true;
         loop {
             tokio::select! {
-                said = says.recv() => match said {
+                queued = outbox.recv() => match queued {
                     // The node is gone.
                     None => return,
                     Some((audience, text)) => {
-                        let topic = self.topics.for_whom(audience, self.table.borrow().len()).clone();
+                        let topic = self.topics.select(audience, self.table.borrow().len()).clone();
                         if let Err(error) = self.mesh.behaviour_mut().gossip.publish(topic, text) {
-                            tracing::debug!(%error, "nobody to tell");
+                            tracing::debug!(%error, "gossip publish failed");
                         }
                     }
                 },
                 changed = self.table.changed(), if changes => {
                     changes = changed.is_ok();
-                    self.link();
+                    self.sync_peers();
                 }
-                _ = look.tick() => self.link(),
-                event = self.mesh.select_next_some() => self.take(event, &hear),
+                _ = redial.tick() => self.sync_peers(),
+                event = self.mesh.select_next_some() => self.handle_event(event, &on_message),
             }
         }
     }
 
-    /// Lets members in and nobody else, and connects to those to whom this node should be connected.
-    fn link(&mut self) {
+    /// Syncs the allow list with the member list, and dials missing neighbours.
+    fn sync_peers(&mut self) {
         let table = self.table.borrow().clone();
         let members: HashMap<PeerId, Peer> =
             table.iter().filter_map(|member| Some((peer_id(member.peer())?, member.peer()))).collect();
@@ -279,7 +275,7 @@ impl Task {
             allowed.allow_peer(*new);
         }
         self.members = members;
-        self.heard.retain(|_, at| at.elapsed() < OFTEN);
+        self.last_message.retain(|_, at| at.elapsed() < MIN_INTERVAL);
         for member in neighbours(&table, &self.me, self.topics.large) {
             let Some(id) = peer_id(member.peer()) else { continue };
             if self.mesh.is_connected(&id) {
@@ -288,28 +284,28 @@ impl Task {
             let at = SocketAddr::new(member.address.ip(), member.gossip);
             match self.mesh.dial(address(at).with(Protocol::P2p(id))) {
                 Ok(()) | Err(DialError::DialPeerConditionFalse(_)) => {}
-                Err(error) => tracing::debug!(%error, %at, "could not begin to connect for gossip"),
+                Err(error) => tracing::debug!(%error, %at, "gossip dial failed"),
             }
         }
     }
 
-    /// Whether one who is refused has come for so long that it is not just joining.
-    fn is_stranger(&mut self, id: PeerId) -> bool {
+    /// Records a rejection; true if the peer has been retrying for longer than a join takes.
+    fn record_rejection(&mut self, id: PeerId) -> bool {
         let now = Instant::now();
         let members = &self.members;
-        // One who paused has been away, as a member that is started again.
-        self.strangers.retain(|id, stranger| now - stranger.last < PAUSE && !members.contains_key(id));
-        if members.contains_key(&id) || self.strangers.len() >= MOST_STRANGERS {
+        // A pause resets the record: the peer may be a member that restarted.
+        self.rejected.retain(|id, peer| now - peer.last < REJECTED_TTL && !members.contains_key(id));
+        if members.contains_key(&id) || self.rejected.len() >= MAX_REJECTED {
             return false;
         }
-        let stranger = self.strangers.entry(id).or_insert(Stranger { since: now, last: now });
-        stranger.last = now;
-        now - stranger.since >= JOINING
+        let peer = self.rejected.entry(id).or_insert(RejectedPeer { since: now, last: now });
+        peer.last = now;
+        now - peer.since >= JOIN_GRACE
     }
 
-    fn take(&mut self, event: SwarmEvent<TalkEvent>, hear: &impl Fn(Peer, &[u8])) {
+    fn handle_event(&mut self, event: SwarmEvent<MeshBehaviourEvent>, on_message: &impl Fn(Peer, &[u8])) {
         match event {
-            SwarmEvent::Behaviour(TalkEvent::Gossip(gossipsub::Event::Message {
+            SwarmEvent::Behaviour(MeshBehaviourEvent::Gossip(gossipsub::Event::Message {
                 propagation_source,
                 message_id,
                 message,
@@ -318,40 +314,41 @@ impl Task {
                 let acceptance = match author {
                     Some((peer, id)) => {
                         let now = Instant::now();
-                        let often = self.heard.insert(id, now).is_some_and(|before| now - before < OFTEN);
-                        if often {
+                        let too_soon =
+                            self.last_message.insert(id, now).is_some_and(|before| now - before < MIN_INTERVAL);
+                        if too_soon {
                             MessageAcceptance::Ignore
                         } else {
-                            hear(peer, &message.data);
+                            on_message(peer, &message.data);
                             MessageAcceptance::Accept
                         }
                     }
-                    // News of a member may come before news of its joining.
+                    // A message may arrive before its author is in the member list.
                     None => MessageAcceptance::Ignore,
                 };
                 let gossip = &mut self.mesh.behaviour_mut().gossip;
                 let _ = gossip.report_message_validation_result(&message_id, &propagation_source, acceptance);
             }
             SwarmEvent::IncomingConnectionError { send_back_addr, peer_id, error, .. } => {
-                if peer_id.is_some_and(|id| self.is_stranger(id)) && self.told.now() {
+                if peer_id.is_some_and(|id| self.record_rejection(id)) && self.rejection_log.now() {
                     tracing::warn!(
                         from = %send_back_addr, peer = ?peer_id,
-                        "one who is no member connects for gossip and is refused; if it is a node of this cluster, put our key into its swarm.cluster_key_file, else keep the port of swarm.gossip_listen from it"
+                        "gossip connection from a non-member refused; if it belongs to this cluster, put our key into its swarm.cluster_key_file, else block its access to swarm.gossip_listen"
                     );
                 } else {
-                    tracing::debug!(from = %send_back_addr, %error, "a connection for gossip did not come about");
+                    tracing::debug!(from = %send_back_addr, %error, "incoming gossip connection failed");
                 }
             }
             SwarmEvent::OutgoingConnectionError { peer_id, error, .. } => {
-                tracing::debug!(peer = ?peer_id, %error, "could not connect for gossip; check that the port of swarm.gossip_listen is open");
+                tracing::debug!(peer = ?peer_id, %error, "gossip peer unreachable; check that the port of swarm.gossip_listen is open");
             }
             _ => {}
         }
     }
 }
 
-/// Returns those to whom a node connects: at distances 1, 2, 4, … behind it, among all, or among its zone if that is to whom it speaks.
-/// Then one is of another zone: by way of such links goes what is for all.
+/// Returns the peers to dial: successors at distances 1, 2, 4, …. In a large cluster they come from the node's zone,
+/// plus one from another zone, which carries cluster-wide messages.
 fn neighbours<'t>(table: &'t Table, me: &Peer, large: usize) -> Vec<&'t Member> {
     let large = table.len() > large;
     let Ok(place) = table.binary_search_by_key(me, Member::peer) else { return Vec::new() };
@@ -375,8 +372,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn few_speak_to_all_and_many_to_their_zone() {
-        let topic = |zone, audience, members| Topics::of(zone, 2000).for_whom(audience, members).hash();
+    fn only_large_clusters_publish_per_zone() {
+        let topic = |zone, audience, members| Topics::of(zone, 2000).select(audience, members).hash();
         assert_eq!(topic("a", Audience::Near, 2000), topic("b", Audience::Near, 2));
         assert_eq!(topic("a", Audience::Near, 2001), topic("a", Audience::Near, 9000));
         assert_ne!(topic("a", Audience::Near, 2001), topic("b", Audience::Near, 9000));
@@ -386,7 +383,7 @@ mod tests {
     /// Whether a link from one member to another one counts.
     type Counts = fn(&Member, &Member) -> bool;
 
-    /// Returns so many members, in as many zones.
+    /// Returns a member list spread evenly over `zones`.
     fn crowd(members: u32, zones: u32) -> Table {
         let member = |number: u32| {
             let peer = Peer(*blake3::hash(&number.to_le_bytes()).as_bytes());

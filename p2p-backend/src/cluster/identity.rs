@@ -1,4 +1,4 @@
-//! Who this node is: an Ed25519 key that outlives restarts, and how often it has begun anew.
+//! The node's identity: a persistent Ed25519 key, a boot counter and a cache generation.
 //!
 //! ```text
 //!     DATA_DIR/identity     secret = "<64 hex digits>"    the key's seed; for the owner only
@@ -8,9 +8,9 @@
 //!     DATA_DIR/blobs/id     <16 hex digits>               the cache's own id: gone with it
 //! ```
 //!
-//! The peer id is libp2p's name of the key. What others remember of us is about a generation: a disk that was wiped has none
-//! of what its node once said. Two nodes with one key (a disk that was copied) are found by the others, and by each other;
-//! then `boot` tells nothing, and both are told to stop.
+//! The peer id is libp2p's id of the key. Peers' records of what a node holds apply to one generation, so a wiped disk
+//! invalidates them. Two nodes with one key (a cloned disk) are detected by their peers and by each other; `boot`
+//! cannot order them, and both report the conflict.
 
 use std::io::{self, Write as _};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use super::peer::{Peer, Signature};
 
-/// Why a node has no identity; completes "could not take up the node's identity".
+/// Why the identity cannot be loaded or created.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     /// A file cannot be read or written.
@@ -31,7 +31,7 @@ pub enum IdentityError {
     Io {
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The OS error.
         source: io::Error,
     },
     /// The file is damaged.
@@ -39,10 +39,10 @@ pub enum IdentityError {
     Damaged {
         /// The file.
         path: PathBuf,
-        /// What is wrong.
+        /// The parse error.
         reason: String,
     },
-    /// Others may read the key.
+    /// Other users can read the key.
     #[error("{} has mode {mode:03o}, so others may read the node's key; run chmod 600 on it", path.display())]
     Readable {
         /// The file.
@@ -50,15 +50,14 @@ pub enum IdentityError {
         /// Its mode.
         mode: u32,
     },
-    /// There is no randomness.
-    #[error("the system gives no random bytes")]
+    /// The OS provides no randomness.
+    #[error("the system's random number generator failed")]
     Random,
 }
 
-/// What the file says.
 #[derive(Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
-struct Kept {
+struct IdentityFile {
     secret: String,
     boot: u32,
     cache: String,
@@ -72,34 +71,33 @@ pub struct Identity {
     peer: Peer,
     boot: u32,
     generation: u64,
-    /// What this process says at the moment where connections begin, to know itself by.
-    greetings: Mutex<Vec<Nonce>>,
+    /// Nonces of the handshakes in progress, to detect a connection to this same process.
+    nonces: Mutex<Vec<Nonce>>,
 }
 
-/// Random bytes that are said once.
 pub(super) type Nonce = [u8; 32];
 
-/// Random bytes that this process knows for its own as long as this lives.
-pub(super) struct Greeting<'i> {
+/// A handshake nonce, registered as this process's own until dropped.
+pub(super) struct NonceGuard<'i> {
     pub(super) nonce: Nonce,
     identity: &'i Identity,
 }
 
-impl Drop for Greeting<'_> {
+impl Drop for NonceGuard<'_> {
     fn drop(&mut self) {
-        self.identity.greetings().retain(|nonce| *nonce != self.nonce);
+        self.identity.nonces().retain(|nonce| *nonce != self.nonce);
     }
 }
 
 impl Identity {
-    /// Reads the identity in `data_dir`, or makes one, and begins another life of it. Blocks.
+    /// Loads or creates the identity in `data_dir`, and increments its boot counter. Blocks.
     pub fn take_up(data_dir: &Path) -> Result<Self, IdentityError> {
         let path = data_dir.join("identity");
-        let (mut kept, seed) = match read(&path)? {
+        let (mut stored, seed) = match read(&path)? {
             Some(found) => found,
             None => {
                 let seed = random::<32>()?;
-                (Kept { secret: hex::encode(seed), boot: 0, cache: String::new(), generation: 0 }, seed)
+                (IdentityFile { secret: hex::encode(seed), boot: 0, cache: String::new(), generation: 0 }, seed)
             }
         };
         let cache = data_dir.join("blobs/id");
@@ -113,27 +111,27 @@ impl Identity {
             }
             Err(error) => return Err(failed(&cache)(error)),
         };
-        if id != kept.cache {
-            kept.generation += 1;
-            kept.cache = id;
+        if id != stored.cache {
+            stored.generation += 1;
+            stored.cache = id;
         }
-        kept.boot = kept.boot.wrapping_add(1);
-        write(&path, &kept).map_err(failed(&path))?;
+        stored.boot = stored.boot.wrapping_add(1);
+        write(&path, &stored).map_err(failed(&path))?;
         let mut identity = Self::from_seed(seed);
-        (identity.boot, identity.generation) = (kept.boot, kept.generation);
+        (identity.boot, identity.generation) = (stored.boot, stored.generation);
         Ok(identity)
     }
 
-    /// Finds out whether [`Identity::take_up`] could read what there is; changes nothing. Blocks.
+    /// Checks that [`Identity::take_up`] can read the existing file; changes nothing. Blocks.
     pub fn check(data_dir: &Path) -> Result<(), IdentityError> {
         read(&data_dir.join("identity")).map(drop)
     }
 
-    /// Returns the identity of this seed in its first life.
+    /// Returns the identity for this seed, with boot and generation 1.
     pub fn from_seed(seed: [u8; 32]) -> Self {
         let pair = Ed25519KeyPair::from_seed_unchecked(&seed).expect("every 32 bytes are a seed");
         let peer = Peer(pair.public_key().as_ref().try_into().expect("Ed25519 keys have 32 bytes"));
-        Self { seed, pair, peer, boot: 1, generation: 1, greetings: Mutex::default() }
+        Self { seed, pair, peer, boot: 1, generation: 1, nonces: Mutex::default() }
     }
 
     /// Returns the peer id.
@@ -141,38 +139,38 @@ impl Identity {
         self.peer
     }
 
-    /// Returns which start of the node this is.
+    /// Returns the boot counter.
     pub fn boot(&self) -> u32 {
         self.boot
     }
 
-    /// Returns which life of its cache this is.
+    /// Returns the cache generation.
     pub fn generation(&self) -> u64 {
         self.generation
     }
 
-    /// Signs `text`, whose beginning must say what it is.
+    /// Signs `text`, which must start with a domain separator.
     pub fn sign(&self, text: &[u8]) -> Signature {
         Signature(self.pair.sign(text).as_ref().try_into().expect("Ed25519 signatures have 64 bytes"))
     }
 
-    /// Returns what to begin a connection with.
-    pub(super) fn greet(&self) -> Result<Greeting<'_>, IdentityError> {
+    /// Creates and registers a handshake nonce.
+    pub(super) fn new_nonce(&self) -> Result<NonceGuard<'_>, IdentityError> {
         let nonce = random()?;
-        self.greetings().push(nonce);
-        Ok(Greeting { nonce, identity: self })
+        self.nonces().push(nonce);
+        Ok(NonceGuard { nonce, identity: self })
     }
 
-    /// Whether this process begins a connection with `nonce` right now: then it speaks to itself.
-    pub(super) fn greets_with(&self, nonce: &Nonce) -> bool {
-        self.greetings().contains(nonce)
+    /// Whether `nonce` belongs to a running handshake of this process, which has then dialled itself.
+    pub(super) fn owns_nonce(&self, nonce: &Nonce) -> bool {
+        self.nonces().contains(nonce)
     }
 
-    fn greetings(&self) -> std::sync::MutexGuard<'_, Vec<Nonce>> {
-        self.greetings.lock().unwrap_or_else(PoisonError::into_inner)
+    fn nonces(&self) -> std::sync::MutexGuard<'_, Vec<Nonce>> {
+        self.nonces.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the seed, for the libraries that have connections of their own.
+    /// Returns the seed, for libraries that manage their own connections.
     pub(super) fn seed(&self) -> &[u8; 32] {
         &self.seed
     }
@@ -189,8 +187,8 @@ fn failed(path: &Path) -> impl FnOnce(io::Error) -> IdentityError {
     move |source| IdentityError::Io { path, source }
 }
 
-/// Returns what the file says, and the key's seed; none if there is no file.
-fn read(path: &Path) -> Result<Option<(Kept, [u8; 32])>, IdentityError> {
+/// Returns the parsed file and the key's seed; none if the file is missing.
+fn read(path: &Path) -> Result<Option<(IdentityFile, [u8; 32])>, IdentityError> {
     let damaged = |reason: &str| IdentityError::Damaged { path: path.to_owned(), reason: reason.to_owned() };
     let text = match std::fs::read_to_string(path) {
         Ok(text) => text,
@@ -201,25 +199,25 @@ fn read(path: &Path) -> Result<Option<(Kept, [u8; 32])>, IdentityError> {
     if mode & 0o077 != 0 {
         return Err(IdentityError::Readable { path: path.to_owned(), mode });
     }
-    let kept = toml::from_str::<Kept>(&text).map_err(|error| damaged(error.message()))?;
+    let stored = toml::from_str::<IdentityFile>(&text).map_err(|error| damaged(error.message()))?;
     let mut seed = [0; 32];
-    hex::decode_to_slice(&kept.secret, &mut seed).map_err(|_| damaged("`secret` is not 64 hex digits"))?;
-    Ok(Some((kept, seed)))
+    hex::decode_to_slice(&stored.secret, &mut seed).map_err(|_| damaged("`secret` is not 64 hex digits"))?;
+    Ok(Some((stored, seed)))
 }
 
-/// Returns bytes that nobody can guess.
+/// Returns cryptographically secure random bytes.
 pub(super) fn random<const N: usize>() -> Result<[u8; N], IdentityError> {
     let mut bytes = [0; N];
     SystemRandom::new().fill(&mut bytes).map_err(|_| IdentityError::Random)?;
     Ok(bytes)
 }
 
-/// Replaces the file as a whole: half a key would be another node.
-fn write(path: &Path, kept: &Kept) -> io::Result<()> {
+/// Replaces the file atomically: a torn write would lose the identity.
+fn write(path: &Path, stored: &IdentityFile) -> io::Result<()> {
     let draft = path.with_extension("draft");
     let _ = std::fs::remove_file(&draft);
     let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&draft)?;
-    file.write_all(toml::to_string(kept).map_err(io::Error::other)?.as_bytes())?;
+    file.write_all(toml::to_string(stored).map_err(io::Error::other)?.as_bytes())?;
     file.sync_all()?;
     std::fs::rename(draft, path)
 }
@@ -248,14 +246,14 @@ mod tests {
         let path = dir.path().join("identity");
         let good = std::fs::read_to_string(&path).unwrap();
         std::fs::write(&path, &good[..40]).unwrap();
-        let told = Identity::take_up(dir.path()).unwrap_err().to_string();
-        assert!(told.contains("identity") && told.contains("remove it"), "{told}");
-        assert!(!told.contains(&good[12..30]), "the secret is never printed: {told}");
+        let message = Identity::take_up(dir.path()).unwrap_err().to_string();
+        assert!(message.contains("identity") && message.contains("remove it"), "{message}");
+        assert!(!message.contains(&good[12..30]), "the secret is never printed: {message}");
         std::fs::write(&path, good).unwrap();
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o640)).unwrap();
-        for told in [Identity::take_up(dir.path()).map(drop), Identity::check(dir.path())] {
-            let told = told.unwrap_err().to_string();
-            assert!(told.contains("640") && told.contains("chmod 600"), "{told}");
+        for message in [Identity::take_up(dir.path()).map(drop), Identity::check(dir.path())] {
+            let message = message.unwrap_err().to_string();
+            assert!(message.contains("640") && message.contains("chmod 600"), "{message}");
         }
     }
 

@@ -1,17 +1,17 @@
-//! The cluster key: who knows it is a member.
+//! The cluster key: the shared secret that grants membership.
 //!
-//! A file has one or two keys, one a line. The first proves us, both are accepted, so that a key is replaced without a moment in
-//! which half of the cluster refuses the other half: add the new one below the old one on every node, then put it first,
-//! then take the old one away, restarting the nodes each time. Keys are never printed; a fingerprint tells which is meant.
+//! The file has one or two keys, one per line. The node authenticates with the first and accepts both, so rotation
+//! never splits the cluster: add the new key below the old one on every node, move it first, then remove the old one,
+//! restarting the nodes after each step. Logs show a key's fingerprint, never the key.
 
 use std::fmt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 /// Keys that are accepted at a time.
-const MOST: usize = 2;
+const MAX_KEYS: usize = 2;
 
-/// Why there is no cluster key; completes "could not read the cluster key".
+/// Why the cluster key cannot be loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
     /// The file cannot be read.
@@ -19,18 +19,18 @@ pub enum KeyError {
     Io {
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The OS error.
         source: std::io::Error,
     },
-    /// The file holds something else.
+    /// The file is malformed.
     #[error("swarm.cluster_key_file {}: {reason}; give one or two lines of 64 hex digits, as `openssl rand -hex 32` prints them", path.display())]
     Form {
         /// The file.
         path: PathBuf,
-        /// What is wrong.
+        /// The parse error.
         reason: String,
     },
-    /// Everybody may read it.
+    /// The file is world-readable.
     #[error("swarm.cluster_key_file {} has mode {mode:03o}, so every user may read it; run chmod 600 on it", path.display())]
     Readable {
         /// The file.
@@ -40,7 +40,7 @@ pub enum KeyError {
     },
 }
 
-/// Tells keys apart without telling them.
+/// Identifies a key without revealing it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Fingerprint(pub [u8; 4]);
 
@@ -70,12 +70,12 @@ impl ClusterKey {
         Self { secret, fingerprint: Fingerprint([hash[0], hash[1], hash[2], hash[3]]) }
     }
 
-    /// Returns what may be printed.
+    /// Returns the fingerprint, which is safe to log.
     pub fn fingerprint(&self) -> Fingerprint {
         self.fingerprint
     }
 
-    /// Returns a key for one `purpose`, a text that no other purpose has.
+    /// Derives a subkey; `purpose` must be unique to its use.
     pub(super) fn derive(&self, purpose: &str) -> [u8; 32] {
         blake3::derive_key(purpose, &self.secret)
     }
@@ -116,17 +116,17 @@ impl ClusterKeys {
         }
         match keys.len() {
             0 => Err("it has no key".into()),
-            1..=MOST => Ok(Self(keys)),
-            more => Err(format!("it has {more} keys, and {MOST} are accepted at a time")),
+            1..=MAX_KEYS => Ok(Self(keys)),
+            more => Err(format!("it has {more} keys, and {MAX_KEYS} are accepted at a time")),
         }
     }
 
-    /// Returns the key that proves us.
+    /// Returns the key that this node authenticates with.
     pub fn own(&self) -> &ClusterKey {
         &self.0[0]
     }
 
-    /// Returns the key that another means, if it is one of ours.
+    /// Returns the accepted key with this fingerprint.
     pub fn find(&self, fingerprint: Fingerprint) -> Option<&ClusterKey> {
         self.0.iter().find(|key| key.fingerprint == fingerprint)
     }
@@ -155,13 +155,13 @@ mod tests {
             ("secret".into(), "line 1"),
             (a[1..].to_owned(), "line 1"),
         ] {
-            let told = ClusterKeys::parse(&text).unwrap_err();
-            assert!(told.contains(reason) && !told.contains("secret"), "{told}");
+            let message = ClusterKeys::parse(&text).unwrap_err();
+            assert!(message.contains(reason) && !message.contains("secret"), "{message}");
         }
     }
 
     #[test]
-    fn a_key_that_is_missing_or_for_everybody_is_refused_with_the_fix() {
+    fn a_missing_or_world_readable_key_is_refused_with_the_fix() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key");
         assert!(ClusterKeys::read(&path).unwrap_err().to_string().contains("openssl rand -hex 32"));

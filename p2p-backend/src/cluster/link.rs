@@ -1,4 +1,4 @@
-//! A connection between two members, proved.
+//! Authenticated connections between members.
 
 use std::io;
 use std::net::SocketAddr;
@@ -16,51 +16,50 @@ use super::peer::Peer;
 use super::proof::{self, Channel, ProofError};
 use super::tls::{self, Tls};
 
-/// How long a connection may take to be there.
-const CONNECT: Duration = Duration::from_secs(3);
+/// Applies to the TCP connect and to the TLS handshake separately.
+const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Bytes that are taken from a connection at a time: TLS alone would take 4 KiB.
-const READ: usize = 32 << 10;
+/// Read buffer size: TLS alone would read 4 KiB at a time.
+const READ_BUFFER: usize = 32 << 10;
 
-/// Bytes both ways.
 pub(super) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
-/// Why there is no connection; completes "could not connect to …".
+/// Why a peer connection cannot be established.
 #[derive(Debug, thiserror::Error)]
 pub enum LinkError {
-    /// Nobody listens there, or a firewall is between.
-    #[error("{0}; check that nydus-p2p runs there and that its swarm port is open for TCP")]
+    /// The port is closed or filtered.
+    #[error("peer unreachable: {0}; check that nydus-p2p runs there and that its swarm.listen port is open for TCP")]
     Connect(io::Error),
     /// TLS failed.
     #[error("the TLS handshake failed: {0}; check that `swarm.tls` is the same on both nodes")]
     Tls(io::Error),
-    /// It is not a member, or not the one we meant.
+    /// The peer is not a member, or not the expected one.
     #[error(transparent)]
     Proof(#[from] ProofError),
 }
 
-/// A connection whose other end is proved to be a member.
+/// A connection to an authenticated member.
 pub(super) struct Link {
     pub(super) peer: Peer,
     pub(super) stream: Box<dyn Duplex>,
 }
 
-/// What makes links.
+/// Opens and accepts links.
 #[derive(Debug, Clone)]
 pub(super) struct Linker {
     pub(super) identity: Arc<Identity>,
     pub(super) keys: ClusterKeys,
-    /// None where the operator chose plain text.
+    /// None if `swarm.tls` is off.
     pub(super) tls: Option<Tls>,
 }
 
 impl Linker {
     /// Connects to `address`, where `expected` should be.
     pub(super) async fn connect(&self, address: SocketAddr, expected: Option<Peer>) -> Result<Link, LinkError> {
-        let silent = || io::Error::new(io::ErrorKind::TimedOut, format!("no answer within {CONNECT:?}"));
-        let connecting = tokio::time::timeout(CONNECT, TcpStream::connect(address)).await;
-        let mut stream = connecting.unwrap_or_else(|_| Err(silent())).map_err(LinkError::Connect)?;
+        let timed_out = || io::Error::new(io::ErrorKind::TimedOut, format!("no answer within {TIMEOUT:?}"));
+        let connecting = tokio::time::timeout(TIMEOUT, TcpStream::connect(address)).await;
+        let mut stream = connecting.unwrap_or_else(|_| Err(timed_out())).map_err(LinkError::Connect)?;
         stream.set_nodelay(true).map_err(LinkError::Connect)?;
         let Some(tls) = &self.tls else {
             let plain = Channel { peer: None, exported: [0; 32] };
@@ -68,10 +67,10 @@ impl Linker {
             return Ok(Link { peer, stream: Box::new(stream) });
         };
         let name = ServerName::from(address.ip());
-        let stream = BufReader::with_capacity(READ, stream);
-        let shaking = TlsConnector::from(tls.client.clone()).connect(name, stream);
-        let shaken = tokio::time::timeout(CONNECT, shaking).await;
-        let mut stream = shaken.unwrap_or_else(|_| Err(silent())).map_err(LinkError::Tls)?;
+        let stream = BufReader::with_capacity(READ_BUFFER, stream);
+        let handshake = TlsConnector::from(tls.client.clone()).connect(name, stream);
+        let result = tokio::time::timeout(TIMEOUT, handshake).await;
+        let mut stream = result.unwrap_or_else(|_| Err(timed_out())).map_err(LinkError::Tls)?;
         let (_, session) = stream.get_ref();
         let exported = session.export_keying_material([0; 32], tls::EXPORTED, None);
         let channel = channel(session.peer_certificates(), exported)?;
@@ -79,7 +78,7 @@ impl Linker {
         Ok(Link { peer, stream: Box::new(stream) })
     }
 
-    /// Proves the other end of a connection that somebody opened.
+    /// Authenticates an incoming connection.
     pub(super) async fn accept(&self, mut stream: TcpStream) -> Result<Link, LinkError> {
         stream.set_nodelay(true).map_err(LinkError::Connect)?;
         let Some(tls) = &self.tls else {
@@ -87,10 +86,10 @@ impl Linker {
             let peer = proof::accept(&mut stream, &self.identity, &self.keys, plain).await?;
             return Ok(Link { peer, stream: Box::new(stream) });
         };
-        let silent = || io::Error::new(io::ErrorKind::TimedOut, format!("no handshake within {CONNECT:?}"));
-        let stream = BufReader::with_capacity(READ, stream);
-        let shaken = tokio::time::timeout(CONNECT, TlsAcceptor::from(tls.server.clone()).accept(stream)).await;
-        let mut stream = shaken.unwrap_or_else(|_| Err(silent())).map_err(LinkError::Tls)?;
+        let timed_out = || io::Error::new(io::ErrorKind::TimedOut, format!("no handshake within {TIMEOUT:?}"));
+        let stream = BufReader::with_capacity(READ_BUFFER, stream);
+        let result = tokio::time::timeout(TIMEOUT, TlsAcceptor::from(tls.server.clone()).accept(stream)).await;
+        let mut stream = result.unwrap_or_else(|_| Err(timed_out())).map_err(LinkError::Tls)?;
         let (_, session) = stream.get_ref();
         let exported = session.export_keying_material([0; 32], tls::EXPORTED, None);
         let channel = channel(session.peer_certificates(), exported)?;
@@ -122,7 +121,7 @@ mod tests {
         Linker { identity, keys: ClusterKey::new([key; 32]).into(), tls }
     }
 
-    async fn meet(server: Linker, client: Linker, expected: Option<Peer>) -> [Result<Peer, String>; 2] {
+    async fn handshake(server: Linker, client: Linker, expected: Option<Peer>) -> [Result<Peer, String>; 2] {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let serving = tokio::spawn(async move {
@@ -133,7 +132,7 @@ mod tests {
             assert_eq!(&text, b"ping");
             Ok(link.peer)
         });
-        let asked = match client.connect(address, expected).await {
+        let dialled = match client.connect(address, expected).await {
             Ok(mut link) => {
                 link.stream.write_all(b"ping").await.unwrap();
                 link.stream.flush().await.unwrap();
@@ -141,7 +140,7 @@ mod tests {
             }
             Err(error) => Err(error.to_string()),
         };
-        [serving.await.unwrap(), asked]
+        [serving.await.unwrap(), dialled]
     }
 
     fn peer(seed: u8) -> Peer {
@@ -151,20 +150,20 @@ mod tests {
     #[tokio::test]
     async fn members_are_linked_by_tls_or_in_plain_text_and_know_each_other() {
         for tls in [true, false] {
-            let met = meet(linker(1, 7, tls), linker(2, 7, tls), Some(peer(1))).await;
+            let met = handshake(linker(1, 7, tls), linker(2, 7, tls), Some(peer(1))).await;
             assert_eq!(met, [Ok(peer(2)), Ok(peer(1))]);
         }
     }
 
     #[tokio::test]
-    async fn another_peer_another_key_and_another_manner_are_refused_with_the_reason() {
+    async fn peer_id_key_and_tls_mismatches_are_refused_with_the_reason() {
         for tls in [true, false] {
-            let [_, asked] = meet(linker(1, 7, tls), linker(2, 7, tls), Some(peer(3))).await;
-            assert!(asked.unwrap_err().contains(&peer(3).to_string()));
-            let both = meet(linker(1, 7, tls), linker(2, 8, tls), None).await;
-            assert!(both.iter().all(|told| told.as_ref().unwrap_err().contains("cluster_key_file")), "{both:?}");
-            let [_, asked] = meet(linker(1, 7, tls), linker(2, 7, !tls), None).await;
-            assert!(asked.as_ref().is_err_and(|told| told.contains("swarm.tls")), "{asked:?}");
+            let [_, dialled] = handshake(linker(1, 7, tls), linker(2, 7, tls), Some(peer(3))).await;
+            assert!(dialled.unwrap_err().contains(&peer(3).to_string()));
+            let both = handshake(linker(1, 7, tls), linker(2, 8, tls), None).await;
+            assert!(both.iter().all(|message| message.as_ref().unwrap_err().contains("cluster_key_file")), "{both:?}");
+            let [_, dialled] = handshake(linker(1, 7, tls), linker(2, 7, !tls), None).await;
+            assert!(dialled.as_ref().is_err_and(|message| message.contains("swarm.tls")), "{dialled:?}");
         }
     }
 }

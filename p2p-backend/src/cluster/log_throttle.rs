@@ -1,18 +1,18 @@
-//! Not saying the same thing over and over.
+//! Rate limiting for repeated log lines.
 
 use std::time::{Duration, Instant};
 
-/// How often one thing is worth a line in the log.
-const SPAN: Duration = Duration::from_secs(30);
+/// Minimum time between two lines about the same event.
+const INTERVAL: Duration = Duration::from_secs(30);
 
-/// When something was last told.
+/// When an event was last logged.
 #[derive(Debug, Default)]
 pub(super) struct LogThrottle(Option<Instant>);
 
 impl LogThrottle {
-    /// Whether it is to be told now.
+    /// Whether to log now; true restarts the interval.
     pub(super) fn now(&mut self) -> bool {
-        let due = self.0.is_none_or(|before| before.elapsed() >= SPAN);
+        let due = self.0.is_none_or(|before| before.elapsed() >= INTERVAL);
         if due {
             self.0 = Some(Instant::now());
         }

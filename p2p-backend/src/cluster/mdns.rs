@@ -1,7 +1,7 @@
-//! Members that tell the local link where they are (mDNS, RFC 6762 and 6763): a hint that costs a try, and proves nothing.
+//! Discovery on the local link (mDNS, RFC 6762 and 6763). Results are unauthenticated hints, each costing one dial.
 //!
-//! Each node announces one service, `_shoal._tcp.local.`, at the address that members are told, with the fingerprint of its cluster's
-//! key, so that two clusters on one link do not try each other.
+//! Each node announces `_shoal._tcp.local.` with its advertised address and the cluster key's fingerprint, so that two
+//! clusters on one link do not dial each other.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,39 +16,38 @@ use super::peer::Peer;
 const SERVICE: &str = "_shoal._tcp.local.";
 /// The property with the fingerprint.
 const KEY: &str = "key";
-/// Members that are remembered: anybody on the link can announce as many as it likes.
-const MOST: usize = 256;
+/// Bounds memory: any host on the link can announce any number of peers.
+const MAX_PEERS: usize = 256;
 
-/// Announces this node, and hears of others, until it is dropped.
+/// Announces this node and browses for peers until dropped.
 pub(super) struct Mdns {
     daemon: ServiceDaemon,
     name: String,
-    heard: Arc<Heard>,
+    peers: Arc<DiscoveredPeers>,
 }
 
-/// What was heard.
 #[derive(Debug, Default)]
-struct Heard {
+struct DiscoveredPeers {
     found: Mutex<BTreeMap<String, SocketAddr>>,
-    news: Notify,
+    changed: Notify,
 }
 
-impl Heard {
+impl DiscoveredPeers {
     fn found(&self) -> MutexGuard<'_, BTreeMap<String, SocketAddr>> {
         self.found.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn hear(&self, event: ServiceEvent, keys: &ClusterKeys, own: &str) {
+    fn handle(&self, event: ServiceEvent, keys: &ClusterKeys, own: &str) {
         match event {
             ServiceEvent::ServiceResolved(service) if service.fullname != own => {
                 let Some(address) = member(&service, keys) else { return };
                 let mut found = self.found();
-                if found.len() >= MOST && !found.contains_key(&service.fullname) {
-                    return tracing::debug!(%address, "{MOST} members were heard of by mDNS; further ones are left out");
+                if found.len() >= MAX_PEERS && !found.contains_key(&service.fullname) {
+                    return tracing::debug!(%address, "mDNS peer limit of {MAX_PEERS} reached, announcement ignored");
                 }
                 if found.insert(service.fullname.clone(), address) != Some(address) {
-                    tracing::debug!(%address, "heard of a member by mDNS");
-                    self.news.notify_one();
+                    tracing::debug!(%address, "peer discovered by mDNS");
+                    self.changed.notify_one();
                 }
             }
             ServiceEvent::ServiceRemoved(_, name) => drop(self.found().remove(&name)),
@@ -57,19 +56,19 @@ impl Heard {
     }
 }
 
-/// Returns where a member of our cluster says that it is.
+/// Returns the announced address if the fingerprint matches this cluster.
 fn member(service: &ResolvedService, keys: &ClusterKeys) -> Option<SocketAddr> {
     let mut fingerprint = [0; 4];
     hex::decode_to_slice(service.txt_properties.get_property_val_str(KEY)?, &mut fingerprint).ok()?;
     keys.find(Fingerprint(fingerprint))?;
-    // IPv4 first, and what is on this machine last.
+    // IPv4 first, loopback last.
     let ip = service.addresses.iter().map(|ip| ip.to_ip_addr()).min_by_key(|ip| (ip.is_loopback(), *ip))?;
     Some(SocketAddr::new(ip, service.port))
 }
 
 impl Mdns {
-    /// Announces that `peer` is at `address`, or, if that names none, at the one that each interface has, and begins to listen; on
-    /// the interface of `listen` only, if that is one address.
+    /// Announces `peer` at `address` (at each interface's address if unspecified) and starts browsing. A specific
+    /// `listen` address restricts both to its interface.
     pub(super) fn start(
         peer: Peer,
         address: SocketAddr,
@@ -92,38 +91,38 @@ impl Mdns {
         };
         let name = service.get_fullname().to_owned();
         daemon.register(service)?;
-        let heard = Arc::new(Heard::default());
-        tokio::spawn(listen_to(daemon.browse(SERVICE)?, heard.clone(), keys, name.clone()));
-        Ok(Self { daemon, name, heard })
+        let peers = Arc::new(DiscoveredPeers::default());
+        tokio::spawn(listen_to(daemon.browse(SERVICE)?, peers.clone(), keys, name.clone()));
+        Ok(Self { daemon, name, peers })
     }
 
-    /// Returns where members say that they are.
+    /// Returns the announced addresses.
     pub(super) fn addresses(&self) -> Vec<SocketAddr> {
-        self.heard.found().values().copied().collect()
+        self.peers.found().values().copied().collect()
     }
 
-    /// Waits until another one is heard of.
-    pub(super) async fn news(&self) {
-        self.heard.news.notified().await;
+    /// Waits until a new peer is discovered.
+    pub(super) async fn changed(&self) {
+        self.peers.changed.notified().await;
     }
 }
 
-async fn listen_to(events: Receiver<ServiceEvent>, heard: Arc<Heard>, keys: ClusterKeys, own: String) {
+async fn listen_to(events: Receiver<ServiceEvent>, peers: Arc<DiscoveredPeers>, keys: ClusterKeys, own: String) {
     // It ends with the daemon.
     while let Ok(event) = events.recv_async().await {
-        heard.hear(event, &keys, &own);
+        peers.handle(event, &keys, &own);
     }
 }
 
 impl std::fmt::Debug for Mdns {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Mdns").field("name", &self.name).field("heard", &self.heard).finish_non_exhaustive()
+        f.debug_struct("Mdns").field("name", &self.name).field("heard", &self.peers).finish_non_exhaustive()
     }
 }
 
 impl Drop for Mdns {
     fn drop(&mut self) {
-        // Others forget it in a while even if it cannot be said.
+        // If this fails, the record expires by its TTL.
         let _ = self.daemon.unregister(&self.name);
         let _ = self.daemon.shutdown();
     }
@@ -141,21 +140,21 @@ mod tests {
     }
 
     #[test]
-    fn members_of_this_cluster_are_heard_and_leave_and_nobody_fills_the_memory() {
+    fn only_peers_of_this_cluster_are_tracked_and_memory_is_bounded() {
         let (ours, other) = (ClusterKeys::from(ClusterKey::new([1; 32])), ClusterKey::new([2; 32]));
         let key = ours.own().fingerprint().to_string();
-        let heard = Heard::default();
-        heard.hear(resolved(1, 4011, &key), &ours, "me");
-        heard.hear(resolved(2, 4012, &other.fingerprint().to_string()), &ours, "me");
-        heard.hear(resolved(3, 4013, "no fingerprint"), &ours, "me");
-        heard.hear(resolved(4, 4014, &key), &ours, &format!("node4.{SERVICE}"));
-        let all: Vec<SocketAddr> = heard.found().values().copied().collect();
+        let peers = DiscoveredPeers::default();
+        peers.handle(resolved(1, 4011, &key), &ours, "me");
+        peers.handle(resolved(2, 4012, &other.fingerprint().to_string()), &ours, "me");
+        peers.handle(resolved(3, 4013, "no fingerprint"), &ours, "me");
+        peers.handle(resolved(4, 4014, &key), &ours, &format!("node4.{SERVICE}"));
+        let all: Vec<SocketAddr> = peers.found().values().copied().collect();
         assert_eq!(all, [SocketAddr::from(([10, 0, 0, 7], 4011))], "not another cluster's, nor ourselves");
-        heard.hear(ServiceEvent::ServiceRemoved(SERVICE.into(), format!("node1.{SERVICE}")), &ours, "me");
-        assert!(heard.found().is_empty());
-        for name in 0..2 * MOST as u16 {
-            heard.hear(resolved(name, 4011, &key), &ours, "me");
+        peers.handle(ServiceEvent::ServiceRemoved(SERVICE.into(), format!("node1.{SERVICE}")), &ours, "me");
+        assert!(peers.found().is_empty());
+        for name in 0..2 * MAX_PEERS as u16 {
+            peers.handle(resolved(name, 4011, &key), &ours, "me");
         }
-        assert_eq!(heard.found().len(), MOST);
+        assert_eq!(peers.found().len(), MAX_PEERS);
     }
 }

@@ -1,4 +1,4 @@
-//! A member as the others know it: what is gossiped about it.
+//! The member record that SWIM distributes.
 
 use std::net::SocketAddr;
 
@@ -7,42 +7,42 @@ use serde::{Deserialize, Serialize};
 use super::peer::Peer;
 use nydus_registry::http::Reach;
 
-/// Bytes of a zone's name at most.
+/// Maximum length of a zone name, in bytes.
 pub(super) const MOST_ZONE: usize = 63;
 
-/// What a member can be asked for.
+/// A member's life cycle state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Standing {
-    /// It was not reached under its own address yet: it asks, and is not asked.
+    /// Its address is not confirmed by a dial-back yet: it sends requests but receives none.
     Joining,
-    /// It serves.
+    /// Serving requests.
     Ready,
-    /// It is about to go.
+    /// Draining before shutdown.
     Leaving,
 }
 
-/// A member. Of two versions of one peer the later one counts.
+/// A member. Of two records for one peer, the newer wins.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     peer: [u8; 32],
-    /// Where it answers: TCP for asks and bytes, UDP of the same port for membership.
+    /// TCP for requests and pieces, UDP on the same port for membership.
     pub address: SocketAddr,
     /// The TCP port of its gossip; zero if it has none.
     pub gossip: u16,
-    /// Where it says that it is.
+    /// Its self-declared zone.
     pub zone: Box<str>,
-    /// Which start of the node this is.
+    /// Its boot counter.
     pub boot: u32,
-    /// Rises when it says something new of itself within one start.
+    /// Incremented when the record changes within one boot.
     pub revision: u32,
-    /// Which life of its cache it speaks of.
+    /// Its cache generation.
     pub generation: u64,
-    /// What it can be asked for.
+    /// Its life cycle state.
     pub standing: Standing,
 }
 
 impl Member {
-    /// Describes `peer` in its first version.
+    /// Returns the first revision of the record for `peer`.
     pub fn new(peer: Peer, address: SocketAddr, zone: &str, boot: u32, generation: u64) -> Self {
         Self {
             peer: peer.0,
@@ -56,18 +56,18 @@ impl Member {
         }
     }
 
-    /// Returns who it is.
+    /// Returns the peer id.
     pub fn peer(&self) -> Peer {
         Peer(self.peer)
     }
 
-    /// Returns a later version of the same member.
+    /// Returns the next revision of this record.
     pub(super) fn later(&self) -> Self {
         Self { revision: self.revision.wrapping_add(1), ..self.clone() }
     }
 
-    /// Whether it is what a member can be: what came from elsewhere may be anything.
-    pub(super) fn is_sound(&self) -> bool {
+    /// Validates a record received from the network.
+    pub(super) fn is_valid(&self) -> bool {
         let ip = self.address.ip();
         let reachable = !ip.is_unspecified() && !ip.is_multicast() && Reach::NotLinkLocal.covers(ip);
         self.zone.len() <= MOST_ZONE && self.address.port() != 0 && reachable
@@ -95,15 +95,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_is_nowhere_where_no_member_can_be() {
+    fn unusable_addresses_and_long_zone_names_are_invalid() {
         let at = |address: &str| Member::new(Peer([1; 32]), address.parse().unwrap(), "a", 1, 1);
-        assert!(at("10.0.0.2:4011").is_sound() && at("[fd00::2]:4011").is_sound());
+        assert!(at("10.0.0.2:4011").is_valid() && at("[fd00::2]:4011").is_valid());
         for address in
             ["0.0.0.0:4011", "169.254.169.254:80", "[fe80::1]:4011", "224.0.0.1:4011", "10.0.0.2:0", "[::]:4011"]
         {
-            assert!(!at(address).is_sound(), "{address}");
+            assert!(!at(address).is_valid(), "{address}");
         }
         let long = Member::new(Peer([1; 32]), "10.0.0.2:1".parse().unwrap(), &"z".repeat(64), 1, 1);
-        assert!(!long.is_sound());
+        assert!(!long.is_valid());
     }
 }

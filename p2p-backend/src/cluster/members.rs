@@ -1,12 +1,12 @@
-//! Who is in the cluster: SWIM over sealed packets.
+//! Membership: SWIM over sealed packets.
 //!
-//! [`foca`] decides, one task here drives it: it owns the socket and the timers and publishes the list of those alive whenever
-//! that changes. A joiner gets the whole list from one member first ([`Members::apply`]), because rumours cannot carry a mass join;
-//! it announces itself then, and from there on every node hears of every other.
+//! One task drives [`foca`]: it owns the socket and the timers, and publishes the live members on every change. A
+//! joining node first pulls the full list from one member ([`Members::apply`]), because SWIM dissemination cannot keep
+//! up with a mass join, and then announces itself.
 //!
-//! Whoever has the key of the cluster can name members that do not exist, as many as it likes. So the list has a bound
-//! (`swarm.most_members`). Nobody who is alive makes room for another one, and what others say fills three quarters of it: the last one
-//! is for those who prove on a connection of their own who they are.
+//! A holder of the cluster key can invent any number of members, so `swarm.most_members` bounds the list. Live members
+//! are never evicted. Third-party reports may fill three quarters of it; the rest is reserved for peers that
+//! authenticate on a direct connection.
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -27,23 +27,23 @@ use super::peer::Peer;
 use super::sealed::{Dropped, OVERHEAD, Opener, Sealer};
 use super::timers::Timers;
 
-/// Bytes of a packet on the wire at most, so that no network cuts it.
+/// Maximum packet size on the wire, to avoid fragmentation.
 const PACKET: usize = 1400;
-/// Bytes of a list of members at most: some 20,000 of them.
-pub(super) const MOST_LIST: usize = 4 << 20;
+/// Maximum size of an encoded member list: about 20,000 members.
+pub(super) const MAX_LIST_BYTES: usize = 4 << 20;
 
-/// The members that are alive, by peer; we are among them.
+/// The live members, including this node, sorted by peer id.
 pub type Table = Arc<Vec<Member>>;
 
 type Swim = Foca<Member, PostcardCodec, StdRng, foca::NoCustomBroadcast>;
 
-/// How we know of somebody.
+/// Where a member record came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Source {
-    /// Others say so.
-    Hearsay,
-    /// It proved who it is.
-    Itself,
+    /// Reported by another member.
+    Indirect,
+    /// Sent by the authenticated peer itself.
+    Direct,
 }
 
 enum Command {
@@ -61,21 +61,21 @@ pub(super) struct Members {
     table: watch::Receiver<Table>,
 }
 
-/// What the task is made of.
+/// The task's parameters.
 #[derive(Debug)]
 pub(super) struct Start {
     pub(super) me: Member,
     pub(super) socket: UdpSocket,
     pub(super) sealer: Sealer,
     pub(super) opener: Opener,
-    /// Names in the list at most.
-    pub(super) most: usize,
+    /// Capacity of the member list.
+    pub(super) capacity: usize,
 }
 
 impl Members {
     /// Starts the task, which ends when all handles are gone or after [`Members::leave`].
     pub(super) fn start(mut start: Start) -> Self {
-        start.opener.know_own(&start.sealer);
+        start.opener.register_own(&start.sealer);
         let (commands, receiver) = mpsc::channel(64);
         let (sender, table) = watch::channel(Table::new(vec![start.me.clone()]));
         let foca = Foca::new(start.me, config(), rand::make_rng(), PostcardCodec);
@@ -84,64 +84,64 @@ impl Members {
             socket: start.socket,
             sealer: start.sealer,
             opener: start.opener,
-            most: start.most,
+            capacity: start.capacity,
             timers: Timers::default(),
             table: sender,
             runtime: AccumulatingRuntime::new(),
             wrong_key: LogThrottle::default(),
-            copy: LogThrottle::default(),
+            duplicate_id: LogThrottle::default(),
             full: LogThrottle::default(),
         };
         tokio::spawn(task.run(receiver));
         Self { commands, table }
     }
 
-    /// Returns the members that are alive now.
+    /// Returns the live members.
     pub(super) fn table(&self) -> Table {
         self.table.borrow().clone()
     }
 
-    /// Returns the list as it changes.
+    /// Subscribes to changes of the member list.
     pub(super) fn watch(&self) -> watch::Receiver<Table> {
         self.table.clone()
     }
 
-    /// Takes in the list that another member gave us; returns who is in it, or none if it is no list.
+    /// Merges another member's list and returns its live entries; none if it is malformed.
     pub(super) async fn apply(&self, list: &[u8]) -> Option<Vec<Member>> {
         let list = read_list(list)?;
         let found = list.iter().filter(|member| member.state() != foca::State::Down);
         let found = found.map(|member| member.id().clone()).collect();
-        let _ = self.commands.send(Command::Apply(list, Source::Hearsay)).await;
+        let _ = self.commands.send(Command::Apply(list, Source::Indirect)).await;
         Some(found)
     }
 
-    /// Takes in one who says where it is, and has proved who it is: a list with `peer` alone.
-    pub(super) async fn welcome(&self, peer: Peer, list: &[u8]) {
+    /// Adds an authenticated peer's own record; `list` must contain only `peer`.
+    pub(super) async fn add_direct(&self, peer: Peer, list: &[u8]) {
         if let Some(list) = read_list(list)
             && matches!(&list[..], [only] if only.id().peer() == peer)
         {
-            let _ = self.commands.send(Command::Apply(list, Source::Itself)).await;
+            let _ = self.commands.send(Command::Apply(list, Source::Direct)).await;
         }
     }
 
-    /// Tells a member that we are here.
+    /// Announces this node to a member.
     pub(super) async fn announce(&self, to: Member) {
         let _ = self.commands.send(Command::Announce(to)).await;
     }
 
-    /// Says something new of ourselves.
+    /// Updates this node's record.
     pub(super) async fn change(&self, standing: Standing, address: Option<SocketAddr>) {
         let _ = self.commands.send(Command::Change(standing, address)).await;
     }
 
-    /// Returns the whole list, for one who joins.
+    /// Returns the full encoded list, for a joining node.
     pub(super) async fn list(&self) -> Option<Bytes> {
         let (answer, list) = oneshot::channel();
         self.commands.send(Command::List(answer)).await.ok()?;
         list.await.ok()
     }
 
-    /// Tells everybody that we go, and ends the task.
+    /// Announces the departure and ends the task.
     pub(super) async fn leave(&self) {
         let (answer, left) = oneshot::channel();
         if self.commands.send(Command::Leave(answer)).await.is_ok() {
@@ -150,19 +150,19 @@ impl Members {
     }
 }
 
-/// Returns a list of members that are alive.
+/// Encodes a list of live members.
 pub(super) fn write_list(members: impl IntoIterator<Item = Member>) -> Bytes {
     let list: Vec<_> = members.into_iter().map(foca::Member::alive).collect();
     postcard::to_allocvec(&list).unwrap_or_default().into()
 }
 
-/// Returns those in a list of members who can be.
+/// Decodes a member list, skipping invalid records.
 pub(super) fn read_list(list: &[u8]) -> Option<Vec<foca::Member<Member>>> {
     let list: Vec<foca::Member<Member>> = postcard::from_bytes(list).ok()?;
-    Some(list.into_iter().filter(|member| member.id().is_sound()).collect())
+    Some(list.into_iter().filter(|member| member.id().is_valid()).collect())
 }
 
-/// Probing once a second, a suspect has 8 s to speak up: 5 % dead of 1,000 are known everywhere within 18 s.
+/// One probe per second, 8 s of suspicion: if 5 % of 1,000 nodes fail, all others know within 18 s.
 pub(super) fn config() -> foca::Config {
     let every = |seconds, members| {
         let num_members = NonZeroUsize::new(members).expect("not zero");
@@ -188,12 +188,12 @@ struct Task {
     socket: UdpSocket,
     sealer: Sealer,
     opener: Opener,
-    most: usize,
+    capacity: usize,
     timers: Timers,
     table: watch::Sender<Table>,
     runtime: AccumulatingRuntime<Member>,
     wrong_key: LogThrottle,
-    copy: LogThrottle,
+    duplicate_id: LogThrottle,
     full: LogThrottle,
 }
 
@@ -202,52 +202,52 @@ impl Task {
         let mut packet = vec![0; 64 << 10];
         loop {
             tokio::select! {
-                // What is due first: foca counts on its timers.
+                // Timers first: foca relies on their punctuality.
                 biased;
                 timer = self.timers.next() => {
                     let outcome = self.foca.handle_timer(timer, &mut self.runtime);
-                    note(outcome, "a timer");
+                    log_error(outcome, "timer");
                 }
                 command = commands.recv() => match command {
                     None => return,
                     Some(Command::Leave(answer)) => {
                         let outcome = self.foca.leave_cluster(&mut self.runtime);
-                        note(outcome, "leaving");
-                        self.carry_out().await;
+                        log_error(outcome, "leave");
+                        self.flush().await;
                         let _ = answer.send(());
                         return;
                     }
-                    Some(command) => self.obey(command),
+                    Some(command) => self.handle_command(command),
                 },
                 received = self.socket.recv_from(&mut packet) => match received {
                     Ok((length, from)) => self.receive(&mut packet[..length], from),
-                    // Of an earlier packet that nobody took: ICMP says so.
-                    Err(error) => tracing::debug!(%error, "the socket of the members"),
+                    // An ICMP error for an earlier packet.
+                    Err(error) => tracing::debug!(%error, "membership socket receive failed"),
                 },
             }
-            self.carry_out().await;
+            self.flush().await;
         }
     }
 
-    fn obey(&mut self, command: Command) {
+    fn handle_command(&mut self, command: Command) {
         match command {
             Command::Apply(list, source) => {
                 let list = self.admit(list, source);
-                // The first list of a joiner is news to nobody else; all of it would fill its packets for minutes.
-                let news = source == Source::Itself || self.foca.num_members() > 0;
-                let outcome = self.foca.apply_many(list.into_iter(), news, &mut self.runtime);
-                note(outcome, "a list of members");
+                // The cluster knows a joining node's first list; rebroadcasting it would fill packets for minutes.
+                let broadcast = source == Source::Direct || self.foca.num_members() > 0;
+                let outcome = self.foca.apply_many(list.into_iter(), broadcast, &mut self.runtime);
+                log_error(outcome, "member list");
             }
             Command::Announce(to) => {
                 let outcome = self.foca.announce(to, &mut self.runtime);
-                note(outcome, "announcing");
+                log_error(outcome, "announce");
             }
             Command::Change(standing, address) => {
                 let mut me = self.foca.identity().later();
                 me.standing = standing;
                 me.address = address.unwrap_or(me.address);
                 let outcome = self.foca.change_identity(me, &mut self.runtime);
-                note(outcome, "a change of our own");
+                log_error(outcome, "identity change");
                 self.publish();
             }
             Command::List(answer) => {
@@ -264,35 +264,35 @@ impl Task {
     fn receive(&mut self, packet: &mut [u8], from: SocketAddr) {
         match self.opener.open(packet) {
             Ok((_, text)) => {
-                let outcome = self.take(text);
-                note(outcome, "a packet");
+                let outcome = self.handle_payload(text);
+                log_error(outcome, "packet");
             }
             Err(Dropped::WrongKey(theirs)) if self.wrong_key.now() => {
                 tracing::warn!(
                     %from, %theirs,
-                    "a node has another cluster key; put the same key into both nodes' swarm.cluster_key_file, or take it off our port"
+                    "cluster key mismatch; put the same key into both nodes' swarm.cluster_key_file, or block that node from this port"
                 );
             }
-            Err(Dropped::Copy) if self.copy.now() => {
+            Err(Dropped::DuplicateId) if self.duplicate_id.now() => {
                 tracing::error!(
                     %from, peer = %self.foca.identity().peer(),
-                    "another node has our own peer id: a data directory was copied; stop one of the two nodes, remove `identity` from its data_dir and start it again"
+                    "duplicate peer id: a data directory was copied; stop one of the two nodes, remove `identity` from its data_dir and start it again"
                 );
             }
-            Err(dropped) => tracing::trace!(%from, %dropped, "a packet is dropped"),
+            Err(dropped) => tracing::trace!(%from, %dropped, "membership packet dropped"),
         }
     }
 
-    /// Returns how many more names there is room for.
+    /// Returns the remaining capacity for records from `source`.
     fn room(&self, source: Source) -> usize {
-        let most = match source {
-            Source::Hearsay => self.most - self.most / 4,
-            Source::Itself => self.most,
+        let capacity = match source {
+            Source::Indirect => self.capacity - self.capacity / 4,
+            Source::Direct => self.capacity,
         };
-        most.saturating_sub(self.foca.iter_membership_state().len())
+        capacity.saturating_sub(self.foca.iter_membership_state().len())
     }
 
-    /// Leaves out those who are new and for whom there is no room.
+    /// Filters out new members that exceed the capacity.
     fn admit(&mut self, mut list: Vec<foca::Member<Member>>, source: Source) -> Vec<foca::Member<Member>> {
         let mut room = self.room(source);
         if list.len() <= room {
@@ -309,54 +309,54 @@ impl Task {
         });
         if list.len() < before && self.full.now() {
             tracing::warn!(
-                most = self.most,
-                "the list of members is full, and new ones are not let in; if the cluster is so large raise swarm.most_members, else one of its nodes makes up members: replace the cluster's key"
+                most = self.capacity,
+                "member list full, new members rejected; raise swarm.most_members if the cluster is this large, else a node is forging members: replace the cluster key"
             );
         }
         list
     }
 
-    /// Takes in a packet. Where there may be no room for all whom it names, foca gets its head, and then those who stay.
-    fn take(&mut self, text: &[u8]) -> Result<(), foca::Error> {
-        if text.len() / size_of::<Peer>() <= self.room(Source::Hearsay) {
+    /// If the packet's members might exceed the capacity, foca gets only its header and then the admitted members.
+    fn handle_payload(&mut self, text: &[u8]) -> Result<(), foca::Error> {
+        if text.len() / size_of::<Peer>() <= self.room(Source::Indirect) {
             return self.foca.handle_data(text, &mut self.runtime);
         }
-        let odd = |error| foca::Error::Decode(Box::new(error));
+        let malformed = |error| foca::Error::Decode(Box::new(error));
         let mut rest = text;
-        let header: foca::Header<Member> = PostcardCodec.decode_header(&mut rest).map_err(odd)?;
+        let header: foca::Header<Member> = PostcardCodec.decode_header(&mut rest).map_err(malformed)?;
         let head = &text[..text.len() - rest.len()];
         let mut named = Vec::new();
         if rest.len() >= 2 {
             for _ in 0..rest.get_u16() {
-                named.push(PostcardCodec.decode_member(&mut rest).map_err(odd)?);
+                named.push(PostcardCodec.decode_member(&mut rest).map_err(malformed)?);
             }
         }
         let from = header.src.peer();
-        if self.admit(vec![foca::Member::alive(header.src)], Source::Hearsay).is_empty() {
+        if self.admit(vec![foca::Member::alive(header.src)], Source::Indirect).is_empty() {
             return Ok(());
         }
         self.foca.handle_data(head, &mut self.runtime)?;
-        // The dead are not listened to.
+        // Ignore updates from members that are down.
         if self.foca.iter_members().any(|member| member.id().peer() == from) {
-            let named = self.admit(named, Source::Hearsay);
+            let named = self.admit(named, Source::Indirect);
             self.foca.apply_many(named.into_iter(), true, &mut self.runtime)?;
         }
         Ok(())
     }
 
-    /// Does what foca wants done.
-    async fn carry_out(&mut self) {
+    /// Drains foca's pending packets, timers and notifications.
+    async fn flush(&mut self) {
         while let Some((to, text)) = self.runtime.to_send() {
             let packet = self.sealer.seal(&text);
-            // A full socket loses a packet, as every network does.
+            // SWIM tolerates packet loss, so a failed send is not retried.
             if let Err(error) = self.socket.send_to(&packet, to.address).await {
-                tracing::trace!(%error, to = %to.address, "a packet is lost");
+                tracing::trace!(%error, to = %to.address, "membership packet send failed");
             }
         }
         let now = Instant::now();
         while let Some((mut after, timer)) = self.runtime.to_schedule() {
-            // The dead are remembered as long as they are few.
-            if matches!(timer, Timer::RemoveDown(_)) && self.timers.len() > self.most / 4 {
+            // Members that are down are retained only while they are few.
+            if matches!(timer, Timer::RemoveDown(_)) && self.timers.len() > self.capacity / 4 {
                 after = Duration::ZERO;
             }
             self.timers.set(now + after, timer);
@@ -364,7 +364,7 @@ impl Task {
         let mut changed = false;
         while let Some(notification) = self.runtime.to_notify() {
             changed = true;
-            tracing::debug!(?notification, "members");
+            tracing::debug!(?notification, "membership changed");
         }
         if changed {
             self.publish();
@@ -373,7 +373,7 @@ impl Task {
 
     fn publish(&mut self) {
         let me = self.foca.identity().clone();
-        let sound = self.foca.iter_members().map(foca::Member::id).filter(|member| member.is_sound());
+        let sound = self.foca.iter_members().map(foca::Member::id).filter(|member| member.is_valid());
         let mut all: Vec<Member> = sound.filter(|member| member.peer() != me.peer()).cloned().collect();
         all.push(me);
         all.sort_by_key(Member::peer);
@@ -388,10 +388,10 @@ impl Task {
     }
 }
 
-/// What strangers send may be nonsense, and what is late is late.
-fn note(outcome: Result<(), foca::Error>, what: &str) {
+/// Debug level only: malformed and late messages are expected.
+fn log_error(outcome: Result<(), foca::Error>, what: &str) {
     if let Err(error) = outcome {
-        tracing::debug!(%error, what, "the members' protocol");
+        tracing::debug!(%error, what, "membership protocol error");
     }
 }
 
@@ -401,7 +401,7 @@ mod tests {
     use super::super::key::{ClusterKey, ClusterKeys};
     use super::*;
 
-    const MOST: usize = 64;
+    const CAPACITY: usize = 64;
 
     async fn node(seed: u8, key: u8) -> (Members, Member) {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
@@ -410,7 +410,7 @@ mod tests {
         let me = Member::new(identity.peer(), socket.local_addr().unwrap(), "a", 1, 1);
         let sealer = Sealer::new(&identity, &keys).unwrap();
         let opener = Opener::new(identity.peer(), keys);
-        (Members::start(Start { me: me.clone(), socket, sealer, opener, most: MOST }), me)
+        (Members::start(Start { me: me.clone(), socket, sealer, opener, capacity: CAPACITY }), me)
     }
 
     async fn until(members: &Members, what: impl Fn(&Table) -> bool) {
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_pulls_the_list_and_announces_itself_is_known_to_all_and_its_news_spread() {
+    async fn joins_updates_and_departures_reach_all_members() {
         let (ann, _) = node(1, 7).await;
         let (bob, bobs) = node(2, 7).await;
         let (eve, eves) = node(3, 7).await;
@@ -445,7 +445,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_has_another_key_is_not_heard() {
+    async fn a_node_with_another_key_is_ignored() {
         let (ann, _) = node(1, 7).await;
         let (eve, _) = node(2, 8).await;
         let list = ann.list().await.unwrap();
@@ -456,7 +456,7 @@ mod tests {
         assert_eq!(ann.table().len(), 1);
     }
 
-    /// What is logged.
+    /// Captured log output.
     #[derive(Clone, Default)]
     struct Log(Arc<std::sync::Mutex<Vec<u8>>>);
 
@@ -471,52 +471,52 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn after_a_restart_nobody_is_taken_for_a_copy_of_this_node() {
+    async fn a_restart_is_not_reported_as_a_duplicate_peer_id() {
         let log = Log::default();
         let writer = log.clone();
         let subscriber = tracing_subscriber::fmt().with_writer(move || writer.clone()).finish();
         let _logging = tracing::subscriber::set_default(subscriber);
         let (ann, anns) = node(1, 7).await;
         let (_bob, bobs) = node(2, 7).await;
-        // What others remember of her is dead, and the dead are asked from time to time whether they live.
+        // The record of the earlier boot is down, and SWIM periodically announces to such members.
         let earlier = Member::new(anns.peer(), anns.address, "a", 0, 1);
         ann.apply(&write_list([earlier, bobs.clone()])).await.unwrap();
         ann.announce(bobs).await;
         until(&ann, |table| table.len() == 2).await;
         tokio::time::sleep(Duration::from_secs(90)).await;
         assert_eq!(ann.table().len(), 2);
-        let told = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();
-        assert_eq!(told, "");
+        let message = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();
+        assert_eq!(message, "");
     }
 
-    /// Returns members that somebody made up, at an address where nobody answers.
-    fn made_up(numbers: std::ops::Range<u16>) -> Vec<Member> {
+    /// Returns forged members at an unreachable address.
+    fn forged(numbers: std::ops::Range<u16>) -> Vec<Member> {
         let peer = |number: u16| Peer(*blake3::hash(&number.to_le_bytes()).as_bytes());
         numbers.map(|number| Member::new(peer(number), ([127, 0, 0, 1], 1).into(), "a", 1, 1)).collect()
     }
 
     #[tokio::test]
-    async fn made_up_members_fill_no_memory_and_keep_nobody_out() {
+    async fn forged_members_neither_exhaust_memory_nor_displace_real_ones() {
         let (ann, anns) = node(1, 7).await;
         let (bob, bobs) = node(2, 7).await;
         let (eve, eves) = node(3, 7).await;
         bob.apply(&write_list([anns.clone()])).await.unwrap();
         bob.announce(anns.clone()).await;
         until(&ann, |table| table.len() == 2).await;
-        ann.apply(&write_list(made_up(0..1000))).await.unwrap();
-        until(&ann, |table| table.len() == MOST - MOST / 4 + 1).await;
-        // More of them in packets, from one who is a member, and who tells nobody else what it is told.
+        ann.apply(&write_list(forged(0..1000))).await.unwrap();
+        until(&ann, |table| table.len() == CAPACITY - CAPACITY / 4 + 1).await;
+        // More forged members arrive in packets from a real member.
         eve.apply(&write_list([anns.clone()])).await.unwrap();
-        ann.welcome(eves.peer(), &write_list([eves.clone()])).await;
-        eve.apply(&write_list(made_up(1000..1040))).await.unwrap();
+        ann.add_direct(eves.peer(), &write_list([eves.clone()])).await;
+        eve.apply(&write_list(forged(1000..1040))).await.unwrap();
         eve.announce(anns).await;
         tokio::time::sleep(Duration::from_secs(3)).await;
         let there = |table: &Table, peer: Peer| table.iter().any(|member| member.peer() == peer);
         let table = ann.table();
-        assert!(table.len() <= MOST - MOST / 4 + 2, "{} members", table.len());
-        assert!(there(&table, bobs.peer()), "who was there stays");
-        assert!(there(&table, eves.peer()), "who proves who it is comes in");
+        assert!(table.len() <= CAPACITY - CAPACITY / 4 + 2, "{} members", table.len());
+        assert!(there(&table, bobs.peer()), "existing members stay");
+        assert!(there(&table, eves.peer()), "authenticated peers are admitted");
         let list = read_list(&ann.list().await.unwrap()).unwrap();
-        assert!(list.len() <= MOST + 1, "{} names", list.len());
+        assert!(list.len() <= CAPACITY + 1, "{} names", list.len());
     }
 }

@@ -1,4 +1,4 @@
-//! A node's public key as a name, and what it signs.
+//! Peer ids (public keys) and signatures.
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use libp2p::identity::{PeerId, PublicKey, ed25519};
 
 pub use nydus_scheduler::Peer;
 
-/// What a peer signed.
+/// An Ed25519 signature.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Signature(pub [u8; 64]);
 
@@ -17,14 +17,14 @@ impl fmt::Debug for Signature {
 }
 
 impl Signature {
-    /// Whether `peer` signed `text` with it.
+    /// Whether this is `peer`'s signature of `text`.
     pub fn is_by(&self, peer: &Peer, text: &[u8]) -> bool {
         let key = ring::signature::UnparsedPublicKey::new(&ring::signature::ED25519, &peer.0);
         key.verify(text, &self.0).is_ok()
     }
 }
 
-/// Returns libp2p's name of a peer; none if its bytes are no key.
+/// Returns the libp2p peer id; none if the bytes are not a valid key.
 pub(super) fn peer_id(peer: Peer) -> Option<PeerId> {
     let key = ed25519::PublicKey::try_from_bytes(&peer.0).ok()?;
     Some(PublicKey::from(key).to_peer_id())
@@ -35,7 +35,7 @@ mod tests {
     use super::super::identity::Identity;
 
     #[test]
-    fn a_peer_is_called_as_libp2p_calls_it() {
+    fn a_peer_is_displayed_as_its_libp2p_id() {
         let identity = Identity::from_seed([7; 32]);
         let pair = libp2p::identity::Keypair::ed25519_from_bytes(*identity.seed()).unwrap();
         assert_eq!(identity.peer().to_string(), pair.public().to_peer_id().to_string());

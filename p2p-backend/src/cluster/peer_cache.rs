@@ -1,56 +1,54 @@
-//! Where members were when this node last looked, for the time after a restart or a cut.
+//! The last known member addresses, for rejoining after a restart or a partition.
 //!
 //! ```text
-//!     DATA_DIR/members      10.0.0.3:4011          one address a line, no more than are of use
+//!     DATA_DIR/members      10.0.0.3:4011          one address per line, at most 64
 //! ```
 //!
-//! They are hints, as good as seeds: whoever is found there proves that it is a member like everybody else. The file is replaced as a
-//! whole; a lost or torn one costs nothing but that the seeds have to do.
+//! Like seeds, they are only hints: a peer found there still authenticates. The file is replaced atomically; if it is
+//! lost or torn, the node relies on its seeds.
 
 use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-/// Addresses that are remembered.
-const MOST: usize = 64;
+const MAX_ADDRESSES: usize = 64;
 
-/// Addresses where members were.
 #[derive(Debug)]
 pub(super) struct PeerCache {
     path: PathBuf,
-    /// The last seen at the end.
+    /// Most recently seen last.
     addresses: VecDeque<SocketAddr>,
 }
 
 impl PeerCache {
-    /// Reads what an earlier life has left in `data_dir`. Blocks.
+    /// Loads the cache from `data_dir`. Blocks.
     pub(super) fn read(data_dir: &Path) -> Self {
         let path = data_dir.join("members");
         let text = match std::fs::read_to_string(&path) {
             Ok(text) => text,
             Err(error) => {
                 if error.kind() != io::ErrorKind::NotFound {
-                    tracing::debug!(path = %path.display(), %error, "could not read where members were");
+                    tracing::debug!(path = %path.display(), %error, "could not read the peer cache");
                 }
                 String::new()
             }
         };
-        let addresses = text.lines().filter_map(|line| line.parse().ok()).take(MOST).collect();
+        let addresses = text.lines().filter_map(|line| line.parse().ok()).take(MAX_ADDRESSES).collect();
         Self { path, addresses }
     }
 
-    /// Returns the addresses, the last seen first.
+    /// Returns the addresses, most recently seen first.
     pub(super) fn addresses(&self) -> Vec<SocketAddr> {
         self.addresses.iter().rev().copied().collect()
     }
 
-    /// Notes that members are there now; those that are not any more are remembered as long as there is room.
-    pub(super) async fn note(&mut self, there: &[SocketAddr]) {
+    /// Records the current members; former members stay while capacity allows.
+    pub(super) async fn note(&mut self, current: &[SocketAddr]) {
         let before = self.addresses.clone();
-        self.addresses.retain(|address| !there.contains(address));
-        self.addresses.extend(there);
-        while self.addresses.len() > MOST {
+        self.addresses.retain(|address| !current.contains(address));
+        self.addresses.extend(current);
+        while self.addresses.len() > MAX_ADDRESSES {
             self.addresses.pop_front();
         }
         let same = |one: &VecDeque<SocketAddr>, other: &VecDeque<SocketAddr>| {
@@ -66,7 +64,7 @@ impl PeerCache {
             tokio::fs::rename(&new, &self.path).await
         };
         if let Err(error) = write.await {
-            tracing::debug!(path = %self.path.display(), %error, "could not write down where members are");
+            tracing::debug!(path = %self.path.display(), %error, "could not write the peer cache");
         }
     }
 }
@@ -80,7 +78,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn members_are_remembered_over_a_restart_and_those_who_left_for_a_while() {
+    async fn current_and_recent_members_survive_a_restart() {
         let dir = tempfile::tempdir().unwrap();
         let mut peer_cache = PeerCache::read(dir.path());
         assert_eq!(peer_cache.addresses(), []);
@@ -90,7 +88,7 @@ mod tests {
         let many: Vec<SocketAddr> = (100..300).map(at).collect();
         peer_cache.note(&many).await;
         let addresses = PeerCache::read(dir.path()).addresses();
-        assert_eq!((addresses.len(), addresses[0]), (MOST, at(299)));
+        assert_eq!((addresses.len(), addresses[0]), (MAX_ADDRESSES, at(299)));
         std::fs::write(dir.path().join("members"), "10.0.0.1:4011\nnonsense\n\u{0}").unwrap();
         assert_eq!(PeerCache::read(dir.path()).addresses(), [SocketAddr::from(([10, 0, 0, 1], 4011))]);
     }

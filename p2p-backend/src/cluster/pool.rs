@@ -1,4 +1,4 @@
-//! Connections to members, kept for the next request.
+//! The pool of connections to members.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -17,32 +17,32 @@ use tokio::time::Instant;
 
 use super::link::{LinkError, Linker};
 use super::peer::Peer;
-use super::server::{ASK, MEMBER, REPORT};
+use super::server::{MEMBER, PIECE_REQUEST, REPORT};
 
-/// Connections for asks to one member. One is taken by every ask that is not answered to its end; news have one more.
+/// Connections per peer for piece requests, each occupied until its response ends. Reports have one more.
 const PER_PEER: usize = 4;
-/// The other end closes what is idle after 10 s; what is nearly that old is not tried.
-const IDLE: Duration = Duration::from_secs(8);
+/// Shorter than the server's idle timeout of 10 s, so that a connection about to close is not reused.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Why a member gave no answer; completes "could not ask …".
+/// Why a request to a peer failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RequestError {
-    /// There is no connection.
+    /// Connecting failed.
     #[error(transparent)]
     Link(#[from] LinkError),
     /// The connection broke.
-    #[error("the connection broke: {0}")]
+    #[error("peer connection lost: {0}")]
     Http(#[from] hyper::Error),
-    /// It does not want to.
-    #[error("it answered {status}: {text}")]
+    /// The peer returned an error status.
+    #[error("peer returned {status}: {text}")]
     Status {
         /// The status.
         status: StatusCode,
-        /// What it said.
+        /// The response body.
         text: String,
     },
-    /// Its answer is longer than it may be.
-    #[error("its answer is longer than {0} bytes")]
+    /// The response exceeds its size limit.
+    #[error("peer response exceeds {0} bytes")]
     Long(usize),
 }
 
@@ -51,14 +51,14 @@ type Sender = SendRequest<Full<Bytes>>;
 #[derive(Debug)]
 struct Slot {
     idle: Vec<(Sender, Instant)>,
-    places: Arc<Semaphore>,
-    /// For what is short and must not wait behind asks that do.
-    errands: Arc<Semaphore>,
+    requests: Arc<Semaphore>,
+    /// Reports are short and must not queue behind waiting piece requests.
+    reports: Arc<Semaphore>,
 }
 
 impl Default for Slot {
     fn default() -> Self {
-        Self { idle: Vec::new(), places: Arc::new(Semaphore::new(PER_PEER)), errands: Arc::new(Semaphore::new(1)) }
+        Self { idle: Vec::new(), requests: Arc::new(Semaphore::new(PER_PEER)), reports: Arc::new(Semaphore::new(1)) }
     }
 }
 
@@ -69,34 +69,34 @@ pub(super) struct Pool {
     slots: Mutex<HashMap<Peer, Slot>>,
 }
 
-/// An answer; its body is read by [`Answer::next`].
+/// A response; [`Answer::next`] reads its body.
 #[derive(Debug)]
 pub struct Answer {
     body: Incoming,
-    lease: Option<Lease>,
+    checkout: Option<Checkout>,
 }
 
 /// A connection that is in use.
 #[derive(Debug)]
-struct Lease {
+struct Checkout {
     pool: Arc<Pool>,
     peer: Peer,
     sender: Sender,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Answer {
-    /// Returns the next bytes of the body, or none at its end. Dropped before, it takes the connection with it.
+    /// Returns the next bytes of the body, or none at its end. Dropping it earlier closes the connection.
     pub async fn next(&mut self) -> Result<Option<Bytes>, RequestError> {
         while let Some(frame) = self.body.frame().await {
             if let Ok(bytes) = frame?.into_data() {
                 return Ok(Some(bytes));
             }
         }
-        if let Some(Lease { pool, peer, sender, _place }) = self.lease.take() {
+        if let Some(Checkout { pool, peer, sender, _permit }) = self.checkout.take() {
             let mut slots = pool.slots();
             let slot = slots.entry(peer).or_default();
-            slot.idle.retain(|(_, since)| since.elapsed() < IDLE);
+            slot.idle.retain(|(_, since)| since.elapsed() < IDLE_TIMEOUT);
             slot.idle.push((sender, Instant::now()));
         }
         Ok(None)
@@ -128,20 +128,20 @@ impl Pool {
         self.slots.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Forgets who is no member any more.
+    /// Drops idle connections to former members.
     pub(super) fn forget(&self, is_member: impl Fn(&Peer) -> bool) {
-        self.slots().retain(|peer, slot| is_member(peer) || slot.places.available_permits() < PER_PEER);
+        self.slots().retain(|peer, slot| is_member(peer) || slot.requests.available_permits() < PER_PEER);
     }
 
-    /// Asks the member `peer` at `address`; `own` is where we are, if it may not know.
+    /// Sends a piece request; `own` is this node's member record, if the peer may lack it.
     pub(super) async fn request(
         self: &Arc<Self>,
         peer: Peer,
         address: SocketAddr,
-        ask: Bytes,
+        body: Bytes,
         own: Option<Bytes>,
     ) -> Result<Answer, RequestError> {
-        let mut request = request(address, ASK, ask);
+        let mut request = request(address, PIECE_REQUEST, body);
         if let Some(own) = own {
             let own = HeaderValue::try_from(hex::encode(own)).expect("hex is visible ASCII");
             request.headers_mut().insert(MEMBER, own);
@@ -149,7 +149,7 @@ impl Pool {
         self.send(peer, address, request).await
     }
 
-    /// Brings news to the member `peer` at `address`.
+    /// Sends holder updates.
     pub(super) async fn report(
         self: &Arc<Self>,
         peer: Peer,
@@ -159,44 +159,46 @@ impl Pool {
         self.send(peer, address, request(address, REPORT, report)).await
     }
 
-    /// Sends a request, on a kept connection or a new one.
+    /// Sends a request on a pooled or new connection.
     async fn send(
         self: &Arc<Self>,
         peer: Peer,
         address: SocketAddr,
         request: Request<Full<Bytes>>,
     ) -> Result<Answer, RequestError> {
-        let places = {
+        let permits = {
             let mut slots = self.slots();
             let slot = slots.entry(peer).or_default();
-            if request.uri().path() == ASK { slot.places.clone() } else { slot.errands.clone() }
+            if request.uri().path() == PIECE_REQUEST { slot.requests.clone() } else { slot.reports.clone() }
         };
-        let place = places.acquire_owned().await.expect("the places are never closed");
-        let kept = || {
+        let permit = permits.acquire_owned().await.expect("the semaphore is never closed");
+        let pooled = || {
             let mut slots = self.slots();
             let idle = &mut slots.get_mut(&peer)?.idle;
-            std::iter::from_fn(|| idle.pop()).find(|(_, since)| since.elapsed() < IDLE).map(|(sender, _)| sender)
+            std::iter::from_fn(|| idle.pop())
+                .find(|(_, since)| since.elapsed() < IDLE_TIMEOUT)
+                .map(|(sender, _)| sender)
         };
-        // A kept connection may have been closed meanwhile, and then nothing was done there.
-        while let Some(mut sender) = kept() {
+        // The peer may have closed a pooled connection, in which case it processed nothing.
+        while let Some(mut sender) = pooled() {
             if sender.ready().await.is_err() {
                 continue;
             }
-            // What is asked twice is answered twice, which costs nothing that counts.
+            // Retrying is safe: a duplicate request is only answered twice.
             if let Ok(answer) = sender.send_request(request.clone()).await {
-                return self.answer(peer, sender, place, answer).await;
+                return self.answer(peer, sender, permit, answer).await;
             }
         }
-        let begun = Instant::now();
-        // On the heap: most asks find a connection.
+        let started = Instant::now();
+        // Boxed to keep the future small: most requests reuse a connection.
         let link = Box::pin(self.linker.connect(address, Some(peer))).await?;
-        tracing::debug!(%peer, took = ?begun.elapsed(), "connected");
-        let mut sender = begin(link.stream).await?;
+        tracing::debug!(%peer, took = ?started.elapsed(), "connected");
+        let mut sender = start_http(link.stream).await?;
         let answer = sender.send_request(request).await?;
-        self.answer(peer, sender, place, answer).await
+        self.answer(peer, sender, permit, answer).await
     }
 
-    /// Asks whoever is at `address`; returns who that is, too. The connection is not kept.
+    /// Sends a request to an address with an unknown peer id, and returns that id too. The connection is not pooled.
     pub(super) async fn send_unknown(
         self: &Arc<Self>,
         address: SocketAddr,
@@ -204,26 +206,26 @@ impl Pool {
         body: Bytes,
     ) -> Result<(Peer, Answer), RequestError> {
         let link = self.linker.connect(address, None).await?;
-        let mut sender = begin(link.stream).await?;
+        let mut sender = start_http(link.stream).await?;
         let answer = sender.send_request(request(address, path, body)).await?;
         let (head, body) = answer.into_parts();
-        Ok((link.peer, good(Answer { body, lease: None }, head.status).await?))
+        Ok((link.peer, check_status(Answer { body, checkout: None }, head.status).await?))
     }
 
     async fn answer(
         self: &Arc<Self>,
         peer: Peer,
         sender: Sender,
-        place: OwnedSemaphorePermit,
+        permit: OwnedSemaphorePermit,
         answer: http::Response<Incoming>,
     ) -> Result<Answer, RequestError> {
         let (head, body) = answer.into_parts();
-        let lease = Lease { pool: self.clone(), peer, sender, _place: place };
-        good(Answer { body, lease: Some(lease) }, head.status).await
+        let checkout = Checkout { pool: self.clone(), peer, sender, _permit: permit };
+        check_status(Answer { body, checkout: Some(checkout) }, head.status).await
     }
 }
 
-async fn good(mut answer: Answer, status: StatusCode) -> Result<Answer, RequestError> {
+async fn check_status(mut answer: Answer, status: StatusCode) -> Result<Answer, RequestError> {
     if status.is_success() {
         return Ok(answer);
     }
@@ -231,11 +233,11 @@ async fn good(mut answer: Answer, status: StatusCode) -> Result<Answer, RequestE
     Err(RequestError::Status { status, text: String::from_utf8_lossy(&text).trim().to_owned() })
 }
 
-async fn begin(stream: Box<dyn super::link::Duplex>) -> Result<Sender, RequestError> {
+async fn start_http(stream: Box<dyn super::link::Duplex>) -> Result<Sender, RequestError> {
     let (sender, connection) = handshake(TokioIo::new(stream)).await?;
     tokio::spawn(async move {
         if let Err(error) = connection.await {
-            tracing::trace!(%error, "a connection to a member broke");
+            tracing::trace!(%error, "peer connection lost");
         }
     });
     Ok(sender)

@@ -1,4 +1,4 @@
-//! The first exchange on every connection: that both ends are members of one cluster.
+//! The handshake that starts every connection: both ends prove that they know the cluster key.
 //!
 //! ```text
 //!     server  "SHOALP2P" version=1 nonce[32] peer[32]
@@ -6,28 +6,28 @@
 //!     server  status     fingerprint[4] proof[32] signature[64]
 //! ```
 //!
-//! A proof is the keyed BLAKE3 of the role and of the transcript: version, both nonces, both peers and what TLS exports, so it
-//! fits this connection only. On TLS the peers are proved by the handshake and signatures are zeros; on plain text each
-//! end signs the transcript. The fingerprint says which key is meant, so that a wrong key is told as that.
+//! A proof is the keyed BLAKE3 of the role and the transcript (version, both nonces, both peer ids, the TLS exporter
+//! value), which binds it to this connection. With TLS, the peer ids are already authenticated and signatures are
+//! zeros; without it, each end signs the transcript. The fingerprint lets a key mismatch be reported as such.
 
 use std::io;
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-use super::identity::{Greeting, Identity, Nonce};
+use super::identity::{Identity, Nonce, NonceGuard};
 use super::key::{ClusterKey, ClusterKeys, Fingerprint};
 use super::peer::{Peer, Signature};
 
 const MAGIC: &[u8; 8] = b"SHOALP2P";
 const VERSION: u8 = 1;
-/// How long the exchange may take.
-const LIMIT: Duration = Duration::from_secs(5);
+/// Covers the whole handshake.
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 const HELLO: usize = 8 + 1 + 32 + 32;
 const PROOF: usize = 4 + 32 + 64;
 
-/// How the server ends the exchange.
+/// The server's verdict.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Status {
     Member = 0,
@@ -35,28 +35,26 @@ enum Status {
     SamePeer = 2,
 }
 
-/// Why a connection is not one between members; completes "could not connect to …".
+/// Why the membership handshake failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ProofError {
     /// The connection broke.
-    #[error(
-        "the connection broke while membership was being proved: {0}; if it always does, compare `swarm.tls` of both nodes"
-    )]
+    #[error("connection lost during the membership handshake: {0}; if it persists, compare `swarm.tls` on both nodes")]
     Io(#[from] io::Error),
-    /// The other end takes too long.
-    #[error("the other end did not prove its membership within {LIMIT:?}")]
+    /// The handshake timed out.
+    #[error("membership handshake timed out after {TIMEOUT:?}")]
     Silent,
-    /// The other end speaks something else.
+    /// The remote end uses another protocol.
     #[error(
-        "the other end is no nydus-p2p of this kind; check the address, and that `swarm.tls` is the same on both nodes"
+        "protocol mismatch: not a compatible nydus-p2p; check the address, and that `swarm.tls` is the same on both nodes"
     )]
     Stranger,
-    /// Another version.
-    #[error("the other node speaks version {0} of the swarm's protocol, and we speak {VERSION}; update the older one")]
+    /// The peer uses another protocol version.
+    #[error("protocol version mismatch: the peer uses {0}, this node {VERSION}; update the older one")]
     Version(u8),
     /// Another cluster, or a key that was not rotated.
     #[error(
-        "the cluster keys differ: ours has fingerprint {ours}, theirs {theirs}; put the same key into both nodes' swarm.cluster_key_file"
+        "cluster key mismatch: ours has fingerprint {ours}, theirs {theirs}; put the same key into both nodes' swarm.cluster_key_file"
     )]
     WrongKey {
         /// The fingerprint of our key.
@@ -64,37 +62,37 @@ pub enum ProofError {
         /// The fingerprint of theirs.
         theirs: Fingerprint,
     },
-    /// The key is said to be the same, but the proof is not.
-    #[error("the other end does not know the cluster key whose fingerprint it names")]
+    /// The fingerprint matches, but the proof is invalid.
+    #[error("peer authentication failed: invalid proof of the cluster key")]
     Unproved,
-    /// It is somebody else.
-    #[error("the peer there is {found}, not {expected}; its address went to another node")]
+    /// A different peer answered.
+    #[error("peer id mismatch: found {found}, expected {expected}; the address belongs to another node")]
     Another {
-        /// Whom we meant.
+        /// The intended peer.
         expected: Peer,
-        /// Who it is.
+        /// The actual peer.
         found: Peer,
     },
-    /// It is us, or a copy of us.
+    /// Another process has this node's peer id.
     #[error(
-        "the peer there has our own peer id {0}: a data directory was copied; stop one of the two nodes, remove `identity` from its data_dir and start it again"
+        "duplicate peer id {0}: a data directory was copied; stop one of the two nodes, remove `identity` from its data_dir and start it again"
     )]
     SamePeer(Peer),
-    /// It is this very process: seeds, and what members remember, may name us by any of our addresses.
-    #[error("this node is at that address itself")]
+    /// The process dialled itself: seeds and cached peers may include any of its addresses.
+    #[error("the address belongs to this node")]
     Ourselves,
 }
 
-/// What is known of a connection before the exchange.
+/// The channel binding of a connection.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Channel {
-    /// Whom TLS has proved to be there, if there is TLS.
+    /// The peer that TLS authenticated; none without TLS.
     pub(super) peer: Option<Peer>,
-    /// What TLS exports, or zeros.
+    /// The TLS exporter value, or zeros.
     pub(super) exported: [u8; 32],
 }
 
-/// The values that a connection's proofs are about.
+/// The hash of the values that the proofs cover.
 struct Transcript([u8; 32]);
 
 impl Transcript {
@@ -111,7 +109,7 @@ impl Transcript {
         [b"shoal swarm membership ", role.as_bytes(), b" ", &self.0].concat()
     }
 
-    /// Adds what proves `role` to `message`.
+    /// Appends the proof for `role` to `message`.
     fn prove(&self, role: &str, identity: &Identity, key: &ClusterKey, channel: &Channel, message: &mut Vec<u8>) {
         let text = self.text(role);
         message.extend(key.fingerprint().0);
@@ -120,7 +118,7 @@ impl Transcript {
         message.extend(signature.0);
     }
 
-    /// Whether `proof` proves `role` of `peer`, who named `key`.
+    /// Verifies `peer`'s proof for `role` under `key`.
     fn proves(&self, role: &str, peer: &Peer, key: &ClusterKey, channel: &Channel, proof: &Proof) -> bool {
         let text = self.text(role);
         // Compared in constant time: it is a blake3::Hash.
@@ -139,10 +137,10 @@ struct Hello {
 }
 
 impl Hello {
-    /// Returns ours, and what makes this process know it again until the exchange is over.
-    fn ours(identity: &Identity) -> Result<(Self, Greeting<'_>), ProofError> {
-        let greeting = identity.greet().map_err(io::Error::other)?;
-        Ok((Self { nonce: greeting.nonce, peer: identity.peer() }, greeting))
+    /// Returns this node's hello, and a guard that keeps its nonce registered during the handshake.
+    fn ours(identity: &Identity) -> Result<(Self, NonceGuard<'_>), ProofError> {
+        let guard = identity.new_nonce().map_err(io::Error::other)?;
+        Ok((Self { nonce: guard.nonce, peer: identity.peer() }, guard))
     }
 
     fn bytes(&self) -> Vec<u8> {
@@ -182,7 +180,7 @@ impl Proof {
     }
 }
 
-/// Proves us to the one who connected, and it to us; returns who it is.
+/// Runs the server side of the handshake; returns the authenticated peer.
 pub(super) async fn accept(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     identity: &Identity,
@@ -190,7 +188,7 @@ pub(super) async fn accept(
     channel: Channel,
 ) -> Result<Peer, ProofError> {
     let exchange = async {
-        let (ours, _greeting) = Hello::ours(identity)?;
+        let (ours, _guard) = Hello::ours(identity)?;
         stream.write_all(&ours.bytes()).await?;
         let theirs = Hello::read(stream).await?;
         let proof = Proof::read(stream).await?;
@@ -209,16 +207,16 @@ pub(super) async fn accept(
             Some(_) => (Status::Member, Ok(theirs.peer)),
         };
         let mut answer = vec![status as u8];
-        // With the key that the other one meant, which may not be our first.
+        // Use the client's key, which may be our second one.
         transcript.prove("server", identity, key.unwrap_or(keys.own()), &channel, &mut answer);
         stream.write_all(&answer).await?;
         stream.flush().await?;
         outcome
     };
-    tokio::time::timeout(LIMIT, exchange).await.unwrap_or(Err(ProofError::Silent))
+    tokio::time::timeout(TIMEOUT, exchange).await.unwrap_or(Err(ProofError::Silent))
 }
 
-/// Proves us to the one to whom we connected, and it to us; returns who it is.
+/// Runs the client side of the handshake; returns the authenticated peer.
 pub(super) async fn connect(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     identity: &Identity,
@@ -229,14 +227,14 @@ pub(super) async fn connect(
     let exchange = async {
         let theirs = Hello::read(stream).await?;
         check_peer(&channel, theirs.peer)?;
-        if theirs.peer == identity.peer() && identity.greets_with(&theirs.nonce) {
-            // The other end hears that the connection ends, which is nothing to tell of.
+        if theirs.peer == identity.peer() && identity.owns_nonce(&theirs.nonce) {
+            // The server side sees only a closed connection, and does not warn.
             return Err(ProofError::Ourselves);
         }
         if let Some(expected) = expected.filter(|expected| *expected != theirs.peer) {
             return Err(ProofError::Another { expected, found: theirs.peer });
         }
-        let (ours, _greeting) = Hello::ours(identity)?;
+        let (ours, _guard) = Hello::ours(identity)?;
         let transcript = Transcript::new(&theirs, &ours, &channel.exported);
         let mut message = ours.bytes();
         transcript.prove("client", identity, keys.own(), &channel, &mut message);
@@ -257,13 +255,13 @@ pub(super) async fn connect(
             _ => Err(ProofError::Stranger),
         }
     };
-    tokio::time::timeout(LIMIT, exchange).await.unwrap_or(Err(ProofError::Silent))
+    tokio::time::timeout(TIMEOUT, exchange).await.unwrap_or(Err(ProofError::Silent))
 }
 
-/// Compares who the other end says that it is with whom TLS has found there.
-fn check_peer(channel: &Channel, said: Peer) -> Result<(), ProofError> {
+/// Compares the claimed peer id with the one that TLS authenticated.
+fn check_peer(channel: &Channel, claimed: Peer) -> Result<(), ProofError> {
     match channel.peer {
-        Some(proved) if proved != said => Err(ProofError::Another { expected: said, found: proved }),
+        Some(proved) if proved != claimed => Err(ProofError::Another { expected: claimed, found: proved }),
         _ => Ok(()),
     }
 }
@@ -283,8 +281,8 @@ mod tests {
         ClusterKeys::read(&path).unwrap()
     }
 
-    /// What server and client come to, as text where it is an error.
-    async fn meet(
+    /// Returns the server's and the client's result, with errors as text.
+    async fn handshake(
         server: (u8, &[u8], Channel),
         client: (u8, &[u8], Channel),
     ) -> (Result<Peer, String>, Result<Peer, String>) {
@@ -296,8 +294,8 @@ mod tests {
             drop(far);
             got
         };
-        let asking = connect(&mut near, &ours, &our_keys, client.2, None);
-        let (server, client) = tokio::join!(serving, asking);
+        let connecting = connect(&mut near, &ours, &our_keys, client.2, None);
+        let (server, client) = tokio::join!(serving, connecting);
         (server.map_err(|error| error.to_string()), client.map_err(|error| error.to_string()))
     }
 
@@ -308,31 +306,31 @@ mod tests {
     #[tokio::test]
     async fn members_know_each_other_also_while_keys_are_rotated() {
         for (server, client) in [(&[7][..], &[7][..]), (&[7, 8], &[7]), (&[7, 8], &[8, 7]), (&[8, 7], &[7, 8])] {
-            assert_eq!(meet((1, server, PLAIN), (2, client, PLAIN)).await, (Ok(peer(2)), Ok(peer(1))));
+            assert_eq!(handshake((1, server, PLAIN), (2, client, PLAIN)).await, (Ok(peer(2)), Ok(peer(1))));
         }
     }
 
     #[tokio::test]
-    async fn a_wrong_key_is_told_as_that_at_both_ends_with_both_fingerprints() {
-        let (server, client) = meet((1, &[7], PLAIN), (2, &[8], PLAIN)).await;
+    async fn both_ends_report_a_key_mismatch_with_both_fingerprints() {
+        let (server, client) = handshake((1, &[7], PLAIN), (2, &[8], PLAIN)).await;
         let prints = [7, 8].map(|key| keys(&[key]).own().fingerprint().to_string());
-        for told in [server.unwrap_err(), client.unwrap_err()] {
-            assert!(told.contains("cluster_key_file"), "{told}");
-            assert!(prints.iter().all(|print| told.contains(print)), "{told}");
-            assert!(!told.contains("0707") && !told.contains("0808"), "{told}");
+        for message in [server.unwrap_err(), client.unwrap_err()] {
+            assert!(message.contains("cluster_key_file"), "{message}");
+            assert!(prints.iter().all(|print| message.contains(print)), "{message}");
+            assert!(!message.contains("0707") && !message.contains("0808"), "{message}");
         }
     }
 
     #[tokio::test]
-    async fn a_copy_of_a_node_is_told_apart_from_it() {
-        let (server, client) = meet((1, &[7], PLAIN), (1, &[7], PLAIN)).await;
-        for told in [server.unwrap_err(), client.unwrap_err()] {
-            assert!(told.contains("copied") && told.contains(&peer(1).to_string()), "{told}");
+    async fn a_duplicate_peer_id_is_detected() {
+        let (server, client) = handshake((1, &[7], PLAIN), (1, &[7], PLAIN)).await;
+        for message in [server.unwrap_err(), client.unwrap_err()] {
+            assert!(message.contains("copied") && message.contains(&peer(1).to_string()), "{message}");
         }
     }
 
     #[tokio::test]
-    async fn a_node_that_is_sent_to_itself_knows_itself() {
+    async fn a_connection_to_self_is_detected() {
         let (mut near, mut far) = tokio::io::duplex(1024);
         let (identity, keys) = (Identity::from_seed([1; 32]), keys(&[7]));
         let serving = async {
@@ -340,29 +338,29 @@ mod tests {
             drop(far);
             got
         };
-        let asking = async {
+        let connecting = async {
             let got = connect(&mut near, &identity, &keys, PLAIN, None).await;
             drop(near);
             got
         };
-        let (server, client) = tokio::join!(serving, asking);
+        let (server, client) = tokio::join!(serving, connecting);
         assert!(matches!(client, Err(ProofError::Ourselves)), "{client:?}");
-        assert!(matches!(server, Err(ProofError::Io(_))), "{server:?}: it is told of nothing");
+        assert!(matches!(server, Err(ProofError::Io(_))), "{server:?}: the server sees only a disconnect");
     }
 
     #[tokio::test]
-    async fn nobody_is_believed_who_is_not_the_one_that_tls_found_or_is_on_another_connection() {
+    async fn a_proof_is_bound_to_the_tls_peer_and_session() {
         let tls = |seed, exported| Channel { peer: Some(peer(seed)), exported: [exported; 32] };
-        assert_eq!(meet((1, &[7], tls(2, 5)), (2, &[7], tls(1, 5))).await, (Ok(peer(2)), Ok(peer(1))));
-        let (server, _) = meet((1, &[7], tls(3, 5)), (2, &[7], tls(1, 5))).await;
+        assert_eq!(handshake((1, &[7], tls(2, 5)), (2, &[7], tls(1, 5))).await, (Ok(peer(2)), Ok(peer(1))));
+        let (server, _) = handshake((1, &[7], tls(3, 5)), (2, &[7], tls(1, 5))).await;
         assert!(server.unwrap_err().contains(&peer(2).to_string()));
-        // Somebody in the middle has two connections, and what he passes on fits neither.
-        let (server, client) = meet((1, &[7], tls(2, 5)), (2, &[7], tls(1, 6))).await;
+        // A man in the middle has two sessions, and a relayed proof fits neither.
+        let (server, client) = handshake((1, &[7], tls(2, 5)), (2, &[7], tls(1, 6))).await;
         assert!(server.is_err() && client.is_err());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn strangers_and_the_silent_are_let_go() {
+    async fn silent_clients_and_other_protocols_are_rejected() {
         let (mut near, mut far) = tokio::io::duplex(1024);
         let identity = Identity::from_seed([1; 32]);
         let silent = accept(&mut far, &identity, &keys(&[7]), PLAIN).await.unwrap_err();

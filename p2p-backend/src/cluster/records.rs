@@ -1,66 +1,66 @@
-//! The body of an answer to an ask: messages, bytes of pieces, and who vouches for them.
+//! The response body of a piece request: frames, piece data and attestations.
 //!
 //! ```text
-//!     1  length u32  message                                    a swarm::Frame
+//!     1  length u32  message                                    a scheduler `Frame`
 //!     2  piece u32  offset u32  length u32  bytes[length]       a piece from `offset` to its end
-//!     3  piece u32  vouch by[32] sum[32] signature[64]          after the bytes of the piece
-//!     4  length u32  list of members                            whom the next message names, if they are new
+//!     3  piece u32  by[32] sum[32] signature[64]                the attestation, after the piece's bytes
+//!     4  length u32  list of members                            new peers that the next message names
 //! ```
 //!
-//! Numbers are little endian. The reader takes the body in whatever parts it comes, holds back no byte of a piece, and nothing else
-//! that is longer than a message may be.
+//! Numbers are little endian. The parser accepts the body in parts of any size, never buffers piece data, and buffers
+//! at most one message otherwise.
 
 use bytes::{Buf as _, Bytes, BytesMut};
 
 use super::attestation::SignedAttestation;
 use super::peer::{Peer, Signature};
 
-/// Bytes of a message at most; the longest is a have-map of the largest object.
-const MOST_MESSAGE: usize = 1 << 20;
+/// Maximum message size; the longest is a have-map of the largest object.
+const MAX_MESSAGE: usize = 1 << 20;
 const PIECE_BYTES: u32 = 1 << 20;
-/// Bytes of an introduction at most: of the few members that a message names.
-const MOST_INTRODUCTION: usize = 2048;
+/// Maximum size of an introduction, which covers the few members that one message names.
+const MAX_INTRODUCTION: usize = 2048;
 
-/// Something in a body.
+/// An element of a response body.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Record {
-    /// A message of the swarm's.
+    /// An encoded scheduler frame.
     Message(Bytes),
     /// A piece begins.
     Piece {
-        /// Which.
+        /// The piece index.
         piece: u32,
-        /// From which of its bytes on.
+        /// The start offset within the piece.
         offset: u32,
-        /// How many come.
+        /// The number of bytes that follow.
         length: u32,
     },
-    /// The next bytes of the piece that has begun.
+    /// The next bytes of the current piece.
     Bytes(Bytes),
-    /// Who says what the piece is.
+    /// The signed hash of a piece.
     Attestation {
-        /// Which.
+        /// The piece index.
         piece: u32,
-        /// Who, and what; not checked.
+        /// Not verified yet.
         signed: SignedAttestation,
     },
-    /// Where some are whom the next message names, as [`Node::introduce`](super::Node::introduce) takes it.
+    /// Addresses of peers that the next message names, for [`Node::introduce`](super::Node::introduce).
     Introduction(Bytes),
 }
 
-/// Why a body is none.
+/// Why a body is malformed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
-    /// A kind that we do not know.
-    #[error("a record of kind {0}")]
+    /// Unknown record kind.
+    #[error("unknown record kind {0}")]
     Kind(u8),
-    /// A length that cannot be.
-    #[error("a record of {0} bytes")]
+    /// Length out of range.
+    #[error("invalid record length of {0} bytes")]
     Length(u32),
 }
 
 impl Record {
-    /// Returns the record as bytes; those of a piece follow it as they are.
+    /// Encodes the record; piece data follows its header unframed.
     pub fn encode(&self) -> Bytes {
         let mut to = BytesMut::new();
         match self {
@@ -89,14 +89,14 @@ impl Record {
 /// Reads records from the parts of a body.
 #[derive(Debug, Default)]
 pub struct Records {
-    waiting: BytesMut,
+    buffer: BytesMut,
     part: Bytes,
-    /// Bytes of the piece that has begun.
+    /// Remaining bytes of the current piece.
     left: u32,
 }
 
 impl Records {
-    /// Takes in the next part of the body. The one before must have been [read](Self::read) to its end.
+    /// Adds the next part of the body. The previous part must have been [read](Self::read) to its end.
     pub fn push(&mut self, part: Bytes) {
         debug_assert!(self.part.is_empty(), "a part is read before the next one is pushed");
         self.part = part;
@@ -104,7 +104,7 @@ impl Records {
 
     /// Whether the body may end here.
     pub fn is_between(&self) -> bool {
-        self.left == 0 && self.waiting.is_empty() && self.part.is_empty()
+        self.left == 0 && self.buffer.is_empty() && self.part.is_empty()
     }
 
     /// Returns the next record, or none until there is another part.
@@ -117,7 +117,7 @@ impl Records {
             self.left -= take as u32;
             return Ok(Some(Record::Bytes(self.part.split_to(take))));
         }
-        let Some(kind) = self.waiting.first().or(self.part.first()).copied() else { return Ok(None) };
+        let Some(kind) = self.buffer.first().or(self.part.first()).copied() else { return Ok(None) };
         let head = match kind {
             1 | 4 => 5,
             2 => 13,
@@ -128,19 +128,19 @@ impl Records {
             return Ok(None);
         }
         let number = |at: usize| {
-            let bytes = self.waiting[at..at + 4].try_into().expect("a head was gathered");
+            let bytes = self.buffer[at..at + 4].try_into().expect("a head was gathered");
             u32::from_le_bytes(bytes)
         };
         let record = match kind {
             1 | 4 => {
                 let length = number(1);
-                if length as usize > if kind == 1 { MOST_MESSAGE } else { MOST_INTRODUCTION } {
+                if length as usize > if kind == 1 { MAX_MESSAGE } else { MAX_INTRODUCTION } {
                     return Err(RecordError::Length(length));
                 }
                 if !self.gather(head + length as usize) {
                     return Ok(None);
                 }
-                let text = self.waiting.split().freeze().slice(head..);
+                let text = self.buffer.split().freeze().slice(head..);
                 if kind == 1 { Record::Message(text) } else { Record::Introduction(text) }
             }
             2 => {
@@ -152,23 +152,23 @@ impl Records {
                 Record::Piece { piece, offset, length }
             }
             _ => {
-                let part = |from: usize, to: usize| &self.waiting[from..to];
+                let part = |from: usize, to: usize| &self.buffer[from..to];
                 let by = Peer(part(5, 37).try_into().expect("32 bytes"));
                 let sum = part(37, 69).try_into().expect("32 bytes");
                 let signature = Signature(part(69, 133).try_into().expect("64 bytes"));
                 Record::Attestation { piece: number(1), signed: SignedAttestation { by, sum, signature } }
             }
         };
-        self.waiting.clear();
+        self.buffer.clear();
         Ok(Some(record))
     }
 
-    /// Whether `length` bytes are waiting now.
+    /// Buffers up to `length` bytes; returns whether all are there.
     fn gather(&mut self, length: usize) -> bool {
-        let take = length.saturating_sub(self.waiting.len()).min(self.part.len());
-        self.waiting.extend_from_slice(&self.part[..take]);
+        let take = length.saturating_sub(self.buffer.len()).min(self.part.len());
+        self.buffer.extend_from_slice(&self.part[..take]);
         self.part.advance(take);
-        self.waiting.len() >= length
+        self.buffer.len() >= length
     }
 }
 
@@ -197,7 +197,7 @@ mod tests {
         ]
     }
 
-    /// Joins neighbouring bytes, which come in whatever parts.
+    /// Merges adjacent data records, whose boundaries are arbitrary.
     fn joined(records: Vec<Record>) -> Vec<Record> {
         let mut all: Vec<Record> = Vec::new();
         for record in records {
@@ -232,13 +232,13 @@ mod tests {
                 reader.push(part.into());
                 while let Ok(Some(_)) = reader.read() {}
                 reader.part.clear();
-                prop_assert!(reader.waiting.len() <= 500);
+                prop_assert!(reader.buffer.len() <= 500);
             }
         }
     }
 
     #[test]
-    fn what_is_too_long_is_refused_by_its_head() {
+    fn an_oversized_record_is_rejected_by_its_header() {
         let refused = |head: &[u8]| {
             let mut reader = Records::default();
             reader.push(head.to_vec().into());

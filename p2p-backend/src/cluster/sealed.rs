@@ -1,4 +1,4 @@
-//! Packets between members: sealed with a key of the cluster, each good once.
+//! Membership packets: encrypted under the cluster key, with replay protection.
 //!
 //! ```text
 //!      0   version = 1
@@ -7,13 +7,12 @@
 //!     37   its boot, big endian
 //!     41   salt, random for every start of the sender
 //!     49   number, rising from 1; with the sender's own key it is the nonce
-//!     57   ChaCha20-Poly1305, with all the above as what is authenticated beside it
+//!     57   ChaCha20-Poly1305, with all the above as associated data
 //! ```
 //!
-//! A sender's key is the keyed BLAKE3 of peer, boot and salt, so numbers of two lives never meet. A receiver remembers per sender
-//! its latest life and the last 128 numbers: what was recorded and comes again is dropped, as is what comes from an earlier life.
-//! After its own restart a receiver may take an old packet once more, which the protocol inside bears (it is about rumours that
-//! have versions of their own).
+//! A sender's key is the keyed BLAKE3 of peer, boot and salt, so no nonce is reused across restarts. A receiver tracks
+//! each sender's latest boot and last 128 numbers, and drops replays and packets of earlier boots. After its own
+//! restart it may accept an old packet once more, which is harmless because SWIM updates are versioned.
 
 use std::collections::HashMap;
 
@@ -27,33 +26,32 @@ const VERSION: u8 = 1;
 const HEADER: usize = 57;
 /// Bytes that sealing adds.
 pub(super) const OVERHEAD: usize = HEADER + 16;
-/// Senders that are remembered; beyond it, packets of strangers are dropped.
+/// Maximum number of tracked senders; beyond it, packets from new senders are dropped.
 pub(super) const MOST_SENDERS: usize = 16_384;
 
 /// Why a packet is dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Dropped {
-    /// It is none of ours.
-    #[error("it is no packet of the swarm")]
+    #[error("not a membership packet")]
     Foreign,
     /// Sealed with another cluster key.
-    #[error("it is sealed with a cluster key of fingerprint {0}")]
+    #[error("cluster key mismatch: sealed with fingerprint {0}")]
     WrongKey(Fingerprint),
     /// It was tampered with, or its sender does not know the key.
-    #[error("it does not open")]
+    #[error("packet authentication failed")]
     Forged,
-    /// It came before, or belongs to an earlier life of its sender.
-    #[error("it came before")]
-    Again,
-    /// Its sender has our own peer id and is not us.
-    #[error("it comes from a copy of this node")]
-    Copy,
-    /// We sent it: the list of members may still have an earlier life of ours, at our own address.
-    #[error("it is our own")]
+    /// A duplicate, or from an earlier boot of its sender.
+    #[error("replayed packet")]
+    Replayed,
+    /// Another node has this node's peer id.
+    #[error("duplicate peer id")]
+    DuplicateId,
+    /// The member list may still hold an earlier boot of this node at the same address.
+    #[error("sent by this node")]
     Own,
 }
 
-/// Seals what this node sends.
+/// Encrypts outgoing packets.
 pub(super) struct Sealer {
     prefix: [u8; 49],
     key: LessSafeKey,
@@ -86,7 +84,7 @@ impl Sealer {
         let mut body = text.to_vec();
         self.key
             .seal_in_place_append_tag(nonce(self.number), Aad::from(&packet), &mut body)
-            .expect("a packet is shorter than what may be sealed at once");
+            .expect("a packet is within the AEAD size limit");
         packet.append(&mut body);
         packet
     }
@@ -109,7 +107,7 @@ struct Sender {
     prefix: [u8; 49],
     key: LessSafeKey,
     highest: u64,
-    /// Bit `n`: `highest - n` has come.
+    /// Bit `n`: `highest - n` was received.
     seen: u128,
 }
 
@@ -131,10 +129,10 @@ impl Sender {
     }
 }
 
-/// Opens what others send.
+/// Authenticates and decrypts incoming packets.
 pub(super) struct Opener {
     me: Peer,
-    /// How our own packets begin.
+    /// The prefix of this node's packets.
     own: Option<[u8; 49]>,
     keys: ClusterKeys,
     senders: HashMap<Peer, Sender>,
@@ -151,12 +149,12 @@ impl Opener {
         Self { me, own: None, keys, senders: HashMap::new() }
     }
 
-    /// Makes known what this node seals itself, so that it is not taken for a copy's.
-    pub(super) fn know_own(&mut self, sealer: &Sealer) {
+    /// Registers this node's sealer, so that its packets are not reported as a duplicate peer id.
+    pub(super) fn register_own(&mut self, sealer: &Sealer) {
         self.own = Some(sealer.prefix);
     }
 
-    /// Returns who sent a packet, and what.
+    /// Returns a packet's sender and plaintext.
     pub(super) fn open<'p>(&mut self, packet: &'p mut [u8]) -> Result<(Peer, &'p [u8]), Dropped> {
         if packet.len() < OVERHEAD || packet[0] != VERSION {
             return Err(Dropped::Foreign);
@@ -171,33 +169,33 @@ impl Opener {
         let boot = u32::from_be_bytes(header[37..41].try_into().expect("four bytes"));
         let number = u64::from_be_bytes(header[49..].try_into().expect("eight bytes"));
         let known = self.senders.get_mut(&peer);
-        let same_life = |sender: &Sender| sender.prefix == header[..49];
+        let same_boot = |sender: &Sender| sender.prefix == header[..49];
         match known {
-            Some(sender) if same_life(sender) => {
+            Some(sender) if same_boot(sender) => {
                 if !sender.is_new(number) {
-                    return Err(Dropped::Again);
+                    return Err(Dropped::Replayed);
                 }
                 let text = sender.key.open_in_place(nonce(number), Aad::from(&*header), body);
                 let text = text.map_err(|_| Dropped::Forged)?;
                 sender.note(number);
-                if peer == self.me { Err(Dropped::Copy) } else { Ok((peer, text)) }
+                if peer == self.me { Err(Dropped::DuplicateId) } else { Ok((peer, text)) }
             }
             known => {
-                // The same life under the other cluster key is a later one of the same boot.
+                // The same boot and salt under the other cluster key counts as newer.
                 let earlier = known.as_ref().is_some_and(|sender| {
                     sender.boot > boot || (sender.boot == boot && sender.prefix[41..49] != header[41..49])
                 });
                 if known.is_none() && self.senders.len() >= MOST_SENDERS {
-                    return Err(Dropped::Again);
+                    return Err(Dropped::Replayed);
                 }
                 let key = sender_key(key, header);
                 let text = key.open_in_place(nonce(number), Aad::from(&*header), body);
                 let text = text.map_err(|_| Dropped::Forged)?;
                 if peer == self.me {
-                    return Err(Dropped::Copy);
+                    return Err(Dropped::DuplicateId);
                 }
                 if earlier {
-                    return Err(Dropped::Again);
+                    return Err(Dropped::Replayed);
                 }
                 let prefix = header[..49].try_into().expect("49 bytes");
                 self.senders.insert(peer, Sender { boot, prefix, key, highest: number, seen: 1 });
@@ -206,7 +204,7 @@ impl Opener {
         }
     }
 
-    /// Forgets senders that are no members any more, when there are many.
+    /// Drops former members once the table is half full.
     pub(super) fn forget(&mut self, is_member: impl Fn(&Peer) -> bool) {
         if self.senders.len() > MOST_SENDERS / 2 {
             self.senders.retain(|peer, _| is_member(peer));
@@ -239,12 +237,12 @@ mod tests {
         assert_eq!(opener.open(&mut two.clone()), Ok((ann.peer(), &b"two"[..])));
         assert_eq!(opener.open(&mut one.clone()), Ok((ann.peer(), &b"one"[..])));
         for packet in [&one, &two] {
-            assert_eq!(opener.open(&mut packet.clone()), Err(Dropped::Again));
+            assert_eq!(opener.open(&mut packet.clone()), Err(Dropped::Replayed));
         }
         let mut other = Opener::new(identity(2).peer(), keys(8));
         assert_eq!(other.open(&mut one.clone()), Err(Dropped::WrongKey(keys(7).own().fingerprint())));
         let mut copy = Opener::new(ann.peer(), keys(7));
-        assert_eq!(copy.open(&mut one.clone()), Err(Dropped::Copy));
+        assert_eq!(copy.open(&mut one.clone()), Err(Dropped::DuplicateId));
     }
 
     #[test]
@@ -256,22 +254,22 @@ mod tests {
             let mut bad = packet.clone();
             bad[at] ^= 1;
             assert!(opener.open(&mut bad).is_err(), "byte {at}");
-            assert!(opener.senders.is_empty(), "byte {at}: nothing is remembered of a forger");
+            assert!(opener.senders.is_empty(), "byte {at}: a forged packet leaves no state");
         }
     }
 
     #[test]
-    fn what_we_sent_ourselves_is_told_from_what_a_copy_of_us_sends() {
+    fn own_packets_are_distinguished_from_those_of_a_clone() {
         let (mut ours, mut copys) =
             (Sealer::new(&identity(1), &keys(7)).unwrap(), Sealer::new(&identity(1), &keys(7)).unwrap());
         let mut opener = Opener::new(identity(1).peer(), keys(7));
-        opener.know_own(&ours);
+        opener.register_own(&ours);
         assert_eq!(opener.open(&mut ours.seal(b"x")), Err(Dropped::Own));
-        assert_eq!(opener.open(&mut copys.seal(b"x")), Err(Dropped::Copy));
+        assert_eq!(opener.open(&mut copys.seal(b"x")), Err(Dropped::DuplicateId));
     }
 
     #[test]
-    fn what_an_earlier_life_sent_is_void() {
+    fn packets_of_an_earlier_boot_are_dropped() {
         let dir = tempfile::tempdir().unwrap();
         let old = Identity::take_up(dir.path()).unwrap();
         let mut sealer = Sealer::new(&old, &keys(7)).unwrap();
@@ -281,7 +279,7 @@ mod tests {
         let new = Identity::take_up(dir.path()).unwrap();
         let mut sealer = Sealer::new(&new, &keys(7)).unwrap();
         assert!(opener.open(&mut sealer.seal(b"z")).is_ok());
-        assert_eq!(opener.open(&mut later.clone()), Err(Dropped::Again));
+        assert_eq!(opener.open(&mut later.clone()), Err(Dropped::Replayed));
     }
 
     proptest! {

@@ -1,11 +1,11 @@
-//! What members ask of this node: the requests, who may make how many, and where they lead.
+//! The HTTP server for peers: routes and connection limits.
 //!
-//! | path | body | answer |
+//! | path | body | response |
 //! | --- | --- | --- |
-//! | `/swarm/1/ask` | a `swarm::Ask` | [records](super::records) |
-//! | `/swarm/1/report` | a `swarm::Report` | nothing |
-//! | `/swarm/1/members` | nothing | where the asker was seen, and the list of members |
-//! | `/swarm/1/reach` | an address | nothing, once the asker was reached there |
+//! | `/swarm/1/ask` | a `PieceRequest` | [records](super::records) |
+//! | `/swarm/1/report` | a `Report` | empty |
+//! | `/swarm/1/members` | empty | the requester's observed address, and the member list |
+//! | `/swarm/1/reach` | an address | empty, after a successful dial-back to that address |
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -37,119 +37,116 @@ use super::peer::Peer;
 use super::proof::ProofError;
 use nydus_registry::http::Reach;
 
-/// Connections that members may have to us, and each of them.
+/// Limits on authenticated connections: in total, and per member.
 const CONNECTIONS: usize = 256;
 const PER_MEMBER: usize = 16;
-/// Connections whose other end has not proved yet that it is a member, and those from one address: strangers shall not take
-/// the places of members. Each proves itself within some seconds or is left.
-const STRANGERS: usize = 128;
+/// Limits on unauthenticated connections: in total, and per address. They are separate so that non-members cannot
+/// starve members. A handshake times out within seconds.
+const HANDSHAKES: usize = 128;
 const PER_ADDRESS: usize = 32;
-/// After so long without a request a connection is closed.
-const IDLE: Duration = Duration::from_secs(10);
-/// How long the body of a request may take.
-const BODY: Duration = Duration::from_secs(5);
-/// Bytes of such a header at most.
-const MOST_MEMBER: usize = 512;
-/// Bytes of a request's body at most: an ask about the largest object tells what the asker has of it.
-const MOST_BODY: usize = 192 << 10;
+/// A connection without a request for this long is closed.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for reading a request body.
+const BODY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum size of the [`MEMBER`] header.
+const MAX_MEMBER_HEADER: usize = 512;
+/// Maximum request body size: fits a piece request with the piece bitmap of the largest object.
+const MAX_BODY: usize = 192 << 10;
 
-pub(super) const ASK: &str = "/swarm/1/ask";
-/// The header of an ask by which one who is new says where it is: a list of members with itself alone, in hex.
+pub(super) const PIECE_REQUEST: &str = "/swarm/1/ask";
+/// The header in which a new node sends its address: a hex-encoded member list with only that node.
 pub(super) const MEMBER: &str = "swarm-member";
 pub(super) const REPORT: &str = "/swarm/1/report";
 pub(super) const MEMBERS: &str = "/swarm/1/members";
 pub(super) const REACH: &str = "/swarm/1/reach";
 
-/// That an answer breaks off in the middle, and its connection with it.
+/// Aborts a response mid-body, and closes its connection.
 #[derive(Debug, thiserror::Error)]
-#[error("the answer is broken off")]
+#[error("response aborted")]
 pub struct BrokenOff;
 
-/// The parts of an answer as they come; the sender's end sees when the asker is gone.
+/// A streamed response body; the channel closes when the requester disconnects.
 pub type Parts = mpsc::Receiver<Result<Bytes, BrokenOff>>;
 
-/// Who listens to what members say.
+/// Handles messages from members.
 pub trait PeerHandler: Send + Sync {
-    /// A member asks; returns the answer as it comes, or what is wrong with the question.
-    fn requested(&self, from: Peer, ask: &[u8]) -> Result<Parts, String>;
-    /// A member reports.
+    /// Handles a piece request; returns the response stream, or why the request is invalid.
+    fn requested(&self, from: Peer, body: &[u8]) -> Result<Parts, String>;
+    /// Handles a report of holder updates.
     fn reported(&self, from: Peer, report: &[u8]) -> Result<(), String>;
-    /// A member tells everybody something; `from` wrote it.
+    /// Handles a broadcast whose author is `from`.
     fn gossiped(&self, from: Peer, summary: &[u8]);
 }
 
-/// Answers members.
 pub(super) struct Server {
     pub(super) linker: Linker,
     pub(super) members: Members,
     pub(super) handler: Arc<dyn PeerHandler>,
-    pub(super) troubles: Mutex<Troubles>,
-    /// How many connections each member has.
-    pub(super) guests: Mutex<HashMap<Peer, usize>>,
-    /// How many connections each address has that are not proved yet.
-    pub(super) strangers: Mutex<HashMap<IpAddr, usize>>,
+    pub(super) failure_log: Mutex<FailureLog>,
+    pub(super) connections: Mutex<HashMap<Peer, usize>>,
+    /// Unauthenticated connections per address.
+    pub(super) handshakes: Mutex<HashMap<IpAddr, usize>>,
 }
 
-/// A connection of somebody, counted.
-struct Guest<'s, K: Eq + Hash> {
-    guests: &'s Mutex<HashMap<K, usize>>,
-    who: K,
+/// Counts one connection against a per-key limit until dropped.
+struct ConnectionSlot<'s, K: Eq + Hash> {
+    counts: &'s Mutex<HashMap<K, usize>>,
+    key: K,
 }
 
-impl<'s, K: Eq + Hash + Copy> Guest<'s, K> {
-    /// Counts one more connection of `who`; none if it has so many already.
-    fn enter(guests: &'s Mutex<HashMap<K, usize>>, who: K, most: usize) -> Option<Self> {
-        let mut all = guests.lock().unwrap_or_else(PoisonError::into_inner);
-        let count = all.entry(who).or_default();
-        if *count >= most {
+impl<'s, K: Eq + Hash + Copy> ConnectionSlot<'s, K> {
+    /// Returns none if `key` is at its limit.
+    fn acquire(counts: &'s Mutex<HashMap<K, usize>>, key: K, limit: usize) -> Option<Self> {
+        let mut all = counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let count = all.entry(key).or_default();
+        if *count >= limit {
             return None;
         }
         *count += 1;
         drop(all);
-        Some(Self { guests, who })
+        Some(Self { counts, key })
     }
 }
 
-impl<K: Eq + Hash> Drop for Guest<'_, K> {
+impl<K: Eq + Hash> Drop for ConnectionSlot<'_, K> {
     fn drop(&mut self) {
-        let mut all = self.guests.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(count) = all.get_mut(&self.who) {
+        let mut all = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(count) = all.get_mut(&self.key) {
             *count -= 1;
             if *count == 0 {
-                all.remove(&self.who);
+                all.remove(&self.key);
             }
         }
     }
 }
 
-/// What is worth a line in the log from time to time.
+/// Logs connection failures, throttled per cause.
 #[derive(Debug, Default)]
-pub(super) struct Troubles {
+pub(super) struct FailureLog {
     proof: LogThrottle,
-    copy: LogThrottle,
-    other: LogThrottle,
-    crowd: LogThrottle,
+    duplicate_id: LogThrottle,
+    tls: LogThrottle,
+    limit: LogThrottle,
 }
 
-impl Troubles {
-    /// Tells of a connection that did not come about.
-    pub(super) fn tell(&mut self, with: SocketAddr, error: &LinkError) {
+impl FailureLog {
+    pub(super) fn record(&mut self, with: SocketAddr, error: &LinkError) {
         match error {
-            LinkError::Proof(ProofError::SamePeer(_)) if self.copy.now() => {
-                tracing::error!(%with, "could not connect to a member: {error}");
+            LinkError::Proof(ProofError::SamePeer(_)) if self.duplicate_id.now() => {
+                tracing::error!(%with, "peer connection failed: {error}");
             }
             LinkError::Proof(ProofError::SamePeer(_) | ProofError::Ourselves) => {}
-            LinkError::Proof(_) if self.proof.now() => tracing::warn!(%with, "could not connect to a member: {error}"),
-            LinkError::Tls(_) if self.other.now() => tracing::warn!(%with, "could not connect to a member: {error}"),
-            _ => tracing::debug!(%with, "could not connect to a member: {error}"),
+            LinkError::Proof(_) if self.proof.now() => tracing::warn!(%with, "peer connection failed: {error}"),
+            LinkError::Tls(_) if self.tls.now() => tracing::warn!(%with, "peer connection failed: {error}"),
+            _ => tracing::debug!(%with, "peer connection failed: {error}"),
         }
     }
 }
 
 impl Server {
-    /// Answers until `quit`; then lets what is under way end.
+    /// Serves until `quit`, then drains the requests in flight.
     pub(super) async fn run(self: Arc<Self>, listener: TcpListener, quit: CancellationToken) {
-        let (places, entrance) = (Arc::new(Semaphore::new(CONNECTIONS)), Arc::new(Semaphore::new(STRANGERS)));
+        let (permits, pending) = (Arc::new(Semaphore::new(CONNECTIONS)), Arc::new(Semaphore::new(HANDSHAKES)));
         let tasks = TaskTracker::new();
         loop {
             let accepted = tokio::select! {
@@ -159,26 +156,26 @@ impl Server {
             let (stream, from) = match accepted {
                 Ok(accepted) => accepted,
                 Err(error) => {
-                    tracing::debug!(%error, "the swarm's listener");
+                    tracing::debug!(%error, "accept failed on swarm.listen");
                     tokio::time::sleep(Duration::from_millis(100)).await;
                     continue;
                 }
             };
-            let Ok(waiting) = entrance.clone().try_acquire_owned() else {
-                if self.troubles().crowd.now() {
-                    tracing::warn!(%from, "{STRANGERS} connections have not proved that they are members'; further ones are refused; see who connects to the port of swarm.listen");
+            let Ok(waiting) = pending.clone().try_acquire_owned() else {
+                if self.failure_log().limit.now() {
+                    tracing::warn!(%from, "limit of {HANDSHAKES} unauthenticated connections reached, refusing more; check which hosts connect to swarm.listen");
                 }
                 continue;
             };
             let (server, quit) = (self.clone(), quit.clone());
-            tasks.spawn(server.serve(stream, from, waiting, places.clone(), quit));
+            tasks.spawn(server.serve(stream, from, waiting, permits.clone(), quit));
         }
         tasks.close();
         tasks.wait().await;
     }
 
-    fn troubles(&self) -> std::sync::MutexGuard<'_, Troubles> {
-        self.troubles.lock().unwrap_or_else(PoisonError::into_inner)
+    fn failure_log(&self) -> std::sync::MutexGuard<'_, FailureLog> {
+        self.failure_log.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     async fn serve(
@@ -186,35 +183,35 @@ impl Server {
         stream: TcpStream,
         from: SocketAddr,
         waiting: OwnedSemaphorePermit,
-        places: Arc<Semaphore>,
+        permits: Arc<Semaphore>,
         quit: CancellationToken,
     ) {
-        let Some(stranger) = Guest::enter(&self.strangers, from.ip(), PER_ADDRESS) else {
-            if self.troubles().crowd.now() {
-                tracing::warn!(%from, "{PER_ADDRESS} connections from there have not proved that they are members'; further ones are refused");
+        let Some(handshake) = ConnectionSlot::acquire(&self.handshakes, from.ip(), PER_ADDRESS) else {
+            if self.failure_log().limit.now() {
+                tracing::warn!(%from, "limit of {PER_ADDRESS} unauthenticated connections per address reached, refusing more");
             }
             return;
         };
         let link = match self.linker.accept(stream).await {
             Ok(link) => link,
-            // One that changed its mind, or whom its own end tells.
-            Err(LinkError::Proof(ProofError::Io(error))) => return tracing::debug!(%from, %error, "a member went away"),
+            // The client cancelled, or logs the cause itself.
+            Err(LinkError::Proof(ProofError::Io(error))) => return tracing::debug!(%from, %error, "peer disconnected"),
             Err(LinkError::Tls(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 return tracing::debug!(%from, "a member went away before it had said anything");
             }
-            Err(error) => return self.troubles().tell(from, &error),
+            Err(error) => return self.failure_log().record(from, &error),
         };
-        drop((stranger, waiting));
-        let Ok(_place) = places.try_acquire_owned() else {
-            if self.troubles().crowd.now() {
-                tracing::warn!(%from, "members have {CONNECTIONS} connections to us; further ones are refused");
+        drop((handshake, waiting));
+        let Ok(_permit) = permits.try_acquire_owned() else {
+            if self.failure_log().limit.now() {
+                tracing::warn!(%from, "limit of {CONNECTIONS} peer connections reached, refusing more");
             }
             return;
         };
         let peer = link.peer;
-        let Some(_guest) = Guest::enter(&self.guests, peer, PER_MEMBER) else {
-            if self.troubles().crowd.now() {
-                tracing::warn!(%peer, %from, "a member has {PER_MEMBER} connections to us; further ones are refused");
+        let Some(_slot) = ConnectionSlot::acquire(&self.connections, peer, PER_MEMBER) else {
+            if self.failure_log().limit.now() {
+                tracing::warn!(%peer, %from, "limit of {PER_MEMBER} connections per peer reached, refusing more");
             }
             return;
         };
@@ -224,7 +221,7 @@ impl Server {
             async move { Ok::<_, Infallible>(server.answer(peer, from.ip(), request).await) }
         });
         let mut builder = http1::Builder::new();
-        builder.timer(TokioTimer::new()).header_read_timeout(IDLE).max_buf_size(64 << 10);
+        builder.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).max_buf_size(64 << 10);
         let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(link.stream), service));
         let ended = tokio::select! {
             ended = connection.as_mut() => ended,
@@ -234,7 +231,7 @@ impl Server {
             }
         };
         if let Err(error) = ended {
-            tracing::trace!(%from, %error, "a member's connection ended");
+            tracing::trace!(%from, %error, "peer connection closed");
         }
     }
 
@@ -243,14 +240,14 @@ impl Server {
             return status(StatusCode::METHOD_NOT_ALLOWED, "only POST");
         }
         let path = request.uri().path().to_owned();
-        self.note_new(from, request.headers().get(MEMBER)).await;
-        let body = tokio::time::timeout(BODY, Limited::new(request.into_body(), MOST_BODY).collect()).await;
+        self.add_requester(from, request.headers().get(MEMBER)).await;
+        let body = tokio::time::timeout(BODY_TIMEOUT, Limited::new(request.into_body(), MAX_BODY).collect()).await;
         let Ok(Ok(body)) = body else {
             return status(StatusCode::BAD_REQUEST, "the body is too long, too slow or broken");
         };
         let body = body.to_bytes();
         match path.as_str() {
-            ASK => match self.handler.requested(from, &body) {
+            PIECE_REQUEST => match self.handler.requested(from, &body) {
                 Ok(parts) => Response::new(Reply::Parts(parts)),
                 Err(reason) => status(StatusCode::BAD_REQUEST, &reason),
             },
@@ -262,27 +259,27 @@ impl Server {
                 (Ok(seen), Some(list)) => Response::new(Reply::whole([&seen[..], &list].concat())),
                 _ => status(StatusCode::SERVICE_UNAVAILABLE, "this node is leaving"),
             },
-            // On the heap: it is larger than all others together, and seldom asked.
-            REACH => Box::pin(self.reach(from, &body)).await,
+            // Boxed: this future is rare, and larger than all others together.
+            REACH => Box::pin(self.dial_back(from, &body)).await,
             _ => status(StatusCode::NOT_FOUND, "no such request in this version"),
         }
     }
 
-    /// Takes in one who is new to us and says where it is: those whom we send to it have to find it.
-    async fn note_new(&self, from: Peer, said: Option<&HeaderValue>) {
-        let Some(said) = said.filter(|said| said.len() <= MOST_MEMBER) else { return };
+    /// Adds an unknown requester to the member list, so that peers referred to it can find it.
+    async fn add_requester(&self, from: Peer, header: Option<&HeaderValue>) {
+        let Some(header) = header.filter(|header| header.len() <= MAX_MEMBER_HEADER) else { return };
         if self.members.table().binary_search_by_key(&from, Member::peer).is_ok() {
             return;
         }
-        if let Ok(list) = hex::decode(said.as_bytes()) {
-            self.members.welcome(from, &list).await;
+        if let Ok(list) = hex::decode(header.as_bytes()) {
+            self.members.add_direct(from, &list).await;
         }
     }
 
-    /// Connects back to a member that says where it is.
-    async fn reach(&self, from: Peer, body: &[u8]) -> Response<Reply> {
+    /// Dials a member back at the address it will advertise.
+    async fn dial_back(&self, from: Peer, body: &[u8]) -> Response<Reply> {
         let address = std::str::from_utf8(body).ok().and_then(|text| text.parse().ok());
-        // What no member can be is not asked for one.
+        // Never dial an address that no member can have.
         let address = address.filter(|address: &SocketAddr| Reach::NotLinkLocal.covers(address.ip()));
         let Some(address) = address else {
             return status(StatusCode::BAD_REQUEST, "not an address");
@@ -300,7 +297,7 @@ fn status(status: StatusCode, text: &str) -> Response<Reply> {
     answer
 }
 
-/// The body of an answer.
+/// A response body.
 enum Reply {
     Whole(Full<Bytes>),
     Parts(Parts),
@@ -332,14 +329,14 @@ mod tests {
 
     #[test]
     fn a_member_has_so_many_connections_and_gets_back_what_it_gives_up() {
-        let guests = Mutex::default();
-        let enter = |number| Guest::enter(&guests, Peer([number; 32]), PER_MEMBER);
-        let mut held: Vec<_> = (0..PER_MEMBER).map(|_| enter(1).expect("one of the first")).collect();
-        assert!(enter(1).is_none());
-        assert!(enter(2).is_some(), "others are not concerned");
+        let connections = Mutex::default();
+        let acquire = |number| ConnectionSlot::acquire(&connections, Peer([number; 32]), PER_MEMBER);
+        let mut held: Vec<_> = (0..PER_MEMBER).map(|_| acquire(1).expect("one of the first")).collect();
+        assert!(acquire(1).is_none());
+        assert!(acquire(2).is_some(), "other peers are unaffected");
         held.pop();
-        assert!(enter(1).is_some());
+        assert!(acquire(1).is_some());
         held.clear();
-        assert!(guests.lock().unwrap().is_empty());
+        assert!(connections.lock().unwrap().is_empty());
     }
 }

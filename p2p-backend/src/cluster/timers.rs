@@ -1,4 +1,4 @@
-//! Timers that the members' protocol has set.
+//! The timer queue of the membership protocol.
 
 use std::collections::BTreeMap;
 
@@ -7,11 +7,11 @@ use tokio::time::Instant;
 
 use super::member::Member;
 
-/// Timers in the order in which they are due, and were set.
+/// Timers ordered by deadline, then by insertion.
 #[derive(Default)]
 pub(super) struct Timers {
     due: BTreeMap<(Instant, u64), Timer<Member>>,
-    /// How many were ever set.
+    /// Insertion counter.
     set: u64,
 }
 
@@ -25,7 +25,7 @@ impl Timers {
         self.due.insert((at, self.set), timer);
     }
 
-    /// Waits until one is due, and takes it out; for ever while none is set.
+    /// Waits for the next timer and removes it; never returns if the queue is empty.
     pub(super) async fn next(&mut self) -> Timer<Member> {
         let Some(next) = self.due.first_entry() else { return std::future::pending().await };
         tokio::time::sleep_until(next.key().0).await;

@@ -1,8 +1,8 @@
-//! TLS between nodes: each end shows its Ed25519 key itself, with no certificate around it (RFC 7250).
+//! TLS between nodes, with raw Ed25519 public keys instead of certificates (RFC 7250).
 //!
-//! A certificate would add a parser, a validity period and an authority to a key that is the name of its node already. The
-//! handshake proves that the other end has the key that it shows; whether it is the one we meant, and a member, is
-//! for [`proof`](super::proof) to say. There is TLS 1.3 only, and neither resumption nor a log of keys.
+//! The key already is the node's id; a certificate would only add a parser, an expiry and an authority. The handshake
+//! proves possession of the key, and [`proof`](super::proof) checks that the peer is the expected one and a member. TLS
+//! 1.3 only, without resumption or key logging.
 
 use std::sync::Arc;
 
@@ -21,7 +21,6 @@ use rustls::{
 use super::identity::Identity;
 use super::peer::Peer;
 
-/// What the connections are for.
 const ALPN: &[u8] = b"shoal-swarm/1";
 /// The beginning of an Ed25519 key as SubjectPublicKeyInfo (RFC 8410, section 4).
 const SPKI: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
@@ -29,7 +28,7 @@ const SPKI: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x
 const PKCS8: [u8; 16] =
     [0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20];
 
-/// The label under which a connection's proof is exported.
+/// The exporter label that binds the membership proof to the session.
 pub(super) const EXPORTED: &[u8] = b"EXPORTER-shoal-swarm-membership";
 
 /// Both configurations of a node.
@@ -42,7 +41,7 @@ pub(super) struct Tls {
 impl Tls {
     pub(super) fn new(identity: &Identity) -> Result<Self, Error> {
         let mut suites = provider::default_provider();
-        // The processors that we meet have AES; 128 bits are as safe here and a tenth faster.
+        // Target CPUs accelerate AES; 128 bits are as safe here and 10 % faster.
         suites.cipher_suites = vec![
             provider::cipher_suite::TLS13_AES_128_GCM_SHA256,
             provider::cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
@@ -52,10 +51,10 @@ impl Tls {
         let key = suites.key_provider.load_private_key(key.into())?;
         let shown = CertificateDer::from([&SPKI[..], &identity.peer().0].concat());
         let key = Arc::new(CertifiedKey::new(vec![shown], key));
-        let anyone = Arc::new(AnyKey { algorithms: suites.signature_verification_algorithms });
+        let verifier = Arc::new(AnyKey { algorithms: suites.signature_verification_algorithms });
         let mut server = ServerConfig::builder_with_provider(suites.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])?
-            .with_client_cert_verifier(anyone.clone())
+            .with_client_cert_verifier(verifier.clone())
             .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(key.clone())));
         server.alpn_protocols = vec![ALPN.to_vec()];
         server.session_storage = Arc::new(NoServerSessionStorage {});
@@ -63,7 +62,7 @@ impl Tls {
         let mut client = ClientConfig::builder_with_provider(suites)
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .dangerous()
-            .with_custom_certificate_verifier(anyone)
+            .with_custom_certificate_verifier(verifier)
             .with_client_cert_resolver(Arc::new(AlwaysResolvesClientRawPublicKeys::new(key)));
         client.alpn_protocols = vec![ALPN.to_vec()];
         client.resumption = Resumption::disabled();
@@ -72,13 +71,13 @@ impl Tls {
     }
 }
 
-/// Returns the peer whose key the other end of a finished handshake has shown.
+/// Returns the peer whose key was presented in a finished handshake.
 pub(super) fn peer(shown: Option<&[CertificateDer<'_>]>) -> Option<Peer> {
     let [key] = shown? else { return None };
     key.as_ref().strip_prefix(&SPKI)?.try_into().ok().map(Peer)
 }
 
-/// Accepts every Ed25519 key, of which the handshake must prove that the other end has it.
+/// Accepts any Ed25519 key whose possession the handshake proves.
 #[derive(Debug)]
 struct AnyKey {
     algorithms: WebPkiSupportedAlgorithms,

@@ -203,7 +203,7 @@ async fn strangers_at_the_ports_are_refused_and_the_log_names_the_fix() {
     // Whoever has another cluster key and comes for bytes.
     let stranger = Node::start(&registry.name, 8, &[&node]);
     for log in [&stranger, &node] {
-        log.says(&["WARN", "the cluster keys differ", "swarm.cluster_key_file"]);
+        log.says(&["WARN", "cluster key mismatch", "swarm.cluster_key_file"]);
     }
     // Whoever comes for gossip.
     let gossip = until(node.dir.path(), || {
@@ -224,7 +224,7 @@ async fn strangers_at_the_ports_are_refused_and_the_log_names_the_fix() {
     let address: libp2p::Multiaddr = format!("/ip4/127.0.0.1/tcp/{gossip}").parse().unwrap();
     let begin = Instant::now();
     // One who is refused once may be a member whose joining is not known yet.
-    while !node.log().contains("one who is no member connects for gossip") {
+    while !node.log().contains("gossip connection from a non-member") {
         assert!(begin.elapsed() < Duration::from_secs(60), "nothing is said about it");
         dialler.dial(address.clone()).unwrap();
         let closed = async {
@@ -238,7 +238,7 @@ async fn strangers_at_the_ports_are_refused_and_the_log_names_the_fix() {
         tokio::time::timeout(Duration::from_secs(20), closed).await.expect("a stranger is not kept");
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
-    node.says(&["WARN", "no member connects for gossip", "swarm.cluster_key_file"]);
+    node.says(&["WARN", "gossip connection from a non-member", "swarm.cluster_key_file"]);
     assert!(node.get(&blob("some/repo", &content)).0 == 200);
 }
 
@@ -393,7 +393,7 @@ async fn members_without_measure_get_no_more_than_their_share() {
     let mut answer = [0; 12];
     other.0.read_exact(&mut answer).await.unwrap();
     assert_eq!(&answer, b"HTTP/1.1 200");
-    node.says(&["WARN", "a member has 16 connections to us"]);
+    node.says(&["WARN", "limit of 16 connections per peer"]);
     let grown = memory(&node).saturating_sub(before);
     assert!(grown < 64 << 20, "{grown} bytes of memory for one member");
     // Whoever takes nothing is left.
@@ -422,7 +422,7 @@ async fn strangers_that_say_nothing_keep_no_member_out() {
         socket.bind(([127, 0, 0, 9], 0).into()).unwrap();
         silent.push(socket.connect(to).await.unwrap());
     }
-    node.says(&["WARN", "connections from there have not proved"]);
+    node.says(&["WARN", "unauthenticated connections per address"]);
     let member = Node::start(&registry.name, 7, &[&node]);
     member.sees(2);
     drop(silent);

@@ -294,7 +294,7 @@ fn strangers_copies_and_the_unreachable_are_told_what_to_do_and_read_by_themselv
     let first = Node::start(&registry.name, 7, &[]);
     first.sees(1);
     let stranger = Node::start(&registry.name, 8, &[&first]);
-    stranger.says(&["WARN", "the cluster keys differ", "cluster_key_file"]);
+    stranger.says(&["WARN", "cluster key mismatch", "cluster_key_file"]);
     let mut copy = Node::start(&registry.name, 7, &[&first]);
     first.sees(2);
     copy.kill(Signal::SIGKILL);

@@ -1,8 +1,8 @@
-//! What a DNS server of a test's own answers, as bytes. The tests of the whole system compile this file, too.
+//! Encodes the responses of a mock DNS server. The system tests compile this file too.
 
 use std::net::Ipv4Addr;
 
-/// A record; its name is as it is on the wire.
+/// A DNS record; the name is in wire format.
 #[derive(Debug, Clone)]
 pub(crate) struct Record {
     name: Vec<u8>,
@@ -11,25 +11,25 @@ pub(crate) struct Record {
 }
 
 impl Record {
-    /// A name's address.
+    /// An A record.
     pub(crate) fn address(name: &str, address: Ipv4Addr) -> Self {
         Self { name: wire(name), kind: 1, data: address.octets().to_vec() }
     }
 
-    /// A host and port behind a service's name.
+    /// An SRV record.
     pub(crate) fn service(name: &str, port: u16, target: &str) -> Self {
         // Priority and weight come first.
         Self { name: wire(name), kind: 33, data: [&[0; 4][..], &port.to_be_bytes(), &wire(target)].concat() }
     }
 }
 
-/// Answers a question from `records`; none if it is no question.
+/// Answers a query from `records`; none if it is malformed.
 pub(crate) fn answer(question: &[u8], records: &[Record]) -> Option<Vec<u8>> {
     let end = 12 + question.get(12..)?.iter().position(|byte| *byte == 0)? + 1;
     let (name, kind) = (&question[12..end], question.get(end..end + 2)?);
     let found: Vec<&Record> =
         records.iter().filter(|record| record.name == name && record.kind.to_be_bytes() == kind).collect();
-    // The question comes back, and each answer points to its name.
+    // The response echoes the question, and each answer points to its name.
     let mut answer = question[..2].to_vec();
     answer.extend([0x81, 0x80, 0, 1, 0, u8::try_from(found.len()).ok()?, 0, 0, 0, 0]);
     answer.extend(question.get(12..end + 4)?);
