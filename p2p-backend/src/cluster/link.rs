@@ -39,6 +39,15 @@ pub enum LinkError {
     Proof(#[from] ProofError),
 }
 
+impl LinkError {
+    /// Whether the peer closed or reset the connection during a handshake, as a killed process does.
+    pub(super) fn is_disconnect(&self) -> bool {
+        use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
+        let (Self::Tls(error) | Self::Proof(ProofError::Io(error))) = self else { return false };
+        matches!(error.kind(), UnexpectedEof | ConnectionReset | ConnectionAborted | BrokenPipe)
+    }
+}
+
 /// A connection to an authenticated member.
 pub(super) struct Link {
     pub(super) peer: Peer,

@@ -10,7 +10,6 @@
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::hash::Hash;
-use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -132,6 +131,7 @@ pub(super) struct FailureLog {
 impl FailureLog {
     pub(super) fn record(&mut self, with: SocketAddr, error: &LinkError) {
         match error {
+            _ if error.is_disconnect() => tracing::debug!(%with, "peer disconnected: {error}"),
             LinkError::Proof(ProofError::SamePeer(_)) if self.duplicate_id.now() => {
                 tracing::error!(%with, "peer connection failed: {error}");
             }
@@ -196,9 +196,6 @@ impl Server {
             Ok(link) => link,
             // The client cancelled, or logs the cause itself.
             Err(LinkError::Proof(ProofError::Io(error))) => return tracing::debug!(%from, %error, "peer disconnected"),
-            Err(LinkError::Tls(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                return tracing::debug!(%from, "a member went away before it had said anything");
-            }
             Err(error) => return self.failure_log().record(from, &error),
         };
         drop((handshake, waiting));
