@@ -30,7 +30,7 @@ pub enum ConfigError {
     /// The type is known, but not to us.
     #[error("backend type `{0}` is not supported yet: use `registry` or `localfs`")]
     Unsupported(String),
-    /// The type is not known to anybody.
+    /// The backend type is unknown.
     #[error("backend type `{0}` is unknown: use `registry` or `localfs`")]
     Unknown(String),
     /// A key has the wrong type.
@@ -147,7 +147,7 @@ pub struct Registry {
     pub blob_redirected_host: String,
     /// Believes every certificate.
     pub skip_verify: bool,
-    /// PEM files with authorities to believe besides those of the system.
+    /// PEM files with CAs to trust besides the system's.
     pub ca_cert_files: Vec<String>,
     /// Lowers the time to the first byte; never caps a body that moves. 0: as by default.
     pub timeout: Option<u64>,
@@ -182,7 +182,7 @@ impl fmt::Debug for Registry {
 pub struct Proxy {
     /// Its URL; empty: no proxy.
     pub url: String,
-    /// Asked to find out whether it is well: 200 to 399 is. Empty: it is believed to be, until it fails.
+    /// The health check URL; 200 to 399 is healthy. If empty, the source counts as healthy until it fails.
     pub ping_url: String,
     /// Whether the registry is asked directly when the proxy fails.
     pub fallback: bool,
@@ -263,12 +263,12 @@ impl Mirror {
     }
 }
 
-/// Reads a URL as people write it, who leave `http://` out.
+/// Parses a URL, with `http://` as the default scheme.
 pub(crate) fn asked_at(text: &str) -> Result<url::Url, String> {
     let text = text.trim();
     let whole = if text.contains("://") { text.to_owned() } else { format!("http://{text}") };
     let url = url::Url::parse(&whole).ok().filter(|url| matches!(url.scheme(), "http" | "https") && url.has_host());
-    url.ok_or_else(|| format!("`{text}` is no address: write it like http://127.0.0.1:4001"))
+    url.ok_or_else(|| format!("`{text}` is not a valid URL: write it like http://127.0.0.1:4001"))
 }
 
 impl Default for Mirror {

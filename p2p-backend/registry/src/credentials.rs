@@ -1,7 +1,7 @@
-//! What proves to a registry that we may read: a user and password, or a token.
+//! Registry credentials: a user and password, or a token.
 //!
-//! Credentials come from nydusd's configuration (`auth`, `registry_token`), from docker's `config.json`
-//! with its helpers, or from whoever asks us at run time. They never appear in a `Debug` text.
+//! They come from nydusd's configuration (`auth`, `registry_token`), from docker's `config.json` and its credential
+//! helpers, or from the caller at run time. They never appear in `Debug` output.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 
-/// How long a credential helper may take: it may ask a cloud, and somebody waits for a mount or a read.
+/// Timeout for a credential helper: it may call a cloud API while a mount or read is blocked.
 const HELPER_LIMIT: Duration = Duration::from_secs(5);
 
 /// The user whose password is a refresh token.
@@ -54,7 +54,7 @@ pub enum CredentialError {
     #[error("`auth` is not the base64 form of `user:password`")]
     Malformed,
     /// Docker's configuration exists but does not yield the credential.
-    #[error("could not take the credential for {registry} from {}: {reason}", path.display())]
+    #[error("could not load the credential for {registry} from {}: {reason}", path.display())]
     Docker {
         /// The registry.
         registry: String,
@@ -175,7 +175,7 @@ fn ask_helper(helper: &str, server: &str) -> Result<Credential, String> {
 fn within<T: Send + 'static>(limit: Duration, answer: impl FnOnce() -> T + Send + 'static) -> Option<T> {
     let (tell, told) = mpsc::channel();
     std::thread::spawn(move || {
-        // Nobody listens any more when it took too long.
+        // The receiver is gone after a timeout.
         drop(tell.send(answer()));
     });
     told.recv_timeout(limit).ok()
@@ -199,7 +199,7 @@ pub mod docker_config {
         "https://index.docker.io/v1/",
     ];
 
-    /// Returns the file of the user who runs this.
+    /// Returns the current user's file.
     pub fn path() -> Option<PathBuf> {
         let folder = match std::env::var_os("DOCKER_CONFIG") {
             Some(folder) if !folder.is_empty() => PathBuf::from(folder),
@@ -279,7 +279,7 @@ pub mod docker_config {
             serde_json::from_slice(text).map_err(|error| format!("it is not valid JSON of the expected form: {error}"))
         }
 
-        /// Asks the registry's own helper, the one for all, and the file itself, until somebody knows it.
+        /// Tries the registry's credential helper, then the default one, then the file itself.
         pub(super) fn credential(&self, registry: &str) -> Result<Credential, String> {
             let helper = entry(&self.cred_helpers, registry).map(|(name, helper)| (helper, name.as_str()));
             let server = if HUB.contains(&registry) { HUB[HUB.len() - 1] } else { registry };
@@ -300,7 +300,7 @@ pub mod docker_config {
         }
     }
 
-    /// Where a registry's account comes from, to be told to a person.
+    /// The origin of a registry's credential, for messages.
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub enum Account {
         /// There is no file.

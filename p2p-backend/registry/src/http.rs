@@ -1,18 +1,17 @@
-//! HTTP as blob sources need it: pooled connections, and a time limit for every way to be silent.
+//! The HTTP client for blob sources: pooled connections, and a timeout for every phase.
 //!
 //! A source may refuse the connection, accept and never answer, or stop in the middle of a body. Each has
 //! its own limit in [`Timeouts`]; none of them caps a body that moves, however large it is.
 //!
-//! Redirects are never followed here: who may see the credentials at the next hop is the caller's decision.
-//! Bodies are never decompressed: the digests of blobs are those of the bytes on the wire.
+//! Redirects are never followed here: the caller decides whether the next hop gets the credentials. Bodies are never
+//! decompressed: blob digests cover the bytes on the wire.
 //!
 //! Clients with equal options share their connections, if they take them from the same [`Pools`]: a daemon with
 //! a thousand images of one registry needs one pool and one copy of the system's certificates.
 //!
-//! A pooled connection may have died while it was idle, which shows only when the next request is written
-//! to it: by a reset, by its end, or by nothing at all until the system gives up on the bytes it sent. Such a request
-//! is repeated at once, on a connection that is certainly new, and nobody counts it. Where one died without a word its
-//! neighbours are left as well, and so is one that lives and does not answer (`lanes`).
+//! A pooled connection may die while idle, which shows only on the next request: as a reset, an EOF or a TCP timeout.
+//! That request is retried at once on a new connection, and does not count as a failure. A connection that dies
+//! silently, or stays open without answering, retires its whole pool (`lanes`).
 
 mod authorities;
 mod body;
@@ -80,12 +79,12 @@ impl Default for Timeouts {
     }
 }
 
-/// Whose certificates are believed.
+/// Certificate verification settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Tls {
-    /// Believes everybody. For tests and laboratories.
+    /// Accepts any certificate. For testing.
     pub skip_verify: bool,
-    /// PEM files with authorities to believe besides those of the system.
+    /// PEM files with CAs to trust besides the system's.
     pub ca_cert_files: Vec<PathBuf>,
 }
 
@@ -105,7 +104,7 @@ pub enum Proxy {
 /// What the connections of a pool have in common.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct HttpOptions {
-    /// Whose certificates are believed.
+    /// Certificate verification settings.
     pub tls: Tls,
     /// How long a host may be silent.
     pub timeouts: Timeouts,
@@ -115,7 +114,7 @@ pub struct HttpOptions {
     pub reach: Reach,
 }
 
-/// Returns what the logs of registries call us: the program, so that the mirror can be told from its callers, and its version.
+/// Returns the User-Agent: program and version, so that registry logs distinguish the mirror from its callers.
 fn agent() -> String {
     let program = std::env::current_exe().ok().and_then(|path| Some(path.file_name()?.to_str()?.to_owned()));
     let program = program.filter(|name| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-'));
@@ -142,7 +141,7 @@ impl fmt::Debug for Http {
 
 impl Http {
     fn new(options: HttpOptions, contents: &[Vec<u8>]) -> Result<Self, HttpError> {
-        // A process has one provider; whoever came first has chosen it, and any will do.
+        // A process has one provider; the first one installed wins, and any will do.
         drop(rustls::crypto::ring::default_provider().install_default());
         let mut authorities = RootCertStore::empty();
         for (path, pem) in options.tls.ca_cert_files.iter().zip(contents) {
@@ -175,7 +174,7 @@ impl Http {
     /// [`HttpError::Forbidden`], [`HttpError::Connect`], [`HttpError::Untrusted`], [`HttpError::Silent`] or
     /// [`HttpError::Broken`]. Statuses are not errors here.
     pub async fn send(&self, request: Request) -> Result<Response, HttpError> {
-        // On the heap: whoever asks a registry would be larger by it, and is moved about before it begins.
+        // Boxed: it would enlarge every caller's future, which is moved before it is polled.
         Box::pin(self.send_within(request, self.timeouts().first_byte)).await
     }
 
@@ -287,7 +286,7 @@ impl Http {
             .tcp_keepalive(Duration::from_secs(15))
             // A connection that vanished on the way must be known for dead while there is time to ask on another.
             .tcp_user_timeout(timeouts.stall / 3)
-            // Below the 60 s after which load balancers forget idle connections without a word.
+            // Below the 60 s after which load balancers silently drop idle connections.
             .pool_idle_timeout(Duration::from_secs(45))
             .http2_initial_stream_window_size(4 << 20)
             .http2_initial_connection_window_size(16 << 20)

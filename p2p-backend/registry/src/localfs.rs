@@ -96,7 +96,7 @@ impl LocalFs {
                 }
                 Err(error) => {
                     let reason = match error.kind() {
-                        ErrorKind::NotFound => "it is not there; copy the blob into the directory".to_owned(),
+                        ErrorKind::NotFound => "file not found; copy the blob into the directory".to_owned(),
                         _ => error.to_string(),
                     };
                     first.get_or_insert((path, reason));

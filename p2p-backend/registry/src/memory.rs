@@ -136,7 +136,7 @@ impl Memory {
         found.ok_or_else(|| SourceError::File {
             path: "memory".into(),
             blob: blob.clone(),
-            reason: "it is not there".to_owned(),
+            reason: "not found".to_owned(),
         })
     }
 }

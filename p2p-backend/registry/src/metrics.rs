@@ -8,7 +8,7 @@ pub const LATENCY_BOUNDS: [u64; 7] = [1, 20, 50, 100, 500, 1000, 2000];
 /// Bounds in bytes below which a read falls into a size bucket; the last bucket has none.
 pub const SIZE_BOUNDS: [u64; 7] = [1 << 10, 4 << 10, 16 << 10, 64 << 10, 128 << 10, 512 << 10, 1 << 20];
 
-/// Counters of one route, given in and read by whoever shows them.
+/// Counters of one route, supplied and read by the metrics exporter.
 #[derive(Debug, Default)]
 pub struct Counters {
     reads: AtomicU64,

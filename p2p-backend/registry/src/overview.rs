@@ -1,4 +1,4 @@
-//! What a node of a swarm tells its operator: the JSON at `/swarm/…` beside its metrics, and what `nydusctl swarm` reads.
+//! A cluster node's status: the JSON at `/swarm/…` on the metrics listener, which `nydusctl swarm` reads.
 
 use serde::{Deserialize, Serialize};
 
@@ -42,13 +42,13 @@ pub struct Peer {
     pub standing: String,
     /// How often it has started.
     pub boot: u32,
-    /// Which life of its cache it speaks of.
+    /// Its cache generation.
     pub generation: u64,
     /// Whether it is this node.
     pub own: bool,
 }
 
-/// One of `/swarm/blobs`: a blob of which something is here.
+/// One of `/swarm/blobs`: a fully or partly cached blob.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Blob {
     /// `sha256:` and its digest.

@@ -61,7 +61,7 @@ pub enum Scheme {
     Https,
     /// Plain text.
     Http,
-    /// Plain text for loopback hosts that do not speak TLS, and TLS for everybody else.
+    /// Plain HTTP for loopback hosts without TLS, and TLS for all other hosts.
     ///
     /// With [`Tls::skip_verify`] and no credential, a host that turns out not to speak TLS is also spoken to
     /// in plain text. With a credential it is not: that would show the credential to the whole path.
@@ -73,7 +73,7 @@ pub enum Scheme {
 pub struct ClientOptions {
     /// TLS or plain text.
     pub scheme: Scheme,
-    /// Whose certificates are believed.
+    /// Certificate verification settings.
     pub tls: Tls,
     /// How long the host may be silent.
     pub timeouts: Timeouts,
@@ -81,7 +81,7 @@ pub struct ClientOptions {
     pub proxy: Proxy,
     /// Which addresses may be asked, also where the host redirects to.
     pub reach: Reach,
-    /// Who we are.
+    /// The credential to authenticate with.
     pub credential: Credential,
     /// Sent with every request to this host.
     pub headers: HeaderMap,
@@ -249,8 +249,8 @@ impl Client {
         Ok(self.url("v2/").await?.scheme() == "http")
     }
 
-    /// Says that something will be pushed. Rights for that are asked for from the first request on: some registries make a repository
-    /// when somebody asks for the right to push to it, and know nothing of it before.
+    /// Requests push scope from the first request on: some registries create a repository only when push access to it
+    /// is requested.
     pub fn will_push(&self) {
         self.0.pushes.store(true, Ordering::Relaxed);
     }
@@ -260,14 +260,14 @@ impl Client {
         self.0.told_mark.store(true, Ordering::Relaxed);
     }
 
-    /// Returns our mark if the host is told it. A weak password can be guessed from it: it goes nowhere in plain text.
+    /// Returns the mark if this host receives it. Never sent in plain text: it allows guessing a weak password.
     fn mark(&self) -> Option<HeaderValue> {
         let told = self.0.told_mark.load(Ordering::Relaxed);
         let safe = |url: &Url| url.scheme() == "https" || is_loopback(url);
         self.0.identity.mark().filter(|_| told && self.0.base.get().is_some_and(safe))
     }
 
-    /// Sets how long the first byte of a whole blob may take ([`WHOLE_BLOB`] if nobody does); ranges have the usual limit.
+    /// Sets the first-byte timeout for whole blobs (default [`WHOLE_BLOB`]); ranges keep the usual one.
     pub fn wait_for_whole_blobs(&self, limit: Duration) {
         self.0.patience.store(limit.as_secs().max(1), Ordering::Relaxed);
     }
@@ -350,7 +350,7 @@ impl Client {
         }
     }
 
-    /// Tells whether the host answers in plain HTTP. Carries no credential, so asking harms nobody.
+    /// Probes whether the host answers plain HTTP. Safe, since it sends no credential.
     async fn speaks_plain(&self, plain: &Url) -> Result<bool, RegistryError> {
         self.0.traffic.count_request();
         let mut probe = Request::new(Method::GET, join(plain, "v2/")?);

@@ -1,12 +1,11 @@
 //! From a blob's name to its bytes: mirrors in order, then the origin, until a deadline.
 //!
-//! A read goes round the sources that are well. What a mirror cannot give, the next one or the origin may,
-//! so a mirror's refusal is never final; the origin's is, if it is about the blob (not there, not allowed).
-//! If a round ends without an answer, the read waits (0.1 s, doubling to 5 s, with jitter) and goes round
-//! again until its deadline: whatever time limits, sources and attempts multiply to, a reader waits no longer.
+//! A read tries each healthy source in turn. A mirror's refusal is never final; the origin's is, if it concerns the
+//! blob (not found, denied). After a failed round the read backs off (0.1 s, doubling to 5 s, with jitter) and retries
+//! until its deadline, which bounds the wait regardless of timeouts, sources and attempts.
 //!
-//! A source's ill health is remembered (`health`), a blob's failure never: the next read asks again. If no
-//! source is well, those that fail quickly are tried anyway, because a probe knows less than a real request.
+//! Source failures are tracked (`health`); blob failures are never cached. If no source is healthy, those that fail
+//! quickly are tried anyway, because a real request is a better test than a probe.
 
 mod error;
 mod health;
@@ -52,7 +51,7 @@ const MAX_LOGGED: usize = 256;
 /// How soon the bytes are wanted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Urgency {
-    /// Somebody may read them later.
+    /// A background read.
     Prefetch,
     /// A reader waits.
     Demand,
@@ -64,12 +63,12 @@ pub enum Avoid {
     /// None.
     #[default]
     Nothing,
-    /// What mirrors and peers hold: the bytes that came last were wrong. The origin is asked first; mirrors,
-    /// if they must be asked, are told `Cache-Control: no-cache`.
+    /// Bypasses the caches of mirrors and peers after corrupt data. The origin is tried first; mirrors, if needed, get
+    /// `Cache-Control: no-cache`.
     Mirrors,
 }
 
-/// Bytes, and who gave them.
+/// Bytes and their source.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Served {
     /// Exactly the bytes that were asked for.
@@ -83,14 +82,14 @@ pub struct Served {
     pub ignores_ranges: bool,
 }
 
-/// What a route can be told besides the configuration of its backend.
+/// Route options beyond the backend's configuration.
 #[derive(Debug, Clone)]
 pub struct RouteOptions {
     /// How long a read with [`Urgency::Demand`] may take.
     pub deadline: Duration,
     /// How long a read with [`Urgency::Prefetch`] may take.
     pub prefetch_deadline: Duration,
-    /// After all sources have been down for so long, nobody waits for them as long as usual.
+    /// After all sources have been down for this long, reads use a shorter deadline.
     pub outage: Duration,
     /// How long a read waits then.
     pub outage_wait: Duration,
@@ -132,7 +131,7 @@ pub struct Route(Arc<Inner>);
 struct Inner {
     backend: Backend,
     options: RouteOptions,
-    /// When the log told of which failure of which blob.
+    /// When each kind of failure was last logged, per blob.
     logged: Mutex<HashMap<(BlobId, Discriminant<SourceError>), Instant>>,
 }
 
@@ -220,7 +219,7 @@ impl Route {
         Ok(self.read_from(blob, stored, urgency, Avoid::Nothing).await?.bytes)
     }
 
-    /// As [`Route::read`], with a word about whom not to ask, and an answer that names who gave the bytes.
+    /// As [`Route::read`], but takes sources to avoid and returns the source used.
     ///
     /// # Errors
     ///
@@ -312,9 +311,8 @@ impl Route {
         }
     }
 
-    /// Opens all of blob `blob` as a stream: for sources that ignore ranges ([`Served::ignores_ranges`]), and for
-    /// whoever wants everything anyway. Finding a source that begins is tried as for a read; a stream that breaks
-    /// is not repeated.
+    /// Streams all of `blob`: for sources that ignore ranges ([`Served::ignores_ranges`]), and for callers that need
+    /// the whole blob. Opening is retried like a read; a broken stream is not.
     ///
     /// # Errors
     ///

@@ -1,5 +1,5 @@
-//! Whose certificates are believed. The system's authorities are some hundred files: they are read when the first certificate
-//! has to be judged, so that whoever speaks to a mirror on its own machine never reads them (10 ms of a daemon's start).
+//! Trusted CAs. The system's are several hundred files, loaded at the first verification, so that a client of a local
+//! mirror never reads them (10 ms of a daemon's start).
 
 use std::sync::{Arc, OnceLock};
 
@@ -11,7 +11,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 
-/// Believes those whom the system's authorities, or some of our own, believe.
+/// Verifies certificates against the system's CAs and the configured ones.
 #[derive(Debug)]
 struct Authorities {
     own: RootCertStore,
@@ -30,7 +30,7 @@ struct Judge {
 const AUTHORITY: &str = "CaUsedAsEndEntity";
 
 impl Judge {
-    /// Tells whether this is the certificate of an authority that is believed: it needs nobody else's word for what it says of itself.
+    /// Whether the certificate is itself a trusted CA, and so needs no issuer.
     fn believes(&self, certificate: &CertificateDer<'_>) -> bool {
         let mut itself = RootCertStore::empty();
         itself.add(certificate.clone().into_owned()).is_ok()
@@ -51,10 +51,10 @@ pub(super) fn read(pem: &[u8], into: &mut RootCertStore) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns how TLS is spoken by clients that believe the system's authorities and these.
+/// Returns a TLS client configuration that trusts the system's CAs and `own`.
 pub(super) fn config(own: RootCertStore) -> Result<ClientConfig, Error> {
     let provider = CryptoProvider::get_default().cloned();
-    let provider = provider.ok_or_else(|| Error::General("this process has no cryptography".to_owned()))?;
+    let provider = provider.ok_or_else(|| Error::General("no TLS crypto provider is installed".to_owned()))?;
     let authorities = Authorities { own, provider: Arc::clone(&provider), judge: OnceLock::new() };
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
@@ -71,10 +71,10 @@ impl Authorities {
             let mut all = self.own.clone();
             let system = rustls_native_certs::load_native_certs();
             for error in &system.errors {
-                tracing::warn!(%error, "some authorities of the system cannot be read");
+                tracing::warn!(%error, "could not load some system CA certificates");
             }
             let (read, unusable) = all.add_parsable_certificates(system.certs);
-            tracing::debug!(read, unusable, "read the authorities of the system");
+            tracing::debug!(read, unusable, "loaded the system CA certificates");
             if all.is_empty() {
                 tracing::warn!(
                     "this system has no certificate authorities: install ca-certificates, or name some in ca_cert_files"

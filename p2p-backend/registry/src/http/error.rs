@@ -19,7 +19,7 @@ pub enum HttpError {
     #[error("could not prepare an HTTP client: {0}")]
     Client(String),
     /// An address that is never asked: see [`Reach`](super::Reach).
-    #[error("{host} is a link-local address, which is never asked")]
+    #[error("{host} is a link-local address, which is blocked")]
     Forbidden {
         /// Host and port.
         host: String,
@@ -36,7 +36,7 @@ pub enum HttpError {
         /// It took the whole time limit to find out.
         slow: bool,
     },
-    /// The certificate of the host is not believed.
+    /// The host's certificate is not trusted.
     #[error("the certificate of {host} is not trusted: {reason}")]
     Untrusted {
         /// Host and port.
@@ -73,7 +73,7 @@ pub enum HttpError {
 }
 
 /// The reason where a host has no TLS.
-const PLAIN: &str = "it answers in plain text where TLS was begun";
+const PLAIN: &str = "it answered the TLS handshake in plain text";
 
 impl HttpError {
     /// Tells whether the host was asked by TLS and has none. It will not have it at the next attempt either.
@@ -110,7 +110,7 @@ pub(super) fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
     }
     match last.downcast_ref::<reqwest::Error>() {
         Some(error) if error.is_timeout() => "timed out".to_owned(),
-        Some(error) if error.url().is_some() => "the exchange broke".to_owned(),
+        Some(error) if error.url().is_some() => "the request failed".to_owned(),
         _ => last.to_string(),
     }
 }

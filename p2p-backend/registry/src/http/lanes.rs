@@ -1,10 +1,9 @@
-//! Which connections a request may use, and when a pool of them is given up.
+//! Selects the connection pool for a request, and retires unresponsive pools.
 //!
-//! Many requests share one HTTP/2 connection, and one whose far end is alive and does not answer (a balancer in front of
-//! a dead host, which answers pings) would be shared for ever: each reader waits its time limit and the next one goes
-//! the same way. So a pool on which somebody waited in vain is left: what is under way there goes on, and new requests
-//! get new connections. A wait that its reader gave up counts as well, if it was long; it may have had less time than
-//! the limit.
+//! Many requests share one HTTP/2 connection. If its remote end answers pings but no requests (a load balancer in front
+//! of a dead host), every reader would time out on it in turn. So a timeout retires the pool: requests in flight
+//! continue, and new ones get new connections. A long wait that the reader cancels counts too, since the reader's
+//! deadline may be shorter than the timeout.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -65,7 +64,7 @@ impl Lanes {
     fn leave(&self, kind: Kind, client: &Arc<reqwest::Client>) {
         let slot = &mut self.0.lock().unwrap_or_else(PoisonError::into_inner)[kind as usize];
         if slot.as_ref().is_some_and(|current| Arc::ptr_eq(current, client)) {
-            tracing::debug!(?kind, "leaving connections on which somebody waited in vain");
+            tracing::debug!(?kind, "retiring a connection pool after a timeout");
             *slot = None;
         }
     }
@@ -91,8 +90,8 @@ impl Lane {
     }
 }
 
-/// Somebody waits; dropped before [`Wait::over`] after a long time, it gives the pool up.
-#[must_use = "dropping it early says that the wait was in vain"]
+/// A pending request. Dropping it after a long time without [`Wait::over`] retires the pool.
+#[must_use = "dropping it early counts as an unanswered request"]
 pub(super) struct Wait<'l> {
     lane: &'l Lane,
     since: Option<Instant>,

@@ -18,8 +18,8 @@ pub enum Reach {
     /// All.
     #[default]
     Everywhere,
-    /// All but link-local ones, in any spelling: they hold a cloud's metadata service with the node's own
-    /// credentials, and whoever asks on behalf of others may be talked into asking it, by a name or by a redirect.
+    /// All but link-local addresses, in any notation: cloud metadata services there expose the node's credentials, and
+    /// a DNS name or a redirect could steer a proxy to them (SSRF).
     NotLinkLocal,
 }
 
@@ -72,7 +72,7 @@ impl Resolve for Names {
             let all: Vec<SocketAddr> = tokio::net::lookup_host((name.as_str(), 0)).await?.collect();
             let found: Vec<SocketAddr> = all.iter().copied().filter(|found| reach.covers(found.ip())).collect();
             if found.is_empty() && !all.is_empty() {
-                return Err(format!("`{}` has link-local addresses only, which are never asked", name.as_str()).into());
+                return Err(format!("`{}` has link-local addresses only, which are blocked", name.as_str()).into());
             }
             Ok(Box::new(turned(found, turn).into_iter()) as Addrs)
         })

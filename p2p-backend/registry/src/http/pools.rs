@@ -20,8 +20,8 @@ impl fmt::Debug for Pools {
 }
 
 impl Pools {
-    /// Returns the pool with these options, which is made if nobody holds it. Opens no connection; certificate
-    /// files are read now.
+    /// Returns the pool with these options, creating it if none is in use. Reads certificate files, but opens no
+    /// connection.
     ///
     /// # Errors
     ///

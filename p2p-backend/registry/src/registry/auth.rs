@@ -15,9 +15,9 @@ pub enum Challenge {
     Bearer {
         /// The URL of the token service.
         realm: String,
-        /// What the token service calls the registry, if it is told.
+        /// The registry's name at the token service, if given.
         service: Option<String>,
-        /// What to ask for, separated by spaces, if it is told.
+        /// The scopes to request, separated by spaces, if given.
         scope: Option<String>,
     },
 }

@@ -13,7 +13,7 @@ use crate::http::HttpError;
 pub struct Refusal {
     /// What was asked.
     pub method: Method,
-    /// Of whom, without query and user.
+    /// The request URL, without query and user.
     pub url: String,
     /// What came back.
     pub status: StatusCode,
@@ -29,9 +29,9 @@ pub struct Refusal {
 
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {} was answered with {}", self.method, self.url, self.status)?;
+        write!(f, "{} {} returned {}", self.method, self.url, self.status)?;
         if let Some(wait) = self.retry_after {
-            write!(f, ", ask again in {} s", wait.as_secs())?;
+            write!(f, ", retry after {} s", wait.as_secs())?;
         }
         #[derive(serde::Deserialize)]
         struct Errors {
@@ -83,9 +83,7 @@ pub enum RegistryError {
     #[error("`{0}` is not the name of a host, repository, tag or digest")]
     Name(String),
     /// The credential would travel in plain text.
-    #[error(
-        "{to} is asked for in plain HTTP, and the credential is not sent there: use https, or plain HTTP explicitly"
-    )]
+    #[error("{to} uses plain HTTP, and the credential is not sent there: use https, or plain HTTP explicitly")]
     WouldLeak {
         /// Where it would have gone.
         to: String,
@@ -93,7 +91,7 @@ pub enum RegistryError {
     /// A redirect leads nowhere.
     #[error("{url} redirects {reason}")]
     Redirect {
-        /// Who redirects.
+        /// The redirecting URL.
         url: String,
         /// What is wrong with it.
         reason: &'static str,
@@ -101,15 +99,15 @@ pub enum RegistryError {
     /// The answer has another form than the request.
     #[error("{url} answered {reason}")]
     Form {
-        /// Who answered.
+        /// The request URL.
         url: String,
         /// What is wrong with it.
         reason: String,
     },
     /// The answer ends before what was asked for.
-    #[error("{url} has {have} bytes where {want} are wanted")]
+    #[error("size mismatch: {url} has {have} bytes, expected {want}")]
     Short {
-        /// Who answered.
+        /// The request URL.
         url: String,
         /// Bytes wanted.
         want: u64,
@@ -117,9 +115,9 @@ pub enum RegistryError {
         have: u64,
     },
     /// The bytes are not those that the digest names.
-    #[error("{url} has the digest {have}, not {want}")]
+    #[error("digest mismatch: {url} has the digest {have}, not {want}")]
     Digest {
-        /// Who answered.
+        /// The request URL.
         url: String,
         /// The digest asked for.
         want: String,
@@ -127,7 +125,7 @@ pub enum RegistryError {
         have: String,
     },
     /// The body to be sent could not be read.
-    #[error("could not read what is to be sent: {0}")]
+    #[error("could not read the data to upload: {0}")]
     Source(String),
 }
 

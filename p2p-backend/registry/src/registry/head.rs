@@ -1,7 +1,7 @@
-//! What the head of an answer says about its body, and about the next request.
+//! Interprets response headers: what the body contains, and what follows for the next request.
 //!
-//! Hosts ignore ranges, answer other ranges than were asked for, compress, or put a login page where a blob should be.
-//! All of it shows in the head, so it is judged before a byte of the body is believed.
+//! Hosts ignore ranges, return the wrong range, compress, or serve a login page instead of a blob. The headers reveal
+//! all of these, so they are validated before the body is used.
 
 use std::ops::Range;
 use std::time::{Duration, SystemTime};

@@ -1,7 +1,7 @@
 //! Manifests, indexes and referrers.
 //!
-//! A manifest asked for by digest must have that digest; asked for by tag, its digest is computed here and
-//! `Docker-Content-Digest` is not believed: registries forget it, and some proxies send a stale one.
+//! A manifest requested by digest must match it. For a tag the digest is computed here, ignoring
+//! `Docker-Content-Digest`: registries omit it, and some proxies send a stale one.
 
 use bytes::Bytes;
 use http::header::{ACCEPT, CONTENT_TYPE};
@@ -32,7 +32,7 @@ pub struct Manifest {
 }
 
 impl Manifest {
-    /// Returns the document that `bytes` are; `stated` is the type that whoever holds them says, if any.
+    /// Parses `bytes`; `stated` is the media type that their source declares, if any.
     pub fn of(stated: &str, bytes: Bytes) -> Option<Self> {
         let media_type = media_type(stated, &bytes)?;
         let digest = format!("sha256:{}", hex::encode(digest(&SHA256, &bytes)));
@@ -62,11 +62,11 @@ impl Client {
         let bytes = self.document(&url, response).await?;
         let digest = checked_digest(&url, target, &bytes)?;
         let media_type = media_type(&stated, &bytes)
-            .ok_or_else(|| RegistryError::Form { url, reason: "with something that is no manifest".to_owned() })?;
+            .ok_or_else(|| RegistryError::Form { url, reason: "with a body that contains no manifest".to_owned() })?;
         Ok(Manifest { bytes, media_type, digest })
     }
 
-    /// Asks whether a manifest is there; returns its digest if the answer told it.
+    /// Checks whether a manifest exists; returns its digest if the response has one.
     ///
     /// # Errors
     ///
@@ -104,10 +104,8 @@ impl Client {
         let response = self.expect(&call.method, response, &[StatusCode::OK]).await?;
         let url = loggable(response.url());
         let bytes = self.document(&url, response).await?;
-        let list: List = serde_json::from_slice(&bytes).map_err(|error| RegistryError::Form {
-            url,
-            reason: format!("with something that is no list of tags: {error}"),
-        })?;
+        let list: List = serde_json::from_slice(&bytes)
+            .map_err(|error| RegistryError::Form { url, reason: format!("with an invalid tag list: {error}") })?;
         Ok(list.tags.is_some_and(|tags| !tags.is_empty()))
     }
 

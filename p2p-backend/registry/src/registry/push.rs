@@ -1,4 +1,4 @@
-//! Blobs and manifests on their way up.
+//! Blob and manifest uploads.
 //!
 //! An upload is a session: POST opens it, its address comes in `Location` (absolute or relative, with a
 //! query that must be kept, and new after every step), PATCH adds bytes, PUT with the digest closes it.
@@ -113,8 +113,8 @@ impl Client {
         Ok(digest)
     }
 
-    /// Writes a manifest that names a subject under its digest; returns whether the registry lists it among the referrers of that.
-    /// Where it does not, whoever pushes has to put it on a list ([`Client::referrers`]).
+    /// Pushes a manifest with a subject by digest; returns whether the registry lists it among the subject's referrers.
+    /// If not, the caller has to add it to a list ([`Client::referrers`]).
     ///
     /// # Errors
     ///
@@ -207,7 +207,7 @@ impl Upload {
         let known = [StatusCode::NO_CONTENT, StatusCode::OK, StatusCode::ACCEPTED];
         let response = self.client.expect(&call.method, response, &known).await?;
         let range = response.headers().get(RANGE).and_then(|range| range.to_str().ok()).and_then(arrived);
-        let reason = || "an upload's state without saying how much it has".to_owned();
+        let reason = || "an upload status request without a valid `Range`".to_owned();
         let arrived = range.ok_or_else(|| RegistryError::Form { url: loggable(response.url()), reason: reason() })?;
         if response.headers().contains_key(LOCATION) {
             self.location = next_location(&response)?;
@@ -402,9 +402,9 @@ fn arrived(range: &str) -> Option<u64> {
 
 fn next_location(response: &Response) -> Result<Url, RegistryError> {
     let wrong = |reason| RegistryError::Redirect { url: loggable(response.url()), reason };
-    let location = response.headers().get(LOCATION).ok_or_else(|| wrong("an upload without saying where"))?;
-    let location = location.to_str().map_err(|_| wrong("an upload to what is no URL"))?;
-    response.url().join(location).map_err(|_| wrong("an upload to what is no URL"))
+    let location = response.headers().get(LOCATION).ok_or_else(|| wrong("an upload without a `Location`"))?;
+    let location = location.to_str().map_err(|_| wrong("an upload to an invalid URL"))?;
+    response.url().join(location).map_err(|_| wrong("an upload to an invalid URL"))
 }
 
 #[cfg(test)]

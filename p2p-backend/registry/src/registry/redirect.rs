@@ -1,7 +1,7 @@
-//! Where a registry sends us for an answer.
+//! Registry redirects.
 //!
-//! A redirect is followed by hand, because who may see the credential at the next hop is a question of its own:
-//! `Authorization`, and headers meant for the registry alone, go to the same scheme, host and port and to nobody else.
+//! Redirects are followed manually to protect the credential: `Authorization` and other headers meant for the registry
+//! go only to the same scheme, host and port.
 
 use http::StatusCode;
 use http::header::{AUTHORIZATION, LOCATION};
@@ -30,7 +30,7 @@ impl Client {
                 self.send_elsewhere(call, next).await?
             };
         }
-        Err(RegistryError::Redirect { url: loggable(&call.url), reason: "in a circle, or too often" })
+        Err(RegistryError::Redirect { url: loggable(&call.url), reason: "in a loop, or too often" })
     }
 
     /// Sends `call` to a host that is not ours: without proof and without the headers meant for ours.
@@ -43,11 +43,12 @@ impl Client {
 
     fn next_hop(&self, response: &Response) -> Result<Url, RegistryError> {
         let wrong = |reason| RegistryError::Redirect { url: loggable(response.url()), reason };
-        let location = response.headers().get(LOCATION).ok_or_else(|| wrong("without saying where"))?;
-        let location = std::str::from_utf8(location.as_bytes()).map_err(|_| wrong("to what is no text"))?;
-        let mut next = response.url().join(location).map_err(|_| wrong("to what is no URL"))?;
+        let location = response.headers().get(LOCATION).ok_or_else(|| wrong("without a `Location`"))?;
+        let location =
+            std::str::from_utf8(location.as_bytes()).map_err(|_| wrong("to a `Location` that is not UTF-8"))?;
+        let mut next = response.url().join(location).map_err(|_| wrong("to an invalid URL"))?;
         if !matches!(next.scheme(), "http" | "https") || next.host().is_none() {
-            return Err(wrong("to what is not HTTP"));
+            return Err(wrong("to a URL that is not HTTP"));
         }
         if let Some(scheme) = &self.0.blob_url_scheme {
             next.set_scheme(scheme).map_err(|()| wrong("to where `blob_url_scheme` cannot be used"))?;

@@ -1,8 +1,8 @@
 //! Names of images, read as docker reads them.
 //!
-//! `busybox` is `docker.io/library/busybox:latest`, and `docker.io` is reached at `registry-1.docker.io`. The grammar is that of
-//! github.com/distribution/reference. It is read by hand: compiling its regular expression takes 30 ms, which whoever converts,
-//! mounts or pulls would wait for.
+//! `busybox` is `docker.io/library/busybox:latest`, and `docker.io` is reached at `registry-1.docker.io`. The grammar
+//! is that of github.com/distribution/reference, parsed without its regular expression: compiling that would add 30 ms
+//! to every conversion, mount and pull.
 
 use std::fmt;
 use std::net::Ipv6Addr;

@@ -1,11 +1,11 @@
-//! Tokens: who we are, as a registry's token service certifies it.
+//! Bearer tokens from a registry's token service.
 //!
-//! A token is good for some scopes and some minutes. One that is wanted by many readers at once is fetched
-//! once; those who waited share the outcome, also a failure, because asking again for each would queue
-//! failures one after another. Beyond that a failure is kept only for a mirror that knows us by our [mark](MARK).
+//! A token is valid for some scopes and some minutes. Concurrent readers share one token request and its result, even a
+//! failure, since separate retries would fail one after another. Beyond that, a failure is cached only for a mirror
+//! that recognizes this client's [mark](MARK).
 //!
-//! The life of a token is counted from its arrival on our own monotonic clock. `issued_at` is ignored: the
-//! clocks of registries are wrong more often than a token is old when it comes.
+//! A token's lifetime counts from its arrival, on the local monotonic clock. `issued_at` is ignored: clock skew at
+//! registries is more common than a token that arrives old.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex};
@@ -22,11 +22,11 @@ use super::{Refusal, RegistryError, Traffic, lock, secret};
 use crate::credentials::Credential;
 use crate::http::{Http, HttpError, Step, is_loopback, loggable, step};
 
-/// What the token service is told about us; some count their users by it.
+/// Sent to the token service; some count their users by it.
 const CLIENT_ID: &str = "shoal-registry-client";
-/// Life of a token that does not tell: the protocol's default.
+/// The protocol's default token lifetime.
 const DEFAULT_LIFE: Duration = Duration::from_secs(60);
-/// Nobody is believed beyond this.
+/// Caps the lifetime that a token service declares.
 const LONGEST_LIFE: Duration = Duration::from_secs(86_400);
 /// A token is renewed this long before it ends, or a quarter of its life before if that is shorter.
 const MARGIN: Duration = Duration::from_secs(20);
@@ -65,7 +65,7 @@ struct Token {
     end: Instant,
 }
 
-/// Who we are for one registry and its mirrors: the credential, and the tokens got with it.
+/// The credential for one registry and its mirrors, and the tokens obtained with it.
 pub(super) struct Identity {
     http: Http,
     traffic: Arc<Traffic>,
@@ -269,9 +269,9 @@ impl Identity {
         }
         let form = |reason: &str| RegistryError::Form { url: url.clone(), reason: reason.to_owned() };
         if !whole {
-            return Err(form("with something too long or cut short for a token"));
+            return Err(form("with an oversized or truncated token"));
         }
-        parse(&body, Instant::now()).ok_or_else(|| form("with JSON that holds no token, or no JSON"))
+        parse(&body, Instant::now()).ok_or_else(|| form("with invalid JSON or no token"))
     }
 }
 

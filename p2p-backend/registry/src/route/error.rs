@@ -1,4 +1,4 @@
-//! Why no source gave the bytes, in words that say what to do.
+//! Source errors, each with a suggested fix.
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -17,7 +17,7 @@ pub enum SourceError {
     Config(String),
     /// The credential is missing, wrong or too old. A new one may help: `Route::set_credential`.
     #[error(
-        "{place} does not let us read blob {blob}: {source}; check the credential (`auth`, `registry_token`, pull secret)"
+        "{place} denied access to blob {blob}: {source}; check the credential (`auth`, `registry_token`, pull secret)"
     )]
     Denied {
         /// The registry and repository.
@@ -38,7 +38,7 @@ pub enum SourceError {
         source: Box<RegistryError>,
     },
     /// A source answers, but never as it should.
-    #[error("{place} did not give blob {blob}: {source}{advice}")]
+    #[error("{place} failed to serve blob {blob}: {source}{advice}")]
     Unavailable {
         /// The registry and repository.
         place: String,
@@ -51,7 +51,7 @@ pub enum SourceError {
     },
     /// Time is up.
     #[error(
-        "{place} did not give blob {blob} within {:.1} s{}{advice}",
+        "{place} failed to serve blob {blob} within {:.1} s{}{advice}",
         after.as_secs_f32(),
         last.as_ref().map(|last| format!(": {last}")).unwrap_or_default()
     )]
@@ -78,9 +78,7 @@ pub enum SourceError {
         reason: String,
     },
     /// The blob ends before the bytes asked for.
-    #[error(
-        "{place} holds {size} bytes of blob {blob}, and bytes {stored:?} were asked for: it was cut, or is another blob"
-    )]
+    #[error("{place} holds {size} bytes of blob {blob}, but bytes {stored:?} were requested: truncated or wrong blob")]
     Outside {
         /// The file or store.
         place: String,
@@ -115,7 +113,7 @@ impl SourceError {
 pub(super) fn advice(error: &RegistryError) -> &'static str {
     match error {
         RegistryError::Http(HttpError::Untrusted { .. }) => {
-            "; add its authority to `ca_cert_files`, or install the system's ca-certificates"
+            "; add its CA certificate to `ca_cert_files`, or install the system's ca-certificates"
         }
         RegistryError::Http(error) if error.is_without_tls() => {
             "; if that registry has no TLS, set `scheme` to `http` in nydusd's configuration"
@@ -130,15 +128,15 @@ pub(super) fn advice(error: &RegistryError) -> &'static str {
         RegistryError::Http(_) => "; check the network and the proxies in between",
         RegistryError::Token { .. } => "; check the token service and the credential",
         RegistryError::Refused(refusal) if refusal.status.as_u16() == 429 => {
-            "; it limits our rate: log in, or use a mirror"
+            "; rate limit reached: log in, or use a mirror"
         }
         RegistryError::Refused(refusal) if refusal.status.as_u16() == 407 => {
-            "; a proxy wants a user and password: give them in the URL of HTTPS_PROXY or HTTP_PROXY"
+            "; proxy authentication required: put user and password in the URL of HTTPS_PROXY or HTTP_PROXY"
         }
         RegistryError::Refused(refusal) if refusal.by_mirror => "; see the log of the mirror",
         RegistryError::Refused(refusal) if refusal.status.is_server_error() => "; see the log of the registry",
         RegistryError::Short { .. } | RegistryError::Refused(_) => {
-            "; the blob there may be cut or another one: push the image again"
+            "; the stored blob may be truncated or wrong: push the image again"
         }
         RegistryError::Form { .. } | RegistryError::Redirect { .. } => {
             "; is that host a registry, and is there a proxy or login page in between?"

@@ -1,11 +1,11 @@
-//! Whether a source is worth asking.
+//! A circuit breaker per source.
 //!
-//! A source that breaks connections `limit` times in a row is down; one that lets its readers wait for nothing
-//! is down at once, because each such wait costs somebody seconds. While it is down a probe asks it every
-//! `interval`. A probe that succeeds puts it on trial: one more failure and it is down again, and the probes
-//! come half as often (a daemon may answer on its health port and hang on the other). A success clears all.
+//! A source is down after `limit` consecutive connection failures, or after one timeout, since each costs a reader
+//! seconds. While down, it is probed every `interval`. A successful probe puts it on trial: one more failure marks it
+//! down again and doubles the interval (a daemon may answer on its health port and hang on the other). A successful
+//! request resets everything.
 //!
-//! Apart from that a source may have asked for a pause (`Retry-After`), which is no illness.
+//! A pause that the source requests (`Retry-After`) does not count as a failure.
 
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ pub(super) struct Health {
     pause: Option<Pause>,
 }
 
-/// What a source asked for, and in which words.
+/// A pause that a source requested, with its response.
 #[derive(Debug, Clone)]
 pub(super) struct Pause {
     pub(super) until: Instant,
@@ -83,7 +83,7 @@ impl Health {
         }
     }
 
-    /// Takes a probe's word that the source is well again.
+    /// Records a successful probe.
     pub(super) fn revived(&mut self) {
         if self.down.take().is_some() {
             self.failures = self.limit - 1;

@@ -1,9 +1,8 @@
-//! A new pull credential in the place of one that the registry refuses.
+//! Renews a pull credential that the registry refuses.
 //!
-//! A container outlives the credential that its image was pulled with. A read that the registry refuses therefore asks,
-//! once, whoever knows the current one; readers that are refused meanwhile share the answer, and no two questions are less
-//! than a second apart. A credential that differs is used from then on and the read goes round again; the same one again
-//! means that the refusal stands.
+//! A container outlives the credential that its image was pulled with. A refused read therefore asks the credential
+//! provider once; concurrent readers share the result, and lookups are at least a second apart. If the credential has
+//! changed, it replaces the old one and the read is retried; otherwise the refusal stands.
 
 use std::fmt;
 use std::sync::Arc;
@@ -44,7 +43,7 @@ impl CredentialSource {
     }
 }
 
-/// Whom the sources of a repository ask, and when they last did.
+/// A repository's credential provider, and the time of the last lookup.
 pub(super) struct Renewal {
     source: CredentialSource,
     asked: tokio::sync::Mutex<Option<Instant>>,
@@ -93,11 +92,11 @@ impl Sources {
                 false
             }
             Ok(Err(why)) => {
-                tracing::warn!(%place, why, "the pull credential was refused, and the current one could not be asked for");
+                tracing::warn!(%place, why, "the pull credential was refused, and its renewal failed");
                 false
             }
             Err(_) => {
-                tracing::warn!(%place, "the pull credential was refused, and the current one was not told in time");
+                tracing::warn!(%place, "the pull credential was refused, and its renewal timed out");
                 false
             }
         }

@@ -15,9 +15,9 @@ use crate::registry::RegistryError;
 
 /// First and longest wait between two rounds.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
-/// Rounds that may end with an answer that makes no sense, until that is taken for the source's last word.
+/// Rounds with a malformed response before the failure is final.
 const ODD_ROUNDS: u32 = 4;
-/// Rounds of a prefetch: nobody waits for it, and a demand will ask again.
+/// Rounds of a prefetch: no reader is waiting, and a demand read retries anyway.
 const PREFETCH_ROUNDS: u32 = 2;
 
 impl Route {
@@ -87,7 +87,7 @@ impl Route {
                         continue;
                     }
                 };
-                tracing::debug!(source = %source.name(), %blob, %error, "a source did not answer as wanted");
+                tracing::debug!(source = %source.name(), %blob, %error, "blob source request failed");
                 match source.judge(&error, urgency) {
                     Judgement::Ask => {}
                     Judgement::Odd => odd += 1,
@@ -135,7 +135,7 @@ pub(crate) enum Judgement {
     Ask,
     /// The same, but not often: the answer makes no sense and may never do.
     Odd,
-    /// It is of no use to ask anybody.
+    /// No other source can help.
     Stop(fn(RegistryError) -> Failure),
 }
 
@@ -164,7 +164,7 @@ impl Failure {
     }
 }
 
-/// Returns a time between half of `wait` and `wait`, so that readers who failed together return apart.
+/// Returns a time between half of `wait` and `wait`, so that readers do not retry in lockstep.
 fn jittered(wait: Duration) -> Duration {
     use std::hash::{BuildHasher as _, RandomState};
     // The keys of a hasher are random enough to keep readers apart.

@@ -76,7 +76,7 @@ pub(super) struct Source {
     pub(super) name: Arc<str>,
     pub(super) client: Client,
     pub(super) ping: Option<Url>,
-    /// Its word is final: there is nothing behind it.
+    /// The last source: its refusal is final.
     pub(super) last: bool,
     pub(super) pause: Duration,
     pub(super) health: Mutex<Health>,
@@ -134,15 +134,15 @@ impl Source {
 
     pub(super) fn succeeded(&self) {
         if lock(&self.health).succeeded() {
-            tracing::info!(source = %self.name, "a source of blobs answers again");
+            tracing::info!(source = %self.name, "blob source recovered");
             self.common.revived.notify_waiters();
         }
     }
 
     pub(super) fn failed(self: &Arc<Self>, weight: Weight) {
         if lock(&self.health).failed(weight, Instant::now()) {
-            let then = if self.last { "reads wait for it" } else { "reads go past it" };
-            tracing::warn!(source = %self.name, "a source of blobs does not answer; {then} until it does");
+            let then = if self.last { "reads wait for it" } else { "reads skip it" };
+            tracing::warn!(source = %self.name, "source unreachable: a source of blobs does not answer; {then} until it recovers");
             self.probe();
         }
     }
@@ -184,7 +184,7 @@ impl Source {
         }
     }
 
-    /// Says, once, that a mirror does not want to serve this repository: reads go past it, and nobody would notice.
+    /// Logs once that a mirror refuses this repository; reads would otherwise bypass it unnoticed.
     fn tell_refusal(&self, error: &RegistryError) {
         let refused = match (error, error.status().map(|status| status.as_u16())) {
             (_, Some(400..=403 | 405..=407)) => true,
@@ -197,12 +197,12 @@ impl Source {
         if refused && !self.told_refusal.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 source = %self.name, %error,
-                "a mirror refuses this repository and reads go past it; let the mirror serve its registry"
+                "a mirror refuses this repository and reads skip it; let the mirror serve its registry"
             );
         }
     }
 
-    /// Starts to ask the source from time to time whether it is well, unless somebody does.
+    /// Starts periodic health probes, unless they are running.
     pub(super) fn probe(self: &Arc<Self>) {
         let mut probing = lock(&self.probing);
         if !*probing {
@@ -241,17 +241,17 @@ async fn probe(source: Weak<Source>) {
             return;
         }
         if source.is_well().await {
-            // In this order: who fails right after the revival must be able to start a new probe.
+            // In this order: a request that fails right after recovery must be able to start a new probe.
             *lock(&source.probing) = false;
             lock(&source.health).revived();
-            tracing::info!(source = %source.name, "a source of blobs says that it is well again");
+            tracing::info!(source = %source.name, "blob source passed its health check");
             source.common.revived.notify_waiters();
             return;
         }
     }
 }
 
-/// What a mirror is told about a request; others ignore it.
+/// Request hints for mirrors; other servers ignore them.
 fn hints(urgency: Urgency, avoid: Avoid) -> HeaderMap {
     let mut map = HeaderMap::new();
     map.insert("x-dragonfly-prefetch", HeaderValue::from_static("true"));

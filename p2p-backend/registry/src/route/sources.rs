@@ -66,7 +66,7 @@ impl Sources {
         };
         let scheme = match config.scheme.as_str() {
             "http" => Scheme::Http,
-            // Who skips verification has always been allowed a registry without TLS; never with a credential.
+            // For compatibility, `skip_verify` also allows a registry without TLS, but never with a credential.
             _ if config.skip_verify => Scheme::Auto,
             _ => Scheme::Https,
         };
@@ -187,7 +187,7 @@ impl Sources {
         let well = open.iter().filter(|source| source.down_since().is_none());
         let mut chosen: Vec<Arc<Source>> = well.map(|source| Arc::clone(source)).collect();
         if chosen.is_empty() {
-            // Nobody is well. Those that fail quickly cost nothing to try; if there are none, all are tried.
+            // No source is healthy. Those that fail quickly cost nothing to try; if there are none, all are tried.
             let quick = open.iter().filter(|source| !lock(&source.health).is_silent());
             chosen = quick.map(|source| Arc::clone(source)).collect();
         }
@@ -203,7 +203,7 @@ impl Sources {
         chosen
     }
 
-    /// Returns how long all sources want to be left alone, and what the most patient one said.
+    /// Returns how long all sources remain paused, and the response of the first to resume.
     pub(super) fn pause(&self, now: Instant) -> (Duration, Option<RegistryError>) {
         let mut shortest: Option<(Instant, RegistryError)> = None;
         for source in &self.all {

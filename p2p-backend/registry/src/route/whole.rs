@@ -48,12 +48,12 @@ impl WholeBlob {
         Self { route, blob, source, from_mirror: false, from: From::Pieces { at: 0, size, urgency } }
     }
 
-    /// Returns who gives the bytes, for messages.
+    /// Returns the source's name, for messages.
     pub fn source(&self) -> &Arc<str> {
         &self.source
     }
 
-    /// Returns the size of the blob, if the source told.
+    /// Returns the size of the blob, if the source sent it.
     pub fn size(&self) -> Option<u64> {
         match &self.from {
             From::Stream(stream) => stream.total(),
