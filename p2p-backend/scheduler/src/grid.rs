@@ -1,7 +1,7 @@
 //! The grid that all nodes agree on: pieces of 1 MiB of an object as stored, groups of four of them.
 //!
-//! A group is what has a home, and what one ask is about. Smaller groups spread the first seconds of a crowd better, larger
-//! ones cost fewer requests to the registry; four is where neither hurts (docs/SWARM.md).
+//! A group is the unit of home assignment and of piece requests. Smaller groups spread the start of a mass pull better,
+//! larger ones need fewer registry requests; four balances both (docs/P2P-PROTOCOL.md).
 
 use std::fmt;
 use std::ops::Range;
@@ -12,10 +12,10 @@ use nydus_rafs::Digest;
 pub const PIECE: u64 = 1 << 20;
 /// Pieces of a group; the last one of an object may have fewer.
 pub const GROUP: u32 = 4;
-/// Pieces of an object at most: 1 TiB.
+/// Maximum number of pieces per object: 1 TiB.
 pub const MOST_PIECES: u32 = 1 << 20;
 
-/// What is shared: named by its content's digest where the protocol has one, else by a hash of its URL and validator.
+/// A shared object, identified by its digest, or by a hash of its URL and validator if it has none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Object(pub Digest);
 
@@ -24,7 +24,7 @@ pub fn group_of(piece: u32) -> u32 {
     piece / GROUP
 }
 
-/// Some pieces of one group: bit `n` is its `n`th piece.
+/// A set of pieces within one group: bit `n` is its `n`th piece.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Mask(u8);
 
@@ -59,7 +59,7 @@ impl Mask {
         self.0.count_ones()
     }
 
-    /// Whether `piece` of the object is in it, given that it is of this group.
+    /// Whether it contains `piece`, which must belong to this group.
     pub fn has(self, piece: u32) -> bool {
         !self.and(Self::of(piece)).is_empty()
     }
@@ -82,7 +82,7 @@ impl Mask {
         Self(self.0 & !other.0)
     }
 
-    /// Returns the pieces of the object that this means in `group`.
+    /// Returns the object-wide piece indices that the mask selects in `group`.
     pub fn pieces(self, group: u32) -> impl Iterator<Item = u32> {
         (0..GROUP).filter(move |bit| self.0 & (1 << bit) != 0).map(move |bit| group.saturating_mul(GROUP) + bit)
     }
@@ -94,14 +94,14 @@ impl fmt::Debug for Mask {
     }
 }
 
-/// Some pieces of an object.
+/// A bitmap of an object's pieces.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct Pieces {
     words: Vec<u64>,
 }
 
 impl Pieces {
-    /// Returns no pieces.
+    /// Returns the empty set.
     pub fn new() -> Self {
         Self::default()
     }
@@ -125,7 +125,7 @@ impl Pieces {
         self.words.get(piece as usize / 64).is_some_and(|word| word & (1 << (piece % 64)) != 0)
     }
 
-    /// Adds a piece; tells whether it was not there.
+    /// Adds a piece; returns whether it was absent.
     pub fn insert(&mut self, piece: u32) -> bool {
         if piece >= MOST_PIECES {
             return false;
@@ -139,7 +139,7 @@ impl Pieces {
         new
     }
 
-    /// Takes a piece away; tells whether it was there.
+    /// Removes a piece; returns whether it was present.
     pub fn remove(&mut self, piece: u32) -> bool {
         let had = self.has(piece);
         if had {

@@ -1,44 +1,44 @@
-//! What nodes say to each other about pieces. How it looks as bytes is `wire`'s.
+//! The messages that peers exchange about pieces; `wire` encodes them.
 //!
-//! An [`PieceRequest`] is the body of a request and names pieces of one group. The answer is a stream of [`Frame`]s and pieces that
-//! ends when every piece that was asked for has been sent, referred or refused. [`Report`] and [`Summary`] expect no answer.
+//! A [`PieceRequest`] names pieces of one group. The response is a stream of [`Frame`]s and pieces, which ends when
+//! every requested piece has been sent, referred or refused. [`Report`] and [`Summary`] have no response.
 
 use std::sync::Arc;
 
 use super::grid::{Mask, Object, Pieces};
 use super::view::Peer;
 
-/// Where the bytes come from in the end: `<registry>/<repository>`, as the first caller named it.
+/// An object's source, `<registry>/<repository>`, as the first caller named it.
 pub type Origin = Arc<str>;
 
-/// How soon something is needed. Later ones overtake earlier ones everywhere.
+/// Request priority. Later variants overtake earlier ones in every queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Urgency {
-    /// Some time.
+    /// A background fetch.
     Prefetch,
-    /// Somebody waits.
+    /// A reader is waiting.
     Demand,
 }
 
-/// As what a node is asked.
+/// The role in which a peer is asked, which determines its possible responses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum RequestMode {
-    /// As one who has it or will have it: bytes, busy, or gone.
+    /// A peer that holds or is fetching the piece: data, busy or gone.
     Holder,
-    /// As the home: bytes, a referral, or patience while it is fetched.
+    /// The home node: data, a referral, or keepalives while it fetches.
     Home,
-    /// As the home that has referred twice already, or to no good: bytes, or patience.
+    /// The home node, after two referrals or a useless one: data or keepalives.
     NoReferral,
-    /// By another home that looks for copies: bytes that are there, or gone. Nothing is fetched.
+    /// Sent by a home node that looks for replicas: cached data or gone. Triggers no fetch.
     CachedOnly,
 }
 
-/// A question for some pieces of a group.
+/// A request for pieces of one group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PieceRequest {
-    /// Of what.
+    /// The object.
     pub object: Object,
-    /// The size of the object as stored, if the asker knows it.
+    /// The stored size of the object, if the requester knows it.
     pub size: Option<u64>,
     /// Where it can be read.
     pub origin: Origin,
@@ -46,53 +46,53 @@ pub struct PieceRequest {
     pub group: u32,
     /// The pieces.
     pub mask: Mask,
-    /// Bytes of the first piece that the asker has got elsewhere; the answer goes on there. Only with a single piece.
+    /// The resume offset within the piece; only valid with a single piece.
     pub offset: u32,
-    /// As what the other is asked.
+    /// The role of the receiver.
     pub mode: RequestMode,
-    /// One who waits for a piece itself may let the asker wait only if it stands above this depth, so that nobody waits in a circle.
+    /// A peer that is itself waiting may queue the requester only if its depth is less than this; prevents wait cycles.
     pub below: u8,
-    /// How soon.
+    /// The priority.
     pub urgency: Urgency,
-    /// The registry accepted a token of the asker's caller, or wants none: the asker may be told to read it itself.
+    /// The requester can take a lease: the registry accepted its caller's token, or needs none.
     pub can_read: bool,
-    /// Somebody there waits to hear whether it may have the object: [`Frame::Public`] would tell.
+    /// A reader on the requester awaits authorization, which [`Frame::Public`] would provide.
     pub unauthorized: bool,
-    /// What the asker has: whoever is asked is somebody who will look for holders, too, or name them to others.
+    /// The requester's pieces, so that the receiver can fetch from it or refer peers to it.
     pub have: Pieces,
-    /// Pieces that the asker has to send.
+    /// The requester's upload backlog, in pieces.
     pub backlog: u8,
 }
 
-/// A node that has pieces of a group, or will.
+/// A node that holds or is fetching pieces of a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Holder {
-    /// Who.
+    /// Its peer id.
     pub peer: Peer,
-    /// What it has.
+    /// Cached pieces.
     pub have: Mask,
-    /// What is on its way to it.
+    /// In-flight pieces.
     pub coming: Mask,
-    /// Pieces that it has to send, as far as is known.
+    /// Its estimated upload backlog, in pieces.
     pub backlog: u8,
 }
 
-/// What a node has of an object, and how busy it is.
+/// A node's pieces of an object, and its load.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct HaveMap {
-    /// Pieces that are there.
+    /// Cached pieces.
     pub have: Pieces,
-    /// Pieces that are on their way.
+    /// In-flight pieces.
     pub coming: Pieces,
-    /// Pieces that it has to send.
+    /// Its upload backlog, in pieces.
     pub backlog: u8,
-    /// Others that have some, as far as it knows.
+    /// Other known holders.
     pub others: Vec<Other>,
-    /// The size of the object, as far as it knows.
+    /// The size of the object, if known.
     pub size: Option<Size>,
 }
 
-/// How large a node says that an object is.
+/// An object's size as a peer reports it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Size {
     /// In bytes, as stored.
@@ -101,21 +101,21 @@ pub struct Size {
     pub sure: bool,
 }
 
-/// What one node says of another one.
+/// Second-hand information about a holder.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Other {
-    /// Who.
+    /// Its peer id.
     pub peer: Peer,
-    /// What it has.
+    /// Cached pieces.
     pub have: Pieces,
-    /// Pieces that it probably has to send.
+    /// Its estimated upload backlog, in pieces.
     pub backlog: u8,
 }
 
-/// Who says what the bytes of a piece are: the one that took it from the registry, and signed its hash.
+/// A piece's hash, signed by the node that read the piece from the registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PieceAttestation {
-    /// Who.
+    /// The signer.
     pub by: Peer,
     /// The BLAKE3 of the piece.
     pub sum: Sum,
@@ -124,54 +124,54 @@ pub struct PieceAttestation {
 /// The BLAKE3 of a piece.
 pub type Sum = [u8; 32];
 
-/// A part of the answer to an [`PieceRequest`].
+/// A part of the response to a [`PieceRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Frame {
-    /// Patience: these will come. Sent every [`pending`](super::Config::keepalive_interval) to each who waits.
+    /// A keepalive: the pieces will follow. Sent every [`keepalive_interval`](super::Config::keepalive_interval).
     Pending {
         /// Which pieces.
         mask: Mask,
-        /// How many stand between the sender and the registry; none if it has the pieces and sends others first.
+        /// Nodes between the sender and the registry; none if it has the pieces and the upload is queued.
         depth: Option<u8>,
-        /// How long the registry wants to be left alone, in milliseconds.
+        /// The registry's backoff, in milliseconds.
         retry_after: u32,
     },
-    /// Others have these. Nothing more comes for them from here.
+    /// A referral to other holders; final for these pieces.
     Refer {
         /// Which pieces.
         mask: Mask,
         /// Up to [`MOST_HOLDERS`].
         holders: Vec<Holder>,
     },
-    /// The sender has too much to do for these. It may know who has less to do; that is a hint and no referral.
+    /// The sender is overloaded. It may name idle holders, as a hint that does not count as a referral.
     Busy {
         /// Which pieces.
         mask: Mask,
         /// Up to [`MOST_HOLDERS`].
         holders: Vec<Holder>,
     },
-    /// The sender has not got these, and does not expect them.
+    /// The sender neither holds nor expects these pieces.
     Gone {
         /// Which pieces.
         mask: Mask,
     },
-    /// The asker shall read these from the registry, for all: nobody else wants them, or the home may not.
+    /// The requester is to read these from the registry: it is the sole reader, or the home node lacks access.
     Lease {
         /// Which pieces.
         mask: Mask,
     },
-    /// These will not be given: the origin is not one that this node reads, or the object was forgotten.
+    /// Refused: the sender does not serve this origin, or the object has a tombstone.
     Denied {
         /// Which pieces.
         mask: Mask,
     },
-    /// What the sender has. Goes with every piece.
+    /// The sender's pieces; accompanies every piece.
     Map(HaveMap),
-    /// The sender read the object without a credential, at the place that the ask named: anybody may have it.
+    /// The object is public: the sender read it from the request's origin without a credential.
     Public {
         /// Its size as stored.
         size: u64,
-        /// The seconds that this still holds.
+        /// Remaining validity, in seconds.
         lasts: u32,
     },
 }
@@ -201,46 +201,46 @@ impl Frame {
     }
 }
 
-/// Holders in a referral, and others in a have-map, at most.
+/// Maximum number of holders in a referral or a have-map.
 pub const MOST_HOLDERS: usize = 3;
 
-/// News about one group, for its home.
+/// An update about one group, for its home node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HolderUpdate {
-    /// Of what.
+    /// The object.
     pub object: Object,
     /// Which group.
     pub group: u32,
-    /// What the sender has.
+    /// The sender's cached pieces.
     pub have: Mask,
-    /// What the sender reads from the registry under a lease.
+    /// Pieces that the sender is reading from the registry under a lease.
     pub reading: Mask,
-    /// Whether this is all that the sender has of the group: what the home believed beyond it is wrong.
+    /// Whether this replaces the home node's record instead of adding to it.
     pub all: bool,
 }
 
-/// News for a home: finished pieces, leases, withdrawals.
+/// Updates for a home node: completed pieces, leases, withdrawals.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Report {
-    /// Pieces that the sender has to send.
+    /// The sender's upload backlog, in pieces.
     pub backlog: u8,
-    /// The news, at most [`MOST_UPDATES`].
+    /// At most [`MOST_UPDATES`].
     pub updates: Vec<HolderUpdate>,
 }
 
-/// News in one report at most.
+/// Maximum number of updates per report.
 pub const MOST_UPDATES: usize = 1024;
 
-/// What a node holds, for everybody; the newest one counts.
+/// A broadcast of a node's cache contents; supersedes earlier ones.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Summary {
-    /// Rises with every life of the sender's cache; claims of an older one are void.
+    /// The sender's cache generation; invalidates the claims of older generations.
     pub generation: u64,
-    /// Objects with at least one piece, and the tenths of them that are there; at most [`MOST_OBJECTS`].
+    /// Objects with at least one piece, and their cached share in tenths; at most [`MOST_OBJECTS`].
     pub objects: Vec<(Object, u8)>,
-    /// Objects that are to be forgotten, with the seconds that this still holds.
+    /// Tombstones, with their remaining lifetime in seconds.
     pub forgotten: Vec<(Object, u32)>,
 }
 
-/// Objects in a summary at most.
+/// Maximum number of objects per summary.
 pub const MOST_OBJECTS: usize = 4096;

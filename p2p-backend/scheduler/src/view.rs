@@ -1,8 +1,8 @@
-//! Who is in the cluster, as one node sees it, and who is the home of what.
+//! One node's view of the cluster, and the assignment of groups to home nodes.
 //!
-//! Homes are found by rendezvous hashing: every node gives every (object, group) a weight that all nodes compute alike, and
-//! the heaviest is the home. A member that joins or dies moves only the groups that are its own, and two views that differ
-//! in a few members agree on nearly every home. Where they disagree one piece is read twice, and nothing else happens.
+//! Rendezvous hashing gives each member a weight per (object, group), and the heaviest is the home node. A join or
+//! failure moves only that member's groups, and views that differ in a few members agree on nearly every home. A
+//! disagreement only causes a duplicate read of a piece.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::grid::Object;
 use super::time::Time;
 
-/// Who: the Ed25519 key of a node, which every connection proves.
+/// A peer id: the node's Ed25519 public key, authenticated on every connection.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Peer(pub [u8; 32]);
 
@@ -28,24 +28,24 @@ impl fmt::Display for Peer {
     }
 }
 
-/// A zone, by number: names are the driver's. All nodes must number alike, so it hashes the name.
+/// A zone id. The driver hashes the zone's name, so that all nodes agree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Zone(pub u32);
 
-/// A node as the view knows it.
+/// A node in the view.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Member {
-    /// Who.
+    /// Its peer id.
     pub peer: Peer,
-    /// Where it says that it is.
+    /// Its self-declared zone.
     pub zone: Zone,
-    /// When it was first seen ready; it has home duty [`View::settles`] later.
+    /// When it was first seen ready; it becomes a home node [`View::SETTLE`] later.
     pub since: Time,
     /// Whether it may be a home: not draining, its data address reachable.
     pub home: bool,
 }
 
-/// All members at a moment, ourselves included. Shared, never changed: another view is another value.
+/// An immutable, shared snapshot of all members, including this node.
 #[derive(Debug, Default)]
 pub struct View {
     members: Vec<Member>,
@@ -56,7 +56,7 @@ pub struct View {
     pooled: BTreeMap<Zone, Option<Time>>,
 }
 
-/// What a member's zone came to, when homes were counted.
+/// A member's role in this view.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Duty {
     /// The pool in which it is a zone home.
@@ -66,21 +66,20 @@ struct Duty {
 
 /// Zones with fewer homes pool into one.
 const SMALL_ZONE: usize = 8;
-/// A zone leaves the pool with so many, when it had them for a while: one that grows and shrinks by a few would move everything
-/// that it holds each time.
+/// A zone leaves the pool after having this many homes for [`STAYS_LARGE`]. Without the hysteresis, small changes in
+/// size would move all its groups.
 const LEAVES_POOL: usize = 12;
-/// So long.
 const STAYS_LARGE: Duration = Duration::from_secs(60);
-/// Zones with more split.
+/// Zones with more homes are split.
 const LARGE_ZONE: usize = 256;
 /// Clusters with fewer settled members use all that are ready.
 const FEW: usize = 8;
 
-/// How far one looks for a home before one goes to the registry oneself.
+/// How many ranked home nodes are tried before the registry.
 pub const RANKS: usize = 8;
 
 impl View {
-    /// How long a member is ready before it is a home: the others must have heard of it.
+    /// How long a member is ready before it becomes a home node, so that its join has propagated.
     pub const SETTLE: Duration = Duration::from_secs(5);
 
     /// Returns the first view, of these members at `now`.
@@ -117,12 +116,12 @@ impl View {
         Self { members, weights, duties, homes, pooled }
     }
 
-    /// Tells whether a zone with so many homes now is in the pool, and since when it is large enough to leave it.
+    /// None if the zone is outside the pool; otherwise since when it has been large enough to leave, if it is.
     fn pools(&self, zone: Zone, size: usize, now: Time) -> Option<Option<Time>> {
         let first = self.members.len() <= 1;
         let own = !first && !self.pooled.contains_key(&zone) && self.members.iter().any(|member| member.zone == zone);
         if own || first {
-            // One who has just come cannot know what was, and takes a zone as it is.
+            // A new node has no history, and goes by the current size.
             return (size < SMALL_ZONE).then_some(None);
         }
         if size < LEAVES_POOL {
@@ -151,13 +150,13 @@ impl View {
         self.members.binary_search_by_key(peer, |member| member.peer).ok()
     }
 
-    /// Returns when a member settles next, after which the view is another one.
+    /// Returns when the view next changes because a member or zone settles.
     pub fn settles(&self, now: Time) -> Option<Time> {
         let leave = self.pooled.values().flatten().map(|since| *since + STAYS_LARGE);
         self.members.iter().map(|member| member.since + Self::SETTLE).chain(leave).filter(|at| *at > now).min()
     }
 
-    /// Returns the homes of a group if only these were members, in rank.
+    /// Returns a group's ranked home nodes among a subset of the members.
     pub fn homes_among(&self, object: &Object, group: u32, among: impl Fn(&Peer) -> bool) -> Vec<Peer> {
         let key = key(object, group);
         let mut ranks = Ranks::default();
@@ -173,7 +172,7 @@ impl View {
         ranks.0.iter().flatten().map(|(_, at)| self.members[*at].peer).collect()
     }
 
-    /// Returns the homes of a group for whom `peer` asks, first the one to ask: of its zone, then of all.
+    /// Returns a group's ranked home nodes for `peer`: in its zone, and cluster-wide.
     pub fn homes(&self, peer: &Peer, object: &Object, group: u32) -> Homes {
         let pool = self.place(peer).map(|at| self.duties[at].pool);
         let key = key(object, group);
@@ -189,12 +188,12 @@ impl View {
     }
 }
 
-/// Who is responsible for a group, in rank.
+/// A group's home nodes, by rank.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Homes {
-    /// In the zone of the asker. The same as `all` where there is one zone.
+    /// In the requester's zone. Equals `all` if there is one zone.
     pub zone: Vec<Peer>,
-    /// In the whole cluster; the first asks the registry.
+    /// In the whole cluster; the first reads from the registry.
     pub all: Vec<Peer>,
 }
 
@@ -218,7 +217,7 @@ fn key(object: &Object, group: u32) -> u64 {
     seed(&object.0.0) ^ mix(u64::from(group).wrapping_add(0x9e37_79b9_7f4a_7c15))
 }
 
-/// Returns the first bytes of a name that is random already, mixed.
+/// Folds an already random id into 64 bits.
 fn seed(name: &[u8; 32]) -> u64 {
     let (words, _) = name.as_chunks::<8>();
     words.iter().fold(0, |all, word| mix(all ^ u64::from_le_bytes(*word)))
@@ -277,9 +276,9 @@ mod tests {
             let mut moved = 0;
             for group in 0..GROUPS {
                 let (before, after) = (home(&with, group), home(&without, group));
-                prop_assert_eq!(before != after, before == peer(one), "what was somebody else's stays there");
+                prop_assert_eq!(before != after, before == peer(one), "other nodes keep their groups");
                 moved += usize::from(before != after);
-                // Whoever is next in rank takes over, so that the others know whom to ask.
+                // The next in rank takes over, so all nodes can predict the successor.
                 if before != after {
                     prop_assert_eq!(with.homes(&peer(one), &THING, group).all[1], after);
                 }
@@ -302,9 +301,9 @@ mod tests {
                 .collect();
             for start in 0..numbers.len() {
                 let (mut now, mut been) = (start, BTreeSet::new());
-                // Everybody asks whom it takes for the home; who takes itself for it reads.
+                // Each node asks the home in its own view, until one is its own home and reads.
                 while home(&views[now], group) != peer(numbers[now]) {
-                    prop_assert!(been.insert(now), "they ask each other in a circle");
+                    prop_assert!(been.insert(now), "request cycle");
                     let next = home(&views[now], group);
                     now = numbers.iter().position(|number| peer(*number) == next).unwrap();
                 }
@@ -341,7 +340,7 @@ mod tests {
         }
         let large = View::new(of(6), at(0)).next(of(12), at(1000));
         assert_eq!(large.settles(at(1000)), Some(at(1060)), "the driver is told when to look again");
-        assert!(!pooled(&View::new(of(9), at(100))), "who has just come takes it as it is");
+        assert!(!pooled(&View::new(of(9), at(100))), "a new node goes by the current size");
     }
 
     #[test]
@@ -353,7 +352,7 @@ mod tests {
         assert!(!homes(&view).contains(&peer(3)) && view.home_count() == 9);
         assert_eq!(view.settles(at(100)), Some(at(102)));
         assert!(homes(&View::new(members, at(102))).contains(&peer(3)));
-        // Few have no choice.
+        // A small cluster uses every ready member.
         let mut few: Vec<Member> = (0..4).map(member).collect();
         few[2].since = at(100);
         assert!(homes(&View::new(few, at(100))).contains(&peer(2)));

@@ -1,7 +1,7 @@
-//! Messages as bytes: little endian, lengths before what they count, every length limited before memory is taken.
+//! The wire format: little endian and length-prefixed, with every length checked before allocation.
 //!
-//! A message begins with its version. A node understands its own version and the one before, and says what it cannot read
-//! instead of guessing. Fields that a version does not know go to the end, and are skipped.
+//! A message starts with its version, and an unknown version is an error. New fields are appended, and older nodes skip
+//! them.
 
 use super::grid::{MOST_PIECES, Mask, Object, PIECE, Pieces};
 use super::protocol::{
@@ -11,35 +11,35 @@ use super::protocol::{
 use super::view::Peer;
 use nydus_rafs::Digest;
 
-/// The version that we speak.
+/// The protocol version.
 pub const VERSION: u8 = 1;
-/// Bytes of an origin's name at most.
+/// Maximum length of an origin, in bytes.
 pub const MOST_ORIGIN: usize = 512;
-/// Bytes of a message at most: a have-map of four maps of the largest object, and some.
+/// Maximum message size: a have-map of four nodes for the largest object, plus headroom.
 pub const MOST_BYTES: usize = 5 * (MOST_PIECES as usize / 8) + 4096;
 
-/// Why bytes are no message.
+/// Why a message cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
-    /// It ends early.
-    #[error("the message ends after {0} bytes, in the middle of a field")]
+    /// The input ends inside a field.
+    #[error("message truncated after {0} bytes")]
     Short(usize),
-    /// It is longer than any message.
-    #[error("a message of {0} bytes; the longest has {MOST_BYTES}")]
+    /// The input exceeds the size limit.
+    #[error("message of {0} bytes exceeds the limit of {MOST_BYTES}")]
     Long(usize),
-    /// Of a version that we do not know.
-    #[error("version {0} of the swarm's messages; this node speaks {VERSION}: update the older node")]
+    /// Unknown version.
+    #[error("message version mismatch: the peer uses {0}, this node {VERSION}; update the older node")]
     Version(u8),
-    /// A value that the field cannot have.
-    #[error("field `{0}` has a value that it cannot have")]
+    /// A field is out of range.
+    #[error("invalid value in field `{0}`")]
     Field(&'static str),
 }
 
-/// A message that can be bytes.
+/// A message with a wire encoding.
 pub trait Message: Sized {
-    /// Adds what follows the version.
+    /// Encodes the fields after the version.
     fn put(&self, to: &mut Vec<u8>);
-    /// Reads what follows the version.
+    /// Decodes the fields after the version.
     fn take(from: &mut Bytes<'_>) -> Result<Self, WireError>;
 
     /// Returns the message as bytes.
@@ -49,7 +49,7 @@ pub trait Message: Sized {
         bytes
     }
 
-    /// Reads a message; the bytes are a stranger's.
+    /// Decodes untrusted bytes.
     fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         if bytes.len() > MOST_BYTES {
             return Err(WireError::Long(bytes.len()));
@@ -62,7 +62,7 @@ pub trait Message: Sized {
     }
 }
 
-/// Bytes that are read from the beginning on.
+/// A read cursor.
 #[derive(Debug)]
 pub struct Bytes<'b> {
     bytes: &'b [u8],
@@ -133,7 +133,7 @@ impl<'b> Bytes<'b> {
         if count <= most { Ok(count) } else { Err(WireError::Field(name)) }
     }
 
-    /// Reads the size of an object, which may be said to be unknown.
+    /// Reads an object size; `u64::MAX` means unknown.
     fn size(&mut self) -> Result<Option<u64>, WireError> {
         match self.u64()? {
             u64::MAX => Ok(None),
@@ -156,7 +156,7 @@ fn put_pieces(pieces: &Pieces, to: &mut Vec<u8>) {
     to.extend(words.iter().flat_map(|word| word.to_le_bytes()));
 }
 
-/// Lengths are limited where messages are made; what is longer is cut there.
+/// The code that builds a message enforces the length limits.
 fn put_count(count: usize, to: &mut Vec<u8>) {
     to.extend(u16::try_from(count).unwrap_or(u16::MAX).to_le_bytes());
 }
@@ -198,7 +198,7 @@ impl Message for PieceRequest {
             1 => RequestMode::Home,
             2 => RequestMode::NoReferral,
             3 => RequestMode::CachedOnly,
-            _ => return Err(WireError::Field("manner")),
+            _ => return Err(WireError::Field("mode")),
         };
         let below = from.u8()?;
         let urgency = if from.flag("urgency")? { Urgency::Demand } else { Urgency::Prefetch };
@@ -206,8 +206,8 @@ impl Message for PieceRequest {
         let length = from.count(MOST_ORIGIN, "origin")?;
         let origin = std::str::from_utf8(from.slice(length)?).map_err(|_| WireError::Field("origin"))?.into();
         let (have, backlog) = (from.pieces()?, from.u8()?);
-        // Not all members of a cluster that is being updated say it.
-        let unauthorized = !from.is_at_end() && from.flag("unsure")?;
+        // Optional: older nodes omit it during a rolling update.
+        let unauthorized = !from.is_at_end() && from.flag("unauthorized")?;
         Ok(Self {
             object,
             size,
@@ -293,7 +293,7 @@ impl Message for Frame {
                 let other =
                     |from: &mut Bytes<'_>| Ok(Other { peer: from.peer()?, have: from.pieces()?, backlog: from.u8()? });
                 let others = (0..count).map(|_| other(from)).collect::<Result<_, _>>()?;
-                // Not all members of a cluster that is being updated say it.
+                // Optional: older nodes omit it during a rolling update.
                 let said = if from.is_at_end() { None } else { Some((from.size()?, from.flag("sure")?)) };
                 let size = said.and_then(|(size, sure)| size.map(|bytes| Size { bytes, sure }));
                 Self::Map(HaveMap { have, coming, backlog, others, size })
@@ -317,7 +317,7 @@ impl Message for Report {
 
     fn take(from: &mut Bytes<'_>) -> Result<Self, WireError> {
         let backlog = from.u8()?;
-        let count = from.count(MOST_UPDATES, "news")?;
+        let count = from.count(MOST_UPDATES, "updates")?;
         let updates = |from: &mut Bytes<'_>| {
             let (object, group, have, reading) = (from.object()?, from.group()?, from.mask()?, from.mask()?);
             Ok(HolderUpdate { object, group, have, reading, all: from.flag("all")? })
@@ -445,11 +445,11 @@ mod tests {
             .prop_map(|(generation, objects, forgotten)| Summary { generation, objects, forgotten })
     }
 
-    /// The last bytes that are `optional` were not always said.
+    /// Older nodes omit the last `optional` bytes.
     fn survives<M: Message + PartialEq + std::fmt::Debug>(message: &M, optional: usize) {
         let bytes = message.encode();
         assert_eq!(M::decode(&bytes).as_ref(), Ok(message));
-        // What a later version adds at the end is skipped; what is cut is an error and no panic.
+        // Trailing fields of a later version are skipped; truncation is an error, not a panic.
         assert_eq!(M::decode(&[&bytes[..], b"later"].concat()).as_ref(), Ok(message));
         for end in (0..bytes.len()).filter(|end| *end != bytes.len() - optional) {
             assert_eq!(M::decode(&bytes[..end]), Err(WireError::Short(end)), "cut at {end}");

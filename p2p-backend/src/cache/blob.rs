@@ -1,7 +1,7 @@
 //! A blob in the cache: its pieces on the disk.
 //!
-//! Ready does not mean true: bytes from upstream are unproved until all pieces are there and the sha256 of the whole is
-//! the blob's name. If it is not, all pieces go, and readers that verify for themselves were the only safe ones until then.
+//! A ready piece is not yet verified: that takes all pieces, and a sha256 of the whole that matches the digest. On a
+//! mismatch all pieces are dropped; until the check, only readers that verify for themselves are safe.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, IoSliceMut};
@@ -31,32 +31,32 @@ pub(crate) struct Blob {
     digest: Digest,
     table: Arc<Table>,
     path: PathBuf,
-    /// Its files are still to be made.
+    /// The files do not exist yet.
     new: bool,
-    /// Opened or made when first needed, which is after the first bytes went on to readers.
+    /// Opened or created lazily, after readers have received the first bytes.
     files: OnceLock<Files>,
-    /// Held by whoever opens or makes them.
+    /// Held while the files are opened or created.
     making: Mutex<()>,
-    /// The disk did not let us, and nothing is kept.
+    /// The files could not be opened, so nothing is cached.
     fileless: AtomicBool,
     /// Bytes of ready pieces of all blobs.
     usage: Arc<AtomicU64>,
-    /// Readers and fetches; an evictor keeps away while there are any.
+    /// Active readers and fetches; a pinned blob is not evicted.
     pub(crate) pins: AtomicUsize,
     /// When it was last pinned, on the store's own clock.
     pub(crate) used: AtomicU64,
-    /// Set when mirrors gave bytes that did not prove: from then on only the registry is asked.
+    /// Set after a digest mismatch that involved mirrors: only the registry is used from then on.
     pub(crate) registry_only: AtomicBool,
 }
 
-/// What became of a proof.
+/// The result of verifying the whole blob.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// There is nothing to prove: pieces are missing, it was done, or somebody is at it.
+    /// Pieces are missing, or verification is done or in progress.
     NotNow,
-    /// The bytes are the blob; how many came from whom.
+    /// The digest matches; bytes per source.
     Proved(Vec<(PieceSource, u64)>),
-    /// They are not, and are gone; how many came from whom.
+    /// Digest mismatch, all pieces dropped; bytes per source.
     Mismatch(Vec<(PieceSource, u64)>),
 }
 
@@ -69,13 +69,13 @@ impl Deref for Blob {
 }
 
 impl Blob {
-    /// A blob of which nothing is there.
+    /// Creates a blob with no pieces.
     pub(crate) fn create(dir: &Path, digest: Digest, size: u64, usage: Arc<AtomicU64>) -> Self {
         let map = Map { size, sums: vec![None; usize::try_from(size.div_ceil(PIECE)).unwrap_or(0)], sealed: false };
         Self { new: true, ..Self::with(dir, digest, map, usage) }
     }
 
-    /// A blob as an earlier process left it; none if its files do not fit together.
+    /// Loads a blob from disk; none if its files are inconsistent.
     pub(crate) fn reopen(dir: &Path, digest: Digest, usage: Arc<AtomicU64>) -> Option<Self> {
         let path = dir.join(digest.to_string());
         let map = Map::parse(&digest, &std::fs::read(path.with_extension("pieces")).ok()?)?;
@@ -109,7 +109,7 @@ impl Blob {
             let path = self.path.with_extension(extension);
             OpenOptions::new().read(true).write(true).create(true).truncate(true).open(path)
         };
-        // The map goes first: data without a map is rubbish that the next start removes.
+        // The map comes first: the next start removes data that has no map.
         let map = open("pieces")?;
         let data = open("data")?;
         data.set_len(self.size())?;
@@ -135,7 +135,7 @@ impl Blob {
         }
         match if self.new { self.make_files() } else { self.open_files() } {
             Ok(files) => Ok(self.files.get_or_init(|| files)),
-            // That may be over when the next piece comes.
+            // Space may be free again for the next piece.
             Err(error) if self.new && error.kind() == io::ErrorKind::StorageFull => Err(error),
             Err(error) => {
                 self.fileless.store(true, Ordering::Relaxed);
@@ -145,30 +145,29 @@ impl Blob {
         }
     }
 
-    /// Whether the disk gave it no files, so that nothing of it can be kept; never waits for the disk.
+    /// Whether its files could not be opened, so that nothing is cached; never blocks.
     pub(crate) fn fileless(&self) -> bool {
         self.fileless.load(Ordering::Relaxed)
     }
 
-    /// Returns its name.
     pub(crate) fn digest(&self) -> Digest {
         self.digest
     }
 
-    /// Reads `within` as [`Blob::read`] does, if its bytes are in memory already; never blocks. None may be for any reason.
+    /// Like [`Blob::read`], but only from the page cache; never blocks. None does not imply that the piece is absent.
     pub(crate) fn read_cached(&self, piece: u64, within: &Range<u64>) -> Option<Bytes> {
         let (_, true) = self.ready(piece)? else { return None };
         let files = self.files.get()?;
         let mut bytes = vec![0; usize::try_from(within.end - within.start).ok()?];
         let read =
             preadv2(&files.data, &mut [IoSliceMut::new(&mut bytes)], within.start, ReadWriteFlags::NOWAIT).ok()?;
-        // Pages that are not in memory end it early.
+        // A page cache miss causes a short read.
         (read == bytes.len()).then(|| bytes.into())
     }
 
     /// Reads `within` (offsets in the blob, inside `piece`) from the disk; blocks.
     ///
-    /// None if the piece is not there, or cannot be read, or is not what was once stored: then it is absent now.
+    /// None if the piece is absent, unreadable or corrupt; it is absent afterwards.
     pub(crate) fn read(&self, piece: u64, within: Range<u64>) -> Option<Bytes> {
         let (sum, checked) = self.ready(piece)?;
         let read = |range: Range<u64>| -> io::Result<Bytes> {
@@ -190,18 +189,18 @@ impl Blob {
                 return Some(bytes.slice(at(within.start)?..at(within.end)?));
             }
             Ok(_) => {
-                tracing::warn!(blob = %self.digest, piece, "a cached piece is not what was stored; it is fetched again");
+                tracing::warn!(blob = %self.digest, piece, "checksum mismatch in a cached piece; it is fetched again");
             }
         }
         self.drop_piece(piece);
         None
     }
 
-    /// Makes a ready piece absent; returns who had given it.
+    /// Marks a ready piece absent; returns its source.
     pub(crate) fn drop_piece(&self, piece: u64) -> Option<PieceSource> {
         self.table.drop_piece(piece, || {
             self.usage.fetch_sub(self.length(piece), Ordering::Relaxed);
-            // If it cannot be written, the sum stays and is compared with the data again, which is all that a sum is good for.
+            // A failed write is harmless: the stale sum is only compared with the data again.
             if let Ok(files) = self.files()
                 && let Err(error) = Map::record(&files.map, piece, None)
             {
@@ -210,7 +209,7 @@ impl Blob {
         })
     }
 
-    /// Keeps the bytes of a claim that have all come, if there is room; blocks. Returns whether they are on the disk.
+    /// Stores a fully received piece if quota is reserved; blocks. Returns whether it was stored.
     pub(crate) fn commit(&self, claim: Claim, source: PieceSource, room: Option<QuotaReservation>) -> io::Result<bool> {
         let Some(room) = room else {
             claim.pass();
@@ -226,13 +225,13 @@ impl Blob {
         Ok(true)
     }
 
-    /// Compares the whole with its name, if all pieces are there and nobody has done so; blocks for about 1 s per GB.
+    /// Verifies the digest if the blob is complete and unverified; blocks for about 1 s per GB.
     pub(crate) fn prove(&self) -> Verdict {
         let Some(proving) = self.begin_proof() else { return Verdict::NotNow };
         let mut hash = Sha256::default();
         let mut broken = false;
         for piece in 0..self.pieces() {
-            // Through `read`, so that a piece that the disk lost is found as such, not as a lie of its giver.
+            // Through `read`, so that disk corruption is not blamed on the piece's source.
             match self.read(piece, self.extent(piece)) {
                 Some(bytes) => hash.update(&bytes),
                 None => {
@@ -246,7 +245,7 @@ impl Blob {
             if let Ok(files) = self.files()
                 && let Err(error) = Map::seal(&files.map, sums)
             {
-                tracing::debug!(blob = %self.digest, %error, "could not record a proof; it is made again after a restart");
+                tracing::debug!(blob = %self.digest, %error, "could not record the verification; it is repeated after a restart");
             }
         };
         let Some(sources) = self.end_proof(proving, same, seal) else { return Verdict::NotNow };
@@ -262,7 +261,7 @@ impl Blob {
         Verdict::Mismatch(sources)
     }
 
-    /// Removes its files, and its bytes from the account. For the store, when nobody has it pinned.
+    /// Removes its files and releases its quota. The store calls this for unpinned blobs only.
     pub(crate) fn unlink(&self) {
         self.usage.fetch_sub(self.stored(), Ordering::Relaxed);
         for extension in ["pieces", "data"] {

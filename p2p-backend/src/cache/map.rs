@@ -1,18 +1,17 @@
-//! The file beside a blob's data that says which pieces are there.
+//! The piece map: the file beside a blob's data that records which pieces are present.
 //!
 //! ```text
 //!     0   magic "SHOALPM1"
 //!     8   size of the blob, little endian
 //!    16   size of a piece
-//!    24   first 8 bytes of blake3(digest, bytes 0..24): a header of another blob, or a torn one, is no header
+//!    24   first 8 bytes of blake3(digest, bytes 0..24): detects a torn header, or that of another blob
 //!    32   seal: blake3("seal", all sums) once the whole blob matched its sha256, else zeros
 //!    64   one sum per piece: blake3 of its bytes, zeros while it is absent
 //! ```
 //!
-//! Nothing is synced. A sum is written after its data, but the disk may keep either without the other, or half of
-//! it: so a sum is never an answer, only what the data is compared with the first time it is read in a process's life.
-//! The worst that a lost or torn entry costs is a piece that is fetched again. The seal is believed for the same
-//! reason: it covers the sums, and the sums cover the data.
+//! Nothing is synced. A sum is written after its data, but a crash may lose or tear either. So each process compares a
+//! piece with its sum on the first read, and a lost or torn entry costs at most a refetch. The seal can be trusted for
+//! the same reason: it covers the sums, and the sums cover the data.
 
 use std::fs::File;
 use std::io;
@@ -26,13 +25,13 @@ const MAGIC: &[u8; 8] = b"SHOALPM1";
 const HEADER: u64 = 64;
 const SUM: u64 = 32;
 
-/// What a map file says.
+/// A parsed map file.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Map {
     pub(crate) size: u64,
     /// Per piece; none where it is absent.
     pub(crate) sums: Vec<Option<Sum>>,
-    /// Whether these sums were once proved by the sha256 of the whole.
+    /// Whether the blob with these sums matched its sha256.
     pub(crate) sealed: bool,
 }
 
@@ -57,7 +56,7 @@ fn seal(sums: &[Option<Sum>]) -> Option<Sum> {
 }
 
 impl Map {
-    /// Reads the bytes of a map file of blob `digest`; none if they are not a map of it.
+    /// Parses the map file of blob `digest`; none if it is malformed or belongs to another blob.
     pub(crate) fn parse(digest: &Digest, bytes: &[u8]) -> Option<Self> {
         let (head, rest) = bytes.split_at_checked(32)?;
         let size = u64::from_le_bytes(head[8..16].try_into().ok()?);
@@ -85,7 +84,7 @@ impl Map {
         file.write_all_at(sum.unwrap_or(&[0; 32]), HEADER + piece * SUM)
     }
 
-    /// Records that the whole was proved with these sums.
+    /// Records that the blob with these sums matched its digest.
     pub(crate) fn seal(file: &File, sums: &[Option<Sum>]) -> io::Result<()> {
         file.write_all_at(&seal(sums).unwrap_or([0; 32]), 32)
     }

@@ -1,8 +1,8 @@
 //! All blobs of the cache, within their quota.
 //!
-//! One process per directory, by a lock on a file in it. Blobs leave whole, the one unused for longest first, and never
-//! while somebody reads or fills it: whoever does holds a [`Pin`]. If nothing can leave, bytes are passed on without
-//! being kept, which is also what happens on a full or broken disk.
+//! A lock file restricts the directory to one process. Blobs are evicted whole, least recently used first, and never
+//! while a reader or fetch holds a [`Pin`]. If nothing can be evicted, or the disk is full or broken, bytes are passed
+//! through uncached.
 
 use std::collections::HashMap;
 use std::fs::{File, OpenOptions};
@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 use crate::cache::blob::Blob;
 use crate::mirror::metrics::Metrics;
 
-/// Why there is no cache; completes "could not open the cache".
+/// Why the cache cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// The directory cannot be made, read or written.
@@ -28,10 +28,10 @@ pub enum StoreError {
     Io {
         /// The file or directory.
         path: PathBuf,
-        /// What the system said.
+        /// The OS error.
         source: io::Error,
     },
-    /// Another process has it.
+    /// Another process holds the lock.
     #[error("{} is in use by another nydus-p2p; stop that one or give another data_dir", path.display())]
     Taken {
         /// The directory.
@@ -48,13 +48,13 @@ pub(crate) struct Store {
     blobs: Mutex<HashMap<Digest, Arc<Blob>>>,
     clock: AtomicU64,
     metrics: Arc<Metrics>,
-    /// Who wants to hear of evicted blobs.
+    /// The subscriber to evictions.
     evicted: OnceLock<mpsc::UnboundedSender<Digest>>,
     _lock: Flock<File>,
 }
 
 impl Store {
-    /// Opens `data_dir`, making it if needed, and takes in what an earlier process left there. Blocks.
+    /// Opens or creates `data_dir`, and loads the existing blobs. Blocks.
     pub(crate) fn open(data_dir: &Path, quota: u64, metrics: Arc<Metrics>) -> Result<Arc<Self>, StoreError> {
         let dir = data_dir.join("blobs");
         let failed = |path: &Path| {
@@ -89,7 +89,7 @@ impl Store {
             let path = entry?.path();
             let digest = path.file_stem().and_then(|stem| stem.to_str()).and_then(|stem| stem.parse::<Digest>().ok());
             let is_map = path.extension().is_some_and(|extension| extension == "pieces");
-            // The cache's own id is the node's.
+            // The cache id belongs to the node's identity.
             if path.ends_with("id") {
                 continue;
             }
@@ -98,7 +98,7 @@ impl Store {
                     let age = path.metadata().and_then(|meta| meta.modified()).ok();
                     found.push((age, digest));
                 }
-                // Data whose map is there is taken in with it.
+                // A data file is loaded together with its map.
                 Some(_) if path.with_extension("pieces").exists() => {}
                 _ => remove(&path),
             }
@@ -125,14 +125,14 @@ impl Store {
         self.blobs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Tells of blobs that are evicted, from now on; once.
+    /// Subscribes to evictions; only the first call has an effect.
     pub(crate) fn watch_evictions(&self) -> mpsc::UnboundedReceiver<Digest> {
         let (sender, receiver) = mpsc::unbounded_channel();
         drop(self.evicted.set(sender));
         receiver
     }
 
-    /// Returns the blobs that will have to leave before long, if the cache is nearly full: the one unused for longest first.
+    /// Returns the next eviction candidates if the cache is nearly full, least recently used first.
     pub(crate) fn next_to_leave(&self) -> Vec<Digest> {
         let most = self.quota - self.quota / 10;
         let mut left = self.usage().saturating_sub(most);
@@ -155,13 +155,13 @@ impl Store {
         &self.dir
     }
 
-    /// Returns holds on all blobs.
+    /// Pins all blobs.
     pub(crate) fn all(self: &Arc<Self>) -> Vec<Pin> {
         let digests: Vec<Digest> = self.blobs().keys().copied().collect();
         digests.iter().filter_map(|digest| self.held(digest)).collect()
     }
 
-    /// Returns a hold on a blob that is here.
+    /// Pins a blob if it is cached.
     pub(crate) fn held(self: &Arc<Self>, digest: &Digest) -> Option<Pin> {
         let blobs = self.blobs();
         let blob = blobs.get(digest)?.clone();
@@ -169,7 +169,7 @@ impl Store {
         Some(Pin { store: self.clone(), blob })
     }
 
-    /// Removes a blob that nobody reads or fills; blocks for a moment.
+    /// Removes a blob unless it is pinned; blocks briefly.
     pub(crate) fn unlink(&self, digest: &Digest) {
         let mut blobs = self.blobs();
         if blobs.get(digest).is_some_and(|blob| blob.pins.load(Ordering::Acquire) == 0)
@@ -181,7 +181,7 @@ impl Store {
         self.report();
     }
 
-    /// Tells whether something of a blob is here, or on its way.
+    /// Whether any part of a blob is cached or in flight.
     pub(crate) fn has(&self, digest: &Digest) -> bool {
         self.blobs().contains_key(digest)
     }
@@ -191,9 +191,9 @@ impl Store {
         self.usage.load(Ordering::Relaxed)
     }
 
-    /// Returns a hold on blob `digest` of `size` bytes, made if it is not here; its files are made with its first piece.
+    /// Pins blob `digest` of `size` bytes, creating it if needed; its files are created with its first piece.
     ///
-    /// If another size was believed before, the blob starts anew; none if it cannot because it is in use.
+    /// A blob cached with a different size is reset; none if that blob is in use.
     pub(crate) fn pin(self: &Arc<Self>, digest: Digest, size: u64) -> Option<Pin> {
         let mut blobs = self.blobs();
         if let Some(other) = blobs.get(&digest)
@@ -202,11 +202,11 @@ impl Store {
         {
             return None;
         }
-        // Where the disk once gave no files, it may now.
+        // Retry a blob whose files could not be opened.
         let anew =
             |other: &Arc<Blob>| other.size() != size || (other.fileless() && other.pins.load(Ordering::Acquire) == 0);
         if let Some(other) = blobs.get(&digest).filter(|other| anew(other)) {
-            tracing::debug!(blob = %digest, was = other.size(), now = size, "starting a blob anew");
+            tracing::debug!(blob = %digest, was = other.size(), now = size, "resetting a cached blob");
             other.unlink();
             blobs.remove(&digest);
         }
@@ -220,14 +220,14 @@ impl Store {
         Some(pin)
     }
 
-    /// Evicts until `bytes` more fit, and sets them aside; blocks. None if they do not fit, and then they must not be kept.
+    /// Evicts until `bytes` fit, and reserves them; blocks. None if they do not fit and must not be cached.
     pub(crate) fn make_room(&self, bytes: u64) -> Option<QuotaReservation> {
-        // Counted first: two who come at once must not both take the last room.
+        // Reserve first, so that concurrent callers cannot both take the last free space.
         let room = QuotaReservation::new(self.usage.clone(), bytes);
         self.evict_to(self.quota).then_some(room)
     }
 
-    /// Evicts at least `bytes` if possible, after the disk said that it is full; blocks.
+    /// Evicts at least `bytes` if possible, after ENOSPC; blocks.
     pub(crate) fn give_up(&self, bytes: u64) {
         self.evict_to(self.usage().saturating_sub(bytes));
     }
@@ -249,7 +249,7 @@ impl Store {
             blob.unlink();
             self.metrics.evictions.inc();
             if let Some(evicted) = self.evicted.get() {
-                // Nobody listens any more when the daemon ends.
+                // The receiver is gone during shutdown.
                 let _ = evicted.send(blob.digest());
             }
         }
@@ -264,7 +264,7 @@ impl Store {
 }
 
 fn remove(path: &Path) {
-    tracing::debug!(path = %path.display(), "removing what is no part of the cache");
+    tracing::debug!(path = %path.display(), "removing a stray file from the cache");
     if let Err(error) = std::fs::remove_file(path)
         && error.kind() != io::ErrorKind::NotFound
     {
@@ -272,9 +272,9 @@ fn remove(path: &Path) {
     }
 }
 
-/// Bytes that were set aside for a piece; dropped, they are free again.
+/// Quota reserved for a piece; released on drop.
 #[derive(Debug)]
-#[must_use = "dropping room gives it back"]
+#[must_use = "dropping the reservation releases it"]
 pub(crate) struct QuotaReservation {
     usage: Arc<AtomicU64>,
     bytes: u64,
@@ -287,7 +287,7 @@ impl QuotaReservation {
         Self { usage, bytes }
     }
 
-    /// Leaves the bytes counted: there is a piece in it now.
+    /// Keeps the bytes counted, once the piece is stored.
     pub(crate) fn keep(mut self) {
         self.bytes = 0;
     }
@@ -299,7 +299,7 @@ impl Drop for QuotaReservation {
     }
 }
 
-/// A hold on a blob: it is not evicted while there is one.
+/// Protects a blob from eviction until dropped.
 #[derive(Debug)]
 pub(crate) struct Pin {
     store: Arc<Store>,
@@ -307,19 +307,17 @@ pub(crate) struct Pin {
 }
 
 impl Pin {
-    /// Returns the store that it is of.
     pub(crate) fn store(&self) -> &Arc<Store> {
         &self.store
     }
 
-    /// Returns the blob.
     pub(crate) fn blob(&self) -> &Arc<Blob> {
         &self.blob
     }
 
-    /// Reads as [`Blob::read`] does, on another thread where the disk has to be waited for.
+    /// Like [`Blob::read`], on a blocking thread if disk I/O is needed.
     pub(crate) async fn bytes(&self, piece: u64, within: Range<u64>) -> Option<Bytes> {
-        // Most of what is read was written or read a moment ago, and another thread costs as much as the copy.
+        // Most reads hit the page cache, and a thread handoff costs as much as the copy.
         if let Some(bytes) = self.read_cached(piece, &within) {
             return Some(bytes);
         }

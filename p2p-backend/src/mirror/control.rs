@@ -1,8 +1,8 @@
-//! What the operator may have done: requests on a socket in the data directory, which is for its owner only.
+//! The operator API, on an owner-only Unix socket in the data directory.
 //!
 //! | request | what it does |
 //! | --- | --- |
-//! | `POST /swarm/forget/sha256:…` | has a blob forgotten by all members, for a day |
+//! | `POST /swarm/forget/sha256:…` | deletes a blob on all members, with a tombstone for 24 h |
 
 use std::io;
 use std::os::unix::fs::PermissionsExt as _;
@@ -21,7 +21,7 @@ use crate::transfer::Driver;
 /// The socket's name.
 const NAME: &str = "control.sock";
 
-/// A socket that listens; it is removed when this is dropped.
+/// The control socket; removed on drop.
 #[derive(Debug)]
 pub(crate) struct Control {
     listener: Option<UnixListener>,
@@ -29,10 +29,10 @@ pub(crate) struct Control {
 }
 
 impl Control {
-    /// Listens in `data_dir`, which no other daemon has.
+    /// Listens in `data_dir`, which this daemon has locked.
     pub(crate) fn bind(data_dir: &Path) -> io::Result<Self> {
         let (path, new) = (data_dir.join(NAME), data_dir.join("control.new"));
-        // What an earlier process has left listens no more.
+        // Remove stale sockets of an earlier process.
         for left in [&path, &new] {
             match std::fs::remove_file(left) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -40,13 +40,13 @@ impl Control {
             }
         }
         let listener = UnixListener::bind(&new)?;
-        // Nobody finds it before it is for the owner only.
+        // Restrict the mode before the socket gets its public name.
         std::fs::set_permissions(&new, std::fs::Permissions::from_mode(0o600))?;
         std::fs::rename(&new, &path)?;
         Ok(Self { listener: Some(listener), path })
     }
 
-    /// Answers until it is dropped.
+    /// Serves until dropped.
     pub(crate) async fn run(mut self, driver: Arc<Driver>) {
         let forget = move |Part(digest): Part<String>| {
             let driver = driver.clone();
@@ -63,7 +63,7 @@ impl Control {
         };
         let Some(listener) = self.listener.take() else { return };
         if let Err(error) = axum::serve(listener, Router::new().route("/swarm/forget/{digest}", post(forget))).await {
-            tracing::error!(%error, "the operator's socket ended");
+            tracing::error!(%error, "control socket failed");
         }
     }
 }
@@ -71,7 +71,7 @@ impl Control {
 impl Drop for Control {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_file(&self.path) {
-            tracing::debug!(path = %self.path.display(), %error, "could not remove the operator's socket");
+            tracing::debug!(path = %self.path.display(), %error, "could not remove the control socket");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Whether the mirror itself works: its listener and its disk, not the registries behind it.
+//! The health check: covers the mirror's listener and disk, not the registries.
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -7,10 +7,9 @@ use std::time::Duration;
 
 use http::StatusCode;
 
-/// A listener or disk that takes longer does not work.
+/// Timeout for each check.
 const LIMIT: Duration = Duration::from_secs(2);
 
-/// What is checked.
 #[derive(Debug, Clone)]
 pub(crate) struct Health {
     /// Where the mirror listens.
@@ -20,7 +19,7 @@ pub(crate) struct Health {
 }
 
 impl Health {
-    /// Checks both, and says what does not work.
+    /// Checks listener and disk; the response names the failure.
     pub(crate) async fn check(&self) -> (StatusCode, String) {
         let mut to = self.listen;
         if to.ip().is_unspecified() {
@@ -28,16 +27,16 @@ impl Health {
         }
         let listener = match tokio::time::timeout(LIMIT, tokio::net::TcpStream::connect(to)).await {
             Ok(Ok(_)) => None,
-            Ok(Err(error)) => Some(format!("the listener at {to} does not accept: {error}")),
-            Err(_) => Some(format!("the listener at {to} does not accept")),
+            Ok(Err(error)) => Some(format!("listener {to} unreachable: {error}")),
+            Err(_) => Some(format!("listener {to} unreachable: connect timed out")),
         };
         let dir = self.data_dir.clone();
         let disk = match tokio::time::timeout(LIMIT, tokio::task::spawn_blocking(move || touch(&dir))).await {
             Ok(Ok(Ok(()))) => None,
-            // A full disk is met by passing bytes on without keeping them.
+            // A full disk is healthy: bytes are passed through uncached.
             Ok(Ok(Err(error))) if error.kind() == std::io::ErrorKind::StorageFull => None,
             Ok(Ok(Err(error))) => Some(format!("{} cannot be written: {error}", self.data_dir.display())),
-            Ok(Err(_)) | Err(_) => Some(format!("{} does not answer", self.data_dir.display())),
+            Ok(Err(_)) | Err(_) => Some(format!("disk check of {} timed out", self.data_dir.display())),
         };
         match listener.or(disk) {
             None => (StatusCode::OK, "ok\n".into()),

@@ -1,34 +1,34 @@
-//! Callers who were told to bring a token, and did not come back.
+//! Counts authentication challenges that no request with a token followed.
 //!
-//! containerd's clients look accounts up by the address that they speak to. Where that is this mirror's, nerdctl finds none, goes to the
-//! registry, and the image is read past the mirror without a word. So it is counted.
+//! containerd's clients look credentials up by the address they connect to. For this mirror's address nerdctl finds
+//! none and silently pulls from the registry instead. The count makes that visible.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 /// How long getting a token may take.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// Repositories that are remembered.
+/// Maximum number of tracked repositories.
 const MOST: usize = 4096;
 
-/// Repositories whose callers were told so, and when.
+/// Repositories with an open challenge, and its time.
 #[derive(Debug, Default)]
 pub(super) struct Challenged(HashMap<String, Instant>);
 
 impl Challenged {
-    /// Notes that somebody without a token was told to bring one for this repository.
+    /// Records a challenge for this repository.
     pub(super) fn sent_away(&mut self, place: String, now: Instant) {
         if self.0.len() < MOST {
             self.0.entry(place).or_insert(now);
         }
     }
 
-    /// Notes that somebody came with one.
+    /// Records a request with a token.
     pub(super) fn came(&mut self, place: &str) {
         self.0.remove(place);
     }
 
-    /// Returns how many repositories nobody came back for, and forgets them.
+    /// Removes the expired challenges and returns their number.
     pub(super) fn gone(&mut self, now: Instant) -> u64 {
         self.0.extract_if(|_, since| now.saturating_duration_since(*since) >= PATIENCE).count() as u64
     }

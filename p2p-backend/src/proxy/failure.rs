@@ -1,7 +1,7 @@
-//! From what happened to what the caller is told.
+//! Maps failures to HTTP responses.
 //!
-//! A refusal of the registry is passed on as it is, with its challenge, for it is the caller who has the password.
-//! Trouble of our own, or of a registry, is a 5xx with `X-Dragonfly-Error-Type: proxy`, on which callers turn to the registry.
+//! A registry's refusal is forwarded with its challenge, because the caller holds the credentials. A failure of this
+//! node or of a registry is a 5xx with `X-Dragonfly-Error-Type: proxy`, on which callers fall back to the registry.
 
 use axum::body::Body;
 use axum::response::Response;
@@ -14,14 +14,13 @@ use crate::transfer::upstream::{Said, UpstreamError};
 /// Why a request is answered with an error.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Failure {
-    /// The request itself.
+    /// The request is invalid.
     #[error(transparent)]
     Request(#[from] Refused),
-    /// Those who were asked.
     #[error("{0}")]
     Upstream(std::sync::Arc<UpstreamError>),
-    /// Nobody could say whether this caller may have it.
-    #[error("whether this caller may read it could not be checked: {0}")]
+    /// No upstream could authorize the caller.
+    #[error("authorization could not be checked: {0}")]
     Unchecked(std::sync::Arc<UpstreamError>),
     /// The Range header.
     #[error("the range lies outside the blob of {size} bytes")]
@@ -32,12 +31,11 @@ pub(crate) enum Failure {
     /// Two sources disagree about the size of a blob that is being read.
     #[error("sources disagree about the size of the blob; try again")]
     Size,
-    /// Too many at once.
-    #[error("too many requests are being answered; try again")]
+    #[error("too many concurrent requests; try again")]
     Overloaded,
 }
 
-/// What a request was about, as errors of the protocol tell them apart.
+/// The kind of resource requested, which selects the protocol's error code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum About {
     Blob,
@@ -46,7 +44,7 @@ pub(crate) enum About {
 }
 
 impl About {
-    /// Returns the code for something that is not there.
+    /// Returns the "not found" code.
     fn unknown(self) -> &'static str {
         match self {
             Self::Blob => "BLOB_UNKNOWN",
@@ -82,7 +80,7 @@ impl Failure {
         }
     }
 
-    /// Returns the answer that says so; to HEAD it has no body.
+    /// Returns the error response, without a body for HEAD.
     pub(crate) fn answer(&self, head: bool, about: About) -> Response {
         let status = self.status();
         let code = match (status.as_u16(), self) {
@@ -99,7 +97,7 @@ impl Failure {
             _ => None,
         };
         let body = match said {
-            // What the registry wants its users to read is for them: how to get more pulls, whom to ask.
+            // Forward the registry's message: it may explain how to raise a pull limit or get support.
             Some(Said::Errors(errors)) => serde_json::json!({ "errors": errors }),
             Some(Said::Text(text)) => error(code, &format!("nydus-p2p: {self}: {text}")),
             None => error(code, &format!("nydus-p2p: {self}")),

@@ -1,8 +1,7 @@
-//! Connections whose callers must take what they asked for.
+//! A listener that disconnects stalled callers.
 //!
-//! A caller that neither reads nor closes would hold its blob in the cache, and its place among the callers, for ever:
-//! what it does not read is not asked for upstream, so nothing else ever times out. A connection that takes no byte for
-//! the stall time is cut.
+//! A caller that neither reads nor closes would pin its blob and hold its request slot forever: backpressure stops the
+//! upstream reads, so no other timeout fires.
 
 use std::io;
 use std::net::SocketAddr;
@@ -15,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, Sleep, sleep};
 
-/// A listener whose connections are cut if they take nothing for `stall`.
+/// Closes connections that accept no byte for `stall`.
 #[derive(Debug)]
 pub(crate) struct StallListener {
     pub(crate) listener: TcpListener,
@@ -28,9 +27,9 @@ impl Listener for StallListener {
 
     async fn accept(&mut self) -> (Connection, SocketAddr) {
         let (stream, from) = Listener::accept(&mut self.listener).await;
-        // The end of an answer would wait for the caller to acknowledge what came before, which it may delay by 40 ms.
+        // With Nagle's algorithm, the end of a response would wait up to 40 ms for a delayed ACK.
         if let Err(error) = stream.set_nodelay(true) {
-            tracing::debug!(%error, %from, "could not have a caller's bytes sent at once");
+            tracing::debug!(%error, %from, "could not set TCP_NODELAY");
         }
         (Connection { stream, stall: self.stall, full: Box::pin(sleep(self.stall)), is_full: false }, from)
     }
@@ -40,18 +39,18 @@ impl Listener for StallListener {
     }
 }
 
-/// A connection that may not stay full.
+/// A connection with a write timeout.
 #[derive(Debug)]
 pub(crate) struct Connection {
     stream: TcpStream,
     stall: Duration,
-    /// Ends when it has been full for too long.
+    /// Fires when the send buffer has been full for `stall`.
     full: Pin<Box<Sleep>>,
     is_full: bool,
 }
 
 impl Connection {
-    /// Passes on what became of a write, or cuts the connection if it has waited for too long.
+    /// Returns the result of a write, or a timeout if it has been blocked for too long.
     fn moved<T>(&mut self, wrote: Poll<io::Result<T>>, context: &mut Context<'_>) -> Poll<io::Result<T>> {
         if wrote.is_ready() {
             self.is_full = false;
@@ -62,7 +61,7 @@ impl Connection {
             self.full.as_mut().reset(Instant::now() + self.stall);
         }
         ready!(self.full.as_mut().poll(context));
-        tracing::debug!(stall = ?self.stall, "cutting a caller off that takes no bytes");
+        tracing::debug!(stall = ?self.stall, "caller stalled, closing the connection");
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
 }

@@ -1,8 +1,8 @@
-//! Manifests that were asked for lately, in memory.
+//! An in-memory cache of recent manifests.
 //!
-//! A manifest named by digest is what it is, so it is kept. A tag is asked upstream every time; what it last named is
-//! remembered per caller, for the hour in which a registry may be down. They are not kept over a restart: readers of
-//! images that are mounted need none, and a pull begins at the registry.
+//! Manifests are immutable by digest. A tag is resolved upstream every time; its last digest is kept per caller for an
+//! hour, to bridge a registry outage. Nothing persists across restarts: mounted images need no manifests, and a pull
+//! starts at the registry.
 
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
@@ -11,9 +11,9 @@ use bytes::Bytes;
 use http::HeaderValue;
 use nydus_rafs::Digest;
 
-/// How long the last answer for a tag stands in for a registry that is down.
+/// How long a tag's last digest is served during a registry outage.
 const TAG_LIFE: Duration = Duration::from_secs(3600);
-/// Bytes of manifests; beyond it the least recently used go.
+/// Capacity in bytes, with LRU eviction.
 const MOST_BYTES: usize = 32 << 20;
 /// Remembered tags.
 const MOST_TAGS: usize = 4096;
@@ -41,7 +41,7 @@ pub(crate) struct Manifests {
     bytes: usize,
     clock: u64,
     tags: HashMap<[u8; 32], (Digest, Instant)>,
-    /// Stand for tags that somebody has asked for.
+    /// Hashes of the tags requested so far.
     asked: HashSet<[u8; 32]>,
 }
 
@@ -54,7 +54,7 @@ impl Manifests {
         Some(kept.manifest.clone())
     }
 
-    /// Keeps a manifest; its digest must have been compared with its bytes.
+    /// Caches a manifest; its digest must have been verified.
     pub(crate) fn keep(&mut self, manifest: Manifest) {
         self.clock += 1;
         let (digest, used) = (manifest.digest, self.clock);
@@ -69,7 +69,7 @@ impl Manifests {
         }
     }
 
-    /// Remembers what a tag names; `key` stands for tag, repository, registry, caller and what it accepts.
+    /// Records a tag's digest; `key` hashes tag, repository, registry, caller and accepted types.
     pub(crate) fn name(&mut self, key: [u8; 32], digest: Digest, now: Instant) {
         if self.tags.len() >= MOST_TAGS {
             self.tags.retain(|_, (_, at)| now.saturating_duration_since(*at) < TAG_LIFE);
@@ -80,7 +80,7 @@ impl Manifests {
         self.tags.insert(key, (digest, now));
     }
 
-    /// Tells whether somebody has had the manifest of a tag, and notes that it is asked for; `place` stands for tag, repository and registry.
+    /// Marks a tag as requested and returns whether it already was; `place` hashes tag, repository and registry.
     pub(crate) fn was_asked(&mut self, place: [u8; 32]) -> bool {
         if self.asked.len() >= MOST_TAGS {
             self.asked.clear();
@@ -93,7 +93,7 @@ impl Manifests {
         self.tags.remove(key);
     }
 
-    /// Returns what a tag last named, if that was not long ago.
+    /// Returns a tag's last manifest, unless the entry has expired.
     pub(crate) fn last(&mut self, key: &[u8; 32], now: Instant) -> Option<Manifest> {
         let (digest, at) = *self.tags.get(key)?;
         if now.saturating_duration_since(at) < TAG_LIFE { self.get(&digest) } else { None }

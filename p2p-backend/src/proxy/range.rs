@@ -5,11 +5,11 @@ use std::ops::Range;
 /// What a request wants of a body.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Wanted {
-    /// All of it: no Range, one that is not understood, or several (which may be answered so).
+    /// No Range header, an invalid one, or multiple ranges (for which a full response is allowed).
     Whole,
     /// These bytes, at least one.
     Part(Range<u64>),
-    /// Bytes that are not there.
+    /// The range is outside the body.
     Unsatisfiable,
 }
 
@@ -39,19 +39,19 @@ impl Wanted {
     }
 }
 
-/// The end of what is asked for to its end.
+/// The end of an open-ended range.
 const ENDLESS: u64 = u64::MAX / 2;
 
-/// Whether a request for the bytes `wanted` names some behind the end of a body of `size` bytes.
+/// Whether `wanted` names bytes past the end of a body of `size` bytes.
 pub(crate) fn is_behind(wanted: &Range<u64>, size: u64) -> bool {
     wanted.start >= size || (size + 1..ENDLESS).contains(&wanted.end)
 }
 
-/// Returns the bytes that a request asks for as far as that can be told without the size; none if it depends on it.
+/// Returns the requested range when the size is unknown; none if its start depends on the size.
 pub(crate) fn begins(header: Option<&str>) -> Option<Range<u64>> {
     match (Wanted::of(header, ENDLESS), Wanted::of(header, ENDLESS - 1)) {
         (Wanted::Whole, _) => Some(0..ENDLESS),
-        // One that counts from the end begins where the size says.
+        // The start of a suffix range depends on the size.
         (Wanted::Part(one), Wanted::Part(other)) if one.start == other.start => Some(one),
         _ => None,
     }
@@ -70,7 +70,7 @@ fn number(text: &str) -> Number {
     } else if !text.bytes().all(|byte| byte.is_ascii_digit()) {
         Number::Not
     } else {
-        // More digits than fit mean "beyond the end", which the largest number says as well.
+        // Saturate: an overflowing number is past the end either way.
         Number::Is(text.parse().unwrap_or(u64::MAX))
     }
 }

@@ -1,9 +1,8 @@
-//! What a caller asks for, from the text of its request.
+//! Parses and validates callers' requests.
 //!
-//! Four kinds of callers, one value: nydusd names the registry by `X-Dragonfly-Registry`, containerd by `?ns=`, another
-//! mirror by the header plus the list of mirrors that the request has come through, and plain clients not at all. The
-//! registry must be one of the configured ones, and every part of a path is checked before it goes into an upstream URL:
-//! nobody may steer this node's requests, and what it knows about them, by clever spelling.
+//! nydusd names the registry by `X-Dragonfly-Registry`, containerd by `?ns=`, another mirror by the header plus a hop
+//! list, and plain clients not at all. The registry must be a configured one, and every path component is validated
+//! before it enters an upstream URL, so that a crafted path cannot redirect this node's requests or poison its caches.
 
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
@@ -14,45 +13,29 @@ use nydus_registry::registry::MARK;
 
 /// Names the registry that a request is for.
 pub(crate) const REGISTRY: &str = "x-dragonfly-registry";
-/// Asks for bytes that come from the registry itself, because those that came before did not verify.
+/// Requests bytes directly from the registry, after a verification failure.
 pub(crate) const NO_PEER: &str = "x-shoal-no-peer";
-/// Says that the caller compares what it gets with digests of its own, so that wrong bytes do it no harm.
+/// Declares that the caller verifies data against its own digests, so wrong bytes cannot harm it.
 pub(crate) const VERIFIES: &str = "x-shoal-verifies";
-/// The mirrors that a request has come through, so that it never comes back to one of them.
+/// The mirrors that a request has passed, for loop detection.
 pub(crate) const HOPS: &str = "x-shoal-hops";
 
-/// A mirror further away than this many others is not asked: a longer chain is a mistake in the configuration.
+/// A longer chain of mirrors is a configuration error.
 const MAX_HOPS: usize = 8;
 
 /// What a path names.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Target {
-    /// `/v2/`: does the registry speak the protocol, and whom does it want to see?
+    /// `/v2/`: probes protocol support and the authentication scheme.
     Ping,
     /// A blob named by its sha256.
-    Blob {
-        /// The repository.
-        repo: String,
-        /// Its name.
-        digest: Digest,
-    },
+    Blob { repo: String, digest: Digest },
     /// A manifest named by its sha256.
-    Manifest {
-        /// The repository.
-        repo: String,
-        /// Its name.
-        digest: Digest,
-    },
-    /// A manifest named by a tag, which may name another tomorrow.
-    Tag {
-        /// The repository.
-        repo: String,
-        /// The tag.
-        tag: String,
-    },
-    /// Anything else that is read from a repository: passed on, never kept. The path begins with `/v2/`.
+    Manifest { repo: String, digest: Digest },
+    /// A manifest named by a mutable tag.
+    Tag { repo: String, tag: String },
+    /// Any other read from a repository: forwarded, never cached. The path begins with `/v2/`.
     Other {
-        /// The repository.
         repo: String,
         /// The path and query to ask upstream.
         path: String,
@@ -72,22 +55,21 @@ impl Target {
     }
 }
 
-/// A request that may be answered.
+/// A validated request.
 #[derive(Debug, Clone)]
 pub(crate) struct ParsedRequest {
     /// The configured registry that it is for; none only for a ping.
     pub(crate) registry: Option<String>,
-    /// What it is for.
     pub(crate) target: Target,
     /// Whether only the headers are wanted.
     pub(crate) head: bool,
-    /// Whose right it is; marked sensitive, so that it is not printed.
+    /// The caller's credential; marked sensitive, so that it is not printed.
     pub(crate) authorization: Option<HeaderValue>,
-    /// What the caller's credential is known by when there is no token to be had; as secret.
+    /// Identifies the caller's credential when no token can be obtained; also sensitive.
     pub(crate) mark: Option<HeaderValue>,
-    /// Whether only the registry's own bytes will do.
+    /// Whether the bytes must come directly from the registry.
     pub(crate) no_peer: bool,
-    /// Whether the caller compares what it gets with digests of its own.
+    /// Whether the caller verifies data against its own digests.
     pub(crate) verifies: bool,
     /// Ids of the mirrors that it came through.
     pub(crate) hops: Vec<String>,
@@ -97,9 +79,9 @@ pub(crate) struct ParsedRequest {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Refused {
     /// Neither GET nor HEAD.
-    #[error("only GET and HEAD are answered here; push to the registry itself")]
+    #[error("only GET and HEAD are supported; push to the registry itself")]
     Method,
-    /// A path that is none of the protocol's.
+    /// A path outside the registry protocol.
     #[error(
         "`{0}` is not a path of the registry protocol that a mirror serves (/v2/<name>/blobs|manifests/<reference>)"
     )]
@@ -111,32 +93,31 @@ pub(crate) enum Refused {
     NoRegistry,
     /// A registry that is not configured.
     #[error(
-        "registry `{0}` is not one that this mirror may ask; add a [[registry]] entry with this name to its configuration"
+        "registry `{0}` is not configured on this mirror; add a [[registry]] entry with this name to its configuration"
     )]
     Registry(String),
-    /// A header that asks for something we never do.
+    /// An unsupported header.
     #[error("X-Dragonfly-Output-Path is refused: this mirror writes no files for its callers")]
     OutputPath,
     /// The request has been here before.
-    #[error("the request has come through this mirror already; the mirrors' lists of upstream mirrors form a circle")]
+    #[error("mirror loop: the request has already passed this mirror; remove the cycle from the [[mirror]] entries")]
     Loop,
 }
 
 impl Refused {
-    /// Returns the status that says so.
     pub(crate) fn status(&self) -> StatusCode {
         match self {
             Self::Method => StatusCode::METHOD_NOT_ALLOWED,
             Self::Path(_) => StatusCode::NOT_FOUND,
             Self::NoRegistry | Self::OutputPath => StatusCode::BAD_REQUEST,
-            // On which every caller that we know turns to the registry itself.
+            // All known callers fall back to the registry on 502.
             Self::Registry(_) => StatusCode::BAD_GATEWAY,
             Self::Loop => StatusCode::LOOP_DETECTED,
         }
     }
 }
 
-/// What requests are read against.
+/// Validates requests against the configuration.
 #[derive(Debug)]
 pub(crate) struct RequestParser {
     /// The canonical names of the configured registries.
@@ -148,7 +129,6 @@ pub(crate) struct RequestParser {
 }
 
 impl RequestParser {
-    /// Reads a request.
     pub(crate) fn read(&self, method: &Method, uri: &Uri, headers: &HeaderMap) -> Result<ParsedRequest, Refused> {
         let head = match *method {
             Method::GET => false,
@@ -193,7 +173,7 @@ impl RequestParser {
         self.registries.contains(&canonical(name))
     }
 
-    /// Finds out for which registry a request is. To a proxy its address says it, whatever else it names.
+    /// Determines the target registry. The host of a proxy-style absolute URI takes precedence.
     fn registry(&self, uri: &Uri, headers: &HeaderMap) -> Result<Option<String>, Refused> {
         let from_query = uri.query().and_then(|query| {
             url::form_urlencoded::parse(query.as_bytes())
@@ -212,7 +192,7 @@ impl RequestParser {
             (None, None, Some(ns)) => ns,
             (None, None, None) => return Ok(self.default_registry.clone()),
         };
-        // `https://index.docker.io/v1/` and `docker.io` are the same registry; how it is reached is the operator's word.
+        // `https://index.docker.io/v1/` and `docker.io` are the same registry; its URL comes from the configuration.
         let host = named.split_once("://").map_or(named.as_str(), |(_, rest)| rest);
         let name = canonical(host.split('/').next().unwrap_or_default());
         if self.registries.contains(&name) { Ok(Some(name)) } else { Err(Refused::Registry(named)) }

@@ -1,4 +1,4 @@
-//! CONNECT: a caller that speaks TLS with a registry itself gets a way there and nothing else.
+//! CONNECT tunnels, to configured registries only, for callers that use end-to-end TLS.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -34,12 +34,12 @@ impl Proxy {
         let mut registry = reached
             .unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()))
             .map_err(|error| invalid(format!("could not be reached: {error}")))?;
-        tracing::debug!(place, "a caller speaks with the registry itself");
+        tracing::debug!(place, "CONNECT tunnel opened");
         self.fetcher.spawn(async move {
             match hyper::upgrade::on(request).await {
-                // How it ends is the affair of the two.
+                // The endpoints handle errors inside the tunnel.
                 Ok(caller) => drop(tokio::io::copy_bidirectional(&mut TokioIo::new(caller), &mut registry).await),
-                Err(error) => tracing::debug!(%error, "a caller left before it was connected"),
+                Err(error) => tracing::debug!(%error, "caller disconnected before the tunnel was ready"),
             }
             drop(permit);
         });

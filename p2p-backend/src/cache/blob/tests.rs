@@ -1,4 +1,4 @@
-//! Claims, what survives a restart, and what is believed of it.
+//! Claims, persistence across restarts, and detection of corruption.
 
 use sha2::Digest as _;
 
@@ -73,11 +73,11 @@ fn what_is_read_from_memory_is_what_the_disk_has_and_was_checked() {
     let bed = bed();
     assert_eq!(bed.blob.read_cached(0, &(0..10)), None, "absent");
     bed.fill(0..2, PieceSource::Registry);
-    // It may lie elsewhere than in memory, or the file system may not tell.
+    // The pages may be evicted, or the file system may not support RWF_NOWAIT.
     let cached = bed.blob.read_cached(1, &(PIECE + 5..2 * PIECE));
     assert!(cached.is_none_or(|bytes| bytes == content()[PIECE as usize + 5..2 * PIECE as usize]));
     let later = bed.reopened().unwrap();
-    assert_eq!(later.read_cached(1, &(PIECE..PIECE + 10)), None, "nobody in this life has compared it with its sum");
+    assert_eq!(later.read_cached(1, &(PIECE..PIECE + 10)), None, "not verified since the restart");
     later.read(1, PIECE..PIECE + 10).unwrap();
     let cached = later.read_cached(1, &(PIECE..PIECE + 10));
     assert!(cached.is_none_or(|bytes| bytes == content()[PIECE as usize..PIECE as usize + 10]));
@@ -106,7 +106,7 @@ async fn a_dropped_claim_gives_the_piece_back_and_wakes_its_waiters() {
     let waiting = tokio::spawn(async move { joined.after(0).await });
     tokio::task::yield_now().await;
     drop(claims);
-    let woken = tokio::time::timeout(std::time::Duration::from_secs(30), waiting).await.expect("nobody woke it");
+    let woken = tokio::time::timeout(std::time::Duration::from_secs(30), waiting).await.expect("the waiter is woken");
     assert!(matches!(woken.unwrap(), Step::End(End::Abandoned)));
     assert!(matches!(subscriptions[0].after(0).await, Step::End(End::Abandoned)));
     assert!(matches!(bed.blob.look(0), Look::Absent));
@@ -212,7 +212,7 @@ fn no_flip_and_no_cut_in_the_map_makes_wrong_bytes_readable() {
     }
     std::fs::write(bed.path("pieces"), &good).unwrap();
     std::fs::write(bed.path("data"), &content()[..PIECE as usize]).unwrap();
-    assert!(bed.reopened().is_none(), "data of the wrong length is not taken in");
+    assert!(bed.reopened().is_none(), "data of the wrong length is not loaded");
 }
 
 #[test]
@@ -242,7 +242,7 @@ fn a_whole_that_is_not_the_blob_is_dropped_and_its_givers_are_named() {
     assert_eq!(bed.blob.prove(), Verdict::Mismatch(sources));
     assert!((0..4).all(|piece| !is_ready(&bed.blob, piece)));
     assert!(bed.blob.registry_only.load(Ordering::Relaxed));
-    assert!(bed.reopened().is_none(), "nothing of it is taken in again");
+    assert!(bed.reopened().is_none(), "nothing of it is reloaded");
 }
 
 #[test]
@@ -253,7 +253,7 @@ fn an_empty_blob_is_whole_at_once() {
     assert_eq!(blob.prove(), Verdict::Proved(vec![]));
 }
 
-/// What one of many threads does with a blob; `holders` counts who has which piece, by the model.
+/// Runs one thread's random operations; `holders` is the model's count of claims per piece.
 fn meddle(blob: &Arc<Blob>, holders: &[AtomicUsize], content: &[u8], seed: u64) {
     let mut random = fastrand::Rng::with_seed(seed);
     for _ in 0..400 {
@@ -266,7 +266,7 @@ fn meddle(blob: &Arc<Blob>, holders: &[AtomicUsize], content: &[u8], seed: u64) 
                 assert_eq!(claims.len(), subscriptions.len());
                 for claim in &claims {
                     let before = holders[claim.piece() as usize].fetch_add(1, Ordering::SeqCst);
-                    assert_eq!(before, 0, "two have piece {}", claim.piece());
+                    assert_eq!(before, 0, "piece {} is claimed twice", claim.piece());
                 }
                 for claim in claims {
                     holders[claim.piece() as usize].fetch_sub(1, Ordering::SeqCst);
@@ -285,13 +285,13 @@ fn meddle(blob: &Arc<Blob>, holders: &[AtomicUsize], content: &[u8], seed: u64) 
             }
             6 => {
                 if let Look::Inflight(mut subscription) = blob.look(piece) {
-                    // Whoever fills it comes to an end, and tells everybody.
+                    // Every fetch ends and notifies its subscribers.
                     let step = futures::executor::block_on(subscription.after(extent.end - extent.start));
                     assert!(matches!(step, Step::End(_)));
                 }
             }
             _ => match random.u8(..4) {
-                0 => assert!(!matches!(blob.prove(), Verdict::Mismatch(_)), "what is right is refuted"),
+                0 => assert!(!matches!(blob.prove(), Verdict::Mismatch(_)), "mismatch on correct data"),
                 _ => drop(blob.drop_piece(piece)),
             },
         }
@@ -309,12 +309,12 @@ fn many_threads_leave_a_blob_as_one_would() {
                 scope.spawn(move || meddle(blob, holders, content, round * 100 + thread));
             }
         });
-        assert_eq!(bed.usage.load(Ordering::SeqCst), bed.blob.stored(), "what is counted is what is there");
+        assert_eq!(bed.usage.load(Ordering::SeqCst), bed.blob.stored(), "usage equals the stored bytes");
         let ready: Vec<u64> = (0..4).filter(|piece| is_ready(&bed.blob, *piece)).collect();
         let again = bed.reopened();
         let there = |blob: &Arc<Blob>| -> Vec<u64> { (0..4).filter(|piece| is_ready(blob, *piece)).collect() };
         let kept = again.as_ref().map(there);
-        assert_eq!(kept.unwrap_or_default(), ready, "the disk knows the same");
+        assert_eq!(kept.unwrap_or_default(), ready, "disk and memory agree");
         bed.fill(0..4, PieceSource::Registry);
         for piece in 0..4 {
             let claims = bed.blob.claim(piece..piece + 1, &FetchGroup::new([0; 32], true)).0;

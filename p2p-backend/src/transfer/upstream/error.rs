@@ -1,4 +1,4 @@
-//! Why an upstream gave nothing.
+//! Upstream errors.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use http::{HeaderValue, StatusCode};
 use nydus_registry::http::HttpError;
 use nydus_registry::registry::{Refusal, RegistryError};
 
-/// Why an upstream could not be made from the configuration; completes "could not prepare the upstreams".
+/// Why an upstream cannot be set up from the configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum PrepareError {
     /// The password file of an account cannot be used.
@@ -18,59 +18,57 @@ pub enum PrepareError {
         of: String,
         /// The file.
         path: std::path::PathBuf,
-        /// What the system said.
+        /// The OS error.
         source: std::io::Error,
     },
-    /// The client cannot be made: certificates, or a name that is none.
+    /// The client cannot be built: invalid certificates or host name.
     #[error("{of}: {source}")]
     Client {
         /// The entry.
         of: String,
-        /// What is wrong.
+        /// The cause.
         source: RegistryError,
     },
 }
 
-/// What an upstream said of a refusal.
+/// The body of an upstream's error response.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Said {
-    /// Errors as the protocol has them.
+    /// The `errors` array of the registry protocol.
     Errors(serde_json::Value),
-    /// A line.
+    /// One line of plain text.
     Text(String),
 }
 
-/// Why an upstream gave nothing; completes "could not read upstream".
+/// Why an upstream request failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum UpstreamError {
-    /// It says that this caller may not have it, or that there is no such thing.
-    #[error("{by} answered {status}")]
+    /// Access denied, or not found.
+    #[error("{by} returned {status}")]
     Refused { by: String, status: StatusCode, challenges: Vec<HeaderValue>, body: Bytes },
-    /// It has had too much of us.
-    #[error("{by} answered 429")]
+    /// Rate-limited.
+    #[error("{by} returned 429")]
     Busy { by: String, retry_after: Option<Duration>, body: Bytes },
-    /// It is broken.
-    #[error("{by} answered {status}")]
+    /// A server error.
+    #[error("{by} returned {status}")]
     Broken { by: String, status: StatusCode, body: Bytes },
-    /// There is no connection to it, or it broke.
+    /// The connection failed or was lost.
     #[error("{by}: {source}")]
     Unreachable { by: String, source: HttpError },
-    /// It is silent.
-    #[error("{by} sent nothing for {limit:?}")]
+    #[error("{by} timed out: sent nothing for {limit:?}")]
     Silent { by: String, limit: Duration },
-    /// It answers something that cannot be the answer.
+    /// A malformed or unexpected response.
     #[error("{by}: {reason}")]
     Invalid { by: String, reason: String },
-    /// It gives the blob, and does not say how large it is.
-    #[error("{by}: says no size")]
+    #[error("{by}: response has no blob size")]
     Unsized { by: String },
-    /// Another mirror's question waits for this piece, and we wait for another mirror: waiting could be for ever.
-    #[error("the piece is on its way from another mirror, for which this request must not wait")]
+    /// A mirror requests a piece that this node is fetching from a mirror: waiting could deadlock.
+    #[error("the piece is in flight from another mirror; waiting for it could deadlock")]
     Entangled,
 }
 
 impl UpstreamError {
-    /// What `error` says about the upstream that is called `by`.
+    /// Classifies `error` from the upstream named `by`.
     pub(super) fn of(by: &str, error: RegistryError) -> Self {
         let by = by.to_owned();
         match error {
@@ -91,7 +89,7 @@ impl UpstreamError {
             RegistryError::Token { .. } if error.status() == Some(StatusCode::TOO_MANY_REQUESTS) => {
                 Self::Busy { by, retry_after: error.retry_after(), body: Bytes::new() }
             }
-            // A token is asked for with an account that is lent, so what comes of it is not the caller's affair.
+            // Tokens are requested with the lent account, so a failure is not the caller's.
             error @ RegistryError::Token { .. } => {
                 Self::Invalid { by, reason: format!("{error}; check its [registry.lend]") }
             }
@@ -99,7 +97,7 @@ impl UpstreamError {
         }
     }
 
-    /// Returns what the upstream said of it in its own words.
+    /// Returns the upstream's own error message.
     pub(crate) fn said(&self) -> Option<Said> {
         let (Self::Refused { body, .. } | Self::Busy { body, .. } | Self::Broken { body, .. }) = self else {
             return None;
@@ -108,36 +106,38 @@ impl UpstreamError {
             let errors = answer.get_mut("errors").map(serde_json::Value::take);
             return errors.filter(|errors| errors.as_array().is_some_and(|all| !all.is_empty())).map(Said::Errors);
         }
-        // One line of text explains; markup does not.
+        // Keep one line of text, but no markup.
         let text = String::from_utf8_lossy(body);
         let line = text.lines().next().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('<'))?;
         Some(Said::Text(line.chars().take(400).collect()))
     }
 
-    /// Whether it is about the caller and the thing, not about the upstream's health.
+    /// Whether it concerns the caller or the resource rather than the upstream's health.
     pub(crate) fn is_refusal(&self) -> bool {
         matches!(self, Self::Refused { .. })
     }
 
-    /// Whether it took the time that a caller waits.
+    /// Whether it is a timeout, which used up the caller's time.
     pub(crate) fn is_silence(&self) -> bool {
         matches!(self, Self::Silent { .. } | Self::Unreachable { source: HttpError::Connect { slow: true, .. }, .. })
     }
 
-    /// Whether it is about the upstream's health, and an operator can do something.
+    /// Whether it concerns the upstream's health, so that an operator can act.
     pub(super) fn is_trouble(&self) -> bool {
         !matches!(self, Self::Refused { .. } | Self::Busy { .. } | Self::Entangled)
     }
 
-    /// Whether the upstream is dead or silent.
+    /// Whether the upstream is unreachable or timed out.
     pub(super) fn is_outage(&self) -> bool {
         matches!(self, Self::Unreachable { .. } | Self::Silent { .. })
     }
 
-    /// Returns what may help; begins with `; ` or is empty.
+    /// Returns the suggested fix; begins with `; ` or is empty.
     pub(super) fn advice(&self) -> &'static str {
         match self {
-            Self::Unreachable { source: HttpError::Untrusted { .. }, .. } => "; add its authority to its `ca_files`",
+            Self::Unreachable { source: HttpError::Untrusted { .. }, .. } => {
+                "; add its CA certificate to its `ca_files`"
+            }
             Self::Unreachable { source: HttpError::Connect { proxy: Some(_), .. }, .. } => {
                 "; check HTTPS_PROXY, HTTP_PROXY and NO_PROXY, and whether the proxy lets us through"
             }

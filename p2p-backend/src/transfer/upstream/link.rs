@@ -1,4 +1,4 @@
-//! One upstream: how it is asked, and how it has fared.
+//! One upstream: its client and its health.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use super::UpstreamError;
 use nydus_registry::registry::Client;
 
-/// How long a mirror that did not answer is left alone.
+/// Backoff for an unreachable mirror.
 const RETRY_UNREACHABLE: Duration = Duration::from_secs(5);
-/// How often the log tells of one upstream's trouble: every caller's request meets it.
+/// Log throttle per upstream: during an outage every request fails.
 const TOLD: Duration = Duration::from_secs(30);
 
 /// A mirror or registry that is configured.
@@ -17,13 +17,13 @@ pub(super) struct Link {
     /// As shown in logs.
     pub(super) name: String,
     pub(super) client: Client,
-    /// It is shown the callers' Authorization.
+    /// Receives the callers' Authorization header.
     pub(super) trusted: bool,
-    /// An account is lent to callers who bring none.
+    /// Uses a configured account for callers without credentials.
     pub(super) lends: bool,
-    /// Until when a mirror that was dead or silent is not asked.
+    /// The end of the backoff.
     unreachable_until: Mutex<Option<Instant>>,
-    /// When the log told of its trouble.
+    /// When a failure was last logged.
     told: Mutex<Option<Instant>>,
 }
 
@@ -39,8 +39,8 @@ impl Link {
             .is_some_and(|until| Instant::now() < until)
     }
 
-    /// Leaves the link alone for a while if it is dead or silent, and tells the log of its trouble. That it is ill is
-    /// looked at for mirrors only: nobody stands in for a registry.
+    /// Logs a failure, and starts the backoff after an outage. Only mirrors are skipped during the backoff: a registry
+    /// has no fallback.
     pub(super) fn note(&self, error: &UpstreamError, what: &str) {
         let now = Instant::now();
         if error.is_outage() {
@@ -57,7 +57,7 @@ impl Link {
     }
 }
 
-/// Whether trouble of `now` is worth a line, given when there was one.
+/// Whether to log a failure at `now`, given the time of the last line.
 fn is_news(told: &mut Option<Instant>, now: Instant) -> bool {
     let news = told.is_none_or(|before| now.saturating_duration_since(before) >= TOLD);
     if news {
