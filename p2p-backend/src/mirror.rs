@@ -1,10 +1,6 @@
 //! The mirror of a node: registry requests answered from a cache of pieces, each fetched once.
 //!
-//! Callers are nydusd (`X-Dragonfly-Registry`), containerd (`?ns=`) and other mirrors. A request is read
-//! (`request`), its caller's right is checked (`allow`), and a `reader` takes it through the blob's pieces: those on the
-//! disk (`blob`, `map`, within the `quota`), those on their way (`pieces`, `filling`), and those that a `fetch` gets from the
-//! mirrors and registries behind us (`upstream`). Nothing is believed because it is in the cache: what is whole is
-//! compared with its digest, and what was there before this process began is compared with its own sums first.
+//! This is the daemon's life cycle. Callers are nydusd (`X-Dragonfly-Registry`), containerd (`?ns=`) and other mirrors.
 
 pub mod config;
 mod control;
@@ -15,7 +11,7 @@ use crate::proxy::range;
 use std::io::Read as _;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use axum::extract::Request;
 use axum::response::{IntoResponse as _, Response};
@@ -23,6 +19,7 @@ use axum::routing::get;
 use axum::{Json, Router};
 use http::StatusCode;
 use http::header::CONTENT_TYPE;
+use nydus_scheduler::AuthKeys;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -36,13 +33,12 @@ pub use config::{Config, ConfigError, Further};
 use crate::cache::auth_file::AuthCacheFile;
 use crate::cache::store::Store;
 use crate::proxy::Proxy;
-use crate::proxy::allow::Rights;
 use crate::proxy::listener::StallListener;
 use crate::proxy::request::RequestParser;
 use crate::transfer::Driver;
-use crate::transfer::fetch::Fetcher;
+use crate::transfer::context::CLUSTER_HOP;
 use crate::transfer::rate_limit::Limits;
-use crate::transfer::upstream::Upstream;
+use crate::transfer::upstream::Upstreams;
 use control::Control;
 use health::Health;
 use metrics::Metrics;
@@ -88,17 +84,18 @@ pub struct Mirror {
     server: Arc<Proxy>,
     health: Health,
     listeners: [TcpListener; 3],
-    stop: CancellationToken,
+    driver: Arc<Driver>,
+    keys: AuthKeys,
     drain: Duration,
     stall: Duration,
     auth_file: AuthCacheFile,
-    swarm: Option<(Arc<Driver>, Bound, Control)>,
+    swarm: Option<(Bound, Control)>,
 }
 
 impl Mirror {
     /// Reads every key, password and certificate that [`Mirror::open`] would; opens no connection and changes nothing. Blocks.
     pub fn check(config: &Config) -> Result<(), MirrorError> {
-        Upstream::new(config, &Further::default(), String::new(), Arc::new(Metrics::new()))?;
+        Upstreams::new(config, &Further::default(), String::new(), Arc::new(Metrics::new()))?;
         if let Some(section) = &config.swarm {
             Bound::check(section, &config.data_dir)?;
         }
@@ -121,32 +118,27 @@ impl Mirror {
         let (mut secret, mut id) = ([0; 32], [0; 8]);
         let mut random = std::fs::File::open("/dev/urandom").map_err(MirrorError::Random)?;
         random.read_exact(&mut secret).and_then(|()| random.read_exact(&mut id)).map_err(MirrorError::Random)?;
-        let id = hex::encode(id);
-        let upstream = Upstream::new(&config, &further, id.clone(), metrics.clone())?;
-        let stop = CancellationToken::new();
-        let fetcher = Fetcher::new(upstream, metrics, stop.clone());
-        let swarm = match &config.swarm {
-            Some(section) => {
-                let bound = Bound::bind(section.clone(), &config.data_dir).await?;
-                let registries = config.registries.iter().map(|registry| registry.name.clone()).collect();
-                let lent = config.registries.iter().filter(|registry| registry.lend.is_some());
-                let decisions = nydus_scheduler::Config {
-                    grant: config.rights.grant,
-                    public: config.rights.public,
-                    grace: config.rights.grace,
-                    lent: lent.map(|registry| registry.name.clone()).collect(),
-                    ..section.decisions(registries)
-                };
-                let limits = Limits::new(section);
-                let driver =
-                    Driver::new(bound.identity(), decisions, store.clone(), fetcher.clone(), limits, stop.clone());
-                // From here on pieces are got by its decisions.
-                drop(fetcher.driver.set(Arc::downgrade(&driver)));
-                let control = Control::bind(&config.data_dir).map_err(MirrorError::Control)?;
-                Some((driver, bound, control))
-            }
+        let id = hex::encode(id) + if config.swarm.is_some() { CLUSTER_HOP } else { "" };
+        let upstreams = Upstreams::new(&config, &further, id.clone(), metrics.clone())?;
+        let swarm = match config.swarm.clone() {
+            Some(section) => Some((
+                Bound::bind(section, &config.data_dir).await?,
+                Control::bind(&config.data_dir).map_err(MirrorError::Control)?,
+            )),
             None => None,
         };
+        let section = config.swarm.clone().unwrap_or_default();
+        let lent = config.registries.iter().filter(|registry| registry.lend.is_some());
+        let settings = nydus_scheduler::Config {
+            grant: config.rights.grant,
+            public: config.rights.public,
+            grace: config.rights.grace,
+            lent: lent.map(|registry| registry.name.clone()).collect(),
+            mirrors: config.mirrors.iter().map(|mirror| mirror.trusted).collect(),
+            ..section.decisions(config.registries.iter().map(|registry| registry.name.clone()).collect())
+        };
+        let identity = swarm.as_ref().map(|(bound, _)| bound.identity().clone());
+        let driver = Driver::new(identity, settings, store, upstreams, metrics, Limits::new(&section));
         let parser = RequestParser {
             registries: config.registries.iter().map(|registry| registry.name.clone()).collect(),
             default_registry: Some(config.default_registry.clone()).filter(|name| !name.is_empty()),
@@ -155,11 +147,10 @@ impl Mirror {
         let auth_file = AuthCacheFile::new(&config.data_dir);
         let kept = auth_file.clone();
         let kept = tokio::task::spawn_blocking(move || kept.read(SystemTime::now())).await.unwrap_or_default();
-        let rights = match kept {
-            Some((secret, entries)) => Rights::restore(secret, config.rights, entries, Instant::now()),
-            None => Rights::new(secret, config.rights),
-        };
-        let server = Proxy::new(parser, store, fetcher, rights, &config.timeouts, config.prefetch);
+        let (secret, grants) = kept.unwrap_or((secret, Vec::new()));
+        let keys = AuthKeys(secret);
+        driver.auth_cache(|cache, now| cache.restore(keys, &grants, now));
+        let server = Proxy::new(parser, driver.clone(), keys, &config.timeouts, config.prefetch);
         let listeners = [
             listen("listen", config.listen).await?,
             listen("health_listen", config.health_listen).await?,
@@ -167,16 +158,8 @@ impl Mirror {
         ];
         let health =
             Health { listen: listeners[0].local_addr().unwrap_or(config.listen), data_dir: config.data_dir.clone() };
-        Ok(Self {
-            server,
-            health,
-            listeners,
-            stop,
-            drain: config.timeouts.drain,
-            stall: config.timeouts.stall,
-            auth_file,
-            swarm,
-        })
+        let config::Timeouts { drain, stall, .. } = config.timeouts;
+        Ok(Self { server, health, listeners, driver, keys, drain, stall, auth_file, swarm })
     }
 
     /// Returns where requests are answered, `/healthy` and `/metrics`; tells ports that were left to the system.
@@ -186,27 +169,20 @@ impl Mirror {
 
     /// Returns where members of the swarm reach this node, if it is one.
     pub fn swarm_address(&self) -> Option<SocketAddr> {
-        self.swarm.as_ref().map(|(_, bound, _)| bound.address())
+        self.swarm.as_ref().map(|(bound, _)| bound.address())
     }
 
     /// Answers requests until `quit`; then finishes those under way, for a limited time.
-    pub async fn run(mut self, quit: CancellationToken) {
-        let mut control = None;
-        let driver = match self.swarm.take() {
-            Some((driver, bound, socket)) => {
-                match bound.start(driver.clone()) {
-                    Ok(node) => driver.attach(node).await,
-                    Err(error) => {
-                        tracing::error!(%error, "could not start the swarm; this node reads the registries by itself");
-                    }
-                }
-                control = Some(tokio::spawn(socket.run(driver.clone())));
-                Some(driver)
-            }
-            None => None,
-        };
+    pub async fn run(self, quit: CancellationToken) {
+        let (driver, (bound, control)) = (self.driver, self.swarm.unzip());
+        let node = bound.and_then(|bound| {
+            let failed = |error| tracing::error!(%error, "could not start the swarm; this node runs without peers");
+            bound.start(driver.clone()).map_err(failed).ok()
+        });
+        driver.start(node).await;
+        let control = control.map(|socket| tokio::spawn(socket.run(driver.clone())));
         let [mirror, healthy, numbers] = self.listeners;
-        let server = self.server.clone();
+        let (server, measured) = (self.server.clone(), driver.clone());
         let answering = self.server.clone();
         let answers = Router::new().fallback(move |request: Request| answering.clone().answer(request));
         let health = self.health.clone();
@@ -221,17 +197,12 @@ impl Mirror {
             "/metrics",
             get(move || async move {
                 server.count_bypasses();
-                server.store.report();
-                server.fetcher.upstream.report();
-                server.metrics.incomplete.set(server.fetcher.backfill.pending() as i64);
+                measured.update_metrics();
                 let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-                ([(CONTENT_TYPE, kind)], server.metrics.text())
+                ([(CONTENT_TYPE, kind)], measured.metrics.text())
             }),
         );
-        let metrics = match &driver {
-            Some(driver) => metrics.merge(overview(driver)),
-            None => metrics,
-        };
+        let metrics = if control.is_some() { metrics.merge(overview(&driver)) } else { metrics };
         let mut serving = JoinSet::new();
         for (listener, router) in [(mirror, answers), (healthy, health), (numbers, metrics)] {
             let quit = quit.clone();
@@ -245,7 +216,7 @@ impl Mirror {
         let keeping = async {
             loop {
                 tokio::time::sleep(KEEP).await;
-                self.server.keep_rights(&self.auth_file).await;
+                save_grants(&driver, self.keys, self.auth_file.clone()).await;
             }
         };
         tokio::select! {
@@ -257,23 +228,23 @@ impl Mirror {
         }
         // One limit for all of it: whoever stops us has one too.
         let end = tokio::time::Instant::now() + self.drain;
-        if let Some(driver) = &driver {
-            driver.leave(end).await;
-        }
+        driver.leave(end).await;
         let drained = async { while serving.join_next().await.is_some() {} };
         if tokio::time::timeout_at(end, drained).await.is_err() {
             tracing::warn!(after = ?self.drain, "requests are still being answered; cutting them off");
             serving.shutdown().await;
         }
-        if tokio::time::timeout_at(end, self.server.fetcher.backfill.drain()).await.is_err() {
-            tracing::info!("incomplete pieces dropped: the registry did not send their rest in time");
-        }
-        self.stop.cancel();
-        if let Some(driver) = driver {
-            driver.finish().await;
-        }
-        self.server.fetcher.finish().await;
-        self.server.keep_rights(&self.auth_file).await;
+        driver.finish(end).await;
+        save_grants(&driver, self.keys, self.auth_file.clone()).await;
+    }
+}
+
+/// Writes the authorization cache to its file if it has changed.
+async fn save_grants(driver: &Driver, keys: AuthKeys, file: AuthCacheFile) {
+    let Some(grants) = driver.auth_cache(|cache, now| cache.take_changes(now)) else { return };
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || file.write(&keys.0, &grants, SystemTime::now())).await {
+        // It costs checks after a restart, and the disk's trouble is logged elsewhere.
+        tracing::debug!(%error, "could not save the authorization cache");
     }
 }
 

@@ -1,7 +1,6 @@
 //! Answers registry requests: finds out what is asked for, and on whose behalf.
 
 mod admission;
-pub(crate) mod allow;
 mod blob;
 mod challenged;
 mod failure;
@@ -14,7 +13,7 @@ mod tunnel;
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use axum::extract::Request;
@@ -25,19 +24,19 @@ use http::header::{CONTENT_LENGTH, CONTENT_TYPE, ETAG, LINK, RANGE, WARNING};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, Version};
 use nydus_rafs::Digest;
+use nydus_scheduler::port::Upstream;
+use nydus_scheduler::{Access, AuthKeys, Object};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::cache::auth_file::AuthCacheFile;
-use crate::cache::store::Store;
 use crate::mirror::config::Timeouts;
 use crate::mirror::metrics::{Answered, Metrics};
-use crate::proxy::allow::Rights;
 use crate::proxy::failure::{About, Failure};
 use crate::proxy::manifest_cache::Manifests;
 use crate::proxy::request::{ParsedRequest, RequestParser, Target};
-use crate::transfer::fetch::Fetcher;
-use crate::transfer::upstream::{Call, Via};
-use admission::{ContentRequest, WeakQuestion};
+use crate::transfer::Driver;
+use crate::transfer::context::FetchContext;
+use crate::transfer::upstream::Call;
+use admission::{Checks, ContentRequest};
 use challenged::Challenged;
 
 /// Requests answered at a time.
@@ -48,13 +47,12 @@ const NAMESPACE: HeaderName = HeaderName::from_static("oci-namespace");
 /// Everything that answers need.
 #[derive(Debug)]
 pub(crate) struct Proxy {
-    pub(crate) parser: RequestParser,
-    pub(crate) store: Arc<Store>,
-    pub(crate) fetcher: Arc<Fetcher>,
-    pub(crate) metrics: Arc<Metrics>,
-    rights: Mutex<Rights>,
+    parser: RequestParser,
+    driver: Arc<Driver>,
+    metrics: Arc<Metrics>,
+    keys: AuthKeys,
     manifests: Mutex<Manifests>,
-    questions: Mutex<HashMap<[u8; 32], WeakQuestion>>,
+    checks: Mutex<Checks>,
     /// Registries that were silent when they were last asked, and when that was.
     silent: Mutex<HashMap<String, Instant>>,
     challenged: Mutex<Challenged>,
@@ -74,20 +72,18 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl Proxy {
     pub(crate) fn new(
         parser: RequestParser,
-        store: Arc<Store>,
-        fetcher: Arc<Fetcher>,
-        rights: Rights,
+        driver: Arc<Driver>,
+        keys: AuthKeys,
         timeouts: &Timeouts,
         prefetch: bool,
     ) -> Arc<Self> {
         Arc::new(Self {
             parser,
-            store,
-            metrics: fetcher.metrics.clone(),
-            fetcher,
-            rights: Mutex::new(rights),
+            metrics: driver.metrics.clone(),
+            driver,
+            keys,
             manifests: Mutex::default(),
-            questions: Mutex::default(),
+            checks: Mutex::default(),
             silent: Mutex::default(),
             challenged: Mutex::default(),
             inflight: Mutex::default(),
@@ -97,17 +93,6 @@ impl Proxy {
             stall: timeouts.stall,
             prefetch,
         })
-    }
-
-    /// Writes down who may have what, if that has changed.
-    pub(crate) async fn keep_rights(&self, auth_file: &AuthCacheFile) {
-        let Some((secret, entries)) = lock(&self.rights).entries(Instant::now()) else { return };
-        let auth_file = auth_file.clone();
-        let written = tokio::task::spawn_blocking(move || auth_file.write(&secret, &entries, SystemTime::now())).await;
-        if let Ok(Err(error)) = written {
-            // It costs questions after a restart, and the disk has a line of its own elsewhere.
-            tracing::debug!(%error, "could not write down who may have what");
-        }
     }
 
     /// Answers one request.
@@ -184,17 +169,24 @@ impl Proxy {
         headers: &HeaderMap,
         permit: OwnedSemaphorePermit,
     ) -> Result<Response, Failure> {
-        let (caller, mark) = {
-            let rights = lock(&self.rights);
-            (rights.caller(parsed.authorization.as_ref()), parsed.mark.as_ref().map(|mark| rights.marked(mark)))
-        };
+        let caller = parsed.authorization.as_ref().map(|value| self.keys.caller(value.as_bytes()));
         let Some(registry) = parsed.registry.as_deref() else {
             return Ok(ping());
         };
-        let content = |repo, digest, kind| {
-            let path = format!("/v2/{repo}/{kind}/sha256:{digest}");
-            let whole = kind == "blobs" && !parsed.head && !headers.contains_key(RANGE);
-            ContentRequest { parsed, registry, repo, digest, path, caller, mark, whole }
+        let content = |repo, digest: &Digest, kind| {
+            let access = Access { caller, object: Object(*digest), origin: format!("{registry}/{repo}").into() };
+            let context = FetchContext {
+                key: self.keys.key(&access),
+                access,
+                path: format!("/v2/{repo}/{kind}/sha256:{digest}"),
+                authorization: parsed.authorization.clone(),
+                hops: parsed.hops.clone(),
+                no_peer: parsed.no_peer,
+                verifies: parsed.verifies,
+                whole: kind == "blobs" && !parsed.head && !headers.contains_key(RANGE),
+            };
+            let mark = parsed.mark.as_ref().map(|mark| self.keys.mark(mark.as_bytes()));
+            ContentRequest { context: Arc::new(context), head: parsed.head, mark }
         };
         match &parsed.target {
             Target::Ping => self.pass_on(parsed, registry, "", "/v2/", headers, permit).await,
@@ -216,19 +208,9 @@ impl Proxy {
         permit: OwnedSemaphorePermit,
     ) -> Result<Response, Failure> {
         let accept = manifest::accepted(headers);
-        let call = Call {
-            method: if parsed.head { Method::HEAD } else { Method::GET },
-            registry,
-            repo,
-            path,
-            range: None,
-            accept: accept.as_ref(),
-            authorization: parsed.authorization.as_ref(),
-            whole: false,
-            takes_all: true,
-            hops: &parsed.hops,
-        };
-        let upstream = self.fetcher.upstream.send(Via::Registry, &call).await?;
+        let method = if parsed.head { Method::HEAD } else { Method::GET };
+        let call = Call { method, registry, repo, path, accept: accept.as_ref(), ..relayed(parsed) };
+        let upstream = self.driver.upstreams.send(Upstream::Registry, &call).await?;
         let mut answer = Response::new(Body::empty());
         *answer.status_mut() = upstream.status;
         let version = HeaderName::from_static("docker-distribution-api-version");
@@ -238,8 +220,8 @@ impl Proxy {
             }
         }
         if !parsed.head {
-            let rest = stream::try_unfold((self.fetcher.clone(), upstream, permit), async |mut state| {
-                let next = state.0.upstream.next(&mut state.1).await;
+            let rest = stream::try_unfold((self.driver.clone(), upstream, permit), async |mut state| {
+                let next = state.0.upstreams.next(&mut state.1).await;
                 let next: Option<Bytes> = next.map_err(|error| std::io::Error::other(error.to_string()))?;
                 Ok::<_, std::io::Error>(next.map(|bytes| {
                     state.0.metrics.served.inc_by(bytes.len() as u64);
@@ -256,6 +238,11 @@ impl Proxy {
 fn namespace(uri: &Uri) -> Option<HeaderValue> {
     let (_, namespace) = url::form_urlencoded::parse(uri.query()?.as_bytes()).find(|(key, _)| key == "ns")?;
     HeaderValue::from_str(&namespace).ok()
+}
+
+/// Returns a GET on behalf of a caller, still without its target.
+fn relayed(parsed: &ParsedRequest) -> Call<'_> {
+    Call { authorization: parsed.authorization.as_ref(), hops: &parsed.hops, ..Call::default() }
 }
 
 fn text(text: &str) -> HeaderValue {

@@ -190,7 +190,7 @@ fn a_fetch_hears_when_the_last_reader_has_gone() {
         let table = bed().table.clone();
         let launch = FetchGroup::new([0; 32], true);
         let (claims, subscriptions) = table.claim(0..2, &launch);
-        let shared: Vec<_> = claims.iter().filter_map(Claim::shared).collect();
+        let shared: Vec<_> = claims.iter().map(|claim| claim.inflight().clone()).collect();
         let late = {
             let table = table.clone();
             thread::spawn(move || drop(table.look(0)))

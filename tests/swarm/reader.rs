@@ -46,7 +46,7 @@ impl World<'_> {
                 pieces: 0..scenario.pieces,
                 urgency: if scenario.is_urgent(name) { Urgency::Demand } else { scenario.urgency },
                 order: scenario.order,
-                reader: Reader { caller, verifies: scenario.verify, no_peer: false },
+                reader: Reader { caller, verifies: scenario.verify, ..Reader::default() },
             };
             self.step(number, want);
         }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use nydus_rafs::Digest;
 use nydus_scheduler::grid::PIECE;
-use nydus_scheduler::port::{End, Verdict};
+use nydus_scheduler::port::{End, ReadRequest, Verdict};
 use nydus_scheduler::protocol::Summary;
 use nydus_scheduler::{Command, Event, Member, Object, Peer, Time, View};
 
@@ -266,7 +266,7 @@ impl<'s> World<'s> {
                     }
                 }
             }
-            Command::Trust { .. } | Command::PeerSize { .. } | Command::Drained => {}
+            Command::Attest { .. } | Command::Trust { .. } | Command::PeerSize { .. } | Command::Drained => {}
             Command::Answer { incoming, frame } => self.answer(number, incoming, frame),
             Command::Send { incoming, object, piece, offset, map } => {
                 self.send(number, incoming, object_number(&object), piece, u64::from(offset), map);
@@ -276,7 +276,7 @@ impl<'s> World<'s> {
                 self.end_call(incoming.0, End::Broken);
             }
             Command::Close { incoming } => self.end_call(incoming.0, End::Finished),
-            Command::Read { reading, object, pieces, offset, credential, .. } => {
+            Command::Read(ReadRequest { reading, object, pieces, offset, credential, .. }) => {
                 self.read(number, reading, object_number(&object), pieces, u64::from(offset), credential);
             }
             Command::StopRead { reading } => {
@@ -286,15 +286,15 @@ impl<'s> World<'s> {
                     self.nodes[number].readings.insert(reading.0, usize::MAX);
                 }
             }
-            Command::Check { caller, object, origin } => {
+            Command::Check { access } => {
                 let may = self.nodes[number].right;
                 let verdict = match self.registry.mood {
                     Mood::Down => Verdict::Unknown,
-                    Mood::Strict if caller.is_none() || !may => Verdict::Denied,
+                    Mood::Strict if access.caller.is_none() || !may => Verdict::Denied,
                     _ if !may => Verdict::Denied,
                     _ => Verdict::Granted,
                 };
-                let event = Event::Checked { caller, object, origin, verdict };
+                let event = Event::Checked { access, verdict };
                 self.plan(self.now + self.registry.latency, Happening::Event(number, Box::new(event)));
             }
             Command::Grant { want } => {
@@ -333,7 +333,7 @@ impl<'s> World<'s> {
                 node.unlinked.insert(object, now);
             }
             Command::Quarantine { peer, misbehavior, object, piece } => {
-                self.blamed(number, peer, misbehavior, object, piece)
+                self.blamed(number, peer, misbehavior, object, piece);
             }
             Command::Verify { object } => self.whole(number, object),
             Command::Count(event) => *self.outcome.events.entry(event).or_default() += 1,
@@ -385,7 +385,7 @@ impl<'s> World<'s> {
                 }
             }
             Happening::Open { node, reading, object, pieces, offset } => {
-                self.open(node, reading, object, pieces, offset)
+                self.open(node, reading, object, pieces, offset);
             }
             Happening::Left(flow) => self.left(flow),
             Happening::Reached(flow, bytes) => self.reached(flow, bytes),

@@ -1,259 +1,278 @@
-//! Which local caller may have which object.
+//! The authorization cache: the registries' answers about which caller may read which blob.
 //!
-//! The registry says so, once per caller, place and object; what it said is fresh for some minutes, or longer where nobody
-//! had to show a token. While the registry cannot be asked, what it once said lives on for an hour. Pieces are
-//! fetched beside the question, but no byte is given to a caller before the answer. A read with the caller's own token is
-//! such a question: its first byte says yes.
+//! A cached piece was fetched with one caller's token. Another caller gets it only if the registry lets its own token read the same digest in the
+//! same repository. A grant is fresh for [`Config::grant`], or for [`Config::public`] and all callers if it needed no token. For
+//! [`Config::grace`] after that it is stale: good only while the registry cannot be asked. Keys are keyed hashes, of no use elsewhere.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod pending;
+
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::grid::Object;
-use super::port::{Caller, ReaderId, Verdict};
-use super::protocol::Origin;
-use super::time::Time;
+use crate::config::Config;
+use crate::grid::Object;
+use crate::port::Caller;
+use crate::protocol::Origin;
+use crate::registries::split_origin;
+use crate::time::Time;
+pub(crate) use pending::PendingChecks;
 
-/// A caller, an object, and where it is read.
-type Key = (Caller, Object, Origin);
+/// Beyond so many grants the older half is dropped, which costs a request each.
+const MOST: usize = 65_536;
+
+/// A caller reading a blob or manifest of a repository.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[expect(missing_docs, reason = "the types say it")]
+pub struct Access {
+    pub caller: Caller,
+    pub object: Object,
+    pub origin: Origin,
+}
+
+impl Access {
+    /// The same for another caller.
+    #[must_use]
+    pub fn by(&self, caller: Caller) -> Self {
+        Self { caller, ..self.clone() }
+    }
+}
+
+/// The secret under which tokens and grants are hashed. The hashes are stored, so their inputs never change.
+#[derive(Debug, Clone, Copy)]
+pub struct AuthKeys(pub [u8; 32]);
+
+impl AuthKeys {
+    fn hash(&self, parts: &[&[u8]]) -> [u8; 32] {
+        blake3::keyed_hash(&self.0, &parts.concat()).into()
+    }
+
+    /// Stands for the value of an Authorization header.
+    pub fn caller(&self, authorization: &[u8]) -> [u8; 32] {
+        self.hash(&[b"caller", authorization])
+    }
+
+    /// Stands for the mark of a credential, which outlives its tokens.
+    pub fn mark(&self, mark: &[u8]) -> [u8; 32] {
+        self.hash(&[b"mark", mark])
+    }
+
+    /// Stands for an access.
+    pub fn key(&self, access: &Access) -> [u8; 32] {
+        let caller = access.caller.unwrap_or_else(|| self.hash(&[b"nobody"]));
+        let (host, repo) = split_origin(&access.origin);
+        let length = |text: &str| (text.len() as u64).to_le_bytes();
+        self.hash(&[
+            b"grant",
+            &caller,
+            &length(host),
+            host.as_bytes(),
+            &length(repo),
+            repo.as_bytes(),
+            &access.object.0.0,
+        ])
+    }
+}
+
+/// What the cache knows of an access, with the size of the blob if the registry confirmed it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Authorization {
+    /// The registry has to be asked.
+    Unknown,
+    /// Good if the registry cannot be asked.
+    Stale(Option<u64>),
+    /// Good.
+    Fresh(Option<u64>),
+}
+
+/// A grant as it is stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SavedGrant {
+    /// See [`AuthKeys::key`].
+    pub key: [u8; 32],
+    /// Of the blob.
+    pub size: u64,
+    /// Until it expires.
+    pub left: Duration,
+}
 
 #[derive(Debug, Clone, Copy)]
 struct Grant {
-    fresh: Time,
-    end: Time,
+    size: Option<u64>,
+    fresh_until: Time,
+    expiry: Time,
+    /// The blob of a public grant, which may rest on a peer's claim.
+    public: Option<Object>,
 }
 
-/// Grants beyond it are forgotten, the oldest half at once; each costs a question then.
-const MOST: usize = 65_536;
-
-/// What registries said.
-#[derive(Debug, Default)]
-pub(crate) struct Grants {
-    given: BTreeMap<Key, Grant>,
-    asked: BTreeMap<Key, BTreeSet<ReaderId>>,
-    /// Of these, questions that are put off: a member will probably say that anybody may.
-    later: BTreeSet<Key>,
-    /// Places where anybody may have something, as the registry or members said, and until when that counts.
-    public: BTreeMap<Origin, Time>,
+/// The grants of one node.
+#[derive(Debug)]
+pub struct AuthCache {
+    keys: AuthKeys,
+    grants: BTreeMap<[u8; 32], Grant>,
+    changed: bool,
+    private: Duration,
+    public: Duration,
+    grace: Duration,
 }
 
-/// What is to be done for a reader.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Known {
-    /// It may.
-    Granted,
-    /// The registry is to be asked.
-    PieceRequest,
-    /// It is being asked.
-    Asked,
-}
-
-impl Grants {
-    /// Tells whether a reader may have an object; remembers that it waits if that is not known.
-    pub(crate) fn want(&mut self, want: ReaderId, caller: Caller, object: Object, origin: &Origin, now: Time) -> Known {
-        if self.fresh(caller, object, origin, now) {
-            return Known::Granted;
-        }
-        let waiting = self.asked.entry((caller, object, origin.clone())).or_default();
-        let first = waiting.is_empty();
-        waiting.insert(want);
-        if first { Known::PieceRequest } else { Known::Asked }
+impl AuthCache {
+    pub(crate) fn new(config: &Config) -> Self {
+        let &Config { grant: private, public, grace, .. } = config;
+        Self { keys: AuthKeys([0; 32]), grants: BTreeMap::new(), changed: false, private, public, grace }
     }
 
-    pub(crate) fn fresh(&self, caller: Caller, object: Object, origin: &Origin, now: Time) -> bool {
-        let good = |caller| self.given.get(&(caller, object, origin.clone())).is_some_and(|grant| grant.fresh > now);
-        good(caller) || good(None)
-    }
-
-    /// Whether the registry may be read with the caller's token: it was accepted, or it is being found out, which reading
-    /// does as well.
-    pub(crate) fn reads(&self, caller: Caller, object: Object, origin: &Origin, now: Time) -> bool {
-        let key = (caller, object, origin.clone());
-        caller.is_some() && (self.given.get(&key).is_some_and(|grant| grant.end > now) || self.asked.contains_key(&key))
-    }
-
-    /// Takes the registry's answer; returns the readers that waited for it, and whether they may.
-    pub(crate) fn checked(
-        &mut self,
-        caller: Caller,
-        object: Object,
-        origin: &Origin,
-        verdict: Verdict,
-        now: Time,
-        (fresh, public, grace): (Duration, Duration, Duration),
-    ) -> (BTreeSet<ReaderId>, bool) {
-        let key = (caller, object, origin.clone());
-        let mut waiting = self.asked.remove(&key).unwrap_or_default();
-        if caller.is_none() && verdict == Verdict::Granted {
-            // Everybody may, then.
-            self.asked.retain(|(_, other, place), others| {
-                let same = *other == object && place == origin;
-                if same {
-                    waiting.append(others);
-                }
-                !same
-            });
-        }
-        let may = match verdict {
-            Verdict::Granted => {
-                if self.given.len() >= MOST {
-                    let mut ends: Vec<Time> = self.given.values().map(|grant| grant.end).collect();
-                    let middle = ends.len() / 2;
-                    let median = *ends.select_nth_unstable(middle).1;
-                    self.given.retain(|_, grant| grant.end > median);
-                }
-                let fresh = now + if caller.is_none() { public } else { fresh };
-                self.given.insert(key, Grant { fresh, end: fresh + grace });
-                true
-            }
-            Verdict::Denied => {
-                self.given.remove(&key);
-                false
-            }
-            Verdict::Unknown => {
-                let old =
-                    |caller| self.given.get(&(caller, object, origin.clone())).is_some_and(|grant| grant.end > now);
-                old(caller) || old(None)
-            }
+    /// Starts with the keys and grants of an earlier process. These are never fresh.
+    pub fn restore(&mut self, keys: AuthKeys, saved: &[SavedGrant], now: Time) {
+        let grant = |&SavedGrant { key, size, left }| {
+            (key, Grant { size: Some(size), fresh_until: now, expiry: now + self.grace.min(left), public: None })
         };
-        (waiting, may)
+        (self.keys, self.grants) = (keys, saved.iter().take(MOST).map(grant).collect());
     }
 
-    /// Whether anybody waits to be let in to an object.
-    pub(crate) fn waits(&self, object: Object, origin: &Origin) -> bool {
-        self.asked.keys().any(|(_, other, place)| *other == object && place == origin)
+    /// Returns the grants to store, if they changed since the last call.
+    pub fn take_changes(&mut self, now: Time) -> Option<Vec<SavedGrant>> {
+        let saved = |(key, grant): (&_, &Grant)| {
+            Some(SavedGrant { key: *key, size: grant.size?, left: grant.expiry.since(now) })
+        };
+        std::mem::take(&mut self.changed).then(|| self.grants.iter().filter_map(saved).collect())
     }
 
-    /// Whether a reader waits to be let in.
-    pub(crate) fn asks(&self, want: ReaderId) -> bool {
-        self.asked.values().any(|waiting| waiting.contains(&want))
-    }
-
-    /// Notes that there is something at a place that anybody may have.
-    pub(crate) fn public(&mut self, origin: &Origin, until: Time, now: Time) {
-        self.public.retain(|_, until| *until > now);
-        self.public.insert(origin.clone(), until);
-    }
-
-    /// Whether nobody needs a token for an object, or did for others at that place.
-    pub(crate) fn is_free(&self, object: Object, origin: &Origin, now: Time) -> bool {
-        self.fresh(None, object, origin, now) || self.public.get(origin).is_some_and(|until| *until > now)
-    }
-
-    /// Puts the question for a right off, if members will probably answer it.
-    pub(crate) fn put_off(&mut self, caller: Caller, object: Object, origin: &Origin, now: Time) -> bool {
-        let public = self.public.get(origin).is_some_and(|until| *until > now);
-        if public {
-            self.later.insert((caller, object, origin.clone()));
+    /// Looks for the caller's own grant only.
+    pub(crate) fn exact(&self, access: &Access, now: Time) -> Authorization {
+        match self.grants.get(&self.keys.key(access)) {
+            Some(grant) if now < grant.fresh_until => Authorization::Fresh(grant.size),
+            Some(grant) if now < grant.expiry => Authorization::Stale(grant.size),
+            _ => Authorization::Unknown,
         }
-        public
     }
 
-    /// Returns the questions for an object that were put off in vain.
-    pub(crate) fn overdue(&mut self, object: Object) -> Vec<(Caller, Origin)> {
-        if self.later.is_empty() {
-            return Vec::new();
+    /// Returns the better of the caller's own grant and a public one.
+    pub fn lookup(&self, access: &Access, now: Time) -> Authorization {
+        let public = self.exact(&access.by(None), now);
+        access.caller.map_or(public, |_| public.max(self.exact(access, now)))
+    }
+
+    pub(crate) fn is_fresh(&self, access: &Access, now: Time) -> bool {
+        matches!(self.lookup(access, now), Authorization::Fresh(_))
+    }
+
+    /// Records the registry's grant.
+    pub fn grant(&mut self, access: &Access, size: Option<u64>, now: Time) {
+        self.grant_for(access, size, Duration::MAX, now);
+    }
+
+    /// The same, fresh for `limit` at most.
+    pub(crate) fn grant_for(&mut self, access: &Access, size: Option<u64>, limit: Duration, now: Time) {
+        let public = access.caller.is_none().then_some(access.object);
+        let fresh_until = now + limit.min(if public.is_some() { self.public } else { self.private });
+        self.insert(access, Grant { size, fresh_until, expiry: fresh_until + self.grace, public });
+    }
+
+    /// Extends a caller's grant to the mark of its credential, as a stale one: during an outage that credential gets no token.
+    pub fn extend_to_mark(&mut self, access: &Access, mark: [u8; 32], now: Time) {
+        if let Some(&grant) = self.grants.get(&self.keys.key(access)).filter(|grant| grant.public.is_none()) {
+            self.insert(&access.by(Some(mark)), Grant { fresh_until: now, ..grant });
         }
-        let all = std::mem::take(&mut self.later).into_iter();
-        let (overdue, later): (BTreeSet<Key>, _) = all.partition(|(_, other, _)| *other == object);
-        self.later = later;
-        let open = overdue.into_iter().filter(|key| self.asked.contains_key(key));
-        open.map(|(caller, _, origin)| (caller, origin)).collect()
     }
 
-    /// Puts no more questions off where one for this object is open, until a member says again that anybody may have something there.
-    pub(crate) fn unsaid(&mut self, object: Object) {
-        let open = |key: &&Key| key.1 == object && self.asked.contains_key(*key);
-        let places: BTreeSet<&Origin> = self.later.iter().filter(open).map(|(_, _, place)| place).collect();
-        self.public.retain(|place, _| !places.contains(place));
+    fn insert(&mut self, access: &Access, grant: Grant) {
+        if self.grants.len() >= MOST {
+            let mut expiries: Vec<Time> = self.grants.values().map(|grant| grant.expiry).collect();
+            let median = *expiries.select_nth_unstable(MOST / 2).1;
+            self.grants.retain(|_, grant| grant.expiry > median);
+        }
+        self.grants.insert(self.keys.key(access), grant);
+        self.changed = true;
     }
 
-    /// Forgets that everybody may have an object.
-    pub(crate) fn revoke(&mut self, object: Object) {
-        self.given.retain(|(caller, other, _), _| caller.is_some() || *other != object);
+    /// Adds a size that was confirmed after the grant.
+    pub(crate) fn confirm_size(&mut self, access: &Access, size: u64) {
+        for key in [self.keys.key(access), self.keys.key(&access.by(None))] {
+            if let Some(Grant { size: unconfirmed @ None, .. }) = self.grants.get_mut(&key) {
+                (*unconfirmed, self.changed) = (Some(size), true);
+            }
+        }
     }
 
-    /// Forgets a reader that is gone.
-    pub(crate) fn unwant(&mut self, want: ReaderId) {
-        self.asked.retain(|_, waiting| !waiting.remove(&want) || !waiting.is_empty());
+    /// Removes the caller's own grant.
+    pub fn revoke(&mut self, access: &Access) {
+        self.changed |= self.grants.remove(&self.keys.key(access)).is_some();
+    }
+
+    /// Removes the public grants of a blob that came with a peer's claim of its size.
+    pub(crate) fn revoke_claimed(&mut self, object: Object) {
+        self.grants.retain(|_, grant| grant.public != Some(object) || grant.size.is_some());
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use nydus_rafs::Digest;
-
+    use super::Authorization::{Fresh, Stale, Unknown};
     use super::*;
 
-    const TERMS: (Duration, Duration, Duration) =
-        (Duration::from_secs(300), Duration::from_secs(3600), Duration::from_secs(3600));
-    const THING: Object = Object(Digest([7; 32]));
-    const OTHER: Object = Object(Digest([8; 32]));
+    const ANN: Caller = Some([1; 32]);
+    const BOB: Caller = Some([2; 32]);
+    const SIZE: Option<u64> = Some(7);
+
+    fn access(caller: Caller, origin: &str, digest: u8) -> Access {
+        Access { caller, object: Object(nydus_rafs::Digest([digest; 32])), origin: origin.into() }
+    }
 
     fn at(seconds: u64) -> Time {
         Time(seconds * 1_000_000)
     }
 
+    fn granted(caller: Caller) -> (AuthCache, Access) {
+        let (mut cache, access) = (AuthCache::new(&Config::default()), access(caller, "r/x", 1));
+        cache.grant(&access, SIZE, at(0));
+        (cache, access)
+    }
+
     #[test]
-    fn a_grant_is_for_one_caller_one_place_and_one_object() {
-        let mut grants = Grants::default();
-        let (place, elsewhere): (Origin, Origin) = ("r/x".into(), "r/y".into());
-        let (ann, bob) = (Some([1; 32]), Some([2; 32]));
-        assert_eq!(grants.want(ReaderId(1), ann, THING, &place, at(0)), Known::PieceRequest);
-        assert_eq!(grants.want(ReaderId(2), ann, THING, &place, at(0)), Known::Asked);
-        let (waited, may) = grants.checked(ann, THING, &place, Verdict::Granted, at(0), TERMS);
-        assert!(may && waited == BTreeSet::from([ReaderId(1), ReaderId(2)]));
-        assert_eq!(grants.want(ReaderId(3), ann, THING, &place, at(299)), Known::Granted);
-        for (caller, object, origin) in
-            [(bob, THING, &place), (None, THING, &place), (ann, OTHER, &place), (ann, THING, &elsewhere)]
-        {
-            assert_ne!(grants.want(ReaderId(4), caller, object, origin, at(1)), Known::Granted);
+    fn a_grant_is_for_one_caller_one_repository_and_one_digest() {
+        let (mut cache, ann) = granted(ANN);
+        assert_eq!(cache.lookup(&ann, at(0)), Fresh(SIZE));
+        for other in [ann.by(BOB), ann.by(None), access(ANN, "r/y", 1), access(ANN, "q/x", 1), access(ANN, "r/x", 2)] {
+            assert_eq!(cache.lookup(&other, at(0)), Unknown);
         }
-        assert_eq!(grants.want(ReaderId(5), ann, THING, &place, at(301)), Known::PieceRequest);
+        cache.revoke(&ann);
+        assert_eq!(cache.lookup(&ann, at(0)), Unknown);
     }
 
     #[test]
-    fn silence_keeps_what_was_granted_and_a_no_ends_it() {
-        let mut grants = Grants::default();
-        let place: Origin = "r/x".into();
-        let (ann, bob) = (Some([1; 32]), Some([2; 32]));
-        grants.checked(ann, THING, &place, Verdict::Granted, at(0), TERMS);
-        assert!(grants.checked(ann, THING, &place, Verdict::Unknown, at(3899), TERMS).1);
-        assert!(!grants.checked(ann, THING, &place, Verdict::Unknown, at(3901), TERMS).1);
-        assert!(!grants.checked(bob, THING, &place, Verdict::Unknown, at(1), TERMS).1);
-        assert!(!grants.checked(ann, THING, &place, Verdict::Denied, at(10), TERMS).1);
-        assert!(!grants.checked(ann, THING, &place, Verdict::Unknown, at(11), TERMS).1);
+    fn an_anonymous_grant_is_for_all_callers() {
+        let (cache, public) = granted(None);
+        assert_eq!(cache.lookup(&public.by(BOB), at(0)), Fresh(SIZE));
+        assert_eq!(cache.lookup(&access(BOB, "r/y", 1), at(0)), Unknown);
     }
 
     #[test]
-    fn what_nobody_needs_a_token_for_is_for_everybody() {
-        let mut grants = Grants::default();
-        let place: Origin = "r/x".into();
-        grants.checked(None, THING, &place, Verdict::Granted, at(0), TERMS);
-        assert_eq!(grants.want(ReaderId(1), Some([1; 32]), THING, &place, at(3599)), Known::Granted);
-        assert!(!grants.reads(None, THING, &place, at(1)), "there is no token to read with");
+    fn grants_grow_stale_and_end() {
+        for (caller, fresh) in [(ANN, 300), (None, 3600)] {
+            let (cache, access) = granted(caller);
+            let found =
+                [fresh - 1, fresh, fresh + 3599, fresh + 3600].map(|time| cache.lookup(&access.by(ANN), at(time)));
+            assert_eq!(found, [Fresh(SIZE), Stale(SIZE), Stale(SIZE), Unknown]);
+        }
     }
 
     #[test]
-    fn a_token_is_read_with_until_the_registry_refuses_it() {
-        let mut grants = Grants::default();
-        let (place, elsewhere): (Origin, Origin) = ("r/x".into(), "q/x".into());
-        let ann = Some([1; 32]);
-        assert!(!grants.reads(ann, THING, &place, at(0)));
-        grants.want(ReaderId(1), ann, THING, &place, at(0));
-        assert!(grants.reads(ann, THING, &place, at(0)), "to read is to ask");
-        assert!(!grants.reads(ann, THING, &elsewhere, at(0)), "a token is for one place");
-        grants.checked(ann, THING, &place, Verdict::Denied, at(0), TERMS);
-        assert!(!grants.reads(ann, THING, &place, at(0)));
+    fn what_an_earlier_process_knew_stands_in_for_silence_only() {
+        let (mut cache, ann) = granted(ANN);
+        cache.grant(&ann.by(BOB), None, at(0));
+        let saved = cache.take_changes(at(0)).unwrap();
+        assert!(cache.take_changes(at(0)).is_none());
+        cache.restore(cache.keys, &saved, at(0));
+        assert_eq!([0, 3599, 3600].map(|time| cache.lookup(&ann, at(time))), [Stale(SIZE), Stale(SIZE), Unknown]);
+        assert_eq!(cache.lookup(&ann.by(BOB), at(0)), Unknown, "without a confirmed size it is not stored");
     }
 
     #[test]
     fn memory_is_bounded() {
-        let mut grants = Grants::default();
+        let (mut cache, ann) = granted(ANN);
         for number in 0..MOST as u64 + 10 {
-            let mut caller = [0; 32];
-            caller[..8].copy_from_slice(&number.to_le_bytes());
-            grants.checked(Some(caller), THING, &"r/x".into(), Verdict::Granted, Time(number), TERMS);
+            cache.grant(&ann.by(Some(cache.keys.caller(&number.to_le_bytes()))), SIZE, Time(number));
         }
-        assert!(grants.given.len() <= MOST && grants.given.len() > MOST / 4);
+        assert!((MOST / 4..=MOST).contains(&cache.grants.len()));
     }
 }

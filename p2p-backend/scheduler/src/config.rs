@@ -1,104 +1,103 @@
-//! The numbers of the swarm. Defaults are from docs/SWARM.md, which tells what decided them.
+//! The scheduler's settings. docs/P2P-PROTOCOL.md gives the reasons for the defaults.
 
 use std::time::Duration;
 
-/// How much a bytes' origin has to be proved before readers get them that do not verify for themselves.
+use crate::registries::split_origin;
+
+/// What a piece needs before readers that do not verify get it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Trust {
-    /// A member's signed hash is enough.
+    /// A member's attestation.
     #[default]
     Members,
-    /// Our own registry read, or the sha256 of the whole.
+    /// This node's own registry read, or the digest of the whole.
     Proof,
 }
 
-/// The numbers of the swarm.
+/// The scheduler's settings.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Pieces of an object that are asked for at once.
+    /// Pieces of a blob that are requested at once.
     pub window: usize,
-    /// Pieces that are asked for at once on this node, over all objects.
+    /// Requests for local readers at once, over all blobs.
     pub node_window: usize,
-    /// Pieces of a group that one holder is asked for at once.
+    /// Pieces in one request to a holder.
     pub run: u32,
     /// A holder with so many pieces to send is not asked.
     pub backlog: u32,
-    /// Uploads of one piece at a time; the others wait in order.
+    /// Concurrent uploads of one piece.
     pub uploads_per_piece: usize,
-    /// Members that may wait here for one piece that is on its way, in a large cluster; further ones are sent on, if there is
-    /// anybody.
+    /// Peers that may wait for one download in a large cluster; further ones are referred.
     pub waiters_per_piece: usize,
-    /// Uploads that have begun; the others wait in order. An upload that is older than `slow_upload` does not count.
+    /// Concurrent uploads, not counting slow ones.
     pub uploads: usize,
-    /// Uploads that have begun, slow ones included.
+    /// Concurrent uploads, slow ones included.
     pub most_uploads: usize,
-    /// Asks that wait here at most; further ones are told that we are busy.
+    /// Open requests of peers; further ones get a busy reply.
     pub queue: usize,
-    /// After this an upload's receiver is slow, and no reason to let others wait.
+    /// An older upload is slow.
     pub slow_upload: Duration,
-    /// The least time after which a second source is asked.
+    /// The least time without a response after which a second source is asked.
     pub hedge: Duration,
-    /// A source that is silent for so long is left.
+    /// A peer that is silent for so long is unreachable.
     pub peer_timeout: Duration,
-    /// How often one who waits is told that it is not in vain.
+    /// Of keepalives to waiting peers, and of lease renewals.
     pub keepalive_interval: Duration,
-    /// What finishes within this time is reported together.
+    /// Holder updates within this time share a report.
     pub report: Duration,
-    /// How often what we hold is told to everybody at most.
+    /// The least time between two summaries.
     pub summary: Duration,
-    /// After so long without progress a node reads the registry itself.
+    /// A download without progress for so long reads the registry.
     pub registry_fallback_after: Duration,
-    /// Over so long these reads are spread.
+    /// Spreads those reads of different nodes.
     pub registry_fallback_jitter: Duration,
-    /// How long a node without a view waits for one.
+    /// How long downloads wait for the first view.
     pub no_view: Duration,
-    /// A home that answers with promises only is left after so long, another holder after twice that.
+    /// For a home node that sends only keepalives; a holder gets twice as long.
     pub deadline: Duration,
-    /// A lease is void after so long a silence.
+    /// A lease expires so long after its last renewal.
     pub lease: Duration,
-    /// How long one who refused or was silent is dead for us.
+    /// How long an unreachable peer is not asked.
     pub peer_retry_after: Duration,
-    /// Over so long holders re-report after a change of the view.
+    /// Spreads the reports to new home nodes after a change of the view.
     pub rereport: Duration,
-    /// Within this time after its start, a home asks the next in rank before it believes that nobody has a piece.
+    /// For so long after its start a home node looks for unreported replicas.
     pub newcomer: Duration,
-    /// How long a withdrawn object is still served.
+    /// How long a withdrawn blob is still served.
     pub eviction_notice: Duration,
-    /// How long one whose bytes were wrong is not asked.
+    /// How long a misbehaving peer is neither asked nor served.
     pub quarantine: Duration,
     /// How long a caller's grant is fresh.
     pub grant: Duration,
-    /// How long a public mark is fresh.
+    /// How long a public grant is fresh.
     pub public: Duration,
-    /// How long both live on while the registry cannot be asked.
+    /// How long either is stale afterwards.
     pub grace: Duration,
-    /// Bytes per second to the registry that prefetch may use on this node; zero is no limit.
+    /// Bytes per second that prefetch reads from registries on this node; zero is no limit.
     pub prefetch_rate: u64,
-    /// Pieces that prefetch asks for at once on this node.
+    /// As `node_window`, for prefetch.
     pub prefetch_window: usize,
-    /// Requests of prefetch to registries at a time, of all homes together: those beyond it take turns.
+    /// Concurrent registry reads of prefetch in the whole cluster.
     pub prefetch_reads: usize,
-    /// What is enough proof.
+    /// For readers that do not verify.
     pub trust: Trust,
-    /// Holders that are remembered per object.
+    /// Holders that are remembered per blob.
     pub neighbours: usize,
-    /// Registry names that may be asked because a peer says so.
+    /// The registries that may be read.
     pub registries: Vec<String>,
-    /// Of them, those that are read with an account of this node's: what they give it is not for everybody.
+    /// Those that are read with this node's account, so their blobs are not declared public.
     pub lent: Vec<String>,
+    /// The mirrors that are asked before the registry, in order: whether each is trusted.
+    pub mirrors: Vec<bool>,
 }
 
 impl Config {
-    /// Whether the registry of an origin may be read because a peer says so.
-    pub fn reads(&self, origin: &str) -> bool {
-        let registry = origin.split('/').next().unwrap_or_default();
-        self.registries.iter().any(|known| known == registry)
+    pub(crate) fn reads(&self, origin: &str) -> bool {
+        self.registries.iter().any(|name| name == split_origin(origin).0)
     }
 
-    /// Whether the registry of an origin is read with an account of this node's.
-    pub(super) fn lends(&self, origin: &str) -> bool {
-        let registry = origin.split('/').next().unwrap_or_default();
-        self.lent.iter().any(|lent| lent == registry)
+    pub(crate) fn lends(&self, origin: &str) -> bool {
+        self.lent.iter().any(|name| name == split_origin(origin).0)
     }
 }
 
@@ -140,6 +139,7 @@ impl Default for Config {
             neighbours: 32,
             registries: Vec::new(),
             lent: Vec::new(),
+            mirrors: Vec::new(),
         }
     }
 }

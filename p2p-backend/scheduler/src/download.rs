@@ -4,7 +4,7 @@
 //!   Queued ──no source yet──▶ BackingOff, AwaitingRegistry ──timer──▶ Queued
 //!     │ ▲
 //!     ▼ │ last source failed
-//!   Fetching: a request to a peer (Requested ▶ Waiting ▶ Receiving) or a registry read (Requested ▶ Receiving),
+//!   Fetching: a request to a peer (Requested ▶ Waiting ▶ Receiving) or a read of an upstream (Requested ▶ Receiving),
 //!             a second of them while the first is slow; ends when the piece is cached or no longer wanted
 //! ```
 
@@ -16,13 +16,14 @@ mod requests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::port::{OutgoingId, ReaderId, RegistryReadId};
+use crate::config::Config;
+use crate::port::{OutgoingId, Reader, ReaderId, RegistryReadId, Upstream};
 use crate::protocol::Urgency;
 use crate::rules::Rule;
 use crate::time::Time;
 use crate::view::Peer;
 pub(crate) use queue::Downloads;
-pub(crate) use reads::{RegistryRead, RegistryReads};
+pub(crate) use reads::{ReadStage, RegistryRead, RegistryReads};
 pub(crate) use requests::{Limits, OutgoingRequest, OutgoingRequests, Timeout};
 
 /// How long a peer that could not deliver a piece is not asked for it.
@@ -45,6 +46,8 @@ pub enum PieceState {
     Requested,
     /// A peer sends it.
     Receiving,
+    /// This node reads it from a mirror.
+    ReadingMirror,
     /// This node reads it from the registry.
     ReadingRegistry,
 }
@@ -87,14 +90,33 @@ pub(crate) enum Mandate {
     LeaseFrom(Peer),
     /// Peers made no progress.
     Fallback,
+    /// See [`Reader::relayed`](crate::port::Reader::relayed).
+    Relayed,
 }
 
-/// Where the received bytes of a piece are from.
+/// Where the received bytes of a piece are from; of several upstreams the least trusted counts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Provenance {
     #[default]
     Peers,
+    UntrustedMirror,
+    TrustedMirror,
     Registry,
+}
+
+impl Provenance {
+    pub(crate) fn of(upstream: Upstream, config: &Config) -> Self {
+        match upstream {
+            Upstream::Registry => Self::Registry,
+            Upstream::Mirror(index) if config.mirrors[index] => Self::TrustedMirror,
+            Upstream::Mirror(_) => Self::UntrustedMirror,
+        }
+    }
+
+    /// Whether this node attests such bytes, and accepts the upstream's answers about sizes and callers.
+    pub(crate) fn is_trusted(self) -> bool {
+        self >= Self::TrustedMirror
+    }
 }
 
 /// The beginning of a piece, from which the next source may resume.
@@ -128,6 +150,8 @@ pub(crate) struct Attempts {
     pub(crate) registry_failures: u32,
     /// No peer is asked before.
     pub(crate) not_before: Time,
+    /// The mirrors before it are not asked.
+    pub(crate) next_mirror: usize,
     holder_busy: u32,
     backoff: BTreeMap<Peer, Backoff>,
 }
@@ -204,8 +228,15 @@ impl Download {
         !self.readers.is_empty()
     }
 
-    pub(crate) fn add_reader(&mut self, reader: ReaderId) {
-        self.readers.insert(reader);
+    pub(crate) fn add_reader(&mut self, id: ReaderId, reader: Reader) {
+        self.readers.insert(id);
+        if reader.no_mirror {
+            self.attempts.next_mirror = usize::MAX;
+        }
+        if reader.relayed {
+            self.mandate.get_or_insert(Mandate::Relayed);
+            self.commit_depth(0);
+        }
     }
 
     /// A piece that has begun to arrive is completed: a reader that reconnects would otherwise never get further.
@@ -227,6 +258,27 @@ impl Download {
 
     pub(crate) fn lease_from(&self) -> Option<Peer> {
         if let Some(Mandate::LeaseFrom(home)) = self.mandate { Some(home) } else { None }
+    }
+
+    /// Whether peers depend on it.
+    pub(crate) fn is_owed(&self) -> bool {
+        self.for_peers || self.lease_from().is_some()
+    }
+
+    /// Whether bytes of an upstream serve its purpose. Peers accept only attested pieces.
+    pub(crate) fn takes(&self, bytes: Provenance) -> bool {
+        match bytes {
+            Provenance::Peers => false,
+            Provenance::UntrustedMirror => self.accepts == Accepts::AnyPeer && !self.is_owed(),
+            Provenance::TrustedMirror => self.accepts == Accepts::AnyPeer,
+            Provenance::Registry => true,
+        }
+    }
+
+    /// Returns the upstream that is read next: each suitable mirror once, then the registry.
+    pub(crate) fn next_upstream(&self, config: &Config) -> Upstream {
+        let mut mirrors = (self.attempts.next_mirror..config.mirrors.len()).map(Upstream::Mirror);
+        mirrors.find(|mirror| self.takes(Provenance::of(*mirror, config))).unwrap_or(Upstream::Registry)
     }
 
     pub(crate) fn end_lease(&mut self) -> Option<Peer> {

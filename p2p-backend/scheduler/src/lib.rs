@@ -41,11 +41,12 @@ mod upload;
 pub mod view;
 pub mod wire;
 
+pub use access::{Access, AuthCache, AuthKeys, Authorization, SavedGrant};
 pub use config::Config;
 pub use download::PieceState;
 pub use grid::Object;
 pub use port::{Command, Event};
-pub use scheduler::Scheduler;
+pub use scheduler::{LONGEST_READ, Scheduler};
 pub use time::Time;
 pub use tombstones::TOMBSTONE_LIFETIME;
 pub use view::{Member, Peer, View, Zone};

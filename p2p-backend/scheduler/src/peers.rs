@@ -75,6 +75,10 @@ impl Peers {
         now < self.reports_due
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.epoch > 0 && self.view.members().iter().all(|member| member.peer == self.me)
+    }
+
     /// Whether a request may be sent to a peer now.
     pub(crate) fn usable(&self, peer: &Peer, now: Time) -> bool {
         *peer != self.me && self.health.usable(peer, now)

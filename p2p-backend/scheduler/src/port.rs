@@ -1,161 +1,160 @@
-//! What a driver tells the [`Scheduler`](super::Scheduler), and what it has to do for it.
+//! The interface between the [`Scheduler`](crate::Scheduler) and its driver.
 //!
-//! The driver has sockets, disks and a clock, and no opinion. It calls [`Scheduler::step`](super::Scheduler::step) with each thing
-//! that happened, does every [`Command`] in order, and sends [`Event::Tick`] when [`Scheduler::wake`](super::Scheduler::wake) says so.
-//! It may do outputs late (that is what a busy machine looks like), but it drops none, and it never invents an input.
+//! The driver passes each [`Event`] to `step`, carries out every [`Command`] in order, and sends [`Event::Tick`] when `wake` says so. It may be
+//! late, but drops no command.
 //!
 //! ```text
-//!   readers ──Want──▶ ┌───────┐ ──Ask──▶ peers ──Frame, Bytes, Arrived, Ended──▶ back in
-//!   peers ───Asked──▶ │ Swarm │ ──Answer, Send──▶ that peer ──Sent, Hung──▶ back in
-//!   members, news ──▶ └───────┘ ──Read──▶ registry ──ReadBytes, ReadPiece, ReadEnded──▶ back in
+//!   readers ──Want──────▶ ┌───────────┐ ──Request──────▶ peer ──────Framed, Bytes, Arrived, Ended──▶
+//!   peers ────Requested─▶ │ Scheduler │ ──Answer, Send─▶ that peer ─Sent, Disconnected─────────────▶
+//!   views, reports ─────▶ └───────────┘ ──Read─────────▶ upstream ──ReadBytes, ReadPiece, ReadEnded▶
 //! ```
+#![expect(missing_docs, reason = "a variant's text explains its fields")]
 
 mod command;
 mod event;
 
 use std::time::Duration;
 
-pub use command::Command;
+pub use command::{Command, ReadRequest};
 pub use event::Event;
 
-/// A request of ours to a peer, numbered by the swarm.
+/// A request to a peer, numbered by the scheduler.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OutgoingId(pub u64);
 
-/// A peer's request to us, numbered by the driver; never twice the same.
+/// A request from a peer, numbered uniquely by the driver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct IncomingId(pub u64);
 
-/// A request of ours to a registry, numbered by the swarm.
+/// A request to an upstream, numbered in ascending order by the scheduler.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RegistryReadId(pub u64);
 
-/// Something that a local reader wants, numbered by the driver; never twice the same.
+/// A local reader of a range of pieces, numbered uniquely by the driver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReaderId(pub u64);
 
-/// Stands for the token of a local caller: a keyed hash, so that no token is in here. None is a caller without one.
+/// The [keyed hash](crate::AuthKeys::caller) of a local caller's token; none for an anonymous caller.
 pub type Caller = Option<[u8; 32]>;
 
-/// Who reads.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// The terms of a local reader.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Reader {
-    /// With whose right.
     pub caller: Caller,
-    /// It compares what it gets with a digest of its own, so that wrong bytes do it no harm.
+    /// It was granted before, and may read to its end.
+    pub authorized: bool,
+    /// It checks the bytes against digests of its own.
     pub verifies: bool,
-    /// It was given wrong bytes by peers and wants the registry's.
+    /// It got wrong bytes, and accepts only the registry's.
     pub no_peer: bool,
+    /// The blob failed its digest with bytes from mirrors.
+    pub no_mirror: bool,
+    /// It is a node of a cluster that uses this one as its mirror. Peers may be waiting for it, so it waits for no peer's download.
+    pub relayed: bool,
 }
 
-/// In which order pieces are of use.
+/// In which order a reader needs its pieces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Order {
-    /// The first first: somebody reads on.
     InOrder,
-    /// Any: they are all needed, and it is for the swarm to choose which come first.
     Any,
 }
 
-/// How a registry was asked.
+/// Where a read goes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Upstream {
+    /// An index into [`Config::mirrors`](crate::Config::mirrors).
+    Mirror(usize),
+    Registry,
+}
+
+/// With what an upstream is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Credential {
-    /// Anonymously, or with what this node's configuration has for the registry.
+    /// Anonymously, or with the account that this node lends.
     Own,
-    /// With the token of this local caller: the registry let it in, or says so now.
+    /// The token of a local caller.
     Caller([u8; 32]),
 }
 
 impl Credential {
-    /// Returns whose right it is.
-    pub(super) fn caller(self) -> Caller {
-        match self {
-            Self::Own => None,
-            Self::Caller(caller) => Some(caller),
-        }
+    pub fn caller(self) -> Caller {
+        if let Self::Caller(caller) = self { Some(caller) } else { None }
     }
 }
 
 /// How a request to a peer ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum End {
-    /// Its last frame said so.
     Finished,
-    /// It could not be connected to, or is not who it should be.
+    /// No connection, or one to another identity.
     Refused,
-    /// It lives, and answered that it does not do that.
+    /// An error status.
     Declined,
-    /// The connection broke, or what came was no message.
+    /// A broken connection or a malformed response.
     Broken,
 }
 
-/// How a request to a registry ended.
+/// How a read ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadEnd {
-    /// All bytes came.
     Finished,
     /// 401, 403 or 404 for this credential.
     Denied,
-    /// 429 or 503; how long it wants to be left alone (a second where it does not say).
+    /// 429, with its `Retry-After` or a second.
     RateLimited(Duration),
-    /// It would send all of the object instead of a part, which was not to be taken.
+    /// The whole blob came for a range, and was not taken.
     RangesIgnored,
-    /// An answer that makes no sense for this object: another size, nothing at this range, something that is no blob.
+    /// Another size, no such range, or something that is no blob.
     Invalid,
-    /// Anything else: no connection, silence, 5xx, a body that ends early.
+    TimedOut,
+    /// No connection, a broken one, or 5xx.
     Failed,
 }
 
-/// What a registry says about a caller and an object.
+/// The registry's answer to whether a caller may read a blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// The caller may have it (2xx or a redirect that was not followed).
     Granted,
-    /// It may not (401, 403, 404).
     Denied,
-    /// No answer that says either (429, 5xx, silence).
+    /// 429, 5xx or a timeout.
     Unknown,
 }
 
-/// Why somebody is in quarantine.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+/// Why a peer is in quarantine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Misbehavior {
-    /// It sent bytes that are not what it said.
+    /// Its bytes did not match their attestation.
     Bytes,
-    /// It signed a hash that is not that of the registry's bytes.
+    /// It signed a hash that the registry's bytes refute.
     FalseAttestation,
     /// It signed two hashes for one piece.
     ConflictingAttestations,
-    /// It said that an object has another size than it has.
+    /// It stated a size that the registry refutes.
     Size,
 }
 
-/// Why a piece cannot be had.
+/// Why a reader does not get a piece.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Failure {
-    /// The caller has no right to it. It gets no byte, of this or any other piece.
+    /// The registry refuses the caller.
     Denied,
-    /// The caller's right is not known, and the registry cannot be asked.
+    /// The registry could not be asked about the caller.
     Unproved,
-    /// The registry refuses it to us and to everybody who asked us.
+    /// The registry refuses this node and every waiting peer.
     Refused,
-    /// Nobody has it, and the registry fails.
+    /// No peer has it, and the registry fails.
     Unavailable,
-    /// It was forgotten.
+    /// The blob has a tombstone.
     Forgotten,
 }
 
-/// Things worth counting.
+/// What is counted in the metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Incident {
-    /// A second source was asked because the first was slow.
     Hedge,
-    /// A source was left because it was silent.
     Silent,
-    /// We went to the registry although we are not the home.
     RegistryFallback,
-    /// We sent somebody on.
     Referral,
-    /// We read for others what they cannot read, or let them read it.
     Lease,
 }

@@ -3,16 +3,17 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use crate::access::Access;
 use crate::grid::Object;
 use crate::port::{Reader, ReaderId};
-use crate::protocol::Origin;
 
 #[derive(Debug)]
 pub(crate) struct LocalReader {
-    pub(crate) object: Object,
-    pub(crate) origin: Origin,
+    pub(crate) access: Access,
     pub(crate) pieces: Range<u32>,
     pub(crate) terms: Reader,
+    /// The registry has refused its caller since it was granted; peers may still serve it.
+    pub(crate) refused: bool,
 }
 
 #[derive(Debug, Default)]
@@ -31,8 +32,12 @@ impl Readers {
         self.0.get(&id)
     }
 
+    pub(crate) fn mark_refused(&mut self, access: &Access) {
+        self.0.values_mut().for_each(|reader| reader.refused |= reader.access == *access);
+    }
+
     /// Returns the readers of a blob that pass `test`.
     pub(crate) fn of(&self, object: Object, test: impl Fn(&LocalReader) -> bool) -> Vec<ReaderId> {
-        self.0.iter().filter(|(_, reader)| reader.object == object && test(reader)).map(|(id, _)| *id).collect()
+        self.0.iter().filter(|(_, reader)| reader.access.object == object && test(reader)).map(|(id, _)| *id).collect()
     }
 }

@@ -20,19 +20,19 @@ mod wanting;
 
 use std::time::Duration;
 
-use crate::access::Grants;
+use crate::access::{Access, AuthCache, PendingChecks};
 use crate::announcements::Announcements;
 use crate::catalog::{Blob, Catalog};
 use crate::config::{Config, Trust};
 use crate::context::{Context, Timer};
 use crate::directory::Directory;
 use crate::download::{
-    Backoff, Download, Downloads, OutgoingRequest, OutgoingRequests, PieceState, RegistryReads, Source,
+    Backoff, Download, Downloads, OutgoingRequest, OutgoingRequests, PieceState, RegistryRead, RegistryReads, Source,
 };
 use crate::grid::{MOST_PIECES, Object};
 use crate::peers::Peers;
 use crate::place::Place;
-use crate::port::{Command, Event, Failure, Order, OutgoingId};
+use crate::port::{Command, Event, Failure, Order, OutgoingId, Upstream};
 use crate::protocol::{Frame, Urgency};
 use crate::readers::{LocalReader, Readers};
 use crate::registries::Registries;
@@ -41,6 +41,7 @@ use crate::time::Time;
 use crate::tombstones::Tombstones;
 use crate::upload::Uploads;
 use crate::view::{Homes, Peer};
+pub use reading::LONGEST_READ;
 
 const TIDY_INTERVAL: Duration = Duration::from_secs(60);
 /// A timer that fires so late shows that the process did not run.
@@ -60,7 +61,8 @@ pub struct Scheduler {
     registries: Registries,
     uploads: Uploads,
     readers: Readers,
-    access: Grants,
+    auth: AuthCache,
+    checks: PendingChecks,
     announcements: Announcements,
     tombstones: Tombstones,
     sole_reader: SoleReaderTracker,
@@ -72,6 +74,7 @@ impl Scheduler {
         let mut cx = Context::new(config, seed, now);
         cx.set_timer(now + TIDY_INTERVAL, Timer::Tidy);
         Self {
+            auth: AuthCache::new(&cx.config),
             cx,
             generation,
             peers: Peers::new(me, now),
@@ -83,7 +86,7 @@ impl Scheduler {
             registries: Registries::default(),
             uploads: Uploads::default(),
             readers: Readers::default(),
-            access: Grants::default(),
+            checks: PendingChecks::default(),
             announcements: Announcements::default(),
             tombstones: Tombstones::default(),
             sole_reader: SoleReaderTracker::default(),
@@ -99,9 +102,8 @@ impl Scheduler {
             self.fire(timer);
         }
         self.handle(event);
-        while let Some(object) = self
-            .downloads
-            .next_ready(|urgency| self.requests.has_room(&self.cx, urgency, self.reads.for_readers(urgency)))
+        while let Some(object) =
+            self.downloads.next_ready(|urgency| self.requests.has_room(&self.cx, &self.peers, &self.reads, urgency))
         {
             self.schedule(object);
         }
@@ -123,7 +125,10 @@ impl Scheduler {
     pub fn piece_state(&self, object: &Object, piece: u32) -> Option<PieceState> {
         let download = self.downloads.get(object.at(piece))?;
         let state = |source: &Source| match source {
-            Source::Upstream(_) => PieceState::ReadingRegistry,
+            Source::Upstream(id) => match self.reads.get(*id).map(|read| read.request.upstream) {
+                Some(Upstream::Registry) => PieceState::ReadingRegistry,
+                _ => PieceState::ReadingMirror,
+            },
             Source::Peer(_) if self.is_receiving(*source, piece) => PieceState::Receiving,
             Source::Peer(_) => PieceState::Requested,
         };
@@ -158,17 +163,28 @@ impl Scheduler {
         self.catalog.get(*object).size.claim().is_some()
     }
 
+    /// False once a view has shown that there are none.
+    pub fn has_peers(&self) -> bool {
+        !self.peers.is_empty()
+    }
+
+    /// For requests that are answered from the cache, and for storing the grants.
+    pub fn auth_cache(&mut self) -> &mut AuthCache {
+        &mut self.auth
+    }
+
     fn handle(&mut self, event: Event) {
         match event {
             Event::Tick => {}
             Event::View(view) => self.view_changed(view),
             Event::Want { want, object, size, origin, pieces, urgency, order, reader } => {
                 let end = pieces.end.min(MOST_PIECES);
-                let reader = LocalReader { object, origin, pieces: pieces.start.min(end)..end, terms: reader };
+                let access = Access { caller: reader.caller, object, origin };
+                let reader = LocalReader { access, refused: false, pieces: pieces.start.min(end)..end, terms: reader };
                 self.want(want, reader, size, urgency, order);
             }
             Event::Unwant { want } => self.unwant(want),
-            Event::Checked { caller, object, origin, verdict } => self.checked(caller, object, &origin, verdict),
+            Event::Checked { access, verdict } => self.checked(&access, verdict),
             Event::Sized { object, size } => self.size_confirmed(object, size),
             Event::SizeUnknown { object } => self.size_unknown(object),
             Event::Restored { object, size, pieces, sealed } => self.restored(object, size, pieces, sealed),
@@ -192,6 +208,7 @@ impl Scheduler {
             Event::Arrived { outgoing, piece, sum, attestation } => self.arrived(outgoing, piece, sum, attestation),
             Event::Ended { outgoing, end } => self.request_ended(outgoing, end),
             Event::RangesIgnored { object } => self.spooling(object),
+            Event::ReadAccepted { reading } => self.read_accepted(reading),
             Event::ReadBytes { reading, piece, got } => self.read_bytes(reading, piece, got),
             Event::ReadPiece { reading, piece, sum } => self.read_piece(reading, piece, sum),
             Event::ReadEnded { reading, end } => self.read_ended(reading, end),
@@ -215,7 +232,7 @@ impl Scheduler {
                     self.announcements.plan_summary(&mut self.cx);
                 }
             }
-            Timer::DeferredCheck(object) => self.not_public(object),
+            Timer::DeferredCheck(object) => self.checks.run_deferred(&mut self.cx, object, true),
             Timer::Tidy => self.tidy(),
         }
     }
@@ -255,6 +272,11 @@ impl Scheduler {
         self.cx.set_timer(now + TIDY_INTERVAL, Timer::Tidy);
     }
 
+    /// Whether only upstreams can deliver a blob. A joining peer may send requests before the view has it.
+    fn is_alone(&self, object: Object) -> bool {
+        self.peers.is_empty() && !self.uploads.serves(object)
+    }
+
     fn usable(&self, peer: &Peer) -> bool {
         self.peers.usable(peer, self.cx.now)
     }
@@ -285,7 +307,7 @@ impl Scheduler {
         self.cx.emit(Command::Keep { from, object, piece });
         self.downloads.rate.piece_arrived(self.cx.now);
         // The read that would have authorized a reader may end here.
-        self.run_deferred_checks(object);
+        self.checks.run_deferred(&mut self.cx, object, false);
         let blob = self.catalog.entry(object);
         let is_first = blob.have().is_empty();
         blob.insert(piece);
@@ -333,7 +355,7 @@ impl Scheduler {
     fn is_receiving(&self, source: Source, piece: u32) -> bool {
         let receiving = match source {
             Source::Peer(id) => self.requests.get(id).and_then(OutgoingRequest::receiving),
-            Source::Upstream(id) => self.reads.get(id).and_then(|read| read.receiving),
+            Source::Upstream(id) => self.reads.get(id).and_then(RegistryRead::receiving),
         };
         receiving == Some(piece)
     }

@@ -9,12 +9,12 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use nydus_rafs::Digest;
 use tokio::sync::Notify;
 
-use crate::cache::store::Store;
+use crate::cache::store::Pin;
 use crate::cluster::SignedAttestation;
 use crate::cluster::identity::Identity;
 use crate::cluster::peer::{Peer, Signature};
@@ -103,35 +103,22 @@ impl Attestations {
     /// Tells what is in the cache and may be told of; blocks.
     ///
     /// What once matched its digest as a whole is vouched for by us; of the rest, what somebody else signed.
-    pub(crate) fn restore(&self, store: &Arc<Store>, identity: &Identity) -> Vec<Event> {
-        let mut events = Vec::new();
-        for pin in store.all() {
-            let (digest, size) = (pin.digest(), pin.size());
-            let (sums, sealed) = pin.inventory();
-            let records = self.read(&digest).unwrap_or_default();
-            let mut pieces = Vec::new();
-            for (piece, sum) in sums {
-                let Some(piece) = narrow(piece) else { continue };
-                let kept = records.get(&piece).map(|(by, signature)| SignedAttestation {
-                    by: *by,
-                    sum,
-                    signature: *signature,
-                });
-                let signed = if sealed {
-                    Some(SignedAttestation::sign(identity, &digest, piece, sum))
-                } else {
-                    kept.filter(|signed| signed.holds(&digest, piece))
-                };
-                if let Some(signed) = signed {
-                    self.note(&digest, piece, signed);
-                    pieces.push((piece, PieceAttestation { by: signed.by, sum }));
-                }
-            }
-            if !pieces.is_empty() {
-                events.push(Event::Restored { object: Object(digest), size: Some(size), pieces, sealed });
-            }
-        }
-        events
+    pub(crate) fn restore(&self, pin: &Pin, identity: &Identity) -> Option<Event> {
+        let (digest, (sums, sealed)) = (pin.digest(), pin.inventory());
+        let records = if sealed { HashMap::new() } else { self.read(&digest).unwrap_or_default() };
+        let restore = |(piece, sum)| {
+            let piece = narrow(piece).filter(|piece| self.get(&digest, *piece).is_none())?;
+            let stored = records.get(&piece).map(|&(by, signature)| SignedAttestation { by, sum, signature });
+            let signed = if sealed {
+                SignedAttestation::sign(identity, &digest, piece, sum)
+            } else {
+                stored.filter(|signed| signed.holds(&digest, piece))?
+            };
+            self.note(&digest, piece, signed);
+            Some((piece, PieceAttestation { by: signed.by, sum }))
+        };
+        let pieces: Vec<_> = sums.into_iter().filter_map(restore).collect();
+        (!pieces.is_empty()).then(|| Event::Restored { object: Object(digest), size: Some(pin.size()), pieces, sealed })
     }
 
     fn read(&self, digest: &Digest) -> io::Result<HashMap<u32, (Peer, Signature)>> {

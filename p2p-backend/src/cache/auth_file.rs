@@ -17,21 +17,12 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use nydus_scheduler::SavedGrant;
+
 const MAGIC: &[u8; 8] = b"shoalrt1";
 const HEAD: usize = 8 + 32 + 8;
 const ENTRY: usize = 32 + 8 + 4;
 const SUM: usize = 32;
-
-/// One grant as it is written.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Entry {
-    /// Stands for caller, registry, repository and digest.
-    pub(crate) key: [u8; 32],
-    /// Of the blob, in bytes.
-    pub(crate) size: u64,
-    /// How long it is still of use.
-    pub(crate) left: Duration,
-}
 
 /// The file of a data directory.
 #[derive(Debug, Clone)]
@@ -45,7 +36,7 @@ impl AuthCacheFile {
     }
 
     /// Returns the key and what is left of the grants, or nothing where there is no sound file. Blocks.
-    pub(crate) fn read(&self, now: SystemTime) -> Option<([u8; 32], Vec<Entry>)> {
+    pub(crate) fn read(&self, now: SystemTime) -> Option<([u8; 32], Vec<SavedGrant>)> {
         match std::fs::read(&self.path) {
             Ok(bytes) => decode(&bytes, now),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
@@ -57,7 +48,7 @@ impl AuthCacheFile {
     }
 
     /// Replaces the file. Blocks.
-    pub(crate) fn write(&self, secret: &[u8; 32], entries: &[Entry], now: SystemTime) -> io::Result<()> {
+    pub(crate) fn write(&self, secret: &[u8; 32], entries: &[SavedGrant], now: SystemTime) -> io::Result<()> {
         let new = self.path.with_extension("new");
         let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
         file.write_all(&encode(secret, entries, now))?;
@@ -69,12 +60,12 @@ fn seconds(time: SystemTime) -> u64 {
     time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
-fn encode(secret: &[u8; 32], entries: &[Entry], now: SystemTime) -> Vec<u8> {
+fn encode(secret: &[u8; 32], entries: &[SavedGrant], now: SystemTime) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(HEAD + entries.len() * ENTRY + SUM);
     bytes.extend_from_slice(MAGIC);
     bytes.extend_from_slice(secret);
     bytes.extend_from_slice(&seconds(now).to_le_bytes());
-    for Entry { key, size, left } in entries {
+    for SavedGrant { key, size, left } in entries {
         bytes.extend_from_slice(key);
         bytes.extend_from_slice(&size.to_le_bytes());
         bytes.extend_from_slice(&u32::try_from(left.as_secs()).unwrap_or(u32::MAX).to_le_bytes());
@@ -84,7 +75,7 @@ fn encode(secret: &[u8; 32], entries: &[Entry], now: SystemTime) -> Vec<u8> {
     bytes
 }
 
-fn decode(bytes: &[u8], now: SystemTime) -> Option<([u8; 32], Vec<Entry>)> {
+fn decode(bytes: &[u8], now: SystemTime) -> Option<([u8; 32], Vec<SavedGrant>)> {
     let (body, sum) = bytes.split_at_checked(bytes.len().checked_sub(SUM)?)?;
     if blake3::hash(body).as_bytes() != sum {
         return None;
@@ -94,11 +85,11 @@ fn decode(bytes: &[u8], now: SystemTime) -> Option<([u8; 32], Vec<Entry>)> {
     let (written, rest) = rest.split_first_chunk::<8>()?;
     // A clock that was set back makes nothing older; what is left is bounded by who takes it.
     let passed = Duration::from_secs(seconds(now).saturating_sub(u64::from_le_bytes(*written)));
-    let entry = |bytes: &[u8]| -> Option<Entry> {
+    let entry = |bytes: &[u8]| -> Option<SavedGrant> {
         let (key, rest) = bytes.split_first_chunk::<32>()?;
         let (size, left) = rest.split_first_chunk::<8>()?;
         let left = Duration::from_secs(u32::from_le_bytes(*left.first_chunk::<4>()?).into());
-        Some(Entry { key: *key, size: u64::from_le_bytes(*size), left: left.checked_sub(passed)? })
+        Some(SavedGrant { key: *key, size: u64::from_le_bytes(*size), left: left.checked_sub(passed)? })
     };
     Some((*secret, rest.chunks_exact(ENTRY).filter_map(entry).collect()))
 }
@@ -113,7 +104,7 @@ mod tests {
         let auth_file = AuthCacheFile::new(dir.path());
         let begin = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000);
         assert!(auth_file.read(begin).is_none());
-        let entry = |number: u8, left| Entry { key: [number; 32], size: 7, left: Duration::from_secs(left) };
+        let entry = |number: u8, left| SavedGrant { key: [number; 32], size: 7, left: Duration::from_secs(left) };
         auth_file.write(&[9; 32], &[entry(1, 100), entry(2, 3600)], begin).unwrap();
         for (passed, expected) in [
             (0, vec![entry(1, 100), entry(2, 3600)]),
@@ -133,7 +124,7 @@ mod tests {
     #[test]
     fn a_file_that_is_not_whole_is_none() {
         let now = SystemTime::now();
-        let entry = Entry { key: [1; 32], size: 7, left: Duration::from_secs(60) };
+        let entry = SavedGrant { key: [1; 32], size: 7, left: Duration::from_secs(60) };
         let good = encode(&[9; 32], &[entry], now);
         for length in 0..good.len() {
             assert_eq!(decode(&good[..length], now), None);

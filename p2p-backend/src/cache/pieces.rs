@@ -13,11 +13,8 @@ use super::sync::{Mutex, MutexGuard};
 use crate::transfer::upstream::UpstreamError;
 use nydus_scheduler::Peer;
 
-/// The grid.
-pub(crate) const PIECE: u64 = 1 << 20;
-
-/// The blake3 of a piece.
-pub(crate) type Sum = [u8; 32];
+pub(crate) use nydus_scheduler::grid::PIECE;
+pub(crate) use nydus_scheduler::protocol::Sum;
 
 /// Who gave the bytes of a piece.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -168,11 +165,6 @@ impl Table {
         (claims, subscriptions)
     }
 
-    /// Claims every absent piece, for an upstream that sends the whole blob or nothing.
-    pub(crate) fn claim_all(self: &Arc<Self>, launch: &Arc<FetchGroup>) -> Vec<Claim> {
-        (0..self.pieces()).flat_map(|piece| self.claim(piece..piece + 1, launch).0).collect()
-    }
-
     /// Returns the sum of a piece that is there, and whether this process has compared its bytes with it.
     pub(crate) fn ready(&self, piece: u64) -> Option<(Sum, bool)> {
         match self.state().at(piece) {
@@ -293,13 +285,8 @@ impl Claim {
     }
 
     /// Returns where readers see the bytes come.
-    pub(crate) fn inflight(&self) -> &InflightPiece {
+    pub(crate) fn inflight(&self) -> &Arc<InflightPiece> {
         self.inflight.as_ref().expect("a claim has its filling until it ends, and ending takes the claim")
-    }
-
-    /// Returns a hold on the place where readers see the bytes come, which outlives the claim.
-    pub(crate) fn shared(&self) -> Option<Arc<InflightPiece>> {
-        self.inflight.clone()
     }
 
     /// Ends with all bytes on the disk.

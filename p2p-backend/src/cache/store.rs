@@ -166,7 +166,7 @@ impl Store {
         let blobs = self.blobs();
         let blob = blobs.get(digest)?.clone();
         blob.pins.fetch_add(1, Ordering::AcqRel);
-        Some(Pin { store: self.clone(), blob })
+        Some(Pin { blob })
     }
 
     /// Removes a blob unless it is pinned; blocks briefly.
@@ -214,7 +214,7 @@ impl Store {
             blobs.entry(digest).or_insert_with(|| Arc::new(Blob::create(&self.dir, digest, size, self.usage.clone())));
         blob.pins.fetch_add(1, Ordering::AcqRel);
         blob.used.store(self.clock.fetch_add(1, Ordering::Relaxed), Ordering::Relaxed);
-        let pin = Pin { store: self.clone(), blob: blob.clone() };
+        let pin = Pin { blob: blob.clone() };
         drop(blobs);
         self.report();
         Some(pin)
@@ -302,15 +302,10 @@ impl Drop for QuotaReservation {
 /// Protects a blob from eviction until dropped.
 #[derive(Debug)]
 pub(crate) struct Pin {
-    store: Arc<Store>,
     blob: Arc<Blob>,
 }
 
 impl Pin {
-    pub(crate) fn store(&self) -> &Arc<Store> {
-        &self.store
-    }
-
     pub(crate) fn blob(&self) -> &Arc<Blob> {
         &self.blob
     }
@@ -337,7 +332,7 @@ impl Deref for Pin {
 impl Clone for Pin {
     fn clone(&self) -> Self {
         self.blob.pins.fetch_add(1, Ordering::AcqRel);
-        Self { store: self.store.clone(), blob: self.blob.clone() }
+        Self { blob: self.blob.clone() }
     }
 }
 

@@ -57,7 +57,7 @@ impl Discovery {
                 Ok(Ok(found)) => all.extend(found),
                 Ok(Err(error)) => tracing::debug!(seed, %error, "DNS lookup failed for an entry of swarm.seeds"),
                 Err(_) => {
-                    tracing::debug!(seed, limit = ?DNS_TIMEOUT, "DNS lookup timed out for an entry of swarm.seeds")
+                    tracing::debug!(seed, limit = ?DNS_TIMEOUT, "DNS lookup timed out for an entry of swarm.seeds");
                 }
             }
         }

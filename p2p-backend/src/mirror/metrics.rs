@@ -2,6 +2,7 @@
 
 use std::fmt::Write;
 
+use nydus_scheduler::port::Incident;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -142,6 +143,17 @@ impl Metrics {
         );
         made.registry = registry;
         made
+    }
+
+    pub(crate) fn count_incident(&self, incident: Incident) {
+        let names: &[&str] = match incident {
+            Incident::Hedge => &["hedge"],
+            Incident::Silent => &["silent"],
+            Incident::RegistryFallback => &["alone"],
+            Incident::Referral => &["referral"],
+            Incident::Lease => &["lease"],
+        };
+        names.iter().for_each(|event| _ = self.decisions.get_or_create(&Decided { event }).inc());
     }
 
     /// Counts bytes that came from members and were kept.

@@ -10,7 +10,7 @@ mod upstreams;
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use http::{HeaderMap, Method};
 use tokio::task::JoinHandle;

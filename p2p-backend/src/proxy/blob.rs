@@ -12,39 +12,39 @@ use http::{HeaderMap, HeaderValue, StatusCode};
 use nydus_rafs::Digest;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::admission::{ContentRequest, Held};
+use super::admission::ContentRequest;
 use super::{CONTENT_DIGEST, Proxy, lock, text};
-use crate::cache::pieces::PIECE;
 use crate::cache::store::Pin;
 use crate::proxy::failure::Failure;
 use crate::proxy::range::{Wanted, begins};
-use crate::transfer::blob_reader::Reader;
-use crate::transfer::fetch::FetchContext;
-use crate::transfer::upstream::{Answer, UpstreamError, Via};
+use crate::transfer::blob_reader::BlobReader;
+use crate::transfer::context::FetchContext;
+use crate::transfer::readers::Held;
+use crate::transfer::upstream::UpstreamError;
 use nydus_registry::registry::head::EXACT_RANGES;
 
 impl Proxy {
     pub(super) async fn blob(
         self: &Arc<Self>,
-        content: &ContentRequest<'_>,
+        content: &ContentRequest,
         headers: &HeaderMap,
         permit: OwnedSemaphorePermit,
     ) -> Result<Response, Failure> {
         let begun = Instant::now();
         let asked = headers.get(RANGE).and_then(|range| range.to_str().ok());
-        let first = if content.parsed.head || headers.contains_key(IF_RANGE) { None } else { begins(asked) };
+        let first = if content.head || headers.contains_key(IF_RANGE) { None } else { begins(asked) };
         let (size, held) = self.admit(content, first).await?;
-        let etag = format!("\"sha256:{}\"", content.digest);
+        let etag = format!("\"sha256:{}\"", content.context.digest());
         let mut answer = Response::new(Body::empty());
         let told = answer.headers_mut();
         told.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
         told.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-        told.insert(CONTENT_DIGEST, text(&format!("sha256:{}", content.digest)));
+        told.insert(CONTENT_DIGEST, text(&format!("sha256:{}", content.context.digest())));
         told.insert(ETAG, text(&etag));
-        if content.parsed.verifies && self.fetcher.reads_ranges() {
+        if content.context.verifies && self.driver.reads_ranges() {
             told.insert(EXACT_RANGES, HeaderValue::from_static("1"));
         }
-        if content.parsed.head {
+        if content.head {
             // A Range means nothing to HEAD.
             told.insert(CONTENT_LENGTH, size.into());
             return Ok(answer);
@@ -67,39 +67,38 @@ impl Proxy {
 
     async fn body(
         self: &Arc<Self>,
-        content: &ContentRequest<'_>,
+        content: &ContentRequest,
         size: u64,
         range: Range<u64>,
         held: Held,
         begun: Instant,
         permit: OwnedSemaphorePermit,
     ) -> Result<Body, Failure> {
-        let Some(pin) = self.store.pin(*content.digest, size) else { return Err(Failure::Size) };
-        let context = content.context(lock(&self.rights).key(&content.caller, content.what()));
-        if self.prefetch && range.end - range.start < size && content.parsed.hops.is_empty() {
+        let Some(pin) = self.driver.store.pin(content.context.digest(), size) else { return Err(Failure::Size) };
+        let context = content.context.clone();
+        if self.prefetch && range.end - range.start < size && content.context.hops.is_empty() {
             self.fill(&pin, &context);
         }
-        let mut reader = Reader::new(self.fetcher.clone(), pin, context, range, held);
+        let mut reader = BlobReader::new(self.driver.clone(), pin, context, range, held);
         // An error before the first byte can still be told as a status; nobody waits for that longer than for headers.
-        let patience = if content.whole { self.fetcher.upstream.whole_blob() } else { self.headers_within };
+        let patience = if content.context.whole { self.driver.upstreams.whole_blob() } else { self.headers_within };
         let patience = patience.saturating_sub(begun.elapsed());
         let first = match tokio::time::timeout(patience, reader.next()).await {
             Ok(Ok(first)) => first,
             Ok(Err(error)) => {
                 if let UpstreamError::Invalid { .. } = *error {
                     // Perhaps it is the size that we remember that is odd.
-                    let mut rights = lock(&self.rights);
-                    let nobody = rights.caller(None);
-                    rights.revoke(&content.caller, content.what());
-                    rights.revoke(&nobody, content.what());
+                    for caller in [content.context.access.caller, None] {
+                        self.driver.auth_cache(|cache, _| cache.revoke(&content.context.access.by(caller)));
+                    }
                 }
                 return Err(Failure::Upstream(error));
             }
             Err(_) => None,
         };
-        let stall = if content.whole { self.fetcher.upstream.whole_blob().max(self.stall) } else { self.stall };
+        let stall = if content.context.whole { self.driver.upstreams.whole_blob().max(self.stall) } else { self.stall };
         let served = self.metrics.served.clone();
-        let path = content.path.clone();
+        let path = content.context.path.clone();
         let rest = stream::try_unfold((first, reader, permit), move |(first, mut reader, permit)| {
             let (served, path) = (served.clone(), path.clone());
             async move {
@@ -131,35 +130,13 @@ impl Proxy {
         }
         let duty = Filled { server: self.clone(), digest: pin.digest() };
         let (pin, context) = (pin.clone(), context.clone());
-        self.fetcher.spawn(async move {
+        self.driver.spawn(async move {
             let server = duty.server.clone();
             if let Ok(_permit) = server.fills.acquire().await {
-                server.fetcher.fill(&pin, &context).await;
+                server.driver.fill(&pin, &context).await;
             }
             drop(duty);
         });
-    }
-
-    /// Makes a first answer of upstream, to a request for the bytes `part`, the fetch of their pieces and of no others.
-    pub(super) async fn begin(
-        self: &Arc<Self>,
-        context: &Arc<FetchContext>,
-        digest: Digest,
-        size: u64,
-        part: Range<u64>,
-        opened: (Via, Answer),
-    ) -> Held {
-        let Some(pin) = self.store.pin(digest, size) else { return Held::new() };
-        let part = part.start..part.end.min(size);
-        if part.is_empty() {
-            Held::new()
-        } else if part.start.is_multiple_of(PIECE) && (part.end.is_multiple_of(PIECE) || part.end == size) {
-            self.fetcher.launch_with(&pin, context, part.start / PIECE..part.end.div_ceil(PIECE), Some(opened))
-        } else {
-            // A mirror may have recovered in the moment of the request.
-            let (via, answer) = opened;
-            self.fetcher.launch_sparse(&pin, context, part, (via == Via::Registry).then_some(answer))
-        }
     }
 }
 

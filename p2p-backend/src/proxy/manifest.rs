@@ -9,38 +9,39 @@ use bytes::BytesMut;
 use http::header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE, ETAG, WARNING};
 use http::{HeaderMap, HeaderValue, Method};
 use nydus_rafs::{Algorithm, Digest};
+use nydus_scheduler::port::{Caller, Upstream};
+use nydus_scheduler::{Access, Object};
 
 use super::admission::ContentRequest;
-use super::{CONTENT_DIGEST, Proxy, lock, text};
-use crate::proxy::allow::{Caller, Claimed};
+use super::{CONTENT_DIGEST, Proxy, lock, relayed, text};
 use crate::proxy::failure::Failure;
 use crate::proxy::manifest_cache::{LARGEST, Manifest};
 use crate::proxy::request::ParsedRequest;
-use crate::transfer::upstream::{Call, UpstreamError, Via};
+use crate::transfer::upstream::{Call, UpstreamError};
 use nydus_registry::registry::head::is_page;
 
 impl Proxy {
     pub(super) async fn manifest(
         self: &Arc<Self>,
-        content: &ContentRequest<'_>,
+        content: &ContentRequest,
         headers: &HeaderMap,
     ) -> Result<Response, Failure> {
-        let kept = lock(&self.manifests).get(content.digest);
-        if let Some(manifest) = kept.filter(|_| !content.parsed.no_peer) {
+        let kept = lock(&self.manifests).get(&content.context.digest());
+        if let Some(manifest) = kept.filter(|_| !content.context.no_peer) {
             self.admit(content, None).await?;
-            return Ok(tell(&manifest, content.parsed.head, &[]));
+            return Ok(tell(&manifest, content.head, &[]));
         }
         let accept = accepted(headers);
-        let call = content.call(accept.as_ref());
-        if content.parsed.head
+        let call = Call { accept: accept.as_ref(), ..content.context.call() };
+        if content.head
             && let Some(answer) = self.look(&call).await?
         {
             return Ok(relay(&answer));
         }
-        let (manifest, warnings) = self.fetch_manifest(&call, Some(content.digest)).await?;
+        let (manifest, warnings) = self.fetch_manifest(&call, Some(&content.context.digest())).await?;
         let size = manifest.body.len() as u64;
-        lock(&self.rights).grant(&content.caller, content.what(), size, Instant::now());
-        Ok(tell(&manifest, content.parsed.head, &warnings))
+        self.driver.auth_cache(|cache, now| cache.grant(&content.context.access, Some(size), now));
+        Ok(tell(&manifest, content.head, &warnings))
     }
 
     pub(super) async fn tag(
@@ -63,19 +64,8 @@ impl Proxy {
         };
         let place = key(&[registry.as_bytes(), path.as_bytes()]);
         let accepts = accept.as_ref().map_or(&[][..], HeaderValue::as_bytes);
-        let key = key(&[&caller, registry.as_bytes(), path.as_bytes(), accepts]);
-        let call = Call {
-            method: Method::GET,
-            registry,
-            repo,
-            path: &path,
-            range: None,
-            accept: accept.as_ref(),
-            authorization: parsed.authorization.as_ref(),
-            whole: false,
-            takes_all: true,
-            hops: &parsed.hops,
-        };
+        let key = key(&[&caller.unwrap_or_default(), registry.as_bytes(), path.as_bytes(), accepts]);
+        let call = Call { registry, repo, path: &path, accept: accept.as_ref(), ..relayed(parsed) };
         // Registries count who gets a manifest, not who asks for its digest: what is here is not got again.
         let known = lock(&self.manifests).was_asked(place);
         let looked = if parsed.head || known { self.look(&call).await } else { Ok(None) };
@@ -113,22 +103,22 @@ impl Proxy {
 
     /// Notes what a tag names for a caller, who may have that.
     fn name(&self, caller: &Caller, (registry, repo): (&str, &str), key: [u8; 32], manifest: &Manifest) {
-        let now = Instant::now();
-        let what = Claimed { registry, repo, digest: &manifest.digest };
-        lock(&self.rights).grant(caller, what, manifest.body.len() as u64, now);
-        lock(&self.manifests).name(key, manifest.digest, now);
+        let access =
+            Access { caller: *caller, object: Object(manifest.digest), origin: format!("{registry}/{repo}").into() };
+        self.driver.auth_cache(|cache, now| cache.grant(&access, Some(manifest.body.len() as u64), now));
+        lock(&self.manifests).name(key, manifest.digest, Instant::now());
     }
 
     /// Asks for the headers of a manifest; returns none where nobody answers that.
     async fn look(&self, call: &Call<'_>) -> Result<Option<HeaderMap>, UpstreamError> {
         let call = Call { method: Method::HEAD, ..call.clone() };
-        let upstream = &self.fetcher.upstream;
+        let upstream = &self.driver.upstreams;
         for via in upstream.mirrors(true) {
             if let Ok(answer) = upstream.send(via, &call).await {
                 return Ok(Some(answer.headers));
             }
         }
-        match upstream.send(Via::Registry, &call).await {
+        match upstream.send(Upstream::Registry, &call).await {
             Ok(answer) if is_page(&answer.headers) => Ok(None),
             Ok(answer) => Ok(Some(answer.headers)),
             Err(UpstreamError::Refused { status, .. }) if matches!(status.as_u16(), 400 | 405 | 406) => Ok(None),
@@ -139,17 +129,22 @@ impl Proxy {
 
     /// Reads a manifest from the first who gives it, and keeps it; returns also what users are to be warned of.
     async fn fetch_manifest(&self, call: &Call<'_>, digest: Option<&Digest>) -> Result<Warned, UpstreamError> {
-        for via in self.fetcher.upstream.mirrors(true) {
+        for via in self.driver.upstreams.mirrors(true) {
             match self.manifest_via(via, call, digest).await {
                 Ok(manifest) => return Ok(manifest),
                 Err(error) => tracing::debug!(%error, path = call.path, "a mirror gives no manifest; asking the next"),
             }
         }
-        self.manifest_via(Via::Registry, call, digest).await
+        self.manifest_via(Upstream::Registry, call, digest).await
     }
 
-    async fn manifest_via(&self, via: Via, call: &Call<'_>, digest: Option<&Digest>) -> Result<Warned, UpstreamError> {
-        let upstream = &self.fetcher.upstream;
+    async fn manifest_via(
+        &self,
+        via: Upstream,
+        call: &Call<'_>,
+        digest: Option<&Digest>,
+    ) -> Result<Warned, UpstreamError> {
+        let upstream = &self.driver.upstreams;
         let mut answer = upstream.send(via, call).await?;
         let invalid = |reason: &str| UpstreamError::Invalid {
             by: upstream.name(via, call.registry).to_owned(),

@@ -35,7 +35,7 @@ impl Proxy {
             .unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()))
             .map_err(|error| invalid(format!("could not be reached: {error}")))?;
         tracing::debug!(place, "CONNECT tunnel opened");
-        self.fetcher.spawn(async move {
+        self.driver.spawn(async move {
             match hyper::upgrade::on(request).await {
                 // The endpoints handle errors inside the tunnel.
                 Ok(caller) => drop(tokio::io::copy_bidirectional(&mut TokioIo::new(caller), &mut registry).await),
@@ -48,7 +48,7 @@ impl Proxy {
 
     fn leads_to_a_registry(&self, host: &str, port: u16) -> bool {
         let named = |name: &str| self.parser.knows(name);
-        (port == 443 && named(host)) || named(&format!("{host}:{port}")) || self.fetcher.upstream.is_at(host, port)
+        (port == 443 && named(host)) || named(&format!("{host}:{port}")) || self.driver.upstreams.is_at(host, port)
     }
 }
 

@@ -6,18 +6,23 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use nydus_scheduler::LONGEST_READ;
+use nydus_scheduler::grid::PIECE;
 
+use super::Driver;
+use super::context::FetchContext;
+use super::readers::Held;
+use super::sparse::urgent_part;
+use super::upstream::UpstreamError;
 use crate::cache::inflight::{End, PieceSubscription, Step};
-use crate::cache::pieces::{Look, PIECE};
+use crate::cache::pieces::Look;
 use crate::cache::store::Pin;
 use crate::mirror::metrics::Of;
-use crate::transfer::Driver;
-use crate::transfer::fetch::{FetchContext, Fetcher, WINDOW, urgent_part};
-use crate::transfer::upstream::UpstreamError;
 
+/// Pieces that are fetched ahead of the caller.
+const WINDOW: u64 = LONGEST_READ as u64;
 /// Bytes of one read from the disk.
 const READ: u64 = 256 << 10;
 /// Times that one piece is tried to be had before its reader gives up; each time something else went wrong.
@@ -25,8 +30,8 @@ const TRIES: u32 = 8;
 
 /// A caller's way through a part of a blob.
 #[derive(Debug)]
-pub(crate) struct Reader {
-    fetcher: Arc<Fetcher>,
+pub(crate) struct BlobReader {
+    driver: Arc<Driver>,
     pin: Pin,
     context: Arc<FetchContext>,
     at: u64,
@@ -35,32 +40,32 @@ pub(crate) struct Reader {
     /// The piece from which the window was last looked at.
     looked: Option<u64>,
     /// Pieces below it were dropped already for a caller that wants the registry's own bytes.
-    cleaned: u64,
+    refetched: u64,
     tries: u32,
     /// Who knows what is proved, where this reader is given nothing else.
-    prover: Option<Arc<Driver>>,
+    needs_proof: bool,
     /// It wants all of the blob, which proves itself in the end.
     whole: bool,
 }
 
-impl Reader {
+impl BlobReader {
     /// Begins at `range.start`, which must lie in the blob; `held` are pieces that are on their way on its behalf.
     pub(crate) fn new(
-        fetcher: Arc<Fetcher>,
+        driver: Arc<Driver>,
         pin: Pin,
         context: Arc<FetchContext>,
         range: Range<u64>,
-        held: Vec<(u64, PieceSubscription)>,
+        held: Held,
     ) -> Self {
-        fetcher.prove(&pin);
+        driver.verify(&pin);
         let Range { start: at, end } = range;
         let pieces = at / PIECE..end.div_ceil(PIECE);
         let held: BTreeMap<u64, PieceSubscription> =
             held.into_iter().filter(|(piece, _)| pieces.contains(piece)).collect();
-        let cleaned = held.keys().last().map_or(pieces.start, |last| last + 1);
-        let prover = fetcher.swarm().filter(|driver| driver.wants_proof() && !context.verifies);
+        let refetched = held.keys().last().map_or(pieces.start, |last| last + 1);
+        let needs_proof = driver.wants_proof() && !context.verifies;
         let whole = at == 0 && end == pin.size();
-        Self { fetcher, pin, context, at, end, held, looked: None, cleaned, tries: 0, prover, whole }
+        Self { driver, pin, context, at, end, held, looked: None, refetched, tries: 0, needs_proof, whole }
     }
 
     /// Returns how many bytes are still to come.
@@ -77,19 +82,19 @@ impl Reader {
             }
             let extent = self.pin.extent(piece);
             // What is not proved is waited for to its end.
-            let from = if self.prover.is_some() { extent.end } else { self.at } - extent.start;
+            let from = if self.needs_proof { extent.end } else { self.at } - extent.start;
             let got = match self.held.get_mut(&piece) {
                 Some(subscription) => match subscription.after(from).await {
                     Step::Bytes(bytes) => Some(bytes),
                     Step::End(end) => {
-                        let other = subscription.launch().key != self.context.key;
+                        let other = subscription.piece.group.key != self.context.key;
                         self.held.remove(&piece);
                         match end {
                             End::Stored => None,
                             // The refusal of somebody else's token says nothing about ours.
                             End::Failed(error) if !(error.is_refusal() && other) => return Err(error),
                             End::Failed(_) | End::Unstored | End::Abandoned => {
-                                self.again()?;
+                                self.retry()?;
                                 continue;
                             }
                         }
@@ -98,7 +103,7 @@ impl Reader {
                 None => None,
             };
             if got.is_none() && !self.proved(piece).await? {
-                self.again()?;
+                self.retry()?;
                 continue;
             }
             let got = match got {
@@ -106,7 +111,7 @@ impl Reader {
                 None => self.read(piece).await,
             };
             let Some(mut bytes) = got else {
-                self.again()?;
+                self.retry()?;
                 continue;
             };
             bytes.truncate(usize::try_from(self.end - self.at).unwrap_or(usize::MAX));
@@ -119,29 +124,32 @@ impl Reader {
     }
 
     /// Notes that the piece must be looked for anew.
-    fn again(&mut self) -> Result<(), Arc<UpstreamError>> {
+    fn retry(&mut self) -> Result<(), Arc<UpstreamError>> {
         self.looked = None;
         self.tries += 1;
         if self.tries < TRIES {
             return Ok(());
         }
         let reason = format!("piece {} could not be had in {TRIES} tries", self.at / PIECE);
-        Err(Arc::new(UpstreamError::Invalid { by: self.context.registry.clone(), reason }))
+        Err(Arc::new(UpstreamError::Invalid { by: self.context.registry().into(), reason }))
     }
 
     /// Whether a piece that is here may be given to this reader, who may have to wait for that.
     async fn proved(&mut self, piece: u64) -> Result<bool, Arc<UpstreamError>> {
-        let Some(driver) = self.prover.clone() else { return Ok(true) };
+        if !self.needs_proof {
+            return Ok(true);
+        }
+        let driver = self.driver.clone();
         loop {
-            let news = driver.news();
-            if driver.believes(&self.pin, piece) {
+            let changed = driver.proofs_changed.notified();
+            if driver.is_proved(&self.pin, piece) {
                 return Ok(true);
             }
             if !self.whole || !matches!(self.pin.look(piece), Look::Ready) {
                 return Ok(false);
             }
             self.want_rest(piece)?;
-            news.await;
+            changed.await;
         }
     }
 
@@ -151,11 +159,12 @@ impl Reader {
         if self.context.no_peer || self.pin.next_absent(piece).is_none() {
             return Ok(());
         }
-        self.again()?;
+        self.retry()?;
         let mut from = piece;
         while let Some(absent) = self.pin.next_absent(from) {
             from = absent + 1;
-            for (number, subscription) in self.fetcher.launch(&self.pin, &self.context, absent..self.pin.pieces()) {
+            for (number, subscription) in self.driver.launch(&self.pin, &self.context, absent..self.pin.pieces(), None)
+            {
                 self.held.insert(number, subscription);
                 from = number + 1;
             }
@@ -167,7 +176,7 @@ impl Reader {
         let extent = self.pin.extent(piece);
         let within = self.at..extent.end.min(self.end).min(self.at + READ);
         let bytes = self.pin.bytes(piece, within).await?;
-        self.fetcher.metrics.bytes.get_or_create(&Of { source: "cache" }).inc_by(bytes.len() as u64);
+        self.driver.metrics.bytes.get_or_create(&Of { source: "cache" }).inc_by(bytes.len() as u64);
         Some(bytes)
     }
 
@@ -176,7 +185,7 @@ impl Reader {
         // What failed before we came is no answer to us.
         self.held.retain(|_, subscription| !subscription.failed());
         let end = (piece + WINDOW).min((self.end - 1) / PIECE + 1);
-        for piece in (piece..end).filter(|piece| self.must_clean(*piece)) {
+        for piece in (piece..end).filter(|piece| self.must_refetch(*piece)) {
             // All of them first, so that they are asked for in one request.
             if let Look::Ready = self.pin.look(piece)
                 && let Some(source) = self.pin.drop_piece(piece)
@@ -195,7 +204,7 @@ impl Reader {
             }
             match self.pin.look(next) {
                 // Somebody fetched it since.
-                Look::Ready if self.must_clean(next) => {
+                Look::Ready if self.must_refetch(next) => {
                     self.pin.drop_piece(next);
                 }
                 // A member's word for it is not enough, and nothing else will come: the registry's own bytes will do.
@@ -203,27 +212,24 @@ impl Reader {
                     self.pin.drop_piece(next);
                 }
                 Look::Ready => next += 1,
-                Look::Inflight(mut subscription) => {
-                    let at_registry = subscription.launch().at_registry.load(Ordering::Relaxed);
-                    // A piece that is read out of order may hold the very bytes that did not verify.
-                    if self.must_clean(next) && (!at_registry || subscription.launch().is_sparse()) {
-                        if next > piece {
-                            break;
-                        }
-                        // Not what we came for; it will be dropped when it is there.
-                        let length = self.pin.extent(next).end - self.pin.extent(next).start;
-                        subscription.launch().want(self.pin.extent(next));
-                        let _ = subscription.after(length).await;
-                        continue;
+                _ if self.driver.would_deadlock(&self.driver.state(), &self.context, next) => {
+                    if next > piece {
+                        break;
                     }
-                    if !self.context.hops.is_empty() && !at_registry && !subscription.is_whole() {
-                        if next > piece {
-                            break;
-                        }
-                        return Err(Arc::new(UpstreamError::Entangled));
+                    return Err(Arc::new(UpstreamError::Entangled));
+                }
+                // It may hold the very bytes that did not verify, and is dropped once it is stored.
+                Look::Inflight(mut subscription)
+                    if self.must_refetch(next) && !subscription.piece.group.registry_only =>
+                {
+                    if next > piece {
+                        break;
                     }
-                    self.fetcher.metrics.joins.inc();
-                    self.cleaned = self.cleaned.max(next + 1);
+                    subscription.finished().await;
+                }
+                Look::Inflight(subscription) => {
+                    self.driver.metrics.joins.inc();
+                    self.refetched = self.refetched.max(next + 1);
                     self.held.insert(next, subscription);
                     next += 1;
                 }
@@ -231,37 +237,37 @@ impl Reader {
                 Look::Absent if next > piece + WINDOW / 2 => break,
                 Look::Absent => {
                     for (number, subscription) in self.launch(next) {
-                        self.cleaned = self.cleaned.max(number + 1);
+                        self.refetched = self.refetched.max(number + 1);
                         self.held.insert(number, subscription);
                     }
                 }
             }
         }
         for (number, subscription) in &self.held {
-            subscription.launch().want(urgent_part(&self.context, &(self.at..self.end), self.pin.extent(*number)));
+            subscription.piece.demand(urgent_part(&self.context, &(self.at..self.end), self.pin.extent(*number)));
         }
         self.looked = Some(piece);
         Ok(())
     }
 
     /// Starts to fetch an absent piece, with the following ones that are wanted whole.
-    fn launch(&self, piece: u64) -> Vec<(u64, PieceSubscription)> {
-        let part = |piece| self.fetcher.sparse_part(&self.context, &(self.at..self.end), self.pin.extent(piece));
+    fn launch(&self, piece: u64) -> Held {
+        let part = |piece| self.driver.sparse_part(&self.context, &(self.at..self.end), self.pin.extent(piece));
         if let Some(first) = part(piece) {
-            return self.fetcher.launch_sparse(&self.pin, &self.context, first, None);
+            return self.driver.launch(&self.pin, &self.context, piece..piece + 1, Some(first));
         }
         let last = (self.end - 1) / PIECE;
         let end = if last > piece && part(last).is_some() { last } else { last + 1 };
         // What has to be whole to be proved is asked for as a whole.
-        let until = if self.prover.is_some() && self.whole { end } else { (piece + WINDOW).min(end) };
-        self.fetcher.launch(&self.pin, &self.context, piece..until)
+        let until = if self.needs_proof && self.whole { end } else { (piece + WINDOW).min(end) };
+        self.driver.launch(&self.pin, &self.context, piece..until, None)
     }
 
     fn must_prove(&self, piece: u64) -> bool {
-        self.prover.as_ref().is_some_and(|driver| !self.whole && !driver.believes(&self.pin, piece))
+        self.needs_proof && !self.whole && !self.driver.is_proved(&self.pin, piece)
     }
 
-    fn must_clean(&self, piece: u64) -> bool {
-        self.context.no_peer && piece >= self.cleaned
+    fn must_refetch(&self, piece: u64) -> bool {
+        self.context.no_peer && piece >= self.refetched
     }
 }

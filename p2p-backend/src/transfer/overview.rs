@@ -17,7 +17,7 @@ fn standing(member: &Member) -> String {
 impl Driver {
     /// Tells how this node is; none before it has begun.
     pub(crate) fn status(&self) -> Option<Status> {
-        let (node, metrics) = (self.node()?, &self.fetcher.metrics);
+        let (node, metrics) = (self.node()?, &self.metrics);
         let table = node.table();
         let own = view::find(&table, &node.identity().peer())?;
         let bytes = |source| metrics.bytes.get_or_create(&Of { source }).get();

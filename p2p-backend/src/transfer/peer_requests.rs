@@ -12,7 +12,7 @@ use super::{Driver, DriverState, view};
 use crate::cluster::{Answer, Record, Records, RequestError, SignedAttestation};
 use nydus_scheduler::grid::PIECE;
 use nydus_scheduler::port::{End, Event, OutgoingId};
-use nydus_scheduler::protocol::{Frame, PieceAttestation, PieceRequest, Sum};
+use nydus_scheduler::protocol::{Frame, PieceAttestation, PieceRequest, Report, Sum, Summary};
 use nydus_scheduler::wire::Message as _;
 use nydus_scheduler::{Object, Peer};
 
@@ -24,6 +24,8 @@ const REGISTRY_FIRST: Duration = Duration::from_millis(1);
 
 /// Introductions in one answer at most: one for each thing that is said in it.
 const INTRODUCTIONS: usize = 64;
+/// Across a partition, later reports would otherwise wait as long as TCP does.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A request that is out.
 #[derive(Debug)]
@@ -44,14 +46,14 @@ pub(super) struct Arrived {
 }
 
 impl PeerRequest {
-    /// Takes no more from it.
-    pub(super) fn leave(self) {
+    pub(super) fn cancel(self) {
         self.task.abort();
     }
+}
 
-    /// Takes a piece that has come out of it.
-    pub(super) fn take(&mut self, piece: u32) -> Option<Arrived> {
-        self.arrived.remove(&piece)
+impl DriverState {
+    pub(super) fn take_arrived(&mut self, id: OutgoingId, piece: u32) -> Option<Arrived> {
+        self.peer_requests.get_mut(&id)?.arrived.remove(&piece)
     }
 }
 
@@ -111,9 +113,26 @@ impl Driver {
     /// Whether the registry is being read for something that is asked for.
     fn reads(&self, request: &PieceRequest) -> bool {
         let state = self.state();
-        let of =
-            |piece| state.reading.values().any(|read| read.digest == request.object.0 && read.pieces.contains(&piece));
-        request.mask.pieces(request.group).any(of)
+        request
+            .mask
+            .pieces(request.group)
+            .any(|piece| state.reads.values().any(|read| read.covers(request.object, piece)))
+    }
+
+    pub(super) async fn report(self: Arc<Self>, to: Peer, report: Report) {
+        let Some(node) = self.node() else { return };
+        let Some(member) = view::find(&node.table(), &to) else { return };
+        match tokio::time::timeout(REPORT_TIMEOUT, node.report(&member, report.encode().into())).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => tracing::debug!(%to, %error, "report failed"),
+            Err(_) => tracing::debug!(%to, "report timed out"),
+        }
+    }
+
+    pub(super) fn gossip(&self, summary: &Summary) {
+        let Some(node) = self.node() else { return };
+        self.save_tombstones(&summary.forgotten);
+        node.gossip(self.tombstones.audience(&summary.forgotten), summary.encode().into());
     }
 }
 
@@ -182,7 +201,7 @@ impl Receiver {
                     return false;
                 }
                 let within = offset as usize..(offset + length) as usize;
-                let draft = self.driver.state().inflight.draft(&self.object.0, piece, within);
+                let draft = self.driver.state().inflight.draft((self.object.0, piece), within);
                 let Some(draft) = draft else { return false };
                 let mut hash = Box::new(blake3::Hasher::new());
                 hash.update(&draft.lock().unwrap_or_else(PoisonError::into_inner));
@@ -220,7 +239,7 @@ impl Receiver {
         let Some(Coming { piece, draft, hash, left, .. }) = self.coming.take() else { return };
         let (outgoing, object) = (self.outgoing, self.object);
         if left > 0 {
-            return self.driver.state().inflight.break_off(&object.0, piece, &draft);
+            return self.driver.state().inflight.interrupt((object.0, piece), &draft);
         }
         let bytes = Bytes::from(std::mem::take(&mut *draft.lock().unwrap_or_else(PoisonError::into_inner)));
         let sum = *hash.finalize().as_bytes();
@@ -244,7 +263,7 @@ impl Receiver {
 
     fn break_off(&mut self) {
         if let Some(coming) = self.coming.take() {
-            self.driver.state().inflight.break_off(&self.object.0, coming.piece, &coming.draft);
+            self.driver.state().inflight.interrupt((self.object.0, coming.piece), &coming.draft);
         }
     }
 }

@@ -1,86 +1,200 @@
-//! What local readers want: their wishes, and the end of them.
+//! Turns a local caller's missing pieces into a reader of the scheduler, which lives as long as they have subscribers.
 
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::inflight::Owner;
-use super::{Driver, DriverState, Wanted, narrow, origin, registry_reads};
-use crate::cache::inflight::{FetchGroup, InflightPiece, PieceSubscription};
-use crate::cache::pieces::Claim;
-use crate::cache::store::Pin;
-use crate::transfer::fetch::FetchContext;
-use nydus_scheduler::Object;
-use nydus_scheduler::port::{Event, Order, Reader, ReaderId, RegistryReadId};
+use nydus_scheduler::grid::{MOST_PIECES, Pieces};
+use nydus_scheduler::port::{Failure, Order, Reader, ReaderId};
 use nydus_scheduler::protocol::Urgency;
+use nydus_scheduler::{Access, Event, LONGEST_READ, Object, PieceState};
+use tokio::sync::oneshot;
+
+use super::context::FetchContext;
+use super::inflight::Entry;
+use super::inflight::Owner;
+use super::upstream::UpstreamError;
+use super::{Driver, DriverState, narrow};
+use crate::cache::inflight::{End, FetchGroup, InflightPiece, PieceSubscription, Step};
+use crate::cache::pieces::Look;
+use crate::cache::store::Pin;
+use std::sync::atomic::Ordering;
+
+/// Pieces in flight, by number.
+pub(crate) type Held = Vec<(u64, PieceSubscription)>;
+
+#[derive(Debug)]
+pub(super) struct LocalReader {
+    pub(super) context: Arc<FetchContext>,
+    pub(super) pieces: Range<u32>,
+    pub(super) group: Arc<FetchGroup>,
+    /// The bytes to read first, if its one piece is to be read out of order.
+    pub(super) first: Option<Range<u64>>,
+    /// It began before its caller was authorized, and has not claimed its pieces yet.
+    pub(super) is_early: bool,
+    /// Present until it is authorized or refused.
+    pub(super) verdict: Option<oneshot::Sender<Result<(), Arc<UpstreamError>>>>,
+    /// The registry's last error for its blob.
+    error: Option<Arc<UpstreamError>>,
+}
+
+impl LocalReader {
+    pub(super) fn new(context: &Arc<FetchContext>, pieces: Range<u64>, first: Option<Range<u64>>) -> Self {
+        let pieces = narrow(pieces.start).unwrap_or(MOST_PIECES)..narrow(pieces.end).unwrap_or(MOST_PIECES);
+        let group = FetchGroup::new(context.key, context.no_peer);
+        Self { context: context.clone(), pieces, group, first, is_early: false, verdict: None, error: None }
+    }
+
+    pub(super) fn wants(&self, object: Object, piece: u32) -> bool {
+        self.context.access.object == object && self.pieces.contains(&piece)
+    }
+
+    fn decide(&mut self, verdict: Result<(), Arc<UpstreamError>>) {
+        // A caller that has left needs no verdict.
+        drop(self.verdict.take().map(|waiting| waiting.send(verdict)));
+    }
+}
+
+impl DriverState {
+    /// Returns the reader's id, and the event that tells the scheduler of it.
+    pub(super) fn add_reader(&mut self, local: LocalReader, pin: Option<&Pin>) -> (ReaderId, Event) {
+        self.next += 1;
+        let (want, context, pieces) = (ReaderId(self.next), &local.context, local.pieces.clone());
+        let Access { caller, object, origin } = context.access.clone();
+        let reader = Reader {
+            caller,
+            authorized: local.verdict.is_none(),
+            verifies: context.verifies,
+            no_peer: context.no_peer,
+            no_mirror: pin.is_some_and(|pin| pin.registry_only.load(Ordering::Relaxed)),
+            relayed: context.is_relayed_by_cluster(),
+        };
+        self.readers.insert(want, local);
+        let (size, urgency, order) = (pin.map(|pin| pin.size()), Urgency::Demand, Order::InOrder);
+        (want, Event::Want { want, object, size, origin, pieces, urgency, order, reader })
+    }
+
+    pub(super) fn grant(&mut self, id: ReaderId) {
+        self.readers.entry(id).and_modify(|reader| reader.decide(Ok(())));
+    }
+
+    pub(super) fn note_error(&mut self, object: Object, error: &Arc<UpstreamError>) {
+        let readers = self.readers.values_mut().filter(|reader| reader.context.access.object == object);
+        readers.for_each(|reader| reader.error = Some(error.clone()));
+    }
+
+    pub(super) fn fail(&mut self, id: ReaderId, pieces: &Pieces, why: Failure) {
+        let Some(reader) = self.readers.get_mut(&id) else { return };
+        let reason = match why {
+            Failure::Denied | Failure::Unproved => "the caller could not be authorized",
+            Failure::Refused => "the registry refuses this node and every waiting peer",
+            Failure::Unavailable => "no peer has the piece, and the registry fails",
+            Failure::Forgotten => "the blob was deleted with `nydusctl swarm forget`, and is refused for a day",
+        };
+        let own = || Arc::new(UpstreamError::Invalid { by: "scheduler".into(), reason: reason.into() });
+        let error = reader.error.clone().filter(|_| why != Failure::Forgotten).unwrap_or_else(own);
+        // These may concern only the range, such as one beyond the end; the check then goes on with HEAD.
+        let is_inconclusive = error.is_refusal() || matches!(*error, UpstreamError::Invalid { .. });
+        if !(matches!(why, Failure::Unavailable | Failure::Refused) && is_inconclusive) {
+            reader.decide(Err(error.clone()));
+        }
+        for key in pieces.iter().map(|piece| (reader.context.digest(), piece)) {
+            if self.inflight.get_mut(key).is_some_and(|entry| entry.owner == Owner::Reader(id))
+                && let Some(entry) = self.inflight.remove(key)
+            {
+                entry.claim.fail(error.clone());
+            }
+        }
+    }
+
+    /// Passes an owner's claims on to the reads that still bring their pieces.
+    pub(super) fn release(&mut self, owner: Owner) {
+        self.inflight.release(owner, |(digest, piece)| {
+            self.reads
+                .iter()
+                .filter(|(_, read)| read.covers(Object(digest), piece))
+                .map(|(id, _)| *id)
+                .max()
+                .map(Owner::Read)
+        });
+    }
+}
 
 impl Driver {
-    /// Starts to get the run of absent pieces at the beginning of `within`, as [`Fetcher::launch`] does.
-    pub(crate) fn launch(
-        &self,
+    /// Starts to fetch the run of absent pieces at the beginning of `within`; empty if another caller was first.
+    pub(super) fn launch(
+        self: &Arc<Self>,
         pin: &Pin,
         context: &Arc<FetchContext>,
         within: Range<u64>,
-    ) -> Vec<(u64, PieceSubscription)> {
-        let Some(own) = self.me.upgrade() else { return Vec::new() };
-        let launch = FetchGroup::new(context.key, context.no_peer);
+        first: Option<Range<u64>>,
+    ) -> Held {
         let mut state = self.state();
-        let (claims, subscriptions) = pin.blob().claim(within, &launch);
-        let (Some(first), Some(last)) = (claims.first(), claims.last()) else { return Vec::new() };
-        let Some(pieces) = narrow(first.piece()).zip(narrow(last.piece() + 1)) else { return Vec::new() };
-        let pieces = pieces.0..pieces.1;
-        let object = Object(pin.digest());
-        let numbers: Vec<u64> = claims.iter().map(Claim::piece).collect();
-        let inflight: Vec<Arc<InflightPiece>> = claims.iter().filter_map(Claim::shared).collect();
-        state.next += 1;
-        let want = ReaderId(state.next);
-        for claim in claims {
-            state.inflight.insert(&pin.digest(), claim, Owner::Want(want));
+        let end = within.clone().find(|piece| self.would_deadlock(&state, context, *piece)).unwrap_or(within.end);
+        let mut reader = LocalReader::new(context, within.start..end, first);
+        let (claims, subscriptions) = pin.blob().claim(within.start..end, &reader.group);
+        if claims.is_empty() {
+            return Held::new();
         }
-        let wanted =
-            Wanted { digest: pin.digest(), context: context.clone(), admission: None, admitted: true, size: None };
-        state.wants.insert(want, wanted);
-        // What is absent here is lost, whatever was believed; but a piece that did not verify was somebody's lie.
-        let lost = pieces.clone().filter(|_| !context.no_peer).map(|piece| Event::Lost { object, piece });
-        let reader = Reader { caller: context.caller, verifies: context.verifies, no_peer: context.no_peer };
-        let content = Event::Want {
-            want,
-            object,
-            size: Some(pin.size()),
-            origin: origin(&context.registry, &context.repo),
-            pieces: pieces.clone(),
-            urgency: if context.prefetch { Urgency::Prefetch } else { Urgency::Demand },
-            order: Order::InOrder,
-            reader,
-        };
-        let events: Vec<Event> = lost.chain([content]).collect();
-        // Before what the swarm wants done: the task that is spawned last runs first.
-        self.spawn(async move {
-            while inflight.iter().any(|inflight| inflight.wanted() && !inflight.ended()) {
-                launch.left.notified().await;
-            }
-            own.unwant(want);
-        });
-        self.feed_all(&mut state, events);
-        drop(state);
-        numbers.into_iter().zip(subscriptions).collect()
+        reader.pieces.end = reader.pieces.start + claims.len() as u32;
+        let (pieces, object) = (reader.pieces.clone(), context.access.object);
+        let (id, event) = state.add_reader(reader, Some(pin));
+        // Before the commands: the task that is spawned last runs first.
+        self.unwant_when_left(id, claims.iter().map(|claim| claim.inflight().clone()).collect());
+        for (piece, claim) in pieces.clone().zip(claims) {
+            state.inflight.insert((object.0, piece), Entry::new(claim, Owner::Reader(id)));
+        }
+        // An absent piece is lost, whatever the scheduler recorded; but one that a reader rejected keeps its attestation as evidence.
+        let lost = pieces.filter(|_| !context.no_peer).map(|piece| Event::Lost { object, piece });
+        self.feed_all(&mut state, lost.chain([event]));
+        (within.start..).zip(subscriptions).collect()
     }
 
-    pub(super) fn unwant(&self, want: ReaderId) {
-        let mut state = self.state();
-        self.feed_all(&mut state, [Event::Unwant { want }]);
-        if let Some(gone) = state.wants.remove(&want) {
-            let digest = gone.digest;
-            if !state.wants.values().any(|wanted| wanted.digest == digest) {
-                state.errors.remove(&digest);
+    /// Ends a reader once each of these pieces of its group has ended or lost its subscribers.
+    pub(super) fn unwant_when_left(self: &Arc<Self>, id: ReaderId, pieces: Vec<Arc<InflightPiece>>) {
+        let own = self.clone();
+        self.spawn(async move {
+            while let Some(piece) = pieces.iter().find(|piece| piece.wanted() && !piece.ended()) {
+                piece.group.left.notified().await;
+            }
+            own.unwant(&mut own.state(), id);
+        });
+    }
+
+    pub(super) fn unwant(&self, state: &mut DriverState, id: ReaderId) {
+        self.feed_all(state, [Event::Unwant { want: id }]);
+        state.readers.remove(&id);
+        state.release(Owner::Reader(id));
+    }
+
+    /// Whether a download on this node could be waiting for a mirror that a request came through.
+    pub(super) fn may_deadlock(&self, context: &FetchContext) -> bool {
+        (!context.hops.is_empty() && self.upstreams.has_mirrors())
+            || (context.is_relayed_by_cluster() && self.identity.is_some())
+    }
+
+    /// Such a request joins only a download that reads the registry.
+    pub(super) fn would_deadlock(&self, state: &DriverState, context: &FetchContext, piece: u64) -> bool {
+        let piece_state = || state.scheduler.piece_state(&context.access.object, narrow(piece)?);
+        self.may_deadlock(context) && piece_state().is_some_and(|state| state != PieceState::ReadingRegistry)
+    }
+
+    /// Fetches the missing pieces of a blob into the cache. `context` has no hops.
+    pub(crate) async fn fill(self: &Arc<Self>, pin: &Pin, context: &Arc<FetchContext>) {
+        let mut piece = 0;
+        while piece < pin.pieces() {
+            let held = match pin.look(piece) {
+                Look::Ready => {
+                    piece += 1;
+                    continue;
+                }
+                Look::Inflight(subscription) => vec![(piece, subscription)],
+                Look::Absent => self.launch(pin, context, piece..piece + u64::from(LONGEST_READ), None),
+            };
+            for (_, mut subscription) in held {
+                if let Step::End(End::Unstored | End::Failed(_)) = subscription.finished().await {
+                    return;
+                }
             }
         }
-        let DriverState { inflight, reading, .. } = &mut *state;
-        // What comes from the registry all the same goes where it went.
-        inflight.give_back(Owner::Want(want), |digest, piece| {
-            let reads = |(_, read): &(&RegistryReadId, &registry_reads::Read)| {
-                read.digest == *digest && read.pieces.contains(&piece)
-            };
-            reading.iter().find(reads).map(|(reading, _)| Owner::Read(*reading))
-        });
     }
 }

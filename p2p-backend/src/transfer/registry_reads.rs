@@ -1,347 +1,343 @@
-//! Reading from the registry, as the home of a group or in its stead.
+//! The one reader of registries and mirrors: carries out a [`ReadRequest`]. The scheduler decides what follows a failure.
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use http::{Method, StatusCode};
-use nydus_rafs::Digest;
-use tokio::sync::watch;
-use tokio::task::AbortHandle;
-
-use super::inflight::Owner;
-use super::{Driver, DriverState, narrow};
-use crate::cache::inflight::{FetchGroup, InflightPiece};
-use crate::cache::store::Pin;
-use crate::cluster::SignedAttestation;
-use crate::proxy::request::is_repo;
-use crate::transfer::fetch::{FetchContext, READERS_FIRST};
-use crate::transfer::upstream::{Answer, Call, UpstreamError, Via};
-use nydus_registry::registry::head::{content_range, length, no_blob};
-use nydus_scheduler::Object;
+use http::StatusCode;
+use nydus_registry::registry::head::{content_range, no_blob};
 use nydus_scheduler::grid::PIECE;
-use nydus_scheduler::port::{Caller, Credential, Event, ReadEnd, RegistryReadId, Verdict};
-use nydus_scheduler::protocol::Origin;
+use nydus_scheduler::port::{ReadEnd, ReadRequest, Upstream};
+use nydus_scheduler::protocol::Sum;
+use nydus_scheduler::{Access, Event, Object};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::task::AbortHandle;
+use tokio_util::sync::CancellationToken;
 
-/// How often the swarm hears that bytes come.
+use super::authorize::supported;
+use super::context::FetchContext;
+use super::inflight::Entry;
+use super::inflight::Owner;
+use super::storing::READERS_FIRST;
+use super::upstream::{Answer, Call, UpstreamError};
+use super::{Driver, DriverState};
+use crate::cache::inflight::{FetchGroup, InflightPiece, PieceSubscription};
+use crate::cache::pieces::{Look, PieceSource};
+use crate::cache::store::Pin;
+use crate::proxy::request::is_repo;
+use nydus_registry::registry::head::length;
+
+/// The scheduler hears of progress after so many bytes.
 const STEP: u64 = 64 << 10;
 
-/// A request that is out.
+/// A running read, as the driver's state has it.
 #[derive(Debug)]
 pub(super) struct Read {
     pub(super) task: AbortHandle,
-    pub(super) digest: Digest,
-    pub(super) pieces: Range<u32>,
-    caller: Caller,
-    origin: Origin,
-    /// What the registry said about that, once it has.
-    said: watch::Receiver<Option<Verdict>>,
+    /// Its `pieces` are those that are still to come.
+    request: ReadRequest,
+    /// Cancelled when its headers are accepted, or it ends.
+    answered: CancellationToken,
 }
 
 impl Read {
-    /// Whether its answer tells if `caller` may have the blob.
-    pub(super) fn tells(&self, digest: &Digest, caller: Caller, origin: &Origin) -> bool {
-        self.digest == *digest && self.caller == caller && self.origin == *origin
+    pub(super) fn covers(&self, object: Object, piece: u32) -> bool {
+        self.request.object == object && self.request.pieces.contains(&piece)
     }
 
-    /// Waits for that answer; none if it ends without one.
-    pub(super) fn told(&self) -> impl Future<Output = Option<Verdict>> + Send + use<> {
-        let mut said = self.said.clone();
-        async move { said.wait_for(Option::is_some).await.ok().and_then(|said| *said) }
+    /// Returns what to wait for if this read is about to authorize `access`.
+    pub(super) fn pending_verdict(&self, access: &Access) -> Option<CancellationToken> {
+        (self.request.authorizes && !self.answered.is_cancelled() && self.request.access() == *access)
+            .then(|| self.answered.clone())
     }
 }
 
-/// A request that is to be made.
-struct Plan {
-    reading: RegistryReadId,
-    object: Object,
-    size: Option<u64>,
-    registry: String,
-    repo: String,
-    pieces: Range<u32>,
-    /// The beginning of the first piece, which came before.
-    begun: Vec<Bytes>,
-    /// Whether all of the blob is taken if no part is given.
-    all: bool,
-    /// Whose token it is read with.
-    context: Option<Arc<FetchContext>>,
-    said: watch::Sender<Option<Verdict>>,
+/// The task of a read.
+pub(super) struct Transfer {
+    pub(super) driver: Arc<Driver>,
+    pub(super) context: FetchContext,
+    pub(super) request: ReadRequest,
+    /// The beginning of the first piece, from an earlier read.
+    prefix: Vec<Bytes>,
+    answered: CancellationToken,
 }
 
-/// How a request went that did not fail.
-enum Outcome {
-    /// All pieces are here.
-    Read,
-    /// The registry would send all of the blob instead.
-    Undivided,
+/// The body of an answer, and the offset in the blob of its next byte.
+pub(super) struct Body {
+    pub(super) at: u64,
+    answer: Answer,
+    buffered: Bytes,
 }
 
 impl Driver {
-    #[expect(clippy::too_many_arguments, reason = "they are the fields of one output")]
-    pub(super) fn read(
-        self: &Arc<Self>,
-        state: &mut DriverState,
-        reading: RegistryReadId,
-        object: Object,
-        size: Option<u64>,
-        origin: &Origin,
-        pieces: Range<u32>,
-        offset: u32,
-        credential: Credential,
-        all: bool,
-    ) {
-        let context = match credential {
-            Credential::Own => None,
-            Credential::Caller(caller) => {
-                // A token is shown to the registry that its owner named, and to no other.
-                let of = |context: &&Arc<FetchContext>| {
-                    context.caller == Some(caller) && *super::origin(&context.registry, &context.repo) == **origin
-                };
-                let found = state.wants.values().map(|wanted| &wanted.context).find(of).cloned();
-                if found.is_none() {
-                    // The caller is gone, and its token with it.
-                    state.events.push_back(Event::ReadEnded { reading, end: ReadEnd::Denied });
-                    return;
-                }
-                found
+    pub(super) fn read(self: &Arc<Self>, state: &mut DriverState, request: ReadRequest) {
+        let (id, access, piece) = (request.reading, request.access(), request.pieces.start);
+        let (mut context, mut first) = (FetchContext::for_peers(access.clone()), None);
+        for reader in state.readers.values_mut().filter(|reader| reader.wants(access.object, piece)) {
+            let theirs = &reader.context;
+            // A token goes only to the repository that its caller named.
+            if theirs.access == access {
+                (context.key, context.authorization) = (theirs.key, theirs.authorization.clone());
             }
+            if theirs.hops.len() > context.hops.len() {
+                context.hops.clone_from(&theirs.hops);
+            }
+            (context.whole, context.verifies) = (context.whole || theirs.whole, context.verifies || theirs.verifies);
+            first = first.or(reader.first.take_if(|_| request.upstream == Upstream::Registry));
+        }
+        let is_reachable = request.upstream == Upstream::Registry
+            || self.upstreams.mirrors(false).any(|mirror| mirror == request.upstream);
+        if !is_reachable || !is_repo(context.call().repo) {
+            return state.events.push_back(Event::ReadEnded { reading: id, end: ReadEnd::Failed });
+        }
+        tracing::debug!(digest = %access.object.0, pieces = ?request.pieces, upstream = ?request.upstream, "reading upstream");
+        let resumed = state.inflight.get_mut((access.object.0, piece)).map(|entry| entry.claim.inflight());
+        let resumed = resumed.filter(|piece| request.offset > 0 && piece.missing() > 0);
+        let (prefix, answered) = (resumed.map(|piece| piece.segments()).unwrap_or_default(), CancellationToken::new());
+        let first = first.filter(|_| request.pieces.len() == 1 && prefix.is_empty());
+        let transfer =
+            Transfer { driver: self.clone(), context, request: request.clone(), prefix, answered: answered.clone() };
+        state.reads.insert(id, Read { task: self.spawn(transfer.run(first)), request, answered });
+    }
+}
+
+impl Drop for Transfer {
+    fn drop(&mut self) {
+        self.answered.cancel();
+    }
+}
+
+impl Transfer {
+    async fn run(self, first: Option<Range<u64>>) {
+        let outcome = match first.and_then(|first| Some((first, self.driver.backfill.reserve()?))) {
+            Some((first, memory)) => self.read_sparse(first, memory).await,
+            None => self.read_in_order().await,
         };
-        let Some((registry, repo)) = origin.split_once('/').filter(|(_, repo)| is_repo(repo)) else {
-            state.events.push_back(Event::ReadEnded { reading, end: ReadEnd::Failed });
-            return;
-        };
-        let (registry, repo) = (registry.to_owned(), repo.to_owned());
-        let range = pieces.clone();
-        tracing::debug!(digest = %object.0, ?pieces, ?credential, "reading the registry");
-        let inflight = state.inflight.inflight(&object.0, pieces.start).filter(|_| offset > 0);
-        let begun = inflight.map(|inflight| inflight.segments()).unwrap_or_default();
-        let (sender, said) = watch::channel(None);
-        let caller = context.as_ref().and_then(|context| context.caller);
-        let plan = Plan { reading, object, size, registry, repo, pieces, begun, all, context, said: sender };
-        let own = self.clone();
-        let task = self.spawn(async move {
-            let outcome = own.carry_reading_out(&plan).await;
-            let mut state = own.state();
-            let end = match outcome {
-                Ok(Outcome::Read) => ReadEnd::Finished,
-                Ok(Outcome::Undivided) => ReadEnd::RangesIgnored,
-                Err(error) => {
-                    let end = match &error {
-                        UpstreamError::Refused { status, .. } if [401, 403, 404].contains(&status.as_u16()) => {
-                            ReadEnd::Denied
-                        }
-                        UpstreamError::Busy { retry_after, .. } => {
-                            ReadEnd::RateLimited(retry_after.unwrap_or(std::time::Duration::from_secs(1)))
-                        }
-                        // Another 4xx is about this object, such as a range behind its end.
-                        UpstreamError::Invalid { .. } | UpstreamError::Refused { .. } => ReadEnd::Invalid,
-                        _ => ReadEnd::Failed,
-                    };
-                    // Members may ask for anything; what is told to nobody is not remembered.
-                    if state.wants.values().any(|wanted| wanted.digest == plan.object.0) {
-                        state.errors.insert(plan.object.0, Arc::new(error));
-                    }
-                    end
+        let (mut state, id) = (self.driver.state(), self.request.reading);
+        let end = outcome.unwrap_or_else(|error| {
+            tracing::debug!(%error, path = self.context.path, "upstream read failed");
+            let end = match &error {
+                UpstreamError::Refused { status, .. } if [401, 403, 404].contains(&status.as_u16()) => ReadEnd::Denied,
+                UpstreamError::Busy { retry_after, .. } => {
+                    ReadEnd::RateLimited(retry_after.unwrap_or(Duration::from_secs(1)))
                 }
+                UpstreamError::Invalid { .. } | UpstreamError::Refused { .. } => ReadEnd::Invalid,
+                UpstreamError::Silent { .. } => ReadEnd::TimedOut,
+                _ => ReadEnd::Failed,
             };
-            state.reading.remove(&plan.reading);
-            own.feed_all(&mut state, [Event::ReadEnded { reading: plan.reading, end }]);
-            if end == ReadEnd::Denied {
-                plan.said.send_replace(Some(Verdict::Denied));
+            if self.request.upstream == Upstream::Registry {
+                state.note_error(self.request.object, &Arc::new(error));
             }
-            state.inflight.give_back(Owner::Read(plan.reading), |_, _| None);
+            end
         });
-        let origin = origin.clone();
-        state.reading.insert(reading, Read { task, digest: object.0, pieces: range, caller, origin, said });
+        state.reads.remove(&id);
+        self.driver.feed_all(&mut state, [Event::ReadEnded { reading: id, end }]);
+        state.release(Owner::Read(id));
     }
 
-    async fn carry_reading_out(self: &Arc<Self>, plan: &Plan) -> Result<Outcome, UpstreamError> {
-        let upstream = &self.fetcher.upstream;
-        let invalid = |reason: String| UpstreamError::Invalid { by: plan.registry.clone(), reason };
-        let path = format!("/v2/{}/blobs/sha256:{}", plan.repo, plan.object.0);
-        let begun: u64 = plan.begun.iter().map(|bytes| bytes.len() as u64).sum();
-        let from = u64::from(plan.pieces.start) * PIECE + begun;
-        let to = u64::from(plan.pieces.end) * PIECE;
-        let to = plan.size.map_or(to, |size| size.min(to));
-        let call = Call {
-            method: Method::GET,
-            registry: &plan.registry,
-            repo: &plan.repo,
-            path: &path,
-            range: Some(from..to),
-            accept: None,
-            authorization: plan.context.as_ref().and_then(|context| context.authorization.as_ref()),
-            whole: plan.context.as_ref().is_some_and(|context| context.whole),
-            takes_all: plan.all,
-            hops: &[],
+    async fn read_in_order(&self) -> Result<ReadEnd, UpstreamError> {
+        let _urgent = self.context.verifies.then(|| self.driver.backfill.hold_back());
+        let (pieces, resumed) = (&self.request.pieces, self.prefix.iter().map(|bytes| bytes.len() as u64).sum::<u64>());
+        let range = u64::from(pieces.start) * PIECE + resumed..u64::from(pieces.end) * PIECE;
+        let Some((pin, mut body)) = self.open(range, self.request.size).await? else {
+            return Ok(ReadEnd::RangesIgnored);
         };
-        let mut answer = upstream.send(Via::Registry, &call).await?;
-        if let Some(reason) = no_blob(&answer.headers) {
-            return Err(invalid(format!("answers a range {reason}")));
-        }
-        if answer.ignores_range(&(from..to)) {
-            tracing::debug!(digest = %plan.object.0, pieces = ?plan.pieces, "the registry sends the whole blob, which another member takes");
-            if let Some(size) = length(&answer.headers) {
-                self.learn_size(&mut self.state(), plan.object, size);
-                plan.said.send_replace(Some(Verdict::Granted));
+        for piece in pieces.clone().take_while(|piece| u64::from(*piece) < pin.pieces()) {
+            let (extent, mut hash) = (pin.extent(piece.into()), blake3::Hasher::new());
+            let prefix = if piece == pieces.start { &self.prefix[..] } else { &[] };
+            self.take_over(&pin, piece, prefix).await;
+            prefix.iter().for_each(|bytes| _ = hash.update(bytes));
+            let start = body.at;
+            while body.at < extent.end {
+                let (at, bytes) = (body.at, self.next(&mut body, extent.end).await?);
+                if body.at == extent.end {
+                    self.reserve_write(piece).await;
+                }
+                self.deliver(piece, at - extent.start, bytes.clone(), at == start);
+                if body.at == extent.end {
+                    self.let_readers_go_first(at == start).await;
+                }
+                hash.update(&bytes);
             }
-            return Ok(Outcome::Undivided);
+            self.complete(piece, hash.finalize().into());
         }
-        let (start, size) = match answer.status {
-            StatusCode::PARTIAL_CONTENT => match content_range(&answer.headers) {
-                Some((got, total)) if got.start == from => (from, total.or(plan.size)),
-                got => return Err(invalid(format!("answers the range from {from} with {got:?}"))),
-            },
-            StatusCode::OK => (0, length(&answer.headers).or(plan.size)),
-            status => return Err(invalid(format!("answers a range with {status}"))),
-        };
-        let digest = plan.object.0;
-        if let Some(size) = size {
-            self.confirm_size(digest, size);
-        }
-        let Some(size) = size.filter(|size| plan.size.is_none_or(|known| known == *size)) else {
-            return Err(invalid(format!("says {size:?} where the blob has {:?} bytes", plan.size)));
-        };
-        let pin = self
-            .store
-            .pin(digest, size)
-            .ok_or_else(|| invalid("disagrees with others about the size of the blob".into()))?;
-        if plan.size.is_none() {
-            self.learn_size(&mut self.state(), plan.object, size);
-        }
-        if answer.brings_all() {
-            self.take_all(plan, &pin);
-        }
-        let end = pin.pieces().min(u64::from(plan.pieces.end));
-        let mut at = start;
-        let mut rest = Bytes::new();
-        for piece in u64::from(plan.pieces.start)..end {
-            self.receive_piece(plan, &pin, piece, &mut answer, &mut at, &mut rest).await?;
-        }
-        Ok(Outcome::Read)
+        Ok(ReadEnd::Finished)
     }
 
-    /// Brings all of a blob into the cache that the registry sends where a part was asked for: it would send it again.
-    fn take_all(self: &Arc<Self>, plan: &Plan, pin: &Pin) {
-        self.feed(Event::RangesIgnored { object: plan.object });
-        let digest = plan.object.0;
-        let context = plan.context.clone().unwrap_or_else(|| {
-            Arc::new(FetchContext {
-                registry: plan.registry.clone(),
-                repo: plan.repo.clone(),
-                path: format!("/v2/{}/blobs/sha256:{digest}", plan.repo),
-                authorization: None,
-                key: digest.0,
-                hops: Vec::new(),
-                no_peer: false,
-                verifies: true,
-                caller: None,
-                prefetch: false,
-                whole: true,
+    /// Requests a range and checks the headers. None if the whole blob comes instead, which a peer is to take.
+    pub(super) async fn open(
+        &self,
+        range: Range<u64>,
+        known: Option<u64>,
+    ) -> Result<Option<(Pin, Body)>, UpstreamError> {
+        let (driver, &ReadRequest { upstream, object, all, .. }) = (&self.driver, &self.request);
+        let range = range.start..range.end.min(known.unwrap_or(u64::MAX));
+        let authorizes = self.request.authorizes && !self.answered.is_cancelled();
+        let call = Call { range: Some(range.clone()), takes_all: all, size: known, authorizes, ..self.context.call() };
+        let answer = driver.upstreams.in_time(upstream, &call, driver.upstreams.send(upstream, &call)).await?;
+        if let Some(reason) = no_blob(&answer.headers) {
+            return Err(self.invalid(format!("answers a range {reason}")));
+        }
+        if answer.ignores_range(&range) {
+            tracing::debug!(digest = %object.0, "range ignored; leaving the blob to its keeper");
+            if let Some(size) = length(&answer.headers) {
+                self.accept(Some(supported(size, call.registry)?));
+            }
+            return Ok(None);
+        }
+        let stated = match (answer.status, content_range(&answer.headers)) {
+            (StatusCode::PARTIAL_CONTENT, Some((got, total))) if got.start == range.start => total,
+            (StatusCode::OK, _) => length(&answer.headers),
+            (status, got) => return Err(self.invalid(format!("answers the range {range:?} with {status}, {got:?}"))),
+        };
+        let stated = stated.map(|size| supported(size, call.registry)).transpose()?;
+        let is_trusted =
+            upstream == Upstream::Registry || driver.upstreams.mirrors(true).any(|mirror| mirror == upstream);
+        if let Some(size) = stated.filter(|_| is_trusted && driver.state().scheduler.size_is_claimed(&object)) {
+            driver.feed(Event::Sized { object, size });
+        }
+        let size = stated.or(known).filter(|size| known.is_none_or(|known| known == *size) && range.start < *size);
+        let pin = size.and_then(|size| driver.store.pin(object.0, size));
+        let pin =
+            pin.ok_or_else(|| self.invalid(format!("size mismatch: states {stated:?} bytes, expected {known:?}")))?;
+        self.accept(stated.filter(|_| is_trusted));
+        if answer.brings_all() {
+            self.cache_spooled(&pin);
+        }
+        Ok(Some((pin, Body { at: range.start, answer, buffered: Bytes::new() })))
+    }
+
+    fn accept(&self, size: Option<u64>) {
+        let sized = size.map(|size| Event::Sized { object: self.request.object, size });
+        self.driver.feed_all(
+            &mut self.driver.state(),
+            sized.into_iter().chain([Event::ReadAccepted { reading: self.request.reading }]),
+        );
+        self.answered.cancel();
+    }
+
+    /// The spool of a blob that came whole is short-lived, so all of it goes into the cache.
+    fn cache_spooled(&self, pin: &Pin) {
+        if self.request.upstream == Upstream::Registry {
+            self.driver.feed(Event::RangesIgnored { object: self.request.object });
+        }
+        let context = Arc::new(FetchContext { hops: Vec::new(), verifies: true, whole: true, ..self.context.clone() });
+        let (driver, pin) = (self.driver.clone(), pin.clone());
+        self.driver.spawn(async move { driver.fill(&pin, &context).await });
+    }
+
+    pub(super) fn invalid(&self, reason: String) -> UpstreamError {
+        UpstreamError::Invalid {
+            by: self.driver.upstreams.name(self.request.upstream, self.context.registry()).into(),
+            reason,
+        }
+    }
+
+    /// Returns the next bytes before the offset `end`.
+    pub(super) async fn next(&self, body: &mut Body, end: u64) -> Result<Bytes, UpstreamError> {
+        while body.buffered.is_empty() {
+            let next = self.driver.upstreams.next(&mut body.answer).await?;
+            body.buffered = next.ok_or_else(|| self.invalid("ended the body early".into()))?;
+            self.driver.limits.source.take(body.buffered.len() as u64).await;
+        }
+        let bytes = body.buffered.split_to(body.buffered.len().min((end - body.at) as usize));
+        body.at += bytes.len() as u64;
+        Ok(bytes)
+    }
+
+    /// Makes this read the writer of a piece; none if it is cached or a later read writes it.
+    pub(super) async fn take_over(&self, pin: &Pin, piece: u32, prefix: &[Bytes]) -> Option<Arc<InflightPiece>> {
+        let (id, key) = (self.request.reading, (pin.digest(), piece));
+        while let Some(mut being_stored) = self.claim(pin, piece) {
+            being_stored.finished().await;
+        }
+        let state = &mut *self.driver.state();
+        let is_free =
+            |entry: &&mut Entry| entry.writer.is_none_or(|other| other < id || !state.reads.contains_key(&other));
+        let entry = state.inflight.get_mut(key).filter(is_free).filter(|_| state.reads.contains_key(&id))?;
+        entry.source = match self.request.upstream {
+            Upstream::Mirror(index) => PieceSource::Mirror(index),
+            Upstream::Registry if prefix.is_empty() => PieceSource::Registry,
+            Upstream::Registry => entry.source,
+        };
+        (entry.writer, entry.permits) = (Some(id), Vec::new());
+        entry.claim.inflight().restart(prefix);
+        self.driver.attestations.forget(&key.0, piece);
+        Some(entry.claim.inflight().clone())
+    }
+
+    /// Claims a piece unless a reader has. Returns an earlier copy that has to reach the disk first.
+    fn claim(&self, pin: &Pin, piece: u32) -> Option<PieceSubscription> {
+        let (mut state, object, number) = (self.driver.state(), self.request.object, u64::from(piece));
+        // A stopped read runs on until its next wait, and nothing would release its claim.
+        if !state.reads.contains_key(&self.request.reading) || state.inflight.get_mut((object.0, piece)).is_some() {
+            return None;
+        }
+        match pin.look(number) {
+            Look::Inflight(earlier) => return Some(earlier),
+            // The cached copy has no attestation.
+            Look::Ready if state.scheduler.piece_state(&object, piece).is_some() => _ = pin.drop_piece(number),
+            Look::Ready | Look::Absent => {}
+        }
+        let (owner, group) =
+            match state.readers.iter().find(|(_, reader)| reader.is_early && reader.wants(object, piece)) {
+                Some((id, reader)) => (Owner::Reader(*id), reader.group.clone()),
+                None => (Owner::Read(self.request.reading), FetchGroup::new(self.context.key, false)),
+            };
+        let claim = pin.blob().claim(number..number + 1, &group).0.pop()?;
+        state.inflight.insert((object.0, piece), Entry::new(claim, owner));
+        None
+    }
+
+    /// Changes a piece if this read still writes it, and passes the resulting event on.
+    fn as_writer(&self, state: &mut DriverState, piece: u32, change: impl FnOnce(&mut Entry) -> Option<Event>) {
+        let entry = state.inflight.get_mut((self.request.object.0, piece));
+        let event = entry.filter(|entry| entry.writer == Some(self.request.reading)).and_then(change);
+        self.driver.feed_all(state, event);
+    }
+
+    pub(super) fn hold(&self, piece: u32, permit: Option<OwnedSemaphorePermit>) {
+        self.as_writer(&mut self.driver.state(), piece, |entry| {
+            entry.permits.extend(permit);
+            None
+        });
+    }
+
+    /// Waits while the disk is behind.
+    async fn reserve_write(&self, piece: u32) {
+        self.hold(piece, self.driver.writes.clone().acquire_owned().await.ok());
+    }
+
+    pub(super) fn deliver(&self, piece: u32, offset: u64, bytes: Bytes, are_first: bool) {
+        self.as_writer(&mut self.driver.state(), piece, |entry| {
+            let before = entry.claim.inflight().got();
+            let got = before + bytes.len() as u64;
+            entry.claim.inflight().insert(offset, bytes);
+            (are_first || got / STEP > before / STEP).then_some(Event::ReadBytes {
+                reading: self.request.reading,
+                piece,
+                got: got as u32,
             })
         });
-        let (own, pin) = (self.clone(), pin.clone());
-        self.spawn(async move { own.fetcher.fill(&pin, &context).await });
     }
 
-    /// Takes the bytes of one piece; `at` is where the next ones belong, `rest` those that came already.
-    async fn receive_piece(
-        self: &Arc<Self>,
-        plan: &Plan,
-        pin: &Pin,
-        piece: u64,
-        answer: &mut Answer,
-        at: &mut u64,
-        rest: &mut Bytes,
-    ) -> Result<(), UpstreamError> {
-        let Some(number) = narrow(piece) else { return Ok(()) };
-        let (extent, digest) = (pin.extent(piece), plan.object.0);
-        let inflight = self.inflight(plan.reading, pin, number);
-        // Of what the registry sends, whoever fills the piece meanwhile: that is what we sign.
-        let mut hash = blake3::Hasher::new();
-        // A host that ignores ranges sends it again.
-        for bytes in plan.begun.iter().filter(|_| *at > extent.start) {
-            hash.update(bytes);
-        }
-        let mut told = 0;
-        while *at < extent.end {
-            if rest.is_empty() {
-                *rest = self.fetcher.upstream.next(answer).await?.ok_or_else(|| UpstreamError::Invalid {
-                    by: plan.registry.clone(),
-                    reason: "ended the body early".into(),
-                })?;
-                self.limits.source.take(rest.len() as u64).await;
-            }
-            // A host that ignores ranges sends what is before it, too.
-            let skip = extent.start.saturating_sub(*at).min(rest.len() as u64);
-            if skip > 0 {
-                let _ = rest.split_to(usize::try_from(skip).unwrap_or(usize::MAX));
-                *at += skip;
-                continue;
-            }
-            let take = (extent.end - *at).min(rest.len() as u64);
-            let bytes = rest.split_to(usize::try_from(take).unwrap_or(usize::MAX));
-            let place = *at - extent.start;
-            *at += take;
-            if let Some(inflight) = &inflight {
-                inflight.go_on(place, &bytes);
-            }
-            let got = *at - extent.start;
-            let at_once = told == 0;
-            // Of its end the swarm hears below.
-            if told == 0 || (got >= told + STEP && *at < extent.end) {
-                told = got;
-                let got = u32::try_from(got).unwrap_or(u32::MAX);
-                self.feed(Event::ReadBytes { reading: plan.reading, piece: number, got });
-                plan.said.send_replace(Some(Verdict::Granted));
-            }
-            if *at == extent.end {
-                self.let_readers_go_first(at_once).await;
-            }
-            hash.update(&bytes);
-        }
-        let sum = *hash.finalize().as_bytes();
-        if let Some(inflight) = &inflight {
-            inflight.know(sum);
-        }
-        if inflight.is_none() && pin.ready(piece).is_some_and(|(stored, _)| stored != sum) {
-            // What a member gave, or what lies here from an earlier life, is not what the registry has.
-            pin.drop_piece(piece);
-            self.feed(Event::Corrupt { object: plan.object, pieces: std::iter::once(number).collect() });
-            return Ok(());
-        }
-        if let Some(node) = self.node() {
-            self.attestations.note(&digest, number, SignedAttestation::sign(node.identity(), &digest, number, sum));
-        }
-        self.feed(Event::ReadPiece { reading: plan.reading, piece: number, sum });
-        Ok(())
+    pub(super) fn complete(&self, piece: u32, sum: Sum) {
+        let (mut state, reading) = (self.driver.state(), self.request.reading);
+        state.reads.entry(reading).and_modify(|read| read.request.pieces.start = piece + 1);
+        self.as_writer(&mut state, piece, |entry| {
+            entry.claim.inflight().set_sum(sum);
+            Some(Event::ReadPiece { reading, piece, sum })
+        });
     }
 
-    /// Lets those have the last bytes of a piece who wait for them: its hash and signature take longer than the rest of their way.
-    async fn let_readers_go_first(&self, at_once: bool) {
-        // A caller that slept until now wakes up on this processor, which the system expects to be free in a moment.
-        if at_once && !self.wants_proof() && self.state().uploads.is_empty() {
+    /// Hashing and signing a piece take longer than the way of its last bytes to their readers.
+    async fn let_readers_go_first(&self, came_at_once: bool) {
+        // A caller that slept until now wakes up on this processor, which the kernel expects to be free in a moment.
+        if came_at_once && !self.driver.wants_proof() && self.driver.state().uploads.is_empty() {
             tokio::time::sleep(READERS_FIRST).await;
         } else {
             tokio::task::yield_now().await;
         }
-    }
-
-    /// Returns where the bytes of a piece go; none if it is here already, or the request is over.
-    fn inflight(&self, reading: RegistryReadId, pin: &Pin, piece: u32) -> Option<Arc<InflightPiece>> {
-        let mut state = self.state();
-        if !state.reading.contains_key(&reading) {
-            // Stopped a moment ago, and its task runs on until it waits: nobody would give back what it claimed now.
-            return None;
-        }
-        let digest = pin.digest();
-        if state.inflight.inflight(&digest, piece).is_none() {
-            // For others: nobody here has claimed it.
-            let launch = FetchGroup::new([0; 32], true);
-            let within = u64::from(piece)..u64::from(piece) + 1;
-            let claim = pin.blob().claim(within, &launch).0.pop()?;
-            state.inflight.insert(&digest, claim, Owner::Read(reading));
-        }
-        state.inflight.inflight(&digest, piece)
     }
 }

@@ -1,18 +1,40 @@
-//! Pieces that have come: into the hands of those who wait for them, onto the disk, and compared with the blob's name.
+//! Complete pieces go to their readers and to the disk, and a complete blob is compared with its digest.
 
 use std::sync::Arc;
+use std::time::Duration;
+
+use nydus_rafs::Digest;
+use nydus_scheduler::grid::Pieces;
+use nydus_scheduler::port::{OutgoingId, Upstream};
+use nydus_scheduler::protocol::Sum;
+use nydus_scheduler::{Event, LONGEST_READ, Object};
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::peer_requests::Arrived;
 use super::{Driver, DriverState, narrow};
+use crate::cache::blob::Verdict;
 use crate::cache::inflight::FetchGroup;
-use crate::cache::pieces::PieceSource;
+use crate::cache::pieces::{Claim, PieceSource};
 use crate::cache::store::Pin;
-use crate::transfer::fetch::READERS_FIRST;
-use nydus_scheduler::Object;
-use nydus_scheduler::port::{Event, OutgoingId};
+use crate::cluster::SignedAttestation;
+
+/// A piece is written so long after its last bytes: on a busy machine the write would delay its readers.
+pub(super) const READERS_FIRST: Duration = Duration::from_millis(4);
 
 impl Driver {
-    /// Keeps a piece that has come.
+    pub(super) fn attest(&self, digest: &Digest, piece: u32, sum: Sum) {
+        if let Some(identity) = &self.identity {
+            self.attestations.note(digest, piece, SignedAttestation::sign(identity, digest, piece, sum));
+        }
+    }
+
+    /// Tells the scheduler of cached pieces that it does not know and that can be attested. Blocks.
+    pub(super) fn advertise(&self, pin: &Pin) {
+        if let Some(event) = self.identity.as_ref().and_then(|identity| self.attestations.restore(pin, identity)) {
+            self.feed(event);
+        }
+    }
+
     pub(super) fn keep(
         self: &Arc<Self>,
         state: &mut DriverState,
@@ -20,88 +42,113 @@ impl Driver {
         object: Object,
         piece: u32,
     ) {
-        let digest = object.0;
-        let arrived = match from {
-            None => None,
-            Some(outgoing) => {
-                let Some(arrived) =
-                    state.peer_requests.get_mut(&outgoing).and_then(|peer_requests| peer_requests.take(piece))
-                else {
-                    state.events.push_back(Event::Lost { object, piece });
-                    return;
-                };
-                Some(arrived)
+        // A home node that reads nothing itself may have no file yet.
+        let pin = self.store.held(&object.0).or_else(|| self.store.pin(object.0, state.scheduler.known_size(&object)?));
+        let read = from.is_none().then(|| state.inflight.remove((object.0, piece))).flatten();
+        match (pin, read, from.and_then(|id| state.take_arrived(id, piece))) {
+            (Some(pin), Some(entry), _) => self.write(pin, entry.claim, entry.source, entry.permits),
+            (Some(pin), _, Some(arrived)) => self.keep_arrived(state, &pin, piece, arrived),
+            (None, _, Some(arrived)) if state.has_early_reader(object) => {
+                tracing::debug!(digest = %object.0, piece, "piece held until its caller is authorized");
+                state.early.insert((object.0, piece), arrived);
             }
-        };
-        // A home that reads nothing itself may have no file for it yet.
-        let size = state.scheduler.known_size(&object);
-        let pin = self.store.held(&digest).or_else(|| self.store.pin(digest, size?));
-        let Some(pin) = pin else {
-            if !arrived.is_some_and(|arrived| state.keep_early(digest, piece, arrived)) {
-                state.events.push_back(Event::Lost { object, piece });
-            }
-            return;
-        };
-        self.keep_in(state, &pin, piece, arrived);
+            _ => state.events.push_back(Event::Lost { object, piece }),
+        }
     }
 
-    /// Keeps a piece of a blob: what has arrived from a member, or what has come from the registry.
-    pub(super) fn keep_in(self: &Arc<Self>, state: &mut DriverState, pin: &Pin, piece: u32, arrived: Option<Arrived>) {
-        let digest = pin.digest();
-        let object = Object(digest);
-        let claim = state.inflight.remove(&digest, piece).or_else(|| {
-            // Nobody here has claimed it. While it goes to the disk, who wants the registry's own bytes does not want a member's.
-            let launch = FetchGroup::new([0; 32], arrived.is_none());
-            pin.blob().claim(u64::from(piece)..u64::from(piece) + 1, &launch).0.pop()
+    pub(super) fn keep_arrived(self: &Arc<Self>, state: &mut DriverState, pin: &Pin, piece: u32, arrived: Arrived) {
+        let (object, number) = (Object(pin.digest()), u64::from(piece));
+        let claim = state.inflight.remove((object.0, piece)).map(|entry| entry.claim).or_else(|| {
+            // A cached copy without attestation gives way, unless the digest of the whole has proved it.
+            if !pin.proved() {
+                pin.drop_piece(number);
+            }
+            pin.blob().claim(number..number + 1, &FetchGroup::new([0; 32], false)).0.pop()
         });
-        // It is here already, from a time before the swarm knew of it.
-        let Some(claim) = claim else { return };
-        let whole = match &arrived {
-            Some(arrived) => claim.inflight().complete(&arrived.bytes, arrived.sum),
-            None => claim.inflight().missing() == 0,
-        };
-        if !whole {
-            // What the registry sent of it is something else.
-            drop(claim);
-            state.events.push_back(Event::Corrupt { object, pieces: std::iter::once(piece).collect() });
-            return;
+        let Some(claim) = claim else { return state.events.push_back(Event::Lost { object, piece }) };
+        if !claim.inflight().complete(&arrived.bytes, arrived.sum) {
+            return state.events.push_back(Event::Corrupt { object, pieces: (piece..piece + 1).into() });
         }
-        let mut source = PieceSource::Registry;
-        if let Some(arrived) = arrived {
-            source = PieceSource::Peer(arrived.from);
-            self.attestations.note(&digest, piece, arrived.signed);
-            self.fetcher.metrics.count_peers(claim.inflight().got());
-        }
-        let (own, pin) = (self.clone(), pin.clone());
+        self.attestations.note(&object.0, piece, arrived.signed);
+        self.metrics.count_peers(claim.inflight().got());
+        self.write(pin.clone(), claim, PieceSource::Peer(arrived.from), Vec::new());
+    }
+
+    fn write(self: &Arc<Self>, pin: Pin, claim: Claim, source: PieceSource, permits: Vec<OwnedSemaphorePermit>) {
+        let (own, digest, piece, length) = (self.clone(), pin.digest(), claim.piece() as u32, claim.inflight().got());
         self.tasks.spawn_blocking(move || {
+            let _permits = permits;
             std::thread::sleep(READERS_FIRST);
-            if !own.fetcher.commit_now(&pin, claim, source) {
-                own.feed(Event::Lost { object, piece });
-                return;
+            let stored = pin.blob().commit(claim, source, own.store.make_room(length));
+            if stored.as_ref().is_err_and(|error| error.kind() == std::io::ErrorKind::StorageFull) {
+                // Too late for this piece; the next ones find room.
+                own.store.give_up(u64::from(LONGEST_READ) * length);
             }
-            own.attestations.keep(&digest, piece);
-            own.prove(pin);
+            own.store.report();
+            match stored {
+                Ok(true) => { own.attestations.keep(&digest, piece); return own.verify(&pin); }
+                Ok(false) => tracing::debug!(%digest, piece, "quota exhausted; piece served without caching"),
+                Err(error) => tracing::warn!(%digest, piece, %error, "could not write a piece to the cache; check the disk of data_dir"),
+            }
+            own.metrics.uncached.inc();
+            own.feed(Event::Lost { object: Object(digest), piece });
         });
     }
 
-    /// Compares a whole object with its name, if that was not done.
-    pub(super) fn prove(self: &Arc<Self>, pin: Pin) {
-        if !pin.wants_proof() {
-            return;
+    pub(super) fn discard(&self, state: &mut DriverState, digest: &Digest, pieces: &Pieces) {
+        let Some(pin) = self.store.held(digest) else { return };
+        for piece in pieces.iter() {
+            pin.drop_piece(piece.into());
+            self.attestations.forget(digest, piece);
+            self.forget_proof(state, digest, piece);
         }
-        let own = self.clone();
-        self.tasks.spawn_blocking(move || {
-            let object = Object(pin.digest());
-            match own.fetcher.prove_now(&pin) {
-                Some(true) => own.feed(Event::Verified { object }),
-                Some(false) => {
-                    let pieces = (0..pin.pieces()).filter_map(narrow).collect();
-                    own.feed(Event::Corrupt { object, pieces });
-                    // Those who wait for it to be proved look for its pieces anew.
-                    own.beliefs.notify_waiters();
-                }
-                None => {}
+    }
+
+    /// Compares a complete blob with its digest in the background, once.
+    pub(super) fn verify(self: &Arc<Self>, pin: &Pin) {
+        if pin.wants_proof() {
+            let (own, pin) = (self.clone(), pin.clone());
+            self.tasks.spawn_blocking(move || own.verify_now(&pin));
+        }
+    }
+
+    fn verify_now(&self, pin: &Pin) {
+        let (object, digest, size) = (Object(pin.digest()), format!("sha256:{}", pin.digest()), pin.size());
+        match pin.prove() {
+            Verdict::NotNow => {}
+            Verdict::Proved(sources) => {
+                self.advertise(pin);
+                self.feed(Event::Verified { object });
+                let from = |is: fn(&PieceSource) -> bool| -> u64 {
+                    sources.iter().filter(|of| is(&of.0)).map(|of| of.1).sum()
+                };
+                tracing::info!(
+                    %digest,
+                    size,
+                    from_registry = from(|source| *source == PieceSource::Registry),
+                    from_mirrors = from(|source| matches!(source, PieceSource::Mirror(_))),
+                    from_peers = from(|source| matches!(source, PieceSource::Peer(_))),
+                    from_before = from(|source| *source == PieceSource::Earlier),
+                    "blob finished"
+                );
+                self.metrics.finished.inc();
             }
-        });
+            Verdict::Mismatch(sources) => {
+                self.feed(Event::Corrupt { object, pieces: (0..pin.pieces()).filter_map(narrow).collect() });
+                self.proofs_changed.notify_waiters();
+                let name = |(source, bytes): &(PieceSource, u64)| match source {
+                    PieceSource::Registry => format!("the registry: {bytes}"),
+                    PieceSource::Mirror(index) => {
+                        format!("{}: {bytes}", self.upstreams.name(Upstream::Mirror(*index), ""))
+                    }
+                    PieceSource::Peer(peer) => format!("peer {peer}: {bytes}"),
+                    PieceSource::Earlier => format!("an earlier run: {bytes}"),
+                };
+                let from = sources.iter().map(name).collect::<Vec<_>>().join(", ");
+                tracing::error!(%digest, size, %from, "digest mismatch: blob dropped, to be read from the registry; check its sources");
+                self.metrics.digest_mismatches.inc();
+            }
+        }
+        self.store.report();
     }
 }

@@ -18,6 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::header::{ACCEPT, ACCEPT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, RANGE};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+use nydus_scheduler::port::Upstream;
 
 use crate::mirror::config::{Account, Config, Further};
 use crate::mirror::metrics::{Metrics, Of};
@@ -32,23 +33,12 @@ use spool::{Spool, Spools};
 pub use error::PrepareError;
 pub(crate) use error::{Said, UpstreamError};
 
-/// Where to ask.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Via {
-    /// The configured mirror of this number.
-    Mirror(usize),
-    /// The registry.
-    Registry,
-}
-
-impl Via {
-    fn label(self) -> Of {
-        Of { source: if self == Self::Registry { "registry" } else { "mirror" } }
-    }
+fn label(via: Upstream) -> Of {
+    Of { source: if via == Upstream::Registry { "registry" } else { "mirror" } }
 }
 
 /// What to ask, whomever.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Call<'a> {
     pub(crate) method: Method,
     /// The configured registry.
@@ -64,6 +54,10 @@ pub(crate) struct Call<'a> {
     pub(crate) whole: bool,
     /// Whether all of a blob is taken from a registry that sends it where a part was asked for.
     pub(crate) takes_all: bool,
+    /// Of the blob, if known.
+    pub(crate) size: Option<u64>,
+    /// Its answer authorizes the caller.
+    pub(crate) authorizes: bool,
     /// The mirrors that the request came through.
     pub(crate) hops: &'a [String],
 }
@@ -74,12 +68,12 @@ impl Call<'_> {
     }
 }
 
-/// A successful answer; [`Upstream::next`] gives its body.
+/// A successful answer; [`Upstreams::next`] gives its body.
 #[derive(Debug)]
 pub(crate) struct Answer {
     pub(crate) status: StatusCode,
     pub(crate) headers: HeaderMap,
-    via: Via,
+    via: Upstream,
     registry: String,
     path: String,
     body: Source,
@@ -110,7 +104,7 @@ impl Answer {
 
 /// All that can be asked.
 #[derive(Debug)]
-pub(crate) struct Upstream {
+pub(crate) struct Upstreams {
     id: String,
     mirrors: Vec<Link>,
     registries: BTreeMap<String, Link>,
@@ -127,7 +121,7 @@ pub(crate) struct Upstream {
     whole_blob: Duration,
 }
 
-impl Upstream {
+impl Upstreams {
     /// Makes clients for what `config` names; opens no connection. `id` is ours among mirrors.
     pub(crate) fn new(
         config: &Config,
@@ -192,14 +186,17 @@ impl Upstream {
     }
 
     /// Returns the mirrors in order that are not known to be ill, all or only those whose word counts.
-    pub(crate) fn mirrors(&self, only_trusted: bool) -> impl Iterator<Item = Via> + '_ {
+    pub(crate) fn mirrors(&self, only_trusted: bool) -> impl Iterator<Item = Upstream> + '_ {
         let counts = move |link: &Link| (link.trusted || !only_trusted) && !link.is_unreachable();
-        self.mirrors.iter().enumerate().filter(move |(_, link)| counts(link)).map(|(number, _)| Via::Mirror(number))
+        self.mirrors
+            .iter()
+            .enumerate()
+            .filter(move |(_, link)| counts(link))
+            .map(|(number, _)| Upstream::Mirror(number))
     }
 
-    /// Whether those who may say who may read are also those who are asked for bytes first.
-    pub(crate) fn all_trusted(&self) -> bool {
-        self.mirrors.iter().all(|link| link.trusted)
+    pub(crate) fn has_mirrors(&self) -> bool {
+        !self.mirrors.is_empty()
     }
 
     /// Tells whether a registry answers at this place.
@@ -213,28 +210,28 @@ impl Upstream {
     }
 
     /// Returns how `via` is called in logs.
-    pub(crate) fn name<'a>(&'a self, via: Via, registry: &'a str) -> &'a str {
+    pub(crate) fn name<'a>(&'a self, via: Upstream, registry: &'a str) -> &'a str {
         match via {
-            Via::Mirror(number) => self.mirrors.get(number).map_or("?", |link| &link.name),
-            Via::Registry => registry,
+            Upstream::Mirror(number) => self.mirrors.get(number).map_or("?", |link| &link.name),
+            Upstream::Registry => registry,
         }
     }
 
     /// Brings the numbers of requests up to date.
     pub(crate) fn report(&self) {
-        for (via, traffic) in [Via::Mirror(0), Via::Registry].into_iter().zip(&self.traffic) {
-            let counter = self.metrics.upstream_requests.get_or_create(&via.label());
+        for (via, traffic) in [Upstream::Mirror(0), Upstream::Registry].into_iter().zip(&self.traffic) {
+            let counter = self.metrics.upstream_requests.get_or_create(&label(via));
             counter.inc_by(traffic.requests().saturating_sub(counter.get()));
         }
     }
 
     /// Sends `call` and returns a successful answer, wherever redirects led to. Where a registry sends the whole blob instead of a part,
     /// this is a part all the same.
-    pub(crate) async fn send(&self, via: Via, call: &Call<'_>) -> Result<Answer, UpstreamError> {
+    pub(crate) async fn send(&self, via: Upstream, call: &Call<'_>) -> Result<Answer, UpstreamError> {
         let link = self.link(via, call.registry)?;
-        let parted = via == Via::Registry && call.is_blob() && call.method == Method::GET;
+        let parted = call.is_blob() && call.method == Method::GET;
         let digest = call.path.rsplit('/').next().unwrap_or_default();
-        let part = call.range.clone().filter(|_| parted).map(|range| (format!("{} {digest}", call.registry), range));
+        let part = call.range.clone().filter(|_| parted).map(|range| (format!("{} {digest}", link.name), range));
         if let Some((name, range)) = &part
             && let Some(whole) = self.spools.find(name).filter(|whole| whole.knows(call.path, call.authorization))
         {
@@ -252,17 +249,13 @@ impl Upstream {
         let (registry, path) = (call.registry.to_owned(), call.path.to_owned());
         let answer = Answer { status, headers, via, registry, path, body };
         match part {
-            Some((name, range))
-                if answer.ignores_range(&range) && (call.takes_all || self.spools.find(&name).is_some()) =>
-            {
-                self.keep(&name, range, answer, call).await
-            }
+            Some((name, range)) if answer.ignores_range(&range) => self.spool(&name, range, answer, call).await,
             _ => Ok(answer),
         }
     }
 
     /// Keeps a whole blob that came where `range` was asked for.
-    async fn keep(
+    async fn spool(
         &self,
         name: &str,
         range: Range<u64>,
@@ -270,25 +263,25 @@ impl Upstream {
         call: &Call<'_>,
     ) -> Result<Answer, UpstreamError> {
         let size = length(&answer.headers);
+        let link = self.link(answer.via, call.registry)?;
+        // A mirror could fill the disk with an endless body.
+        if answer.via != Upstream::Registry && (size.is_none() || size != call.size.or(size)) {
+            return Err(link.invalid("ignored the range, and stated no size or a wrong one"));
+        }
+        if answer.via == Upstream::Registry && !call.takes_all && self.spools.find(name).is_none() {
+            return Ok(answer);
+        }
         let Source::Wire(mut body) = answer.body else { return Ok(answer) };
-        let by = || call.registry.to_owned();
-        if let Some(whole) = self.spools.find(name) {
-            // It comes or came already, for somebody else; this was the question whether this caller may have it.
-            whole.let_in(call.path, call.authorization);
+        let no_room = |error| link.invalid(&format!("ignored the range, and the whole blob cannot be stored: {error}"));
+        let (whole, is_new) = self.spools.begin(name, size).map_err(no_room)?;
+        whole.let_in(call.path, call.authorization);
+        if !is_new {
+            // This answer only showed that the caller may read it, too.
+            drop(body);
             return self.part_of(whole, range, call).await;
         }
-        let whole = self.spools.begin(name, size).map_err(|error| UpstreamError::Invalid {
-            by: by(),
-            reason: format!("sends the whole blob instead of a part, and there is no place for it: {error}"),
-        })?;
-        tracing::debug!(
-            registry = call.registry,
-            path = call.path,
-            ?size,
-            "the registry sends the whole blob, and once"
-        );
-        whole.let_in(call.path, call.authorization);
-        let (kept, counter) = (whole.clone(), self.metrics.bytes.get_or_create(&Via::Registry.label()).clone());
+        tracing::debug!(upstream = link.name, path = call.path, ?size, "range ignored; spooling the whole blob");
+        let (kept, counter) = (whole.clone(), self.metrics.bytes.get_or_create(&label(answer.via)).clone());
         tokio::spawn(async move {
             let why = loop {
                 let bytes = match body.next().await {
@@ -324,7 +317,7 @@ impl Upstream {
         }
         let (registry, path) = (call.registry.to_owned(), call.path.to_owned());
         let (status, body) = (StatusCode::PARTIAL_CONTENT, Source::Spooled { whole, left });
-        Ok(Answer { status, headers, via: Via::Registry, registry, path, body })
+        Ok(Answer { status, headers, via: Upstream::Registry, registry, path, body })
     }
 
     async fn follow(
@@ -340,7 +333,7 @@ impl Upstream {
     /// Puts `call` into the form in which `link` is asked.
     async fn request<'c>(
         &self,
-        via: Via,
+        via: Upstream,
         link: &Link,
         call: &Call<'c>,
     ) -> Result<nydus_registry::registry::Call<'c>, RegistryError> {
@@ -358,12 +351,13 @@ impl Upstream {
         if let Some(accept) = call.accept {
             request.headers.insert(ACCEPT, accept.clone());
         }
-        request.patience = (call.whole && via == Via::Registry).then_some(self.whole_blob);
+        request.patience = (call.whole && via == Upstream::Registry).then_some(self.whole_blob);
+        request.revalidate = call.authorizes;
         request.who = match call.authorization {
             None if link.lends => Who::Ours,
             theirs => Who::Caller(theirs.filter(|_| link.trusted).cloned()),
         };
-        if let Via::Mirror(_) = via {
+        if let Upstream::Mirror(_) = via {
             let scheme = self.schemes.get(call.registry).copied().unwrap_or("https");
             let hops: Vec<&str> = call.hops.iter().map(String::as_str).chain([self.id.as_str()]).collect();
             for (name, value) in [(REGISTRY, format!("{scheme}://{}", call.registry)), (HOPS, hops.join(", "))] {
@@ -388,7 +382,7 @@ impl Upstream {
         };
         match body.next().await {
             Ok(Some(bytes)) => {
-                self.metrics.bytes.get_or_create(&answer.via.label()).inc_by(bytes.len() as u64);
+                self.metrics.bytes.get_or_create(&label(answer.via)).inc_by(bytes.len() as u64);
                 Ok(Some(bytes))
             }
             Ok(None) => Ok(None),
@@ -400,16 +394,16 @@ impl Upstream {
         }
     }
 
-    fn failed(&self, via: Via, link: &Link, path: &str, error: UpstreamError) -> UpstreamError {
-        self.metrics.upstream_errors.get_or_create(&via.label()).inc();
+    fn failed(&self, via: Upstream, link: &Link, path: &str, error: UpstreamError) -> UpstreamError {
+        self.metrics.upstream_errors.get_or_create(&label(via)).inc();
         link.note(&error, path);
         error
     }
 
-    fn link(&self, via: Via, registry: &str) -> Result<&Link, UpstreamError> {
+    fn link(&self, via: Upstream, registry: &str) -> Result<&Link, UpstreamError> {
         let link = match via {
-            Via::Mirror(number) => self.mirrors.get(number),
-            Via::Registry => self.registries.get(registry),
+            Upstream::Mirror(number) => self.mirrors.get(number),
+            Upstream::Registry => self.registries.get(registry),
         };
         link.ok_or_else(|| UpstreamError::Invalid { by: registry.to_owned(), reason: "is not configured".into() })
     }

@@ -52,7 +52,7 @@ impl Driver {
             if !alone || known {
                 self.feed(Event::View(view.clone()));
             }
-            self.fetcher.metrics.members.set(i64::try_from(ready).unwrap_or(i64::MAX));
+            self.metrics.members.set(i64::try_from(ready).unwrap_or(i64::MAX));
             let settled = async {
                 match settles {
                     Some(at) => tokio::time::sleep(at.since(now) + Duration::from_millis(1)).await,

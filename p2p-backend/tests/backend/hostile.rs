@@ -118,7 +118,7 @@ async fn a_member_that_signs_wrong_bytes_is_found_out_by_a_reader_that_verifies(
     }
     assert_eq!(lies, 1, "one lie is enough; it told {}", liar.told.load(Ordering::SeqCst));
     let peer = liar.identity.peer().to_string();
-    node.says(&["WARN", "it is not asked for a while", "Vouch", &peer]);
+    node.says(&["WARN", "peer quarantined", "FalseAttestation", &peer]);
     // It is not asked again, and all is well.
     let told = liar.told.load(Ordering::SeqCst);
     assert!(node.get(&path) == (200, content.to_vec()));
@@ -157,7 +157,7 @@ async fn a_member_that_names_a_wrong_size_is_found_out_where_it_matters() {
     assert_eq!(registry.requests(), []);
     assert_eq!(read(name, 1_000_000).0, 206);
     until(node.dir.path(), || (read(name, 2_500_000) == (206, content[2_500_000..2_500_100].to_vec())).then_some(()));
-    node.says(&["WARN", "it is not asked for a while", "Size", &liar.identity.peer().to_string()]);
+    node.says(&["WARN", "peer quarantined", "Size", &liar.identity.peer().to_string()]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

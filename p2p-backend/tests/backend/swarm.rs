@@ -197,7 +197,9 @@ fn bytes_from_members_come_beside_the_question_and_wait_for_its_answer() {
                 let headers = format!("Range: bytes={}-{}\r\nAuthorization: {token}\r\n", at + 100, at + 2_000_000);
                 ask(&reader.listen, "GET", &path, &headers).unwrap()
             });
-            until(reader.dir.path(), || reader.log()[told..].contains("a piece waits for its caller").then_some(()));
+            until(reader.dir.path(), || {
+                reader.log()[told..].contains("piece held until its caller is authorized").then_some(())
+            });
             assert!(!reading.is_finished(), "nobody has said that this caller may have it");
             registry.set(Mode::Private);
             let (status, bytes) = reading.join().unwrap();
@@ -283,7 +285,7 @@ fn wrong_bytes_of_a_member_reach_no_reader_and_cost_it_its_trust() {
     assert!(status == 206 && part == content[3_000_000..=5_000_000]);
     let again = registry.sent.load(Ordering::SeqCst) - before;
     assert!((2_000_000..=4 << 20).contains(&again), "the registry sent {again} bytes again");
-    reader.says(&["WARN", "a member gave wrong bytes", "Bytes"]);
+    reader.says(&["WARN", "peer quarantined", "Bytes"]);
 }
 
 #[test]
@@ -426,7 +428,7 @@ fn many_members_tell_their_own_zone_what_they_hold_and_all_zones_what_the_operat
     let peers: Vec<String> = nodes.iter().map(peer).collect();
     let hears = |node: usize, other: usize| {
         let log = nodes[node].log();
-        log.lines().any(|line| line.contains("a member tells what it holds") && line.contains(&peers[other]))
+        log.lines().any(|line| line.contains("summary received") && line.contains(&peers[other]))
     };
     for (one, other) in [(0, 2), (2, 0), (1, 3), (3, 1)] {
         until(nodes[one].dir.path(), || hears(one, other).then_some(()));

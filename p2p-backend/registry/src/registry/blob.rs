@@ -276,7 +276,7 @@ impl Client {
     #[doc(hidden)]
     pub async fn fetch(&self, call: &Call<'_>) -> Result<Response, RegistryError> {
         let key = target_key(call);
-        if let Some(target) = self.0.targets.get(&key) {
+        if let Some(target) = self.0.targets.get(&key).filter(|_| !call.revalidate) {
             let answer = if target.origin() == call.url.origin() {
                 self.call(&Call { url: target.clone(), ..call.clone() }).await
             } else {

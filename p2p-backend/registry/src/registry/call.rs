@@ -56,6 +56,8 @@ pub struct Call<'c> {
     pub who: Who,
     /// How long the first byte of the answer may take; none: as long as the client says.
     pub patience: Option<Duration>,
+    /// The registry is asked even if its redirect is remembered.
+    pub revalidate: bool,
 }
 
 /// In whose name a request is sent.
@@ -80,6 +82,7 @@ impl<'c> Call<'c> {
             body: None,
             who: Who::Ours,
             patience: None,
+            revalidate: false,
         }
     }
 }

@@ -1,32 +1,41 @@
-//! Ranged requests to registries.
+//! Ranged requests to registries and to the mirrors before them.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 
-use crate::grid::Object;
+use crate::download::Provenance;
 use crate::place::Place;
-use crate::port::{Credential, RegistryReadId};
-use crate::protocol::{Origin, Urgency};
+use crate::port::{ReadRequest, RegistryReadId};
+use crate::protocol::Urgency;
 use crate::time::Time;
 
 #[derive(Debug)]
 pub(crate) struct RegistryRead {
-    pub(crate) object: Object,
-    pub(crate) origin: Origin,
-    pub(crate) credential: Credential,
-    /// Those that are still to come.
-    pub(crate) pieces: Range<u32>,
-    /// The piece whose bytes arrive; none while the read is only requested.
-    pub(crate) receiving: Option<u32>,
+    /// Its `pieces` are those that are still to come.
+    pub(crate) request: ReadRequest,
+    pub(crate) stage: ReadStage,
+    /// Of the first of those pieces.
+    pub(crate) provenance: Provenance,
     pub(crate) urgency: Urgency,
     pub(crate) for_readers: bool,
     pub(crate) started: Time,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReadStage {
+    Requested,
+    Accepted,
+    Receiving(u32),
+    BetweenPieces,
+}
+
 impl RegistryRead {
+    pub(crate) fn receiving(&self) -> Option<u32> {
+        if let ReadStage::Receiving(piece) = self.stage { Some(piece) } else { None }
+    }
+
     pub(crate) fn places(&self) -> impl Iterator<Item = Place> + use<> {
-        let object = self.object;
-        self.pieces.clone().map(move |piece| object.at(piece))
+        let object = self.request.object;
+        self.request.pieces.clone().map(move |piece| object.at(piece))
     }
 }
 
@@ -61,6 +70,7 @@ impl RegistryReads {
 
     /// Whether a piece can be streamed to peers while it arrives.
     pub(crate) fn is_streaming(&self, at: Place) -> bool {
-        self.0.values().any(|read| read.object == at.object && read.receiving == Some(at.piece))
+        let mut reads = self.0.values().filter(|read| read.request.object == at.object);
+        reads.any(|read| read.receiving() == Some(at.piece) && read.provenance.is_trusted())
     }
 }

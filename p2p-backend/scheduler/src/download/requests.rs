@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::context::{Context, Timer};
-use crate::download::{SOON, Source};
+use crate::download::{RegistryReads, SOON, Source};
 use crate::grid::{Mask, Object, group_of};
+use crate::peers::Peers;
 use crate::place::Scope;
 use crate::port::OutgoingId;
 use crate::protocol::{Origin, PieceRequest, RequestMode, Urgency};
@@ -20,6 +21,8 @@ const STALL: Duration = Duration::from_secs(1);
 const REPLICA_DEADLINE: Duration = Duration::from_millis(500);
 /// How many deadlines a peer gets that has begun to send, or waits for a failing registry.
 const EXTENSIONS: u32 = 3;
+/// The windows protect peers. Without any, only memory limits the reads, which hold a piece each.
+const WINDOW_WITHOUT_PEERS: usize = 192;
 /// Fewer bytes per second, measured over [`SLOW_INTERVAL`], are hedged.
 const SLOW_RATE: u128 = 64 << 10;
 const SLOW_INTERVAL: Duration = Duration::from_millis(500);
@@ -250,10 +253,15 @@ impl OutgoingRequests {
     }
 
     /// Whether another request for local readers fits beside `reads`. Downloads for peers take no room, nor does prefetch from demand.
-    pub(crate) fn has_room(&self, cx: &Context, urgency: Urgency, reads: usize) -> bool {
-        let window = if urgency == Urgency::Demand { cx.config.node_window } else { cx.config.prefetch_window };
+    pub(crate) fn has_room(&self, cx: &Context, peers: &Peers, reads: &RegistryReads, urgency: Urgency) -> bool {
+        let window = match urgency {
+            Urgency::Demand if peers.is_empty() => WINDOW_WITHOUT_PEERS,
+            Urgency::Demand => cx.config.node_window,
+            Urgency::Prefetch => cx.config.prefetch_window,
+        };
         let stalled = self.0.values().filter(|request| request.is_stalled(cx.now)).count();
-        reads + self.0.values().filter(|request| request.readers >= Some(urgency)).count() < window + stalled
+        let requests = self.0.values().filter(|request| request.readers >= Some(urgency)).count();
+        requests + reads.for_readers(urgency) < window + stalled
     }
 
     /// Counts the pieces of a blob that take no room in its window: stalled ones, or those that home nodes are reading, so that

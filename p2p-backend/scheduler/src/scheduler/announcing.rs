@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::config::Config;
 use crate::context::Timer;
-use crate::grid::{GROUP, Object, Pieces};
+use crate::grid::{GROUP, Object, Pieces, group_of};
 use crate::place::Place;
 use crate::port::{Command, Failure};
 use crate::protocol::{HolderUpdate, PieceAttestation, Report, Summary};
@@ -27,13 +27,15 @@ impl Scheduler {
     ) {
         let blob = self.track(object);
         blob.size.learn(size);
-        for (piece, attestation) in pieces {
-            if blob.insert(piece) {
-                blob.attestations.attested(piece, attestation);
-            }
-        }
         if verified {
             blob.mark_verified();
+        }
+        for (piece, attestation) in pieces {
+            let blob = self.catalog.entry(object);
+            if self.downloads.get(object.at(piece)).is_none() && blob.insert(piece) {
+                blob.attestations.attested(piece, attestation);
+                self.plan_update(object, group_of(piece), false);
+            }
         }
         self.announcements.plan_summary(&mut self.cx);
     }

@@ -4,7 +4,7 @@ use crate::catalog::{BlobSize, Finding};
 use crate::download::{Accepts, Backoff, RETRY, Received};
 use crate::grid::{Object, Pieces};
 use crate::place::Place;
-use crate::port::{Command, Failure, Misbehavior, Order, OutgoingId};
+use crate::port::{Command, Failure, Misbehavior, Order, OutgoingId, Reader};
 use crate::protocol::{PieceAttestation, RequestMode, Sum, Urgency};
 use crate::rules::Rule;
 use crate::scheduler::Scheduler;
@@ -57,13 +57,13 @@ impl Scheduler {
             if let Some(peer) = claim.by {
                 self.quarantine(peer, Misbehavior::Size, object.at(0));
             }
-            self.access.revoke(object);
+            self.auth.revoke_claimed(object);
             let pieces = self.catalog.get(object).have().clone();
             pieces.iter().for_each(|piece| self.lost(object.at(piece)));
             self.cx.emit(Command::Drop { object, pieces });
             // Readers that were served with the wrong size start over.
             for want in self.readers.of(object, |_| true) {
-                if !self.access.asks(want) {
+                if !self.checks.has_reader(want) {
                     self.fail_reader(want, Failure::Unavailable);
                 }
             }
@@ -75,7 +75,7 @@ impl Scheduler {
     pub(super) fn doubt_size(&mut self, object: Object) {
         if let Some(claim) = self.catalog.get(object).size.claim() {
             self.catalog.entry(object).size = BlobSize::Doubted(claim);
-            self.access.revoke(object);
+            self.auth.revoke_claimed(object);
         }
     }
 
@@ -114,7 +114,7 @@ impl Scheduler {
         if !readers.is_empty()
             && let Some(download) = self.begin(at, Urgency::Demand, Order::InOrder)
         {
-            readers.into_iter().for_each(|reader| download.add_reader(reader));
+            readers.into_iter().for_each(|reader| download.add_reader(reader, Reader::default()));
             download.restrict(accepts);
         }
     }

@@ -1,18 +1,18 @@
-//! The life of a registry read: which pieces it covers, its bytes, its failures.
+//! The life of a read of a registry or mirror: which pieces it covers, its bytes, its failures.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::leasing::lessor_depth;
+use crate::access::Access;
 use crate::catalog::BlobSize;
-use crate::download::{Accepts, Download, Provenance, Received, RegistryRead, Source};
+use crate::download::{Accepts, Download, Provenance, ReadStage, Received, RegistryRead, Source};
 use crate::grid::{GROUP, Object};
 use crate::place::Place;
-use crate::port::{Command, Credential, Failure, ReadEnd, RegistryReadId, Verdict};
-use crate::protocol::{Origin, RequestMode, Sum, Urgency};
+use crate::port::{Command, Credential, Failure, ReadEnd, ReadRequest, RegistryReadId, Upstream, Verdict};
+use crate::protocol::{Origin, PieceAttestation, RequestMode, Sum, Urgency};
 use crate::rules::Rule;
 use crate::scheduler::Scheduler;
-
 /// How long a credential of this node that the registry refused is not tried for a blob.
 const DENIED_FOR: Duration = Duration::from_secs(300);
 /// The backoff after a failure, doubled with each further one.
@@ -20,58 +20,66 @@ const BACKOFF: Duration = Duration::from_millis(250);
 /// Readers fail after so many failures and so much time; until then a peer may bring the piece.
 const MOST_FAILURES: u32 = 5;
 const LEAST_PATIENCE: Duration = Duration::from_secs(10);
+/// Pieces in one read of a node without peers; with peers a read ends with its group.
+pub const LONGEST_READ: u32 = 8;
 
 impl Scheduler {
-    /// Reads a piece, and the following ones of its group that need the same.
+    /// Reads a piece, and the following ones that need the same.
     pub(super) fn read(&mut self, at: Place, origin: Origin, credential: Credential) {
         let Some(first) = self.downloads.get(at) else { return };
-        let (object, now) = (at.object, self.cx.now);
+        let (object, now, config) = (at.object, self.cx.now, &self.cx.config);
         let is_side_request = |source: &Source| {
             self.requests
                 .of(*source)
                 .is_some_and(|request| request.scope.mode == RequestMode::CachedOnly || request.speculative)
         };
-        let kind = |download: &Download| (download.accepts() == Accepts::RegistryOnly, download.lease_from());
+        let kind = |download: &Download| {
+            (download.accepts() == Accepts::RegistryOnly, download.lease_from(), download.next_upstream(config))
+        };
         let joins = |download: &Download| {
             (download.needs_source() || download.sources().iter().all(is_side_request))
                 && download.received.bytes == 0
                 && kind(download) == kind(first)
         };
-        let last = (at.group() + 1) * GROUP;
+        let last = if self.has_peers() { (at.group() + 1) * GROUP } else { at.piece + LONGEST_READ };
         let pieces =
             at.piece..(at.piece + 1..last).find(|piece| !self.downloads.is(object.at(*piece), joins)).unwrap_or(last);
-        let offset = if first.received.from == Provenance::Peers { 0 } else { first.received.bytes };
+        let upstream = first.next_upstream(config);
+        let fresh = Received { bytes: 0, from: Provenance::of(upstream, config) };
+        let resumed = match first.received {
+            Received { bytes: bytes @ 1.., from } if first.takes(from) => {
+                Received { bytes, from: from.min(fresh.from) }
+            }
+            _ => fresh,
+        };
+        let access @ Access { caller, .. } = Access { caller: credential.caller(), object, origin: origin.clone() };
+        let is_authorized = self.auth.is_fresh(&access, now);
         // A node that may be refused tells the depth that it would have then.
-        let caller = credential.caller();
-        let is_authorized = self.access.fresh(caller, object, &origin, now);
         let depth =
             if is_authorized || (first.lease_from().is_some() && caller.is_some()) { 0 } else { lessor_depth(first) };
         // A blob that a peer is receiving whole is taken a second time only if waiting does not help.
         let is_late = first.progress.elapsed(now) >= self.cx.config.registry_fallback_after;
         let all = self.keeper(object).is_none() || (self.is_unranged(object) && (is_late || !self.is_held(object)));
         let for_readers = self.downloads.within(object, pieces.clone()).any(|(_, download)| download.has_readers());
-        let read = RegistryRead {
-            object,
-            origin: origin.clone(),
-            credential,
-            pieces: pieces.clone(),
-            receiving: None,
-            urgency: first.urgency(),
-            for_readers,
-            started: now,
-        };
-        let reading = RegistryReadId(self.cx.next_id());
+        let authorizes = fresh.from.is_trusted() && (self.checks.contains(&access) || !(for_readers || is_authorized));
+        let (reading, size, offset) =
+            (RegistryReadId(self.cx.next_id()), self.catalog.get(object).size.any(), resumed.bytes);
+        let request =
+            ReadRequest { reading, upstream, object, size, origin, credential, pieces, offset, all, authorizes };
+        self.cx.emit(Command::Read(request.clone()));
+        let (stage, urgency) = (ReadStage::Requested, first.urgency());
+        let read = RegistryRead { request, stage, provenance: resumed.from, urgency, for_readers, started: now };
         for other in read.places() {
             self.downloads.assign(other, Source::Upstream(reading));
             self.downloads.update(other, |download| {
-                download.set_depth_if_unknown(depth);
-                let bytes = if other == at || !Rule::Offset.holds() { offset } else { 0 };
-                download.received = Received { bytes, from: Provenance::Registry };
+                download.received = if other == at || !Rule::Offset.holds() { resumed } else { fresh };
+                // Without a depth no peer waits for it.
+                if download.received.from.is_trusted() {
+                    download.set_depth_if_unknown(depth);
+                }
             });
         }
         self.reads.insert(reading, read);
-        let size = self.catalog.get(object).size.any();
-        self.cx.emit(Command::Read { reading, object, size, origin, pieces, offset, credential, all });
     }
 
     /// Returns how many home nodes may be prefetching a blob.
@@ -90,17 +98,25 @@ impl Scheduler {
         }
     }
 
-    pub(super) fn read_bytes(&mut self, id: RegistryReadId, piece: u32, got: u32) {
-        let Some(read) = self.reads.get_mut(id).filter(|read| read.pieces.contains(&piece)) else { return };
-        let (at, are_first) = (read.object.at(piece), read.receiving.replace(piece) != Some(piece));
-        if are_first {
-            let (caller, origin) = (read.credential.caller(), read.origin.clone());
-            self.checked(caller, at.object, &origin, Verdict::Granted);
+    pub(super) fn read_accepted(&mut self, id: RegistryReadId) {
+        let Some(read) = self.reads.get_mut(id).filter(|read| read.stage == ReadStage::Requested) else { return };
+        read.stage = ReadStage::Accepted;
+        let access = read.request.access();
+        if read.request.authorizes {
+            self.checked(&access, Verdict::Granted);
+        } else if read.provenance.is_trusted() && self.auth.is_fresh(&access, self.cx.now) {
+            self.note_if_public(&access);
         }
+    }
+
+    pub(super) fn read_bytes(&mut self, id: RegistryReadId, piece: u32, got: u32) {
+        self.read_accepted(id);
+        let Some(read) = self.reads.get_mut(id).filter(|read| read.request.pieces.contains(&piece)) else { return };
+        let (at, from, are_first) = (read.request.object.at(piece), read.provenance, read.receiving() != Some(piece));
+        read.stage = ReadStage::Receiving(piece);
         let Some(download) = self.downloads.get_mut(at) else { return };
-        (download.progress.last, download.received) =
-            (self.cx.now, Received { bytes: got, from: Provenance::Registry });
-        if are_first {
+        (download.progress.last, download.received) = (self.cx.now, Received { bytes: got, from });
+        if are_first && from.is_trusted() {
             for source in download.sources().to_vec() {
                 if source != Source::Upstream(id) {
                     self.drop_source(source, at);
@@ -111,39 +127,102 @@ impl Scheduler {
     }
 
     pub(super) fn read_piece(&mut self, id: RegistryReadId, piece: u32, sum: Sum) {
-        let Some(read) = self.reads.get_mut(id).filter(|read| read.pieces.contains(&piece)) else { return };
-        (read.pieces.start, read.receiving) = (piece + 1, None);
-        let at = read.object.at(piece);
-        if self.catalog.has(at) {
-            return;
+        let Some(read) = self.reads.get_mut(id).filter(|read| read.request.pieces.contains(&piece)) else { return };
+        // The driver skips pieces that another source has taken over.
+        let skipped = std::mem::replace(&mut read.request.pieces.start, piece + 1)..piece;
+        let provenance =
+            std::mem::replace(&mut read.provenance, Provenance::of(read.request.upstream, &self.cx.config));
+        read.stage = ReadStage::BetweenPieces;
+        let (object, is_last) = (read.request.object, read.request.pieces.is_empty());
+        skipped.chain([piece]).for_each(|piece| self.downloads.unassign(object.at(piece), Source::Upstream(id)));
+        self.downloads.wake(object);
+        if !self.catalog.has(object.at(piece)) {
+            self.keep_read(object.at(piece), sum, provenance);
         }
-        let finding = self.catalog.entry(at.object).attestations.read(piece, self.peers.me, sum);
-        self.downloads.unassign(at, Source::Upstream(id));
-        self.judge(&finding, at);
+        if !is_last {
+            self.drop_from_read(id, object.at(piece));
+        }
+    }
+
+    fn keep_read(&mut self, at @ Place { object, piece }: Place, sum: Sum, provenance: Provenance) {
+        if !provenance.is_trusted() {
+            // Local readers get it. It stays out of the catalog, and so away from peers, until the whole has matched its digest.
+            self.cx.emit(Command::Keep { from: None, object, piece });
+            return self.abandon(at);
+        }
+        let (me, attestations) = (self.peers.me, &mut self.catalog.entry(object).attestations);
+        if provenance == Provenance::Registry {
+            let finding = attestations.read(piece, me, sum);
+            self.judge(&finding, at);
+        } else {
+            attestations.attested(piece, PieceAttestation { by: me, sum });
+        }
+        self.cx.emit(Command::Attest { object, piece, sum });
         self.complete_piece(None, at);
-        self.plan_update(at.object, at.group(), false);
+        self.plan_update(object, at.group(), false);
     }
 
     pub(super) fn read_ended(&mut self, id: RegistryReadId, end: ReadEnd) {
         let Some(read) = self.reads.remove(id) else { return };
-        let object = read.object;
+        let object = read.request.object;
         if read.urgency == Urgency::Prefetch {
             let homes = self.prefetching_homes(object);
             self.registries.prefetch.read_ended(&mut self.cx, homes, read.started);
         }
-        if let Some(piece) = read.receiving {
+        if let Some(piece) = read.receiving() {
             self.abort_uploads(object.at(piece));
         }
         read.places().for_each(|at| self.downloads.unassign(at, Source::Upstream(id)));
         self.downloads.wake(object);
-        self.back_off_from_registry(&read, end);
+        match read.request.upstream {
+            Upstream::Mirror(index) => {
+                for at in read.places() {
+                    self.downloads.update(at, |Download { attempts, .. }| {
+                        attempts.next_mirror = attempts.next_mirror.max(index + 1);
+                    });
+                }
+            }
+            Upstream::Registry if self.is_alone(object) => self.retry_or_fail(&read, end),
+            Upstream::Registry => self.back_off_from_registry(&read, end),
+        }
+    }
+
+    /// Without peers there is nothing to wait for, and callers have retries and other routes of their own. A read is repeated at once
+    /// as long as it makes progress, and once without: a broken connection says little about the next one.
+    fn retry_or_fail(&mut self, read: &RegistryRead, end: ReadEnd) {
+        if end == ReadEnd::Denied {
+            self.checked(&read.request.access(), Verdict::Denied);
+            let refused = self.readers.of(read.request.object, |reader| reader.refused);
+            refused.into_iter().for_each(|want| self.fail_reader(want, Failure::Denied));
+        }
+        for at in read.places() {
+            let Some(download) = self.downloads.get_mut(at).filter(|download| download.sources().is_empty()) else {
+                continue;
+            };
+            let failures = &mut download.attempts.registry_failures;
+            *failures =
+                if matches!(read.stage, ReadStage::Requested | ReadStage::Accepted) { *failures + 1 } else { 0 };
+            let retries = match end {
+                ReadEnd::Finished | ReadEnd::Denied | ReadEnd::RangesIgnored => true,
+                ReadEnd::RateLimited(_) => false,
+                // A second timeout would outlast every caller.
+                ReadEnd::TimedOut => *failures == 0,
+                ReadEnd::Failed | ReadEnd::Invalid => {
+                    *failures < 2 && !(read.request.authorizes && read.stage == ReadStage::Requested)
+                }
+            };
+            if !retries || !download.has_readers() {
+                self.fail(at, Failure::Unavailable);
+            }
+        }
     }
 
     fn back_off_from_registry(&mut self, read: &RegistryRead, end: ReadEnd) {
-        let (object, now) = (read.object, self.cx.now);
+        let (&ReadRequest { object, credential, ref origin, .. }, now) = (&read.request, self.cx.now);
+        let is_own = credential == Credential::Own && origin == self.catalog.origin(object);
         let keeps_leases = match end {
             // They are passed on to a waiting peer.
-            ReadEnd::Denied => read.credential == Credential::Own && read.places().any(|at| self.has_credential(at)),
+            ReadEnd::Denied => is_own && read.places().any(|at| self.has_credential(at)),
             // The keeper cannot read a private blob.
             ReadEnd::RangesIgnored => !self.seems_public(object) && !self.is_held(object),
             _ => false,
@@ -154,7 +233,7 @@ impl Scheduler {
             if !keeps_leases {
                 lessors.extend(download.end_lease().map(|home| (home, at.group())));
             }
-            if matches!(end, ReadEnd::Failed | ReadEnd::Invalid) {
+            if matches!(end, ReadEnd::Failed | ReadEnd::TimedOut | ReadEnd::Invalid) {
                 download.attempts.registry_failures += 1;
                 failures = failures.max(download.attempts.registry_failures);
                 if download.attempts.registry_failures >= MOST_FAILURES
@@ -168,9 +247,9 @@ impl Scheduler {
             (self.catalog.entry(object), |doublings: u32| BACKOFF * (1 << failures.min(doublings + 1)) / 2);
         match end {
             ReadEnd::Finished => {}
-            ReadEnd::RangesIgnored => self.registries.ignored_range(&read.origin, now),
-            ReadEnd::RateLimited(wait) => self.registries.back_off(&read.origin, wait, now),
-            ReadEnd::Failed => self.registries.back_off(&read.origin, backoff(1), now),
+            ReadEnd::RangesIgnored => self.registries.ignored_range(origin, now),
+            ReadEnd::RateLimited(wait) => self.registries.back_off(origin, wait, now),
+            ReadEnd::Failed | ReadEnd::TimedOut => self.registries.back_off(origin, backoff(1), now),
             // That concerns this blob only, and a peer's size may be the cause.
             ReadEnd::Invalid => {
                 if let BlobSize::Hearsay(_) = blob.size {
@@ -179,10 +258,10 @@ impl Scheduler {
                 blob.registry.invalid_until = now + backoff(2);
             }
             ReadEnd::Denied => {
-                if read.credential == Credential::Own {
+                if is_own {
                     blob.registry.denied_until = now + DENIED_FOR;
                 }
-                self.checked(read.credential.caller(), object, &read.origin, Verdict::Denied);
+                self.checked(&read.request.access(), Verdict::Denied);
             }
         }
         lessors.into_iter().for_each(|(home, group)| self.report(home, [((object, group), false)]));

@@ -41,7 +41,7 @@ impl Scheduler {
             below: batch().map(Download::ceiling).min().filter(|_| !is_probe).unwrap_or(0),
             urgency: first.urgency(),
             can_read: self.can_take_lease(at),
-            unauthorized: !is_probe && self.cx.config.trust == Trust::Members && self.access.waits(object, origin),
+            unauthorized: !is_probe && self.cx.config.trust == Trust::Members && self.checks.has_blob(object, origin),
             have: blob.advertised().cloned().unwrap_or_default(),
             backlog: self.uploads.backlog(),
         };
@@ -110,7 +110,7 @@ impl Scheduler {
         if scope.mode != RequestMode::CachedOnly
             && matches!(frame, Frame::Map(_) | Frame::Busy { .. } | Frame::Gone { .. } | Frame::Denied { .. })
         {
-            self.not_public(scope.object);
+            self.checks.run_deferred(&mut self.cx, scope.object, true);
         }
         if matches!(frame, Frame::Pending { .. } | Frame::Refer { .. } | Frame::Busy { .. }) {
             self.has_other_readers(id, scope, mask);
@@ -262,7 +262,7 @@ impl Scheduler {
             request.renew_deadline(&self.cx);
         }
         if scope.mode != RequestMode::CachedOnly {
-            self.not_public(at.object);
+            self.checks.run_deferred(&mut self.cx, at.object, true);
         }
         self.peers.health.delivered(scope.peer);
         self.has_other_readers(id, scope, at.mask());

@@ -1,11 +1,13 @@
-//! Chooses the source of a piece: a known holder, else its home node, else the registry.
+//! Chooses the source of a piece: a known holder, else its home node, else the mirrors and the registry.
+//!
+//! Bytes of an untrusted mirror cannot be passed to peers, so each node asks such a mirror itself, before the home node.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::context::Timer;
 use crate::directory::WAITING_COST;
-use crate::download::{Accepts, Backoff, Download, Mandate, RETRY, SOON, Source};
+use crate::download::{Accepts, Backoff, Download, Mandate, Provenance, RETRY, SOON, Source};
 use crate::grid::Object;
 use crate::place::Place;
 use crate::port::{Command, Credential, Failure, Incident};
@@ -57,10 +59,10 @@ impl Scheduler {
         for at in self.downloads.in_need(object, now).into_iter().map(|piece| object.at(piece)) {
             let Some(download) = self.downloads.get(at).filter(|download| download.needs_source()) else { continue };
             let (urgency, hedges) = (download.urgency(), download.wants_hedge());
-            let is_owed = download.for_peers || download.lease_from().is_some();
-            if !hedges && !is_owed && self.downloads.fetching(object, urgency) >= window {
+            let is_owed = download.is_owed();
+            if !hedges && !is_owed && self.downloads.fetching(object, urgency) >= window && self.has_peers() {
                 self.downloads.update(at, |download| download.wait_for_window(2 * self.cx.config.deadline, now));
-            } else if !is_owed && !self.requests.has_room(&self.cx, urgency, self.reads.for_readers(urgency)) {
+            } else if !is_owed && !self.requests.has_room(&self.cx, &self.peers, &self.reads, urgency) {
                 return self.downloads.starve(object, urgency);
             } else if let Some(plan) = self.plan(at) {
                 self.execute(plan, at, hedges);
@@ -95,11 +97,14 @@ impl Scheduler {
         let (now, object) = (self.cx.now, at.object);
         self.downloads.get_mut(at)?.start(now);
         let download = self.downloads.get(at)?;
+        let is_relayed = download.mandate == Some(Mandate::Relayed);
+        let asks_mirror =
+            Provenance::of(download.next_upstream(&self.cx.config), &self.cx.config) == Provenance::UntrustedMirror;
         let (accepts, not_before, has_lease) =
             (download.accepts(), download.attempts.not_before, download.lease_from().is_some());
         // The home node of a zone that cannot read a leased piece passes the lease on.
         let passes_lease = has_lease && (self.directory.is_leased(at, now) || self.credential_for(at).is_none());
-        let must_read = accepts == Accepts::RegistryOnly || (has_lease && !passes_lease);
+        let must_read = accepts == Accepts::RegistryOnly || self.is_alone(object) || (has_lease && !passes_lease);
         let patience = match download.urgency() {
             _ if self.is_slow_to_come(object) => UNRANGED_PATIENCE,
             Urgency::Prefetch => PREFETCH_PATIENCE,
@@ -108,7 +113,7 @@ impl Scheduler {
         let is_overdue = download.progress.is_overdue(self.cx.config.registry_fallback_after * patience, now);
         if must_read || is_overdue {
             let plan = self.plan_read(at, Vec::new())?;
-            if is_overdue && matches!(plan, Plan::Read(..)) && !self.is_first_home(at) {
+            if is_overdue && self.has_peers() && matches!(plan, Plan::Read(..)) && !self.is_first_home(at) {
                 self.cx.emit(Command::Count(Incident::RegistryFallback));
                 self.downloads.get_mut(at)?.mandate.get_or_insert(Mandate::Fallback);
             }
@@ -126,6 +131,10 @@ impl Scheduler {
             && let Some(holder) = self.best_holder(at)
         {
             return Some(Plan::Request(holder, RequestMode::Holder));
+        }
+        if asks_mirror || is_relayed {
+            let candidates = if is_relayed { self.replica_candidates(at) } else { Vec::new() };
+            return self.plan_read(at, candidates);
         }
         if let Some(deadline) = self.peers.view_deadline(&self.cx) {
             return if now < deadline { Some(Plan::Wait(deadline)) } else { self.plan_read(at, Vec::new()) };
@@ -172,6 +181,13 @@ impl Scheduler {
         if !self.cx.config.reads(&origin) {
             return Some(Plan::Fail(Failure::Refused));
         }
+        let provenance = Provenance::of(download.next_upstream(&self.cx.config), &self.cx.config);
+        if !provenance.is_trusted() && self.known_size(&at.object).is_none() {
+            // The reader's check brings the size, and wakes the download.
+            return Some(Plan::Wait(now + RETRY));
+        } else if let Some(credential) = credential.filter(|_| provenance != Provenance::Registry) {
+            return Some(Plan::Read(origin, credential, candidates));
+        }
         let backoff =
             if download.progress.elapsed(now) < HEARSAY { Registries::any_backoff } else { Registries::backoff };
         let invalid_until = self.catalog.get(at.object).registry.invalid_until;
@@ -197,8 +213,12 @@ impl Scheduler {
     }
 
     fn credential_for(&self, at: Place) -> Option<(Credential, &Origin)> {
-        let own = self.catalog.get(at.object).registry.denied_until <= self.cx.now;
-        self.token_for(at).or(own.then(|| (Credential::Own, self.catalog.origin(at.object))))
+        self.token_for(at).or_else(|| {
+            let usual = self.catalog.origin(at.object);
+            let origin = self.accesses(at).next().map_or(usual, |access| &access.origin);
+            let denied = origin == usual && self.catalog.get(at.object).registry.denied_until > self.cx.now;
+            (!denied).then_some((Credential::Own, origin))
+        })
     }
 
     /// Whether a peer is neither a source of a download nor backed off from.
@@ -217,7 +237,10 @@ impl Scheduler {
         let download = self.downloads.get(at)?;
         let mut best: Option<(u32, u32, Peer)> = None;
         let neighbours = self.directory.neighbours(at.object).iter();
-        for (peer, other) in neighbours.filter(|(_, other)| other.have.has(at.piece) || other.coming.has(at.piece)) {
+        let waits = download.mandate != Some(Mandate::Relayed);
+        for (peer, other) in
+            neighbours.filter(|(_, other)| other.have.has(at.piece) || (waits && other.coming.has(at.piece)))
+        {
             let load = self.peers.health.load(peer, self.cx.now);
             let cost = load.saturating_add(if other.have.has(at.piece) { 0 } else { WAITING_COST });
             if load < self.cx.config.backlog

@@ -6,7 +6,7 @@ use nydus_rafs::Digest;
 
 use super::*;
 use crate::grid::{GROUP, Mask, PIECE, Pieces};
-use crate::port::{self, IncomingId, ReaderId};
+use crate::port::{self, IncomingId, ReadRequest, ReaderId};
 use crate::port::{Credential, End, ReadEnd, Reader, Verdict};
 use crate::protocol::{Frame, HaveMap, Holder, HolderUpdate, Origin, PieceRequest, Report, RequestMode, Size, Summary};
 use crate::{Member, View, Zone, protocol};
@@ -18,6 +18,7 @@ mod sizes;
 mod sole;
 mod stalls;
 mod unranged;
+mod upstreams;
 
 const ME: Peer = Peer([9; 32]);
 const THING: Object = Object(Digest([7; 32]));
@@ -52,7 +53,7 @@ fn want(number: u64, pieces: std::ops::Range<u32>, urgency: Urgency, caller: por
         pieces,
         urgency,
         order: Order::InOrder,
-        reader: Reader { caller, verifies: true, no_peer: false },
+        reader: Reader { caller, verifies: true, ..Reader::default() },
     }
 }
 
@@ -80,7 +81,7 @@ fn asked(from: Peer, number: u64, request: PieceRequest) -> Event {
 
 fn reads(commands: &[Command]) -> Vec<(Origin, Credential, std::ops::Range<u32>, u32)> {
     let read = |command: &Command| match command {
-        Command::Read { origin, credential, pieces, offset, .. } => {
+        Command::Read(ReadRequest { origin, credential, pieces, offset, .. }) => {
             Some((origin.clone(), *credential, pieces.clone(), *offset))
         }
         _ => None,
@@ -90,7 +91,7 @@ fn reads(commands: &[Command]) -> Vec<(Origin, Credential, std::ops::Range<u32>,
 
 fn reading(commands: &[Command]) -> port::RegistryReadId {
     let found = commands.iter().find_map(|command| match command {
-        Command::Read { reading, .. } => Some(*reading),
+        Command::Read(ReadRequest { reading, .. }) => Some(*reading),
         _ => None,
     });
     found.expect("the registry is read")
@@ -124,7 +125,7 @@ fn begin(number: u8, caller: port::Caller) -> Event {
         pieces: 0..1,
         urgency: Urgency::Demand,
         order: Order::InOrder,
-        reader: Reader { caller, verifies: true, no_peer: false },
+        reader: Reader { caller, verifies: true, ..Reader::default() },
     }
 }
 

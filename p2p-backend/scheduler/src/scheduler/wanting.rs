@@ -5,14 +5,14 @@
 
 use std::time::Duration;
 
-use crate::access::Known;
+use crate::access::{Access, Authorization};
 use crate::catalog::{BlobSize, SizeClaim};
 use crate::config::Trust;
 use crate::context::Timer;
-use crate::download::Accepts;
+use crate::download::{Accepts, Download};
 use crate::grid::Object;
 use crate::place::{Place, Scope};
-use crate::port::{Caller, Command, Credential, Failure, Order, OutgoingId, ReaderId, Verdict};
+use crate::port::{Command, Credential, Failure, Order, OutgoingId, ReaderId, Verdict};
 use crate::protocol::{Origin, Urgency};
 use crate::readers::LocalReader;
 use crate::rules::Rule;
@@ -30,13 +30,13 @@ impl Scheduler {
         urgency: Urgency,
         order: Order,
     ) {
-        let (object, pieces, terms) = (reader.object, reader.pieces.clone(), reader.terms);
+        let (object, pieces, terms) = (reader.access.object, reader.pieces.clone(), reader.terms);
         if self.tombstones.has(object, self.cx.now) {
             return self.cx.emit(Command::Fail { want, pieces: pieces.into(), why: Failure::Forgotten });
         }
         let blob = self.track(object);
         blob.size.learn(size);
-        blob.offer_origin(&reader.origin, true);
+        blob.offer_origin(&reader.access.origin, true);
         blob.withdrawn = None;
         self.abandon_beyond_end(object);
         self.authorize(want, &reader);
@@ -53,15 +53,15 @@ impl Scheduler {
                 self.discard(at);
             }
             if let Some(download) = self.begin(at, urgency, order) {
-                download.add_reader(want);
+                download.add_reader(want, terms);
                 download.restrict(if registry_only { Accepts::RegistryOnly } else { Accepts::AnyPeer });
             }
         }
     }
 
     pub(super) fn unwant(&mut self, want: ReaderId) {
-        self.access.unwant(want);
-        let Some(LocalReader { object, pieces, .. }) = self.readers.remove(want) else { return };
+        self.checks.remove(want);
+        let Some(LocalReader { access: Access { object, .. }, pieces, .. }) = self.readers.remove(want) else { return };
         self.downloads.remove_reader(want, object, pieces).into_iter().for_each(|at| self.abandon(at));
         self.downloads.wake(object);
     }
@@ -73,51 +73,87 @@ impl Scheduler {
     }
 
     fn authorize(&mut self, want: ReaderId, reader: &LocalReader) {
-        let (now, object, caller, origin) = (self.cx.now, reader.object, reader.terms.caller, &reader.origin);
-        let asks_peers =
-            !reader.terms.no_peer && reader.pieces.clone().any(|piece| !self.catalog.has(object.at(piece)));
-        let may_defer = asks_peers && self.cx.config.trust == Trust::Members;
-        match self.access.want(want, caller, object, origin, now) {
-            Known::Granted => self.cx.emit(Command::Grant { want }),
-            _ if !Rule::Grant.holds() => self.cx.emit(Command::Grant { want }),
-            Known::PieceRequest if may_defer && self.access.put_off(caller, object, origin, now) => {
-                self.cx
-                    .set_timer(now + self.cx.config.peer_timeout.min(LONGEST_DEFERRAL), Timer::DeferredCheck(object));
-            }
-            Known::PieceRequest => self.cx.emit(Command::Check { caller, object, origin: origin.clone() }),
-            Known::Asked => {}
+        let (now, config, access @ &Access { object, .. }) = (self.cx.now, &self.cx.config, &reader.access);
+        if let Some(size) = self.catalog.get(object).size.confirmed() {
+            self.auth.confirm_size(access, size);
+        }
+        if reader.terms.authorized || self.auth.is_fresh(access, now) || !Rule::Grant.holds() {
+            return self.cx.emit(Command::Grant { want });
+        }
+        if !self.checks.add(want, access) {
+            return;
+        }
+        let asks_peers = self.has_peers()
+            && !reader.terms.no_peer
+            && !config.mirrors.contains(&false)
+            && reader.pieces.clone().any(|piece| !self.catalog.has(object.at(piece)));
+        if asks_peers && config.trust == Trust::Members && self.checks.seems_public(&access.origin, now) {
+            self.checks.defer(access.clone());
+            self.cx.set_timer(now + config.peer_timeout.min(LONGEST_DEFERRAL), Timer::DeferredCheck(object));
+        } else {
+            self.cx.emit(Command::Check { access: access.clone() });
         }
     }
 
-    pub(super) fn checked(&mut self, caller: Caller, object: Object, origin: &Origin, verdict: Verdict) {
-        let (now, config) = (self.cx.now, &self.cx.config);
-        if verdict == Verdict::Granted && caller.is_none() && !config.lends(origin) {
-            self.catalog.entry(object).registry.public = Some((origin.clone(), now + config.public));
-            self.access.public(origin, now + config.public, now);
+    pub(super) fn checked(&mut self, access: &Access, verdict: Verdict) {
+        match verdict {
+            Verdict::Granted => {
+                self.auth.grant(access, self.catalog.get(access.object).size.confirmed(), self.cx.now);
+                self.note_if_public(access);
+            }
+            Verdict::Denied => {
+                self.auth.revoke(access);
+                self.readers.mark_refused(access);
+            }
+            Verdict::Unknown => {}
         }
-        let (waiting, may) =
-            self.access.checked(caller, object, origin, verdict, now, (config.grant, config.public, config.grace));
-        for want in waiting {
+        self.answer_readers(access, verdict);
+        self.downloads.wake(access.object);
+    }
+
+    fn answer_readers(&mut self, access: &Access, verdict: Verdict) {
+        for want in self.checks.answered(access, verdict) {
             match verdict {
-                _ if may => self.cx.emit(Command::Grant { want }),
+                Verdict::Granted => self.cx.emit(Command::Grant { want }),
                 Verdict::Denied => self.fail_reader(want, Failure::Denied),
-                _ => self.fail_reader(want, Failure::Unproved),
+                Verdict::Unknown => self.fail_reader(want, Failure::Unproved),
             }
         }
-        self.downloads.wake(object);
     }
 
-    /// Returns the token of a reader of a piece with its origin, the only place to which it may be sent.
+    /// The registry has accepted an access; if that was anonymous, peers may be told so.
+    pub(super) fn note_if_public(&mut self, access: &Access) {
+        let Access { caller: None, object, origin } = access else { return };
+        let (now, until) = (self.cx.now, self.cx.now + self.cx.config.public);
+        let record = &mut self.catalog.entry(*object).registry;
+        record.denied_until = record.denied_until.min(now);
+        if !self.cx.config.lends(origin) {
+            record.public = Some((origin.clone(), until));
+            self.checks.note_public(origin, until, now);
+        }
+    }
+
+    /// Returns the accesses of a piece's readers that the registry has not refused.
+    pub(super) fn accesses(&self, at: Place) -> impl Iterator<Item = &Access> {
+        let readers =
+            self.downloads.get(at).into_iter().flat_map(Download::readers).filter_map(|id| self.readers.get(id));
+        readers.filter(|reader| !reader.refused).map(|reader| &reader.access)
+    }
+
+    /// Returns the token of a reader of a piece with its origin, the only place to which it may be sent. A token that only a public
+    /// grant let in may be invalid.
     pub(super) fn token_for(&self, at: Place) -> Option<(Credential, &Origin)> {
-        self.downloads.get(at)?.readers().filter_map(|id| self.readers.get(id)).find_map(|reader| {
-            let usable = self.access.reads(reader.terms.caller, at.object, &reader.origin, self.cx.now);
-            Some((Credential::Caller(reader.terms.caller.filter(|_| usable)?), &reader.origin))
+        self.accesses(at).find_map(|access| {
+            let (token, now) = (Credential::Caller(access.caller?), self.cx.now);
+            (self.auth.exact(access, now) != Authorization::Unknown || !self.auth.is_fresh(access, now))
+                .then_some((token, &access.origin))
         })
     }
 
     /// Whether a blob, or another one of its repository, was read without a credential.
     pub(super) fn seems_public(&self, object: Object) -> bool {
-        self.access.is_free(object, self.catalog.origin(object), self.cx.now)
+        let (origin, now) = (self.catalog.origin(object).clone(), self.cx.now);
+        self.checks.seems_public(&origin, now) || self.auth.is_fresh(&Access { caller: None, object, origin }, now)
     }
 
     /// A peer says that a blob is public.
@@ -127,28 +163,15 @@ impl Scheduler {
         match self.known_size(&object) {
             Some(known) if known != bytes => {
                 self.doubt_size(object);
-                return self.not_public(object);
+                return self.checks.run_deferred(&mut self.cx, object, true);
             }
             Some(_) => {}
             None => self.accept_size(object, SizeClaim { bytes, by: Some(scope.peer) }),
         }
-        let (now, config) = (self.cx.now, &self.cx.config);
-        let public = lasts.min(config.public);
-        self.access.public(&origin, now + public, now);
-        let (waiting, _) =
-            self.access.checked(None, object, &origin, Verdict::Granted, now, (config.grant, public, config.grace));
-        waiting.into_iter().for_each(|want| self.cx.emit(Command::Grant { want }));
-    }
-
-    pub(super) fn run_deferred_checks(&mut self, object: Object) {
-        for (caller, origin) in self.access.overdue(object) {
-            self.cx.emit(Command::Check { caller, object, origin });
-        }
-    }
-
-    pub(super) fn not_public(&mut self, object: Object) {
-        self.access.unsaid(object);
-        self.run_deferred_checks(object);
+        let (now, access) = (self.cx.now, Access { caller: None, object, origin });
+        self.checks.note_public(&access.origin, now + lasts.min(self.cx.config.public), now);
+        self.auth.grant_for(&access, self.catalog.get(object).size.confirmed(), lasts, now);
+        self.answer_readers(&access, Verdict::Granted);
     }
 
     pub(super) fn size_unknown(&mut self, object: Object) {

@@ -75,7 +75,11 @@ impl Spools {
     }
 
     /// Makes the file for a blob of which `size` bytes will come, if that was said.
-    pub(super) fn begin(&self, name: &str, size: Option<u64>) -> io::Result<Arc<Spool>> {
+    pub(super) fn begin(&self, name: &str, size: Option<u64>) -> io::Result<(Arc<Spool>, bool)> {
+        let mut all = lock(&self.all);
+        if let Some(whole) = all.get(name).filter(|whole| whole.is_of_use()) {
+            return Ok((whole.clone(), false));
+        }
         let path = self.dir.join(format!("whole-{}", self.next.fetch_add(1, Ordering::Relaxed)));
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&path)?;
         std::fs::remove_file(&path)?;
@@ -86,8 +90,8 @@ impl Spools {
             used: Mutex::new(Instant::now()),
             taken: AtomicBool::new(false),
         });
-        lock(&self.all).insert(name.to_owned(), whole.clone());
-        Ok(whole)
+        all.insert(name.to_owned(), whole.clone());
+        Ok((whole, true))
     }
 }
 
@@ -187,7 +191,7 @@ mod tests {
     async fn what_comes_is_given_while_it_comes_and_afterwards() {
         let dir = tempfile::tempdir().unwrap();
         let spools = Spools::new(dir.path().to_owned());
-        let whole = spools.begin("a", None).unwrap();
+        let whole = spools.begin("a", None).unwrap().0;
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "the file has no name");
         whole.push(&Bytes::from_static(b"hello")).unwrap();
         assert_eq!(whole.next(1..100, "r").await.unwrap().unwrap(), "ello");
@@ -200,6 +204,7 @@ mod tests {
         assert_eq!(sized.await.unwrap(), 9);
         assert_eq!(whole.next(9..9, "r").await.unwrap(), None);
         assert!(spools.find("a").is_some() && spools.find("b").is_none());
+        assert!(!spools.begin("a", None).unwrap().1, "a second answer joins the first");
         assert!(whole.take() && !whole.take());
     }
 
@@ -207,7 +212,7 @@ mod tests {
     async fn one_that_broke_off_is_told_and_not_used_again() {
         let dir = tempfile::tempdir().unwrap();
         let spools = Spools::new(dir.path().to_owned());
-        let whole = spools.begin("a", Some(10)).unwrap();
+        let whole = spools.begin("a", Some(10)).unwrap().0;
         whole.push(&Bytes::from_static(b"hello")).unwrap();
         assert_eq!(whole.size("r").await.unwrap(), 10);
         whole.end(None);
@@ -218,7 +223,7 @@ mod tests {
     #[test]
     fn only_those_are_let_in_whom_the_registry_let_in() {
         let dir = tempfile::tempdir().unwrap();
-        let whole = Spools::new(dir.path().to_owned()).begin("a", None).unwrap();
+        let whole = Spools::new(dir.path().to_owned()).begin("a", None).unwrap().0;
         let (one, other) = (HeaderValue::from_static("Bearer one"), HeaderValue::from_static("Bearer other"));
         whole.let_in("/a", Some(&one));
         assert!(whole.knows("/a", Some(&one)) && !whole.knows("/a", Some(&other)) && !whole.knows("/a", None));

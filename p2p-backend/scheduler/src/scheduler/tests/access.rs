@@ -17,7 +17,8 @@ fn a_token_is_shown_only_where_its_owner_reads() {
     );
     let caller = Some([3; 32]);
     let mut commands = scheduler.step(at(100_010), want(1, 0..4, Urgency::Demand, caller));
-    let checked = Event::Checked { caller, object: THING, origin: HERE.into(), verdict: Verdict::Granted };
+    let checked =
+        Event::Checked { access: Access { caller, object: THING, origin: HERE.into() }, verdict: Verdict::Granted };
     commands.extend(scheduler.step(at(100_020), checked));
     commands.extend(until(&mut scheduler, at(110_000)));
     let reads = reads(&commands);

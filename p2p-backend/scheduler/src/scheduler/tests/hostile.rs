@@ -111,7 +111,7 @@ fn asks_for_what_does_not_exist_leave_nothing_behind() {
         let question = request(object, HERE, 3, RequestMode::NoReferral, Urgency::Demand);
         let commands = scheduler.step(at(100_000), asked(other(1), u64::from(number), question));
         for command in commands {
-            if let Command::Read { reading, .. } = command {
+            if let Command::Read(ReadRequest { reading, .. }) = command {
                 scheduler.step(at(100_000), Event::ReadEnded { reading, end: ReadEnd::Denied });
             }
         }

@@ -16,7 +16,7 @@ fn reader() -> PieceRequest {
 
 /// The registry gives it to anybody.
 fn free() -> Event {
-    Event::Checked { caller: None, object: THING, origin: HERE.into(), verdict: Verdict::Granted }
+    Event::Checked { access: Access { caller: None, object: THING, origin: HERE.into() }, verdict: Verdict::Granted }
 }
 
 #[test]
@@ -90,8 +90,10 @@ fn who_is_told_to_reads_at_once_where_nobody_needs_a_token_and_asks_again_if_the
     let (number, commands) = begin_elsewhere(&mut scheduler, &mut numbers, None);
     assert!(!asks(&commands)[0].2.can_read);
     let object = Object(Digest([number; 32]));
-    scheduler
-        .step(at(100_001), Event::Checked { caller: None, object, origin: HERE.into(), verdict: Verdict::Granted });
+    scheduler.step(
+        at(100_001),
+        Event::Checked { access: Access { caller: None, object, origin: HERE.into() }, verdict: Verdict::Granted },
+    );
     let (number, commands) = begin_elsewhere(&mut scheduler, &mut numbers, None);
     let (outgoing, _, request) = asks(&commands).remove(0);
     assert!(request.can_read);
@@ -168,7 +170,10 @@ fn to_read_with_a_token_in_the_stead_of_a_home_that_may_not_says_nothing_of_othe
     let ann = Some([1; 32]);
     scheduler.step(
         at(100_000),
-        Event::Checked { caller: ann, object: THING, origin: HERE.into(), verdict: Verdict::Granted },
+        Event::Checked {
+            access: Access { caller: ann, object: THING, origin: HERE.into() },
+            verdict: Verdict::Granted,
+        },
     );
     for piece in 0..20 {
         let time = 100_000 + 100 * u64::from(piece);

@@ -5,7 +5,7 @@ use super::*;
 /// Returns what is asked of the registry: which pieces, and whether all would be taken.
 fn taken(commands: &[Command]) -> Vec<(std::ops::Range<u32>, bool)> {
     let read = |command: &Command| match command {
-        Command::Read { pieces, all, .. } => Some((pieces.clone(), *all)),
+        Command::Read(ReadRequest { pieces, all, .. }) => Some((pieces.clone(), *all)),
         _ => None,
     };
     commands.iter().filter_map(read).collect()
@@ -96,7 +96,7 @@ fn who_hears_no_size_waits_for_the_keeper_however_long_it_reads() {
         let mut commands = scheduler.step(at(time), Event::Framed { outgoing, frame });
         commands.extend(until(&mut scheduler, at(time + 40)));
         let gives_up = |command: &Command| match command {
-            Command::Read { object: read, .. } => *read == object,
+            Command::Read(ReadRequest { object: read, .. }) => *read == object,
             Command::Cancel { outgoing: left } => *left == outgoing,
             _ => false,
         };

@@ -1,22 +1,24 @@
 //! A piece that is read out of order: first the ranges that callers wait for, then the rest (the *backfill*).
 //!
 //! A container's start reads a third of the bytes of the pieces that it touches. Each byte is still requested once, and only a complete
-//! piece is cached. When a transfer breaks, an ordinary [`Run`] takes the piece over.
+//! piece is cached. When a transfer breaks, the scheduler has the piece read in order.
 
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::stream::{FuturesUnordered, StreamExt};
-use http::StatusCode;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, watch};
-use tokio::time::Instant;
+use bytes::Bytes;
+use nydus_scheduler::grid::PIECE;
+use nydus_scheduler::port::ReadEnd;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::FetchContext;
-use super::run::Run;
-use crate::cache::inflight::InflightPiece;
-use crate::transfer::upstream::{Answer, UpstreamError, Via};
+use super::Driver;
+use super::context::FetchContext;
+use super::registry_reads::{Body, Transfer};
+use super::upstream::UpstreamError;
+use futures::stream::{FuturesUnordered, StreamExt};
+use tokio::time::Instant;
 
 /// Fewer bytes at either end of a piece are not worth a request of their own.
 const SMALLEST_REST: u64 = 64 << 10;
@@ -37,6 +39,25 @@ pub(crate) fn urgent_part(context: &FetchContext, wanted: &Range<u64>, extent: R
     let skips_start = wanted.start.saturating_sub(extent.start) >= SMALLEST_REST;
     let skips_end = context.verifies && extent.end.saturating_sub(wanted.end) >= SMALLEST_REST;
     (if skips_start { wanted.start } else { extent.start })..(if skips_end { wanted.end } else { extent.end })
+}
+
+impl Driver {
+    /// Whether a range costs the link only its own bytes at first. Peers and other mirrors exchange whole pieces.
+    pub(crate) fn reads_ranges(&self) -> bool {
+        self.upstreams.mirrors(false).next().is_none() && !self.state().scheduler.has_peers()
+    }
+
+    /// Returns the bytes that are read first if the piece at `extent` is to be read out of order for a caller of `wanted`.
+    pub(super) fn sparse_part(
+        &self,
+        context: &FetchContext,
+        wanted: &Range<u64>,
+        extent: Range<u64>,
+    ) -> Option<Range<u64>> {
+        let part = urgent_part(context, wanted, extent.clone());
+        let may_wait = !context.no_peer && (context.verifies || !self.wants_proof());
+        (part != extent && !part.is_empty() && may_wait && self.reads_ranges()).then_some(part)
+    }
 }
 
 /// Limits incomplete pieces, and decides when they are completed.
@@ -132,53 +153,38 @@ impl Unrequested {
     }
 }
 
-/// The out-of-order read of the one piece that `run` has claimed.
-pub(super) struct Sparse {
-    pub(super) run: Run,
-    /// The bytes of the blob that are read first.
-    pub(super) first: Range<u64>,
-    /// The answer to a request for them, if the check of the caller's right has made one.
-    pub(super) opened: Option<Answer>,
-    /// Those that further callers wait for.
-    pub(super) wanted: mpsc::UnboundedReceiver<Range<u64>>,
-    pub(super) _memory: OwnedSemaphorePermit,
-}
-
-impl Sparse {
-    pub(super) async fn go(mut self) {
-        let Some(claim) = self.run.claims.pop_front() else { return };
-        match self.read(claim.inflight(), self.run.pin.extent(claim.piece())).await {
-            Ok(()) if claim.inflight().missing() == 0 => self.run.commit(Via::Registry, claim).await,
-            Ok(()) => {}
-            Err(
-                error @ (UpstreamError::Refused { .. } | UpstreamError::Busy { .. } | UpstreamError::Silent { .. }),
-            ) => claim.fail(Arc::new(error)),
-            Err(error) => {
-                tracing::debug!(%error, path = self.run.context.path, "range request failed, reading the piece in order");
-                claim.inflight().keep_prefix();
-                self.run.claims.push_front(claim);
-                self.run.go().await;
-            }
-        }
-    }
-
-    /// Fills the piece, unless all callers leave before its first byte.
-    async fn read(&mut self, inflight: &InflightPiece, extent: Range<u64>) -> Result<(), UpstreamError> {
-        let Self { run, first, opened, wanted, .. } = self;
-        let (run, backfill) = (&*run, &run.fetcher.backfill);
-        let begin = |range, opened, urgent| transfer(run, inflight, extent.start, range, opened, urgent);
-        let latest = Instant::now() + if run.context.verifies { LONGEST_DELAY } else { Duration::ZERO };
+impl Transfer {
+    /// Reads the request's one piece, beginning with the bytes `first` of the blob.
+    pub(super) async fn read_sparse(
+        &self,
+        first: Range<u64>,
+        memory: OwnedSemaphorePermit,
+    ) -> Result<ReadEnd, UpstreamError> {
+        let (piece, backfill) = (self.request.pieces.start, &self.driver.backfill);
+        let latest = Instant::now() + if self.context.verifies { LONGEST_DELAY } else { Duration::ZERO };
+        let urgent = backfill.hold_back();
+        // With a known size, further callers' ranges are requested without waiting for the first answer.
+        let (pin, opened) = match self.request.size.and_then(|size| self.driver.store.pin(self.request.object.0, size))
+        {
+            Some(pin) => (pin, None),
+            None => match self.open(first.clone(), self.request.size).await? {
+                Some((pin, body)) => (pin, Some(body)),
+                None => return Ok(ReadEnd::RangesIgnored),
+            },
+        };
+        let (extent, size) = (pin.extent(piece.into()), pin.size());
+        let Some(inflight) = self.take_over(&pin, piece, &[]).await else { return Ok(ReadEnd::Finished) };
+        self.hold(piece, Some(memory));
+        let begin = |range, opened, urgent| self.read_range(range, size, opened, urgent);
         let mut unrequested = Unrequested(vec![extent.clone()]);
-        unrequested.take(first);
-        let mut transfers = FuturesUnordered::new();
-        transfers.push(begin(first.clone(), opened.take(), Some(backfill.hold_back())));
-        let (mut requests, mut _turn) = (1, None);
-        while inflight.missing() > 0 {
+        let first = unrequested.take(&first).pop().map(|first| begin(first, opened, Some(urgent)));
+        let (mut transfers, mut requests, mut _turn) = (FuturesUnordered::from_iter(first), 1, None);
+        while !(transfers.is_empty() && unrequested.0.is_empty()) {
             let is_idle = transfers.is_empty();
             tokio::select! {
                 Some(done) = transfers.next() => done?,
-                Some(range) = wanted.recv() => {
-                    let mut ranges = unrequested.take(&range);
+                demands = inflight.demands() => {
+                    let mut ranges: Vec<_> = demands.iter().flat_map(|range| unrequested.take(range)).collect();
                     requests += ranges.len();
                     if requests > MOST_REQUESTS {
                         ranges.extend(unrequested.take(&extent));
@@ -189,44 +195,31 @@ impl Sparse {
                     _turn = turn;
                     transfers.extend(unrequested.take(&extent).into_iter().map(|range| begin(range, None, None)));
                 }
-                () = run.launch.left.notified(), if inflight.got() == 0 => {
-                    if !inflight.wanted() && inflight.got() == 0 {
-                        break;
-                    }
-                }
             }
+        }
+        self.complete(piece, inflight.sum());
+        Ok(ReadEnd::Finished)
+    }
+
+    async fn read_range(
+        &self,
+        range: Range<u64>,
+        size: u64,
+        opened: Option<Body>,
+        _urgent: Option<Urgent<'_>>,
+    ) -> Result<(), UpstreamError> {
+        let ignored = || self.invalid("answers a range with the whole blob".into());
+        let mut body = match opened {
+            Some(body) => body,
+            None => self.open(range.clone(), Some(size)).await?.ok_or_else(ignored)?.1,
+        };
+        while body.at < range.end {
+            let (at, bytes) = (body.at, self.next(&mut body, range.end).await?);
+            // A slice would hold its connection's whole buffer for seconds.
+            self.deliver(self.request.pieces.start, at % PIECE, Bytes::copy_from_slice(&bytes), at == range.start);
         }
         Ok(())
     }
-}
-
-/// Reads the bytes `range` of the blob into the piece that begins at `base`.
-async fn transfer(
-    run: &Run,
-    inflight: &InflightPiece,
-    base: u64,
-    range: Range<u64>,
-    opened: Option<Answer>,
-    _urgent: Option<Urgent<'_>>,
-) -> Result<(), UpstreamError> {
-    let upstream = &run.fetcher.upstream;
-    let mut answer = match opened {
-        Some(answer) => answer,
-        None => upstream.send(Via::Registry, &run.context.request(range.clone())).await?,
-    };
-    run.accept(Via::Registry, &answer, &range)?;
-    if answer.status != StatusCode::PARTIAL_CONTENT {
-        return Err(run.invalid(Via::Registry, "answers a range with the whole blob".into()));
-    }
-    let mut at = range.start;
-    while at < range.end {
-        let bytes = upstream.next(&mut answer).await?;
-        let bytes = bytes.ok_or_else(|| run.invalid(Via::Registry, "ended the body early".into()))?;
-        let length = bytes.len().min(usize::try_from(range.end - at).unwrap_or(usize::MAX));
-        inflight.insert(at - base, &bytes[..length]);
-        at += length as u64;
-    }
-    Ok(())
 }
 
 #[cfg(test)]
