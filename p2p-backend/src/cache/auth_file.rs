@@ -96,7 +96,24 @@ fn decode(bytes: &[u8], now: SystemTime) -> Option<([u8; 32], Vec<SavedGrant>)> 
 
 #[cfg(test)]
 mod tests {
+    use nydus_scheduler::{Access, AuthKeys, Object};
+
     use super::*;
+
+    #[test]
+    fn a_file_of_the_first_release_grants_the_same_accesses() {
+        // Written by commit 53f1dc7 after two reads of the blob "hello".
+        let file = "73686f616c7274310d93817c21bef57e9b8af1f4fc3ee423b58a2b875fe6c33628fb6115875795c164da2d6b00000000\
+            965793ce8f1cbf4f73661e8f9a91e32ab65a4d6fa884fd9c3bd03699985d252905000000000000003b0f0000c452fe41\
+            8afa8126f122549ce05df44f8129cd3b26246d3899bfd7a696903d9b05000000000000001f1c00009e4ca8f1b0eff657\
+            60f3465052ea546a6755c6f5053db76326b030a36f6c812d";
+        let (secret, grants) = decode(&hex::decode(file).unwrap(), SystemTime::UNIX_EPOCH).unwrap();
+        let (keys, object) = (AuthKeys(secret), Object(nydus_rafs::Algorithm::Sha256.digest(b"hello")));
+        for (caller, origin) in [(None, "r.example/a/open"), (Some(keys.caller(b"Bearer t")), "r.example/a/private")] {
+            let key = keys.key(&Access { caller, object, origin: origin.into() });
+            assert!(grants.iter().any(|grant| (grant.key, grant.size) == (key, 5)), "{origin}");
+        }
+    }
 
     #[test]
     fn what_is_written_comes_back_older_and_ends() {

@@ -1,0 +1,66 @@
+//! `[[mirror]]` as a source in a cluster.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+
+use crate::node::{Node, ask, cluster, cluster_with};
+use crate::registry::{Registry, blob, noise};
+
+const SIZE: u32 = 12 << 20;
+
+fn behind(mirror: &str, trusted: bool) -> String {
+    format!("[[mirror]]\nurl = \"http://{mirror}\"\ntrusted = {trusted}")
+}
+
+/// Adds a node with an upstream mirror to a cluster.
+fn join(registry: &Registry, nodes: &mut Vec<Node>, mirror: &str) {
+    nodes.push(Node::start_with(&registry.name, 7, &[&nodes[0]], mirror));
+    nodes.iter().for_each(|node| node.sees(nodes.len()));
+}
+
+#[test]
+fn bytes_of_a_trusted_mirror_are_passed_on_to_peers() {
+    let content = noise(SIZE);
+    let [registry, mirror] = [(); 2].map(|()| Registry::start(content.clone()));
+    for node in &cluster_with(&registry, 3, &behind(&mirror.name, true)) {
+        assert!(node.get(&blob("a", &content)).1 == *content);
+    }
+    assert_eq!(registry.requests(), []);
+    assert!(mirror.sent.load(SeqCst) < 2 * content.len(), "three nodes read it");
+}
+
+#[test]
+fn bytes_of_an_untrusted_mirror_reach_peers_only_after_the_whole_has_matched_its_digest() {
+    let content = noise(SIZE);
+    let path = blob("a", &content);
+    for lies in [true, false] {
+        let served: Vec<u8> = content.iter().map(|byte| byte ^ u8::from(lies)).collect();
+        let (registry, mirror) = (Registry::start(content.clone()), Registry::start(Arc::new(served.clone())));
+        let mut nodes = cluster(&registry, 1);
+        join(&registry, &mut nodes, &behind(&mirror.name, false));
+        // Of the wrong bytes all but the last piece, so that no digest finds them out.
+        let end = content.len() - (usize::from(lies) << 20);
+        let range = format!("Range: bytes=0-{}\r\n", end - 1);
+        assert!(ask(&nodes[1].listen, "GET", &path, &range).unwrap().1 == served[..end]);
+        if !lies {
+            nodes[1].says(&["blob finished"]);
+            // Only HEAD works from here on.
+            registry.set(crate::registry::Mode::Cut(0));
+        }
+        assert!(nodes[0].get(&path).1 == *content);
+        assert_eq!(nodes[0].metric("nydus_p2p_swarm_quarantines_total"), 0);
+    }
+}
+
+#[test]
+fn a_mirror_that_is_a_member_does_not_wait_for_the_node_that_asks_it() {
+    let content = noise(3 * SIZE);
+    let registry = Registry::start(content.clone());
+    // No timeout that would dissolve a cycle before the reader gives up.
+    let patient = "deadline = \"600s\"\n[timeouts]\nfirst_byte_mirror = \"600s\"\nheaders = \"60s\"\nstall = \"60s\"\n";
+    let mut nodes = cluster_with(&registry, 1, patient);
+    let mirror = patient.to_owned() + &behind(&nodes[0].listen, true);
+    join(&registry, &mut nodes, &mirror);
+    assert!(nodes[1].get(&blob("a", &content)).1 == *content);
+    assert!(nodes.iter().all(|node| !node.log().contains("sent nothing")));
+}
