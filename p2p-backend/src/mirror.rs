@@ -5,6 +5,7 @@
 pub mod config;
 mod control;
 mod health;
+mod log_filter;
 pub(crate) mod metrics;
 
 use crate::proxy::range;

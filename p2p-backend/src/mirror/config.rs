@@ -373,6 +373,7 @@ impl Config {
             key: "log_level".into(),
             reason: format!("`{}`: {source}; give error, warn, info, debug or trace", self.log_level),
         })?;
+        self.log_level = super::log_filter::with_moved_targets(&self.log_level);
         Ok(self)
     }
 }
@@ -437,67 +438,14 @@ mod tests {
         assert_eq!(all.registries.len(), 2);
         assert!(all.registries.iter().any(|registry| registry.lend.is_some()));
         assert_eq!(format!("{:?}", all.swarm.unwrap()), format!("{:?}", cluster::Config::default()));
-        for key in [
-            "listen",
-            "health_listen",
-            "metrics_listen",
-            "data_dir",
-            "quota",
-            "default_registry",
-            "prefetch",
-            "log_level",
-            "connect",
-            "first_byte_mirror",
-            "first_byte_registry",
-            "stall",
-            "headers",
-            "whole_blob",
-            "drain",
-            "grant",
-            "public",
-            "grace",
-            "url",
-            "trusted",
-            "skip_verify",
-            "ca_files",
-            "name",
-            "username",
-            "password_file",
-            "advertise",
-            "gossip_listen",
-            "cluster_key_file",
-            "seeds",
-            "mdns",
-            "zone",
-            "tls",
-            "most_members",
-            "window",
-            "node_window",
-            "backlog",
-            "uploads_per_piece",
-            "waiters_per_piece",
-            "uploads",
-            "queue",
-            "prefetch_window",
-            "prefetch_reads",
-            "prefetch_rate",
-            "upload_rate",
-            "download_rate",
-            "source_rate",
-            "trust",
-            "hedge",
-            "peer_timeout",
-            "keepalive_interval",
-            "deadline",
-            "lease",
-            "report",
-            "registry_fallback_after",
-            "registry_fallback_jitter",
-            "peer_retry_after",
-            "quarantine",
-            "eviction_notice",
-            "summary",
-        ] {
+        let keys = "listen health_listen metrics_listen data_dir quota default_registry prefetch log_level connect
+            first_byte_mirror first_byte_registry stall headers whole_blob drain grant public grace url
+            trusted skip_verify ca_files name username password_file advertise gossip_listen cluster_key_file
+            seeds mdns zone tls most_members window node_window backlog uploads_per_piece waiters_per_piece
+            uploads queue prefetch_window prefetch_reads prefetch_rate upload_rate download_rate source_rate
+            trust hedge peer_timeout keepalive_interval deadline lease report registry_fallback_after
+            registry_fallback_jitter peer_retry_after quarantine eviction_notice summary";
+        for key in keys.split_whitespace() {
             assert!(
                 text.lines().any(|line| line.trim_start_matches("#: ").starts_with(&format!("{key} = "))),
                 "{key} is not in the sample"
@@ -555,6 +503,16 @@ mod tests {
             let text = told(&format!("[swarm]\n{line}"));
             assert!(text.contains(key), "{line}: {text}");
         }
+    }
+
+    #[test]
+    fn released_names_of_swarm_keys_still_work() {
+        let swarm = |keys: &str| {
+            let lines = keys.split(' ').zip(1..).map(|(key, at)| format!("{key} = \"{}ms\"\n", 200 - at));
+            format!("{:?}", parse(&format!("[swarm]\n{}", lines.collect::<String>())).unwrap())
+        };
+        let new = "registry_fallback_after registry_fallback_jitter peer_timeout peer_retry_after keepalive_interval eviction_notice";
+        assert_eq!(swarm("alone alone_spread silence dead pending withdrawn"), swarm(new));
     }
 
     #[test]

@@ -35,7 +35,7 @@ pub(crate) struct Decided {
 }
 
 /// The counters, and the registry that prints them.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Metrics {
     registry: Registry,
     pub(crate) requests: Family<Answered, Counter>,
@@ -62,28 +62,7 @@ pub(crate) struct Metrics {
 impl Metrics {
     pub(crate) fn new() -> Self {
         let mut registry = Registry::with_prefix("nydus_p2p");
-        let mut made = Self {
-            requests: Family::default(),
-            served: Counter::default(),
-            bytes: Family::default(),
-            upstream_requests: Family::default(),
-            upstream_errors: Family::default(),
-            joins: Counter::default(),
-            evictions: Counter::default(),
-            blobs: Gauge::default(),
-            finished: Counter::default(),
-            digest_mismatches: Counter::default(),
-            uncached: Counter::default(),
-            incomplete: Gauge::default(),
-            disk_usage: Gauge::default(),
-            checks: Family::default(),
-            members: Gauge::default(),
-            decisions: Family::default(),
-            quarantines: Counter::default(),
-            to_peers: Counter::default(),
-            bypasses: Counter::default(),
-            registry: Registry::default(),
-        };
+        let mut made = Self::default();
         registry.register("requests", "Requests answered, by kind and status", made.requests.clone());
         registry.register_with_unit("served", "Bytes of bodies sent to callers", Unit::Bytes, made.served.clone());
         registry.register_with_unit(
@@ -94,48 +73,27 @@ impl Metrics {
         );
         registry.register("upstream_requests", "Requests sent upstream", made.upstream_requests.clone());
         registry.register("upstream_errors", "Requests upstream that failed or broke", made.upstream_errors.clone());
-        registry.register(
-            "joins",
-            "Times a caller joined a fetch in flight instead of asking upstream",
-            made.joins.clone(),
-        );
+        registry.register("joins", "Times a caller joined a piece in flight", made.joins.clone());
         registry.register("evictions", "Blobs evicted for the quota", made.evictions.clone());
         registry.register("blobs", "Blobs of which something is cached", made.blobs.clone());
         registry.register("finished_blobs", "Blobs that are complete and matched their sha256", made.finished.clone());
-        registry.register(
-            "refuted_blobs",
-            "Blobs that were complete and did not match their sha256, so that all their pieces were dropped",
-            made.digest_mismatches.clone(),
-        );
-        registry.register(
-            "unkept_pieces",
-            "Pieces passed on without being kept: no room or a broken disk",
-            made.uncached.clone(),
-        );
+        for name in ["digest_mismatch_blobs", "refuted_blobs"] {
+            registry.register(name, "Complete blobs dropped after a digest mismatch", made.digest_mismatches.clone());
+        }
+        for name in ["uncached_pieces", "unkept_pieces"] {
+            registry.register(name, "Pieces served but not cached: no space, or a disk error", made.uncached.clone());
+        }
         registry.register(
             "incomplete_pieces",
             "Pieces in memory of which only ranges were read so far",
             made.incomplete.clone(),
         );
         registry.register_with_unit("disk_usage", "Bytes of cached pieces", Unit::Bytes, made.disk_usage.clone());
-        registry.register("auth_checks", "Checks of callers' rights upstream, by result", made.checks.clone());
-        registry.register(
-            "swarm_members",
-            "Members of the swarm that are ready, this node included",
-            made.members.clone(),
-        );
-        registry.register(
-            "swarm_decisions",
-            "What the swarm decided: hedge, silent, alone, referral, lease",
-            made.decisions.clone(),
-        );
-        registry.register("swarm_quarantines", "Members put in quarantine", made.quarantines.clone());
-        registry.register_with_unit(
-            "swarm_sent",
-            "Bytes of pieces sent to members",
-            Unit::Bytes,
-            made.to_peers.clone(),
-        );
+        registry.register("auth_checks", "Authorization checks, by result", made.checks.clone());
+        registry.register("swarm_members", "Ready members, this node included", made.members.clone());
+        registry.register("swarm_decisions", "Scheduler incidents, by event", made.decisions.clone());
+        registry.register("swarm_quarantines", "Peers put in quarantine", made.quarantines.clone());
+        registry.register_with_unit("swarm_sent", "Bytes sent to peers", Unit::Bytes, made.to_peers.clone());
         registry.register(
             "bypassed_repositories",
             "Repositories whose callers were told to bring a token and did not come back: they read past the mirror",
@@ -149,7 +107,7 @@ impl Metrics {
         let names: &[&str] = match incident {
             Incident::Hedge => &["hedge"],
             Incident::Silent => &["silent"],
-            Incident::RegistryFallback => &["alone"],
+            Incident::RegistryFallback => &["registry_fallback", "alone"],
             Incident::Referral => &["referral"],
             Incident::Lease => &["lease"],
         };

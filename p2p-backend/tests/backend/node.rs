@@ -42,7 +42,7 @@ impl Node {
         let text = format!(
             "listen = \"127.0.0.1:0\"\nhealth_listen = \"127.0.0.1:0\"\nmetrics_listen = \"127.0.0.1:0\"\n\
              data_dir = \"{dir}/data\"\ndefault_registry = \"{registry}\"\n\
-             log_level = \"info,nydus_backend=debug,nydus_backend::transfer::uploads=trace\"\n\
+             log_level = \"info,nydus_backend=debug,nydus_backend::mirror::driver::answering=trace\"\n\
              [[registry]]\nname = \"{registry}\"\nurl = \"http://{registry}\"\n\
              [swarm]\nlisten = \"127.0.0.1:0\"\ngossip_listen = \"127.0.0.1:0\"\ncluster_key_file = \"{dir}/key\"\nseeds = [{seeds}]\n\
              hedge = \"2s\"\nsilence = \"6s\"\nlease = \"6s\"\nalone = \"10s\"\n{keys}\n",
