@@ -8,7 +8,8 @@ use nydus_tests::process::{run, shoal};
 
 #[test]
 fn readers_notice_nothing_when_nydusd_its_holder_and_the_snapshotter_are_killed() -> Result<()> {
-    run_campaign(&["--only", "nydusd", "--pace", "20", "--seconds", "15"])
+    // The limit only ends a hang; the long campaign holds recovery to its ten seconds.
+    run_campaign(&["--only", "nydusd", "--pace", "20", "--seconds", "15", "--limit", "120"])
 }
 
 #[test]

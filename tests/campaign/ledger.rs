@@ -21,10 +21,10 @@ use anyhow::{Context, Result};
 use crate::faults::Kind;
 use crate::readers::{Flight, Readers, Way};
 
-/// How long recovery may take, and a read in calm weather.
+/// How long recovery may take, and a read in calm weather, unless `--limit` says otherwise.
 pub(crate) const LIMIT: Duration = Duration::from_secs(10);
-/// How long a read may take while a fault lasts: nydusd's deadline here, and time for the error to arrive.
-const DEADLINE: Duration = Duration::from_secs(crate::site::READ_DEADLINE + 10);
+/// While a fault lasts, a read may take nydusd's deadline longer.
+const DEADLINE: Duration = Duration::from_secs(crate::site::READ_DEADLINE);
 
 /// How a read ended.
 #[derive(Debug)]
@@ -68,6 +68,7 @@ impl Victim {
 /// What happened so far.
 #[derive(Debug)]
 pub(crate) struct Ledger {
+    pub(crate) limit: Duration,
     birth: Instant,
     state: Mutex<State>,
     events: Mutex<File>,
@@ -120,10 +121,10 @@ struct Tally {
 
 impl Ledger {
     /// Opens a ledger that writes what happens to a file below `logs`.
-    pub(crate) fn open(logs: &Path) -> Result<Self> {
+    pub(crate) fn open(logs: &Path, limit: Duration) -> Result<Self> {
         let path = logs.join("events.log");
         let events = File::create(&path).with_context(|| format!("making {}", path.display()))?;
-        Ok(Self { birth: Instant::now(), state: Mutex::default(), events: Mutex::new(events) })
+        Ok(Self { limit, birth: Instant::now(), state: Mutex::default(), events: Mutex::new(events) })
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -275,8 +276,8 @@ impl Ledger {
         );
         drop(state);
         self.note(&text);
-        if took > LIMIT {
-            self.redden(format!("{text}: the limit is {} s", LIMIT.as_secs()));
+        if took > self.limit {
+            self.redden(format!("{text}: the limit is {} s", self.limit.as_secs()));
         }
     }
 
@@ -289,9 +290,9 @@ impl Ledger {
         let mut hung = 0;
         for (reader, flight) in flights {
             let (since, limit) = match cleared {
-                None => (flight.began, LIMIT),
-                Some(None) => (flight.began, DEADLINE),
-                Some(Some(cleared)) => (flight.began.max(cleared.at), LIMIT),
+                None => (flight.began, self.limit),
+                Some(None) => (flight.began, DEADLINE + self.limit),
+                Some(Some(cleared)) => (flight.began.max(cleared.at), self.limit),
             };
             if since.elapsed() > limit {
                 hung += 1;
@@ -304,12 +305,12 @@ impl Ledger {
             }
         }
         if let (Some(window), Some(Some(cleared))) = (window, cleared)
-            && cleared.at.elapsed() > LIMIT
+            && cleared.at.elapsed() > self.limit
         {
             found.push(format!(
                 "no recovery from \"{}\" within {} s: readers {:?} have read nothing since, files {:?} failed and still do",
                 window.kind.name(),
-                LIMIT.as_secs(),
+                self.limit.as_secs(),
                 cleared.missing,
                 window.broken
             ));
@@ -375,7 +376,7 @@ mod tests {
     /// A kill whose readers all read rightly, as long after it was over as said.
     fn survived(ago: Duration) -> (Ledger, tempfile::TempDir) {
         let dir = tempfile::tempdir().expect("a directory");
-        let ledger = Ledger::open(dir.path()).expect("a ledger");
+        let ledger = Ledger::open(dir.path(), LIMIT).expect("a ledger");
         ledger.open_window(Kind::SnapshotterKilled);
         ledger.clear(Instant::now().checked_sub(ago).expect("the machine runs for longer"));
         for reader in 0..Readers::COUNT {

@@ -59,6 +59,9 @@ struct Cli {
     /// Times between faults, and those that faults last, in percent of what they are otherwise
     #[arg(long, env = "SHOAL_CAMPAIGN_PACE", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100))]
     pace: u32,
+    /// Seconds that a recovery may take, and a read without a fault
+    #[arg(long, default_value_t = LIMIT.as_secs())]
+    limit: u64,
 }
 
 fn main() -> ExitCode {
@@ -97,7 +100,7 @@ async fn campaign(cli: &Cli, seed: u64, logs: &Path) -> Result<()> {
     let kinds: Vec<Kind> = Kind::ALL.iter().copied().filter(|kind| named(kind) && possible(kind)).collect();
     ensure!(!kinds.is_empty(), "no fault's name contains any of {only:?}");
     std::fs::create_dir_all(logs).with_context(|| format!("making {}", logs.display()))?;
-    let ledger = Arc::new(Ledger::open(logs)?);
+    let ledger = Arc::new(Ledger::open(logs, Duration::from_secs(cli.limit))?);
     tokio::spawn(stop_when_asked(Arc::clone(&ledger)));
     let mut site = Site::new(Arc::clone(&ledger), seed, *dedicated).await?;
     let readers = Readers::start(&site.shared, logs, seed)?;
@@ -158,10 +161,10 @@ async fn endure(fault: Fault, site: &mut Site, ledger: &Ledger) -> Result<()> {
     let cleared = Instant::now();
     raging.end(site).with_context(|| format!("ending \"{}\"", kind.name()))?;
     ledger.clear(cleared);
-    if let Err(error) = watched(ledger, raging.recover(site, cleared + LIMIT)).await {
+    if let Err(error) = watched(ledger, raging.recover(site, cleared + ledger.limit)).await {
         ledger.redden(format!("after \"{}\": {error:#}", kind.name()));
     }
-    wait(ledger, 2 * LIMIT, || ledger.is_well()).await;
+    wait(ledger, 2 * ledger.limit, || ledger.is_well()).await;
     ledger.close_window(met);
     Ok(())
 }

@@ -125,7 +125,9 @@ impl Stack {
     /// Returns a command that runs `words` in a container of a pulled image, and removes it.
     pub fn run(&self, image: &str, container: &str, words: &[&str]) -> Command {
         let mut command = self.ctr();
-        command.args(["run", "--rm", "--snapshotter", self.name, image, container]).args(words);
+        // runc's state is shared by every containerd of the machine.
+        let container = format!("{container}-{}", std::process::id());
+        command.args(["run", "--rm", "--snapshotter", self.name, image, &container]).args(words);
         command
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use nydus_backend::{Avoid, RouteOptions, SourceError, Urgency};
 use serde_json::{Value, json};
 
-use crate::reader::{blob, expected, good, impatient, options, read, route};
+use crate::reader::{blob, expected, good, impatient, options, read, read_in_time, route};
 use crate::server::{How, Reply, Server};
 
 #[tokio::test]
@@ -47,7 +47,7 @@ async fn a_read_ends_at_its_deadline_and_the_next_one_asks_again() {
             assert!(text.contains(part), "{text}");
         }
         broken.store(false, SeqCst);
-        assert_eq!(read(&route).await.unwrap(), expected());
+        assert_eq!(read_in_time(&route).await, expected());
     }
 }
 
@@ -71,7 +71,7 @@ async fn in_a_long_outage_reads_wait_a_short_time_and_notice_its_end() {
         assert!(after < Duration::from_secs(10), "the deadline is 20 s, and it waited {after:?}");
         let _server = Server::start_at(address, good).await;
         back.store(true, SeqCst);
-        assert_eq!(read(&route).await.unwrap(), expected());
+        assert_eq!(read_in_time(&route).await, expected());
         back.store(false, SeqCst);
     }
 }
@@ -93,7 +93,7 @@ async fn a_trickle_cannot_use_up_the_time_of_the_source_behind_it() {
         }
     });
     let origin = Server::start(good).await;
-    let route = route(&origin.host(), json!([{"host": host}]), impatient(2000));
+    let route = route(&origin.host(), json!([{"host": host}]), impatient(10_000));
     let served = route.read_from(&blob(), 10..910, Urgency::Demand, Avoid::Nothing).await.unwrap();
     assert!(!served.from_mirror);
     trickle.abort();

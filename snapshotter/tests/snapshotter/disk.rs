@@ -51,6 +51,10 @@ impl Disk {
             // Something of a killed program is still on its way out.
             std::thread::sleep(std::time::Duration::from_millis(20));
         }
+        // A mount namespace that another process made meanwhile keeps the dead file system alive, and the same image would bring it back.
+        let copy = self.image.path().with_extension("copy");
+        run(Command::new("cp").arg("--sparse=always").arg(self.image.path()).arg(&copy));
+        std::fs::rename(copy, self.image.path()).expect("replaced");
         self.attach();
     }
 }
