@@ -21,10 +21,10 @@ impl From<Route> for Source {
 }
 
 impl Source {
-    /// Returns what all repositories of one registry have in common: a place is named `registry HOST, repository NAME`.
+    /// Returns what all repositories of one registry have in common.
     pub(super) fn host(&self) -> String {
         match self {
-            Self::Route(route) => route.place().split(',').next().unwrap_or_default().to_owned(),
+            Self::Route(route) => route.host().map_or_else(|| route.place(), str::to_owned),
             #[cfg(test)]
             Self::Fake(_) => String::new(),
         }

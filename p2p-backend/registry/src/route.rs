@@ -196,6 +196,11 @@ impl Route {
         }
     }
 
+    /// Returns the host of its registry; none for local blobs.
+    pub fn host(&self) -> Option<&str> {
+        if let Backend::Registry(sources) = &self.0.backend { Some(&sources.host) } else { None }
+    }
+
     /// Returns whether reads go to a mirror that fetches whole pieces for a few bytes; assumed until it says otherwise.
     pub fn fetches_whole_pieces(&self) -> bool {
         let Backend::Registry(sources) = &self.0.backend else { return false };

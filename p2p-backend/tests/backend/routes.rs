@@ -361,3 +361,20 @@ async fn mirrors_are_asked_in_their_order_before_the_registry() {
         [true, true, false, false]
     );
 }
+
+#[tokio::test]
+async fn after_a_warm_up_the_first_read_needs_neither_token_nor_redirect() {
+    let store = Server::start(good).await;
+    let service = Server::start(|_| Reply::new(200).body(r#"{"token":"t"}"#)).await;
+    let (challenge, target) = (format!("Bearer realm=\"{}\"", service.url("/t")), store.url("/x"));
+    let origin = Server::start(move |seen| match seen.header("authorization") {
+        "Bearer t" => Reply::new(307).header("Location", target.clone()),
+        _ => Reply::new(401).header("WWW-Authenticate", challenge.clone()),
+    })
+    .await;
+    let route = route(&origin.host(), json!([]), options());
+    route.warm_up(vec![(blob(), 1000)]).await;
+    let before = origin.seen().len();
+    assert_eq!(read(&route).await.unwrap(), expected());
+    assert_eq!([&origin, &service, &store].map(|server| server.seen().len()), [before, 1, 2]);
+}

@@ -28,6 +28,7 @@ const ORIGIN_PAUSE: Duration = Duration::from_secs(300);
 pub(super) struct Sources {
     /// The registry and repository, for messages.
     pub(super) place: Arc<str>,
+    pub(super) host: String,
     pub(super) repository: String,
     /// In the order in which they are asked; the registry is last, if it is asked at all.
     all: Vec<Arc<Source>>,
@@ -130,6 +131,7 @@ impl Sources {
         let renewal = route.renewal.clone().map(Renewal::new);
         Ok(Self {
             place,
+            host: config.host.clone(),
             repository: config.repo.clone(),
             all,
             origin,
