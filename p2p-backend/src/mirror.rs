@@ -44,7 +44,7 @@ use control::Control;
 use health::Health;
 use metrics::Metrics;
 
-/// How often what was learned about rights is written down.
+/// How often the authorization cache is saved.
 const KEEP: Duration = Duration::from_secs(1);
 
 /// Why the mirror cannot run; completes "could not start the mirror".
@@ -57,7 +57,7 @@ pub enum MirrorError {
         key: &'static str,
         /// The address.
         address: SocketAddr,
-        /// What the system said.
+        /// The OS error.
         source: std::io::Error,
     },
     /// The cache cannot be opened.
@@ -66,20 +66,20 @@ pub enum MirrorError {
     /// A mirror or registry of the configuration cannot be used.
     #[error("cannot prepare the upstreams: {0}")]
     Upstream(#[from] PrepareError),
-    /// It cannot be a node among others.
+    /// The node cannot join the cluster.
     #[error("cannot start the swarm: {0}")]
     Node(#[from] NodeError),
-    /// The operator cannot speak to it.
+    /// The control socket cannot be opened.
     #[error(
         "cannot listen on the operator's socket control.sock in data_dir: {0}; check the directory's owner, its disk, and that its path is shorter than 90 bytes"
     )]
     Control(std::io::Error),
-    /// There is no randomness.
+    /// The random source cannot be read.
     #[error("cannot read /dev/urandom: {0}")]
     Random(std::io::Error),
 }
 
-/// A mirror that listens; [`Mirror::run`] makes it answer.
+/// A mirror with bound listeners; [`Mirror::run`] serves them.
 #[derive(Debug)]
 pub struct Mirror {
     server: Arc<Proxy>,
@@ -108,7 +108,7 @@ impl Mirror {
         Self::open_with(config, Further::default()).await
     }
 
-    /// The same with what else the configuration says.
+    /// Like [`Mirror::open`], with the settings that [`Config`] does not hold.
     pub async fn open_with(config: Config, further: Further) -> Result<Self, MirrorError> {
         let metrics = Arc::new(Metrics::new());
         let (dir, quota, for_store) = (config.data_dir.clone(), config.quota, metrics.clone());
@@ -163,17 +163,17 @@ impl Mirror {
         Ok(Self { server, health, listeners, driver, keys, drain, stall, auth_file, swarm })
     }
 
-    /// Returns where requests are answered, `/healthy` and `/metrics`; tells ports that were left to the system.
+    /// Returns the bound addresses for requests, `/healthy` and `/metrics`, including ports chosen by the OS.
     pub fn addresses(&self) -> [Option<SocketAddr>; 3] {
         self.listeners.each_ref().map(|listener| listener.local_addr().ok())
     }
 
-    /// Returns where members of the swarm reach this node, if it is one.
+    /// Returns the address for peers, if this node is in a cluster.
     pub fn swarm_address(&self) -> Option<SocketAddr> {
         self.swarm.as_ref().map(|(bound, _)| bound.address())
     }
 
-    /// Answers requests until `quit`; then finishes those under way, for a limited time.
+    /// Serves requests until `quit`, then drains them for a limited time.
     pub async fn run(self, quit: CancellationToken) {
         let (driver, (bound, control)) = (self.driver, self.swarm.unzip());
         let node = bound.and_then(|bound| {
@@ -227,12 +227,12 @@ impl Mirror {
         if let Some(control) = control {
             control.abort();
         }
-        // One limit for all of it: whoever stops us has one too.
+        // One deadline for the whole shutdown, because the service manager has one too.
         let end = tokio::time::Instant::now() + self.drain;
         driver.leave(end).await;
         let drained = async { while serving.join_next().await.is_some() {} };
         if tokio::time::timeout_at(end, drained).await.is_err() {
-            tracing::warn!(after = ?self.drain, "requests are still being answered; cutting them off");
+            tracing::warn!(after = ?self.drain, "drain timeout: aborting the open requests; raise timeouts.drain to let them finish");
             serving.shutdown().await;
         }
         driver.finish(end).await;
@@ -249,7 +249,7 @@ async fn save_grants(driver: &Driver, keys: AuthKeys, file: AuthCacheFile) {
     }
 }
 
-/// Reads any bytes as the head of a caller's request: for fuzzing, and for nothing else.
+/// Parses arbitrary bytes as a request head. For fuzzing only.
 #[doc(hidden)]
 pub fn read_head(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
@@ -272,12 +272,12 @@ pub fn read_head(bytes: &[u8]) {
     let range = headers.get(http::header::RANGE).and_then(|range| range.to_str().ok());
     for size in [0, 1, 1 << 20, u64::MAX] {
         if let range::Wanted::Part(part) = range::Wanted::of(range, size) {
-            assert!(part.start < part.end && part.end <= size, "bytes that are not there");
+            assert!(part.start < part.end && part.end <= size, "range out of bounds");
         }
     }
 }
 
-/// Tells the operator about the swarm.
+/// The cluster status routes.
 fn overview(driver: &Arc<Driver>) -> Router {
     let tell = |told: fn(&Driver) -> Response| {
         let driver = driver.clone();

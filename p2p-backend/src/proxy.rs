@@ -1,4 +1,4 @@
-//! Answers registry requests: finds out what is asked for, and on whose behalf.
+//! Serves registry requests: parses the target and the caller, then dispatches.
 
 mod admission;
 mod blob;
@@ -39,12 +39,12 @@ use crate::transfer::upstream::Call;
 use admission::{Checks, ContentRequest};
 use challenged::Challenged;
 
-/// Requests answered at a time.
+/// Maximum number of concurrent requests.
 const MOST_REQUESTS: usize = 1024;
 const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
 const NAMESPACE: HeaderName = HeaderName::from_static("oci-namespace");
 
-/// Everything that answers need.
+/// State shared by the request handlers.
 #[derive(Debug)]
 pub(crate) struct Proxy {
     parser: RequestParser,
@@ -53,7 +53,7 @@ pub(crate) struct Proxy {
     keys: AuthKeys,
     manifests: Mutex<Manifests>,
     checks: Mutex<Checks>,
-    /// Registries that were silent when they were last asked, and when that was.
+    /// Registries that did not answer their last request, and when.
     silent: Mutex<HashMap<String, Instant>>,
     challenged: Mutex<Challenged>,
     /// Blobs that are being fetched whole in the background.
@@ -95,7 +95,6 @@ impl Proxy {
         })
     }
 
-    /// Answers one request.
     pub(crate) async fn answer(self: Arc<Self>, request: Request) -> Response {
         let head = request.method() == Method::HEAD;
         let asked = (request.method().clone(), request.uri().path().to_owned());
@@ -122,7 +121,7 @@ impl Proxy {
     }
 
     async fn respond(self: &Arc<Self>, request: &Parts) -> (&'static str, Result<Response, Failure>) {
-        // In HTTP/2 every request has an authority, and it is ours.
+        // In HTTP/2 every request has an authority, and it names this mirror.
         let path = request.uri.path_and_query().cloned().filter(|_| request.version >= Version::HTTP_2);
         let uri = path.map_or_else(|| request.uri.clone(), Uri::from);
         match self.parser.read(&request.method, &uri, &request.headers) {
@@ -144,7 +143,7 @@ impl Proxy {
         }
     }
 
-    /// Notes who is told to bring a token, and who comes with one.
+    /// Tracks authentication challenges and the requests that return with a token.
     fn watch_for_tokens(&self, parsed: &ParsedRequest, failure: Option<&Failure>) {
         let (Some(registry), Some(repo)) = (&parsed.registry, parsed.target.repo()) else { return };
         let place = format!("{registry}/{repo}");
@@ -158,7 +157,7 @@ impl Proxy {
         }
     }
 
-    /// Brings the count of those up to date who did not come back.
+    /// Updates the gauge of unanswered challenges.
     pub(crate) fn count_bypasses(&self) {
         self.metrics.bypasses.inc_by(lock(&self.challenged).gone(Instant::now()));
     }
@@ -197,7 +196,7 @@ impl Proxy {
         }
     }
 
-    /// Asks the registry and passes its answer on, keeping nothing.
+    /// Forwards a request to the registry without caching.
     async fn pass_on(
         self: &Arc<Self>,
         parsed: &ParsedRequest,
@@ -234,7 +233,7 @@ impl Proxy {
     }
 }
 
-/// Returns the registry that a request names as containerd does; the answer says that it was heard.
+/// Returns the registry named in containerd's `?ns=`, which the response acknowledges.
 fn namespace(uri: &Uri) -> Option<HeaderValue> {
     let (_, namespace) = url::form_urlencoded::parse(uri.query()?.as_bytes()).find(|(key, _)| key == "ns")?;
     HeaderValue::from_str(&namespace).ok()

@@ -1,7 +1,7 @@
-//! The piece table, in the orders in which threads may come.
+//! Tests the piece table under thread interleavings.
 //!
-//! The very files of the mirror, compiled with locks and atomics under which one thread runs at a time and a scheduler says
-//! which: thousands of orders are tried, and one in which everybody waits is an error, too. What is on the disk is a model here.
+//! The mirror's source files are compiled with locks and atomics that let a test scheduler run one thread at a time.
+//! Thousands of interleavings are tried, and a deadlock is a failure. The disk is a model.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -29,20 +29,20 @@ mod sync {
 
 mod transfer {
     pub(crate) mod upstream {
-        /// Stands for the reasons why there are no bytes.
+        /// Stub of the fetch error.
         #[derive(Debug)]
         pub(crate) struct UpstreamError;
     }
 }
 
-/// How many orders of threads are tried of each.
+/// Interleavings per test.
 const ORDERS: usize = 3_000;
 
 const SIZE: u64 = 2 * PIECE + 100;
 const RIGHT: Sum = [7; 32];
 const WRONG: Sum = [9; 32];
 
-/// A table beside the disk that it speaks of, and who has which piece.
+/// A piece table, its model disk and the claims per piece.
 struct Bed {
     table: Arc<Table>,
     disk: Mutex<[Option<Sum>; 3]>,
@@ -102,7 +102,7 @@ impl Bed {
         self.table.drop_piece(piece, || self.store(piece, None));
     }
 
-    /// Compares what the disk has with what the name says, piece by piece.
+    /// Models the digest check, piece by piece.
     fn prove(&self) {
         let Some(proving) = self.table.begin_proof() else { return };
         let read: Vec<_> = (0..3).map(|piece| self.stored(piece)).collect();
@@ -119,12 +119,12 @@ fn join(threads: Vec<thread::JoinHandle<()>>) {
     threads.into_iter().for_each(|thread| thread.join().unwrap());
 }
 
-/// Tries the orders of threads in which `scenario` may go.
+/// Runs `scenario` under many interleavings.
 fn tried(scenario: impl Fn() + Send + Sync + 'static) {
     let scenario = Arc::new(scenario);
     let again = scenario.clone();
     shuttle::check_random(move || scenario(), ORDERS);
-    // Few changes at unlikely places find what many at random ones do not.
+    // A few preemptions at unlikely points find bugs that many random ones miss.
     shuttle::check_pct(move || again(), ORDERS, 3);
 }
 
@@ -197,7 +197,7 @@ fn a_fetch_hears_when_the_last_reader_has_gone() {
         };
         let readers: Vec<_> =
             subscriptions.into_iter().map(|subscription| thread::spawn(move || drop(subscription))).collect();
-        // As the driver waits; one that nobody tells would wait for ever.
+        // Waits as the driver does; a lost wakeup would block forever.
         block_on(async {
             while shared.iter().any(|inflight| inflight.wanted() && !inflight.ended()) {
                 launch.left.notified().await;

@@ -1,4 +1,4 @@
-//! What a scenario may cost at most: as much as the crowd itself, and where a fault makes something dearer, how much.
+//! Cost limits per scenario: those of the fault-free crowd, raised where a fault costs more.
 
 use crate::liar::Lie;
 use crate::{Outcome, Scenario};
@@ -6,8 +6,7 @@ use crate::{Outcome, Scenario};
 /// The most that a run may cost.
 #[derive(Debug, Clone, Copy)]
 pub struct Bar {
-    /// Registry bytes in multiples of what was wanted, without those that had to be read again because nobody who could be reached
-    /// had them any more.
+    /// Registry egress as a multiple of the requested bytes, excluding re-reads of bytes that no reachable node held.
     pub egress: f64,
     /// Seconds of the slowest node, from its own start.
     pub seconds: f64,
@@ -19,7 +18,7 @@ pub struct Bar {
     pub urgent: f64,
 }
 
-/// A crowd with nothing wrong.
+/// The limits without faults.
 pub const CROWD: Bar = Bar { egress: 1.01, seconds: 2.2, messages: 3.0, stall: 1.0, urgent: f64::MAX };
 
 impl Bar {
@@ -28,18 +27,18 @@ impl Bar {
         let few = scenario.nodes < 100;
         match scenario.name.as_str() {
             "kill" | "kill homes" | "kill homes early" => Self { egress: 1.10, ..CROWD },
-            // What those were reading who are away is read again. They are away for a second, some twice.
+            // The reads of stalled nodes are repeated. A stall lasts a second; some nodes stall twice.
             "naps" => Self { egress: 1.30, seconds: 2.6, stall: 1.5, ..CROWD },
             "partition" => Self { egress: 1.10, seconds: 3.0, ..CROWD },
-            // For the first five seconds the settled ones are all homes that there are.
+            // For the first five seconds only the settled nodes are homes.
             "join storm" => Self { egress: 1.01, seconds: if few { 2.6 } else { 3.0 }, ..CROWD },
             // The slow node itself needs 17 s for 100 MiB, and is the home of some of it.
             "slow nodes" => Self { egress: 1.10, seconds: 20.0, messages: 5.0, stall: 6.0, ..CROWD },
-            // A third of a second for each question and its answer.
+            // A third of a second for each round trip.
             "busy machines" => Self { egress: 1.05, seconds: 30.0, messages: 6.0, stall: 8.0, ..CROWD },
             "slow registry" => Self { seconds: 5.0, stall: 1.5, ..CROWD },
             "429" => Self { egress: 1.02, seconds: 5.5, messages: 4.0, stall: 3.5, ..CROWD },
-            // It is away for two seconds, and what was on its way then is lost.
+            // The outage lasts two seconds, and bytes in flight are lost.
             "registry down" => Self { egress: 1.15, seconds: 6.0, messages: 5.0, stall: 4.0, ..CROWD },
             "tokens" | "strangers" => Self { egress: 1.05, ..CROWD },
             // A fifth of the nodes dies, of ten half.
@@ -50,9 +49,9 @@ impl Bar {
             "eviction" => Self { egress: 1.15, ..CROWD },
             "late eviction" => Self { egress: 1.10, ..CROWD },
             "busy homes" => Self { egress: 1.02, seconds: 4.0, messages: 12.0, stall: 2.0, ..CROWD },
-            // Homes take turns, and nobody waits.
+            // Homes take turns, and no reader waits.
             "prefetch" => Self { seconds: 4.0, messages: 3.5, ..CROWD },
-            // All of it needs 3.2 s, what is waited for a third of that.
+            // All of it needs 3.2 s, the demand reads a third of that.
             "demand beside prefetch" => {
                 Self { egress: 1.10, seconds: 8.0, messages: 8.0, stall: 2.0, urgent: if few { 3.0 } else { 4.0 } }
             }
@@ -62,7 +61,7 @@ impl Bar {
                 Some(Lie::WrongBytes) => Self { egress: 1.3, messages: 4.0, ..CROWD },
                 // Every reader has to find out for itself that the signer lied: a few pieces each.
                 Some(Lie::FalseAttestation) => Self { egress: (2.0 + 0.02 * scenario.nodes as f64).min(6.5), ..CROWD },
-                // Each name that it makes up costs an ask that nobody answers, until it is not believed any more.
+                // Each invented peer costs one unanswered request, until the liar's referrals are ignored.
                 Some(Lie::MadeUp) => Self { egress: 1.15, seconds: 3.0, stall: 2.0, ..CROWD },
                 Some(Lie::Promises) => Self { egress: 1.15, seconds: 10.0, messages: 6.5, stall: 6.6, ..CROWD },
                 Some(Lie::Drips) => Self { egress: 1.15, seconds: 9.0, messages: 5.0, stall: 6.0, ..CROWD },
@@ -74,7 +73,7 @@ impl Bar {
         }
     }
 
-    /// Tells in words where a run cost more.
+    /// Describes the limits that a run exceeded.
     pub fn over(&self, outcome: &Outcome) -> Vec<String> {
         [
             ("times the bytes from the registry", 1.0 + outcome.egress_ratio() - outcome.least_egress(), self.egress),

@@ -1,4 +1,4 @@
-//! Bytes on their way, from node to node and from the registry.
+//! Data transfers between nodes and from the registry.
 
 use std::time::Duration;
 
@@ -115,7 +115,7 @@ impl World<'_> {
         self.feed(flow);
     }
 
-    /// Whether a node is sending a piece to anybody.
+    /// Whether a node is sending a piece to any peer.
     pub(crate) fn is_being_sent(&self, from: usize, object: u32, piece: u32) -> bool {
         let of = |flow: &Flow| flow.from == Some(from) && (flow.object, flow.piece) == (object, piece);
         self.flows.iter().any(|flow| !flow.dead && of(flow))
@@ -167,7 +167,7 @@ impl World<'_> {
         self.plan(through + delay, Happening::Reached(at, bytes));
     }
 
-    /// Bytes have come to the receiver's card, and stand in line behind what came before them.
+    /// Queues bytes that arrived at the receiver's card.
     pub(crate) fn reached(&mut self, at: usize, bytes: u64) {
         let to = self.flows[at].to;
         let landed = self.down[to].carry(self.now, bytes);
@@ -208,7 +208,7 @@ impl World<'_> {
                 let Some(call) = self.calls.get(&id) else { return };
                 let (from, outgoing) = (call.to, call.outgoing);
                 if !self.reaches(from, to) {
-                    // The call forgets it, too: its place is given to another flow.
+                    // Clear the call's reference too: the slot is reused for another flow.
                     self.stop_call_flow(id);
                     return;
                 }

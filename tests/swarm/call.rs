@@ -1,4 +1,4 @@
-//! A request between nodes, as the world sees it.
+//! A simulated request between nodes.
 
 use nydus_scheduler::grid::Mask;
 use nydus_scheduler::port::OutgoingId;
@@ -6,11 +6,11 @@ use nydus_scheduler::port::OutgoingId;
 /// A request that is open.
 #[derive(Debug)]
 pub struct Call {
-    /// Who asks.
+    /// The requesting node.
     pub from: usize,
-    /// Who is asked.
+    /// The serving node.
     pub to: usize,
-    /// The asker's number for it.
+    /// The requester's ID for it.
     pub outgoing: OutgoingId,
     /// The object, by number.
     pub object: u32,
@@ -20,8 +20,8 @@ pub struct Call {
     pub promised: Mask,
     /// The flow that is on it.
     pub flow: Option<usize>,
-    /// The asker listens no more.
+    /// The requester has stopped listening.
     pub left: bool,
-    /// The one asked has said all.
+    /// The response is complete.
     pub closed: bool,
 }

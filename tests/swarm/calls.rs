@@ -1,4 +1,4 @@
-//! Requests between nodes: asks on their way, what is said in answer, how it ends.
+//! Requests between nodes: delivery, responses and completion.
 
 use nydus_scheduler::grid::Mask;
 use nydus_scheduler::port::{End, IncomingId, OutgoingId};
@@ -24,10 +24,10 @@ impl World<'_> {
         *self.outcome.kinds.entry(kind).or_default() += 1;
         let Some(to) = number_of(&to, self.nodes.len()).filter(|to| self.knows(from, *to)) else {
             if self.scenario.lie == Some(Lie::MadeUp) {
-                // Packets to where it is said to be are lost.
+                // Packets to its claimed address are lost.
                 return;
             }
-            // Somebody made it up, or our driver does not know where it is.
+            // The peer is invented, or the driver has no address for it.
             let event = Event::Ended { outgoing, end: End::Refused };
             self.plan(self.now + self.scenario.half, Happening::Event(from, Box::new(event)));
             return;
@@ -71,7 +71,7 @@ impl World<'_> {
             return;
         }
         self.nodes[to].asked += 1;
-        // Whoever asks says where it is.
+        // A request carries the sender's address.
         self.nodes[to].met.insert(from);
         let request = match request {
             Some(request) => *request,
@@ -120,7 +120,7 @@ impl World<'_> {
         self.say(incoming.0, frame);
     }
 
-    /// Notes who is sent to one that deleted what it is sent for; those who were told long ago should know.
+    /// Checks for referrals to a node that deleted the object and announced that long enough ago.
     fn check_referral(&mut self, id: u64, holders: &[Holder]) {
         let Some(object) = self.calls.get(&id).map(|call| call.object) else { return };
         for holder in holders {
@@ -167,7 +167,7 @@ impl World<'_> {
         }
     }
 
-    /// A driver says where those are whom it names, and who hears of them may not have in its view.
+    /// The driver adds the addresses of referred peers, which the receiver's view may lack.
     fn introduce(&mut self, by: usize, to: usize, outgoing: OutgoingId, frame: &Frame) {
         for peer in self.nodes[by].scheduler.new_in(frame) {
             let Some(other) = number_of(&peer, self.nodes.len()) else { continue };
@@ -178,7 +178,7 @@ impl World<'_> {
         }
     }
 
-    /// The one asked has said all, or the connection is gone.
+    /// The response is complete, or the connection is lost.
     pub(crate) fn end_call(&mut self, id: u64, end: End) {
         if let Some(call) = self.calls.get_mut(&id)
             && !call.closed

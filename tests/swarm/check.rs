@@ -1,4 +1,4 @@
-//! What must not be, looked for while it runs.
+//! Invariants checked during a run.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ impl World<'_> {
     pub(crate) fn blamed(&mut self, by: usize, peer: Peer, misbehavior: Misbehavior, object: Object, piece: u32) {
         let culprit = number(&peer);
         let guilty = matches!(self.nodes[culprit].lie, Some(Lie::WrongBytes | Lie::FalseAttestation));
-        // Whom those accuse who lie about what they read themselves proves nothing.
+        // Accusations by nodes that lie about their own reads prove nothing.
         if !guilty && self.nodes[by].lie != Some(Lie::FalseAttestation) {
             let what = format!(
                 "node {by} put honest node {culprit} in quarantine for {misbehavior:?}, {object:?} piece {piece}"
@@ -23,7 +23,7 @@ impl World<'_> {
         }
     }
 
-    /// Whether a node waits on a request for a piece that the one asked has not got either.
+    /// Whether a node waits on a request for a piece that the serving peer lacks too.
     fn waits(&self, id: u64, object: u32, piece: u32) -> Option<usize> {
         let call = self.calls.get(&id)?;
         let open = !call.left && !call.closed && call.promised.has(piece) && self.reaches(call.from, call.to);
@@ -32,7 +32,7 @@ impl World<'_> {
         (open && !has && asked.lie.is_none()).then_some(call.to)
     }
 
-    /// After a promise: whether the one who got it waits for itself now. Nobody else's promise can have closed a circle.
+    /// Checks whether a promise put its receiver on a wait cycle. No other promise can have closed one.
     pub(crate) fn check_waits(&mut self, object: u32, piece: u32, start: usize) {
         let mut edges = BTreeMap::new();
         let mut next = vec![start];
@@ -57,7 +57,7 @@ impl World<'_> {
     }
 }
 
-/// Returns a node on a circle of these edges, if there is one.
+/// Returns a node on a cycle of these edges, if there is one.
 pub fn circle(edges: &BTreeMap<usize, Vec<usize>>) -> Option<usize> {
     let mut done = BTreeSet::new();
     for start in edges.keys() {

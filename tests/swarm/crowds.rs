@@ -1,4 +1,4 @@
-//! What the swarm promises, held against simulated crowds. A seed that ever failed is named in a test of its own.
+//! The scheduler's guarantees, tested on simulated crowds. A seed that ever failed is named in a test of its own.
 //!
 //! With `SHOAL_ALL` set each scenario runs with more seeds; the tests of a hundred and a thousand nodes that take minutes are
 //! left to `make test-all`.
@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use nydus_swarm::bar::CROWD;
 use nydus_swarm::{Bar, Outcome, Scenario, Standstill, circle};
 
-/// Runs seeds on all cores; returns what each came to.
+/// Runs seeds on all cores; returns their outcomes.
 fn run(scenario: &Scenario, seeds: u64) -> Vec<(u64, Outcome)> {
     let next = AtomicU64::new(0);
     let outcomes = Mutex::new(Vec::new());
@@ -32,7 +32,7 @@ fn run(scenario: &Scenario, seeds: u64) -> Vec<(u64, Outcome)> {
     outcomes.into_inner().expect("no test thread panics with it")
 }
 
-/// Returns how many seeds are tried: a few, or where everything is to be tried so many.
+/// Returns the number of seeds: `few`, or `all` with `SHOAL_ALL`.
 fn seeds(few: u64, all: u64) -> u64 {
     if std::env::var_os("SHOAL_ALL").is_some() { all } else { few }
 }
@@ -67,7 +67,7 @@ fn a_crowd_of_a_thousand_takes_each_byte_from_the_registry_once() {
     holds(&Scenario::crowd(1000), 3, CROWD);
 }
 
-/// At most a tenth more leaves the registry, what died with the homes included.
+/// Registry egress grows by at most 10%, including pieces lost with the homes.
 fn homes_die(nodes: usize, seeds: u64) {
     let scenario = named(nodes, "kill homes");
     for (seed, outcome) in holds(&scenario, seeds, Bar::of(&scenario)) {
@@ -118,7 +118,7 @@ fn a_thousand_objects_are_fetched_side_by_side() {
 
 #[test]
 fn a_piece_that_was_asked_for_in_vain_does_not_only_wait_its_turn() {
-    // These were stranded: whenever the window was full, the patience of such pieces began anew.
+    // These seeds strand readers if a full window restarts the fallback timer of such pieces.
     for (name, seed) in [("partition", 4), ("lie: Busy", 18)] {
         let scenario = named(10, name);
         let outcome = scenario.run(seed);

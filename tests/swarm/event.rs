@@ -1,10 +1,10 @@
-//! What will happen, and when.
+//! The simulation's events.
 
 use nydus_scheduler::Event;
 use nydus_scheduler::port::End;
 use nydus_scheduler::protocol::{Frame, PieceRequest, Report};
 
-/// Something that will happen.
+/// A scheduled event.
 #[derive(Debug)]
 pub(crate) enum Happening {
     Tick(usize),

@@ -1,4 +1,4 @@
-//! What goes wrong, when it does.
+//! Fault injection.
 
 use std::collections::BTreeSet;
 
@@ -64,7 +64,7 @@ impl World<'_> {
         pieces.map(|key| nodes().map(|node| at(node, key)).max().unwrap_or(0)).collect()
     }
 
-    /// Notes that nobody can be asked for what only these nodes have.
+    /// Records the bytes that only these nodes hold as unavailable.
     fn count_as_lost(&mut self, with: impl Fn(usize) -> bool) {
         let awake = |number: usize| self.nodes[number].asleep <= self.now;
         let (before, after) = (self.there(awake), self.there(|number| awake(number) && !with(number)));
@@ -120,7 +120,7 @@ impl World<'_> {
                 self.stop_call_flow(id);
                 let call = &self.calls[&id];
                 if call.from == number {
-                    // Its connections are reset, or just silent: then the other side sends into the void and finds out.
+                    // Its connections are reset, or go silent until the other side times out.
                     let (to, closed) = (call.to, call.closed);
                     self.calls.remove(&id);
                     if !closed && self.nodes[to].alive {
@@ -141,7 +141,7 @@ impl World<'_> {
         }
     }
 
-    /// Calls across a cut are silent from now on; the one asked finds out some time.
+    /// Calls across a partition go silent; the serving node notices later.
     pub(crate) fn break_cut(&mut self) {
         let across = |world: &Self, call: &Call| world.nodes[call.from].side != world.nodes[call.to].side;
         let hurt: Vec<u64> = self.calls.iter().filter(|(_, call)| across(self, call)).map(|(id, _)| *id).collect();

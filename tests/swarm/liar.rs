@@ -1,4 +1,4 @@
-//! Members that lie. They have the key of the cluster, so all that protects from them is what the others decide.
+//! Malicious members. They have the cluster key, so the other nodes' schedulers are the only defence.
 
 use nydus_scheduler::grid::{GROUP, Mask, Pieces};
 use nydus_scheduler::port::{End, OutgoingId};
@@ -18,21 +18,21 @@ pub enum Lie {
     FalseAttestation,
     /// It claims to have everything, and has nothing when it is asked.
     FalseMaps,
-    /// It sends everybody on to others, for ever.
+    /// It refers every request to other peers, forever.
     Referrals,
-    /// It sends everybody on to members that it makes up, and says where they are: at addresses where nobody answers.
+    /// It refers every request to invented peers at unreachable addresses.
     MadeUp,
-    /// It takes asks and never says anything.
+    /// It accepts requests and never responds.
     Stalls,
-    /// It promises for ever.
+    /// It sends only keepalives.
     Promises,
-    /// It sends, but hardly.
+    /// It sends very slowly.
     Drips,
-    /// It asks everybody for everything, all the time.
+    /// It floods all peers with requests.
     Floods,
-    /// What it says is no message.
+    /// It sends malformed messages.
     HugeFrames,
-    /// It has too much to do, always.
+    /// It always replies busy.
     Busy,
 }
 
@@ -52,7 +52,7 @@ pub const ALL: [Lie; 11] = [
 ];
 
 impl World<'_> {
-    /// What a liar says to an ask; not everything is a lie.
+    /// A liar's response to a piece request, which may be honest.
     pub(crate) fn lies(&mut self, lie: Lie, id: u64, liar: usize, request: &PieceRequest) -> bool {
         let mask = request.mask;
         let everything = || Frame::Map(HaveMap { have: Pieces::from(0..self.scenario.pieces), ..HaveMap::default() });
@@ -145,7 +145,7 @@ impl World<'_> {
     }
 }
 
-/// Returns a name that nobody has.
+/// Returns the ID of a nonexistent peer.
 fn made_up(rng: &mut fastrand::Rng) -> Peer {
     let mut name = [0; 32];
     rng.fill(&mut name);

@@ -1,9 +1,9 @@
-//! A crowd of nodes in one process: the daemon's decisions, models of everything else.
+//! Simulates a cluster in one process: the daemon's scheduler, and models of everything else.
 //!
 //! Each node is a [`Scheduler`](nydus_scheduler::Scheduler), the same code as in `nydus-p2p`, driven by a [`world`] that has
 //! a clock of integer microseconds, network cards that send 64 KiB at a time in turn, connections that cost round trips,
-//! and a registry with an uplink, a latency, manners and moods. Bodies are not bytes but what is wrong with them. Control
-//! messages are really encoded and decoded. A [`scenario`] says who starts when and what goes wrong; the same seed gives the
+//! and a registry with an uplink, a latency and failure modes. Bodies carry a corruption marker instead of bytes. Control
+//! messages are really encoded and decoded. A [`scenario`] sets start times and faults; the same seed gives the
 //! same run, event for event, so that a seed that fails is a test.
 
 pub mod bar;

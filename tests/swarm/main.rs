@@ -1,4 +1,4 @@
-//! `shoal-swarm`: runs a scenario, or prints the tables of docs/SWARM.md.
+//! `shoal-swarm`: runs a scenario, or prints the tables of docs/P2P-PROTOCOL.md.
 #![expect(clippy::print_stdout, reason = "it is a program that prints tables")]
 
 use std::path::{Path, PathBuf};

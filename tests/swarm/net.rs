@@ -39,11 +39,11 @@ pub enum Cargo {
 /// Bytes that are under way from one card to another.
 #[derive(Debug)]
 pub struct Flow {
-    /// Whose; none is the registry.
+    /// The sending node; `None` is the registry.
     pub from: Option<usize>,
-    /// To whom.
+    /// The receiving node.
     pub to: usize,
-    /// For what.
+    /// The flow's purpose.
     pub cargo: Cargo,
     /// The object, by number.
     pub object: u32,
@@ -61,7 +61,7 @@ pub struct Flow {
     pub in_flight: u32,
     /// One is in the sender's line, or none can be sent now.
     pub queued: bool,
-    /// When the receiver's driver last told how far it is.
+    /// When the receiver's driver last reported progress.
     pub told: u64,
     /// It was stopped.
     pub dead: bool,

@@ -1,4 +1,4 @@
-//! A node of the world: its mind, its disk, its readers.
+//! A simulated node: scheduler, disk and readers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +7,7 @@ use nydus_scheduler::{Peer, Scheduler};
 
 use crate::liar::Lie;
 
-/// What is wrong with the bytes of a piece; zero is nothing.
+/// The corruption of a piece; zero is intact.
 pub type Taint = u8;
 
 /// Returns the hash of a piece with this taint.
@@ -15,7 +15,7 @@ pub fn sum(taint: Taint) -> Sum {
     [taint; 32]
 }
 
-/// Returns who node `number` is.
+/// Returns the peer ID of node `number`.
 pub fn peer(number: usize) -> Peer {
     let mut name = [0; 32];
     let mut rng = fastrand::Rng::with_seed(number as u64 ^ 0x05ea_5eed);
@@ -24,7 +24,7 @@ pub fn peer(number: usize) -> Peer {
     Peer(name)
 }
 
-/// Returns which node that is.
+/// Returns the node number of a peer.
 pub fn number(peer: &Peer) -> usize {
     let [.., a, b, c, d] = peer.0;
     u32::from_le_bytes([a, b, c, d]) as usize
@@ -33,16 +33,16 @@ pub fn number(peer: &Peer) -> usize {
 /// A piece as it lies on a disk.
 #[derive(Debug, Clone, Copy)]
 pub struct Stored {
-    /// What is wrong with it.
+    /// Its corruption.
     pub taint: Taint,
-    /// Who says what it is.
+    /// Its attestation.
     pub attestation: PieceAttestation,
 }
 
 /// A node.
 #[derive(Debug)]
 pub struct Node {
-    /// Its mind.
+    /// Its scheduler.
     pub scheduler: Scheduler,
     /// What is on its disk, by object and piece.
     pub disk: BTreeMap<(u32, u32), Stored>,
@@ -60,7 +60,7 @@ pub struct Node {
     pub silent: bool,
     /// Until then it does not run.
     pub asleep: u64,
-    /// On which side of a cut it is.
+    /// Its side of a partition.
     pub side: u8,
     /// It lies.
     pub lie: Option<Lie>,
@@ -68,7 +68,7 @@ pub struct Node {
     pub full: bool,
     /// When its view was made.
     pub viewed: u64,
-    /// Whom it met otherwise.
+    /// Peers known from outside its view.
     pub met: BTreeSet<usize>,
     /// When its reader began; none before.
     pub began: Option<u64>,
@@ -84,7 +84,7 @@ pub struct Node {
     pub granted: BTreeSet<u64>,
     /// When a tick is planned.
     pub tick: u64,
-    /// Asks that it got.
+    /// Piece requests received.
     pub asked: u64,
     /// When objects were deleted here.
     pub unlinked: BTreeMap<u32, u64>,

@@ -1,4 +1,4 @@
-//! What a run came to.
+//! The outcome of a run.
 
 use std::collections::BTreeMap;
 
@@ -9,16 +9,15 @@ use nydus_scheduler::port::Incident;
 pub struct Outcome {
     /// Nodes that read something, and pieces that each of them wanted.
     pub nodes: usize,
-    /// Distinct bytes that anybody wanted.
+    /// Distinct bytes requested.
     pub wanted: u64,
     /// Bytes that left the registry.
     pub egress: u64,
-    /// Bytes of it that had to leave the registry again, whatever the nodes decided: what died with those who had it, and what a
-    /// side of a cut had not got.
+    /// Unavoidable repeated egress: bytes lost with their holders, or missing on one side of a partition.
     pub again: u64,
-    /// Requests for bytes that the registry got, and those of them that it sent away.
+    /// Data requests that the registry received.
     pub requests: u64,
-    /// Requests that the registry sent away.
+    /// Requests that the registry rejected.
     pub refused: u64,
     /// Microseconds from each node's start to its last piece: the last node's, and the median.
     pub slowest: u64,
@@ -26,15 +25,15 @@ pub struct Outcome {
     pub median: u64,
     /// Microseconds from the first node's start to the last one's last piece.
     pub last: u64,
-    /// Control messages: asks, answers that are no bytes, reports.
+    /// Control messages: requests, responses without data, reports.
     pub messages: u64,
     /// The same by kind.
     pub kinds: BTreeMap<&'static str, u64>,
     /// Pieces that nodes got, in all.
     pub pieces: u64,
-    /// Asks that the busiest node got.
+    /// Piece requests received by the busiest node.
     pub busiest: u64,
-    /// Bytes that the node that gave most gave.
+    /// Bytes sent by the top uploader.
     pub most_given: u64,
     /// What the nodes counted.
     pub events: BTreeMap<Incident, u64>,
@@ -42,9 +41,9 @@ pub struct Outcome {
     pub longest_stall: u64,
     /// Microseconds from each node's start until it had what it waited for, where the rest was only prefetched: the last one's.
     pub urgent: u64,
-    /// Rules that were broken, in words. Empty in a good run.
+    /// Invariant violations. Empty in a good run.
     pub wrongs: Vec<String>,
-    /// Stands for every event of the run; equal seeds have equal ones.
+    /// A hash of all events; equal for equal seeds.
     pub fingerprint: u64,
     /// Events that were simulated.
     pub steps: u64,
@@ -71,7 +70,7 @@ impl Outcome {
         self.slowest as f64 / 1e6
     }
 
-    /// Notes a broken rule; the first few are enough.
+    /// Records a violation; the first few are enough.
     pub fn wrong(&mut self, what: String) {
         if self.wrongs.len() < 8 {
             self.wrongs.push(what);

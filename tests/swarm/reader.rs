@@ -1,4 +1,4 @@
-//! Who reads: what each wants, what it is given, and when it has all.
+//! Simulated readers: requests, delivery and completion.
 
 use nydus_scheduler::grid::{PIECE, Pieces};
 use nydus_scheduler::port::{Caller, OutgoingId, Reader, ReaderId};
@@ -82,7 +82,7 @@ impl World<'_> {
             self.outcome.longest_stall = self.outcome.longest_stall.max(now - node.progress);
             node.progress = now;
             if stored.taint > 0 && self.scenario.verify && node.lie.is_none() {
-                // The reader compares it with its own digest, and does not take it; a liar's reader does not mind what its node made.
+                // The reader rejects it on a digest mismatch; a liar's reader accepts its own node's corruption.
                 let event =
                     Event::Corrupt { object: crate::world::object(object), pieces: Pieces::from(piece..piece + 1) };
                 self.plan(now, Happening::Event(number, Box::new(event)));

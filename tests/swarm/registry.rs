@@ -1,15 +1,15 @@
-//! The registry: an uplink, a latency, and moods.
+//! The simulated registry: uplink, latency and failure modes.
 
 use crate::net::Line;
 
-/// How the registry is.
+/// The registry's behaviour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mood {
     /// It answers.
     Well,
     /// It answers requests beyond so many per second with 429 and a Retry-After of a second.
     Sparing(u64),
-    /// It answers nobody without a token.
+    /// It requires a token.
     Strict,
     /// It cannot be reached.
     Down,
@@ -18,25 +18,25 @@ pub enum Mood {
 /// The registry.
 #[derive(Debug)]
 pub struct Registry {
-    /// What it sends.
+    /// Its uplink.
     pub line: Line,
     /// Microseconds to the first byte.
     pub latency: u64,
-    /// How it is.
+    /// Its current behaviour.
     pub mood: Mood,
     /// Requests for bytes.
     pub requests: u64,
-    /// Requests that were told to come later.
+    /// Requests answered with 429.
     pub refused: u64,
-    /// Requests that were refused in vain: before the time that they were told.
+    /// Requests rejected for arriving before their Retry-After.
     pub early: u64,
     second: (u64, u64),
-    /// When those who were told to come later may.
+    /// When throttled nodes may retry.
     pub open_at: u64,
 }
 
 impl Registry {
-    /// Returns one that is well.
+    /// Returns a healthy registry.
     pub fn new(rate: u64, latency: u64) -> Self {
         Self {
             line: Line::new(rate),

@@ -1,4 +1,4 @@
-//! Who is there, who starts when, and what goes wrong.
+//! Scenarios: nodes, start times and faults.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::net::GIGABIT;
 use crate::registry::Mood;
 use crate::world::World;
 
-/// Something that goes wrong.
+/// An injected fault.
 #[derive(Debug, Clone)]
 pub enum Fault {
     /// So many nodes die at once; with `homes`, half of them homes.
@@ -34,15 +34,15 @@ pub enum Fault {
         /// The share.
         share: f64,
     },
-    /// The cut is over.
+    /// The partition heals.
     Heal,
     /// The membership protocol has noticed what happened.
     Notice,
-    /// The registry is in another mood.
+    /// The registry changes its behaviour.
     Registry(Mood),
     /// A node deletes everything.
     Evict {
-        /// Which.
+        /// The node's number.
         node: usize,
     },
     /// Of the nodes that have everything, a share deletes it.
@@ -87,13 +87,13 @@ pub struct Scenario {
     pub full: bool,
     /// The registry refuses their readers.
     pub strangers: bool,
-    /// Half of a round trip between nodes, in microseconds: the way, and until somebody looks.
+    /// One-way latency between nodes in microseconds, including scheduling delay.
     pub half: u64,
     /// Bytes per second of the registry.
     pub registry_rate: u64,
     /// Microseconds until its first byte.
     pub registry_latency: u64,
-    /// How it is.
+    /// The registry's initial behaviour.
     pub mood: Mood,
     /// Readers have tokens.
     pub tokens: bool,
@@ -113,9 +113,9 @@ pub struct Scenario {
     pub encode: bool,
     /// When the clock starts: members that are settled were there at zero.
     pub epoch: u64,
-    /// When whoever has not finished is stranded.
+    /// The time at which unfinished nodes count as stranded.
     pub limit: u64,
-    /// The numbers of the nodes.
+    /// The nodes' scheduler configuration.
     pub config: Config,
 }
 
@@ -199,7 +199,7 @@ impl Scenario {
             },
             // All were started just before, and look for copies of what they are the home of.
             Self { epoch: 10 * SECOND, ..crowd("new cluster") },
-            // The same on machines that have too much to do, as their operators have set it.
+            // The same on overloaded machines, with settings tuned for them.
             Self {
                 epoch: 10 * SECOND,
                 half: 150_000,
@@ -260,7 +260,7 @@ impl Scenario {
                 registry_rate: GIGABIT / 4,
                 ..crowd("demand beside prefetch")
             },
-            // Pieces take long, so that many are on their way, and those who send them die.
+            // Transfers are slow, so many are in flight when their senders die.
             Self {
                 spread: 0,
                 pieces: 24,
@@ -283,12 +283,12 @@ impl Scenario {
         Zone(u32::try_from(node).unwrap_or(0) % self.zones)
     }
 
-    /// Whether somebody waits for an object although others are only prefetched.
+    /// Whether a reader waits for an object although others are only prefetched.
     pub fn is_urgent(&self, object: u32) -> bool {
         object + self.urgent >= self.objects && self.urgent > 0
     }
 
-    /// Returns what this seed of it comes to.
+    /// Runs the scenario with this seed.
     pub fn run(&self, seed: u64) -> Outcome {
         World::run(self, seed)
     }

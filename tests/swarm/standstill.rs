@@ -1,8 +1,8 @@
-//! A world in which much happens and no time passes: somebody wants to be woken at once, again and again.
+//! Detects livelock: a node keeps requesting an immediate wakeup, and simulated time stands still.
 
 use std::collections::BTreeMap;
 
-/// Events without an end at one moment.
+/// Counts the events of one instant.
 #[derive(Debug, Default)]
 pub struct Standstill {
     at: u64,
@@ -11,14 +11,14 @@ pub struct Standstill {
     seen: BTreeMap<String, u64>,
 }
 
-/// Of those beyond, so many are looked at.
+/// Events sampled beyond the limit.
 const LOOKED_AT: u64 = 1000;
 
 impl Standstill {
-    /// Events of one moment for each node at most: where all begin in the same microsecond, each is asked and told a few dozen things.
+    /// Maximum events per node and instant: a simultaneous start causes a few dozen each.
     pub const MOST: u64 = 1000;
 
-    /// Notes an event; tells what goes in a circle if there were too many at this moment. `what` names the event.
+    /// Counts an event, named by `what`; describes the loop if this instant has too many.
     pub fn note(&mut self, now: u64, nodes: usize, what: impl FnOnce() -> String) -> Option<String> {
         if self.at != now {
             *self = Self { at: now, ..Self::default() };

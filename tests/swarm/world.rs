@@ -1,4 +1,4 @@
-//! The world: events in order, cards, connections, and what nodes do because of what they decide.
+//! The simulation loop: events, network cards, connections and the schedulers' commands.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -21,12 +21,12 @@ use crate::registry::{Mood, Registry};
 use crate::scenario::Scenario;
 use crate::standstill::Standstill;
 
-/// Segments between two times that a driver tells how far a piece is.
+/// Segments between progress reports.
 pub(crate) const TELL: u64 = 4;
-/// The one place where everything can be read.
+/// The origin of all objects.
 pub(crate) const ORIGIN: &str = "registry.example/team/image";
 
-/// Everything.
+/// The simulation's state.
 #[derive(Debug)]
 pub struct World<'s> {
     pub(crate) scenario: &'s Scenario,
@@ -85,7 +85,7 @@ impl<'s> World<'s> {
         world.finish()
     }
 
-    /// Returns, for a person, what an event is about.
+    /// Describes an event for diagnostics.
     fn tell(&self, event: &Happening) -> String {
         match event {
             Happening::Tick(number) => {
@@ -175,7 +175,7 @@ impl<'s> World<'s> {
         self.events.push(Reverse(Planned(at.max(self.now), self.turn, event)));
     }
 
-    /// Everybody learns who is there. In a split, each side has its own view.
+    /// Updates every node's view. In a partition, each side has its own.
     pub(crate) fn look_around(&mut self, all: bool) {
         let now = Time(self.now);
         let scenario = self.scenario;
@@ -232,7 +232,7 @@ impl<'s> World<'s> {
             return;
         }
         if node.asleep > self.now {
-            // It finds it when it runs again.
+            // Delivered when the node resumes.
             let at = node.asleep;
             self.plan(at, Happening::Event(number, Box::new(event)));
             return;
@@ -340,7 +340,7 @@ impl<'s> World<'s> {
         }
     }
 
-    /// Gossip reaches a few dozen others at once; who is asked about it is one of many anyway.
+    /// Gossip reaches only a few dozen nodes, at once; requests go to one holder of many anyway.
     pub(crate) fn gossip(&mut self, from: usize, summary: Summary) {
         let summary = if self.scenario.encode { recode(&summary) } else { summary };
         let count = self.nodes.len().min(32);
@@ -367,7 +367,7 @@ impl<'s> World<'s> {
             Happening::Event(number, event) => {
                 if let Event::Lost { object, piece } = &*event {
                     if self.is_being_sent(number, object_number(object), *piece) {
-                        // Whoever sends it holds it until it is sent.
+                        // An upload holds the piece until it is sent.
                         self.plan(self.now + 10_000, Happening::Event(number, event));
                         return;
                     }

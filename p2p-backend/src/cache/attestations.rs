@@ -1,7 +1,7 @@
-//! Who vouches for the pieces that are here.
+//! Attestations of the cached pieces.
 //!
-//! Beside a blob's map lies a file with one record of 96 bytes per piece: who signed its sum, and the signature. The sum is the map's.
-//! A record that is lost or torn does not fit its piece, which is then not told of to others, and fetched again when it is wanted.
+//! A file beside a blob's map has one 96-byte record per piece: the signer and its signature of the hash in the map.
+//! A lost or torn record does not verify. Its piece is not announced, and is fetched again on demand.
 
 use std::collections::HashMap;
 use std::fs::{File, OpenOptions};
@@ -25,12 +25,11 @@ use nydus_scheduler::protocol::PieceAttestation;
 
 const RECORD: u64 = 96;
 
-/// Who vouches for what.
 #[derive(Debug)]
 pub(crate) struct Attestations {
     dir: PathBuf,
     known: Mutex<HashMap<Digest, HashMap<u32, SignedAttestation>>>,
-    /// Told when there are new ones.
+    /// Notified of new attestations.
     noted: Notify,
 }
 
@@ -47,13 +46,13 @@ impl Attestations {
         self.dir.join(digest.to_string()).with_extension("vouches")
     }
 
-    /// Remembers who vouches for a piece.
+    /// Records an attestation in memory.
     pub(crate) fn note(&self, digest: &Digest, piece: u32, signed: SignedAttestation) {
         self.known().entry(*digest).or_default().insert(piece, signed);
         self.noted.notify_waiters();
     }
 
-    /// Waits until somebody vouches for a piece; returns who.
+    /// Waits until a piece is attested.
     pub(crate) async fn wait(&self, digest: &Digest, piece: u32) -> SignedAttestation {
         loop {
             let mut noted = pin!(self.noted.notified());
@@ -65,12 +64,11 @@ impl Attestations {
         }
     }
 
-    /// Returns who vouches for a piece.
     pub(crate) fn get(&self, digest: &Digest, piece: u32) -> Option<SignedAttestation> {
         self.known().get(digest)?.get(&piece).copied()
     }
 
-    /// Writes down who vouches for a piece that was stored; blocks.
+    /// Persists the attestation of a stored piece. Blocks.
     pub(crate) fn keep(&self, digest: &Digest, piece: u32) {
         let Some(signed) = self.get(digest, piece) else { return };
         let write = || {
@@ -79,30 +77,28 @@ impl Attestations {
             file.write_all_at(&record, u64::from(piece) * RECORD)
         };
         if let Err(error) = write() {
-            tracing::debug!(blob = %digest, piece, %error, "could not write down who vouches for a piece");
+            tracing::debug!(blob = %digest, piece, %error, "could not save a piece attestation");
         }
     }
 
-    /// Forgets who vouched for a piece.
     pub(crate) fn forget(&self, digest: &Digest, piece: u32) {
         if let Some(pieces) = self.known().get_mut(digest) {
             pieces.remove(&piece);
         }
     }
 
-    /// Forgets all about a blob.
     pub(crate) fn forget_all(&self, digest: &Digest) {
         self.known().remove(digest);
         if let Err(error) = std::fs::remove_file(self.path(digest))
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::debug!(blob = %digest, %error, "could not remove who vouched for a blob");
+            tracing::debug!(blob = %digest, %error, "could not remove the attestations of a blob");
         }
     }
 
-    /// Tells what is in the cache and may be told of; blocks.
+    /// Lists the cached pieces that may be announced. Blocks.
     ///
-    /// What once matched its digest as a whole is vouched for by us; of the rest, what somebody else signed.
+    /// This node attests blobs that matched their digest; other pieces need a stored attestation.
     pub(crate) fn restore(&self, pin: &Pin, identity: &Identity) -> Option<Event> {
         let (digest, (sums, sealed)) = (pin.digest(), pin.inventory());
         let records = if sealed { HashMap::new() } else { self.read(&digest).unwrap_or_default() };
@@ -153,7 +149,7 @@ mod tests {
             SignedAttestation { by, sum: [3; 32], signature }.holds(&digest, piece)
         };
         assert!(holds(0) && holds(5));
-        assert!(!holds(3), "what was never written vouches for nothing");
+        assert!(!holds(3), "an unwritten record attests nothing");
         attestations.forget_all(&digest);
         assert!(Attestations::new(dir.path()).read(&digest).is_err());
     }

@@ -1,15 +1,14 @@
-//! What the registries said about who may have what, over a restart.
+//! Persists the authorization cache across restarts.
 //!
-//! A mirror that is started again while the registry is down would hold blobs that it may give to nobody. So grants are
-//! written beside the cache, as the keyed hashes that memory has, with the key: whoever can read the file can read the
-//! blobs as well. They never stand in for the registry's word, only for its silence, and no longer than they would have
-//! in the process that got them.
+//! Without it, a mirror restarted during a registry outage could serve none of its blobs. Grants are stored beside the
+//! cache as keyed hashes, with the key: a process that can read the file can read the blobs too. Restored grants apply
+//! only while the registry is unreachable, and expire no later than they would have without the restart.
 //!
 //! ```text
 //! magic 8 | key 32 | written, seconds since 1970, 8 | (hash 32, size 8, seconds left 4) * n | blake3 of it all 32
 //! ```
 //!
-//! The file is replaced as a whole and not synced: a lost one costs questions, a torn one does not match its sum.
+//! The file is replaced whole and not synced: a lost one costs authorization checks, a torn one fails its checksum.
 
 use std::fs::OpenOptions;
 use std::io::{self, Write as _};
@@ -24,7 +23,6 @@ const HEAD: usize = 8 + 32 + 8;
 const ENTRY: usize = 32 + 8 + 4;
 const SUM: usize = 32;
 
-/// The file of a data directory.
 #[derive(Debug, Clone)]
 pub(crate) struct AuthCacheFile {
     path: PathBuf,
@@ -35,13 +33,13 @@ impl AuthCacheFile {
         Self { path: data_dir.join("rights") }
     }
 
-    /// Returns the key and what is left of the grants, or nothing where there is no sound file. Blocks.
+    /// Returns the key and the unexpired grants, or `None` if the file is missing or corrupt. Blocks.
     pub(crate) fn read(&self, now: SystemTime) -> Option<([u8; 32], Vec<SavedGrant>)> {
         match std::fs::read(&self.path) {
             Ok(bytes) => decode(&bytes, now),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => {
-                tracing::warn!(path = %self.path.display(), %error, "could not read who may have what; registries are asked");
+                tracing::warn!(path = %self.path.display(), %error, "could not read the authorization cache; callers are checked with the registry again");
                 None
             }
         }
@@ -83,7 +81,7 @@ fn decode(bytes: &[u8], now: SystemTime) -> Option<([u8; 32], Vec<SavedGrant>)> 
     let rest = body.strip_prefix(MAGIC)?;
     let (secret, rest) = rest.split_first_chunk::<32>()?;
     let (written, rest) = rest.split_first_chunk::<8>()?;
-    // A clock that was set back makes nothing older; what is left is bounded by who takes it.
+    // A clock that was set back counts as no elapsed time; the caller caps the remaining lifetimes.
     let passed = Duration::from_secs(seconds(now).saturating_sub(u64::from_le_bytes(*written)));
     let entry = |bytes: &[u8]| -> Option<SavedGrant> {
         let (key, rest) = bytes.split_first_chunk::<32>()?;
@@ -139,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_not_whole_is_none() {
+    fn a_damaged_file_is_ignored() {
         let now = SystemTime::now();
         let entry = SavedGrant { key: [1; 32], size: 7, left: Duration::from_secs(60) };
         let good = encode(&[9; 32], &[entry], now);

@@ -1,9 +1,9 @@
-//! The pieces of a blob: which of them are there, and who is getting the others.
+//! The piece table of a blob: which pieces are cached and which are in flight.
 //!
-//! A piece is 1 MiB of the blob as stored, the last one shorter. It is absent, being filled by whoever holds its [`Claim`], or
-//! ready in the data file. A dropped claim makes it absent again and tells those who wait for it.
+//! A piece is 1 MiB of the blob as stored, the last one shorter. It is absent, being filled by the holder of its [`Claim`], or
+//! ready in the data file. A dropped claim makes it absent again and wakes its waiters.
 //!
-//! `sync` is the standard library's; `tests/interleavings.rs` compiles this file with one that tries the orders of threads.
+//! `sync` is the standard library's; `tests/interleavings.rs` compiles this file with one that explores thread interleavings.
 
 use std::ops::Range;
 use std::sync::{Arc, PoisonError};
@@ -16,16 +16,16 @@ use nydus_scheduler::Peer;
 pub(crate) use nydus_scheduler::grid::PIECE;
 pub(crate) use nydus_scheduler::protocol::Sum;
 
-/// Who gave the bytes of a piece.
+/// The source of a piece's bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum PieceSource {
     /// The registry.
     Registry,
     /// The configured mirror of this number.
     Mirror(usize),
-    /// A member of the swarm.
+    /// A peer.
     Peer(Peer),
-    /// Somebody, before this process began.
+    /// Unknown: cached before this process started.
     Earlier,
 }
 
@@ -48,7 +48,7 @@ struct State {
     pieces: Vec<Piece>,
     ready: usize,
     proof: Proof,
-    /// Raised when a ready piece is dropped, so that a proof knows that it hashed something else.
+    /// Incremented when a ready piece is dropped, which invalidates a running digest check.
     drops: u64,
 }
 
@@ -58,25 +58,24 @@ impl State {
     }
 }
 
-/// How a piece can be had.
+/// Where a piece can be read.
 #[derive(Debug)]
 pub(crate) enum Look {
     /// From upstream.
     Absent,
-    /// From the one who is getting it.
+    /// From a fetch in flight.
     Inflight(PieceSubscription),
     /// From the disk.
     Ready,
 }
 
-/// A comparison of the whole with its name, which is on its way.
+/// A running digest check of the whole blob.
 #[derive(Debug)]
-#[must_use = "nobody else can prove the blob until it is ended"]
+#[must_use = "no other digest check can start until this one is ended"]
 pub(crate) struct Proving {
     drops: u64,
 }
 
-/// The pieces of one blob.
 #[derive(Debug)]
 pub(crate) struct Table {
     size: u64,
@@ -84,7 +83,7 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    /// The pieces of a blob of `size` bytes; those that have a sum are there, and if it is `sealed`, they are the blob.
+    /// Creates the table for `size` bytes. Pieces with a sum are ready; `sealed` means that the blob matched its digest.
     pub(crate) fn new(size: u64, sums: &[Option<Sum>], sealed: bool) -> Self {
         let piece = |sum: &Option<Sum>| match sum {
             Some(sum) => Piece::Ready { sum: *sum, checked: false, source: PieceSource::Earlier },
@@ -96,16 +95,15 @@ impl Table {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // Every change of the state is one assignment, so a panic elsewhere leaves it whole.
+        // Every change of the state is one assignment, so a panic elsewhere leaves it consistent.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the bytes of the blob.
+    /// Returns the blob's size in bytes.
     pub(crate) fn size(&self) -> u64 {
         self.size
     }
 
-    /// Returns the number of its pieces.
     pub(crate) fn pieces(&self) -> u64 {
         self.size.div_ceil(PIECE)
     }
@@ -115,20 +113,20 @@ impl Table {
         piece * PIECE..((piece + 1) * PIECE).min(self.size)
     }
 
-    /// Returns the bytes of `piece`.
+    /// Returns the length of `piece`.
     pub(crate) fn length(&self, piece: u64) -> u64 {
         let extent = self.extent(piece);
         extent.end - extent.start
     }
 
-    /// Returns the bytes of the ready pieces.
+    /// Returns the total size of the ready pieces.
     pub(crate) fn stored(&self) -> u64 {
         let state = self.state();
         let ready = (0..).zip(&state.pieces).filter(|(_, piece)| matches!(piece, Piece::Ready { .. }));
         ready.map(|(piece, _)| self.length(piece)).sum()
     }
 
-    /// Tells how `piece` can be had now. A [`Look::Inflight`] keeps its fetch going.
+    /// Returns where `piece` can be read. A [`Look::Inflight`] keeps its fetch going.
     pub(crate) fn look(&self, piece: u64) -> Look {
         match self.state().at(piece) {
             Some(Piece::Inflight(inflight)) => Look::Inflight(PieceSubscription::new(inflight)),
@@ -147,7 +145,7 @@ impl Table {
 
     /// Claims the run of absent pieces that begins at `within.start` and ends with `within` at the latest.
     ///
-    /// The interests keep the fetch going; the claims are for the one who fetches. Both are empty if somebody else was first.
+    /// The subscriptions keep the fetch alive; the claims go to the fetcher. Both are empty if the first piece is not absent.
     pub(crate) fn claim(
         self: &Arc<Self>,
         within: Range<u64>,
@@ -165,7 +163,7 @@ impl Table {
         (claims, subscriptions)
     }
 
-    /// Returns the sum of a piece that is there, and whether this process has compared its bytes with it.
+    /// Returns the sum of a ready piece, and whether this process has verified its bytes.
     pub(crate) fn ready(&self, piece: u64) -> Option<(Sum, bool)> {
         match self.state().at(piece) {
             Some(Piece::Ready { sum, checked, .. }) => Some((*sum, *checked)),
@@ -173,14 +171,14 @@ impl Table {
         }
     }
 
-    /// Notes that the bytes of a piece have the sum.
+    /// Records that a piece matches its sum.
     pub(crate) fn checked(&self, piece: u64, sum: &Sum) {
         if let Some(Piece::Ready { sum: now, checked, .. }) = self.state().at(piece) {
             *checked |= now == sum;
         }
     }
 
-    /// Makes a ready piece absent; returns who had given it. `record` is called before somebody else can fill it.
+    /// Makes a ready piece absent and returns its source. `record` runs before the piece can be claimed again.
     pub(crate) fn drop_piece(&self, piece: u64, record: impl FnOnce()) -> Option<PieceSource> {
         let mut state = self.state();
         let place = state.at(piece)?;
@@ -195,7 +193,7 @@ impl Table {
         Some(source)
     }
 
-    /// Returns the pieces that are there with their sums, and whether the whole was compared with its name.
+    /// Returns the ready pieces with their sums, and whether the blob matched its digest.
     pub(crate) fn inventory(&self) -> (Vec<(u64, Sum)>, bool) {
         let state = self.state();
         let ready = (0..).zip(&state.pieces).filter_map(|(piece, what)| match what {
@@ -205,18 +203,18 @@ impl Table {
         (ready.collect(), state.proof == Proof::Done)
     }
 
-    /// Whether all pieces are there and nobody has compared the whole with its name yet.
+    /// Whether the blob is complete and its digest is still unchecked.
     pub(crate) fn wants_proof(&self) -> bool {
         let state = self.state();
         state.ready == state.pieces.len() && state.proof == Proof::None
     }
 
-    /// Whether the whole was compared with its name.
+    /// Whether the blob matched its digest.
     pub(crate) fn proved(&self) -> bool {
         self.state().proof == Proof::Done
     }
 
-    /// Begins to compare the whole with its name; none if it is not wanted or somebody is at it.
+    /// Starts a digest check, unless none is needed or one is running.
     pub(crate) fn begin_proof(&self) -> Option<Proving> {
         let mut state = self.state();
         if state.ready < state.pieces.len() || state.proof != Proof::None {
@@ -226,8 +224,8 @@ impl Table {
         Some(Proving { drops: state.drops })
     }
 
-    /// Ends it: `same` says whether the whole is what its name says, none that it could not be read. Returns how many bytes
-    /// came from whom, and none if what was compared is not what is there now. `seal` is called before a piece can be dropped.
+    /// Ends a digest check. `same` is the result, `None` after a read error. Returns the bytes per source, or `None` if the
+    /// pieces changed during the check. `seal` runs before a piece can be dropped.
     pub(crate) fn end_proof(
         &self,
         proving: Proving,
@@ -254,7 +252,7 @@ impl Table {
         Some(sources)
     }
 
-    /// Takes a claimed piece from the one who was filling it.
+    /// Releases a claimed piece.
     fn settle(&self, piece: u64, now: Piece) {
         let mut state = self.state();
         state.ready += usize::from(matches!(now, Piece::Ready { .. }));
@@ -268,9 +266,9 @@ fn slot(piece: u64) -> usize {
     usize::try_from(piece).unwrap_or(usize::MAX)
 }
 
-/// The right and the duty to fill one piece.
+/// The exclusive obligation to fill one piece.
 #[derive(Debug)]
-#[must_use = "dropping a claim gives the piece back"]
+#[must_use = "dropping a claim releases the piece"]
 pub(crate) struct Claim {
     table: Arc<Table>,
     piece: u64,
@@ -279,14 +277,13 @@ pub(crate) struct Claim {
 }
 
 impl Claim {
-    /// Returns which piece it is.
     pub(crate) fn piece(&self) -> u64 {
         self.piece
     }
 
-    /// Returns where readers see the bytes come.
+    /// Returns the buffer from which readers stream the piece.
     pub(crate) fn inflight(&self) -> &Arc<InflightPiece> {
-        self.inflight.as_ref().expect("a claim has its filling until it ends, and ending takes the claim")
+        self.inflight.as_ref().expect("a claim has its in-flight piece until it is consumed")
     }
 
     /// Ends with all bytes on the disk.
@@ -294,17 +291,17 @@ impl Claim {
         self.end(Piece::Ready { sum, checked: true, source }, End::Stored);
     }
 
-    /// Ends with all bytes received and not kept.
+    /// Ends with all bytes received and not cached.
     pub(crate) fn pass(mut self) {
         self.end(Piece::Absent, End::Unstored);
     }
 
-    /// Ends with the reason why there are no bytes.
+    /// Ends with an error.
     pub(crate) fn fail(mut self, error: Arc<UpstreamError>) {
         self.end(Piece::Absent, End::Failed(error));
     }
 
-    /// Ends once: the table first, so that nobody who hears of the end finds the piece as it was.
+    /// Ends at most once. Updates the table first, so that a woken waiter never sees the old state.
     fn end(&mut self, now: Piece, end: End) {
         if let Some(inflight) = self.inflight.take() {
             self.table.settle(self.piece, now);

@@ -1,4 +1,4 @@
-//! What an operator says about the swarm: the section `[swarm]`.
+//! The `[swarm]` section of the configuration.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -11,55 +11,55 @@ use nydus_scheduler::config::Trust;
 
 use super::member::MOST_ZONE;
 
-/// With less, members would take us for dead.
+/// At a lower rate, peers would time out on this node.
 const LEAST_RATE: u64 = 64 << 10;
 
-/// As many as one can hear packets from; and as few as leave room for a small cluster and its dead.
+/// The maximum is limited by the packets a node can process; the minimum fits a small cluster and its dead members.
 const MOST_MEMBERS: usize = super::sealed::MOST_SENDERS;
 const LEAST_MEMBERS: usize = 16;
 
-/// The section. Where it is missing there is no swarm.
+/// The `[swarm]` section. Without it the node joins no cluster.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// Where members reach us: TCP for bytes, UDP of the same port for membership.
+    /// Where peers reach this node: TCP for bytes, UDP of the same port for membership.
     pub listen: SocketAddr,
-    /// The address that members are told, if it is not the one where they see us.
+    /// The address advertised to peers, if it differs from the one they observe.
     #[serde(deserialize_with = "some_address")]
     pub advertise: Option<SocketAddr>,
-    /// Where gossip is heard (libp2p, TCP).
+    /// Where gossip is received (libp2p, TCP).
     pub gossip_listen: SocketAddr,
     /// A file with the key of the cluster.
     pub cluster_key_file: PathBuf,
-    /// `host[:port]` of other members: addresses, or names that have those of many.
+    /// `host[:port]` of peers: addresses, or names that resolve to several.
     pub seeds: Vec<String>,
     /// Whether members are looked for on the local link, and this node announced there.
     pub mdns: bool,
     /// The name of this node's zone: members of one zone ask each other first.
     pub zone: String,
-    /// With more members than this, each tells only those of its zone what it holds.
+    /// In larger clusters, summaries stay within a zone.
     pub gossip_members: usize,
     /// Whether members' connections are encrypted.
     pub tls: bool,
-    /// Members that are known at most, the dead of the last hour included.
+    /// Capacity of the member list, including members that died in the last hour.
     pub most_members: usize,
-    /// Pieces of a blob that are asked for at once.
+    /// Pieces of one blob requested at once.
     pub window: usize,
-    /// Pieces of all blobs that readers here wait for and that are asked for at once.
+    /// Pieces requested at once for local readers, across all blobs.
     pub node_window: usize,
-    /// A member that has so many pieces to send is not asked.
+    /// A peer with this many queued pieces gets no requests.
     pub backlog: u32,
     /// Uploads of one piece at a time.
     pub uploads_per_piece: usize,
-    /// Members that may wait for one piece that is on its way here.
+    /// Maximum number of peers waiting for one piece in flight.
     pub waiters_per_piece: usize,
     /// Uploads at a time.
     pub uploads: usize,
-    /// Members' requests that are being answered or wait.
+    /// Maximum number of active and queued peer requests.
     pub queue: usize,
     /// Pieces that prefetch asks for at once.
     pub prefetch_window: usize,
-    /// Requests of prefetch to registries at a time, of all members together.
+    /// Concurrent registry reads for prefetch in the whole cluster.
     pub prefetch_reads: usize,
     /// Bytes per second that prefetch may read from registries on this node; zero is no limit.
     #[serde(deserialize_with = "size")]
@@ -73,43 +73,43 @@ pub struct Config {
     /// Bytes per second from registries; zero is no limit.
     #[serde(deserialize_with = "size")]
     pub source_rate: u64,
-    /// What is enough for readers that do not verify for themselves: `members` or `proof`.
+    /// The evidence required for readers that do not verify for themselves: `members` or `proof`.
     #[serde(deserialize_with = "trust")]
     pub trust: Trust,
-    /// The least time without an answer after which a second source is asked.
+    /// Minimum wait for a response before a second source is asked.
     #[serde(deserialize_with = "span")]
     pub hedge: Duration,
-    /// A source that is silent for so long is left.
+    /// A peer that is silent for this long is unreachable.
     #[serde(deserialize_with = "span", alias = "silence")]
     pub peer_timeout: Duration,
-    /// How often one who waits is told that it is not in vain.
+    /// Interval of keepalives to waiting peers.
     #[serde(deserialize_with = "span", alias = "pending")]
     pub keepalive_interval: Duration,
-    /// A home that only promises is left after so long; another member after twice that.
+    /// Timeout for a home node that sends only keepalives; doubled for other peers.
     #[serde(deserialize_with = "span")]
     pub deadline: Duration,
-    /// A member that reads in a home's stead and is silent for so long is replaced.
+    /// A lease expires this long after its last renewal.
     #[serde(deserialize_with = "span")]
     pub lease: Duration,
-    /// What finishes within this time is reported together.
+    /// Batching interval of holder updates.
     #[serde(deserialize_with = "span")]
     pub report: Duration,
     /// After so long without progress a node reads the registry itself.
     #[serde(deserialize_with = "span", alias = "alone")]
     pub registry_fallback_after: Duration,
-    /// Over so long such reads are spread.
+    /// Jitter added to `registry_fallback_after`.
     #[serde(deserialize_with = "span", alias = "alone_spread")]
     pub registry_fallback_jitter: Duration,
-    /// How long one who refused or was silent is not asked.
+    /// How long an unreachable peer gets no requests.
     #[serde(deserialize_with = "span", alias = "dead")]
     pub peer_retry_after: Duration,
-    /// How long one who gave wrong bytes, or vouched for them, is not asked.
+    /// How long a peer that sent or attested wrong bytes is banned.
     #[serde(deserialize_with = "span")]
     pub quarantine: Duration,
-    /// How long a blob that is to be deleted is still served after members were told.
+    /// How long a blob is still served after its eviction was announced.
     #[serde(deserialize_with = "span", alias = "withdrawn")]
     pub eviction_notice: Duration,
-    /// What is held is told to everybody at most once in this time.
+    /// Minimum interval between cache summaries.
     #[serde(deserialize_with = "span")]
     pub summary: Duration,
 }
@@ -159,7 +159,7 @@ impl Default for Config {
 }
 
 impl Config {
-    /// Checks what types cannot say; tells which key is wrong, and why.
+    /// Validates the values; an error has the key and the reason.
     pub fn check(&self) -> Result<(), (&'static str, String)> {
         if !self.cluster_key_file.is_absolute() {
             let path = self.cluster_key_file.display();
@@ -223,7 +223,7 @@ impl Config {
                 return Err((key, reason));
             }
         }
-        // Who waits, or reads in another's stead, is heard of every `pending`; whoever is left sooner was left for nothing.
+        // Waiters and leases get a keepalive every `keepalive_interval`; a shorter timeout would drop healthy peers.
         for (key, span, than, shorter) in [
             ("swarm.peer_timeout", self.peer_timeout, "swarm.hedge", self.hedge),
             ("swarm.peer_timeout", self.peer_timeout, "swarm.keepalive_interval", self.keepalive_interval),
@@ -244,7 +244,7 @@ impl Config {
 }
 
 impl Config {
-    /// Returns the numbers by which the swarm decides; `registries` are those that may be read.
+    /// Returns the scheduler's configuration; `registries` are those that may be read.
     pub fn decisions(&self, registries: Vec<String>) -> nydus_scheduler::Config {
         nydus_scheduler::Config {
             window: self.window,

@@ -1,7 +1,7 @@
 //! The configuration of `nydus-p2p`: one TOML file, then flags.
 //!
-//! The file is ours, so a key that is not known is an error: a misspelt quota must not be found when the disk is full.
-//! [`Config::load`] gives a value that has been checked; nothing else in the mirror looks at text again.
+//! An unknown key is an error: a misspelt quota must not be found when the disk is full.
+//! [`Config::load`] returns validated values; the rest of the mirror parses no configuration text.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -29,7 +29,7 @@ pub enum ConfigError {
     Read {
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The OS error.
         source: std::io::Error,
     },
     /// The file is not TOML, or a key is unknown or of the wrong type.
@@ -40,17 +40,17 @@ pub enum ConfigError {
         /// The place and the reason, several lines.
         error: Box<toml::de::Error>,
     },
-    /// The value of a key makes no sense.
+    /// A key has an invalid value.
     #[error("`{key}`: {reason}")]
     Value {
         /// The key.
         key: String,
-        /// What is wrong and what would be right.
+        /// The cause and the fix.
         reason: String,
     },
 }
 
-/// Everything the mirror is told.
+/// The mirror's configuration.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
@@ -71,9 +71,9 @@ pub struct Config {
     pub prefetch: bool,
     /// A `tracing` filter: `error`, `warn`, `info`, `debug`, `trace`.
     pub log_level: String,
-    /// How long things may take.
+    /// The `[timeouts]` section.
     pub timeouts: Timeouts,
-    /// How long the registry's word about who may read what lasts.
+    /// Lifetimes in the authorization cache.
     pub rights: Lasting,
     /// Other mirrors, asked in order before the registry.
     #[serde(rename = "mirror")]
@@ -81,25 +81,25 @@ pub struct Config {
     /// The registries that callers may name.
     #[serde(rename = "registry")]
     pub registries: Vec<Registry>,
-    /// The other nodes; none: this node is by itself.
+    /// The cluster settings; `None` for a standalone node.
     pub swarm: Option<cluster::Config>,
 }
 
-/// How long things may take.
+/// The `[timeouts]` section.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(from = "WrittenTimeouts")]
 pub struct Timeouts {
-    /// Until a connection is there.
+    /// For establishing a connection.
     pub connect: Duration,
-    /// Until an upstream mirror's headers are there.
+    /// For an upstream mirror's response headers.
     pub first_byte_mirror: Duration,
-    /// Until a registry's headers are there.
+    /// For a registry's response headers.
     pub first_byte_registry: Duration,
     /// Between two bytes of a body.
     pub stall: Duration,
-    /// Until a caller gets our headers, if the first bytes are still on their way.
+    /// Until headers are sent to a caller even though the first bytes have not arrived.
     pub headers: Duration,
-    /// For requests that are being answered when the daemon is told to stop.
+    /// For open requests at shutdown.
     pub drain: Duration,
 }
 
@@ -137,11 +137,11 @@ impl From<WrittenTimeouts> for Timeouts {
     }
 }
 
-/// What the same file says and [`Config`] has no place for: programs that make one of its parts name all of its fields.
+/// More settings from the same file. Adding them to [`Config`] would break programs that build it with struct literals.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Further {
-    /// Until the first byte of a blob that is asked for as a whole is there.
+    /// Timeout for the first byte of a whole-blob request.
     pub whole_blob: Duration,
 }
 
@@ -152,7 +152,7 @@ impl Default for Further {
 }
 
 impl Further {
-    /// Reads `path`, which must be a good [`Config`].
+    /// Reads `path`, which must be a valid [`Config`].
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
         let text =
             std::fs::read_to_string(path).map_err(|source| ConfigError::Read { path: path.to_owned(), source })?;
@@ -176,17 +176,17 @@ impl Further {
     }
 }
 
-/// How long the registry's word about who may read what lasts.
+/// Lifetimes in the authorization cache.
 #[derive(Debug, Clone, Copy, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Lasting {
-    /// That one caller may read a blob.
+    /// Of one caller's grant for a blob.
     #[serde(deserialize_with = "span")]
     pub grant: Duration,
-    /// That everybody may.
+    /// Of a public grant.
     #[serde(deserialize_with = "span")]
     pub public: Duration,
-    /// Either lives on for so long where the registry cannot be asked.
+    /// Extension of both while the registry is unreachable.
     #[serde(deserialize_with = "span")]
     pub grace: Duration,
 }
@@ -198,7 +198,7 @@ pub struct Mirror {
     /// Its scheme, host and port.
     #[serde(deserialize_with = "url")]
     pub url: Url,
-    /// Whether it is sent the callers' Authorization, and its answers about tags and rights count.
+    /// Whether it is sent the callers' Authorization, and its answers about tags and access are trusted.
     #[serde(default)]
     pub trusted: bool,
     /// Whether its certificate goes unchecked.
@@ -213,9 +213,9 @@ pub struct Mirror {
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Registry {
-    /// `host[:port]` as callers say it.
+    /// `host[:port]` as callers name it.
     pub name: String,
-    /// Where it is; empty: `https://` and the name.
+    /// Its URL; empty: `https://` and the name.
     #[serde(default, deserialize_with = "some_url")]
     pub url: Option<Url>,
     /// Whether its certificate goes unchecked.
@@ -224,7 +224,7 @@ pub struct Registry {
     /// PEM files with further roots.
     #[serde(default)]
     pub ca_files: Vec<PathBuf>,
-    /// An account that is lent to callers who bring no Authorization.
+    /// The account used for requests without an Authorization header.
     #[serde(default)]
     pub lend: Option<Account>,
 }
@@ -248,7 +248,7 @@ impl std::fmt::Debug for Account {
 impl Default for Config {
     fn default() -> Self {
         Self {
-            // The ports that users of Dragonfly know, on loopback: the caller's right is checked, but who may load us is not.
+            // Dragonfly's ports, on loopback: reads are authorized, but any caller can cause load.
             listen: SocketAddr::from(([127, 0, 0, 1], 4001)),
             health_listen: SocketAddr::from(([127, 0, 0, 1], 4003)),
             metrics_listen: SocketAddr::from(([127, 0, 0, 1], 4002)),
@@ -299,7 +299,7 @@ impl Config {
         toml::from_str(text).map_err(|error| ConfigError::Parse { path: path.to_owned(), error: Box::new(error) })
     }
 
-    /// Checks what types cannot say, and adds Docker Hub where it is not configured.
+    /// Validates the values, and adds Docker Hub where it is not configured.
     pub fn checked(mut self) -> Result<Self, ConfigError> {
         let value = |key: &str, reason: String| Err(ConfigError::Value { key: key.into(), reason });
         if self.data_dir.as_os_str().is_empty() || !self.data_dir.is_absolute() {
@@ -395,7 +395,7 @@ fn usable(url: &Url, key: &str) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// Returns the one spelling of a registry's name: Docker Hub has three hosts, hosts have no case.
+/// Returns the canonical form of a registry's name: Docker Hub has three hosts, hosts have no case.
 pub fn canonical(name: &str) -> String {
     let name = name.trim().to_ascii_lowercase();
     match name.as_str() {
@@ -428,7 +428,7 @@ mod tests {
         let text = include_str!("../../../config/nydus-p2p.toml");
         let sample = parse(text).unwrap();
         assert_eq!(format!("{sample:?}"), format!("{:?}", Config::default().checked().unwrap()));
-        // Commented examples must load as well: what a person uncomments has to be right.
+        // The commented examples must load too.
         let all: String = text
             .lines()
             .map(|line| line.strip_prefix("#: ").unwrap_or(line))
@@ -516,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn docker_hub_is_known_without_a_word_and_has_one_name() {
+    fn docker_hub_is_built_in_and_has_one_name() {
         let config = parse("").unwrap();
         assert_eq!(config.registries.len(), 1);
         assert_eq!(config.registries[0].url.as_ref().unwrap().as_str(), "https://registry-1.docker.io/");

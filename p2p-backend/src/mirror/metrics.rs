@@ -1,4 +1,4 @@
-//! What the mirror counts. Every name begins with `nydus_p2p_`.
+//! The mirror's metrics. Every name begins with `nydus_p2p_`.
 
 use std::fmt::Write;
 
@@ -9,26 +9,26 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
 
-/// What a request was for and how it was answered.
+/// Labels: request kind and response status.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct Answered {
     pub(crate) kind: &'static str,
     pub(crate) code: u16,
 }
 
-/// Where bytes or answers came from.
+/// Label: the source of bytes or responses.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct Of {
     pub(crate) source: &'static str,
 }
 
-/// How a check of a caller's right ended.
+/// Label: the result of an authorization check.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct Checked {
     pub(crate) result: &'static str,
 }
 
-/// What the swarm decided.
+/// Label: a scheduler incident.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct Decided {
     pub(crate) event: &'static str,
@@ -114,7 +114,7 @@ impl Metrics {
         names.iter().for_each(|event| _ = self.decisions.get_or_create(&Decided { event }).inc());
     }
 
-    /// Counts bytes that came from members and were kept.
+    /// Counts bytes accepted from peers.
     pub(crate) fn count_peers(&self, bytes: u64) {
         self.bytes.get_or_create(&Of { source: "peer" }).inc_by(bytes);
     }
@@ -123,7 +123,7 @@ impl Metrics {
     pub(crate) fn text(&self) -> String {
         let mut text = String::new();
         if prometheus_client::encoding::text::encode(&mut text, &self.registry).is_err() {
-            // Writing into a String does not fail; a metric that cannot be encoded would be a mistake of ours.
+            // Writing into a String does not fail; a metric that cannot be encoded would be a bug.
             let _ = writeln!(text, "# could not encode");
         }
         text

@@ -1,4 +1,4 @@
-//! Answers with blobs: from the cache, from what is on its way, and from upstream.
+//! Serves blobs from the cache, from pieces in flight and from upstream.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -45,7 +45,7 @@ impl Proxy {
             told.insert(EXACT_RANGES, HeaderValue::from_static("1"));
         }
         if content.head {
-            // A Range means nothing to HEAD.
+            // HEAD ignores Range.
             told.insert(CONTENT_LENGTH, size.into());
             return Ok(answer);
         }
@@ -80,14 +80,14 @@ impl Proxy {
             self.fill(&pin, &context);
         }
         let mut reader = BlobReader::new(self.driver.clone(), pin, context, range, held);
-        // An error before the first byte can still be told as a status; nobody waits for that longer than for headers.
+        // An error before the first byte can still become a status, so wait for that byte until the headers timeout.
         let patience = if content.context.whole { self.driver.upstreams.whole_blob() } else { self.headers_within };
         let patience = patience.saturating_sub(begun.elapsed());
         let first = match tokio::time::timeout(patience, reader.next()).await {
             Ok(Ok(first)) => first,
             Ok(Err(error)) => {
                 if let UpstreamError::Invalid { .. } = *error {
-                    // Perhaps it is the size that we remember that is odd.
+                    // The cached size may be wrong.
                     for caller in [content.context.access.caller, None] {
                         self.driver.auth_cache(|cache, _| cache.revoke(&content.context.access.by(caller)));
                     }
@@ -105,11 +105,12 @@ impl Proxy {
                 let next = match first {
                     Some(bytes) => Some(bytes),
                     None => {
-                        // A caller that gets nothing for so long is better off asking somebody else.
+                        // After this long without bytes, the caller should try another source.
                         let next = tokio::time::timeout(stall, reader.next()).await;
-                        let silent = || Err(Arc::new(UpstreamError::Silent { by: "everybody".into(), limit: stall }));
+                        let silent =
+                            || Err(Arc::new(UpstreamError::Silent { by: "every source".into(), limit: stall }));
                         next.unwrap_or_else(|_| silent()).map_err(|error| {
-                            tracing::warn!(%error, path, missing = reader.left(), "cutting an answer short: nobody gives the rest");
+                            tracing::warn!(%error, path, missing = reader.left(), "response truncated: no source delivers the rest of the blob");
                             std::io::Error::other(error.to_string())
                         })?
                     }

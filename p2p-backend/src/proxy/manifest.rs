@@ -1,4 +1,4 @@
-//! Answers with manifests: by digest from memory, by tag as the registry says now.
+//! Serves manifests: by digest from memory, by tag as the registry currently resolves it.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -66,7 +66,7 @@ impl Proxy {
         let accepts = accept.as_ref().map_or(&[][..], HeaderValue::as_bytes);
         let key = key(&[&caller.unwrap_or_default(), registry.as_bytes(), path.as_bytes(), accepts]);
         let call = Call { registry, repo, path: &path, accept: accept.as_ref(), ..relayed(parsed) };
-        // Registries count who gets a manifest, not who asks for its digest: what is here is not got again.
+        // Registries rate-limit GET of a manifest but not HEAD, so a cached manifest is not downloaded again.
         let known = lock(&self.manifests).was_asked(place);
         let looked = if parsed.head || known { self.look(&call).await } else { Ok(None) };
         if let Ok(Some(answer)) = &looked {
@@ -93,7 +93,7 @@ impl Proxy {
             }
             Err(error) => match lock(&self.manifests).last(&key, Instant::now()) {
                 Some(manifest) => {
-                    tracing::warn!(%error, path, digest = %manifest.digest, "the registry cannot say what the tag names; its last answer stands");
+                    tracing::warn!(%error, path, digest = %manifest.digest, "could not resolve the tag at the registry; serving its cached digest");
                     Ok(tell(&manifest, parsed.head, &[]))
                 }
                 None => Err(error.into()),
@@ -101,7 +101,7 @@ impl Proxy {
         }
     }
 
-    /// Notes what a tag names for a caller, who may have that.
+    /// Records the digest of a tag for a caller, and grants the caller access to it.
     fn name(&self, caller: &Caller, (registry, repo): (&str, &str), key: [u8; 32], manifest: &Manifest) {
         let access =
             Access { caller: *caller, object: Object(manifest.digest), origin: format!("{registry}/{repo}").into() };
@@ -109,7 +109,7 @@ impl Proxy {
         lock(&self.manifests).name(key, manifest.digest, Instant::now());
     }
 
-    /// Asks for the headers of a manifest; returns none where nobody answers that.
+    /// Requests the headers of a manifest; returns `None` if no upstream answers HEAD.
     async fn look(&self, call: &Call<'_>) -> Result<Option<HeaderMap>, UpstreamError> {
         let call = Call { method: Method::HEAD, ..call.clone() };
         let upstream = &self.driver.upstreams;
@@ -127,12 +127,14 @@ impl Proxy {
         }
     }
 
-    /// Reads a manifest from the first who gives it, and keeps it; returns also what users are to be warned of.
+    /// Fetches a manifest from the first upstream that has it, and caches it. Also returns the upstream's warnings.
     async fn fetch_manifest(&self, call: &Call<'_>, digest: Option<&Digest>) -> Result<Warned, UpstreamError> {
         for via in self.driver.upstreams.mirrors(true) {
             match self.manifest_via(via, call, digest).await {
                 Ok(manifest) => return Ok(manifest),
-                Err(error) => tracing::debug!(%error, path = call.path, "a mirror gives no manifest; asking the next"),
+                Err(error) => {
+                    tracing::debug!(%error, path = call.path, "manifest request to a mirror failed; asking the next upstream");
+                }
             }
         }
         self.manifest_via(Upstream::Registry, call, digest).await
@@ -176,14 +178,14 @@ impl Proxy {
     }
 }
 
-/// A manifest, and what the registry wants its users to know.
+/// A manifest and the registry's warnings.
 type Warned = (Manifest, Vec<HeaderValue>);
 
 fn warnings(headers: &HeaderMap) -> Vec<HeaderValue> {
     headers.get_all(WARNING).iter().cloned().collect()
 }
 
-/// Returns all that a caller accepts: some say each type in a line of its own.
+/// Joins the Accept headers: some clients send one per media type.
 pub(super) fn accepted(headers: &HeaderMap) -> Option<HeaderValue> {
     let lines: Vec<&[u8]> = headers.get_all(ACCEPT).iter().map(HeaderValue::as_bytes).collect();
     HeaderValue::from_bytes(&lines.join(&b", "[..])).ok().filter(|all| !all.is_empty())
@@ -193,7 +195,7 @@ fn digest_of(headers: &HeaderMap) -> Option<Digest> {
     headers.get(CONTENT_DIGEST)?.to_str().ok()?.strip_prefix("sha256:")?.parse().ok()
 }
 
-/// Passes the headers of an answer to HEAD on.
+/// Relays the headers of a HEAD response.
 fn relay(headers: &HeaderMap) -> Response {
     let mut answer = Response::new(Body::empty());
     for name in [CONTENT_TYPE, CONTENT_LENGTH, CONTENT_DIGEST, ETAG, WARNING] {

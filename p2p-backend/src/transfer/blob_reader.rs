@@ -1,7 +1,7 @@
-//! One caller's way through a blob: pieces from the disk, from fetches in flight, and from those it starts itself.
+//! Reads a blob for one caller: from disk, from fetches in flight, and from fetches that it starts.
 //!
-//! It looks a window ahead, so that the next request upstream is under way before the last one ends, and no further:
-//! callers with open-ended ranges hang up when they have enough. Dropping it lets go of everything.
+//! It reads one window ahead, so that the next upstream request starts before the last one ends, and no further:
+//! callers with open-ended ranges hang up when they have enough. Dropping it releases its subscriptions.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -25,10 +25,9 @@ use crate::mirror::metrics::Of;
 const WINDOW: u64 = LONGEST_READ as u64;
 /// Bytes of one read from the disk.
 const READ: u64 = 256 << 10;
-/// Times that one piece is tried to be had before its reader gives up; each time something else went wrong.
+/// Attempts per piece before the read fails.
 const TRIES: u32 = 8;
 
-/// A caller's way through a part of a blob.
 #[derive(Debug)]
 pub(crate) struct BlobReader {
     driver: Arc<Driver>,
@@ -37,19 +36,19 @@ pub(crate) struct BlobReader {
     at: u64,
     end: u64,
     held: BTreeMap<u64, PieceSubscription>,
-    /// The piece from which the window was last looked at.
+    /// The piece at which read-ahead last ran.
     looked: Option<u64>,
     /// Pieces below it were dropped already for a caller that wants the registry's own bytes.
     refetched: u64,
     tries: u32,
-    /// Who knows what is proved, where this reader is given nothing else.
+    /// Set if this reader may only get verified pieces.
     needs_proof: bool,
-    /// It wants all of the blob, which proves itself in the end.
+    /// The reader wants the whole blob, whose digest is checked at the end.
     whole: bool,
 }
 
 impl BlobReader {
-    /// Begins at `range.start`, which must lie in the blob; `held` are pieces that are on their way on its behalf.
+    /// Begins at `range.start`, which must lie in the blob; `held` are pieces that are in flight for it.
     pub(crate) fn new(
         driver: Arc<Driver>,
         pin: Pin,
@@ -81,7 +80,7 @@ impl BlobReader {
                 self.look_ahead(piece).await?;
             }
             let extent = self.pin.extent(piece);
-            // What is not proved is waited for to its end.
+            // An unverified piece is not streamed; wait until it is complete.
             let from = if self.needs_proof { extent.end } else { self.at } - extent.start;
             let got = match self.held.get_mut(&piece) {
                 Some(subscription) => match subscription.after(from).await {
@@ -91,7 +90,7 @@ impl BlobReader {
                         self.held.remove(&piece);
                         match end {
                             End::Stored => None,
-                            // The refusal of somebody else's token says nothing about ours.
+                            // The refusal of another caller's token does not apply to this one.
                             End::Failed(error) if !(error.is_refusal() && other) => return Err(error),
                             End::Failed(_) | End::Unstored | End::Abandoned => {
                                 self.retry()?;
@@ -123,18 +122,18 @@ impl BlobReader {
         Ok(None)
     }
 
-    /// Notes that the piece must be looked for anew.
+    /// Counts a failed attempt, after which the piece is looked up again.
     fn retry(&mut self) -> Result<(), Arc<UpstreamError>> {
         self.looked = None;
         self.tries += 1;
         if self.tries < TRIES {
             return Ok(());
         }
-        let reason = format!("piece {} could not be had in {TRIES} tries", self.at / PIECE);
+        let reason = format!("piece {} could not be fetched in {TRIES} tries", self.at / PIECE);
         Err(Arc::new(UpstreamError::Invalid { by: self.context.registry().into(), reason }))
     }
 
-    /// Whether a piece that is here may be given to this reader, who may have to wait for that.
+    /// Whether a cached piece may be served to this reader. May wait for verification.
     async fn proved(&mut self, piece: u64) -> Result<bool, Arc<UpstreamError>> {
         if !self.needs_proof {
             return Ok(true);
@@ -153,9 +152,9 @@ impl BlobReader {
         }
     }
 
-    /// Has all that is missing of the blob fetched: only the whole proves what is here.
+    /// Fetches all missing pieces: only the digest of the whole blob verifies the cached ones.
     fn want_rest(&mut self, piece: u64) -> Result<(), Arc<UpstreamError>> {
-        // Who wants the registry's own bytes gets them one after the other, and each is a proof.
+        // A reader that demands registry bytes gets them piece by piece; they need no further proof.
         if self.context.no_peer || self.pin.next_absent(piece).is_none() {
             return Ok(());
         }
@@ -182,7 +181,7 @@ impl BlobReader {
 
     async fn look_ahead(&mut self, piece: u64) -> Result<(), Arc<UpstreamError>> {
         self.held = self.held.split_off(&piece);
-        // What failed before we came is no answer to us.
+        // Ignore failures from before this reader started.
         self.held.retain(|_, subscription| !subscription.failed());
         let end = (piece + WINDOW).min((self.end - 1) / PIECE + 1);
         for piece in (piece..end).filter(|piece| self.must_refetch(*piece)) {
@@ -203,11 +202,11 @@ impl BlobReader {
                 continue;
             }
             match self.pin.look(next) {
-                // Somebody fetched it since.
+                // It was fetched in the meantime.
                 Look::Ready if self.must_refetch(next) => {
                     self.pin.drop_piece(next);
                 }
-                // A member's word for it is not enough, and nothing else will come: the registry's own bytes will do.
+                // A peer's attestation is not enough and no proof is pending, so read the piece from the registry.
                 Look::Ready if self.must_prove(next) => {
                     self.pin.drop_piece(next);
                 }
@@ -233,7 +232,7 @@ impl BlobReader {
                     self.held.insert(next, subscription);
                     next += 1;
                 }
-                // Far enough ahead, it can wait until more of it is wanted at once.
+                // Read-ahead is far enough; wait to batch more pieces into one request.
                 Look::Absent if next > piece + WINDOW / 2 => break,
                 Look::Absent => {
                     for (number, subscription) in self.launch(next) {
@@ -258,7 +257,7 @@ impl BlobReader {
         }
         let last = (self.end - 1) / PIECE;
         let end = if last > piece && part(last).is_some() { last } else { last + 1 };
-        // What has to be whole to be proved is asked for as a whole.
+        // A blob that needs a digest check is requested whole.
         let until = if self.needs_proof && self.whole { end } else { (piece + WINDOW).min(end) };
         self.driver.launch(&self.pin, &self.context, piece..until, None)
     }

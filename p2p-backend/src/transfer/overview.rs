@@ -1,4 +1,4 @@
-//! What the operator is told.
+//! Status reports for the operator.
 
 use super::{Driver, view};
 use crate::cluster::member::{Member, Standing};
@@ -15,7 +15,7 @@ fn standing(member: &Member) -> String {
 }
 
 impl Driver {
-    /// Tells how this node is; none before it has begun.
+    /// Returns the node's status, or `None` before it has started.
     pub(crate) fn status(&self) -> Option<Status> {
         let (node, metrics) = (self.node()?, &self.metrics);
         let table = node.table();
@@ -38,7 +38,7 @@ impl Driver {
         })
     }
 
-    /// Tells who the members are.
+    /// Lists the cluster members.
     pub(crate) fn peers(&self) -> Vec<Peer> {
         let Some(node) = self.node() else { return Vec::new() };
         let me = node.identity().peer();
@@ -54,7 +54,7 @@ impl Driver {
         node.table().iter().map(tell).collect()
     }
 
-    /// Tells what is in the cache.
+    /// Lists the cached blobs.
     pub(crate) fn blobs(&self) -> Vec<Blob> {
         let mut blobs: Vec<Blob> = self
             .store

@@ -1,4 +1,4 @@
-//! Our requests to members, and what comes back.
+//! Outgoing requests to peers and their responses.
 
 use std::collections::HashMap;
 use std::sync::{Arc, PoisonError};
@@ -16,27 +16,27 @@ use nydus_scheduler::protocol::{Frame, PieceAttestation, PieceRequest, Report, S
 use nydus_scheduler::wire::Message as _;
 use nydus_scheduler::{Object, Peer};
 
-/// How often the swarm hears that bytes come.
+/// How often download progress is reported to the scheduler.
 const STEP: usize = 64 << 10;
 
-/// How long a member is not asked for what this node reads from the registry meanwhile, whose request would wait for that.
+/// Delay of a peer request for pieces that are also being read from the registry, so that it does not hold up that read.
 const REGISTRY_FIRST: Duration = Duration::from_millis(1);
 
-/// Introductions in one answer at most: one for each thing that is said in it.
+/// Maximum introductions per response: one per message.
 const INTRODUCTIONS: usize = 64;
 /// Across a partition, later reports would otherwise wait as long as TCP does.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A request that is out.
+/// A request in flight.
 #[derive(Debug)]
 pub(super) struct PeerRequest {
     to: Peer,
     task: AbortHandle,
-    /// Pieces that have come whole and wait for what becomes of them.
+    /// Complete pieces that the scheduler has yet to accept or reject.
     arrived: HashMap<u32, Arrived>,
 }
 
-/// A piece that has come whole.
+/// A completely received piece.
 #[derive(Debug)]
 pub(super) struct Arrived {
     pub(super) from: Peer,
@@ -57,17 +57,17 @@ impl DriverState {
     }
 }
 
-/// A piece that is coming.
+/// A partly received piece.
 struct Coming {
     piece: u32,
     draft: Draft,
-    /// Of what is in the draft.
+    /// Covers the bytes in the draft.
     hash: Box<blake3::Hasher>,
     told: usize,
     left: u32,
 }
 
-/// Receives the answer to one ask.
+/// Receives the response to one piece request.
 struct Receiver {
     driver: Arc<Driver>,
     outgoing: OutgoingId,
@@ -89,7 +89,7 @@ impl Driver {
             state.events.push_back(Event::Ended { outgoing, end: End::Refused });
             return;
         };
-        tracing::trace!(%to, ?outgoing, group = request.group, mask = ?request.mask, mode = ?request.mode, "asking a member");
+        tracing::trace!(%to, ?outgoing, group = request.group, mask = ?request.mask, mode = ?request.mode, "sending a piece request");
         let own = self.clone();
         let mut receiver =
             Receiver { driver: self.clone(), outgoing, object: request.object, size: request.size, coming: None };
@@ -101,7 +101,7 @@ impl Driver {
             let end = match node.request(&member, request.encode().into()).await {
                 Ok(answer) => receiver.receive(answer).await,
                 Err(error) => {
-                    tracing::debug!(%to, %error, "could not ask a member");
+                    tracing::debug!(%to, %error, "piece request failed");
                     if matches!(error, RequestError::Status { .. }) { End::Declined } else { End::Refused }
                 }
             };
@@ -110,7 +110,7 @@ impl Driver {
         state.peer_requests.insert(outgoing, PeerRequest { to, task, arrived: HashMap::new() });
     }
 
-    /// Whether the registry is being read for something that is asked for.
+    /// Whether a registry read overlaps the request.
     fn reads(&self, request: &PieceRequest) -> bool {
         let state = self.state();
         request
@@ -160,7 +160,7 @@ impl Receiver {
                             }
                             Ok(None) => break,
                             Err(error) => {
-                                tracing::debug!(%error, "a member answers nonsense");
+                                tracing::debug!(%error, "malformed response from a peer");
                                 return End::Broken;
                             }
                         }
@@ -175,7 +175,7 @@ impl Receiver {
         }
     }
 
-    /// Takes in those whom the next message names.
+    /// Registers the peers that the next message refers to.
     async fn meet(&mut self, list: &[u8]) {
         self.arrive(None);
         let Some(node) = self.driver.node() else { return };
@@ -184,13 +184,13 @@ impl Receiver {
         }
     }
 
-    /// Takes the next thing in the answer; false if it cannot be there.
+    /// Handles the next item of the response; returns false on a protocol violation.
     fn take(&mut self, record: Record) -> bool {
         match record {
             Record::Message(message) => {
                 self.arrive(None);
                 let Ok(frame) = Frame::decode(&message) else { return false };
-                tracing::trace!(outgoing = ?self.outgoing, ?frame, "a member says");
+                tracing::trace!(outgoing = ?self.outgoing, ?frame, "frame received");
                 self.driver.feed(Event::Framed { outgoing: self.outgoing, frame });
             }
             Record::Piece { piece, offset, length } => {
@@ -222,7 +222,7 @@ impl Receiver {
                     self.driver.feed(Event::Bytes { outgoing: self.outgoing, piece, got });
                 }
             }
-            // Taken by [`Self::meet`].
+            // Handled by [`Self::meet`].
             Record::Introduction(_) => return false,
             Record::Attestation { piece, signed } => {
                 if self.coming.as_ref().is_none_or(|coming| coming.piece != piece || coming.left > 0) {
@@ -234,7 +234,7 @@ impl Receiver {
         true
     }
 
-    /// The piece that was coming is here, or never will be whole.
+    /// Ends the current piece, complete or not.
     fn arrive(&mut self, signed: Option<SignedAttestation>) {
         let Some(Coming { piece, draft, hash, left, .. }) = self.coming.take() else { return };
         let (outgoing, object) = (self.outgoing, self.object);
@@ -255,7 +255,7 @@ impl Receiver {
 
     fn end(&mut self, end: End) {
         self.break_off();
-        tracing::trace!(outgoing = ?self.outgoing, ?end, "an ask ended");
+        tracing::trace!(outgoing = ?self.outgoing, ?end, "piece request ended");
         let mut state = self.driver.state();
         self.driver.feed_all(&mut state, [Event::Ended { outgoing: self.outgoing, end }]);
         state.peer_requests.remove(&self.outgoing);
@@ -269,7 +269,7 @@ impl Receiver {
 }
 
 impl Drop for Receiver {
-    /// A request that is left has sent something, too.
+    /// Accounts for the bytes of a cancelled request too.
     fn drop(&mut self) {
         self.break_off();
     }

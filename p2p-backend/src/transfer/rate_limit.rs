@@ -1,7 +1,6 @@
-//! How many bytes may pass in a second, so that a node's swarm leaves something of its link to others.
+//! Bandwidth limits, so that P2P traffic leaves part of the link to other workloads.
 //!
-//! Whoever passes bytes on waits for its turn first. Turns are given in the order in which they are asked for, and what was not used
-//! for a while may be made up for by a tenth of a second at most.
+//! Transfers wait in FIFO order. Unused capacity accumulates for at most 100 ms.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -10,12 +9,12 @@ use tokio::time::Instant;
 
 use crate::cluster;
 
-/// What may be made up for.
+/// Maximum burst.
 const BURST: Duration = Duration::from_millis(100);
-/// Longer parts would let those who wait for them believe that nothing comes.
+/// Longer slices would look like a stall to the receiver.
 const PART: u64 = 10;
 
-/// A limit that is shared by all who hold it.
+/// A limit shared between transfers.
 #[derive(Debug)]
 pub(crate) struct RateLimit {
     /// Bytes per second; zero is no limit.
@@ -28,7 +27,7 @@ impl RateLimit {
         Self { rate, free_at: Mutex::new(Instant::now()) }
     }
 
-    /// Returns how many bytes should pass at a time, `most` at most.
+    /// Returns the slice size in bytes, capped at `most`.
     pub(crate) fn part(&self, most: u64) -> u64 {
         if self.rate == 0 { most } else { (self.rate / PART).clamp(1, most) }
     }
@@ -49,12 +48,11 @@ impl RateLimit {
     }
 }
 
-/// The limits of a node's swarm.
 #[derive(Debug)]
 pub(crate) struct Limits {
-    /// To members.
+    /// To peers.
     pub(crate) up: RateLimit,
-    /// From members.
+    /// From peers.
     pub(crate) down: RateLimit,
     /// From registries.
     pub(crate) source: RateLimit,

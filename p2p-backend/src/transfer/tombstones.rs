@@ -1,10 +1,10 @@
-//! What is to be forgotten, over a restart.
+//! Persists tombstones across restarts.
 //!
 //! ```text
 //!     DATA_DIR/forgotten      <64 hex digits> <seconds since 1970 at which it ends>     one object a line
 //! ```
 //!
-//! The file is replaced as a whole. A lost one is made up for by what other members say.
+//! The file is replaced whole. If it is lost, gossip restores the tombstones.
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
@@ -18,20 +18,19 @@ use crate::cluster::Audience;
 use nydus_scheduler::Object;
 use nydus_scheduler::port::Event;
 
-/// How often it is tried to remove what is being read.
+/// How often the removal of a blob in use is retried.
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// The file, and what belongs into it.
 #[derive(Debug)]
 pub(super) struct Tombstones {
     path: PathBuf,
-    /// Each with the seconds that it holds from when it was told.
+    /// Each with its lifetime in seconds from when it was recorded.
     kept: Mutex<Vec<(Object, u32)>>,
-    /// One writer at a time, so that the last one writes what was kept last.
+    /// Serializes writers, so that the last write has the latest state.
     writing: Mutex<()>,
-    /// What was to be forgotten when it was last heard of.
+    /// The tombstones last reported.
     active: Mutex<HashSet<Digest>>,
-    /// What the operator said here.
+    /// Tombstones that the operator created on this node.
     own: Mutex<HashSet<Digest>>,
 }
 
@@ -62,14 +61,14 @@ impl Tombstones {
         self.own.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns for whom it is that these are to be forgotten: all members hear of each from the node where the operator said it,
-    /// and near them from those who heard.
+    /// Returns the audience for these tombstones: the originating node announces each to all members, and other nodes
+    /// repeat it to nearby ones.
     pub(super) fn audience(&self, forgotten: &[(Object, u32)]) -> Audience {
         let own = self.own();
         if forgotten.iter().any(|(object, _)| own.contains(&object.0)) { Audience::All } else { Audience::Near }
     }
 
-    /// Returns what is still to be forgotten, and for how long. Blocks.
+    /// Returns the unexpired tombstones and their remaining lifetimes. Blocks.
     pub(super) fn read(&self, now: SystemTime) -> Vec<(Object, Duration)> {
         let text = std::fs::read_to_string(&self.path).unwrap_or_default();
         let tomb = |line: &str| {
@@ -80,7 +79,7 @@ impl Tombstones {
         text.lines().filter_map(tomb).collect()
     }
 
-    /// Writes down what is to be forgotten. Blocks.
+    /// Saves the tombstones. Blocks.
     fn write(&self, now: SystemTime) {
         let _alone = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
         let forgotten = self.kept().clone();
@@ -88,31 +87,31 @@ impl Tombstones {
         let new = self.path.with_extension("new");
         let text: String = forgotten.iter().map(line).collect();
         if let Err(error) = std::fs::write(&new, text).and_then(|()| std::fs::rename(&new, &self.path)) {
-            tracing::warn!(path = %self.path.display(), %error, "could not write down what is to be forgotten; after a restart other members tell it");
+            tracing::warn!(path = %self.path.display(), %error, "could not save the tombstones; peers restore them after a restart");
         }
     }
 }
 
 impl Driver {
-    /// Has a blob forgotten here and everywhere, for as long as may be.
+    /// Deletes a blob on all nodes, with a tombstone of the maximum lifetime.
     pub(crate) fn forget(&self, digest: Digest) {
-        tracing::warn!(digest = %format_args!("sha256:{digest}"), "the operator has a blob forgotten by all members, for a day");
+        tracing::warn!(digest = %format_args!("sha256:{digest}"), "tombstone set by the operator: all members delete the blob and do not cache it for 24 h");
         self.tombstones.own().insert(digest);
         self.add_tombstone(Object(digest), nydus_scheduler::TOMBSTONE_LIFETIME);
     }
 
-    /// Forgets an object for a while.
+    /// Sets a tombstone.
     pub(super) fn add_tombstone(&self, object: Object, lasts: Duration) {
         self.tombstones.active().insert(object.0);
         self.feed(Event::Forget { object, lasts });
     }
 
-    /// Notes what others have forgotten.
+    /// Applies tombstones from peers.
     pub(super) fn note_tombstones(&self, forgotten: &[(Object, u32)]) {
         self.tombstones.active().extend(forgotten.iter().map(|(object, _)| object.0));
     }
 
-    /// Removes a blob's files; what is to be forgotten goes as soon as nobody here reads it any more.
+    /// Removes a blob's files; a tombstoned blob is removed as soon as it has no local reader.
     pub(super) fn unlink(self: &Arc<Self>, digest: Digest) {
         self.store.unlink(&digest);
         if !self.tombstones.active().contains(&digest) {
@@ -127,7 +126,7 @@ impl Driver {
         });
     }
 
-    /// Keeps what is to be forgotten, if that is not what was kept last.
+    /// Saves the tombstones if they changed.
     pub(super) fn save_tombstones(&self, forgotten: &[(Object, u32)]) {
         let digests: HashSet<Digest> = forgotten.iter().map(|(object, _)| object.0).collect();
         let mut kept = self.tombstones.kept();

@@ -1,9 +1,9 @@
-//! Asking those who have what we lack: other mirrors, then the registry.
+//! Requests to upstreams: other mirrors, then the registry.
 //!
-//! Each is asked by a [`Client`], as everybody asks registries; what is ours is in whose name. A caller's Authorization
-//! goes to the registry that it is for, to mirrors that the operator trusts, and nowhere else, and what the registry says
-//! to it is relayed. A caller without one is anonymous, unless the operator lends an account. Link-local addresses are
-//! never asked, and other mirrors are told through whom a request came.
+//! Each upstream has an ordinary registry [`Client`]; this module chooses the credentials. A caller's Authorization
+//! goes only to its registry and to trusted mirrors, and the registry's response to it
+//! is relayed. A caller without one is anonymous, unless the operator lends an account. Link-local addresses are
+//! never contacted, and requests to mirrors list the hops so far.
 
 mod error;
 mod link;
@@ -37,22 +37,22 @@ fn label(via: Upstream) -> Of {
     Of { source: if via == Upstream::Registry { "registry" } else { "mirror" } }
 }
 
-/// What to ask, whomever.
+/// A request, independent of the upstream.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Call<'a> {
     pub(crate) method: Method,
     /// The configured registry.
     pub(crate) registry: &'a str,
-    /// The repository; empty where it is about none.
+    /// The repository, or empty.
     pub(crate) repo: &'a str,
     /// Path and query, from `/v2/` on.
     pub(crate) path: &'a str,
     pub(crate) range: Option<Range<u64>>,
     pub(crate) accept: Option<&'a HeaderValue>,
     pub(crate) authorization: Option<&'a HeaderValue>,
-    /// Whether it is made for somebody who wants the whole blob, and waits longer for its first byte.
+    /// Whether the caller wants the whole blob, which has a longer first-byte timeout.
     pub(crate) whole: bool,
-    /// Whether all of a blob is taken from a registry that sends it where a part was asked for.
+    /// Whether to accept the whole blob from a registry that ignores the range.
     pub(crate) takes_all: bool,
     /// Of the blob, if known.
     pub(crate) size: Option<u64>,
@@ -82,38 +82,38 @@ pub(crate) struct Answer {
 /// Where the bytes of an answer come from.
 #[derive(Debug)]
 enum Source {
-    /// From the upstream, as they come.
+    /// Streamed from the upstream.
     Wire(Body),
-    /// From what it sent where it would not send a part.
+    /// From the spool, if the upstream ignored the range.
     Spooled { whole: Arc<Spool>, left: Range<u64> },
 }
 
 impl Answer {
-    /// Whether more than `range` of a blob comes, which was asked for.
+    /// Whether the response has more than the requested `range`.
     pub(crate) fn ignores_range(&self, range: &Range<u64>) -> bool {
         self.status == StatusCode::OK
             && no_blob(&self.headers).is_none()
             && length(&self.headers).is_none_or(|length| range.start > 0 || length > range.end)
     }
 
-    /// Tells the first who asks that the whole blob comes, where a part was asked for: it will not come again.
+    /// Reports, to the first caller only, that the whole blob arrives instead of a range. It is not downloaded again.
     pub(crate) fn brings_all(&self) -> bool {
         matches!(&self.body, Source::Spooled { whole, .. } if whole.take())
     }
 }
 
-/// All that can be asked.
+/// The configured mirrors and registries.
 #[derive(Debug)]
 pub(crate) struct Upstreams {
     id: String,
     mirrors: Vec<Link>,
     registries: BTreeMap<String, Link>,
-    /// Names of registries with the schemes that they are asked by.
+    /// URL scheme by registry name.
     schemes: BTreeMap<String, &'static str>,
-    /// How long a mirror may take to say who may read.
+    /// Timeout of an authorization check at a mirror.
     mirror_probe: Duration,
     metrics: Arc<Metrics>,
-    /// What went to mirrors, and to registries.
+    /// Request counts for mirrors and for registries.
     traffic: [Arc<Traffic>; 2],
     /// Hosts and ports of the registries.
     places: BTreeSet<(String, u16)>,
@@ -122,7 +122,7 @@ pub(crate) struct Upstreams {
 }
 
 impl Upstreams {
-    /// Makes clients for what `config` names; opens no connection. `id` is ours among mirrors.
+    /// Makes clients for what `config` names; opens no connection. `id` identifies this mirror in hop lists.
     pub(crate) fn new(
         config: &Config,
         further: &Further,
@@ -145,7 +145,7 @@ impl Upstreams {
             let first_byte = times.first_byte_mirror;
             let options = ClientOptions {
                 tls: Tls { skip_verify: mirror.skip_verify, ca_cert_files: mirror.ca_files.clone() },
-                // Shorter than our callers' patience, so that there is time for the registry.
+                // Shorter than the callers' timeout, so that there is time for the registry.
                 timeouts: Timeouts { stall: times.stall.min(first_byte), ..limits(first_byte) },
                 proxy: Proxy::Direct,
                 traffic: traffic[0].clone(),
@@ -185,7 +185,7 @@ impl Upstreams {
         Ok(Self { id, mirrors, registries, schemes, mirror_probe, metrics, traffic, places, spools, whole_blob })
     }
 
-    /// Returns the mirrors in order that are not known to be ill, all or only those whose word counts.
+    /// Returns the mirrors not known to be unhealthy, in order: all, or only the trusted ones.
     pub(crate) fn mirrors(&self, only_trusted: bool) -> impl Iterator<Item = Upstream> + '_ {
         let counts = move |link: &Link| (link.trusted || !only_trusted) && !link.is_unreachable();
         self.mirrors
@@ -199,7 +199,7 @@ impl Upstreams {
         !self.mirrors.is_empty()
     }
 
-    /// Tells whether a registry answers at this place.
+    /// Whether this address belongs to a configured registry.
     pub(crate) fn is_at(&self, host: &str, port: u16) -> bool {
         self.places.contains(&(host.to_ascii_lowercase(), port))
     }
@@ -209,7 +209,7 @@ impl Upstreams {
         self.whole_blob
     }
 
-    /// Returns how `via` is called in logs.
+    /// Returns the name of `via` for logs.
     pub(crate) fn name<'a>(&'a self, via: Upstream, registry: &'a str) -> &'a str {
         match via {
             Upstream::Mirror(number) => self.mirrors.get(number).map_or("?", |link| &link.name),
@@ -217,7 +217,7 @@ impl Upstreams {
         }
     }
 
-    /// Brings the numbers of requests up to date.
+    /// Updates the request metrics.
     pub(crate) fn report(&self) {
         for (via, traffic) in [Upstream::Mirror(0), Upstream::Registry].into_iter().zip(&self.traffic) {
             let counter = self.metrics.upstream_requests.get_or_create(&label(via));
@@ -225,8 +225,8 @@ impl Upstreams {
         }
     }
 
-    /// Sends `call` and returns a successful answer, wherever redirects led to. Where a registry sends the whole blob instead of a part,
-    /// this is a part all the same.
+    /// Sends `call`, follows redirects and returns a successful response. It has only the requested range, even if the
+    /// registry sends the whole blob.
     pub(crate) async fn send(&self, via: Upstream, call: &Call<'_>) -> Result<Answer, UpstreamError> {
         let link = self.link(via, call.registry)?;
         let parted = call.is_blob() && call.method == Method::GET;
@@ -254,7 +254,7 @@ impl Upstreams {
         }
     }
 
-    /// Keeps a whole blob that came where `range` was asked for.
+    /// Spools a whole blob that was sent instead of `range`.
     async fn spool(
         &self,
         name: &str,
@@ -293,8 +293,8 @@ impl Upstreams {
                 let writing = kept.clone();
                 match tokio::task::spawn_blocking(move || writing.push(&bytes)).await {
                     Ok(Ok(())) => {}
-                    Ok(Err(error)) => break Some(format!("what it sends cannot be written: {error}")),
-                    Err(_) => break Some("this node is ending".to_owned()),
+                    Ok(Err(error)) => break Some(format!("cannot write the spool file: {error}")),
+                    Err(_) => break Some("this node is shutting down".to_owned()),
                 }
             };
             kept.end(why);
@@ -302,7 +302,7 @@ impl Upstreams {
         self.part_of(whole, range, call).await
     }
 
-    /// Answers with a part of a blob that is sent whole.
+    /// Serves a range of a spooled blob.
     async fn part_of(&self, whole: Arc<Spool>, range: Range<u64>, call: &Call<'_>) -> Result<Answer, UpstreamError> {
         let size = whole.size(call.registry).await?;
         let left = range.start..range.end.min(size);
@@ -330,7 +330,7 @@ impl Upstreams {
         if answer.status().is_success() { Ok(answer) } else { Err(link.client.refusal(&request.method, answer).await) }
     }
 
-    /// Puts `call` into the form in which `link` is asked.
+    /// Builds the request for `call` to `link`.
     async fn request<'c>(
         &self,
         via: Upstream,

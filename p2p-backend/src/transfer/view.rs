@@ -1,4 +1,4 @@
-//! The members as the swarm sees them.
+//! The scheduler's view of the cluster membership.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,10 +12,9 @@ use crate::cluster::member::{Member, Standing};
 use nydus_scheduler::port::Event;
 use nydus_scheduler::{Peer, Time, View, Zone};
 
-/// Changes within this time are one.
+/// Changes within this interval are coalesced.
 const TOGETHER: Duration = Duration::from_millis(100);
 
-/// Returns a member by its peer.
 pub(super) fn find(table: &Table, peer: &Peer) -> Option<Member> {
     table.binary_search_by_key(peer, Member::peer).ok().map(|at| table[at].clone())
 }
@@ -27,7 +26,7 @@ fn zone(name: &str) -> Zone {
 }
 
 impl Driver {
-    /// Tells the swarm who is there, whenever that changes.
+    /// Sends the scheduler a new view whenever the membership changes.
     pub(super) async fn watch_members(self: Arc<Self>, mut table: watch::Receiver<Table>) {
         // Since when each has been ready, by our clock.
         let mut since: HashMap<(Peer, u32), Time> = HashMap::new();
@@ -48,7 +47,7 @@ impl Driver {
                 node.forget(&members);
             }
             let ready = members.iter().filter(|member| member.standing == Standing::Ready).count();
-            // One who has not begun to look knows nobody, which is another thing than being alone.
+            // An empty member list before discovery starts does not mean that the node is alone.
             if !alone || known {
                 self.feed(Event::View(view.clone()));
             }

@@ -1,4 +1,4 @@
-//! One node and what the tests say to it: among members that mean no good, among many, and with readers of all rights.
+//! Tests of one scheduler, driven by scripted events.
 
 use std::sync::Arc;
 
@@ -33,7 +33,7 @@ fn new_scheduler(config: Config) -> Scheduler {
     Scheduler::new(ME, 1, Config { registries, ..config }, 1, Time(0))
 }
 
-/// A view of these and us, long ago.
+/// A long-settled view of these peers and this node.
 fn view(others: &[Peer]) -> Event {
     let member = |peer| Member { peer, zone: Zone::default(), since: Time(0), home: true };
     let members = others.iter().copied().chain([ME]).map(member).collect();
@@ -115,7 +115,7 @@ fn until(scheduler: &mut Scheduler, end: Time) -> Vec<Command> {
     all
 }
 
-/// Somebody wants the first piece of an object of which nothing is known.
+/// A reader requests the first piece of an unknown object.
 fn begin(number: u8, caller: port::Caller) -> Event {
     Event::Want {
         want: ReaderId(number.into()),
@@ -129,7 +129,7 @@ fn begin(number: u8, caller: port::Caller) -> Event {
     }
 }
 
-/// Lets a reader begin with the next object of which others are asked in this manner; returns its number and what came of that.
+/// Starts a reader on the next object that causes a peer request in this mode; returns its number and the commands.
 fn begin_asking(
     scheduler: &mut Scheduler,
     numbers: &mut std::ops::Range<u8>,
@@ -141,7 +141,7 @@ fn begin_asking(
     begun.into_iter().find(|(_, commands)| asks(commands)).expect("there is one among so many")
 }
 
-/// The same with the next object whose home is somebody else.
+/// The same with the next object whose home is another node.
 fn begin_elsewhere(
     scheduler: &mut Scheduler,
     numbers: &mut std::ops::Range<u8>,

@@ -1,4 +1,4 @@
-//! Asking an upstream whether somebody may read something, and how large it is, with as few bytes as it takes.
+//! Checks a caller's access and the content's size at an upstream, with as few bytes as possible.
 
 use http::{Method, StatusCode};
 use nydus_scheduler::port::Upstream;
@@ -7,16 +7,16 @@ use super::{Call, UpstreamError, Upstreams};
 use nydus_registry::registry::head::{content_range, is_page, length};
 use nydus_registry::registry::is_redirect;
 
-/// The digest of nothing, of which some registries say no length.
+/// The digest of the empty blob, for which some registries send no length.
 const EMPTY: &str = "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
 
-/// What a HEAD tells.
+/// The result of a HEAD request.
 enum HeadResult {
-    /// The caller may have it, and how large it is.
+    /// Authorized, with the size.
     Size(u64),
-    /// The caller may have it, and no size is known.
+    /// Authorized, size unknown.
     Authorized,
-    /// Nothing.
+    /// Inconclusive.
     Inconclusive,
 }
 
@@ -69,7 +69,7 @@ impl Upstreams {
         size.ok_or_else(no_size)
     }
 
-    /// Asks with HEAD, which is not taken along a redirect: the address there was made for GET.
+    /// Sends HEAD without following redirects: their targets are signed for GET.
     async fn head(&self, via: Upstream, call: &Call<'_>, known: Option<u64>) -> Result<HeadResult, UpstreamError> {
         let link = self.link(via, call.registry)?;
         let head = Call { method: Method::HEAD, range: None, ..call.clone() };
@@ -82,11 +82,11 @@ impl Upstreams {
                 return Err(link.invalid("answers with a web page"));
             }
             Ok(answer) if answer.status().is_success() => {
-                // Those who do not know the length may say none of it.
+                // Some registries report an unknown length as zero.
                 let length = length(answer.headers()).filter(|length| *length > 0);
                 return Ok(length.or(known).map_or(HeadResult::Authorized, HeadResult::Size));
             }
-            // Nobody is sent on who may not have it.
+            // Only authorized callers are redirected.
             Ok(answer) if is_redirect(answer.status()) => {
                 return Ok(known.map_or(HeadResult::Inconclusive, HeadResult::Size));
             }
@@ -94,9 +94,9 @@ impl Upstreams {
             Err(error) => error,
         };
         match error.status().map(|status| status.as_u16()) {
-            // Stores refuse HEAD with a signature made for GET; whether it is the caller who is refused, GET tells.
+            // Object stores refuse HEAD with a signature for GET; only GET shows whether the caller is denied.
             Some(400 | 403 | 405 | 406 | 501) => Ok(HeadResult::Inconclusive),
-            // Those that fetch blobs from elsewhere know only of such as were read once.
+            // Pull-through caches answer HEAD only for blobs that they have already fetched.
             Some(404) if call.is_blob() => Ok(HeadResult::Inconclusive),
             _ => Err(self.failed(via, link, call.path, UpstreamError::of(&link.name, error))),
         }

@@ -1,8 +1,8 @@
-//! Blobs of registries that send all or nothing.
+//! Spools blobs from registries that ignore `Range`.
 //!
-//! Some ignore `Range`, and some do not even say how much will come. Whoever does is listened to once, to the end: what it sends goes to a
-//! file without a name, and from there every part is given that is asked for meanwhile, to those whom the registry let in. The file goes
-//! when nobody has asked for a while; by then the pieces are in the cache.
+//! Some of them do not send a length either. The response is read once, to its end, into an unlinked file, which serves
+//! all ranges for callers that the registry has authorized. The file is closed after an idle period; by then the pieces
+//! are in the cache.
 
 use std::collections::HashMap;
 use std::fs::{File, OpenOptions};
@@ -20,12 +20,12 @@ use tokio::sync::watch;
 
 use super::UpstreamError;
 
-/// How long a file stays that nobody asks for.
+/// How long an idle file is kept.
 const IDLE: Duration = Duration::from_secs(60);
-/// How much is read from it at once.
+/// Bytes per read.
 const PART: u64 = 256 << 10;
 
-/// The blobs that are or were sent whole lately.
+/// Current and recent spools.
 #[derive(Debug)]
 pub(super) struct Spools {
     dir: PathBuf,
@@ -33,25 +33,25 @@ pub(super) struct Spools {
     next: AtomicU64,
 }
 
-/// One of them.
+/// A spooled blob.
 #[derive(Debug)]
 pub(super) struct Spool {
     file: File,
     flow: watch::Sender<Flow>,
-    /// At which paths, and with whose Authorization, the registry was asked and sent it.
+    /// The paths and Authorization values that the registry accepted.
     callers: Mutex<Vec<(String, Option<HeaderValue>)>>,
     used: Mutex<Instant>,
-    /// Somebody has begun to bring all of it into the cache.
+    /// Copying into the cache has started.
     taken: AtomicBool,
 }
 
-/// How far it has come.
+/// Download progress.
 #[derive(Debug, Clone, Default)]
 struct Flow {
     got: u64,
     /// Of the blob, once that is known.
     size: Option<u64>,
-    /// Why no more comes, and none is missing if there is no reason.
+    /// Set when the download ends, with the reason if it failed.
     end: Option<Option<String>>,
 }
 
@@ -65,7 +65,7 @@ impl Spools {
         Self { dir, all: Mutex::default(), next: AtomicU64::new(0) }
     }
 
-    /// Returns what is or was sent of the blob that `name` stands for.
+    /// Returns the spool for `name`.
     pub(super) fn find(&self, name: &str) -> Option<Arc<Spool>> {
         let mut all = lock(&self.all);
         all.retain(|_, whole| whole.is_of_use());
@@ -74,7 +74,7 @@ impl Spools {
         Some(whole)
     }
 
-    /// Makes the file for a blob of which `size` bytes will come, if that was said.
+    /// Creates the file for a blob, of `size` bytes if known.
     pub(super) fn begin(&self, name: &str, size: Option<u64>) -> io::Result<(Arc<Spool>, bool)> {
         let mut all = lock(&self.all);
         if let Some(whole) = all.get(name).filter(|whole| whole.is_of_use()) {
@@ -104,19 +104,19 @@ impl Spool {
         }
     }
 
-    /// Notes that the registry lets this caller have it at this path.
+    /// Records that the registry authorized this caller for this path.
     pub(super) fn let_in(&self, path: &str, caller: Option<&HeaderValue>) {
         if !self.knows(path, caller) {
             lock(&self.callers).push((path.to_owned(), caller.cloned()));
         }
     }
 
-    /// Tells whether the registry has let this caller have it at this path: elsewhere is another question.
+    /// Whether the registry authorized this caller for exactly this path.
     pub(super) fn knows(&self, path: &str, caller: Option<&HeaderValue>) -> bool {
         lock(&self.callers).iter().any(|(place, known)| place == path && known.as_ref() == caller)
     }
 
-    /// Tells the first who asks that nobody has brought it into the cache yet.
+    /// Returns true only to the first caller, which copies the blob into the cache.
     pub(super) fn take(&self) -> bool {
         !self.taken.swap(true, Ordering::Relaxed)
     }
@@ -129,7 +129,7 @@ impl Spool {
         Ok(())
     }
 
-    /// Ends it: with all bytes there, or with the reason why they are not.
+    /// Ends the download, with the reason if it failed.
     pub(super) fn end(&self, why: Option<String>) {
         self.flow.send_modify(|flow| {
             let short = flow.size.filter(|size| *size != flow.got);
@@ -139,7 +139,7 @@ impl Spool {
         });
     }
 
-    /// Waits until the size of the blob is known: where the registry does not say it, until all has come.
+    /// Waits for the blob's size: until the download ends, if the registry sent no length.
     pub(super) async fn size(&self, by: &str) -> Result<u64, UpstreamError> {
         let mut flow = self.flow.subscribe();
         let known = flow.wait_for(|flow| flow.size.is_some() || flow.end.is_some()).await;
@@ -171,16 +171,17 @@ impl Spool {
         });
         match reading.await {
             Ok(Ok(bytes)) => Ok(Some(bytes)),
-            Ok(Err(error)) => {
-                Err(UpstreamError::Invalid { by: by.to_owned(), reason: format!("what it sent is lost: {error}") })
-            }
+            Ok(Err(error)) => Err(UpstreamError::Invalid {
+                by: by.to_owned(),
+                reason: format!("cannot read the spool file: {error}"),
+            }),
             Err(_) => Err(gone(by)),
         }
     }
 }
 
 fn gone(by: &str) -> UpstreamError {
-    UpstreamError::Invalid { by: by.to_owned(), reason: "this node is ending".into() }
+    UpstreamError::Invalid { by: by.to_owned(), reason: "this node is shutting down".into() }
 }
 
 #[cfg(test)]
@@ -188,7 +189,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_comes_is_given_while_it_comes_and_afterwards() {
+    async fn a_spool_is_readable_during_and_after_the_download() {
         let dir = tempfile::tempdir().unwrap();
         let spools = Spools::new(dir.path().to_owned());
         let whole = spools.begin("a", None).unwrap().0;
@@ -209,7 +210,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_that_broke_off_is_told_and_not_used_again() {
+    async fn a_truncated_spool_fails_and_is_not_reused() {
         let dir = tempfile::tempdir().unwrap();
         let spools = Spools::new(dir.path().to_owned());
         let whole = spools.begin("a", Some(10)).unwrap().0;
@@ -221,12 +222,12 @@ mod tests {
     }
 
     #[test]
-    fn only_those_are_let_in_whom_the_registry_let_in() {
+    fn a_spool_serves_only_authorized_callers() {
         let dir = tempfile::tempdir().unwrap();
         let whole = Spools::new(dir.path().to_owned()).begin("a", None).unwrap().0;
         let (one, other) = (HeaderValue::from_static("Bearer one"), HeaderValue::from_static("Bearer other"));
         whole.let_in("/a", Some(&one));
         assert!(whole.knows("/a", Some(&one)) && !whole.knows("/a", Some(&other)) && !whole.knows("/a", None));
-        assert!(!whole.knows("/b", Some(&one)), "another repository is another question");
+        assert!(!whole.knows("/b", Some(&one)), "another repository needs its own authorization");
     }
 }

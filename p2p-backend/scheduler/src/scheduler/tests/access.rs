@@ -1,12 +1,12 @@
-//! Who may have what: callers, tokens and what members say of them.
+//! Authorization: callers, tokens and what peers report about access.
 
 use super::*;
 
 #[test]
-fn a_token_is_shown_only_where_its_owner_reads() {
+fn a_token_is_sent_only_to_its_callers_origin() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[]));
-    // A member names another place first, which this node reads, too.
+    // A peer first names another origin that this node may read.
     scheduler.step(
         at(100_000),
         asked(other(1), 1, request(THING, "b.example/evil/image", 0, RequestMode::Holder, Urgency::Demand)),
@@ -48,7 +48,7 @@ fn a_member_that_read_it_without_a_credential_lets_readers_in_and_spares_the_reg
             0
         );
     }
-    // Who gives it and does not say so leaves the question to the registry, and the next one is asked at once.
+    // If the sender does not mark it public, the registry is checked, and immediately for the next object.
     let (_, commands) = begin_elsewhere(&mut scheduler, &mut numbers, ann);
     let (outgoing, ..) = asks(&commands)[0];
     assert_eq!(checks(&commands), 0);
@@ -58,7 +58,7 @@ fn a_member_that_read_it_without_a_credential_lets_readers_in_and_spares_the_reg
 }
 
 #[test]
-fn a_copy_that_comes_while_the_registry_is_read_says_nothing_of_who_may_have_it() {
+fn a_peer_copy_during_a_registry_read_grants_no_access() {
     // For so long a node looks for copies of what it reads as their home.
     let mut scheduler = new_scheduler(Config { newcomer: Duration::from_secs(1000), ..Config::default() });
     scheduler.step(at(90_000), view(&[other(1)]));
@@ -77,10 +77,10 @@ fn a_copy_that_comes_while_the_registry_is_read_says_nothing_of_who_may_have_it(
 }
 
 #[test]
-fn who_is_refused_by_the_registry_gives_its_lease_back_and_the_next_one_gets_it() {
+fn a_lease_passes_to_the_next_peer_after_a_registry_denial() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[]));
-    // Somebody who sends to others is not alone, and the home tries first.
+    // A peer that uploads is not a sole reader, so the home node tries first.
     let busy =
         PieceRequest { can_read: true, backlog: 1, ..request(THING, HERE, 0, RequestMode::Home, Urgency::Demand) };
     let request = PieceRequest { mask: Mask::of(0), ..busy };
@@ -95,7 +95,7 @@ fn who_is_refused_by_the_registry_gives_its_lease_back_and_the_next_one_gets_it(
         commands.iter().filter_map(lease).collect::<Vec<_>>()
     };
     assert_eq!(leased(&scheduler.step(at(100_010), Event::ReadEnded { reading, end: ReadEnd::Denied })), [1]);
-    // Before anybody is told that we do not know who reads it.
+    // Before any peer is told that no reader is known.
     let mut says = |time, reading, end| {
         let updates = HolderUpdate { object: THING, group: 0, have: Mask::NONE, reading, all: false };
         scheduler
@@ -119,7 +119,7 @@ fn where_proof_is_asked_for_a_member_lets_nobody_in() {
 }
 
 #[test]
-fn a_home_says_that_anybody_may_have_what_it_read_without_a_credential_to_those_who_wait_for_that() {
+fn a_home_tells_waiting_peers_that_an_anonymously_read_blob_is_public() {
     let unauthorized = |unauthorized| PieceRequest {
         unauthorized,
         mask: Mask::of(0),

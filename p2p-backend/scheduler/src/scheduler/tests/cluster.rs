@@ -1,4 +1,4 @@
-//! One among many: it takes its turn, asks for little, comes, goes and forgets.
+//! A node in a cluster: queueing, request limits, joining, leaving and tombstones.
 
 use super::*;
 use crate::wire::Message as _;
@@ -41,7 +41,7 @@ fn what_somebody_waits_for_is_asked_for_again_if_it_was_only_prefetched() {
 }
 
 #[test]
-fn a_piece_that_broke_off_goes_on_elsewhere_even_if_only_who_vouches_for_it_is_missing() {
+fn an_interrupted_piece_resumes_elsewhere_even_if_only_its_attestation_is_missing() {
     let whole = u32::try_from(PIECE).unwrap();
     for (came, from) in [(0, 0), (1, 0), (1000, 999), (whole, whole - 1)] {
         let mut scheduler = new_scheduler(Config::default());
@@ -55,14 +55,14 @@ fn a_piece_that_broke_off_goes_on_elsewhere_even_if_only_who_vouches_for_it_is_m
         let again = |(_, other, request): &(OutgoingId, Peer, PieceRequest)| {
             *other != to && request.group == question.group && request.mask.has(piece)
         };
-        let (_, _, request) = asks(&commands).into_iter().find(again).expect("somebody else is asked");
+        let (_, _, request) = asks(&commands).into_iter().find(again).expect("another peer is asked");
         assert_eq!((came, request.offset), (came, from));
-        assert_eq!(PieceRequest::decode(&request.encode()), Ok(request), "whoever is asked understands it");
+        assert_eq!(PieceRequest::decode(&request.encode()), Ok(request), "the request round-trips");
     }
 }
 
 #[test]
-fn who_declines_is_not_dead() {
+fn a_declining_peer_is_not_unreachable() {
     for (end, lives) in [(End::Declined, true), (End::Finished, true), (End::Refused, false)] {
         let mut scheduler = new_scheduler(Config::default());
         scheduler.step(at(100_000), view(&[other(1), other(2)]));
@@ -82,7 +82,7 @@ fn a_home_reads_little_ahead_at_a_time_and_at_once_what_somebody_waits_for() {
     scheduler.step(at(100_000), view(&[]));
     let commands = scheduler.step(at(100_000), want(1, 0..100, Urgency::Prefetch, None));
     assert_eq!(reads(&commands).len(), 1);
-    // And so for others.
+    // The same applies to peer requests.
     let early =
         scheduler.step(at(100_000), asked(other(1), 1, request(THING, HERE, 20, RequestMode::Home, Urgency::Prefetch)));
     assert!(reads(&early).is_empty());
@@ -103,7 +103,7 @@ fn early_reads(scheduler: &mut Scheduler) -> Vec<Command> {
 }
 
 #[test]
-fn a_new_life_of_a_cache_voids_what_was_said_of_the_old_one() {
+fn a_new_cache_epoch_invalidates_earlier_announcements() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
     let summary = |generation| Summary { generation, objects: vec![(THING, 10)], forgotten: Vec::new() };
@@ -120,7 +120,7 @@ fn a_new_life_of_a_cache_voids_what_was_said_of_the_old_one() {
 }
 
 #[test]
-fn one_piece_is_sent_to_few_at_a_time_and_the_others_wait_in_line() {
+fn uploads_per_piece_are_limited_and_the_rest_queue() {
     let mut scheduler = new_scheduler(Config { uploads: 16, uploads_per_piece: 2, ..Config::default() });
     scheduler.step(at(100_000), view(&[other(1)]));
     let pieces = (0..8).map(|piece| (piece, protocol::PieceAttestation { by: ME, sum: [0; 32] })).collect();
@@ -144,7 +144,7 @@ fn one_piece_is_sent_to_few_at_a_time_and_the_others_wait_in_line() {
 }
 
 #[test]
-fn one_who_is_told_to_read_what_it_cannot_does_not_ask_at_once_again() {
+fn a_node_that_cannot_use_a_lease_backs_off() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
     let commands = scheduler.step(at(100_000), want(1, 0..100, Urgency::Demand, None));
@@ -159,19 +159,19 @@ fn one_who_is_told_to_read_what_it_cannot_does_not_ask_at_once_again() {
 }
 
 #[test]
-fn a_node_that_nobody_asks_says_what_it_holds_once_and_nothing_more() {
+fn an_idle_node_announces_its_pieces_once() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1), other(2)]));
     let pieces = (0..8).map(|piece| (piece, protocol::PieceAttestation { by: ME, sum: [0; 32] })).collect();
     scheduler.step(at(100_000), Event::Restored { object: THING, size: Some(8 * PIECE), pieces, sealed: true });
     let said = until(&mut scheduler, at(700_000));
     let gossip = said.iter().filter(|command| matches!(command, Command::Gossip { .. })).count();
-    // Two groups are told to their homes, in one report to each.
+    // Two groups are reported to their homes, in one report to each.
     assert!(gossip == 1 && said.len() <= 3, "{said:?}");
 }
 
 #[test]
-fn who_was_cut_off_and_is_a_member_again_is_asked_again() {
+fn a_peer_that_rejoins_is_asked_again() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1), other(2)]));
     scheduler.peers.health.mark_unreachable(other(1), at(900_000));
@@ -179,7 +179,7 @@ fn who_was_cut_off_and_is_a_member_again_is_asked_again() {
     scheduler.step(at(100_010), view(&[other(2)]));
     scheduler.step(at(100_020), view(&[other(1), other(2)]));
     assert!(scheduler.usable(&other(1)), "it is back");
-    assert!(!scheduler.usable(&other(2)), "nobody said that it was gone");
+    assert!(!scheduler.usable(&other(2)), "it never left the view");
 }
 
 #[test]
@@ -199,11 +199,11 @@ fn what_is_to_be_forgotten_is_told_again_to_whom_gossip_did_not_reach() {
     let (soon, all) = told(0..1, None);
     assert!(soon >= 2 && all <= 12, "{soon} times soon, {all} times in an hour");
     let (soon, all) = told(1..2, Some(other(2)));
-    assert!(soon >= 1 && all <= 12, "{soon} times soon after somebody came, {all} times in an hour");
-    assert_eq!(told(3..9, None).1, 0, "nothing is to be forgotten any more");
+    assert!(soon >= 1 && all <= 12, "{soon} times soon after a join, {all} times in an hour");
+    assert_eq!(told(3..9, None).1, 0, "the tombstone has expired");
 }
 
-/// Counts the messages that tell everybody of something to be forgotten.
+/// Counts the tombstone broadcasts.
 fn gossips(said: &[Command]) -> usize {
     said.iter()
         .filter(|command| matches!(command, Command::Gossip { summary } if !summary.forgotten.is_empty()))
@@ -211,15 +211,15 @@ fn gossips(said: &[Command]) -> usize {
 }
 
 #[test]
-fn a_new_home_hears_the_others_before_it_reads_a_registry_that_is_nearer() {
+fn a_new_home_waits_for_peers_before_reading_a_faster_registry() {
     let mut scheduler = new_scheduler(Config { newcomer: Duration::from_secs(1000), ..Config::default() });
     scheduler.step(at(100_000), view(&[other(1), other(2)]));
     let (_, commands) = begin_asking(&mut scheduler, &mut (10..200), None, RequestMode::CachedOnly);
-    let spares = asks(&commands);
-    assert!(spares.len() == 2 && reads(&commands).is_empty(), "{commands:?}");
+    let probes = asks(&commands);
+    assert!(probes.len() == 2 && reads(&commands).is_empty(), "{commands:?}");
     // None of them has it.
     let nothing = |outgoing| Event::Ended { outgoing, end: End::Finished };
     let after: Vec<usize> =
-        spares.into_iter().map(|(outgoing, ..)| reads(&scheduler.step(at(100_001), nothing(outgoing))).len()).collect();
+        probes.into_iter().map(|(outgoing, ..)| reads(&scheduler.step(at(100_001), nothing(outgoing))).len()).collect();
     assert_eq!(after, [0, 1]);
 }

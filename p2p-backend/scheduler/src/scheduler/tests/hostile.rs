@@ -1,4 +1,4 @@
-//! Members that mean no good, or are mistaken.
+//! Malicious and faulty peers.
 
 use super::*;
 
@@ -21,7 +21,7 @@ fn a_member_cannot_name_a_place_that_is_not_read() {
 }
 
 #[test]
-fn what_came_of_one_piece_is_not_taken_for_another() {
+fn the_resume_offset_of_one_piece_is_not_used_for_another() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[]));
     let commands = scheduler.step(at(100_000), want(1, 0..4, Urgency::Demand, None));
@@ -41,7 +41,7 @@ fn what_came_of_one_piece_is_not_taken_for_another() {
 }
 
 #[test]
-fn names_that_are_made_up_are_not_remembered() {
+fn invented_peers_are_not_remembered() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
     let mut commands = scheduler.step(at(100_000), want(1, 0..100, Urgency::Demand, None));
@@ -62,7 +62,7 @@ fn names_that_are_made_up_are_not_remembered() {
 }
 
 #[test]
-fn who_was_introduced_is_asked_although_the_view_has_it_not_yet() {
+fn an_introduced_peer_is_asked_before_it_is_in_the_view() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
     let commands = scheduler.step(at(100_000), want(1, 0..100, Urgency::Demand, None));
@@ -72,7 +72,7 @@ fn who_was_introduced_is_asked_although_the_view_has_it_not_yet() {
     scheduler.step(at(100_001), Event::Introduced { outgoing, peer: other(2) });
     let commands = scheduler.step(at(100_002), Event::Framed { outgoing, frame: frame.clone() });
     assert!(asks(&commands).iter().any(|(_, to, _)| *to == other(2)), "{commands:?}");
-    assert_eq!(scheduler.new_in(&frame), [other(2)], "whom we send there has to be told where it is");
+    assert_eq!(scheduler.new_in(&frame), [other(2)], "a referral must include the address");
     scheduler.step(at(100_003), view(&[other(1), other(2)]));
     assert!(scheduler.new_in(&frame).is_empty(), "all know it");
 }
@@ -96,14 +96,14 @@ fn what_members_say_is_remembered_within_bounds() {
     let groups: usize =
         scheduler.catalog.objects().into_iter().map(|object| scheduler.directory.group_count(object)).sum();
     assert!(number > 80_000 && groups <= 65_536, "{groups}");
-    // The one that said so is gone, and so is what it said.
+    // A peer's reports are dropped when it leaves.
     scheduler.step(at(100_002), view(&[]));
     until(&mut scheduler, at(300_000));
     assert!(scheduler.catalog.objects().is_empty());
 }
 
 #[test]
-fn asks_for_what_does_not_exist_leave_nothing_behind() {
+fn requests_for_missing_objects_leave_no_state() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
     for number in 0..200_u8 {
@@ -134,7 +134,7 @@ fn nothing_is_read_beyond_the_end() {
 }
 
 #[test]
-fn a_wrong_size_is_forgotten_with_what_came_of_it_once_the_registry_says_another_one() {
+fn a_wrong_size_and_its_pieces_are_dropped_when_the_registry_corrects_it() {
     for (said, lies) in [(70_000, false), (70_001, true)] {
         let mut scheduler = new_scheduler(Config::default());
         scheduler.step(at(100_000), view(&[other(1)]));
@@ -149,7 +149,7 @@ fn a_wrong_size_is_forgotten_with_what_came_of_it_once_the_registry_says_another
         assert!(!scheduler.size_is_claimed(&object));
         scheduler.step(at(100_003), Event::Unwant { want: ReaderId(number.into()) });
         let commands = scheduler.step(at(100_004), begin(number, None));
-        // With nobody left to ask, to read the registry is to ask it.
+        // With no peer left, the registry read also checks the size.
         assert_eq!((reads(&commands).len(), grants(&commands).len()), if lies { (1, 0) } else { (0, 1) });
     }
 }

@@ -1,4 +1,4 @@
-//! How large an object is of which the registry says nothing.
+//! Objects for which the registry reports no size.
 
 use super::*;
 
@@ -12,7 +12,7 @@ fn map(bytes: u64) -> Frame {
     Frame::Map(HaveMap { have: Pieces::from(0..2), size, ..HaveMap::default() })
 }
 
-/// A reader whom the registry has to let in, and a member that is asked for what it wants.
+/// A reader that awaits authorization, and a peer request for its pieces.
 fn beginning(trust: Trust) -> (Scheduler, Object, OutgoingId, Peer) {
     let mut scheduler = new_scheduler(Config { trust, ..Config::default() });
     scheduler.step(at(100_000), view(&[other(1)]));
@@ -22,21 +22,21 @@ fn beginning(trust: Trust) -> (Scheduler, Object, OutgoingId, Peer) {
 }
 
 #[test]
-fn a_member_says_the_size_that_the_registry_does_not_say_and_lets_nobody_in_by_that() {
+fn a_peer_supplies_a_missing_size_without_granting_access() {
     let (mut scheduler, object, outgoing, _) = beginning(Trust::Members);
     let commands = scheduler.step(at(100_001), Event::Framed { outgoing, frame: map(1_500_000) });
     assert!(told(&commands).is_empty() && scheduler.undoubted_size(&object).is_none(), "the registry may say it yet");
     let commands = scheduler.step(at(100_002), Event::SizeUnknown { object });
     assert_eq!((told(&commands), grants(&commands)), (vec![1_500_000], vec![]));
     assert_eq!(scheduler.undoubted_size(&object), Some(1_500_000));
-    // It is told on as what it is.
+    // It is passed on as a size from a peer.
     assert_eq!(scheduler.have_map(object).size, Some(Size { bytes: 1_500_000, sure: false }));
     scheduler.step(at(100_003), Event::Sized { object, size: 1_500_000 });
     assert_eq!(scheduler.have_map(object).size, Some(Size { bytes: 1_500_000, sure: true }));
 }
 
 #[test]
-fn a_size_that_a_member_says_later_is_heard_and_one_that_is_wrong_is_asked_of_the_registry() {
+fn a_late_peer_size_is_accepted_and_a_wrong_one_is_checked_with_the_registry() {
     let (mut scheduler, object, outgoing, liar) = beginning(Trust::Members);
     assert!(told(&scheduler.step(at(100_001), Event::SizeUnknown { object })).is_empty());
     let commands = scheduler.step(at(100_002), Event::Framed { outgoing, frame: map(700) });

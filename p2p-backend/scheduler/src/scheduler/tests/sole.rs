@@ -1,4 +1,4 @@
-//! What only one node reads.
+//! Sole readers: blobs that only one node reads.
 
 use super::*;
 
@@ -14,13 +14,13 @@ fn reader() -> PieceRequest {
     PieceRequest { can_read: true, mask: Mask::of(1), ..request(THING, HERE, 0, RequestMode::Home, Urgency::Demand) }
 }
 
-/// The registry gives it to anybody.
+/// The registry allows anonymous reads.
 fn free() -> Event {
     Event::Checked { access: Access { caller: None, object: THING, origin: HERE.into() }, verdict: Verdict::Granted }
 }
 
 #[test]
-fn who_shares_with_nobody_reads_by_itself_and_whoever_comes_later_is_sent_to_it() {
+fn a_sole_reader_reads_the_registry_and_later_peers_are_referred_to_it() {
     let told = |group| {
         let mut scheduler = new_scheduler(Config::default());
         scheduler.step(at(100_000), view(&[other(1), other(2)]));
@@ -39,7 +39,7 @@ fn who_shares_with_nobody_reads_by_itself_and_whoever_comes_later_is_sent_to_it(
 }
 
 #[test]
-fn a_home_reads_for_all_who_are_not_alone_or_should_not_read() {
+fn a_home_reads_for_peers_that_are_not_eligible_sole_readers() {
     let elsewhere = Object(Digest([8; 32]));
     let busy = request(elsewhere, HERE, 0, RequestMode::Home, Urgency::Demand);
     let known = |from| asked(from, 1, PieceRequest { have: (7..8).into(), ..reader() });
@@ -48,14 +48,14 @@ fn a_home_reads_for_all_who_are_not_alone_or_should_not_read() {
         ("alone", reader(), None, true),
         ("alone, and has some", reader(), Some(known(other(1))), true),
         ("alone, and a home looks for copies", reader(), Some(asked(other(2), 1, copies)), true),
-        ("somebody else reads it", reader(), Some(known(other(2))), false),
-        ("somebody here reads it", reader(), Some(want(1, 0..1, Urgency::Demand, None)), false),
+        ("another peer reads it", reader(), Some(known(other(2))), false),
+        ("a local reader reads it", reader(), Some(want(1, 0..1, Urgency::Demand, None)), false),
         ("cannot read", PieceRequest { can_read: false, ..reader() }, None, false),
         ("sends to others", PieceRequest { backlog: 1, ..reader() }, None, false),
-        ("is in no hurry", PieceRequest { urgency: Urgency::Prefetch, ..reader() }, None, false),
+        ("prefetches", PieceRequest { urgency: Urgency::Prefetch, ..reader() }, None, false),
         ("others ask, too", reader(), Some(asked(other(2), 1, busy)), false),
-        ("was sent on in vain", PieceRequest { mode: RequestMode::NoReferral, ..reader() }, None, false),
-        ("may not be for anybody", PieceRequest { origin: "a.example/team/other".into(), ..reader() }, None, false),
+        ("followed a failed referral", PieceRequest { mode: RequestMode::NoReferral, ..reader() }, None, false),
+        ("may not be public", PieceRequest { origin: "a.example/team/other".into(), ..reader() }, None, false),
     ];
     for (what, request, before, alone) in cases {
         let mut scheduler = new_scheduler(Config::default());
@@ -73,7 +73,7 @@ fn a_home_reads_for_all_who_are_not_alone_or_should_not_read() {
 }
 
 #[test]
-fn a_new_home_does_not_know_who_is_alone() {
+fn a_new_home_assumes_no_sole_reader() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(1000), view(&[]));
     scheduler.step(at(1000), free());
@@ -82,11 +82,11 @@ fn a_new_home_does_not_know_who_is_alone() {
 }
 
 #[test]
-fn who_is_told_to_reads_at_once_where_nobody_needs_a_token_and_asks_again_if_the_registry_fails_it() {
+fn a_sole_reader_reads_public_blobs_at_once_and_asks_again_after_a_registry_failure() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
     let mut numbers = 1..200;
-    // Nothing is known of this place yet.
+    // Nothing is known of this origin yet.
     let (number, commands) = begin_elsewhere(&mut scheduler, &mut numbers, None);
     assert!(!asks(&commands)[0].2.can_read);
     let object = Object(Digest([number; 32]));
@@ -99,7 +99,7 @@ fn who_is_told_to_reads_at_once_where_nobody_needs_a_token_and_asks_again_if_the
     assert!(request.can_read);
     let commands = scheduler.step(at(100_002), Event::Framed { outgoing, frame: Frame::Lease { mask: request.mask } });
     assert_eq!(reads(&commands).len(), 1, "{commands:?}");
-    // Its first byte says who may have it.
+    // The first byte proves access.
     let reading = reading(&commands);
     let mut failing = scheduler.step(at(100_003), Event::ReadEnded { reading, end: ReadEnd::Failed });
     failing.extend(until(&mut scheduler, at(101_000)));
@@ -110,7 +110,7 @@ fn who_is_told_to_reads_at_once_where_nobody_needs_a_token_and_asks_again_if_the
     );
 }
 
-/// Lets what is read of the registry come.
+/// Completes the registry reads.
 fn read(scheduler: &mut Scheduler, time: u64, commands: &[Command]) {
     for (.., pieces, _) in reads(commands) {
         let event = Event::ReadPiece { reading: reading(commands), piece: pieces.start, sum: [1; 32] };
@@ -119,11 +119,11 @@ fn read(scheduler: &mut Scheduler, time: u64, commands: &[Command]) {
 }
 
 #[test]
-fn after_a_while_alone_a_node_reads_while_it_asks_until_a_home_knows_of_somebody_else() {
+fn a_long_time_sole_reader_reads_while_asking_until_a_home_reports_another_reader() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
     scheduler.step(at(100_000), free());
-    // A piece each tenth of a second; those that are ours to read come.
+    // One piece every 100 ms; this node's registry reads complete.
     let mut pieces = 0..100;
     let mut next = |scheduler: &mut Scheduler| {
         let asked = pieces.find_map(|piece| {
@@ -151,7 +151,7 @@ fn after_a_while_alone_a_node_reads_while_it_asks_until_a_home_knows_of_somebody
         assert_eq!(reads(&told).len(), 1, "{told:?}");
         read(&mut scheduler, time + 30, &told);
     };
-    // Nothing is read a second time when it is told to.
+    // The lease causes no second read.
     let told = scheduler.step(at(time + 1), Event::Framed { outgoing, frame: Frame::Lease { mask } });
     assert!(reads(&told).is_empty() && !stops(&told), "{told:?}");
     read(&mut scheduler, time + 30, &ahead);
@@ -164,7 +164,7 @@ fn after_a_while_alone_a_node_reads_while_it_asks_until_a_home_knows_of_somebody
 }
 
 #[test]
-fn to_read_with_a_token_in_the_stead_of_a_home_that_may_not_says_nothing_of_others() {
+fn a_lease_from_an_unauthorized_home_does_not_imply_a_sole_reader() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
     let ann = Some([1; 32]);

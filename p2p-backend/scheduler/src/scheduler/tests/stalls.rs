@@ -1,10 +1,10 @@
-//! Nodes that do not run for a while: ourselves, and those whom we ask.
+//! Stalls of this node and of its peers.
 
 use super::*;
 
 const SILENCE: Duration = Duration::from_millis(250);
 
-/// Somebody who reads, and was told that what it waits for will come.
+/// A reader whose piece a peer has promised.
 fn waiting() -> (Scheduler, OutgoingId, Peer, PieceRequest) {
     let mut scheduler = new_scheduler(Config { peer_timeout: SILENCE, ..Config::default() });
     scheduler.step(at(100_000), view(&[other(1), other(2), other(3)]));
@@ -21,7 +21,7 @@ fn left(commands: &[Command], outgoing: OutgoingId) -> bool {
 }
 
 #[test]
-fn who_did_not_run_blames_nobody_for_the_silence() {
+fn a_stalled_node_does_not_time_out_its_peers() {
     let (mut scheduler, outgoing, to, _) = waiting();
     let commands = until(&mut scheduler, at(100_100));
     assert!(!left(&commands, outgoing));
@@ -34,7 +34,7 @@ fn who_did_not_run_blames_nobody_for_the_silence() {
 }
 
 #[test]
-fn a_home_that_did_not_run_asks_for_copies_before_it_reads_again() {
+fn a_stalled_home_looks_for_copies_before_reading_again() {
     let mut scheduler = new_scheduler(Config { peer_timeout: SILENCE, ..Config::default() });
     scheduler.step(at(10_000), view(&[other(1), other(2), other(3)]));
     until(&mut scheduler, at(100_000));
@@ -58,7 +58,7 @@ fn a_home_that_did_not_run_asks_for_copies_before_it_reads_again() {
 }
 
 #[test]
-fn who_was_silent_and_turns_to_us_is_asked_again() {
+fn an_unreachable_peer_is_asked_again_after_it_makes_contact() {
     let (mut scheduler, _, to, question) = waiting();
     until(&mut scheduler, at(101_000));
     assert!(!scheduler.usable(&to));
@@ -68,7 +68,7 @@ fn who_was_silent_and_turns_to_us_is_asked_again() {
 }
 
 #[test]
-fn a_spare_that_says_nothing_is_left_after_half_a_second_however_patient_we_are() {
+fn a_cached_only_request_times_out_after_500_ms_despite_a_longer_peer_timeout() {
     let (patient, newcomer) = (Duration::from_secs(5), Duration::from_secs(1000));
     let mut scheduler = new_scheduler(Config { peer_timeout: patient, hedge: patient, newcomer, ..Config::default() });
     scheduler.step(at(100_000), view(&[other(1)]));

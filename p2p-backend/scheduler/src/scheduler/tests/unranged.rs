@@ -1,8 +1,8 @@
-//! What a registry sends whole or not at all.
+//! Registries that ignore ranges.
 
 use super::*;
 
-/// Returns what is asked of the registry: which pieces, and whether all would be taken.
+/// Returns the registry reads: their pieces, and whether the whole blob is accepted.
 fn taken(commands: &[Command]) -> Vec<(std::ops::Range<u32>, bool)> {
     let read = |command: &Command| match command {
         Command::Read(ReadRequest { pieces, all, .. }) => Some((pieces.clone(), *all)),
@@ -34,7 +34,7 @@ fn with(homes: impl Fn(Peer) -> [Peer; 2]) -> (Scheduler, u32, Peer) {
 }
 
 #[test]
-fn a_home_leaves_it_to_the_keeper_and_asks_that() {
+fn a_home_requests_an_unranged_blob_from_the_keeper() {
     let (mut scheduler, group, keeper) = with(|peer| [ME, peer]);
     let piece = group * GROUP;
     let commands = scheduler.step(at(100_001), want(1, piece..piece + 1, Urgency::Demand, None));
@@ -44,7 +44,7 @@ fn a_home_leaves_it_to_the_keeper_and_asks_that() {
     commands = scheduler.step(at(101_000), Event::ReadEnded { reading, end: ReadEnd::RangesIgnored });
     let asked = asks(&commands);
     assert!(asked.len() == 1 && asked[0].1 == keeper && asked[0].2.group == group, "{commands:?}");
-    // However long that takes, as long as it is promised.
+    // No timeout applies while keepalives arrive.
     let outgoing = asked[0].0;
     for second in 1..60 {
         let frame = Frame::Pending { mask: Mask::of(piece), depth: Some(0), retry_after: 0 };
@@ -52,7 +52,7 @@ fn a_home_leaves_it_to_the_keeper_and_asks_that() {
         commands.extend(until(&mut scheduler, at(101_100 + second * 200)));
         assert!(taken(&commands).is_empty() && asks(&commands).is_empty(), "{commands:?}");
     }
-    // But where the registry fails the keeper, it may not fail us.
+    // If the keeper's registry read fails, this node's may still succeed.
     let mut commands = Vec::new();
     for time in (114_000..130_000).step_by(200) {
         let frame = Frame::Pending { mask: Mask::of(piece), depth: Some(0), retry_after: 500 };
@@ -77,14 +77,14 @@ fn the_keeper_reads_what_a_home_asks_it_for_and_does_not_ask_that_home() {
     let mut commands = scheduler.step(at(100_002), asked(home, 1, question));
     commands.extend(until(&mut scheduler, at(100_900)));
     assert_eq!(taken(&commands), [(piece..piece + 1, true)], "{commands:?}");
-    // All of it comes: nobody is asked for the rest.
+    // The whole blob arrives, so the rest is not requested.
     scheduler.step(at(100_901), Event::RangesIgnored { object: THING });
     let commands = scheduler.step(at(100_902), want(2, 0..24, Urgency::Demand, None));
     assert!(asks(&commands).is_empty() && !taken(&commands).is_empty(), "{commands:?}");
 }
 
 #[test]
-fn who_hears_no_size_waits_for_the_keeper_however_long_it_reads() {
+fn a_node_without_a_size_waits_as_long_as_the_keeper_reads() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(99_000), view(&[other(1), other(2)]));
     let (number, commands) = begin_elsewhere(&mut scheduler, &mut (20..60), None);
