@@ -222,7 +222,7 @@ async fn archives_that_hold_no_image_or_a_damaged_one_are_named() -> Result<()> 
     let index = dir.join("index.json");
     let good = std::fs::read_to_string(&index)?;
     std::fs::write(&index, "{")?;
-    fails(&dir, &["index.json", "cannot be understood"])?;
+    fails(&dir, &["index.json", "is invalid"])?;
     std::fs::write(&index, json!({"schemaVersion": 2, "manifests": []}).to_string())?;
     fails(&dir, &["any image"])?;
     let mut two: Value = serde_json::from_str(&good)?;

@@ -336,7 +336,7 @@ fn a_compacted_image_shows_the_same_files_from_fewer_blobs() -> Result<()> {
     let mut command = Command::new(shoal("nydus-image")?);
     command.args(["compact", "--log-level", "error", "-B"]).arg(&golden.bootstrap).arg("-D").arg(&golden.blobs);
     let told = run(&mut command).err().map(|error| format!("{error:#}")).unwrap_or_default();
-    ensure!(told.contains("does not match its digest") && told.contains("of blob 9fa12c0ba8d8"), "{told}");
+    ensure!(told.contains("digest mismatch") && told.contains("of blob 9fa12c0ba8d8"), "{told}");
     ensure!(!golden.bootstrap.with_extension("bootstrap.compact").exists(), "half an image");
     Ok(())
 }

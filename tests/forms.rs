@@ -274,9 +274,9 @@ async fn a_login_that_fails_is_explained() -> Result<()> {
         }
         Ok(())
     };
-    says(&refused()?, &["no docker configuration", &format!("docker login {}", front.host), "401"])?;
+    says(&refused()?, &["no Docker configuration", &format!("docker login {}", front.host), "401"])?;
     std::fs::write(&config, "{}")?;
-    says(&refused()?, &["holds no entry", &config.display().to_string(), "docker login", "401"])?;
+    says(&refused()?, &["has no entry", &config.display().to_string(), "docker login", "401"])?;
     std::fs::write(&config, front.docker_config().replace("\"auth\":\"", "\"auth\":\"eDp5\", \"was\":\""))?;
     says(&refused()?, &[&format!("used entry `{}`", front.host), &config.display().to_string(), "/token", "401"])?;
     Ok(())

@@ -153,7 +153,7 @@ async fn a_registry_that_restarts_in_the_middle_of_a_push_gets_the_image() -> Re
     let other = Registry::start_at(&dir, port)?;
     let output = converting.await??;
     ensure!(output.status.success(), "the conversion did not survive:\n{}", said(&output));
-    ensure!(said(&output).contains("broke off"), "nothing was said of the restart:\n{}", said(&output));
+    ensure!(said(&output).contains("upload interrupted"), "nothing was said of the restart:\n{}", said(&output));
     bed.is_right(&other.host).await
 }
 
@@ -183,7 +183,7 @@ async fn a_push_that_breaks_in_the_middle_goes_on_there_if_the_registry_kept_wha
     }
     let output = converting.await??;
     ensure!(output.status.success(), "the conversion did not survive:\n{}", said(&output));
-    ensure!(said(&output).contains("going on where the push broke off"), "it began again:\n{}", said(&output));
+    ensure!(said(&output).contains("resuming upload"), "it began again:\n{}", said(&output));
     bed.is_right(&other.host).await?;
     let image = Converted::pull(&image::client(&other.host)?, "target", "nydus", &bed.scratch.dir("sizes")?).await?;
     let sizes = image.manifest["layers"].as_array().into_iter().flatten().filter_map(|layer| layer["size"].as_u64());
@@ -437,7 +437,7 @@ async fn a_download_that_breaks_goes_on_with_a_range() -> Result<()> {
     let moody = Moody::start(&bed.registry.host, |_| Mood::Truncating).await?;
     let output = ended(&mut bed.convert(&moody.host, &bed.registry.host)?).await?;
     ensure!(output.status.success(), "the conversion failed:\n{}", said(&output));
-    ensure!(said(&output).contains("download broke off"), "nothing was truncated:\n{}", said(&output));
+    ensure!(said(&output).contains("download interrupted"), "nothing was truncated:\n{}", said(&output));
     Ok(())
 }
 

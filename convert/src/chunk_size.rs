@@ -8,7 +8,7 @@ pub struct ChunkSize(u32);
 
 /// Text that is no chunk size.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("invalid chunk size: {0} (a power of two from 0x1000 to 0x1000000 is wanted)")]
+#[error("invalid chunk size: {0} (expected a power of two from 0x1000 to 0x1000000)")]
 pub struct InvalidChunkSize(String);
 
 impl ChunkSize {
@@ -47,7 +47,7 @@ pub struct BatchSize(Option<u32>);
 
 /// Text that is no batch size.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("invalid batch size: {0} (0, or a power of two from 0x1000 to 0x1000000, is wanted)")]
+#[error("invalid batch size: {0} (expected 0, or a power of two from 0x1000 to 0x1000000)")]
 pub struct InvalidBatchSize(String);
 
 impl BatchSize {

@@ -18,7 +18,7 @@ pub enum DictionaryError {
     #[error(transparent)]
     Format(#[from] FormatError),
     /// Its chunks do not fit.
-    #[error("its {what} is {found}, and {wanted} is wanted: chunks of one cannot be used in the other")]
+    #[error("its {what} is {found}, expected {wanted}: build image and dictionary with the same settings")]
     Unlike {
         /// What differs.
         what: &'static str,
@@ -28,10 +28,10 @@ pub enum DictionaryError {
         wanted: String,
     },
     /// A blob of it cannot be found by others.
-    #[error("its blob has no name: save the bootstrap, or the blob that it lies in, under the digest of the blob")]
+    #[error("its blob has no ID: rename the bootstrap, or the blob that contains it, to the blob's digest")]
     Nameless,
     /// There is none.
-    #[error("a dictionary is made of one image at least")]
+    #[error("a dictionary needs at least one image")]
     Empty,
 }
 
@@ -81,7 +81,7 @@ impl Dictionary {
                 continue;
             }
             if info.algorithm != recipe.algorithm {
-                tracing::warn!(blob = %info.id, "a dictionary whose chunks are named by another digest saves nothing");
+                tracing::warn!(blob = %info.id, "the chunk dictionary uses another digest algorithm; no chunks are shared");
             }
             let chunks = image.chunks(u16::try_from(index).unwrap_or(u16::MAX))?.all().to_vec();
             self.push(KnownBlob { info: info.clone(), chunks });

@@ -16,7 +16,7 @@ pub enum HotError {
     #[error("the list is not JSON of the form {{\"version\":\"v1\",\"files\":[{{\"path\":\"/a\"}}]}}")]
     Form(#[from] serde_json::Error),
     /// It is of a kind that nobody knew.
-    #[error("unsupported prefetch file version: {0} (v1 is known)")]
+    #[error("unsupported prefetch file version: {0} (expected v1)")]
     Version(String),
     /// It cannot be read.
     #[error("the list cannot be read as lines")]
@@ -63,7 +63,7 @@ impl Hot {
         let mut list = Vec::new();
         for File { path, ranges } in files {
             if !path.is_absolute() {
-                tracing::warn!(path = %path.display(), "left out: it is not an absolute path");
+                tracing::warn!(path = %path.display(), "prefetch file skipped: not an absolute path");
                 continue;
             }
             let ranges =

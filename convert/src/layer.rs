@@ -85,7 +85,7 @@ pub enum Refusal {
     #[error("its name holds a NUL byte")]
     NameWithNul,
     /// The target of a symbolic link is empty or too long.
-    #[error("the target of a symbolic link has 1 to 4,095 bytes")]
+    #[error("the target of a symbolic link must have 1 to 4,095 bytes")]
     Target,
     /// A hard link to something that is not in this layer.
     #[error("it is a hard link to `{0}`, which this layer does not hold")]
@@ -97,7 +97,7 @@ pub enum Refusal {
     #[error("it is a whiteout without a usable name")]
     Whiteout,
     /// A whiteout of what the same layer brings, or a second one.
-    #[error("it is a whiteout of what this layer itself brings, or has a whiteout for already")]
+    #[error("it is a duplicate whiteout, or a whiteout of an entry in the same layer")]
     WhiteoutOfOwn,
     /// An extended attribute that no Linux file system takes.
     #[error(
@@ -108,7 +108,7 @@ pub enum Refusal {
     #[error("it has type `{0}`, which containerd does not unpack; write the archive in pax format without it")]
     Kind(char),
     /// A directory whose time cannot be set at the end.
-    #[error("it is a directory that a later entry takes away again")]
+    #[error("it is a directory that a later entry removes")]
     Lost,
 }
 

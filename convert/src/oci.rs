@@ -131,7 +131,8 @@ impl fmt::Display for Descriptor {
             let place = self.urls.first().map_or_else(|| "elsewhere".to_owned(), |url| format!("at {url}"));
             write!(
                 f,
-                " is a foreign one, as Windows images have: it lies {place}, and the registry need not have it; name other platforms with --platform"
+                " is a foreign layer, as in Windows images: it is stored {place}, and may be missing from the \
+                 registry; select other platforms with --platform"
             )?;
         }
         Ok(())
@@ -195,7 +196,7 @@ pub struct Platform {
 
 /// Text that names no platform.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` does not name a platform; platforms look like `linux/amd64` or `linux/arm64/v8`")]
+#[error("invalid platform `{0}`: expected a form like `linux/amd64` or `linux/arm64/v8`")]
 pub struct InvalidPlatform(String);
 
 impl FromStr for Platform {

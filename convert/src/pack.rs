@@ -57,7 +57,7 @@ pub enum PackError {
     #[error("the worker threads have stopped")]
     Stopped,
     /// There is nothing to make a key of.
-    #[error("the system has no random bytes for a key")]
+    #[error("cannot get random bytes for the encryption key")]
     Key(#[source] getrandom::Error),
 }
 

@@ -47,7 +47,7 @@ pub enum TarError {
         source: io::Error,
     },
     /// The archive stops inside an entry.
-    #[error("the archive ends at byte {at}, inside {what}; it was cut short")]
+    #[error("the archive is truncated at byte {at}, inside {what}")]
     Truncated {
         /// Position in the uncompressed archive.
         at: u64,

@@ -48,7 +48,7 @@ pub enum VerifyError {
         wanted: String,
     },
     /// A chunk is not what the bootstrap says.
-    #[error("chunk {chunk} of blob {blob} is damaged")]
+    #[error("chunk {chunk} of blob {blob} is corrupt")]
     Chunk {
         /// The blob.
         blob: String,
@@ -71,7 +71,7 @@ pub enum VerifyError {
     #[error("could not read the tables of the image")]
     Tables(#[source] FormatError),
     /// What the source holds cannot be read.
-    #[error("could not read in the work directory what the source holds")]
+    #[error("could not read the source's file list in the work directory")]
     Inventory(#[source] io::Error),
 }
 

@@ -185,7 +185,7 @@ impl<R: Read> Indexer<R> {
     }
 
     fn must(&mut self) -> io::Result<u8> {
-        self.byte()?.ok_or_else(|| io::Error::new(io::ErrorKind::UnexpectedEof, "the gzip stream is cut short"))
+        self.byte()?.ok_or_else(|| io::Error::new(io::ErrorKind::UnexpectedEof, "the gzip stream is truncated"))
     }
 
     /// Reads the header of a member, if there is another.
@@ -273,9 +273,9 @@ impl<R: Read> Indexer<R> {
             }
             TINFLStatus::NeedsMoreInput | TINFLStatus::HasMoreOutput => {}
             TINFLStatus::FailedCannotMakeProgress => {
-                return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the gzip stream is cut short"));
+                return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the gzip stream is truncated"));
             }
-            _ => return Err(bad("the gzip stream is damaged")),
+            _ => return Err(bad("the gzip stream is corrupt")),
         }
         Ok(made)
     }

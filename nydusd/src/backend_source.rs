@@ -28,7 +28,7 @@ pub struct BackendSource {
 
 /// An address that does not lead to a backend section.
 #[derive(Debug, Clone, thiserror::Error)]
-#[error("`{0}` is not a backend source: it is the path of a socket followed by /api/v1/daemons/ID/backend")]
+#[error("invalid backend source `{0}`: expected a socket path followed by /api/v1/daemons/ID/backend")]
 pub struct InvalidSource(String);
 
 impl std::str::FromStr for BackendSource {

@@ -13,7 +13,7 @@ use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 use crate::backend_source::BackendSource;
 use crate::build;
 
-/// Nydus daemon: gives container images to the kernel, chunk by chunk as they are read.
+/// Mount Nydus images with FUSE, and fetch their chunks on demand.
 #[derive(Debug, Clone, Parser)]
 #[command(name = "nydusd", version = build::VERSION, max_term_width = 120)]
 struct Cli {
@@ -44,7 +44,7 @@ pub struct Global {
     #[arg(long, value_name = "PATH", global = true)]
     pub supervisor: Option<PathBuf>,
 
-    /// Who is asked for the current pull credential when a registry refuses the one in use: the path of the
+    /// Where to request a new pull credential when a registry rejects the current one: the path of the
     /// snapshotter's socket, followed by /api/v1/daemons/ID/backend [env: NYDUSD_BACKEND_SOURCE]
     #[arg(long, value_name = "ADDRESS", global = true)]
     pub backend_source: Option<BackendSource>,
@@ -62,11 +62,11 @@ pub struct Global {
     #[arg(short = 'L', long, value_name = "PATH", global = true)]
     pub log_file: Option<PathBuf>,
 
-    /// Size in MB at which a new log file is begun, 0 to never do so
+    /// Rotate the log file at this size in MB; 0 disables rotation
     #[arg(long, value_name = "MB", default_value_t = 0, global = true)]
     pub log_rotation_size: u64,
 
-    /// Number of files that may be open at once, 0 to leave the limit alone
+    /// Open file limit; 0 keeps the current limit
     #[arg(long, value_name = "N", default_value_t = 1_000_000, global = true)]
     pub rlimit_nofile: u64,
 }
@@ -85,24 +85,24 @@ pub enum FailoverPolicy {
 /// What a FUSE server takes.
 #[derive(Debug, Clone, Args)]
 pub struct Fuse {
-    /// Directory at which the kernel shows the images
+    /// Directory for the FUSE mount
     #[arg(short = 'M', long, value_name = "DIR")]
     pub mountpoint: Option<PathBuf>,
 
-    /// Number of threads that serve the kernel when it is quiet; more are started as readers wait
+    /// Initial number of FUSE threads; more start when all are busy
     #[arg(long, alias = "thread-num", value_name = "N", default_value_t = 4,
           value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub fuse_threads: u32,
 
-    /// What is done with the kernel's pending requests at a takeover
+    /// How to handle pending FUSE requests at a takeover
     #[arg(long, value_name = "POLICY", value_enum, default_value_t = FailoverPolicy::Resend)]
     pub failover_policy: FailoverPolicy,
 
-    /// Mount the filesystem writable
+    /// Not supported: writable mount
     #[arg(long)]
     pub writable: bool,
 
-    /// Path to the bootstrap of an image to mount at once
+    /// Bootstrap of an image to mount at startup
     #[arg(short = 'B', long, value_name = "FILE")]
     pub bootstrap: Option<PathBuf>,
 
@@ -110,11 +110,11 @@ pub struct Fuse {
     #[arg(short = 'D', long, value_name = "DIR")]
     pub localfs_dir: Option<PathBuf>,
 
-    /// Directory of the host to show instead of an image
+    /// Not supported: pass a host directory through
     #[arg(short = 's', long, value_name = "DIR", conflicts_with = "bootstrap")]
     pub shared_dir: Option<PathBuf>,
 
-    /// File with absolute paths, one a line, that are fetched first
+    /// File with absolute paths to prefetch, one per line
     #[arg(long, value_name = "FILE", requires = "bootstrap")]
     pub prefetch_files: Option<PathBuf>,
 
@@ -122,7 +122,7 @@ pub struct Fuse {
     #[arg(short = 'm', long, value_name = "PATH", default_value = "/")]
     pub virtual_mountpoint: String,
 
-    /// Database of chunks that other images have
+    /// Ignored: chunk deduplication database
     #[arg(long, value_name = "FILE")]
     pub dedup_db: Option<PathBuf>,
 }
@@ -189,7 +189,7 @@ pub fn parse(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Res
                 let id = argument.get_id().as_str();
                 if matches.value_source(id) == Some(ValueSource::CommandLine) {
                     let flag = argument.get_long().unwrap_or(id);
-                    let text = format!("the argument '--{flag}' must stand after the subcommand '{name}'\n");
+                    let text = format!("the argument '--{flag}' must follow the subcommand '{name}'\n");
                     return Err(command.error(ErrorKind::ArgumentConflict, text));
                 }
             }

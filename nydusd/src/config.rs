@@ -59,9 +59,7 @@ pub enum ConfigError {
     #[error("failed to parse configuration information: neither JSON nor TOML: {0}")]
     Toml(#[source] Box<toml::de::Error>),
     /// The document is neither version 1 nor version 2.
-    #[error(
-        "failed to parse configuration information: neither `device` (version 1) nor `version` (2) is there: give one of them"
-    )]
+    #[error("failed to parse configuration information: expected the key `device` (version 1) or `version` (2)")]
     Unrecognised,
     /// A key has a wrong type or a value that is out of range.
     #[error("invalid configuration: key `{key}`: {why}")]

@@ -46,7 +46,7 @@ pub fn clear(mountpoint: &Path) {
             return;
         }
         if let Err(error) = mount::detach(mountpoint) {
-            tracing::warn!(mountpoint = %mountpoint.display(), %error, "could not detach the dead mount");
+            tracing::warn!(mountpoint = %mountpoint.display(), %error, "cannot detach stale mount");
             return;
         }
     }

@@ -72,7 +72,7 @@ pub enum DaemonError {
     #[error("NotReady")]
     NotReady,
     /// Somebody else changes what is mounted there, and takes long.
-    #[error("another change at {0} is still under way: try again")]
+    #[error("another operation on {0} is in progress: try again")]
     Busy(String),
     /// Never.
     #[error("Unsupported")]
@@ -242,7 +242,7 @@ impl Daemon {
             Some(session) => tokio::select! {
                 biased;
                 () = session.ended() => {
-                    tracing::info!("unmounted by somebody else");
+                    tracing::info!("unmounted externally");
                     true
                 }
                 () = self.0.ending.cancelled() => false,
@@ -268,7 +268,7 @@ impl Daemon {
         let stores: Vec<Store> = self.stores().values().cloned().collect();
         let closing = tokio::task::spawn_blocking(move || stores.iter().for_each(Store::close));
         if tokio::time::timeout(CLOSING, closing).await.is_err() {
-            tracing::warn!("the cache did not reach the disk in time: its chunks are checked at the next start");
+            tracing::warn!("cache sync timed out; its chunks are verified again at the next start");
         }
     }
 

@@ -74,7 +74,7 @@ impl Role {
                 be_named(c"nydusd");
                 // A holder takes signals in another way, and blocks them for that.
                 if let Err(error) = SigSet::all().thread_unblock() {
-                    tracing::debug!(%error, "signals stay blocked");
+                    tracing::debug!(%error, "cannot unblock signals");
                 }
                 outlive_the_holder();
                 Self::Successor
@@ -88,7 +88,7 @@ impl Role {
 /// The kernel hangs up on a process that is stopped when its parent dies. To be called before there are other threads.
 fn outlive_the_holder() {
     if let Err(error) = SigSet::from(Signal::SIGHUP).thread_block() {
-        tracing::debug!(%error, "hanging up ends this process");
+        tracing::debug!(%error, "cannot ignore SIGHUP");
     }
 }
 
@@ -125,7 +125,7 @@ pub fn holder_socket(apisock: &Path) -> PathBuf {
 /// descriptor.
 fn be_named(name: &std::ffi::CStr) {
     if let Err(error) = nix::sys::prctl::set_name(name) {
-        tracing::debug!(%error, "the process keeps its name");
+        tracing::debug!(%error, "cannot set the process name");
     }
 }
 

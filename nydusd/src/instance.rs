@@ -211,9 +211,9 @@ impl Instance {
             "registry_auth" => match Credential::from_auth(value) {
                 Ok(credential) => {
                     self.route.set_credential(credential);
-                    tracing::info!(mountpoint, "the pull credential was replaced");
+                    tracing::info!(mountpoint, "pull credential renewed");
                 }
-                Err(error) => tracing::warn!(mountpoint, %error, "the pull credential was not replaced"),
+                Err(error) => tracing::warn!(mountpoint, %error, "cannot renew the pull credential"),
             },
             _ => tracing::warn!(mountpoint, key, "this value cannot be changed while mounted"),
         }

@@ -27,14 +27,14 @@ pub fn raise_open_files(wanted: u64) {
         other => other,
     };
     match result {
-        Ok(()) if wanted > hard => tracing::debug!(wanted, hard, "the limit of open files was raised"),
+        Ok(()) if wanted > hard => tracing::debug!(wanted, hard, "open file limit raised"),
         Ok(()) => {}
-        Err(error) => tracing::warn!(wanted, soft, %error, "could not raise the limit of open files"),
+        Err(error) => tracing::warn!(wanted, soft, %error, "cannot raise the open file limit"),
     }
     if let Ok((soft, _)) = getrlimit(Resource::RLIMIT_NOFILE)
         && soft < wanted
     {
-        tracing::warn!(wanted, soft, "fewer files may be open than --rlimit-nofile asks for");
+        tracing::warn!(wanted, soft, "open file limit is lower than --rlimit-nofile");
     }
 }
 

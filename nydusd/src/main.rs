@@ -101,13 +101,13 @@ async fn serve(invocation: &Invocation, role: &Role, log: log::LevelControl) -> 
         tracing::warn!("--dedup-db is ignored: blobs are shared by their digests in the cache directory");
     }
     let inherited = match role {
-        Role::Successor => Some(Inherited::receive().context("could not take over from the nydusd that died")?),
+        Role::Successor => Some(Inherited::receive().context("could not take over from the previous nydusd")?),
         _ => None,
     };
     // A mount without a server must not be looked at: the answer would be for this process to give.
     let crashed = inherited.is_none() && crashed::detect(&invocation.mountpoint, global.apisock.as_deref());
     if crashed && global.supervisor.is_none() && !global.upgrade {
-        tracing::warn!(mountpoint = %invocation.mountpoint.display(), "a dead mount was left here: detaching it");
+        tracing::warn!(mountpoint = %invocation.mountpoint.display(), "detaching stale mount");
         crashed::clear(&invocation.mountpoint);
     }
     let wait_for_takeover = global.upgrade || (crashed && global.supervisor.is_some());
@@ -156,7 +156,7 @@ async fn serve(invocation: &Invocation, role: &Role, log: log::LevelControl) -> 
             let (daemon, apisock) = (daemon.clone(), global.apisock.clone());
             let provided = tokio::task::spawn_blocking(move || daemon.provide_for_death(apisock.as_deref())).await?;
             if let Err(error) = provided {
-                tracing::warn!(%error, "containers will not survive the death of this nydusd");
+                tracing::warn!(%error, "cannot start nydus-holder; failover is disabled");
             }
         }
         let tuned = daemon.clone();
@@ -170,7 +170,7 @@ async fn serve(invocation: &Invocation, role: &Role, log: log::LevelControl) -> 
     if let Role::Successor = role {
         daemon.confirm_succession();
     }
-    tracing::info!(state = %daemon.info(false).state, mountpoint = %invocation.mountpoint.display(), "nydusd is up");
+    tracing::info!(state = %daemon.info(false).state, mountpoint = %invocation.mountpoint.display(), "nydusd is ready");
     let watched = daemon.clone();
     let signals = tokio::spawn(async move {
         tokio::select! {
@@ -184,7 +184,7 @@ async fn serve(invocation: &Invocation, role: &Role, log: log::LevelControl) -> 
     if let Some(api) = api {
         api.close().await;
     }
-    tracing::info!("nydusd ends");
+    tracing::info!("nydusd stopped");
     Ok(())
 }
 

@@ -155,15 +155,17 @@ impl Store {
     /// Like [`Store::open`], but chunks are not checked against their digests: any source can change an image.
     pub fn unverified(dir: impl Into<PathBuf>, runtime: Handle) -> Result<Self, StoreError> {
         let dir = dir.into();
-        tracing::warn!(dir = %dir.display(), "chunks are NOT verified: whoever serves blobs can change what is read");
+        tracing::warn!(dir = %dir.display(), "chunks are NOT verified: a registry or mirror can alter file contents; unset skip_verification");
         Self::with(dir, false, runtime)
     }
 
     /// A store without files: every chunk is fetched again once it is no more among the last few.
     pub fn without_files(verify: bool, runtime: Handle) -> Self {
-        tracing::info!("no cache is configured: chunks are fetched for each read anew");
+        tracing::info!("no cache configured; every read fetches its chunks");
         if !verify {
-            tracing::warn!("chunks are NOT verified: whoever serves blobs can change what is read");
+            tracing::warn!(
+                "chunks are NOT verified: a registry or mirror can alter file contents; unset skip_verification"
+            );
         }
         Self::of(PathBuf::new(), false, verify, runtime)
     }
@@ -172,7 +174,7 @@ impl Store {
         let usable = std::fs::create_dir_all(&dir).and_then(|()| std::fs::read_dir(&dir).map(drop));
         match usable {
             Err(error) if is_disk_trouble(&error) => {
-                tracing::warn!(dir = %dir.display(), %error, "the cache directory is in trouble: nothing is cached");
+                tracing::warn!(dir = %dir.display(), %error, "cache directory unusable; caching is disabled");
             }
             other => other.map_err(|source| StoreError::Directory { dir: dir.clone(), source })?,
         }
@@ -303,7 +305,7 @@ impl Inner {
         }
         if !same.is_empty() {
             tracing::warn!(blob = %info.id,
-                "an image contradicts another about this blob, or its cache is in trouble: it gets a cache file of its own");
+                "conflicting chunk tables or unusable cache for this blob; using a separate cache file");
         }
         let size = chunks.last().map_or(0, |chunk| chunk.plain.end).max(info.plain_size);
         // In vain only once: where daemons share a directory, mounts are not to wait for each other.
@@ -314,17 +316,17 @@ impl Inner {
                 if same.is_empty() && !file.is_first() {
                     self.shared.store(true, Ordering::Relaxed);
                     tracing::info!(blob = %info.id, path = %file.path().display(),
-                        "another process has this blob open: a cache file of our own");
+                        "cache file locked by another process; using a separate cache file");
                 }
                 Some(file)
             }
             Ok(None) if !self.keeps => None,
             Ok(None) => {
-                tracing::warn!(blob = %info.id, dir = %self.dir.display(), "too many copies are in use: nothing is cached");
+                tracing::warn!(blob = %info.id, dir = %self.dir.display(), "too many cache files for this blob; caching is disabled for it");
                 None
             }
             Err(error) => {
-                tracing::warn!(blob = %info.id, dir = %self.dir.display(), %error, "no cache file: nothing is cached");
+                tracing::warn!(blob = %info.id, dir = %self.dir.display(), %error, "cannot open cache file; caching is disabled for this blob");
                 None
             }
         };
@@ -341,7 +343,7 @@ impl Inner {
         let cache = fresh(None);
         match cache.adopt(&chunks) {
             Ok(layout) => Ok(Bound { cache, layout }),
-            Err(_) => Err(StoreError::Table { blob: info.id.clone(), why: "it contradicts itself".into() }),
+            Err(_) => Err(StoreError::Table { blob: info.id.clone(), why: "it is inconsistent".into() }),
         }
     }
 }

@@ -13,7 +13,7 @@ use nydus_backend::mirror::{Config, Further, Mirror};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-/// Serves blobs and manifests of registries to this node from a cache of pieces, each fetched once.
+/// Caching registry mirror that shares blobs between nodes peer to peer.
 #[derive(Debug, Parser)]
 #[command(name = "nydus-p2p", version)]
 struct Flags {
@@ -32,7 +32,7 @@ struct Flags {
     /// Directory of the cache
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Bytes of the cache, such as 20GiB
+    /// Maximum size of the cache, such as 20GiB
     #[arg(long, value_name = "SIZE", value_parser = quota)]
     quota: Option<u64>,
     /// error, warn, info, debug, trace, or a filter

@@ -61,7 +61,7 @@ pub enum DecodeError {
         source: Box<dyn std::error::Error + Send + Sync>,
     },
     /// The bytes decode to another length than that of the chunk.
-    #[error("the stored bytes hold {found} plain bytes, {wanted} are wanted")]
+    #[error("decompressed to {found} bytes, expected {wanted}")]
     Length {
         /// The length wanted.
         wanted: usize,

@@ -87,7 +87,7 @@ pub struct BlobId(Arc<str>);
 
 /// Text that cannot name a blob.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` cannot name a blob: 1 to 255 bytes without `/` and NUL are wanted")]
+#[error("invalid blob ID `{0}`: expected 1 to 255 bytes without `/` and NUL")]
 pub struct InvalidBlobId(String);
 
 impl BlobId {

@@ -79,11 +79,11 @@ pub fn toc(member: &[u8], digest: Digest) -> Result<Vec<u8>, EstargzError> {
         return Err(EstargzError::Member("its tar entry has another name"));
     }
     let size = octal(&header[124..136]).filter(|&size| size <= MAX_PLAIN);
-    let size = size.ok_or(EstargzError::Member("its size is not one, or more than 256 MiB"))?;
+    let size = size.ok_or(EstargzError::Member("its size is invalid or above 256 MiB"))?;
     let mut json = Vec::new();
     let read = plain.take(size).read_to_end(&mut json);
     if read.is_err() || json.len() as u64 != size {
-        return Err(EstargzError::Member("it is cut or damaged"));
+        return Err(EstargzError::Member("it is truncated or corrupt"));
     }
     if Algorithm::Sha256.digest(&json) == digest { Ok(json) } else { Err(EstargzError::Digest) }
 }

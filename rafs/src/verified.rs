@@ -14,7 +14,7 @@ use crate::zran;
 #[derive(Debug, thiserror::Error)]
 pub enum ChunkError {
     /// They have another length than the image says.
-    #[error("chunk {} has {found} stored bytes, {wanted} are wanted", chunk.0)]
+    #[error("chunk {} has {found} stored bytes, expected {wanted}", chunk.0)]
     StoredLength {
         /// The chunk.
         chunk: ChunkIndex,
@@ -33,7 +33,7 @@ pub enum ChunkError {
         source: DecodeError,
     },
     /// They decode to something else.
-    #[error("chunk {} does not match its digest", chunk.0)]
+    #[error("digest mismatch in chunk {}", chunk.0)]
     Mismatch {
         /// The chunk.
         chunk: ChunkIndex,

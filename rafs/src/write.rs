@@ -53,7 +53,7 @@ pub enum WriteError {
     #[error("a directory has two names (node {})", .0.0)]
     DirectoryTwice(NodeId),
     /// A name that cannot be one.
-    #[error("{0:?} cannot be a file's name")]
+    #[error("invalid file name {0:?}")]
     Name(OsString),
     /// The target of a symbolic link has no bytes or more than 4,096.
     #[error("a symbolic link cannot have {0} bytes")]
@@ -78,7 +78,7 @@ pub enum WriteError {
     #[error("chunk {} of blob {} does not begin at a block", .0.chunk.0, .0.blob)]
     Address(ChunkRef),
     /// A blob's name does not fit.
-    #[error("the blob name {0} has more than 64 bytes or is there twice")]
+    #[error("blob ID {0} is longer than 64 bytes or a duplicate")]
     BlobName(BlobId),
     /// The chunk size is not a power of two from 4,096 to 16 MiB.
     #[error("a chunk size of {0} bytes is not a power of two from 4096 to 16777216")]
@@ -91,7 +91,8 @@ pub enum WriteError {
     TooMany(&'static str),
     /// A blob of another compressor or digest: version 5 names one for all of them.
     #[error(
-        "blob {0} has another compressor or digest than the image, and RAFS v5 knows one for all blobs: build them alike, or use version 6"
+        "blob {0} has another compressor or digest than the image, and RAFS v5 allows only one: use the \
+         same settings, or version 6"
     )]
     Mixed(BlobId),
     /// The bytes could not be written.

@@ -74,7 +74,7 @@ pub fn find(upper: &Path) -> Result<Found, BootstrapError> {
                 let blobs = Bootstrap::open(bytes)
                     .map(|boot| boot.blobs().iter().map(|blob| blob.id.to_string()).collect())
                     .inspect_err(
-                        |error| tracing::debug!(path = %path.display(), %error, "the blobs of an image are not known"),
+                        |error| tracing::debug!(path = %path.display(), %error, "cannot list the blobs of an image"),
                     )
                     .ok();
                 return Ok(Found { path, blobs });
@@ -96,7 +96,7 @@ fn complete(bytes: &[u8]) -> Result<(), &'static str> {
     }
     match bytes.get(..4) {
         Some(start) if start == V5_MAGIC => Ok(()),
-        Some(_) => Err("neither a version 5 nor a version 6 superblock is in it"),
+        Some(_) => Err("no RAFS v5 or v6 superblock found"),
         None => Err("it is empty"),
     }
 }

@@ -62,7 +62,7 @@ impl Cache {
         // its files gone before it opens them.
         meta.frozen(|frozen| {
             let Some(wanted) = wanted(frozen) else {
-                tracing::warn!("cached blobs are kept: the blobs of a mounted image are not known");
+                tracing::warn!("cache cleanup skipped: cannot list the blobs of a mounted image");
                 return Vec::new();
             };
             let garbage: HashSet<&str> = frozen.garbage.iter().map(String::as_str).collect();
@@ -78,11 +78,11 @@ impl Cache {
                 match fs::remove_file(entry.path()) {
                     Ok(()) => {
                         self.deleted.fetch_add(1, Ordering::Relaxed);
-                        tracing::debug!(file = name, "an unused cache file is deleted");
+                        tracing::debug!(file = name, "unused cache file deleted");
                     }
                     Err(error) => {
                         self.failed.fetch_add(1, Ordering::Relaxed);
-                        tracing::warn!(file = name, %error, "an unused cache file is still there");
+                        tracing::warn!(file = name, %error, "cannot delete unused cache file");
                         failed.insert(blob.to_owned());
                     }
                 }

@@ -7,7 +7,7 @@ use clap::builder::BoolishValueParser;
 use clap::{CommandFactory as _, Parser};
 use nydus_registry::go_flags::{self, Takes, Word};
 
-/// Gives lazily loaded nydus images, and plain ones, to containerd.
+/// Snapshotter for containerd that loads Nydus and eStargz images lazily.
 #[derive(Debug, Default, Parser)]
 #[command(name = "containerd-nydus-grpc", version, disable_version_flag = true)]
 pub struct Cli {
@@ -20,7 +20,7 @@ pub struct Cli {
     /// Configuration file, TOML; flags override it
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// The nydus-image program, which makes the metadata of eStargz layers [default: beside this program, else on PATH]
+    /// The nydus-image program, which indexes eStargz layers [default: beside this program, else on PATH]
     #[arg(long, value_name = "FILE")]
     pub nydus_image: Option<PathBuf>,
     /// The nydusd program [default: beside this program, else on PATH]
@@ -29,13 +29,13 @@ pub struct Cli {
     /// Template of nydusd's configuration, JSON [default: /etc/nydus/nydusd-config.json]
     #[arg(long, alias = "config-path", value_name = "FILE")]
     pub nydusd_config: Option<PathBuf>,
-    /// Accepted and not used yet
+    /// Ignored
     #[arg(long, value_name = "FILE")]
     pub nydus_overlayfs_path: Option<PathBuf>,
     /// One nydusd for all images (shared) or for each (dedicated) [default: shared]
     #[arg(long, value_name = "MODE")]
     pub daemon_mode: Option<String>,
-    /// How images reach the kernel: fusedev
+    /// File system driver; only fusedev is supported
     #[arg(long, value_name = "DRIVER")]
     pub fs_driver: Option<String>,
     /// trace, debug, info, warn or error [default: info]

@@ -48,7 +48,7 @@ pub enum ConfigError {
         source: Box<toml::de::Error>,
     },
     /// A key holds the wrong kind of value.
-    #[error("key {key} must be {wanted}, and is {got}")]
+    #[error("key {key} must be {wanted}, found {got}")]
     Type {
         /// The key.
         key: String,
@@ -199,7 +199,7 @@ impl Config {
             "fscache" | "blockdev" | "nodev" | "proxy" => {
                 return Err(value("fs_driver", format!("{fs_driver:?} is not supported yet: use \"fusedev\"")));
             }
-            other => return Err(value("fs_driver", format!("{other:?} is not known: use \"fusedev\""))),
+            other => return Err(value("fs_driver", format!("unknown value {other:?}: use \"fusedev\""))),
         }
         let mode = match cli.daemon_mode.as_deref().or(keys.text("daemon_mode")) {
             None | Some("shared") => Mode::Shared,
@@ -208,7 +208,7 @@ impl Config {
                 return Err(value("daemon_mode", "\"none\" is not supported yet: use \"shared\" or \"dedicated\""));
             }
             Some(other) => {
-                return Err(value("daemon_mode", format!("{other:?} is not known: use \"shared\" or \"dedicated\"")));
+                return Err(value("daemon_mode", format!("unknown value {other:?}: use \"shared\" or \"dedicated\"")));
             }
         };
         let recovery = match keys.text("daemon.recover_policy") {
@@ -218,7 +218,7 @@ impl Config {
             Some(other) => {
                 return Err(value(
                     "daemon.recover_policy",
-                    format!("{other:?} is not known: use \"failover\" or \"none\""),
+                    format!("unknown value {other:?}: use \"failover\" or \"none\""),
                 ));
             }
         };
@@ -236,7 +236,7 @@ impl Config {
         let log_level = parse_level(level).ok_or_else(|| {
             value(
                 "log level",
-                format!("{level:?} is not known: use \"trace\", \"debug\", \"info\", \"warn\" or \"error\""),
+                format!("unknown value {level:?}: use \"trace\", \"debug\", \"info\", \"warn\" or \"error\""),
             )
         })?;
         let log_to = if cli.log_to_stdout.or(keys.flag("log.log_to_stdout")).unwrap_or(false) {
@@ -282,7 +282,9 @@ impl Config {
             Some(true) => {
                 let place = |key: &str| {
                     let text = keys.text(key).filter(|text| !text.is_empty());
-                    text.map(PathBuf::from).ok_or_else(|| value(key, "is missing: name what kubelet's flags name"))
+                    text.map(PathBuf::from).ok_or_else(|| {
+                        value(key, "is missing: use the value of kubelet's matching --image-credential-provider flag")
+                    })
                 };
                 Some([
                     place("remote.auth.credential_provider_config")?,
@@ -303,7 +305,7 @@ pub(crate) fn check_root(root: &Path) -> Result<(), ConfigError> {
     }
     if root.to_str().is_none_or(|text| text.contains([':', ',', '\\'])) {
         // Lower directories are a list with colons among options with commas.
-        return bad("holds a character that mount options cannot: use a path without ':', ',' and '\\'");
+        return bad("contains a character that is invalid in mount options: use a path without ':', ',' and '\\'");
     }
     let most = Layout::longest_root();
     if root.as_os_str().len() > most {

@@ -26,12 +26,13 @@ const MIRROR_HEADER: &str = "X-Dragonfly-Registry";
 pub enum ConfigureError {
     /// The client did not say which image it is.
     #[error(
-        "the label {label} is missing, so the registry of this image is not known: let the client pass it (nerdctl does; for CRI set disable_snapshot_annotations = false in containerd's configuration)",
+        "cannot determine the image's registry: label {label} is missing; pull with nerdctl, or for CRI \
+         set disable_snapshot_annotations = false in containerd's configuration",
         label = labels::IMAGE_REF
     )]
     NoReference,
     /// What the client said does not name an image.
-    #[error("the image reference {text:?} cannot be understood: {why}")]
+    #[error("invalid image reference {text:?}: {why}")]
     BadReference {
         /// What it said.
         text: String,
@@ -39,7 +40,7 @@ pub enum ConfigureError {
         why: String,
     },
     /// The filled-in template is not a configuration.
-    #[error("the template for nydusd cannot be filled in: {0}")]
+    #[error("invalid nydusd template: {0}")]
     Template(#[from] ConfigError),
     /// The labels cannot be read.
     #[error(transparent)]

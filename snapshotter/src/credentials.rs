@@ -59,7 +59,7 @@ pub fn find(from_labels: Option<&PullSecret>, registry: &str) -> Option<Found> {
     if found.is_none() {
         tracing::warn!(
             registry,
-            "no credentials in the pull's labels or in docker's configuration: the registry is asked anonymously"
+            "no credentials in the pull's labels or Docker's configuration; accessing the registry anonymously"
         );
     }
     found
@@ -100,7 +100,11 @@ fn soon(registry: &str, patience: Duration, ask: impl FnOnce(&str) -> Option<Fou
     told.recv_timeout(patience).unwrap_or_else(|_| {
         let mut overdue = overdue();
         if !over.load(Ordering::Relaxed) {
-            tracing::warn!(registry, "a credential helper takes long: images are mounted without its credential, which is asked for again when the registry refuses them");
+            tracing::warn!(
+                registry,
+                "credential helper timed out; mounting without its credential, and retrying it if the registry \
+             denies access"
+            );
             overdue.insert(registry.to_owned());
         }
         None
@@ -123,7 +127,7 @@ fn from_docker(registry: &str) -> Option<Found> {
         // nydusd gets tokens for it itself.
         Ok(Credential::Identity(token)) => return Some(Found::Basic { user: IDENTITY.to_owned(), password: token }),
         Ok(Credential::Anonymous) => {}
-        Err(error) => tracing::warn!(registry, %error, "docker's configuration could not be used"),
+        Err(error) => tracing::warn!(registry, %error, "cannot read credentials from Docker's configuration"),
     }
     None
 }

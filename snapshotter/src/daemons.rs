@@ -248,7 +248,8 @@ impl Daemons {
             Ok(Ok(owner)) => Ok(owner),
             Ok(Err(error)) => Err(error.status(image)),
             Err(_) => Err(SnapshotError::Unavailable(format!(
-                "the image of snapshot {image} is not mounted after {} s; the attempt goes on, and a repeat will join it",
+                "mount of snapshot {image} timed out after {} s and continues in the background: retry, or check \
+                 nydusd's log",
                 SERVE_LIMIT.as_secs()
             ))),
         }
@@ -264,20 +265,20 @@ impl Daemons {
     /// # Errors
     /// When it is not.
     pub async fn show(&self, image: u64, map: &IdMap) -> Result<(), SnapshotError> {
-        let other = "remove \"remap-ids\" from the capabilities of containerd's proxy plugin, and containerd maps the owners itself";
+        let other =
+            "remove \"remap-ids\" from the capabilities of containerd's proxy plugin, so that containerd maps the IDs";
         if self.inner.mode() == Mode::Dedicated {
             return Err(SnapshotError::Unimplemented(format!(
-                "a nydusd for each image cannot map owners into a user namespace: set daemon_mode to \"shared\", or {other}"
+                "a dedicated nydusd cannot map IDs into a user namespace: set daemon_mode to \"shared\", or {other}"
             )));
         }
         let Some(place) = self.inner.layout.mapped(image, map) else {
-            return Err(SnapshotError::Unimplemented(format!(
-                "the user namespace has too many ranges of ids: {other}"
-            )));
+            return Err(SnapshotError::Unimplemented(format!("the user namespace has too many ID ranges: {other}")));
         };
         instance::look(place).await.map(drop).map_err(|error| match error {
             ServeError::Dead { path, why } => SnapshotError::Unavailable(format!(
-                "nydusd does not show the image with other owners at {} ({why}); one of an earlier release cannot: end the containers that use it and restart this service, or {other}",
+                "ID mapping failed at {} ({why}): if nydusd is outdated, stop its containers and restart the \
+                 snapshotter, or {other}",
                 path.display()
             )),
             error => error.status(image),
@@ -288,7 +289,7 @@ impl Daemons {
     /// [`Daemons::release_orphans`].
     pub async fn release(&self, image: u64) {
         if let Err(error) = self.inner.unmount(image).await {
-            tracing::warn!(image, %error, "an unused image is still mounted");
+            tracing::warn!(image, %error, "cannot unmount unused image");
         }
     }
 
@@ -311,8 +312,8 @@ impl Daemons {
                     self.release(image).await;
                 }
             }
-            Ok(Err(error)) => tracing::warn!(error = error.full_text(), "unused images were not looked for"),
-            Err(error) => tracing::warn!(%error, "unused images were not looked for"),
+            Ok(Err(error)) => tracing::warn!(error = error.full_text(), "cannot list unused images"),
+            Err(error) => tracing::warn!(%error, "cannot list unused images"),
         }
     }
 

@@ -34,7 +34,7 @@ const TAIL: u64 = 256 << 10;
 #[derive(Debug, thiserror::Error)]
 pub enum IndexError {
     /// Nobody can make bootstraps.
-    #[error("the program nydus-image is neither beside this one nor on PATH (name it with --nydus-image)")]
+    #[error("nydus-image not found next to the snapshotter or on PATH: set --nydus-image")]
     NoBuilder,
     /// The registry of the image is not known.
     #[error(transparent)]
@@ -52,7 +52,7 @@ pub enum IndexError {
     #[error("{0}")]
     Builder(String),
     /// It took too long.
-    #[error("its table of contents was not there after {} s", LIMIT.as_secs())]
+    #[error("fetching its table of contents timed out after {} s", LIMIT.as_secs())]
     Late,
     /// A file cannot be written.
     #[error("writing {}", path.display())]
@@ -115,7 +115,7 @@ impl Fresh {
 impl Drop for Fresh {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir_all(&self.directory) {
-            tracing::debug!(path = %self.directory.display(), %error, "something unused is still there");
+            tracing::debug!(path = %self.directory.display(), %error, "cannot delete unused file");
         }
     }
 }
@@ -175,5 +175,5 @@ fn said(stderr: &[u8]) -> String {
     let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
     let from = lines.iter().position(|line| line.starts_with("Error:")).unwrap_or(0);
     let line = lines[from..].join(" ");
-    if line.is_empty() { "nydus-image ended without a word".to_owned() } else { line.chars().take(500).collect() }
+    if line.is_empty() { "nydus-image failed without output".to_owned() } else { line.chars().take(500).collect() }
 }

@@ -97,7 +97,7 @@ async fn pass(mut channel: Channel, keychain: &Keychain, request: Request<Body>)
     while let Some(piece) = body.data().await {
         bytes.extend_from_slice(&piece.map_err(|error| Status::new(Code::Cancelled, error.to_string()))?);
         if bytes.len() > MAX_REQUEST {
-            return Err(Status::new(Code::ResourceExhausted, format!("a request of more than {MAX_REQUEST} bytes")));
+            return Err(Status::new(Code::ResourceExhausted, format!("request exceeds {MAX_REQUEST} bytes")));
         }
     }
     if parts.uri.path().ends_with("/PullImage") {
@@ -107,7 +107,7 @@ async fn pass(mut channel: Channel, keychain: &Keychain, request: Request<Body>)
     let failed = |error: tonic::transport::Error| {
         let cause = std::error::Error::source(&error).map_or_else(String::new, |cause| format!(": {cause}"));
         let key = "remote.auth.image_service_address";
-        Status::new(Code::Unavailable, format!("containerd's image service ({key}) does not answer: {error}{cause}"))
+        Status::new(Code::Unavailable, format!("containerd's image service ({key}) is unreachable: {error}{cause}"))
     };
     futures::future::poll_fn(|context| channel.poll_ready(context)).await.map_err(failed)?;
     Ok(channel.call(request).await.map_err(failed)?.map(boxed))
@@ -123,7 +123,7 @@ fn note(keychain: &Keychain, frame: &[u8]) {
     let Some(([0, ..], message)) = frame.split_at_checked(5) else { return };
     let Ok(PullImage { image: Some(image), auth: Some(auth) }) = PullImage::decode(message) else { return };
     let (Ok(reference), Some(secret)) = (image.image.parse::<Reference>(), secret(auth)) else { return };
-    tracing::debug!(image = %reference, "kubelet pulls with a credential of its own");
+    tracing::debug!(image = %reference, "pull secret received from kubelet");
     keychain.keep(&reference, secret);
 }
 

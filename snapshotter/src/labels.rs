@@ -121,7 +121,8 @@ pub struct Layer {
 pub enum LabelError {
     /// A mapping that is none, leaves out root, or only half of one.
     #[error(
-        "label {label} is {value:?}: a user namespace needs mappings of its users and its groups, inner:outer:size with commas between several, and root among them"
+        "invalid label {label} = {value:?}: expected UID and GID mappings as comma-separated \
+         inner:outer:size that include root"
     )]
     IdMap {
         /// The label.

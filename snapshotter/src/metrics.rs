@@ -71,7 +71,7 @@ impl Metrics {
         let mut text = String::new();
         let durations = *self.durations.lock().expect("no code panics while it holds this lock");
         let name = "snapshotter_snapshot_operation_elapsed_milliseconds";
-        head(&mut text, name, "histogram", "Duration of calls of containerd, in milliseconds.");
+        head(&mut text, name, "histogram", "Duration of snapshot operations, in milliseconds.");
         for ((_, operation), histogram) in OPERATIONS.iter().zip(durations) {
             for (bucket, bound) in histogram.buckets.iter().zip(BOUNDS) {
                 line(
@@ -90,11 +90,11 @@ impl Metrics {
         let (deleted, failed) = cache.counts();
         let single = [
             ("nydusd_counts", "gauge", "Running nydusd processes.", running as f64),
-            ("nydusd_images", "gauge", "Images that they mount.", images as f64),
+            ("nydusd_images", "gauge", "Mounted images.", images as f64),
             (
                 "snapshotter_cache_usage_kilobytes",
                 "gauge",
-                "Space that cached blobs take.",
+                "Disk usage of the chunk cache.",
                 (cache.total() / 1024) as f64,
             ),
             ("snapshotter_cache_blobs_deleted_total", "counter", "Cache files deleted.", deleted as f64),

@@ -114,18 +114,18 @@ impl Providers {
             std::fs::read_to_string(file).map_err(|source| ProvidersError::Read { path: file.to_owned(), source })?;
         let read: File = serde_saphyr::from_str(&text).map_err(|error| odd(error.to_string()))?;
         if read.providers.is_empty() {
-            return Err(odd("`providers` names none".to_owned()));
+            return Err(odd("`providers` is empty".to_owned()));
         }
         for provider in &read.providers {
             let Provider { name, api_version, match_images, default_cache_duration, .. } = provider;
             if name.is_empty() || name == "." || name == ".." || name.contains([' ', '/', '\\']) {
-                return Err(odd(format!("`{name}` is not the name of a program: write it without a path")));
+                return Err(odd(format!("invalid provider name `{name}`: use a file name without a path")));
             }
             if api_version != API {
-                return Err(odd(format!("provider {name} speaks `{api_version}`: only {API} is supported")));
+                return Err(odd(format!("provider {name} uses `{api_version}`: only {API} is supported")));
             }
             if match_images.is_empty() || match_images.iter().any(String::is_empty) {
-                return Err(odd(format!("`matchImages` of provider {name} names no image")));
+                return Err(odd(format!("`matchImages` of provider {name} is empty")));
             }
             if duration(default_cache_duration).is_none() {
                 let why =
@@ -170,12 +170,7 @@ impl Providers {
         let answer = match run(provider, &self.programs.join(&provider.name), image) {
             Ok(answer) => answer,
             Err(why) => {
-                tracing::warn!(
-                    provider = provider.name,
-                    image,
-                    why,
-                    "a credential provider of kubelet's gives nothing"
-                );
+                tracing::warn!(provider = provider.name, image, why, "kubelet credential provider failed");
                 return BTreeMap::new();
             }
         };
@@ -216,10 +211,10 @@ fn run(provider: &Provider, program: &Path, image: &str) -> Result<Answer, Strin
     });
     let ended = wait(&mut child);
     let said = match &ended {
-        Ok(()) => talking.join().map_err(|_| "its answer was not read")?.map_err(|error| error.to_string())?,
+        Ok(()) => talking.join().map_err(|_| "cannot read its response")?.map_err(|error| error.to_string())?,
         Err(why) => return Err(why.clone()),
     };
-    serde_json::from_slice(&said).map_err(|error| format!("its answer cannot be understood: {error}"))
+    serde_json::from_slice(&said).map_err(|error| format!("invalid response: {error}"))
 }
 
 fn wait(child: &mut Child) -> Result<(), String> {
@@ -227,11 +222,11 @@ fn wait(child: &mut Child) -> Result<(), String> {
     loop {
         match child.try_wait() {
             Ok(Some(status)) if status.success() => return Ok(()),
-            Ok(Some(status)) => return Err(format!("it ended with {status}")),
+            Ok(Some(status)) => return Err(format!("it exited with {status}")),
             Ok(None) if begun.elapsed() < LIMIT => std::thread::sleep(LOOK),
             Ok(None) => {
                 let ended = child.kill().and_then(|()| child.wait());
-                return Err(format!("it did not answer within {} s ({ended:?})", LIMIT.as_secs()));
+                return Err(format!("timed out after {} s ({ended:?})", LIMIT.as_secs()));
             }
             Err(error) => return Err(error.to_string()),
         }

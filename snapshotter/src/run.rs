@@ -47,7 +47,7 @@ pub async fn serve(config: Config) -> Result<()> {
 /// As [`serve`].
 pub async fn serve_all(settings: Settings) -> Result<()> {
     let Settings { mut config, sync_remove, providers } = settings;
-    let sockets = nydusd::activation::sockets().context("taking the sockets of the service manager")?;
+    let sockets = nydusd::activation::sockets().context("receiving sockets from systemd")?;
     let mut terminate = signal(SignalKind::terminate()).context("catching SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("catching SIGINT")?;
 
@@ -55,23 +55,23 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     private_directory(&config.root)?;
     // The kernel's table of mounts has no symbolic links, and a link may lead elsewhere tomorrow.
     config.root = real(&config.root)?;
-    config::check_root(&config.root).context("the root is a symbolic link, and where it leads cannot be used")?;
+    config::check_root(&config.root).context("the root is a symbolic link to an unusable path")?;
     let layout = Layout::new(&config.root);
     private_directory(&layout.snapshots())?;
     let template = Template::load(&config.template).with_context(|| {
-        format!("loading the template for nydusd, {} (name another with --nydusd-config)", config.template.display())
+        format!("loading the nydusd template {} (set by --nydusd-config)", config.template.display())
     })?;
     if configure::account_for_all(&template) {
         tracing::warn!(
             file = %config.template.display(),
-            "the template has an account and no `host`: it is shown to every registry whose images have no account of their own; add the `host` that it is for"
+            "the nydusd template has a credential but no `host`, so it may be sent to every registry: add its `host`"
         );
     }
-    for key in template.resolve().context("reading the template for nydusd")?.ignored {
-        tracing::warn!(key, file = %config.template.display(), "the template has a key that nydusd does not know");
+    for key in template.resolve().context("reading the nydusd template")?.ignored {
+        tracing::warn!(key, file = %config.template.display(), "unknown key in the nydusd template");
     }
     let nydusd = nydusd(&config)?;
-    let meta = Arc::new(Meta::open(&layout.records()).context("opening the snapshot records")?);
+    let meta = Arc::new(Meta::open(&layout.records()).context("opening the snapshot database")?);
 
     let (work_dir, ours) = work_dir(&config, &template, &layout);
     let providers = providers.map(|[file, programs]| Providers::load(&file, &programs)).transpose();
@@ -128,7 +128,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
         tokio::spawn(axum::serve(listener, system_api::system(sources)).into_future());
     }
 
-    let passed = server::passed(&config.address, sockets).context("using the socket of the service manager")?;
+    let passed = server::passed(&config.address, sockets).context("using the socket from systemd")?;
     let owned = passed.is_none();
     let listener = match passed {
         Some(listener) => listener,
@@ -140,7 +140,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     tokio::spawn(async move {
         recovering.await;
         if let Err(error) = cleaner.cleanup().await {
-            tracing::warn!(error = error.full_text(), "what the last run left was not cleaned up");
+            tracing::warn!(error = error.full_text(), "cleanup after the previous run failed");
         }
     });
     let service = containerd_snapshots::server(Arc::new(Service::new(snapshots.clone(), metrics)));
@@ -149,7 +149,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
         && let Err(error) = crate::notify::send(&address, "READY=1")
     {
         // Containers are worth more than a tidy start: the service manager will say that it waits in vain.
-        tracing::warn!(%error, "the service manager was not told that we are ready");
+        tracing::warn!(%error, "cannot notify systemd of readiness");
     }
 
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
@@ -167,7 +167,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     tokio::select! {
         ended = &mut server => {
             ended.context("serving containerd")?;
-            bail!("the server ended without being told to");
+            bail!("the gRPC server stopped unexpectedly");
         }
         _ = terminate.recv() => tracing::info!("stopping: SIGTERM"),
         _ = interrupt.recv() => tracing::info!("stopping: SIGINT"),
@@ -175,14 +175,14 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     drop(stop);
     // containerd keeps its connection, so only calls under way are waited for.
     if tokio::time::timeout(FINISH_LIMIT, server).await.is_err() {
-        tracing::warn!("calls under way did not end in time");
+        tracing::warn!("shutdown timed out with calls in progress");
     }
     daemons.close().await;
     if config.end_on_close {
         snapshots.hide_all().await;
     }
     if owned && let Err(error) = fs::remove_file(&config.address) {
-        tracing::debug!(%error, "the socket is still there");
+        tracing::debug!(%error, "cannot delete socket");
     }
     tracing::info!("stopped");
     Ok(())
@@ -194,7 +194,7 @@ fn private_directory(path: &Path) -> Result<()> {
 }
 
 fn real(path: &Path) -> Result<PathBuf> {
-    path.canonicalize().with_context(|| format!("following the links of {}", path.display()))
+    path.canonicalize().with_context(|| format!("resolving {}", path.display()))
 }
 
 /// The replaced program keeps its records in another form, and its snapshots have the same places as ours.
@@ -203,7 +203,8 @@ fn refuse_foreign_root(root: &Path) -> Result<()> {
         let path = root.join(file);
         if path.exists() {
             bail!(
-                "{} belongs to the Go nydus-snapshotter, whose records cannot be taken over: choose an empty directory with --root, or remove the images of that snapshotter, stop it and move {} away",
+                "{} belongs to the Go nydus-snapshotter, whose state cannot be imported: choose an empty \
+                 directory with --root, or remove the images of that snapshotter, stop it and move {} away",
                 path.display(),
                 root.display()
             );
@@ -216,9 +217,8 @@ fn nydusd(config: &Config) -> Result<PathBuf> {
     let name = config.nydusd.clone().unwrap_or_else(|| PathBuf::from("nydusd"));
     let own = std::env::current_exe().ok();
     let search = std::env::var_os("PATH");
-    find_program(&name, own.as_deref(), search.as_deref()).with_context(|| {
-        format!("finding the program {} beside this one or on PATH (name it with --nydusd)", name.display())
-    })
+    find_program(&name, own.as_deref(), search.as_deref())
+        .with_context(|| format!("{} not found next to the snapshotter or on PATH: set --nydusd", name.display()))
 }
 
 /// What reads eStargz layers lazily, unless the operator does not want that.
@@ -242,7 +242,7 @@ fn indexer(
     let own = std::env::current_exe().ok();
     let builder = find_program(&name, own.as_deref(), std::env::var_os("PATH").as_deref());
     if builder.is_none() && config.nydus_image.is_some() {
-        tracing::warn!(program = %name.display(), "not found: eStargz layers will be unpacked");
+        tracing::warn!(program = %name.display(), "nydus-image not found: eStargz layers will be unpacked");
     }
     Ok(Some(Indexer {
         builder,

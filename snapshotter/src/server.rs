@@ -19,7 +19,7 @@ pub enum BindError {
     #[error("{} exists and is not a socket: remove it or choose another address", .0.display())]
     NotASocket(PathBuf),
     /// Somebody serves there.
-    #[error("another process serves on {}: stop it or choose another address", .0.display())]
+    #[error("another process listens on {}: stop it or choose another address", .0.display())]
     Taken(PathBuf),
     /// The system refused.
     #[error("could not listen on {}", path.display())]
@@ -100,7 +100,7 @@ pub fn passed(path: &Path, sockets: Vec<std::os::unix::net::UnixListener>) -> io
     Err(io::Error::new(
         io::ErrorKind::InvalidInput,
         format!(
-            "the service manager listens on {}, and the configured address is {}: ListenStream= and `address` must be the same",
+            "systemd listens on {}, but the configured address is {}: ListenStream= and `address` must be the same",
             others.join(", "),
             path.display()
         ),
@@ -113,7 +113,7 @@ pub fn passed(path: &Path, sockets: Vec<std::os::unix::net::UnixListener>) -> io
 /// When the system refuses.
 pub async fn bind_tcp(address: &str) -> io::Result<TcpListener> {
     let Some(port) = address.strip_prefix(':') else { return TcpListener::bind(address).await };
-    let port: u16 = port.parse().map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "the port is no number"))?;
+    let port: u16 = port.parse().map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "invalid port number"))?;
     // As a rule that takes callers by IPv4, too; without IPv6 there is only that.
     match TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).await {
         Err(error) if error.kind() != io::ErrorKind::AddrInUse => {

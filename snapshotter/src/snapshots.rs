@@ -143,7 +143,7 @@ impl Snapshots {
                 let made = inner.make_directories(id, kind == Kind::Active, owner);
                 let made = made.and_then(|()| inner.show_layers(id, &layer, &chain)).and_then(|()| {
                     if gone.is_cancelled() {
-                        let text = format!("snapshot {key:?} is not wanted any more: its caller is gone");
+                        let text = format!("request for snapshot {key:?} was cancelled by the caller");
                         return Err(SnapshotError::Unavailable(text));
                     }
                     Ok(())
@@ -227,7 +227,11 @@ impl Snapshots {
         let snapshots = self.clone();
         tokio::spawn(async move {
             if let Err(error) = snapshots.measured(record.id).await {
-                tracing::debug!(id = record.id, error = error.full_text(), "a committed snapshot was not measured yet");
+                tracing::debug!(
+                    id = record.id,
+                    error = error.full_text(),
+                    "cannot measure the disk usage of a committed snapshot"
+                );
             }
         });
         Ok(())
@@ -261,7 +265,7 @@ impl Snapshots {
                 if content == Content::Files { Ok(()) } else { inner.cache.reclaim(&inner.meta) }
             });
             if let Err(error) = freed.await {
-                tracing::warn!(error = error.full_text(), "unused cached blobs are still there");
+                tracing::warn!(error = error.full_text(), "cannot delete unused cached blobs");
             }
         });
         if self.inner.waits.load(Ordering::Relaxed) {
@@ -345,7 +349,7 @@ impl Snapshots {
             Ok(())
         });
         if let Err(error) = hidden.await {
-            tracing::warn!(error = error.full_text(), "layers are still mounted for user namespaces");
+            tracing::warn!(error = error.full_text(), "cannot unmount ID-mapped layers");
         }
     }
 
@@ -412,7 +416,7 @@ impl Inner {
         if let Some(id) = leftover {
             self.discard_or_warn(id);
         }
-        tracing::debug!(target, "a layer needs no download");
+        tracing::debug!(target, "layer download skipped");
         Err(SnapshotError::AlreadyExists(target.to_owned()))
     }
 
@@ -436,7 +440,7 @@ impl Inner {
         match fs::metadata(&below) {
             Ok(found) => Ok(Some((found.uid(), found.gid()))),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Err(SnapshotError::Image(format!(
-                "the files of a layer below, {}, are gone, as after a power cut: remove the image and pull it again",
+                "lower layer {} is missing, possibly after a power cut: remove the image and pull it again",
                 below.display()
             ))),
             Err(error) => Err(SnapshotError::io("looking at", &below)(error)),
@@ -459,7 +463,7 @@ impl Inner {
 /// reason to let containerd wait: what stays mounted goes at a later cleanup.
 async fn in_time(release: impl Future<Output = ()> + Send + 'static) {
     if tokio::time::timeout(RELEASE_LIMIT, tokio::spawn(release)).await.is_err() {
-        tracing::warn!("unmounting images that nobody uses takes long and goes on");
+        tracing::warn!("unmounting unused images is slow; continuing in the background");
     }
 }
 
@@ -468,7 +472,10 @@ fn advise() {
     static SAID: Once = Once::new();
     SAID.call_once(|| {
         tracing::warn!(
-            "an image is pulled without the labels by which images are loaded lazily, so it is downloaded whole, and one that nydusify made does not run: in containerd's configuration set disable_snapshot_annotations = false for CRI and enable_remote_snapshot_annotations = \"true\" in the exports of the proxy plugin, as config/containerd.toml does (`ctr` of containerd 1.x never passes them; nerdctl does)"
+            "image pulled without the labels for lazy loading: it is downloaded whole, and a Nydus image \
+             will not run. In containerd's configuration set disable_snapshot_annotations = false for CRI \
+             and enable_remote_snapshot_annotations = \"true\" in the exports of the proxy plugin, as in the \
+             sample containerd.toml (`ctr` 1.x never passes labels; nerdctl does)"
         );
     });
 }

@@ -44,7 +44,7 @@ pub enum SnapshotError {
         source: std::io::Error,
     },
     /// The records could not be read or written.
-    #[error("accessing the snapshot records, metadata.redb below the root")]
+    #[error("accessing the snapshot database (metadata.redb in the root directory)")]
     Records(#[source] Box<redb::Error>),
     /// A record does not hold what this program writes.
     #[error("reading the record of {what}")]
@@ -56,7 +56,7 @@ pub enum SnapshotError {
         source: serde_json::Error,
     },
     /// A task of this program ended early.
-    #[error("a task ended before its answer: {0}")]
+    #[error("internal task failed: {0}")]
     Task(String),
 }
 

@@ -80,7 +80,10 @@ async fn upgrade(State(sources): State<Sources>, body: Bytes) -> Response {
     let wanted: Upgrade = match serde_json::from_slice(&body) {
         Ok(wanted) => wanted,
         Err(error) => {
-            return problem(StatusCode::BAD_REQUEST, &format!("the body is {{\"nydusd_path\": PATH}}: {error}"));
+            return problem(
+                StatusCode::BAD_REQUEST,
+                &format!("invalid body, expected {{\"nydusd_path\": PATH}}: {error}"),
+            );
         }
     };
     match sources.daemons.upgrade(&wanted.nydusd_path).await {
@@ -146,7 +149,7 @@ fn refuse(uri: &Uri) -> Response {
     if known {
         return problem(StatusCode::NOT_IMPLEMENTED, "this call is not supported yet");
     }
-    problem(StatusCode::NOT_FOUND, "there is no such call; GET /api/v1/daemons lists the daemons")
+    problem(StatusCode::NOT_FOUND, "unknown route; GET /api/v1/daemons lists the daemons")
 }
 
 fn problem(status: StatusCode, message: &str) -> Response {

@@ -106,7 +106,7 @@ impl Gathering {
         if blobs.len() > MOST {
             tracing::warn!(
                 left_out = blobs.len() - MOST,
-                "an image has {MOST} blobs at most: those that save least are left out"
+                "limit of {MOST} blobs reached; skipping those that share the least data"
             );
             blobs.truncate(MOST);
         }

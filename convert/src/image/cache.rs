@@ -14,7 +14,7 @@ use nydus_rafs::{BlobInfo, Chunk, ChunkTable};
 pub(super) fn keep(dir: &Path, data: &File, object: &File, info: &BlobInfo, chunks: &[Chunk]) -> anyhow::Result<()> {
     let (data_path, meta_path) = (dir.join(format!("{}.blob.data", info.id)), dir.join(BlobTable::file_name(&info.id)));
     let context = || format!("writing {}", data_path.display());
-    let Some(location) = &info.table else { bail!("a blob without a chunk table has no place in a cache") };
+    let Some(location) = &info.table else { bail!("cannot cache a blob without a chunk table") };
     let range = location.with_header();
     let mut stored = vec![0; usize::try_from(range.end - range.start).context("the chunk table")?];
     object.read_exact_at(&mut stored, range.start).context("reading the chunk table")?;

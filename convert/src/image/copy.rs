@@ -37,7 +37,7 @@ impl<'c> Copy<'c> {
     pub(super) fn take(&mut self, from: ChunkRef) -> anyhow::Result<ChunkIndex> {
         let id = &self.from.image.blobs()[usize::from(from.blob)].id;
         let named = format!("chunk {} of blob {id}", from.chunk.0);
-        let chunk = self.from.chunk_at(from).with_context(|| format!("{named} is not there"))?;
+        let chunk = self.from.chunk_at(from).with_context(|| format!("{named} is missing"))?;
         let (stored, plain) = self.from.fetch(from.blob, &chunk).with_context(|| named.clone())?;
         let digest = match chunk.digest {
             Some(digest) if chunk.algorithm == self.algorithm => digest,

@@ -49,7 +49,7 @@ fn lay_out(contents: &mut Contents, device: &Device, file: &File) -> anyhow::Res
         contents.blob(number, |at, bytes| {
             let at = range.start + at;
             if at + bytes.len() as u64 > range.end {
-                bail!("blob number {number} has bytes behind its end");
+                bail!("blob number {number} has data beyond its declared size");
             }
             file.write_all_at(bytes, at).context(WRITING)
         })?;

@@ -13,13 +13,13 @@ use serde_json::{Value, json};
 
 /// What can be asked.
 pub const HELP: &str = "
-    stats:              How many inodes there are
+    stats:              Count the inodes
     ls:                 Files of the current directory
     cd DIR:             Change the current directory
     stat FILE_NAME:     Attributes of a file of the current directory
-    blobs:              The blobs
-    prefetch:           What is fetched first
-    chunk OFFSET:       Chunks stored at this place of their blob, and the files that hold them
+    blobs:              List the blobs
+    prefetch:           List the prefetch table
+    chunk OFFSET:       Chunks stored at this offset of their blob, and the files that hold them
     icheck INODE:       The path of an inode
     exit:               Leave
 ";
@@ -95,7 +95,7 @@ impl Inspector {
         let number = || {
             argument
                 .parse::<u64>()
-                .map_err(|_| Unclear::Argument(format!("{command} wants a number, not `{argument}`")))
+                .map_err(|_| Unclear::Argument(format!("{command} expects a number, not `{argument}`")))
         };
         match command {
             "stats" => Ok((String::new(), json!({ "inodes_count": self.image.inode_count() }))),
@@ -195,7 +195,7 @@ impl Inspector {
 
     fn stat(&self, name: &str) -> anyhow::Result<String> {
         if name.is_empty() {
-            return Err(Unclear::Argument("stat wants the name of a file".to_owned()).into());
+            return Err(Unclear::Argument("stat expects a file name".to_owned()).into());
         }
         let path = self.resolve(name);
         let (ino, parent) = (self.find(&path)?, self.find(path.parent().unwrap_or(Path::new("/")))?);

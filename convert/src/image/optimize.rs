@@ -46,7 +46,7 @@ pub fn optimize(image: Bootstrap<Vec<u8>>, request: &Request<'_>) -> anyhow::Res
     let begun = Instant::now();
     let mut trace = Trace::default();
     if image.flags().has(Flags::TARFS) {
-        bail!("the image is a raw tar, whose files are where they are: convert it without tar-tarfs");
+        bail!("cannot optimize a raw tar image: convert it without tar-tarfs");
     }
     let mut rewriting = Rewriting::of(&image)?;
     let (mut wanted, whole) = wanted(&rewriting, request.hot);
@@ -64,7 +64,7 @@ pub fn optimize(image: Bootstrap<Vec<u8>>, request: &Request<'_>) -> anyhow::Res
     let mut contents = Contents::open(image, request.backend)?;
     let mut places: HashMap<ChunkRef, ChunkRef> = HashMap::new();
     if wanted.is_empty() {
-        tracing::warn!("nothing of the list is in the image, or all of it in such a blob already: no blob is made");
+        tracing::warn!("no blob written: the prefetch files are not in the image, or already optimized");
     } else {
         let encrypt = wanted.iter().any(|from| blobs[usize::from(from.blob)].0.cipher.is_some());
         let aligned = |from: &ChunkRef| Some(contents.chunk_at(*from)?.plain.start.is_multiple_of(4096));
@@ -78,7 +78,7 @@ pub fn optimize(image: Bootstrap<Vec<u8>>, request: &Request<'_>) -> anyhow::Res
         let (mut info, chunks) = copy.finish()?;
         info.features |= features::PREFETCH_BLOB;
         if blobs.iter().any(|(blob, _)| blob.id == info.id) {
-            tracing::warn!(blob = %info.id, "a start needs all of this blob: the image stays as it is");
+            tracing::warn!(blob = %info.id, "image unchanged: the prefetch files cover this whole blob");
             places.clear();
         } else {
             blobs.push((info, chunks));
@@ -108,7 +108,7 @@ fn wanted(image: &Rewriting, hot: &[Hot]) -> (Vec<ChunkRef>, Vec<PathBuf>) {
     for file in hot {
         let node = image.tree.find(&file.path).map(|id| &image.tree.node(id).kind);
         let Some(NodeKind::Regular { size, chunks }) = node else {
-            tracing::warn!(path = %file.path.display(), "left out: the image has no such file");
+            tracing::warn!(path = %file.path.display(), "prefetch file skipped: not in the image");
             continue;
         };
         for (&chunk, at) in chunks.iter().zip((0..).step_by(chunk_size as usize)) {

@@ -81,10 +81,10 @@ pub(super) fn open_blob(place: &BlobPlace) -> anyhow::Result<(Output, Option<&Pa
         BlobPlace::File(path) => Ok((Output::Named(open_stream(path)?), None)),
         BlobPlace::Directory(dir) => {
             let file = tempfile::Builder::new().prefix(".blob-").tempfile_in(dir);
-            Ok((Output::Unnamed(file.with_context(|| format!("making a file in {}", dir.display()))?), Some(dir)))
+            Ok((Output::Unnamed(file.with_context(|| format!("creating a file in {}", dir.display()))?), Some(dir)))
         }
         BlobPlace::Cache(dir) => {
-            let file = tempfile::tempfile_in(dir).with_context(|| format!("making a file in {}", dir.display()))?;
+            let file = tempfile::tempfile_in(dir).with_context(|| format!("creating a file in {}", dir.display()))?;
             Ok((Output::Named(file), None))
         }
         BlobPlace::Nowhere => Ok((Output::Nowhere, None)),

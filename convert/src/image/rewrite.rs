@@ -62,7 +62,7 @@ impl Rewriting {
                 for chunk in chunks {
                     let ChunkRef { blob, chunk: ChunkIndex(number) } = *chunk;
                     *chunk = elsewhere(*chunk).with_context(|| {
-                        format!("a file refers to chunk {number} of blob number {blob}, and the image does not say where it is")
+                        format!("a file refers to chunk {number} of blob number {blob}, which is missing from the chunk table")
                     })?;
                 }
             }

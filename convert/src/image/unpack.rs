@@ -105,7 +105,7 @@ impl Unpacking {
             }
             Kind::Fifo => header.kind = b'6',
             Kind::Socket => {
-                tracing::warn!(path = %path.display(), "left out: a tar holds no sockets");
+                tracing::warn!(path = %path.display(), "socket skipped: tar cannot store sockets");
                 return Ok(());
             }
         }

@@ -413,7 +413,7 @@ impl LayerBuilder {
             if known || trusted && self.rules == Rules::Alone {
                 kept.insert(name.clone(), value.clone());
             } else if !trusted {
-                tracing::warn!(entry = entry.name(), xattr = %name.display(), "extended attribute ignored: no Linux file system takes it");
+                tracing::warn!(entry = entry.name(), xattr = %name.display(), "extended attribute ignored: not supported on Linux");
             }
         }
         Ok(kept)

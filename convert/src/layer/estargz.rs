@@ -165,7 +165,7 @@ impl Toc {
             let name = first.name.clone();
             let refused = |why: String| EstargzError::Entry { name: name.clone(), number, why };
             if format!("{name}{}", first.link_name).contains(char::REPLACEMENT_CHARACTER) {
-                return Err(refused("had a name that is not UTF-8, which the table does not tell".to_owned()));
+                return Err(refused("has a name that is not UTF-8".to_owned()));
             }
             let size = first.size;
             let mut parts = Vec::new();
@@ -325,7 +325,7 @@ impl TocEntry {
         }
         let (mtime, mtime_nsec) = match &*self.modtime {
             "" => (0, 0),
-            text => instant(text).ok_or_else(|| format!("has the time {text:?}, which is none of RFC 3339"))?,
+            text => instant(text).ok_or_else(|| format!("has the time {text:?}, which is not in RFC 3339 format"))?,
         };
         Ok(Entry {
             path: self.name.clone().into_bytes(),
@@ -348,14 +348,16 @@ impl TocEntry {
     fn part(&self, begin: u64, size: u64) -> Result<Part, String> {
         let left = size.checked_sub(begin).filter(|&left| left > 0).ok_or("has a chunk after its end")?;
         if self.chunk_offset != begin {
-            return Err(format!("has a chunk at byte {} where one at {begin} is wanted", self.chunk_offset));
+            return Err(format!("has a chunk at byte {}, expected {begin}", self.chunk_offset));
         }
         let len = if self.chunk_size == 0 { left } else { self.chunk_size };
         if len > left || len > *CHUNK_SIZES.end() {
-            return Err(format!("has a chunk of {len} bytes, and {left} are left of the file and 16 MiB the most"));
+            return Err(format!(
+                "has a chunk of {len} bytes; the limits are the file's remaining {left} bytes and 16 MiB"
+            ));
         }
         if self.inner_offset != 0 {
-            return Err("has a chunk in the middle of a gzip member: it can only be read with what is before it".into());
+            return Err("has a chunk in the middle of a gzip member, which cannot be read separately".into());
         }
         let digest = self.chunk_digest.strip_prefix("sha256:").and_then(|hex| hex.parse().ok());
         let digest = digest.ok_or("has a chunk without a sha256 digest of its own")?;

@@ -29,7 +29,7 @@ pub enum ReferenceError {
     #[error(transparent)]
     Layer(#[from] StreamError),
     /// A sparse file: its holes are nowhere in the stream.
-    #[error("`{0}` is a sparse file, whose bytes are not in the layer as they are: convert the layer instead")]
+    #[error("`{0}` is a sparse file, which cannot be referenced: convert the layer instead")]
     Sparse(String),
     /// It is compressed with something that cannot be entered in the middle.
     #[error(
@@ -37,10 +37,10 @@ pub enum ReferenceError {
     )]
     Zstd,
     /// Raw tars are not compressed.
-    #[error("it is compressed: an image of a raw tar wants the tar itself")]
+    #[error("it is compressed: tar-tarfs needs an uncompressed tar")]
     Compressed,
     /// Chunks too large for the table.
-    #[error("a chunk size of {0} bytes is too large: chunks of layers that are referred to have 8 MiB at most")]
+    #[error("a chunk size of {0} bytes is too large: the limit for referenced layers is 8 MiB")]
     ChunkSize(u32),
 }
 

@@ -147,7 +147,7 @@ pub(super) fn merge(
             let decoder = (0, Decoder::default());
             let mut contents = Spooled { tree: &merged.tree, blobs: &used, chunk_size, last: None, decoder };
             predicted = startup::predict(&merged.tree, command, &mut contents);
-            tracing::debug!(files = predicted.len(), "predicted what the first start reads");
+            tracing::debug!(files = predicted.len(), "startup files predicted");
             &predicted
         }
     };

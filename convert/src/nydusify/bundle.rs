@@ -134,7 +134,7 @@ pub(super) fn members(gzip: impl Read, limit: u64) -> anyhow::Result<Vec<(String
         if entry.kind == EntryKind::Regular {
             let path: PathBuf = crate::path::clean(&entry.path).into_iter().collect();
             let name = path.into_os_string().into_string();
-            let name = name.map_err(|name| anyhow!("a file of the bootstrap layer is called {name:?}"))?;
+            let name = name.map_err(|name| anyhow!("invalid file name {name:?} in the bootstrap layer"))?;
             let bytes = body(&mut archive, entry.size, left).with_context(|| name.clone())?;
             left -= bytes.len() as u64;
             members.push((name, bytes));
@@ -151,7 +151,7 @@ fn body(archive: &mut Archive<impl Read>, size: u64, limit: u64) -> anyhow::Resu
     let mut filled = 0;
     while filled < bytes.len() {
         match archive.read_body(&mut bytes[filled..])? {
-            0 => bail!("it is cut short"),
+            0 => bail!("it is truncated"),
             len => filled += len,
         }
     }

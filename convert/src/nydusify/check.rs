@@ -77,7 +77,7 @@ pub async fn check(request: &Request, progress: &Progress) -> anyhow::Result<Ver
     let config = manifest(place, image).await.context("the manifest is not that of a nydus image")?;
     if let Some((origin, source)) = &source {
         let wanted = fetch::config(origin, &source.manifest.config).await?;
-        same_run(&config, &wanted).context("the image's configuration is not the source's")?;
+        same_run(&config, &wanted).context("the image's configuration differs from the source's")?;
     }
     let boot = readback::bootstrap(place, bootstrap).await.context("the bootstrap cannot be read")?;
     let named: Vec<&str> = image.manifest.layers.iter().flat_map(blobs).collect();
@@ -101,14 +101,14 @@ pub async fn check(request: &Request, progress: &Progress) -> anyhow::Result<Ver
         ..Recipe::default()
     };
     if let Some(other) = boot.blobs().iter().find(|blob| blob.algorithm != recipe.algorithm) {
-        bail!("blob {} names its chunks by another digest than the image, which cannot be compared", other.id);
+        bail!("cannot compare blob {}: it uses another digest algorithm than the image", other.id);
     }
     let workshop =
         Workshop { pool, recipe, refer: false, dictionary: Arc::default(), work_dir: Arc::from(&*request.work_dir) };
     let expected = expected(&workshop, origin, &source, progress).await.context("reading the source")?;
     let how = (recipe.algorithm, Rigour::Established);
     let compared = readback::compare(place, boot, expected, how, at_once, HashMap::new()).await;
-    Ok(Verdict::Same(compared.context("the image is not the source")?.0))
+    Ok(Verdict::Same(compared.context("the image differs from the source")?.0))
 }
 
 /// Leaves what the images are made of in `dir`, where people and scripts look for it after a check.

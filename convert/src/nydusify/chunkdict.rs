@@ -61,13 +61,16 @@ pub async fn generate(request: &Request, progress: &Progress) -> anyhow::Result<
                 holder.entry(blob.id.clone()).or_insert(place);
             }
             let adding = tokio::task::spawn_blocking(move || gathering.add(&image).map(|()| gathering));
-            gathering = adding.await.context("reading the chunks stopped")?.with_context(|| format!("using {name}"))?;
+            gathering = adding
+                .await
+                .context("the task that reads the chunks failed")?
+                .with_context(|| format!("using {name}"))?;
             if model.is_none() {
                 model = Some((fetch::config(place, &found.manifest.config).await?, found.manifest.media_type.clone()));
             }
         }
     }
-    let (mut config, media_type) = model.context("a dictionary is made of one image at least")?;
+    let (mut config, media_type) = model.context("a dictionary needs at least one image")?;
     let common = gathering.choose()?;
     if common.blobs.is_empty() {
         tracing::warn!("the images have no chunk in common: the dictionary is empty");
@@ -76,7 +79,7 @@ pub async fn generate(request: &Request, progress: &Progress) -> anyhow::Result<
     let mut layers = Vec::new();
     for blob in &common.blobs {
         let digest = format!("sha256:{}", blob.info.id);
-        let place = *holder.get(&blob.info.id).context("a blob that no image has")?;
+        let place = *holder.get(&blob.info.id).context("blob not found in any source image")?;
         let size = place.size(&digest).await.with_context(|| format!("blob {digest} is not in {place}"))?;
         let mut layer = Descriptor::new(names::NYDUS_BLOB, &digest, size);
         layer.annotations.insert(names::ANNOTATION_BLOB.into(), "true".into());
@@ -84,7 +87,7 @@ pub async fn generate(request: &Request, progress: &Progress) -> anyhow::Result<
         bar.say("copying");
         let to = Destination::new(request.destination.clone(), request.target.clone(), place);
         let sent = to.bring(place, &layer, &request.work_dir).await;
-        bar.end(if sent.with_context(|| format!("bringing blob {digest}"))? { "copied" } else { "was there" });
+        bar.end(if sent.with_context(|| format!("copying blob {digest}"))? { "copied" } else { "was there" });
         layers.push(layer);
     }
     let version = common.recipe.version;
@@ -92,7 +95,7 @@ pub async fn generate(request: &Request, progress: &Progress) -> anyhow::Result<
         let work_dir = request.work_dir.clone();
         move || bundle::pack_in(&work_dir, vec![Member::bootstrap(&mut common.write(&work_dir, &[])?)?])
     });
-    let bundle = bundle.await.context("writing the bootstrap stopped")??;
+    let bundle = bundle.await.context("the task that writes the bootstrap failed")??;
     // Of the first image only what it runs on: no container is made of a dictionary.
     config = json!({ "architecture": config["architecture"], "os": config["os"], "config": {} });
     let docker = media_type == names::DOCKER_MANIFEST;

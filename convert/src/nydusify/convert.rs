@@ -208,7 +208,7 @@ struct Image<'r> {
 impl Image<'_> {
     async fn convert(&self, source: Found, metrics: &mut Metrics) -> anyhow::Result<Converted> {
         if source.manifest.layers.last().is_some_and(Descriptor::is_nydus) {
-            tracing::info!(source_image = %self.request.source, "it is a nydus image already, and copied as it is");
+            tracing::info!(source_image = %self.request.source, "already a Nydus image; copying it unchanged");
             let Request { origin, work_dir, .. } = self.request;
             copy::image(origin, self.destination, &source, work_dir, self.progress).await?;
             return Ok(Converted { descriptor: source.descriptor, bytes: source.bytes });
@@ -216,7 +216,7 @@ impl Image<'_> {
         let Found { descriptor, manifest, .. } = source;
         if let Some(layer) = manifest.layers.iter().find(|layer| layer.is_nydus()) {
             bail!(
-                "layer {} is one of a nydus image, and other layers lie above it: convert the original image with these layers",
+                "layer {} is a Nydus layer with plain layers on top: build on the original image and convert that",
                 layer.digest
             );
         }
@@ -256,10 +256,10 @@ impl Image<'_> {
                 entries,
                 seconds = begun.elapsed().as_secs_f32(),
                 cpu_seconds = cpu.as_secs_f32(),
-                "read the pushed image back: it equals the source"
+                "pushed image verified: it equals the source"
             );
         } else {
-            tracing::warn!("the pushed image was not compared with the source, because --no-verify was given");
+            tracing::warn!("pushed image not verified (--no-verify)");
         }
 
         let media_type = if docker { names::DOCKER_MANIFEST } else { names::OCI_MANIFEST };
@@ -362,7 +362,7 @@ impl Image<'_> {
         let digest = format!("sha256:{}", blob.digest);
         let sent = self.destination.end(&digest, blob.size, &blob.file, begun).await?;
         if blob.refers {
-            bar.say("bringing the original layer");
+            bar.say("copying the original layer");
             self.destination.bring(&self.request.origin, layer, &self.workshop.work_dir).await?;
         }
         let mut checked = None;
@@ -383,7 +383,7 @@ impl Image<'_> {
     ) -> anyhow::Result<Assembled> {
         let mut made = Vec::new();
         for layer in arriving {
-            made.push(layer.await.context("a layer was not made")?);
+            made.push(layer.await.context("a layer was not converted")?);
         }
         let mut layers: Vec<Descriptor> = made.iter().map(blob_descriptor).collect();
         let out = self.workshop.spool()?;
@@ -402,7 +402,7 @@ impl Image<'_> {
         });
         let sending = async { self.destination.begin(tail?).await };
         let (merge, begun) = tokio::join!(merge, sending);
-        let assembly::Merge { bundle, known, source } = merge.context("merging the layers stopped")??;
+        let assembly::Merge { bundle, known, source } = merge.context("the task that merges the layers failed")??;
         for info in &known {
             let digest = format!("sha256:{}", info.id);
             if let Some(known) = self.request.dictionary.as_ref()
@@ -418,7 +418,7 @@ impl Image<'_> {
 }
 
 /// What is said when the target holds something else than was meant.
-const NOT_THE_SOURCE: &str = "the pushed image is not the source image; nothing was tagged";
+const NOT_THE_SOURCE: &str = "verification failed: the pushed image differs from the source; nothing was tagged";
 
 /// The blob of a layer on its way.
 struct Pushed {
@@ -467,7 +467,7 @@ pub(super) fn diff_ids(config: &serde_json::Value, layers: usize) -> anyhow::Res
     // An image without layers needs no list of them.
     let listed = listed.map_or(&[][..], Vec::as_slice);
     let ids: Option<Vec<String>> = listed.iter().map(|id| id.as_str().map(str::to_owned)).collect();
-    let ids = ids.context("rootfs.diff_ids of the image's configuration holds something other than text")?;
+    let ids = ids.context("rootfs.diff_ids of the image's configuration is not a list of strings")?;
     if ids.len() != layers {
         bail!(
             "the manifest has {layers} layers and rootfs.diff_ids of the image's configuration has {}: one of the two is damaged",

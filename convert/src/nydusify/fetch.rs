@@ -27,7 +27,7 @@ pub(super) async fn persist<T>(what: &str, mut ask: impl AsyncFnMut() -> Result<
                 if attempt >= TRIES || !error.is_transient() {
                     return Err(error).with_context(|| what.to_owned());
                 }
-                tracing::warn!(%error, attempt, "{what} failed, trying again");
+                tracing::warn!(%error, attempt, "{what} failed; retrying");
                 tokio::time::sleep(pause(attempt, error.retry_after())).await;
             }
         }
@@ -63,7 +63,7 @@ pub(super) async fn manifests(
         // What an inner index lists counts as listed in its place.
         let inner = index.manifests.remove(at);
         let digest = inner.digest.as_str();
-        let document = persist("reading an index of the index", async || place.manifest(digest).await).await?;
+        let document = persist("reading a nested index", async || place.manifest(digest).await).await?;
         if !document.is_index() {
             bail!("{digest} is a manifest, and the source's index calls it an index: one of the two is damaged");
         }
@@ -71,7 +71,7 @@ pub(super) async fn manifests(
         index.manifests.splice(at..at, listed);
     }
     if let Some(left) = index.manifests.iter().find(|entry| entry.is_index()) {
-        bail!("the source's index leads to more than {MAX_DEPTH} others, {} among them", left.digest);
+        bail!("the source's index has more than {MAX_DEPTH} nested indexes, including {}", left.digest);
     }
     // Lists of one image, and those that small tools make, may leave it to the image to say what it is for.
     for entry in index.manifests.iter_mut().filter(|entry| entry.platform.is_none()).take(MOST_UNNAMED) {
@@ -125,14 +125,14 @@ fn refuse_both(bytes: &[u8]) -> anyhow::Result<()> {
     }
     let both: Both = serde_json::from_slice(bytes).context("the source's document is not a JSON object")?;
     if both.manifests.is_some() && (both.config.is_some() || both.layers.is_some()) {
-        bail!("the source's document is both an index and a manifest, so nobody can tell which image it is");
+        bail!("the source's document is ambiguous: it is both an index and a manifest");
     }
     Ok(())
 }
 
 fn parse_index(bytes: &[u8]) -> anyhow::Result<Index> {
     refuse_both(bytes)?;
-    serde_json::from_slice(bytes).context("the source's index cannot be understood")
+    serde_json::from_slice(bytes).context("the source's index is invalid")
 }
 
 fn parse(media_type: &str, bytes: &[u8]) -> anyhow::Result<Manifest> {
@@ -142,7 +142,7 @@ fn parse(media_type: &str, bytes: &[u8]) -> anyhow::Result<Manifest> {
         );
     }
     refuse_both(bytes)?;
-    let mut manifest: Manifest = serde_json::from_slice(bytes).context("the source's manifest cannot be understood")?;
+    let mut manifest: Manifest = serde_json::from_slice(bytes).context("the source's manifest is invalid")?;
     if manifest.media_type.is_empty() {
         manifest.media_type = media_type.to_owned();
     }
@@ -199,9 +199,7 @@ impl Wanted {
                     let nearest = images().filter_map(distance).min();
                     if nearest.is_none() {
                         if images().next().is_none() && index.manifests.iter().any(|entry| entry.platform.is_none()) {
-                            bail!(
-                                "the source's index does not say for which platforms its manifests are; name one of them by its digest"
-                            );
+                            bail!("the source's index has no platforms; select a manifest by its digest");
                         }
                         bail!("the source has no image for {platform}; it has {}", offered());
                     }
@@ -237,7 +235,7 @@ pub(super) fn refuse_artifact(manifest: &Manifest) -> anyhow::Result<()> {
 /// Reads an image's configuration.
 pub(super) async fn config(place: &Place, descriptor: &Descriptor) -> anyhow::Result<serde_json::Value> {
     let bytes = blob(place, descriptor, MAX_CONFIG).await.context("reading the image's configuration")?;
-    serde_json::from_slice(&bytes).context("the image's configuration cannot be understood")
+    serde_json::from_slice(&bytes).context("the image's configuration is invalid")
 }
 
 /// Reads a blob into memory and checks its digest.
@@ -246,14 +244,14 @@ pub(super) async fn blob(place: &Place, descriptor: &Descriptor, limit: u64) -> 
     let bytes = persist("reading a blob", async || place.blob(digest, None).await?.read(limit).await).await?;
     if bytes.len() as u64 != descriptor.size {
         bail!(
-            "blob {digest} of {place} has {} bytes and the manifest tells of {}: one of the two is damaged",
+            "size mismatch: blob {digest} of {place} has {} bytes, the manifest says {}",
             bytes.len(),
             descriptor.size
         );
     }
     let found = format!("sha256:{}", Algorithm::Sha256.digest(&bytes));
     if found != digest {
-        bail!("blob {digest} of {place} has the digest {found}: it is damaged there");
+        bail!("digest mismatch: blob {digest} of {place} has the digest {found}; push it again");
     }
     Ok(bytes)
 }

@@ -70,7 +70,7 @@ impl<W: Write> Gzip<W> {
 
     fn take_oldest(&mut self) -> io::Result<()> {
         let Some(oldest) = self.under_way.pop_front() else { return Ok(()) };
-        let done = oldest.join().map_err(|_| io::Error::other("a thread that compresses has stopped"))??;
+        let done = oldest.join().map_err(|_| io::Error::other("a compression thread failed"))??;
         self.sum.combine(&done.sum);
         self.out.write_all(&done.blocks)
     }

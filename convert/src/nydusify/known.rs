@@ -28,7 +28,7 @@ impl FromStr for Named {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let form = || "it is written `bootstrap:registry:IMAGE` or `bootstrap:local:PATH`".to_owned();
+        let form = || "expected `bootstrap:registry:IMAGE` or `bootstrap:local:PATH`".to_owned();
         let rest = text.strip_prefix("bootstrap:").ok_or_else(form)?;
         match rest.split_once(':') {
             Some(("registry", image)) => Ok(Self::Image(image.parse().map_err(|error| format!("{error}"))?)),
@@ -65,7 +65,7 @@ impl Known {
                 let bytes = std::fs::read(path).with_context(|| format!("reading {}", path.display()))?;
                 Bootstrap::open(bytes).with_context(|| format!("reading {}", path.display()))?
             }
-            (Named::Image(name), None) => bail!("nobody has said where the chunk dictionary {name} is"),
+            (Named::Image(name), None) => bail!("no registry is configured for the chunk dictionary {name}"),
         };
         let mut dictionary = Dictionary::default();
         dictionary.add(&image, recipe).context("using the chunk dictionary")?;
@@ -87,7 +87,7 @@ impl Known {
         let mut blob = Descriptor::new(names::NYDUS_BLOB, &digest, size);
         if self.place.is_some() {
             let to = Destination::new(destination.place.clone(), destination.name.clone(), place);
-            to.bring(place, &blob, work_dir).await.with_context(|| format!("bringing blob {digest}"))?;
+            to.bring(place, &blob, work_dir).await.with_context(|| format!("copying blob {digest}"))?;
         }
         blob.annotations.insert(names::ANNOTATION_BLOB.into(), "true".into());
         Ok(blob)

@@ -89,9 +89,7 @@ pub(super) async fn make(
 ) -> anyhow::Result<Made> {
     let stated = stated(&source.media_type)?;
     if let Some((kind, _)) = source.digest.split_once(':').filter(|(kind, _)| *kind != "sha256") {
-        bail!(
-            "its digest is of the kind {kind}, and only sha256 is supported: push the source image with sha256 digests"
-        );
+        bail!("unsupported digest algorithm {kind}: push the source image with sha256 digests");
     }
     let (download, input) = pieces();
     let fetching = tokio::spawn(fetch(place.clone(), source.clone(), download, bar.clone()));
@@ -114,14 +112,15 @@ pub(super) async fn make(
     std::thread::Builder::new().name("layer".into()).spawn(work).context("starting a thread")?;
     let (fetched, made) = tokio::join!(fetching, made);
     // A layer that is not what its digest says explains whatever else went wrong.
-    fetched.context("the download stopped")??;
-    let (made, plain) = made.context("the conversion stopped")??;
+    fetched.context("the download task failed")??;
+    let (made, plain) = made.context("the conversion task failed")??;
     let plain = plain.map(|plain| format!("sha256:{plain}"));
     if let (Some(plain), Some(diff_id)) = (plain, diff_id)
         && plain != diff_id
     {
         bail!(
-            "uncompressed it has the digest {plain}, and the image's configuration says {diff_id}: one of the two is damaged, push the source image again"
+            "diff ID mismatch: uncompressed it has the digest {plain}, the image's configuration says \
+             {diff_id}; push the source image again"
         );
     }
     bar.done();
@@ -142,7 +141,7 @@ pub(super) async fn fetch(place: Place, source: Descriptor, download: Download, 
                         attempt = 0;
                         at += piece.len() as u64;
                         if at > source.size {
-                            bail!("{place} sends more than the {} bytes that the manifest tells of", source.size);
+                            bail!("size mismatch: {place} sent more than the manifest's {} bytes", source.size);
                         }
                         hash.update(&piece);
                         bar.add(piece.len() as u64);
@@ -150,7 +149,7 @@ pub(super) async fn fetch(place: Place, source: Descriptor, download: Download, 
                         wanted = wanted && download.send(piece).await;
                     }
                     Ok(None) if at < source.size => {
-                        bail!("{place} has {at} bytes and the manifest tells of {}", source.size);
+                        bail!("size mismatch: {place} has {at} bytes, the manifest says {}", source.size);
                     }
                     Ok(None) => break 'again,
                     Err(error) => break error,
@@ -163,12 +162,12 @@ pub(super) async fn fetch(place: Place, source: Descriptor, download: Download, 
             download.fail();
             return Err(failure).context("the download failed");
         }
-        tracing::warn!(digest = source.digest, at, error = %failure, "download broke off, going on");
+        tracing::warn!(digest = source.digest, at, error = %failure, "download interrupted; resuming");
         tokio::time::sleep(pause(attempt, failure.retry_after())).await;
     }
     let found = format!("sha256:{}", hash.finish());
     if found != source.digest {
-        bail!("its bytes have the digest {found}: the copy in {place} is damaged, push the source image again");
+        bail!("digest mismatch: found {found}; the copy in {place} is corrupt, push the source image again");
     }
     Ok(())
 }
@@ -181,8 +180,8 @@ pub(super) async fn keep(place: &Place, blob: &Descriptor, work_dir: &Path) -> a
     let fetching = tokio::spawn(fetch(place.clone(), blob.clone(), download, LayerBar::hidden()));
     let writing = tokio::task::spawn_blocking(move || io::copy(&mut input, &mut file).map(|_| file));
     let (fetched, written) = tokio::join!(fetching, writing);
-    fetched.context("the download stopped")?.with_context(|| format!("reading blob {}", blob.digest))?;
-    Ok(Arc::new(written.context("the download stopped")?.with_context(trouble)?))
+    fetched.context("the download task failed")?.with_context(|| format!("reading blob {}", blob.digest))?;
+    Ok(Arc::new(written.context("the download task failed")?.with_context(trouble)?))
 }
 
 /// Returns how a layer is packed if its media type settles that, as containerd reads media types.
@@ -193,7 +192,7 @@ pub(super) fn stated(media_type: &str) -> anyhow::Result<Option<Packing>> {
     }
     let docker = media_type.starts_with("application/vnd.docker.image.rootfs.");
     if !docker && !plain.iter().any(|plain| media_type.strip_prefix(plain).is_some_and(|rest| rest.starts_with('+'))) {
-        bail!("it has the media type `{media_type}`, which is not that of a layer with files");
+        bail!("unsupported layer media type `{media_type}`");
     }
     Ok(None)
 }
@@ -246,11 +245,11 @@ impl Workshop {
     /// Opens a file without a name in the work directory.
     pub(super) fn spool(&self) -> anyhow::Result<Spool> {
         Spool::new(&self.work_dir)
-            .with_context(|| format!("making a file in the work directory {}", self.work_dir.display()))
+            .with_context(|| format!("creating a file in the work directory {}", self.work_dir.display()))
     }
 
     fn trouble(&self) -> String {
-        format!("writing to the work directory {}; another can be named with --work-dir", self.work_dir.display())
+        format!("writing to the work directory {} (set by --work-dir)", self.work_dir.display())
     }
 
     /// Version 5 knows no tables of contents.

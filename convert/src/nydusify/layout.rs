@@ -69,7 +69,7 @@ pub enum LayoutError {
         what: String,
     },
     /// A document in it makes no sense.
-    #[error("{what} of {} cannot be understood: {why}", path.display())]
+    #[error("{what} of {} is invalid: {why}", path.display())]
     Document {
         /// The layout.
         path: PathBuf,
@@ -87,7 +87,7 @@ pub enum LayoutError {
         names: Vec<String>,
     },
     /// The thread that read or wrote is gone.
-    #[error("the program is ending")]
+    #[error("shutting down")]
     Stopped,
 }
 
@@ -392,7 +392,7 @@ fn members(path: &Path, work_dir: &Path) -> Result<Members, LayoutError> {
     let packing = Packing::of(&start[..len]);
     if packing != Packing::Plain {
         let mut plain = tempfile::tempfile_in(work_dir).map_err(|source| LayoutError::File {
-            what: "making a file in the work directory",
+            what: "creating a file in the work directory",
             path: work_dir.to_owned(),
             source,
         })?;

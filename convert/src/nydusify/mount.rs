@@ -46,7 +46,7 @@ pub struct Request {
 ///
 /// If the image cannot be read or mounted, or nydusd ends by itself.
 pub async fn mount(request: &Request, enough: impl Future<Output = ()>) -> anyhow::Result<()> {
-    let Place::Repository { client, name } = &request.place else { bail!("an image is mounted from a registry") };
+    let Place::Repository { client, name } = &request.place else { bail!("only images in a registry can be mounted") };
     let (found, _) = fetch::manifests(&request.place, request.target.target(), &request.wanted, true)
         .await
         .with_context(|| format!("reading {}", request.target))?;
@@ -66,7 +66,7 @@ pub async fn mount(request: &Request, enough: impl Future<Output = ()>) -> anyho
     private(&config, document.to_string().as_bytes())?;
     private(&boot, &bytes)?;
     std::fs::create_dir_all(&request.mount_path)
-        .with_context(|| format!("making the directory {}", request.mount_path.display()))?;
+        .with_context(|| format!("creating the directory {}", request.mount_path.display()))?;
 
     let mut nydusd = tokio::process::Command::new(&request.nydusd);
     nydusd.arg("fuse").arg("--config").arg(&config).arg("--bootstrap").arg(&boot);
@@ -80,7 +80,7 @@ pub async fn mount(request: &Request, enough: impl Future<Output = ()>) -> anyho
     tracing::info!(image = %request.target, path = %request.mount_path.display(), "mounting until interrupted");
     tokio::select! {
         ended = nydusd.wait() => {
-            bail!("nydusd ended with {}: what it says is above", ended.context("waiting for nydusd")?);
+            bail!("nydusd exited with {}: see its output above", ended.context("waiting for nydusd")?);
         }
         () = enough => {}
     }
@@ -89,7 +89,7 @@ pub async fn mount(request: &Request, enough: impl Future<Output = ()>) -> anyho
             .context("ending nydusd")?;
     }
     let ended = tokio::time::timeout(END_LIMIT, nydusd.wait()).await;
-    ended.context("nydusd does not end: somebody uses the mount")?.context("waiting for nydusd")?;
+    ended.context("nydusd did not stop: the mount is busy")?.context("waiting for nydusd")?;
     Ok(())
 }
 

@@ -67,7 +67,9 @@ struct Optimized {
 /// If the source is not a nydus image or has nothing of the list, or if anything cannot be read or pushed.
 pub async fn optimize(request: &Request, progress: &Progress) -> anyhow::Result<String> {
     let hot = Hot::list(&request.list).context("reading the prefetch files")?;
-    let Place::Repository { client, name } = &request.origin else { bail!("an image is optimized from a registry") };
+    let Place::Repository { client, name } = &request.origin else {
+        bail!("only images in a registry can be optimized")
+    };
     let (found, _) = fetch::manifests(&request.origin, request.source.target(), &request.wanted, true)
         .await
         .with_context(|| format!("reading {}", request.source))?;
@@ -101,7 +103,7 @@ pub async fn optimize(request: &Request, progress: &Progress) -> anyhow::Result<
         let members = members.into_iter().map(|(name, bytes)| Member::new(name, bytes));
         move || bundle::pack_in(&work_dir, members.collect())
     });
-    let bundle = bundle.await.context("packing the bootstrap layer stopped")??;
+    let bundle = bundle.await.context("the task that packs the bootstrap layer failed")??;
     let version = Recipe::of(&Bootstrap::open(&bootstrap[..])?).version;
     let mut config = fetch::config(&request.origin, &found.manifest.config).await?;
     let docker = found.manifest.media_type == names::DOCKER_MANIFEST;

@@ -65,7 +65,7 @@ impl Destination {
             Ok(any) => !any,
             Err(error) => {
                 // A registry that does not list its tags takes blobs all the same, once they are whole.
-                tracing::debug!(%error, "it is not known what the target has");
+                tracing::debug!(%error, "cannot list the target's tags");
                 false
             }
         }
@@ -82,13 +82,13 @@ impl Destination {
         let mut upload = match client.start_upload(name).await {
             Ok(upload) => upload,
             Err(error) => {
-                tracing::debug!(%error, "the blob is sent when it is whole");
+                tracing::debug!(%error, "upload postponed until the blob is complete");
                 return None;
             }
         };
         match upload.stream(None, tail.pieces()).await {
             Err(error @ RegistryError::Source(_)) => {
-                tracing::debug!(%error, "nothing is left to be sent");
+                tracing::debug!(%error, "streaming upload cancelled: the blob was not completed");
                 upload.cancel().await;
                 None
             }
@@ -137,7 +137,7 @@ impl Destination {
                 Err(error) if error.is_transient() => (session, broken) = (Some(upload), Some(error)),
                 Err(error) => {
                     // A registry, or a proxy before it, may want to hear how long a blob is before it takes any of it.
-                    tracing::info!(digest, %error, "sending the blob anew, now that it is whole");
+                    tracing::info!(digest, %error, "streaming upload failed; uploading the complete blob");
                     upload.cancel().await;
                 }
             }
@@ -161,20 +161,21 @@ impl Destination {
                     }
                     return Err(error).with_context(|| {
                         format!(
-                            "{}: the registry, or a proxy before it, takes not even {} bytes at once; raise its limit (nginx calls it client_max_body_size)",
+                            "{}: the registry or its proxy rejects uploads of {} bytes; raise its limit \
+                             (client_max_body_size in nginx)",
                             named(),
                             PARTS[tried - 1]
                         )
                     });
                 }
-                tracing::warn!(digest, %error, "sending the blob in parts of {} bytes", PARTS[tried]);
+                tracing::warn!(digest, %error, "uploading the blob in parts of {} bytes", PARTS[tried]);
                 // Another layer may have found out meanwhile.
                 self.too_large.fetch_max(tried + 1, Ordering::Relaxed);
                 continue;
             }
             // A proxy that finds a request too large may close the connection under it, and its answer is lost.
             if attempt > 0 && matches!(error, RegistryError::Http(HttpError::Broken { .. })) && tried < LARGE {
-                tracing::warn!(digest, %error, "push broke off again, sending the blob in parts of {} bytes", PARTS[tried]);
+                tracing::warn!(digest, %error, "upload interrupted again; uploading the blob in parts of {} bytes", PARTS[tried]);
                 self.too_large.fetch_max(tried + 1, Ordering::Relaxed);
                 continue;
             }
@@ -185,7 +186,7 @@ impl Destination {
                 }
                 return Err(error).with_context(named);
             }
-            tracing::warn!(digest, %error, attempt, "push broke off");
+            tracing::warn!(digest, %error, attempt, "upload interrupted");
             tokio::time::sleep(pause(attempt, error.retry_after())).await;
         }
     }
@@ -203,7 +204,7 @@ impl Destination {
         if let Some(mut upload) = session.take() {
             match upload.resume().await {
                 Ok(arrived) if arrived <= size => {
-                    tracing::info!(digest, arrived, "going on where the push broke off");
+                    tracing::info!(digest, arrived, "resuming upload");
                     *session = Some(upload);
                 }
                 Ok(_) => upload.cancel().await,
@@ -211,7 +212,7 @@ impl Destination {
                     *session = Some(upload);
                     return Err(error);
                 }
-                Err(error) => tracing::info!(digest, %error, "the registry has lost the upload; beginning again"),
+                Err(error) => tracing::info!(digest, %error, "registry lost the upload session; restarting the upload"),
             }
         }
         let upload = match session {
@@ -247,7 +248,7 @@ impl Destination {
     /// Makes the target have a blob of the source as it is; returns whether it had to be sent.
     pub(super) async fn bring(&self, origin: &Place, blob: &Descriptor, work_dir: &Path) -> anyhow::Result<bool> {
         if let Place::Repository { client, name } = &self.place {
-            let there = persist("asking for a blob", async || Ok(client.has_blob(name, &blob.digest).await?)).await?;
+            let there = persist("checking for a blob", async || Ok(client.has_blob(name, &blob.digest).await?)).await?;
             if there {
                 return Ok(false);
             }
@@ -298,7 +299,7 @@ impl Destination {
     /// Makes a manifest findable by its subject: where the registry does not do so itself, in the index under the tag that
     /// the subject's digest makes.
     pub(super) async fn refer(&self, mut descriptor: Descriptor, bytes: &Bytes) -> anyhow::Result<()> {
-        let manifest: Manifest = serde_json::from_slice(bytes).context("reading the manifest that was made")?;
+        let manifest: Manifest = serde_json::from_slice(bytes).context("reading the new manifest")?;
         let (Place::Repository { client, name }, Some(subject)) = (&self.place, &manifest.subject) else {
             return Ok(());
         };
@@ -310,7 +311,7 @@ impl Destination {
             return Ok(());
         }
         let known =
-            persist("asking for referrers", async || Ok(client.referrers(name, &subject.digest, None).await?)).await?;
+            persist("listing referrers", async || Ok(client.referrers(name, &subject.digest, None).await?)).await?;
         let mut index: Index =
             serde_json::from_value(serde_json::to_value(&known)?).context("reading the list of referrers")?;
         if index.manifests.iter().any(|entry| entry.digest == descriptor.digest) {

@@ -29,7 +29,9 @@ type Image = Bootstrap<Vec<u8>>;
 /// Reads the bootstrap of an image.
 pub(super) async fn bootstrap(place: &Place, layer: &Descriptor) -> anyhow::Result<Image> {
     let bytes = bootstrap_bytes(place, layer).await?;
-    Ok(tokio::task::spawn_blocking(move || Bootstrap::open(bytes)).await.context("reading the bootstrap stopped")??)
+    Ok(tokio::task::spawn_blocking(move || Bootstrap::open(bytes))
+        .await
+        .context("the task that reads the bootstrap failed")??)
 }
 
 /// Reads the bootstrap of an image as it is.
@@ -52,8 +54,10 @@ async fn unpacked<T: Send + 'static>(
     let unpacking = tokio::task::spawn_blocking(move || unpack(input));
     let (fetched, bytes) = tokio::join!(fetching, unpacking);
     // A layer that is not what its digest says explains whatever else went wrong.
-    fetched.context("reading the bootstrap stopped")?.with_context(|| format!("reading layer {}", layer.digest))?;
-    bytes.context("reading the bootstrap stopped")?
+    fetched
+        .context("the task that reads the bootstrap failed")?
+        .with_context(|| format!("reading layer {}", layer.digest))?;
+    bytes.context("the task that reads the bootstrap failed")?
 }
 
 /// A blob that was read back and whose chunks are sound.
@@ -126,7 +130,7 @@ async fn timed<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> 
         let done = work();
         (done, spent().saturating_sub(before))
     };
-    tokio::task::spawn_blocking(work).await.context("the comparison stopped")
+    tokio::task::spawn_blocking(work).await.context("the comparison task failed")
 }
 
 /// Reads a blob's own table, from the object that holds it, and joins it with what is known of the chunks.
@@ -163,7 +167,7 @@ pub(super) async fn blob(place: &Place, info: &BlobInfo, named: Arc<ChunkTable>)
         };
         let sent = sending.await;
         drop(download);
-        let (checked, cpu) = checking.await.context("the check stopped")??;
+        let (checked, cpu) = checking.await.context("the verification task failed")??;
         match sent {
             Ok(()) => {
                 return Ok(Checked { info: info.clone(), sound: checked?, cpu });

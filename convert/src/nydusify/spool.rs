@@ -105,7 +105,8 @@ impl Tail {
         stream::try_unfold((self, 0), |(mut tail, at)| async move {
             let (end, last) = {
                 let ready = |told: &Told| told.whole || told.written > at;
-                let told = tail.told.wait_for(ready).await.map_err(|_| io::Error::other("the blob was not made"))?;
+                let told =
+                    tail.told.wait_for(ready).await.map_err(|_| io::Error::other("the blob was not completed"))?;
                 (told.written, told.last.clone())
             };
             if end == at {
@@ -180,7 +181,7 @@ mod tests {
     fn a_blob_that_is_given_up_is_never_taken_for_a_whole_one() {
         for len in [0, 1, 1 << 20] {
             let error = tail_of(&[vec![7; len]], false).expect_err("it has no end");
-            assert_eq!(error.to_string(), "the blob was not made");
+            assert_eq!(error.to_string(), "the blob was not completed");
         }
     }
 }

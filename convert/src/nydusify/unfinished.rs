@@ -39,7 +39,7 @@ impl Unfinished {
     pub(super) fn forget(&self) {
         match fs::remove_file(&self.0) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::debug!(%error, note = %self.0.display(), "a note in the work directory stays");
+                tracing::debug!(%error, note = %self.0.display(), "cannot delete marker file in the work directory");
             }
             _ => {}
         }

@@ -34,7 +34,7 @@ impl Block {
         if wanted == unsigned || wanted == signed {
             Ok(())
         } else {
-            Err(format!("its checksum is {wanted} and {unsigned} was wanted"))
+            Err(format!("its checksum is {wanted}, expected {unsigned}"))
         }
     }
 

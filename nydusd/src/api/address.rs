@@ -23,7 +23,7 @@ impl Address {
     /// When the path is too long and its directory cannot be opened.
     pub fn of(path: &Path) -> io::Result<Self> {
         let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "a socket needs a name"));
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "the socket path has no file name"));
         };
         if path.as_os_str().len() <= LIMIT {
             return Ok(Self { path: path.to_owned(), _directory: None });

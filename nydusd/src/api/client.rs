@@ -39,7 +39,7 @@ pub enum ClientError {
         source: std::io::Error,
     },
     /// No answer in time.
-    #[error("no answer from {socket} to {method} {path} within {} s", after.as_secs())]
+    #[error("{method} {path} on {socket} timed out after {} s", after.as_secs())]
     Timeout {
         /// The socket.
         socket: PathBuf,
@@ -51,7 +51,7 @@ pub enum ClientError {
         after: Duration,
     },
     /// The daemon refused.
-    #[error("{method} {path} answered {status}: {}", body.message)]
+    #[error("{method} {path} returned {status}: {}", body.message)]
     Refused {
         /// The verb.
         method: Method,
@@ -63,7 +63,7 @@ pub enum ClientError {
         body: ErrorBody,
     },
     /// The connection broke.
-    #[error("the connection to {socket} broke: {source}")]
+    #[error("connection to {socket} lost: {source}")]
     Broken {
         /// The socket.
         socket: PathBuf,
@@ -71,7 +71,7 @@ pub enum ClientError {
         source: Box<dyn std::error::Error + Send + Sync>,
     },
     /// The answer is not what this call returns.
-    #[error("{method} {path} gave an answer that cannot be understood: {source}")]
+    #[error("invalid response to {method} {path}: {source}")]
     Answer {
         /// The verb.
         method: Method,

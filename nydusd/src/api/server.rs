@@ -54,7 +54,7 @@ pub fn serve(path: &Path, daemon: Daemon) -> anyhow::Result<Api> {
     let failed = || format!("could not serve the API on {}", path.display());
     match std::fs::symlink_metadata(path) {
         Ok(meta) if !meta.file_type().is_socket() => {
-            bail!("{}: there is something that is not a socket; give --apisock another path", failed());
+            bail!("{} exists and is not a socket: choose another path for --apisock", failed());
         }
         Ok(_) => std::fs::remove_file(path).with_context(failed)?,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -314,8 +314,8 @@ async fn answer(State(daemon): State<Daemon>, request: Request) -> Response {
 
 async fn read_body(body: Body) -> Result<Bytes, Refusal> {
     let read = tokio::time::timeout(BODY, to_bytes(body, MAX_BODY)).await;
-    let read = read.map_err(|_| Refusal::bad(format!("Body(\"not there within {} s\")", BODY.as_secs())))?;
-    read.map_err(|_| Refusal::bad(format!("Body(\"cut short, or more than {MAX_BODY} bytes\")")))
+    let read = read.map_err(|_| Refusal::bad(format!("Body(\"not received within {} s\")", BODY.as_secs())))?;
+    read.map_err(|_| Refusal::bad(format!("Body(\"truncated, or more than {MAX_BODY} bytes\")")))
 }
 
 /// Runs what blocks.
@@ -327,7 +327,7 @@ async fn blocking<T: Send + 'static>(
     let working = tokio::task::spawn_blocking(move || work(&daemon));
     let worked = tokio::time::timeout(PATIENCE, working).await.map_err(|_| {
         // The work goes on: a repeat waits for its end.
-        let text = format!("Busy(\"still under way after {} s: ask again\")", PATIENCE.as_secs());
+        let text = format!("Busy(\"still in progress after {} s: retry\")", PATIENCE.as_secs());
         Refusal::new(StatusCode::SERVICE_UNAVAILABLE, text)
     })?;
     worked.map_err(|error| Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, format!("Internal(\"{error}\")")))

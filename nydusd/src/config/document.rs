@@ -76,7 +76,7 @@ pub(super) fn resolve(document: &Value) -> Result<Parsed, ConfigError> {
         }
         (None, None) if map.contains_key("type") && map.contains_key("config") => Err(ConfigError::key(
             "type",
-            "begins a description for the kernel's fscache, which is not supported: use one that begins with `device`",
+            "belongs to an fscache configuration, which is not supported: use a configuration with `device`",
         )),
         (None, None) => Err(ConfigError::Unrecognised),
     }
@@ -85,7 +85,7 @@ pub(super) fn resolve(document: &Value) -> Result<Parsed, ConfigError> {
 /// Checks every value; errors name keys as `dialect` does.
 fn checked(given: V2, dialect: Dialect, mut ignored: Vec<String>) -> Result<Parsed, ConfigError> {
     if given.version != 2 {
-        return Err(ConfigError::key("version", format!("{} is not known: 2 is wanted", given.version)));
+        return Err(ConfigError::key("version", format!("unknown version {}: expected 2", given.version)));
     }
     let names = Names::of(dialect);
     let missing = |key: &str| ConfigError::key(key, "is missing: a mount needs it");
@@ -173,7 +173,7 @@ fn no_lists(at: &str, given: &Value, kept: &Value) -> Result<(), ConfigError> {
     match (given, kept) {
         (Value::Array(_), Value::Object(_)) => {
             let key = if at.is_empty() { "." } else { at };
-            Err(ConfigError::key(key, "is a list: a table with named keys is wanted"))
+            Err(ConfigError::key(key, "is a list: expected a table"))
         }
         (Value::Object(given), Value::Object(kept)) => given
             .iter()
@@ -231,7 +231,7 @@ fn backend(
 ) -> Result<nydus_registry::Config, ConfigError> {
     use nydus_registry::Config as Backend;
     if !table.is_object() {
-        return Err(ConfigError::key(at, "is not a table of the backend's own keys"));
+        return Err(ConfigError::key(at, "is not a table of backend keys"));
     }
     // Reading the tagged enum at once would lose the path of a wrong key.
     let backend = match kind {
@@ -251,7 +251,7 @@ fn cache_kind(kind: &str, key: &str) -> Result<CacheKind, ConfigError> {
         "blobcache" | "filecache" => Ok(CacheKind::Files),
         "fscache" => Ok(CacheKind::Fscache),
         "" | "dummycache" => Ok(CacheKind::None),
-        other => Err(ConfigError::key(key, format!("`{other}` is not known: use `blobcache`"))),
+        other => Err(ConfigError::key(key, format!("unknown value `{other}`: use `blobcache`"))),
     }
 }
 
@@ -275,7 +275,7 @@ fn work_dir(kind: CacheKind, cache: Option<FileCache>, at: &str) -> Result<PathB
 fn mode(mode: String, key: &str) -> Result<String, ConfigError> {
     match mode.as_str() {
         "direct" | "cached" => Ok(mode),
-        other => Err(ConfigError::key(key, format!("`{other}` is not known: use `direct` or `cached`"))),
+        other => Err(ConfigError::key(key, format!("unknown value `{other}`: use `direct` or `cached`"))),
     }
 }
 

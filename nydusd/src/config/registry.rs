@@ -13,7 +13,7 @@ pub(super) fn check(registry: &Registry, at: &str) -> Result<(), ConfigError> {
     };
     for (key, scheme) in [("scheme", &registry.scheme), ("blob_url_scheme", &registry.blob_url_scheme)] {
         if !matches!(scheme.as_str(), "" | "http" | "https") {
-            return wrong(key, scheme, "a scheme that is known: use `http` or `https`");
+            return wrong(key, scheme, "a supported scheme: use `http` or `https`");
         }
     }
     for (key, host) in [("host", &registry.host), ("blob_redirected_host", &registry.blob_redirected_host)] {

@@ -21,9 +21,9 @@ impl Daemon {
     /// When there is nothing to keep, or the process cannot be started.
     pub fn provide_for_death(&self, apisock: Option<&Path>) -> io::Result<()> {
         let session = self.state().session.clone();
-        let session = session.ok_or_else(|| io::Error::other("nothing is served"))?;
+        let session = session.ok_or_else(|| io::Error::other("no FUSE session is running"))?;
         let (device, requests) =
-            session.inheritance().ok_or_else(|| io::Error::other("there is no memory for requests"))?;
+            session.inheritance().ok_or_else(|| io::Error::other("shared request memory is unavailable"))?;
         self.record_in(requests);
         let link = Link::start(device, requests, apisock.map(holder_socket), self.0.settings.supervisor.is_none())?;
         // Set once, here or by a successor.
@@ -68,7 +68,7 @@ impl Daemon {
         let starts = self.0.settings.supervisor.is_none();
         let link = Link::resume(inherited, &requests, holder, starts).map_err(failed)?;
         self.0.link.get_or_init(|| link);
-        tracing::info!(images, requests = left, "took over from a nydusd that died");
+        tracing::info!(images, requests = left, "took over the mounts of the previous nydusd");
         for instance in self.0.namespace.all() {
             instance.start_prefetch(&self.0.runtime);
         }
@@ -154,7 +154,7 @@ impl Daemon {
                 {
                     Ok(instance) => drop(lock(&opened).insert(image.mount(), instance)),
                     Err(error) => {
-                        tracing::error!(mount = image.mount().0, %error, "an image could not be opened again: its readers get errors");
+                        tracing::error!(mount = image.mount().0, %error, "cannot reopen image after failover; its reads will fail");
                     }
                 }
             }
@@ -183,7 +183,7 @@ impl Daemon {
                 .map_err(io::Error::from)
                 .and_then(|document| requests.write_document(&document));
             if let Err(error) = written {
-                tracing::error!(%error, "if nydusd dies now, the last change of what is mounted is lost");
+                tracing::error!(%error, "cannot save the mount state; a failover would lose the last change");
             }
         });
     }

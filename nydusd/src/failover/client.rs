@@ -122,6 +122,6 @@ impl HolderClient {
         let mut answer = String::new();
         BufReader::new(stream).read_line(&mut answer)?;
         serde_json::from_str(&answer)
-            .map_err(|error| broken(format!("the holder answers `{}`: {error}", answer.trim())))
+            .map_err(|error| broken(format!("invalid response from nydus-holder `{}`: {error}", answer.trim())))
     }
 }

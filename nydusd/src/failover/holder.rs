@@ -51,12 +51,12 @@ pub fn run() -> ExitCode {
     super::be_named(c"nydus-holder");
     // Its lines go where those go that nydusd writes before it has its log.
     if let Err(error) = crate::log::init("info", None, 0) {
-        tracing::debug!(%error, "the holder has no log");
+        tracing::debug!(%error, "cannot open the holder's log");
     }
     match Holder::begin().and_then(Holder::hold) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            tracing::error!(%error, "the holder of nydusd's connection ends");
+            tracing::error!(%error, "nydus-holder failed");
             ExitCode::FAILURE
         }
     }
@@ -120,10 +120,10 @@ impl Holder {
         let socket = shared::standard_input()?;
         let (message, descriptors) = receive(&socket)?;
         let Some(ToHolder::Hold { arguments, socket: path, pid, starts }) = message else {
-            return Err(broken("there is nothing to hold: this is not a program to be started by hand"));
+            return Err(broken("no FUSE connection received: only nydusd can start nydus-holder"));
         };
         let Ok([device, memory, process, program]) = <[OwnedFd; 4]>::try_from(descriptors) else {
-            return Err(broken("nydusd gave too few descriptors"));
+            return Err(broken("too few file descriptors received from nydusd"));
         };
         let memory = File::from(memory);
         let holder = Self {
@@ -146,7 +146,7 @@ impl Holder {
         };
         // If nydusd is dead by now, that is what this process is for.
         if let Err(error) = send(&socket, &FromHolder::Held, &[]) {
-            tracing::debug!(%error, "nydusd is gone already");
+            tracing::debug!(%error, "nydusd has already exited");
         }
         let server = Server { serving: true, ..Server::new(pid, process, socket) };
         Ok(Self { server: Some(server), ..holder })
@@ -182,7 +182,7 @@ impl Holder {
                 if self.failing_since.is_some_and(|since| since.elapsed() > GIVE_UP) {
                     tracing::error!(
                         after = ?GIVE_UP,
-                        "nydusd died and cannot be started again: containers that use its images get errors and must be restarted"
+                        "nydusd failover failed: containers that use its images get I/O errors and must be restarted"
                     );
                     break;
                 }
@@ -196,7 +196,7 @@ impl Holder {
         if let Some((_, path)) = &self.listener
             && let Err(error) = std::fs::remove_file(path)
         {
-            tracing::debug!(%error, path = %path.display(), "the socket is still there");
+            tracing::debug!(%error, path = %path.display(), "cannot delete socket");
         }
         Ok(())
     }
@@ -238,9 +238,9 @@ impl Holder {
             Some(ToHolder::Serving) => {
                 server.serving = true;
                 (self.failing_since, self.fallback) = (None, None);
-                tracing::info!(pid = server.pid.as_raw(), after = ?server.since.elapsed(), "a new nydusd serves where the last one died");
+                tracing::info!(pid = server.pid.as_raw(), after = ?server.since.elapsed(), "new nydusd is serving");
             }
-            Some(ToHolder::Hold { .. }) => tracing::warn!("nydusd gives the same twice"),
+            Some(ToHolder::Hold { .. }) => tracing::warn!("duplicate handover from nydusd ignored"),
             None => server.silent = true,
         }
         Ok(Next::Hold)
@@ -260,18 +260,18 @@ impl Holder {
                 pid = server.pid.as_raw(),
                 ?died,
                 left = server.leaves,
-                "nydusd ended: readers wait for another one"
+                "nydusd exited; reads wait for its successor"
             );
             self.failing_since.get_or_insert_with(Instant::now);
             return;
         }
         if server.serving {
-            tracing::warn!(pid = server.pid.as_raw(), ?died, "nydusd died, and is started again: readers wait for it");
+            tracing::warn!(pid = server.pid.as_raw(), ?died, "nydusd died; restarting it while reads wait");
         } else {
-            tracing::error!(pid = server.pid.as_raw(), ?died, ?lived, "a new nydusd died before it served");
+            tracing::error!(pid = server.pid.as_raw(), ?died, ?lived, "new nydusd died during takeover");
             self.failing_since.get_or_insert(server.since);
             if let Some(fallback) = self.fallback.take() {
-                tracing::error!("the new program cannot take over: the last one serves again");
+                tracing::error!("nydusd upgrade failed; rolling back");
                 self.program = fallback;
             }
         }
@@ -295,7 +295,7 @@ impl Holder {
         match self.start() {
             Ok(server) => self.server = Some(server),
             Err(error) => {
-                tracing::error!(%error, "nydusd could not be started again");
+                tracing::error!(%error, "cannot restart nydusd");
                 self.failing_since.get_or_insert_with(Instant::now);
                 self.next = Instant::now() + self.pause;
                 self.pause = (self.pause * 2).min(PAUSES.1);
@@ -312,7 +312,7 @@ impl Holder {
                     self.server = Some(Server { since: Instant::now(), ..applicant });
                     return;
                 }
-                Err(error) => tracing::debug!(%error, pid = applicant.pid.as_raw(), "who applied is gone"),
+                Err(error) => tracing::debug!(%error, pid = applicant.pid.as_raw(), "waiting successor has exited"),
             }
         }
         self.next = Instant::now() + PAUSES.0;
@@ -321,7 +321,7 @@ impl Holder {
     fn start(&self) -> io::Result<Server> {
         let (ours, theirs) = pair()?;
         send(&ours, &FromHolder::Take { by_fault: self.by_fault }, &[&self.device, &self.memory])?;
-        let (name, rest) = self.arguments.split_first().ok_or_else(|| broken("nydusd had no name"))?;
+        let (name, rest) = self.arguments.split_first().ok_or_else(|| broken("nydusd's command line is empty"))?;
         let program = format!("/proc/self/fd/{}", self.program.as_raw_fd());
         let mut command = Command::new(program);
         command.arg0(name).args(rest).env(VARIABLE, SUCCESSOR).stdin(Stdio::from(theirs)).process_group(0);
@@ -344,7 +344,7 @@ impl Holder {
                 overdue_ms = overdue,
                 stopped,
                 ?killed,
-                "nydusd hangs and is killed"
+                "nydusd is not responding; killing it"
             );
             self.pulse.1 = 0;
         }
@@ -365,7 +365,7 @@ impl Holder {
         let (mut stream, question, descriptors): (_, Question, _) = match asked {
             Ok(asked) => asked,
             Err(error) => {
-                tracing::debug!(%error, "a question was not understood");
+                tracing::debug!(%error, "invalid request to the holder");
                 return;
             }
         };
@@ -383,12 +383,12 @@ impl Holder {
             HolderStatus::new(server.map(|server| server.pid.as_raw()), server.is_some_and(|it| it.serving));
         status.error = error;
         if let Err(error) = tell(&mut stream, &status) {
-            tracing::debug!(%error, "an answer was not taken");
+            tracing::debug!(%error, "cannot send the holder's response");
         }
     }
 
     fn take_application(&mut self, pid: i32, descriptors: Vec<OwnedFd>) -> io::Result<()> {
-        let socket = descriptors.into_iter().next().ok_or_else(|| broken("who applies has to bring a socket"))?;
+        let socket = descriptors.into_iter().next().ok_or_else(|| broken("takeover request without a socket"))?;
         self.applicants.push_back(Server::new(pid, shared::process(pid)?, socket));
         self.next = Instant::now();
         Ok(())
@@ -412,7 +412,8 @@ impl Holder {
         let tried = asked.wait_with_output().map_err(named)?;
         if !tried.status.success() || String::from_utf8_lossy(&tried.stdout).trim() != super::layout() {
             return Err(io::Error::other(format!(
-                "{} cannot take over from the nydusd that runs: end the containers that use it, or install a release between the two",
+                "{} cannot take over from the running nydusd: stop its containers, or upgrade to an intermediate \
+                 release first",
                 program.display()
             )));
         }

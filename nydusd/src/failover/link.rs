@@ -98,7 +98,7 @@ impl Link {
 
     fn tell(&self, message: &ToHolder) {
         if let Err(error) = send(&self.socket(), message, &[]) {
-            tracing::debug!(%error, ?message, "the holder is gone");
+            tracing::debug!(%error, ?message, "nydus-holder unreachable");
         }
     }
 
@@ -116,14 +116,12 @@ impl Link {
             }
             match receive(&socket) {
                 Ok((Some(FromHolder::Leaving), _)) => {
-                    tracing::info!(
-                        "the holder was told to end: if nydusd dies now, running containers lose their files"
-                    );
+                    tracing::info!("nydus-holder was stopped; failover is disabled");
                     return;
                 }
                 Ok((Some(_), _)) => continue,
                 Ok((None, _)) => {}
-                Err(error) => tracing::warn!(%error, "the holder cannot be understood"),
+                Err(error) => tracing::warn!(%error, "invalid message from nydus-holder"),
             }
             if self.ending.load(Ordering::Acquire) {
                 return;
@@ -131,10 +129,10 @@ impl Link {
             match held.start() {
                 Ok(socket) => {
                     *self.socket.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(socket);
-                    tracing::warn!("the holder died, and another one was started");
+                    tracing::warn!("nydus-holder died and was restarted");
                 }
                 Err(error) => {
-                    tracing::error!(%error, "the holder died, and another one cannot be started: trying again");
+                    tracing::error!(%error, "cannot restart nydus-holder; retrying");
                     std::thread::sleep(PAUSE);
                 }
             }
@@ -175,7 +173,7 @@ impl Held {
                 reap(holder);
                 Ok(ours)
             }
-            _ => Err(broken("the holder ended at once")),
+            _ => Err(broken("nydus-holder exited immediately")),
         }
     }
 }
@@ -184,10 +182,10 @@ impl Held {
 fn reap(mut holder: std::process::Child) {
     let waiting = move || {
         if let Err(error) = holder.wait() {
-            tracing::debug!(%error, "the holder was not waited for");
+            tracing::debug!(%error, "cannot reap nydus-holder");
         }
     };
     if let Err(error) = std::thread::Builder::new().name("holder_wait".to_owned()).spawn(waiting) {
-        tracing::debug!(%error, "nobody waits for the end of the holder");
+        tracing::debug!(%error, "cannot start the thread that reaps nydus-holder");
     }
 }

@@ -63,9 +63,9 @@ pub(crate) fn receive(supervisor: &Path) -> io::Result<PathBuf> {
     bytes.truncate(length);
     stream.take(LONGEST).read_to_end(&mut bytes)?;
     let state: State = serde_json::from_slice(&bytes)
-        .map_err(|error| broken(format!("the supervisor keeps the state of another program: {error}")))?;
+        .map_err(|error| broken(format!("the supervisor's saved state is incompatible: {error}")))?;
     if state.layout != layout() {
-        return Err(broken(format!("the last nydusd leaves layout {}, and this one reads {}", state.layout, layout())));
+        return Err(broken(format!("incompatible failover state: layout {}, expected {}", state.layout, layout())));
     }
     Ok(std::ffi::OsString::from_vec(state.holder).into())
 }

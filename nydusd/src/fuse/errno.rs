@@ -56,7 +56,7 @@ pub enum FsError {
 impl FsError {
     /// The image was mounted by a nydusd that died, and the one that took over cannot open it.
     pub(crate) fn lost() -> Self {
-        Self::Reply(io::Error::other("the image could not be opened again"))
+        Self::Reply(io::Error::other("the image could not be reopened after failover"))
     }
 
     /// Returns whether whoever found it has said so in the log already, better than can be done here.

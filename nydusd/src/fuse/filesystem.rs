@@ -233,9 +233,9 @@ impl FileSystem for Filesystem {
                         let mountpoint = instance.mountpoint();
                         instance.events().push(&error.to_string());
                         if error.is_logged() {
-                            tracing::debug!(mountpoint, ino = ino.0, offset, size, %error, "a read failed");
+                            tracing::debug!(mountpoint, ino = ino.0, offset, size, %error, "read failed");
                         } else {
-                            tracing::error!(mountpoint, ino = ino.0, offset, size, %error, "a read failed");
+                            tracing::error!(mountpoint, ino = ino.0, offset, size, %error, "read failed");
                         }
                     }
                 }

@@ -145,7 +145,7 @@ impl Requests {
             LAYOUT => Ok(memory),
             other => Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                format!("the requests of the last nydusd have layout {other:#x}, and this one reads {LAYOUT:#x}"),
+                format!("incompatible request memory: layout {other:#x}, expected {LAYOUT:#x}"),
             )),
         }
     }
@@ -159,7 +159,7 @@ impl Requests {
     pub(crate) fn take(self: &Arc<Self>) -> Option<Place> {
         let block = self.free.lock().unwrap_or_else(PoisonError::into_inner).pop()?;
         if let Err(error) = self.memory.pin(block) {
-            tracing::debug!(%error, "a slot for requests may be swapped out");
+            tracing::debug!(%error, "cannot lock a request slot in memory");
         }
         Some(Place { requests: self.clone(), block })
     }
@@ -189,7 +189,7 @@ impl Requests {
         else {
             return Ok(Vec::new());
         };
-        let lost = || io::Error::new(io::ErrorKind::InvalidData, "the document of the last nydusd cannot be found");
+        let lost = || io::Error::new(io::ErrorKind::InvalidData, "saved state of the previous nydusd not found");
         let (from, length) = DOCUMENTS.get(which).zip(head::LENGTHS.get(which)).ok_or_else(lost)?;
         let length = self.memory.word(0, *length).load(Acquire);
         let length = usize::try_from(length).ok().filter(|length| *length as u64 <= DOCUMENTS[0]).ok_or_else(lost)?;

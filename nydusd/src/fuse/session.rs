@@ -90,7 +90,7 @@ impl Session {
     /// Serves a connection that is there already.
     pub fn serve(device: File, options: Options, namespace: Namespace, runtime: Handle) -> Self {
         let requests = Requests::new().map(Arc::new).inspect_err(|error| {
-            tracing::warn!(%error, "no memory for requests that outlives this process: if it dies, readers get errors");
+            tracing::warn!(%error, "cannot allocate shared request memory; failover is disabled");
         });
         Self::resume(device, options, namespace, runtime, requests.ok(), Vec::new())
     }
@@ -161,7 +161,7 @@ impl Session {
     pub fn tune(&self) {
         // Whoever looks at the mount while nobody serves is answered from there.
         if let Err(error) = std::fs::symlink_metadata(self.mountpoint()) {
-            tracing::debug!(%error, "the kernel knows nothing of the root yet");
+            tracing::debug!(%error, "cannot stat the mount's root");
         }
         let tuned = match mount::mounted(self.mountpoint()) {
             Ok(Some(mounted)) => mount::set_read_ahead(&mounted.device, READ_AHEAD_KIB),
@@ -169,7 +169,7 @@ impl Session {
             Err(error) => Err(error),
         };
         if let Err(error) = tuned {
-            tracing::debug!(%error, "read_ahead_kb stays as the kernel set it");
+            tracing::debug!(%error, "cannot set read_ahead_kb");
         }
     }
 
@@ -205,7 +205,7 @@ impl Session {
         if waited.await.is_err()
             && let Some(device) = device
         {
-            tracing::warn!(mountpoint = %mountpoint.display(), "reads are still under way: they get an error now");
+            tracing::warn!(mountpoint = %mountpoint.display(), "aborting reads in progress");
             if let Err(error) = mount::abort(&device) {
                 tracing::debug!(%error, "could not abort the connection; it ends with this process");
             }
@@ -239,7 +239,7 @@ impl Shared {
         let spawned = thread::Builder::new().name("fuse_server".to_owned()).spawn(move || shared.run(place, standing));
         if let Err(error) = spawned {
             self.threads.fetch_sub(1, Ordering::Relaxed);
-            tracing::warn!(threads = number, %error, "could not start another thread to serve the kernel");
+            tracing::warn!(threads = number, %error, "cannot start another FUSE thread");
         }
     }
 
@@ -254,7 +254,7 @@ impl Shared {
         });
         let (mut request, mut rest, mut reply) = ([0; REQUEST], vec![0; self.buffer], vec![0; self.buffer]);
         if let Err(error) = pin_written(&mut reply) {
-            tracing::debug!(%error, "replies may be swapped out");
+            tracing::debug!(%error, "cannot lock the reply buffer in memory");
         }
         if let Some(standing) = standing {
             self.take_up(&server, &slot, standing, &mut reply);
@@ -306,7 +306,7 @@ impl Shared {
             tracing::error!(
                 node = header.nodeid,
                 opcode = header.opcode,
-                "several servers died with this request: its reader gets an error"
+                "FUSE request crashed nydusd repeatedly; failing it"
             );
             Some(PANICKED)
         } else {
@@ -368,9 +368,9 @@ impl Shared {
         match served {
             Ok(Ok(_)) => {}
             // A reader that was killed takes no answer: the kernel says so here.
-            Ok(Err(error)) => tracing::debug!(?error, opcode = header.opcode, "a reply was not taken"),
+            Ok(Err(error)) => tracing::debug!(?error, opcode = header.opcode, "kernel rejected a FUSE reply"),
             Err(_) => {
-                tracing::error!(opcode = header.opcode, node = header.nodeid, "serving a request panicked");
+                tracing::error!(opcode = header.opcode, node = header.nodeid, "FUSE request handler panicked");
                 self.refuse(header.unique, PANICKED);
             }
         }

@@ -35,8 +35,8 @@ pub(super) fn start(instance: &Instance, runtime: &Handle) {
         let chunks = run.len();
         let kept = tokio::task::spawn_blocking(move || profiles.add(&repository, run).map(|()| repository)).await;
         match kept {
-            Ok(Ok(repository)) => tracing::debug!(repository, chunks, "learned what a start reads"),
-            Ok(Err(error)) => tracing::debug!(%error, "not remembered what a start reads"),
+            Ok(Ok(repository)) => tracing::debug!(repository, chunks, "startup profile saved"),
+            Ok(Err(error)) => tracing::debug!(%error, "cannot save startup profile"),
             Err(_) => {}
         }
     });

@@ -94,7 +94,7 @@ impl Stream<'_> {
         // No bytes, but the tables of chunks. If one cannot be had now, a reader asks again.
         let tables = join_all(self.instance.blobs.iter().map(|blob| blob.fill(0..0, Urgency::Prefetch))).await;
         for error in tables.into_iter().filter_map(Result::err) {
-            tracing::debug!(%error, "the chunks of a blob are not known yet");
+            tracing::debug!(%error, "chunk table not loaded yet");
         }
         let chunks = compute(self.instance, move |instance| missing(instance, &ranks)).await;
         if chunks.is_empty() {

@@ -104,7 +104,7 @@ impl Described {
             fresh.persist(path).map(drop).map_err(|error| error.error)
         };
         if let Err(error) = write() {
-            tracing::warn!(path = %path.display(), %error, "the chunk table is not kept: it is fetched again after a restart");
+            tracing::warn!(path = %path.display(), %error, "cannot cache the chunk table; it is fetched again after a restart");
         }
     }
 }

@@ -180,7 +180,7 @@ impl Blob {
                         if doubtful.is_empty() {
                             return Ok(());
                         }
-                        let zeros = io::Error::other("it holds zeros in the place of a chunk");
+                        let zeros = io::Error::other("a cached chunk was zeroed");
                         doubtful.into_iter().for_each(|at| bound.cache.unreadable(bound.layout.slot(at), &zeros));
                     }
                     Ok(()) => {}
@@ -337,7 +337,7 @@ impl Blob {
         self.store.runtime().spawn(async move {
             if let Err(error) = me.ahead(&bound, window.chunks, me.options.amplify, purpose).await {
                 // The reader who comes there asks again, and hears of it then.
-                tracing::debug!(blob = %me.id(), %error, "not fetched ahead");
+                tracing::debug!(blob = %me.id(), %error, "read-ahead failed");
             }
         });
     }
@@ -349,12 +349,12 @@ impl Blob {
         if self.whole.swap(true, Ordering::Relaxed) {
             return;
         }
-        tracing::warn!(blob = %self.id(), "the source ignores ranges: the whole blob is fetched");
+        tracing::warn!(blob = %self.id(), "source ignores range requests; fetching the whole blob");
         let bound = bound.clone();
         self.store.runtime().spawn(async move {
             for group in bound.missing_groups(0..bound.layout.chunks().len(), WHOLE) {
                 if let Err(error) = me.request_ahead(&bound, group, None).await {
-                    tracing::debug!(blob = %me.id(), %error, "not fetched as a whole");
+                    tracing::debug!(blob = %me.id(), %error, "cannot fetch the whole blob");
                     me.whole.store(false, Ordering::Relaxed);
                     return;
                 }

@@ -92,7 +92,7 @@ impl Cache {
     fn recall(&self, chunks: &[Chunk], slots: &mut [Option<Arc<Slot>>]) -> Result<(), Disagreement> {
         let Some(map) = self.file().and_then(CacheFile::map) else { return Ok(()) };
         let known = map.known().map_err(|error| {
-            tracing::warn!(blob = %self.blob, %error, "ready map not readable");
+            tracing::warn!(blob = %self.blob, %error, "cannot read chunk map");
             Disagreement
         })?;
         let mut in_the_way = Vec::new();
@@ -105,7 +105,7 @@ impl Cache {
         in_the_way.sort_unstable();
         in_the_way.dedup();
         map.erase(in_the_way.iter().filter_map(|start| known.get(start))).map_err(|error| {
-            tracing::warn!(blob = %self.blob, %error, "ready map not writable");
+            tracing::warn!(blob = %self.blob, %error, "cannot write chunk map");
             Disagreement
         })
     }
@@ -156,7 +156,7 @@ impl Cache {
 
     /// Believes nothing that the cache file holds until it was checked.
     pub(super) fn forget(&self, why: &'static str) {
-        tracing::warn!(blob = %self.blob, why, "the cache file cannot be believed: its chunks are checked when next used");
+        tracing::warn!(blob = %self.blob, why, "cache file invalidated; its chunks are verified again on next use");
         let _alone = self.keeping.write().unwrap_or_else(PoisonError::into_inner);
         let layouts = self.layouts.lock().unwrap_or_else(PoisonError::into_inner);
         self.losses.fetch_add(1, Ordering::SeqCst);
@@ -170,7 +170,7 @@ impl Cache {
         if let Some(file) = &self.file
             && let Err(error) = file.restore()
         {
-            tracing::warn!(blob = %self.blob, %error, "the cache file could not be taken up again");
+            tracing::warn!(blob = %self.blob, %error, "cannot reopen cache file");
         }
     }
 
@@ -226,9 +226,9 @@ impl Cache {
     pub(super) fn seal(&self) {
         let Some(file) = &self.file else { return };
         if let Err(error) = file.seal() {
-            tracing::warn!(blob = %self.blob, %error, "cache not synced: its chunks are checked when they are next used");
+            tracing::warn!(blob = %self.blob, %error, "cannot sync cache file; its chunks are verified again on next use");
             // After a failed sync the kernel may drop pages that it could not write, and show what was there before.
-            self.forget("it could not be brought to the disk");
+            self.forget("sync failed");
         }
     }
 }

@@ -139,7 +139,7 @@ impl CacheFile {
                 Ok(map) => Some(map),
                 Err(error) => {
                     tracing::warn!(blob = %blob, path = %map_path(&path).display(), %error,
-                        "no ready map: this blob's cache lasts as long as this process");
+                        "cannot open chunk map; this blob's cache will not survive a restart");
                     None
                 }
             };
@@ -202,7 +202,7 @@ impl CacheFile {
             && let Err(error) = map.append(chunk, verified)
         {
             // The chunk is there for this process; the next one will fetch it again.
-            tracing::debug!(path = %self.path.display(), chunk = chunk.index.0, %error, "ready map not written");
+            tracing::debug!(path = %self.path.display(), chunk = chunk.index.0, %error, "cannot write chunk map");
         }
     }
 
@@ -270,7 +270,7 @@ impl CacheFile {
             if let Err(error) = std::fs::remove_file(&path)
                 && error.kind() != io::ErrorKind::NotFound
             {
-                tracing::warn!(path = %path.display(), %error, "a second copy of a blob's cache stays behind");
+                tracing::warn!(path = %path.display(), %error, "cannot delete separate cache file");
             }
         }
     }

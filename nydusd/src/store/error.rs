@@ -24,7 +24,7 @@ pub enum StoreError {
         source: io::Error,
     },
     /// The chunks that an image names in a blob contradict each other.
-    #[error("could not believe the chunk table of blob {blob}: {why}")]
+    #[error("invalid chunk table of blob {blob}: {why}")]
     Table {
         /// The blob.
         blob: BlobId,

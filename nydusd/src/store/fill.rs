@@ -186,7 +186,7 @@ impl Blob {
             self.counters().corrupt_chunks.add(1);
             let chunk = claim.chunk().clone();
             tracing::warn!(blob = %self.id(), chunk = chunk.index.0, stored = ?chunk.stored, source = %served.source, %error,
-                "a source gave bytes that do not match the image; asking again, without mirrors");
+                "chunk digest mismatch; refetching without mirrors");
             let again =
                 self.ask(claim.at()..claim.at() + 1, chunk.stored.clone(), urgency, Avoid::Mirrors, &|_| {}).await?;
             let (right, bad) = self.settle(bound, vec![claim], chunk.stored.start, again.bytes, urgency).await;
@@ -194,7 +194,7 @@ impl Blob {
             if let Some((_, source)) = bad.into_iter().next() {
                 self.counters().corrupt_chunks.add(1);
                 tracing::error!(blob = %self.id(), chunk = chunk.index.0, stored = ?chunk.stored, plain = ?chunk.plain,
-                    source = %again.source, error = %source, "the bytes do not match the image again: the blob there is damaged, push the image again");
+                    source = %again.source, error = %source, "repeated chunk digest mismatch: the blob is corrupt, push the image again");
                 return Err(ReadError::Corrupt {
                     blob: self.id().clone(),
                     chunk: chunk.index,

@@ -31,14 +31,17 @@ pub(super) fn checked(table: &ChunkTable) -> Result<Vec<Chunk>, String> {
     for chunk in table.all() {
         let (plain, stored) = (&chunk.plain, &chunk.stored);
         if plain.start > plain.end || stored.start > stored.end || plain.end > i64::MAX as u64 {
-            return Err(format!("chunk {} lies at plain bytes {plain:?}, stored bytes {stored:?}", chunk.index.0));
+            return Err(format!(
+                "chunk {} has an invalid range: plain bytes {plain:?}, stored bytes {stored:?}",
+                chunk.index.0
+            ));
         }
         if plain.is_empty() {
             continue;
         }
         if plain.end - plain.start > MAX_PLAIN || stored.end - stored.start > MAX_STORED {
             return Err(format!(
-                "chunk {} is larger than any chunk may be: plain bytes {plain:?}, stored bytes {stored:?}",
+                "chunk {} is too large: plain bytes {plain:?}, stored bytes {stored:?}",
                 chunk.index.0
             ));
         }

@@ -116,7 +116,7 @@ impl Failures {
         };
         *failures += 1;
         if *failures == TRIES {
-            tracing::warn!(blob = %blob.id(), %error, "prefetch gives up; readers fetch what they need");
+            tracing::warn!(blob = %blob.id(), %error, "prefetch failed; chunks are fetched on demand");
         } else if *failures < TRIES {
             // Others wait for the lock, and that is meant: a source in trouble is not asked by all at once.
             tokio::time::sleep(Duration::from_millis(200) * *failures).await;

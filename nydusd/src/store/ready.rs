@@ -280,7 +280,7 @@ impl ReadyMap {
         match short {
             Ok((file, end)) => Ok(Self { file, end: AtomicU64::new(end), ..self }),
             Err(error) => {
-                tracing::debug!(path = %path.display(), %error, "ready map not shortened");
+                tracing::debug!(path = %path.display(), %error, "cannot compact chunk map");
                 Ok(self)
             }
         }

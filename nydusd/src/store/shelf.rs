@@ -67,7 +67,7 @@ impl Shelf {
         if kept.complained.is_none_or(|last| now - last >= SILENCE) {
             kept.complained = Some(now);
             drop(kept);
-            tracing::warn!(%blob, %error, "cache file not written: readers are served from the source");
+            tracing::warn!(%blob, %error, "cannot write cache file; serving reads without the cache: check the disk and its free space");
         }
     }
 }

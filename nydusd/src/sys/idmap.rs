@@ -81,7 +81,7 @@ impl Inhabitant {
 impl Drop for Inhabitant {
     fn drop(&mut self) {
         if let Err(error) = kill(self.0, Signal::SIGKILL).and_then(|()| waitpid(self.0, None)) {
-            tracing::warn!(%error, pid = self.0.as_raw(), "a helper process is still there");
+            tracing::warn!(%error, pid = self.0.as_raw(), "cannot reap the ID mapping process");
         }
     }
 }

@@ -54,7 +54,7 @@ impl Shared {
 
     /// Maps the first `blocks` of such a file.
     pub(crate) fn map(file: File, blocks: usize) -> io::Result<Self> {
-        let wrong = || io::Error::new(io::ErrorKind::InvalidData, "the memory of the requests is too short");
+        let wrong = || io::Error::new(io::ErrorKind::InvalidData, "shared request memory is truncated");
         let length = NonZeroUsize::new(blocks * BLOCK).ok_or_else(wrong)?;
         if file.metadata()?.len() < length.get() as u64 {
             return Err(wrong());
@@ -133,7 +133,7 @@ impl Drop for Shared {
     fn drop(&mut self) {
         // SAFETY: nothing borrows the mapping any more.
         if let Err(error) = unsafe { munmap(self.start.cast(), self.blocks * BLOCK) } {
-            tracing::debug!(%error, "the memory of the requests stays mapped");
+            tracing::debug!(%error, "cannot unmap shared request memory");
         }
     }
 }

@@ -149,7 +149,7 @@ fn what_could_not_be_synced_is_not_believed() {
     let daemon = bed.start_as(failing("fdatasync", "EIO"));
     bed.check("without syncs");
     stop(daemon);
-    bed.assert_warned("not synced");
+    bed.assert_warned("cannot sync cache file");
     // As after a crash of the machine: one block never reached the disk, and the time stayed.
     let time = std::fs::metadata(bed.data()).unwrap().modified().unwrap();
     let data = File::options().write(true).open(bed.data()).unwrap();

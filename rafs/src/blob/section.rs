@@ -165,7 +165,12 @@ pub fn read_bootstrap(blob: &mut (impl Read + Seek)) -> Result<Vec<u8>, SectionE
         let stored = read_range(blob, &entry.stored)?;
         // zstd frames promise their size; a false promise must not reserve memory.
         if entry.plain_size > stored.len() as u64 * 4096 {
-            return Err(invalid("table of contents", entry.stored.start, "the bootstrap shrank beyond belief").into());
+            return Err(invalid(
+                "table of contents",
+                entry.stored.start,
+                "the bootstrap's compression ratio is implausible",
+            )
+            .into());
         }
         let plain = codec::decode(entry.codec, &stored, entry.plain_size as usize)
             .map_err(|source| SectionError::Decode { section: Section::Bootstrap, source })?;

@@ -132,8 +132,9 @@ impl BlobTable {
                     return Err(bad("is too large"));
                 }
                 let start = context.stored_at.get();
-                let end =
-                    start.checked_add(u64::from(context.stored_size.get())).ok_or_else(|| bad("lies too far away"))?;
+                let end = start
+                    .checked_add(u64::from(context.stored_size.get()))
+                    .ok_or_else(|| bad("offset out of range"))?;
                 // Dictionaries that overlap would multiply: all of them together fit into the table.
                 budget =
                     budget.checked_sub(u64::from(dictionary_size)).ok_or_else(|| bad("its dictionary is shared"))?;
@@ -257,7 +258,7 @@ fn unpack<'s>(
     // Entries differ at least in their offsets; more than this does not come out of honest bytes, and a
     // false promise must not reserve memory.
     if location.plain_size > table_size.saturating_mul(1024) {
-        return Err(invalid("chunk table", 0, "it shrank beyond belief"));
+        return Err(invalid("chunk table", 0, "implausible compression ratio"));
     }
     let codec = coding(location.compressor, table_size, location.plain_size);
     let plain = codec::decode(codec, &table, location.plain_size as usize)
@@ -311,7 +312,7 @@ impl TableHeader {
     fn check(&self, info: &BlobInfo, location: &TableLocation, at: u64) -> Result<(), FormatError> {
         let bad = |why: &str| Err(invalid("chunk table header", at, why));
         if self.magic.get() != TABLE_MAGIC || self.magic_again.get() != TABLE_MAGIC {
-            return bad("its magic is wrong");
+            return bad("wrong magic number");
         }
         let same = self.chunk_count.get() == info.chunk_count
             && self.compressor.get() == location.compressor.code()
@@ -397,7 +398,8 @@ impl ChunkInfoV2 {
         let mut crc32 = None;
         let container;
         let codec = if flags & (V2_ZRAN | V2_BATCH) != 0 {
-            let found = table.containers.get(context as usize).ok_or_else(|| bad("its batch or point is not there"))?;
+            let found =
+                table.containers.get(context as usize).ok_or_else(|| bad("its batch or gzip seek point is missing"))?;
             container = Some(Arc::clone(found));
             match &**found {
                 Container::Point(point) if flags & V2_ZRAN != 0 && inside(point.plain_size) => {
@@ -408,7 +410,7 @@ impl ChunkInfoV2 {
                     stored_range.end = stored_range.start + u64::from(batch.stored_size);
                     Codec::Batch { batch: context, offset }
                 }
-                _ => return Err(bad("its batch or point does not hold it")),
+                _ => return Err(bad("it is outside its batch or gzip seek range")),
             }
         } else {
             let cipher = info.cipher.as_ref().filter(|_| encrypted);

@@ -46,7 +46,7 @@ impl Toc {
     pub fn parse(bytes: &[u8]) -> Result<Self, FormatError> {
         let view = View(bytes);
         if !view.len().is_multiple_of(128) {
-            return Err(invalid("table of contents", 0, format!("{} bytes are not entries of 128", view.len())));
+            return Err(invalid("table of contents", 0, format!("size {} is not a multiple of 128", view.len())));
         }
         let mut entries = Vec::new();
         for (index, entry) in
@@ -65,7 +65,7 @@ impl Toc {
             };
             let start = entry.stored_at.get();
             let end = start.checked_add(entry.stored_size.get());
-            let end = end.ok_or_else(|| invalid("table of contents", at + 56, "the section lies too far away"))?;
+            let end = end.ok_or_else(|| invalid("table of contents", at + 56, "section offset out of range"))?;
             let plain_size = entry.plain_size.get();
             entries.push(TocEntry { section, codec, digest: Digest(entry.digest), stored: start..end, plain_size });
         }

@@ -59,7 +59,7 @@ impl Reading {
                     }
                 };
                 if children.insert(entry.name.into(), child).is_some() {
-                    return Err(invalid("directory", dir.0, format!("{:?} is there twice", entry.name)));
+                    return Err(invalid("directory", dir.0, format!("duplicate entry {:?}", entry.name)));
                 }
             }
             tree.node_mut(id).kind = NodeKind::Directory(children);

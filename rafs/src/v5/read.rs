@@ -37,7 +37,7 @@ impl Layout {
         let superblock: &Super = bytes.read("superblock", 0)?;
         let bad = |at: u64, why: String| Err(invalid("superblock", at, why));
         if superblock.magic.get() != MAGIC || superblock.size.get() != SUPER_SIZE {
-            return bad(0, "it is not that of RAFS v5".into());
+            return bad(0, "not RAFS v5".into());
         }
         if superblock.version.get() != VERSION {
             return Err(FormatError::Unsupported(format!("RAFS version {:#x}", superblock.version)));
@@ -79,7 +79,7 @@ fn read_blobs(bytes: View<'_>, superblock: &Super, flags: Flags) -> Result<Vec<B
         let len = names.iter().position(|&byte| byte == 0).unwrap_or(names.len());
         let name = std::str::from_utf8(&names[..len]).ok().and_then(|name| name.parse().ok());
         let Some(id) = name else {
-            return Err(invalid("blob table", at, format!("blob {} has no name that could be one", blobs.len())));
+            return Err(invalid("blob table", at, format!("blob {} has an invalid ID", blobs.len())));
         };
         let mut info = BlobInfo::new(id, flags.compressor(), flags.algorithm());
         info.prefetch_size = u32::from_le_bytes([words[4], words[5], words[6], words[7]]);
@@ -179,16 +179,12 @@ impl<'a> Image<'a> {
     fn directory(self, ino: Ino) -> Result<(Ino, Range<u64>), FormatError> {
         let found = self.inode(ino.0)?;
         if found.kind != Kind::Directory {
-            return Err(invalid("inode", found.at, format!("{:?} where a directory is wanted", found.kind)));
+            return Err(invalid("inode", found.at, format!("expected a directory, found {:?}", found.kind)));
         }
         let first = u64::from(found.inode.child_index.get());
         let count = u64::from(found.inode.child_count.get());
         if count > 0 && (first == 0 || first + count - 1 > self.layout.inode_table.1) {
-            return Err(invalid(
-                "inode",
-                found.at + 92,
-                format!("children {first} to {} are not there", first + count),
-            ));
+            return Err(invalid("inode", found.at + 92, format!("children {first} to {} are missing", first + count)));
         }
         let parent = if ino == Layout::ROOT { ino } else { Ino(found.inode.parent.get()) };
         Ok((parent, first..first + count))
@@ -204,7 +200,7 @@ impl<'a> Image<'a> {
             || name == b"."
             || name == b".."
         {
-            return Err(invalid("inode", found.at, "its name is none"));
+            return Err(invalid("inode", found.at, "invalid name"));
         }
         Ok(Entry { ino: Ino(found.inode.ino.get()), kind: found.kind, name: OsStr::from_bytes(name) })
     }
@@ -243,7 +239,7 @@ impl<'a> Image<'a> {
     pub(crate) fn readlink(self, ino: Ino) -> Result<OsString, FormatError> {
         let found = self.inode(ino.0)?;
         if found.kind != Kind::Symlink {
-            return Err(invalid("inode", found.at, format!("{:?} where a symbolic link is wanted", found.kind)));
+            return Err(invalid("inode", found.at, format!("expected a symbolic link, found {:?}", found.kind)));
         }
         Ok(OsString::from_vec(found.symlink.to_vec()))
     }
@@ -256,7 +252,7 @@ impl<'a> Image<'a> {
             let pair = self.bytes.bytes("extended attribute", at + 4, size)?;
             let split = pair.iter().position(|&byte| byte == 0).filter(|&split| split > 0 && at + 4 + size <= end);
             let Some(split) = split else {
-                return Err(invalid("extended attribute", at, "it has no name, or reaches beyond its inode's"));
+                return Err(invalid("extended attribute", at, "it has no name, or exceeds the inode's attribute area"));
             };
             pairs.push((OsString::from_vec(pair[..split].to_vec()), pair[split + 1..].to_vec()));
             at += 4 + size;
@@ -313,7 +309,7 @@ impl<'a> Image<'a> {
                 || u64::from(record.plain_size.get()) != wanted
                 || plain_at > 1 << 48
             {
-                return Err(invalid("chunk record", at, "it is not the chunk of its place in the file"));
+                return Err(invalid("chunk record", at, "it does not match its file offset"));
             }
             let file = start.max(chunk_at)..end.min(chunk_at + chunk_size);
             let plain = plain_at + (file.start - chunk_at)..plain_at + (file.end - chunk_at);

@@ -56,7 +56,7 @@ impl<'a> Image<'a> {
             let start = u64::from(slot.mapped_block.get()) << bits;
             if start < end {
                 let at = DEVICES_AT + 128 * index as u64 + 68;
-                return Err(invalid("device slot", at, format!("byte {start} is taken by what comes before")));
+                return Err(invalid("device slot", at, format!("byte {start} overlaps the preceding structure")));
             }
             end = start + (blob.plain_size >> bits << bits);
             ranges.push(start..end);
@@ -143,7 +143,7 @@ impl<'a> Image<'a> {
     /// Refuses an inode whose data cannot lie in the bootstrap, before anyone counts its blocks.
     fn check_flat(self, inode: &Inode, kind: Kind) -> Result<(), FormatError> {
         if inode.kind != kind {
-            return Err(invalid("inode", inode.at, format!("{:?} where {kind:?} is wanted", inode.kind)));
+            return Err(invalid("inode", inode.at, format!("found {:?}, expected {kind:?}", inode.kind)));
         }
         if inode.layout != FLAT_PLAIN && inode.layout != FLAT_INLINE {
             return Err(invalid("inode", inode.at, format!("data layout {} of a {kind:?}", inode.layout)));

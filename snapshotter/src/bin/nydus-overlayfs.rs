@@ -34,7 +34,8 @@ fn run(args: impl Iterator<Item = OsString>) -> Result<()> {
     let target = std::path::absolute(&target).with_context(|| format!("finding {}", target.display()))?;
     let Options { flags, data, directory } = Options::read(&options)?;
     if let Some(directory) = &directory {
-        std::env::set_current_dir(directory).with_context(|| format!("going to {}", directory.display()))?;
+        std::env::set_current_dir(directory)
+            .with_context(|| format!("changing to directory {}", directory.display()))?;
     }
     mount(Some(source.as_str()), &target, Some("overlay"), flags, Some(data.as_str()))
         .with_context(|| format!("mounting an overlay on {} with {data}", target.display()))
@@ -63,7 +64,7 @@ impl Request {
                 }
                 // What mount(8) passes to its helpers and means nothing here.
                 Some("-n" | "-s" | "-v" | "-f") => {}
-                Some(flag) if flag.starts_with('-') => bail!("flag {flag} is not known; {usage}"),
+                Some(flag) if flag.starts_with('-') => bail!("unknown flag {flag}; {usage}"),
                 _ => places.push(arg),
             }
         }

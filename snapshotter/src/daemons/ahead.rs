@@ -16,7 +16,7 @@ impl Daemons {
             let inner = self.inner.clone();
             tokio::spawn(async move {
                 if let Err(error) = inner.start_if_dead(&inner.daemon(SHARED)).await {
-                    tracing::warn!(%error, "nydusd does not start; images that need it will not run");
+                    tracing::warn!(%error, "cannot start nydusd; lazy images will not run");
                 }
             });
         }
@@ -28,7 +28,7 @@ impl Daemons {
             let (image, attempt) = (record.id, self.inner.attempt(record));
             tokio::spawn(async move {
                 if let Err(error) = attempt.await {
-                    tracing::info!(image, %error, "an image that was pulled is not mounted yet");
+                    tracing::info!(image, %error, "cannot mount the pulled image; retrying when a container needs it");
                 }
             });
         }

@@ -29,7 +29,7 @@ pub enum ServeError {
     #[error("nydusd could not mount the image: {0}")]
     Mount(#[from] ClientError),
     /// The mount is there and does not answer.
-    #[error("the mount at {} does not answer: {why}", path.display())]
+    #[error("the mount at {} is not responding: {why}", path.display())]
     Dead {
         /// Where.
         path: PathBuf,

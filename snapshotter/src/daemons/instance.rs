@@ -113,7 +113,7 @@ impl Inner {
             if daemon.serves == Serves::All
                 && let Err(error) = daemon.client().umount(&format!("/{image}")).await
             {
-                tracing::warn!(image, %error, "an image that is not recorded is still mounted");
+                tracing::warn!(image, %error, "cannot unmount unrecorded image");
             }
             return Err(error);
         }
@@ -131,7 +131,7 @@ impl Inner {
         let instances = match self.meta.instances() {
             Ok(instances) => instances,
             Err(error) => {
-                tracing::error!(error = error.full_text(), "images could not be mounted again");
+                tracing::error!(error = error.full_text(), "cannot remount images");
                 return;
             }
         };
@@ -141,9 +141,9 @@ impl Inner {
             .for_each_concurrent(AT_ONCE, async |image| {
                 match inner.mount_again(daemon, image, present.contains_key(&format!("/{image}"))).await {
                     Ok(true) => {}
-                    Ok(false) => tracing::debug!(image, "the bootstrap is gone, and its image is not mounted again"),
+                    Ok(false) => tracing::debug!(image, "bootstrap missing; image not remounted"),
                     // Whoever asks for its mounts will try again, and hear the reason.
-                    Err(error) => tracing::warn!(image, %error, "an image could not be mounted again"),
+                    Err(error) => tracing::warn!(image, %error, "cannot remount image"),
                 }
             })
             .await;
@@ -215,7 +215,7 @@ fn remove_quietly(result: std::io::Result<()>, path: &Path) {
     if let Err(error) = result
         && error.kind() != std::io::ErrorKind::NotFound
     {
-        tracing::debug!(path = %path.display(), %error, "something unused is still there");
+        tracing::debug!(path = %path.display(), %error, "cannot delete unused file");
     }
 }
 
@@ -228,6 +228,6 @@ pub(super) async fn look(path: PathBuf) -> Result<Owner, ServeError> {
         Ok(Ok(Ok(owner))) => Ok(owner),
         Ok(Ok(Err(error))) => Err(dead(error.to_string())),
         Ok(Err(error)) => Err(dead(error.to_string())),
-        Err(_) => Err(dead(format!("no answer within {} s", LOOK_LIMIT.as_secs()))),
+        Err(_) => Err(dead(format!("timed out after {} s", LOOK_LIMIT.as_secs()))),
     }
 }

@@ -34,7 +34,10 @@ impl Daemons {
         let instances = match inner.meta.instances() {
             Ok(instances) => instances,
             Err(error) => {
-                tracing::error!(error = error.full_text(), "the images of the last run are not known");
+                tracing::error!(
+                    error = error.full_text(),
+                    "recovery failed: cannot list the images of the previous run"
+                );
                 return std::future::ready(()).boxed();
             }
         };
@@ -74,7 +77,7 @@ impl Inner {
             for image in directories_in(&directory).into_iter().filter(|image| unused(image, &daemon)) {
                 let path = directory.join(image);
                 if let Err(error) = std::fs::remove_dir_all(&path) {
-                    tracing::warn!(path = %path.display(), %error, "an unused configuration is still there");
+                    tracing::warn!(path = %path.display(), %error, "cannot delete unused nydusd configuration");
                 }
                 if daemon != SHARED {
                     // A daemon of one image has nothing else there; what holds something stays.
@@ -92,7 +95,7 @@ impl Inner {
             Some(_) => Mode::Dedicated,
         };
         if used != self.settings.mode {
-            tracing::warn!(wanted = ?self.settings.mode, ?used, "the daemon mode changes once no image of the old mode is left");
+            tracing::warn!(wanted = ?self.settings.mode, ?used, "daemon_mode change postponed until all images of the old mode are removed");
             *self.mode.lock().expect("no code panics while it holds this lock") = used;
         }
     }
@@ -100,7 +103,7 @@ impl Inner {
     async fn recover_one(self: Arc<Self>, daemon: Arc<Daemon>, turn: OwnedRwLockWriteGuard<()>) {
         match self.adopt(&daemon).await {
             Some(process) => {
-                tracing::info!(daemon = daemon.name, pid = process.pid(), "a running nydusd is adopted");
+                tracing::info!(daemon = daemon.name, pid = process.pid(), "adopted running nydusd");
                 daemon.lock().process = Some(process);
                 if daemon.serves == Serves::All && self.mode() == Mode::Dedicated {
                     // It has no image, and daemons of one image mount where it does.
@@ -119,7 +122,7 @@ impl Inner {
             None => {
                 if let Err(error) = self.revive(&daemon, turn).await {
                     // Plain images must work all the same; whoever wants this daemon's images will start it or hear why.
-                    tracing::error!(daemon = daemon.name, %error, "nydusd could not be started again");
+                    tracing::error!(daemon = daemon.name, %error, "cannot restart nydusd");
                     self.watch(&daemon);
                 }
             }
@@ -138,7 +141,7 @@ impl Inner {
             matches!(state, Ok(DaemonState::Running)) && super::spawn::is_mounted(&daemon.mountpoint).unwrap_or(false);
         if !usable {
             // It listens on our socket, so it is ours, whatever ails it.
-            tracing::warn!(daemon = daemon.name, pid, ?state, "a running nydusd is of no use and is replaced");
+            tracing::warn!(daemon = daemon.name, pid, ?state, "running nydusd is unusable; replacing it");
             daemon.lock().process = Process::find(pid);
             super::spawn::stop(daemon).await;
             return None;
@@ -212,7 +215,7 @@ impl Inner {
             if self.settings.recovery == Recovery::None {
                 tracing::error!(
                     daemon = daemon.name,
-                    "nydusd died; by the recover policy it stays dead until it is needed"
+                    "nydusd died; recover_policy is none, so it restarts only on demand"
                 );
                 return;
             }
@@ -220,12 +223,12 @@ impl Inner {
                 pause = LOOK_EVERY;
                 continue;
             }
-            tracing::warn!(daemon = daemon.name, "nydusd died and is started again");
+            tracing::warn!(daemon = daemon.name, "nydusd died; restarting it");
             match self.revive(daemon, turn).await {
                 Ok(()) => pause = LOOK_EVERY,
                 Err(error) => {
                     pause = (pause * 2).min(LONGEST_PAUSE);
-                    tracing::error!(daemon = daemon.name, %error, again_in = ?pause, "nydusd could not be started again");
+                    tracing::error!(daemon = daemon.name, %error, again_in = ?pause, "cannot restart nydusd");
                 }
             }
         }

@@ -56,13 +56,14 @@ impl Inner {
                 Some(found) => {
                     configure::set_credential(&mut template, &found);
                     configure::write(&file, &template.to_json()).map_err(|error| failed(error.into()))?;
-                    tracing::info!(image, %reference, "another pull credential takes the place of a refused one");
+                    tracing::info!(image, %reference, "rejected pull credential replaced");
                 }
                 None => {
                     self.refusals().remove(&image);
                     tracing::warn!(
                         image, %reference,
-                        "the registry refuses the pull credential, and no other is in the labels of later pulls or in docker's configuration: log in again, or pull the image again"
+                        "registry rejected the pull credential, and no other was found: log in again as root, or pull \
+                         the image again"
                     );
                 }
             }

@@ -86,13 +86,13 @@ impl Inner {
         let failed = |why: String| ServeError::Start { program: program.clone(), why };
         let mut child = command.spawn().map_err(|error| failed(error.to_string()))?;
         let pid =
-            child.id().and_then(|pid| i32::try_from(pid).ok()).ok_or_else(|| failed("it ended at once".into()))?;
+            child.id().and_then(|pid| i32::try_from(pid).ok()).ok_or_else(|| failed("it exited immediately".into()))?;
 
         let begun = tokio::time::Instant::now();
         let client = daemon.client().with_timeout(Duration::from_secs(1));
         loop {
             if let Ok(Some(status)) = child.try_wait() {
-                return Err(failed(format!("it ended with {status}; {}", last_line(&log))));
+                return Err(failed(format!("it exited with {status}; {}", last_line(&log))));
             }
             match client.info().await {
                 Ok(info) if info.state == DaemonState::Running => break,
@@ -100,12 +100,8 @@ impl Inner {
                 _ => {
                     successor::let_go(daemon).await;
                     let ended = child.kill().await;
-                    tracing::debug!(?ended, pid, "a daemon that does not serve is ended");
-                    return Err(failed(format!(
-                        "it does not serve after {} s; {}",
-                        START_LIMIT.as_secs(),
-                        last_line(&log)
-                    )));
+                    tracing::debug!(?ended, pid, "killing nydusd, which did not become ready");
+                    return Err(failed(format!("not ready after {} s; {}", START_LIMIT.as_secs(), last_line(&log))));
                 }
             }
         }
@@ -114,7 +110,7 @@ impl Inner {
         // Somebody must wait for it, or it stays a zombie.
         tokio::spawn(async move {
             let ended = child.wait().await;
-            tracing::debug!(pid, ?ended, "nydusd ended");
+            tracing::debug!(pid, ?ended, "nydusd stopped");
         });
         self.watch(daemon);
         Ok(())
@@ -130,7 +126,7 @@ pub(super) async fn stop(daemon: &Daemon) {
     };
     if let Some(process) = process.filter(Process::alive) {
         let told = kill(Pid::from_raw(process.pid()), Signal::SIGTERM);
-        tracing::info!(daemon = daemon.name, pid = process.pid(), ?told, "nydusd is told to end");
+        tracing::info!(daemon = daemon.name, pid = process.pid(), ?told, "stopping nydusd");
         let begun = tokio::time::Instant::now();
         while process.alive() && begun.elapsed() < STOP_LIMIT {
             tokio::time::sleep(ASK_EVERY).await;
@@ -138,13 +134,13 @@ pub(super) async fn stop(daemon: &Daemon) {
         if process.alive() {
             successor::let_go(daemon).await;
             let killed = kill(Pid::from_raw(process.pid()), Signal::SIGKILL);
-            tracing::warn!(daemon = daemon.name, ?killed, "nydusd did not end in time and was killed");
+            tracing::warn!(daemon = daemon.name, ?killed, "nydusd did not stop in time and was killed");
         }
     }
     // One that died just now may have a successor.
     successor::let_go(daemon).await;
     if let Err(error) = clear(daemon) {
-        tracing::warn!(daemon = daemon.name, %error, "something of an ended daemon is still there");
+        tracing::warn!(daemon = daemon.name, %error, "cannot clean up after stopped nydusd");
     }
 }
 
@@ -154,7 +150,7 @@ pub(super) fn clear(daemon: &Daemon) -> Result<(), ServeError> {
     while is_mounted(&daemon.mountpoint).map_err(ServeError::io("reading the mounts for", &daemon.mountpoint))? {
         umount2(&daemon.mountpoint, MntFlags::MNT_DETACH)
             .map_err(|error| ServeError::io("unmounting", &daemon.mountpoint)(error.into()))?;
-        tracing::info!(path = %daemon.mountpoint.display(), "a dead mount is detached");
+        tracing::info!(path = %daemon.mountpoint.display(), "detaching stale mount");
     }
     match fs::remove_file(&daemon.socket) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(ServeError::io("removing", &daemon.socket)(error)),

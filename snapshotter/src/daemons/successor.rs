@@ -47,7 +47,7 @@ impl Inner {
                     tracing::warn!(
                         daemon = daemon.name,
                         pid = process.pid(),
-                        "another nydusd took over: containers go on"
+                        "nydusd failover completed; containers keep running"
                     );
                 }
                 return true;
@@ -88,7 +88,7 @@ impl Inner {
             tracing::error!(
                 daemon = daemon.name,
                 containers = found.join(" "),
-                "nydusd died, and so did its holder: these containers lost their files and must be restarted"
+                "nydusd and its holder died: these containers lost their files and must be restarted"
             );
         }
     }
@@ -116,11 +116,11 @@ pub(super) async fn let_go(daemon: &Daemon) {
         let Some(status) = ask(daemon, HolderClient::close).await else { return };
         if let Some(process) = status.pid.and_then(Process::find) {
             let killed = kill(Pid::from_raw(process.pid()), Signal::SIGKILL);
-            tracing::debug!(daemon = daemon.name, pid = process.pid(), ?killed, "a nydusd is not needed any more");
+            tracing::debug!(daemon = daemon.name, pid = process.pid(), ?killed, "killing unused nydusd");
         }
         tokio::time::sleep(ASK_EVERY).await;
     }
-    tracing::warn!(daemon = daemon.name, "the holder of a nydusd does not end");
+    tracing::warn!(daemon = daemon.name, "nydus-holder did not stop in time");
 }
 
 /// Asks the holder of a daemon; none if there is no holder.
@@ -132,11 +132,11 @@ pub(super) async fn ask(
     match tokio::task::spawn_blocking(move || question(&holder)).await {
         Ok(Ok(status)) => Some(status),
         Ok(Err(error)) => {
-            tracing::debug!(daemon = daemon.name, %error, "there is no holder");
+            tracing::debug!(daemon = daemon.name, %error, "nydus-holder unreachable");
             None
         }
         Err(error) => {
-            tracing::warn!(daemon = daemon.name, %error, "the holder was not asked");
+            tracing::warn!(daemon = daemon.name, %error, "cannot query nydus-holder");
             None
         }
     }

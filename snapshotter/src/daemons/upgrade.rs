@@ -42,8 +42,12 @@ impl Inner {
         let program = self.program();
         let (running, installed) = match (daemon.client().info().await, version(&program).await) {
             (Ok(info), Ok(installed)) => (Version::of(&info.version), installed),
-            (Err(error), _) => return tracing::warn!(%error, "the version of a running nydusd is not known"),
-            (_, Err(error)) => return tracing::warn!(%error, "the version of the installed nydusd is not known"),
+            (Err(error), _) => {
+                return tracing::warn!(%error, "upgrade skipped: cannot get the version of the running nydusd");
+            }
+            (_, Err(error)) => {
+                return tracing::warn!(%error, "upgrade skipped: cannot get the version of the installed nydusd");
+            }
         };
         if running == installed {
             return;
@@ -54,14 +58,14 @@ impl Inner {
                 daemon = daemon.name,
                 from,
                 to,
-                "a nydusd without a holder runs on until its last image goes, and cannot be replaced before"
+                "upgrade postponed: nydusd has no holder, and runs until its last image is removed"
             );
             daemon.lock().outdated = true;
             return self.retire(daemon).await;
         }
         match self.replace(daemon, &program).await {
-            Ok(()) => tracing::info!(daemon = daemon.name, from, to, "nydusd was replaced under running containers"),
-            Err(error) => tracing::warn!(daemon = daemon.name, from, to, error, "nydusd was not replaced, and runs on"),
+            Ok(()) => tracing::info!(daemon = daemon.name, from, to, "nydusd upgraded under running containers"),
+            Err(error) => tracing::warn!(daemon = daemon.name, from, to, error, "nydusd upgrade failed"),
         }
     }
 
@@ -73,17 +77,19 @@ impl Inner {
         let _turn = daemon.turn.write().await;
         let is_used = match self.meta.instances() {
             Ok(instances) => instances.iter().any(|instance| instance.daemon == daemon.name),
-            Err(error) => return tracing::warn!(error = error.full_text(), "an old nydusd runs on"),
+            Err(error) => {
+                return tracing::warn!(error = error.full_text(), "cannot check whether the outdated nydusd is in use");
+            }
         };
         if !is_used && std::mem::take(&mut daemon.lock().outdated) {
-            tracing::info!(daemon = daemon.name, "an old nydusd has no image any more, and ends");
+            tracing::info!(daemon = daemon.name, "stopping outdated nydusd: its last image was removed");
             spawn::stop(daemon).await;
         }
     }
 
     /// Has another program serve in the place of a daemon's; containers only wait.
     async fn replace(&self, daemon: &Daemon, program: &Path) -> Result<(), String> {
-        let ended = || "nydusd ended meanwhile".to_owned();
+        let ended = || "nydusd exited during the upgrade".to_owned();
         let old = daemon.lock().process.map(|process| process.pid());
         let (holder, program) = (HolderClient::of(&daemon.socket), program.to_path_buf());
         let replaced = tokio::task::spawn_blocking(move || holder.replace(&program)).await;
@@ -130,7 +136,8 @@ async fn version(program: &Path) -> Result<Version, String> {
     let said = Command::new(program).arg("--version").output().await;
     let said = said.map_err(|error| format!("{}: {error}", program.display()))?;
     let text = String::from_utf8_lossy(&said.stdout);
-    Version::read(&text).ok_or_else(|| format!("{} --version says {:?}", program.display(), text.trim()))
+    Version::read(&text)
+        .ok_or_else(|| format!("unexpected output of {} --version: {:?}", program.display(), text.trim()))
 }
 
 #[cfg(test)]

@@ -53,14 +53,14 @@ impl Database {
             let mut closed = self.open.write().unwrap_or_else(PoisonError::into_inner);
             if closed.is_none() {
                 *closed = Some(open(&self.path)?);
-                tracing::info!(path = %self.path.display(), "the records are open again");
+                tracing::info!(path = %self.path.display(), "snapshot database reopened");
             }
             drop(closed);
             held = self.open.read().unwrap_or_else(PoisonError::into_inner);
         }
         let Some(db) = held.as_ref() else {
             return Err(SnapshotError::Unavailable(
-                "the disk of the snapshot records fails again and again".to_owned(),
+                "repeated I/O errors on the snapshot database: check its disk".to_owned(),
             ));
         };
         let answer = act(db);

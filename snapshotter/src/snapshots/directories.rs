@@ -57,10 +57,7 @@ impl Inner {
         if self.layout.upper(record.id).is_dir() && (!writable || self.layout.work(record.id).is_dir()) {
             return Ok(());
         }
-        tracing::warn!(
-            id = record.id,
-            "the directories of a snapshot are gone, as after a power cut, and are made anew"
-        );
+        tracing::warn!(id = record.id, "snapshot directories missing, possibly after a power cut; recreating them");
         self.make_directories(record.id, writable, self.root_owner(layer, chain, served)?)
     }
 
@@ -77,7 +74,9 @@ impl Inner {
         let owners = Owners::parse(&map.users, &map.groups).expect("it was read from these labels");
         owners.mount(&self.layout.snapshots(), &place).map_err(|error| {
             SnapshotError::Unimplemented(format!(
-                "the owners of files in {} cannot be mapped into a user namespace ({error}): that needs Linux 5.19 and a file system with ID-mapped mounts; remove \"remap-ids\" from the capabilities of containerd's proxy plugin, and containerd maps the owners itself",
+                "ID-mapped mount of {} failed ({error}): it needs Linux 5.19 and file system support; remove \
+                 \"remap-ids\" from the capabilities of containerd's proxy plugin, so that containerd maps the \
+                 IDs",
                 self.layout.snapshots().display()
             ))
         })
@@ -90,7 +89,7 @@ impl Inner {
 
     pub(super) fn hide_layers_or_warn(&self, id: u64) {
         if let Err(error) = self.hide_layers(id) {
-            tracing::warn!(id, error = error.full_text(), "the layers of a removed snapshot are still mounted");
+            tracing::warn!(id, error = error.full_text(), "cannot unmount the layers of a removed snapshot");
         }
     }
 
@@ -113,7 +112,7 @@ impl Inner {
 
     pub(super) fn set_aside_or_warn(&self, id: u64) {
         if let Err(error) = self.set_aside(id) {
-            tracing::warn!(id, error = error.full_text(), "a removed snapshot is still on disk");
+            tracing::warn!(id, error = error.full_text(), "cannot delete the files of a removed snapshot");
         }
     }
 
@@ -124,7 +123,7 @@ impl Inner {
 
     pub(super) fn discard_or_warn(&self, id: u64) {
         if let Err(error) = self.discard(id) {
-            tracing::warn!(id, error = error.full_text(), "a removed snapshot is still on disk");
+            tracing::warn!(id, error = error.full_text(), "cannot delete the files of a removed snapshot");
         }
     }
 
@@ -146,7 +145,7 @@ impl Inner {
         }
         for path in doomed {
             if let Err(error) = remove_tree(&path) {
-                tracing::warn!(path = %path.display(), error = error.full_text(), "an unused directory is still there");
+                tracing::warn!(path = %path.display(), error = error.full_text(), "cannot delete unused directory");
             }
         }
         Ok(())
@@ -174,7 +173,7 @@ pub(super) fn hide_orphans(ids: &Path, records: &[Record]) {
         if id.is_some_and(|id| records.iter().all(|record| record.id != id))
             && let Err(error) = hide(&entry.path())
         {
-            tracing::warn!(error = error.full_text(), "the layers of a removed snapshot are still mounted");
+            tracing::warn!(error = error.full_text(), "cannot unmount the layers of a removed snapshot");
         }
     }
 }

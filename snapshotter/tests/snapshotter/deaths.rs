@@ -43,7 +43,7 @@ async fn a_container_keeps_its_files_when_nydusd_the_snapshotter_or_both_are_kil
         golden.compare(mounted(&bed.mounts("c").await.expect("mounts")).path());
     }
     let log = bed.log();
-    assert!(!log.contains("must be restarted") && !log.contains("a dead mount is detached"), "{log}");
+    assert!(!log.contains("must be restarted") && !log.contains("detaching stale mount"), "{log}");
     assert_eq!(bed.nydusds().len(), 1);
 }
 
@@ -93,7 +93,7 @@ async fn a_nydusd_that_dies_while_it_is_being_adopted_has_a_successor() {
     golden.compare(mounted(&bed.mounts("c").await.expect("mounts")).path());
     golden.compare(container.path());
     let log = bed.log();
-    assert!(!log.contains("must be restarted") && !log.contains("a dead mount is detached"), "{log}");
+    assert!(!log.contains("must be restarted") && !log.contains("detaching stale mount"), "{log}");
 }
 
 #[tokio::test]
@@ -121,7 +121,7 @@ async fn a_nydusd_of_a_release_without_holders_serves_until_its_last_image_goes(
     bed.use_nydusd(&new);
     bed.start().await;
     golden.compare(mounted(&bed.mounts("c").await.expect("mounts")).path());
-    while !bed.log().contains("runs on until its last image goes") {
+    while !bed.log().contains("upgrade postponed") {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     assert_eq!((bed.nydusds(), bed.holders()), (running, Vec::new()));
@@ -200,7 +200,7 @@ async fn without_a_recover_policy_nydusd_has_no_holder_and_is_restarted_on_deman
     bed.prepare("c", &image, labels(&[])).await.expect("prepared");
     assert!(bed.holders().is_empty());
     signal(bed.nydusds()[0], Signal::SIGKILL);
-    until_logged(&bed, "it stays dead until it is needed").await;
+    until_logged(&bed, "restarts only on demand").await;
     assert!(bed.nydusds().is_empty());
     golden.compare(mounted(&bed.prepare("d", &image, labels(&[])).await.expect("prepared")).path());
 }
@@ -230,7 +230,7 @@ async fn nydusd_is_upgraded_under_a_container_by_a_restart_and_by_the_system_api
     bed.stop().await;
     bed.use_nydusd(&newer);
     bed.start().await;
-    until_logged(&bed, "nydusd was replaced under running containers").await;
+    until_logged(&bed, "nydusd upgraded under running containers").await;
     let second = serving();
     assert_ne!(second, first);
 

@@ -208,7 +208,7 @@ async fn after_a_reboot_requests_are_served_before_any_image_is_mounted() {
     bed.use_nydusd(&slow);
     bed.start().await;
     bed.prepare("plain", "", none()).await.expect("an image without nydusd");
-    assert!(!bed.log().contains("nydusd could not be started"), "requests waited for nydusd");
+    assert!(!bed.log().contains("cannot restart nydusd"), "requests waited for nydusd");
     fs::write(may, "").expect("written");
     golden.compare(mounted(&bed.mounts("c").await.expect("mounts")).path());
 }

@@ -214,7 +214,7 @@ async fn a_caller_that_hangs_up_leaves_nothing_under_its_key_and_its_repeat_join
     }
     give_up("d", bed.client.clone()).await;
     held.let_go();
-    while !bed.log().contains("its caller is gone") {
+    while !bed.log().contains("cancelled by the caller") {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     assert_eq!(code(bed.stat("d").await), Code::NotFound);

@@ -39,7 +39,7 @@ pub(super) fn whiteouts() -> Vec<Case> {
         case("whiteout before what it hides", Same, &[base, &[gone(".wh.top"), file("top", "5")]]),
         case(
             "whiteout after what it hides",
-            Refused("whiteout of what this layer itself brings"),
+            Refused("whiteout of an entry in the same layer"),
             &[doomed, &[file("top", "5"), gone(".wh.top")]],
         ),
         case(
@@ -51,10 +51,10 @@ pub(super) fn whiteouts() -> Vec<Case> {
         case("whiteout and directory again", Same, &[base, &[gone(".wh.d"), dir("d").mode(0o700), file("d/new", "5")]]),
         case(
             "directory and whiteout of it",
-            Refused("whiteout of what this layer itself brings"),
+            Refused("whiteout of an entry in the same layer"),
             &[doomed, &[dir("d"), file("d/new", "5"), gone(".wh.d")]],
         ),
-        case("whiteout twice", Refused("has a whiteout for already"), &[doomed, &[gone(".wh.top"), gone(".wh.top")]]),
+        case("whiteout twice", Refused("duplicate whiteout"), &[doomed, &[gone(".wh.top"), gone(".wh.top")]]),
         case(
             "whiteout then something below it",
             Refused("not a directory"),
@@ -185,7 +185,7 @@ pub(super) fn replacements() -> Vec<Case> {
         ),
         case(
             "a listed directory that is a dangling link later",
-            Refused("takes away again"),
+            Refused("a later entry removes"),
             &[&[dir("a"), symlink("a", "none")]],
         ),
         case(

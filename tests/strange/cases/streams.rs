@@ -99,8 +99,8 @@ pub(super) fn streams() -> Vec<Case> {
         of("no end", Same, one(Layer::tar(&unended(&entries("no end"))))),
         of("one block at the end", Same, one(Layer::tar(&odd))),
         of("cut padding", Same, one(Layer::tar(&short))),
-        of("cut body", Refused("cut short"), one(Layer::tar(&cut))),
-        of("half a header", Refused("cut short"), one(Layer::tar(&half))),
+        of("cut body", Refused("truncated"), one(Layer::tar(&cut))),
+        of("half a header", Refused("truncated"), one(Layer::tar(&half))),
         of("wrong checksum of a header", Refused("checksum"), one(Layer::tar(&bad_sum))),
         of("garbage after the end", Same, one(Layer::tar(&garbage))),
         of("padding after the end", Same, one(Layer::tar(&padded))),
@@ -118,8 +118,8 @@ pub(super) fn manifests() -> Vec<Case> {
     vec![
         of("wrong digest", Refused("digest"), one(layer("wrong digest").corrupt())),
         of("wrong diff id", Refused("digest"), one(layer("wrong diff id").wrong_diff_id())),
-        of("size too large", Refused("manifest tells"), one(layer("size too large").wrong_size(5))),
-        of("size too small", Refused("manifest tells"), one(layer("size too small").wrong_size(-5))),
+        of("size too large", Refused("size mismatch"), one(layer("size too large").wrong_size(5))),
+        of("size too small", Refused("size mismatch"), one(layer("size too small").wrong_size(-5))),
         of(
             "more layers than diff ids",
             Refused("rootfs.diff_ids"),

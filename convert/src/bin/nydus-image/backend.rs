@@ -43,7 +43,7 @@ impl Named {
 /// Blobs in a file, a directory or a storage backend.
 #[derive(Debug, Args)]
 pub(crate) struct Backend {
-    /// File that is every blob
+    /// Read all data from this blob file
     #[arg(short = 'b', long, conflicts_with = "backend_type")]
     blob: Option<PathBuf>,
     /// Directory of the blobs

@@ -17,7 +17,7 @@ pub(crate) struct Chunkdict {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Make a dictionary of what images have in common
+    /// Create a dictionary of the chunks that images share
     Generate(Generate),
 }
 
@@ -26,7 +26,7 @@ struct Generate {
     /// Bootstraps of the images
     #[arg(value_name = "SOURCE", required = true)]
     sources: Vec<PathBuf>,
-    /// Taken and not needed: the bootstraps are read anew each time
+    /// Ignored: no database is used
     #[arg(long, value_parser = database)]
     database: Option<String>,
     /// File for the dictionary
@@ -35,16 +35,16 @@ struct Generate {
     /// Directory for the dictionary if it has no file
     #[arg(short = 'D', long)]
     blob_dir: Option<PathBuf>,
-    /// What is made of the prefetch patterns on standard input
+    /// How to store the prefetch patterns on standard input
     #[arg(long, default_value = "none")]
     prefetch_policy: PrefetchPolicy,
     /// File for the result, as JSON
     #[arg(short = 'J', long)]
     output_json: Option<PathBuf>,
-    /// Configuration of a storage backend; taken and not needed
+    /// Ignored: configuration of a storage backend
     #[arg(short = 'C', long)]
     config: Option<PathBuf>,
-    /// Taken and not needed
+    /// Ignored
     #[arg(short = 'v', long, action = ArgAction::SetTrue)]
     verbose: bool,
 }
@@ -53,7 +53,7 @@ struct Generate {
 fn database(url: &str) -> Result<String, String> {
     match url.split_once("://") {
         Some(("sqlite", path)) if path.starts_with(['/', ':']) => Ok(url.to_owned()),
-        _ => Err("it is written `sqlite:///PATH`".to_owned()),
+        _ => Err("expected `sqlite:///PATH`".to_owned()),
     }
 }
 
@@ -62,7 +62,7 @@ pub(crate) fn run(flags: Chunkdict, out: &mut impl Write) -> anyhow::Result<()> 
     let Some(Command::Generate(flags)) = flags.command else {
         let mut cli = command();
         let Some(own) = cli.find_subcommand_mut("chunkdict") else {
-            bail!("`nydus-image chunkdict generate` is meant")
+            bail!("missing subcommand: use `nydus-image chunkdict generate`")
         };
         return Ok(write!(out, "{}", own.render_help())?);
     };

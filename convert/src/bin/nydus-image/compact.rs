@@ -21,16 +21,16 @@ pub(crate) struct Compact {
     blob_dir: PathBuf,
     #[command(flatten)]
     backend: Named,
-    /// Blobs of which files use fewer percent are made anew; 0 for none
+    /// Rewrite blobs with less than this percentage in use; 0 disables it
     #[arg(long, default_value = "0", value_parser = clap::value_parser!(u64).range(0..=99))]
     min_used_ratio: u64,
-    /// Blobs of fewer bytes are put together
+    /// Merge blobs below this size in bytes
     #[arg(long, default_value = "10485760")]
     compact_blob_size: u64,
-    /// What is put together has no more bytes than this
+    /// Maximum size of a merged blob in bytes
     #[arg(long, default_value = "104857600")]
     max_compact_size: u64,
-    /// With fewer blobs than this nothing is done
+    /// Skip images with fewer blobs than this
     #[arg(long, default_value = "0")]
     layers_to_compact: usize,
     /// Bootstrap of an image whose blobs stay as they are (`PATH` or `bootstrap=PATH`)

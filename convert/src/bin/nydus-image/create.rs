@@ -96,10 +96,10 @@ pub(crate) struct Create {
     /// Size below which small files are packed together, a power of two from 0x1000 to the chunk size, or zero
     #[arg(long, default_value = "0")]
     batch_size: String,
-    /// How chunks are compressed
+    /// Compression algorithm of chunks
     #[arg(long, default_value = "zstd")]
     compressor: Compression,
-    /// How chunks are named
+    /// Digest algorithm of chunks
     #[arg(long, default_value = "blake3")]
     digester: Digester,
     /// Configuration of a storage backend
@@ -120,15 +120,15 @@ pub(crate) struct Create {
     /// Align chunks to 4 KiB; version 6 always does
     #[arg(long)]
     aligned_chunk: bool,
-    /// Leave out what differs between machines
+    /// Build reproducibly: omit metadata that differs between machines
     #[arg(long)]
     repeatable: bool,
     #[arg(long, hide = true)]
     disable_check: bool,
-    /// What the whiteouts of the source look like
+    /// Whiteout format of the source
     #[arg(long, default_value = "oci")]
     whiteout_spec: WhiteoutSpec,
-    /// What is made of the prefetch patterns on standard input
+    /// How to store the prefetch patterns on standard input
     #[arg(long, default_value = "none")]
     prefetch_policy: PrefetchPolicy,
     /// File for the result, as JSON
@@ -188,38 +188,42 @@ fn recipe(flags: &Create, source: Source) -> anyhow::Result<Recipe> {
             !packed && !toc && recipe.version == Version::V5,
             "--fs-version 5 cannot describe an original layer: version 6 can",
         ),
-        (!packed && recipe.encrypt, "--encrypt needs a blob of its own: the original layer stays as it is"),
+        (!packed && recipe.encrypt, "--encrypt cannot be used with a --type that references the original layer"),
         (
             recipe.batch_size.is_some() && !packed,
-            "--batch-size needs a blob of its own: the original layer stays as it is",
+            "--batch-size cannot be used with a --type that references the original layer",
         ),
         (recipe.batch_size.is_some() && recipe.version == Version::V5, "--batch-size needs --fs-version 6"),
         (recipe.encrypt && recipe.version == Version::V5, "--encrypt needs --fs-version 6"),
-        (
-            recipe.batch_size.is_some_and(|size| size > recipe.chunk_size),
-            "--batch-size is larger than --chunk-size: at most that size is wanted",
-        ),
+        (recipe.batch_size.is_some_and(|size| size > recipe.chunk_size), "--batch-size is larger than --chunk-size"),
         (
             (recipe.batch_size.is_some() || recipe.encrypt || source == Source::Reference)
                 && recipe.chunk_size > 8 << 20,
-            "--chunk-size has 0x800000 at most with --batch-size, --encrypt and original layers: their tables have no room for more",
+            "--chunk-size is limited to 0x800000 with --batch-size, --encrypt or a --type that references \
+             the original layer",
         ),
         (!flags.features.is_empty() && recipe.version == Version::V5, "--features blob-toc needs --fs-version 6"),
         (
             flags.blob_cache_dir.is_some()
                 && (recipe.encrypt || recipe.batch_size.is_some() || recipe.version == Version::V5),
-            "--blob-cache-dir holds plain chunks of version 6: it does not go with --encrypt and --batch-size",
+            "--blob-cache-dir needs --fs-version 6, and cannot be used with --encrypt or --batch-size",
         ),
-        (!packed && flags.prefetch_policy == PrefetchPolicy::Blob, "--prefetch-policy blob needs a blob of its own"),
+        (
+            !packed && flags.prefetch_policy == PrefetchPolicy::Blob,
+            "--prefetch-policy blob cannot be used with a --type that references the original layer",
+        ),
         (
             !packed && !toc && (flags.chunk_dict.is_some() || flags.parent_bootstrap.is_some()),
-            "--chunk-dict and --parent-bootstrap need a blob of its own: the original layer stays as it is",
+            "--chunk-dict and --parent-bootstrap cannot be used with a --type that references the original layer",
         ),
-        (!packed && !toc && flags.blob_id.is_some(), "--blob-id names no original layer: its digest does"),
+        (
+            !packed && !toc && flags.blob_id.is_some(),
+            "--blob-id cannot be used with this --type: the layer's digest is its ID",
+        ),
         (
             (source == Source::RawTar || toc)
                 && (flags.blob_inline_meta || !flags.features.is_empty() || flags.blob.is_some()),
-            "--type tar-tarfs and estargztoc-ref make no blob: --blob, --blob-inline-meta and --features do not go with it",
+            "--type tar-tarfs and estargztoc-ref write no blob: remove --blob, --blob-inline-meta and --features",
         ),
     ];
     match refused.into_iter().find(|&(refused, _)| refused) {
@@ -235,7 +239,12 @@ fn toc(flags: &Create) -> anyhow::Result<Source> {
         Some(text) => u64::from_str_radix(text.trim_start_matches("0x"), 16)
             .ok()
             .filter(|&size| size <= LARGEST)
-            .with_context(|| format!("invalid value '{text}' for '--blob-data-size <blob-data-size>': hexadecimal digits are wanted, at most {LARGEST:x}"))?,
+            .with_context(|| {
+                format!(
+                    "invalid value '{text}' for '--blob-data-size <blob-data-size>': expected hexadecimal digits, at \
+             most {LARGEST:x}"
+                )
+            })?,
     };
     if flags.blob_id.is_none() {
         bail!("'--blob-id <id>' is missing for '--type estargztoc-ref'");

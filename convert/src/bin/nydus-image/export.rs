@@ -25,7 +25,7 @@ pub(crate) struct Export {
     /// Entry of a blob cache, as JSON: names bootstrap and storage backend
     #[arg(short = 'C', long)]
     config: Option<PathBuf>,
-    /// Taken and not needed: one thread does it
+    /// Ignored: export uses one thread
     #[arg(long, default_value = "4", value_parser = clap::value_parser!(u32).range(1..=1024))]
     threads: u32,
     /// File or device for the result [default: the bootstrap's name with .disk, in the directory of the blobs]

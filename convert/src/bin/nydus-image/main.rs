@@ -25,7 +25,7 @@ use nydus_convert::prefetch;
 #[derive(Debug, Parser)]
 #[command(name = "nydus-image", disable_version_flag = true)]
 struct Cli {
-    /// Write the log to the end of this file
+    /// Append the log to this file
     #[arg(short = 'L', long, global = true)]
     log_file: Option<PathBuf>,
     /// Log level
@@ -46,7 +46,7 @@ enum Command {
     Merge(Box<merge::Merge>),
     /// Check a bootstrap and list its blobs
     Check(Check),
-    /// Look around in a bootstrap
+    /// Browse a bootstrap interactively
     Inspect(Inspect),
     /// Print how many files and chunks bootstraps have
     Stat(Stat),
@@ -54,11 +54,11 @@ enum Command {
     Unpack(Unpack),
     /// Export an image as a block device
     Export(export::Export),
-    /// Drop unused chunks, and make one blob of several small ones
+    /// Drop unused chunks and merge small blobs
     Compact(Box<compact::Compact>),
-    /// Copy what a start needs into a blob of its own
+    /// Copy the startup files into a separate blob
     Optimize(Box<optimize::Optimize>),
-    /// Make chunk dictionaries
+    /// Create chunk dictionaries
     Chunkdict(chunkdict::Chunkdict),
 }
 
@@ -75,7 +75,7 @@ struct Image {
     /// Bootstrap, or blob with a bootstrap inside
     #[arg(value_name = "BOOTSTRAP", required_unless_present = "bootstrap_flag")]
     bootstrap: Option<PathBuf>,
-    /// The same
+    /// Bootstrap, instead of the positional argument
     #[arg(short = 'B', long = "bootstrap", id = "bootstrap_flag", conflicts_with = "bootstrap")]
     bootstrap_flag: Option<PathBuf>,
 }
@@ -108,13 +108,13 @@ struct Check {
 struct Inspect {
     #[command(flatten)]
     image: Image,
-    /// Directory of the blobs; taken and not needed
+    /// Ignored: directory of the blobs
     #[arg(short = 'D', long, conflicts_with = "config")]
     blob_dir: Option<PathBuf>,
-    /// Configuration of a storage backend; taken and not needed
+    /// Ignored: configuration of a storage backend
     #[arg(short = 'C', long)]
     config: Option<PathBuf>,
-    /// Answer one question and leave
+    /// Run one command and exit
     #[arg(short = 'R', long)]
     request: Option<String>,
 }
@@ -124,16 +124,16 @@ struct Stat {
     /// Bootstrap
     #[arg(short = 'B', long, required_unless_present = "blob_dir")]
     bootstrap: Option<PathBuf>,
-    /// Directory all of whose files without extension are bootstraps
+    /// Directory of bootstraps; files with an extension are skipped
     #[arg(short = 'D', long, conflicts_with = "bootstrap")]
     blob_dir: Option<PathBuf>,
     /// Bootstrap of an image to compare with the others
     #[arg(short = 'T', long)]
     target: Option<PathBuf>,
-    /// Taken and not needed: bootstraps say how their chunks are named
+    /// Ignored: the digest algorithm is read from each bootstrap
     #[arg(long)]
     digester: Option<String>,
-    /// Configuration of a storage backend; taken and not needed
+    /// Ignored: configuration of a storage backend
     #[arg(short = 'C', long)]
     config: Option<PathBuf>,
     /// File for the result, as JSON
@@ -289,7 +289,7 @@ fn dictionary(flag: Option<String>) -> anyhow::Result<Option<PathBuf>> {
     match flag.as_deref().map(|flag| flag.split_once('=').unwrap_or(("bootstrap", flag))) {
         None => Ok(None),
         Some(("bootstrap", path)) => Ok(Some(path.into())),
-        Some((kind, _)) => bail!("invalid chunk dictionary type: {kind} (bootstrap=PATH is wanted)"),
+        Some((kind, _)) => bail!("invalid chunk dictionary type: {kind} (expected bootstrap=PATH)"),
     }
 }
 

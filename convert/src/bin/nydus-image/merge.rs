@@ -24,7 +24,7 @@ pub(crate) struct Merge {
     /// Bootstrap of an image whose chunks need not be stored again (`PATH` or `bootstrap=PATH`)
     #[arg(long)]
     chunk_dict: Option<String>,
-    /// What is made of the prefetch patterns on standard input
+    /// How to store the prefetch patterns on standard input
     #[arg(long, default_value = "none")]
     prefetch_policy: PrefetchPolicy,
     /// File for the result, as JSON

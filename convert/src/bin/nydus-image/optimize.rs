@@ -15,7 +15,7 @@ pub(crate) struct Optimize {
     /// Bootstrap of the image
     #[arg(short = 'B', long)]
     bootstrap: PathBuf,
-    /// List of the files, or parts of them, that a start needs: JSON, or a path a line
+    /// Files or byte ranges that are read at startup: JSON, or one path per line
     #[arg(short = 'p', long)]
     prefetch_files: PathBuf,
     #[command(flatten)]

@@ -69,7 +69,7 @@ pub(crate) async fn run(flags: &Check, progress: &Progress) -> anyhow::Result<()
     let sides: Vec<&Side> = [Some(&target), source.as_ref()].into_iter().flatten().collect();
     match checked.map_err(|error| explained(error, &sides)).with_context(|| format!("checking {}", flags.target))? {
         Verdict::Plain => {
-            tracing::info!(image = %flags.target, "it is a plain image: nothing is to be checked");
+            tracing::info!(image = %flags.target, "not a Nydus image; nothing to check");
         }
         Verdict::Sound => {
             tracing::info!(image = %flags.target, "verified image: manifest and bootstrap");

@@ -19,7 +19,7 @@ pub(crate) struct Chunkdict {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Make a chunk dictionary of what RAFS images have in common
+    /// Create a dictionary of the chunks that RAFS images share
     Generate(Generate),
 }
 
@@ -28,7 +28,7 @@ struct Generate {
     /// RAFS images, separated by commas
     #[arg(long, env = "SOURCES", value_delimiter = ',', required = true)]
     sources: Vec<Reference>,
-    /// The dictionary
+    /// Image reference for the dictionary
     #[arg(long, env = "TARGET")]
     target: Reference,
     #[command(flatten)]
@@ -71,7 +71,7 @@ pub(crate) async fn run(flags: &Chunkdict, progress: &Progress) -> anyhow::Resul
     let sides: Vec<&Side> = sides.iter().chain([&target]).collect();
     let digest = made
         .map_err(|error| explained(error, &sides))
-        .with_context(|| format!("making the chunk dictionary {}", flags.target))?;
-    tracing::info!(target_image = %flags.target, digest, "made a chunk dictionary");
+        .with_context(|| format!("creating the chunk dictionary {}", flags.target))?;
+    tracing::info!(target_image = %flags.target, digest, "chunk dictionary created");
     Ok(())
 }

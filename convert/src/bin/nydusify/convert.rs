@@ -49,7 +49,7 @@ pub(crate) struct Convert {
     target_archive: Option<PathBuf>,
     #[command(flatten)]
     insecure: Insecure,
-    /// Speak plain HTTP to both registries
+    /// Use plain HTTP for both registries
     #[arg(long, env = "PLAIN_HTTP")]
     plain_http: bool,
     #[command(flatten)]
@@ -60,7 +60,7 @@ pub(crate) struct Convert {
     /// RAFS version
     #[arg(long, env = "FS_VERSION", default_value = "6", value_parser = ["5", "6"])]
     fs_version: String,
-    /// How chunks are compressed
+    /// Compression algorithm of chunks
     #[arg(long, env = "COMPRESSOR", default_value = "zstd")]
     compressor: Compression,
     /// Size of chunks, a power of two from 0x1000 to 0x1000000
@@ -75,7 +75,7 @@ pub(crate) struct Convert {
     /// Convert docker media types to OCI ones
     #[arg(long, env = "OCI")]
     oci: bool,
-    /// Write what the conversion cost to this file, as JSON
+    /// Write conversion statistics to this file, as JSON
     #[arg(long, env = "OUTPUT_JSON")]
     output_json: Option<PathBuf>,
     /// Do not read the pushed image back to compare it with the source
@@ -98,10 +98,10 @@ pub(crate) struct Convert {
     /// Name the source manifest as the subject of the converted one, so that it can be found from there
     #[arg(long, env = "WITH_REFERRER")]
     with_referrer: bool,
-    /// Below which number of bytes small files are packed together: 0, or a power of two from 0x1000 to 0x1000000
+    /// Compress files below this size together: 0, or a power of two from 0x1000 to 0x1000000
     #[arg(long, env = "BATCH_SIZE", default_value = "0")]
     batch_size: BatchSize,
-    /// Refer to the original gzip layers rather than pack them anew; they are brought to the target as they are
+    /// Index the original gzip layers instead of repacking them; they are copied to the target unchanged
     #[arg(long, env = "OCI_REF")]
     oci_ref: bool,
     #[command(flatten)]
@@ -124,10 +124,14 @@ struct Retired {
 impl Retired {
     fn warn(&self) {
         let given = [
-            (self.docker_v2_format, "--docker-v2-format", "docker media types stay docker's unless --oci is given"),
-            (self.nydus_image.is_some(), "--nydus-image", "images are built by this program itself"),
+            (self.docker_v2_format, "--docker-v2-format", "Docker media types are kept unless --oci is given"),
+            (self.nydus_image.is_some(), "--nydus-image", "nydusify does not call nydus-image"),
             (self.push_retry_count.is_some(), "--push-retry-count", "every transfer is tried five times"),
-            (self.push_retry_delay.is_some(), "--push-retry-delay", "pauses grow, or are as long as the registry asks"),
+            (
+                self.push_retry_delay.is_some(),
+                "--push-retry-delay",
+                "retries use backoff, or the registry's Retry-After",
+            ),
         ];
         for (_, flag, why) in given.into_iter().filter(|(given, ..)| *given) {
             tracing::warn!("{flag} has no effect: {why}");
@@ -184,7 +188,7 @@ impl Later {
 
 pub(crate) async fn run(flags: &Convert, progress: &Progress) -> anyhow::Result<()> {
     if let Some(flag) = flags.later.first() {
-        bail!("{flag} is not supported yet; leave it out, or use the original nydusify for this image");
+        bail!("{flag} is not supported yet; remove it, or use upstream nydusify for this image");
     }
     let source: Reference = flags.source.parse().context("--source")?;
     let target = target(flags, &source)?;
@@ -258,16 +262,13 @@ impl Convert {
         let chunk_size = self.fs_chunk_size.bytes();
         let batch_size = self.batch_size.bytes();
         let refused = [
-            (self.oci_ref && version == Version::V5, "--fs-version 5 cannot refer to layers with --oci-ref; 6 can"),
-            (
-                self.oci_ref && batch_size.is_some(),
-                "--batch-size needs blobs of its own, which --oci-ref does not make",
-            ),
+            (self.oci_ref && version == Version::V5, "--oci-ref needs --fs-version 6"),
+            (self.oci_ref && batch_size.is_some(), "--batch-size cannot be used with --oci-ref"),
             (batch_size.is_some() && version == Version::V5, "--batch-size needs --fs-version 6"),
             (batch_size.is_some_and(|size| size > chunk_size), "--batch-size is larger than --fs-chunk-size"),
             (
                 (batch_size.is_some() || self.oci_ref) && chunk_size > 8 << 20,
-                "--fs-chunk-size has 0x800000 at most with --batch-size and --oci-ref: their tables have no room for more",
+                "--fs-chunk-size is limited to 0x800000 with --batch-size or --oci-ref",
             ),
         ];
         if let Some((_, why)) = refused.into_iter().find(|(refused, _)| *refused) {
@@ -310,13 +311,13 @@ impl Report {
     /// Finds out now, not after the conversion, whether it can be written.
     fn begin(path: &Path) -> anyhow::Result<Self> {
         let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        let file = NamedTempFile::new_in(dir).with_context(|| format!("making a file in {}", dir.display()))?;
+        let file = NamedTempFile::new_in(dir).with_context(|| format!("creating a file in {}", dir.display()))?;
         Ok(Self { file, path: path.to_owned() })
     }
 
     /// Writes the costs; `null` if there was no conversion.
     fn save(mut self, metrics: Option<&Metrics>) -> anyhow::Result<()> {
-        let json = serde_json::to_vec(&metrics).context("writing the costs")?;
+        let json = serde_json::to_vec(&metrics).context("writing the statistics")?;
         self.file.write_all(&json).with_context(|| format!("writing {}", self.path.display()))?;
         self.file.as_file().set_permissions(Permissions::from_mode(0o644))?;
         self.file.persist(&self.path).with_context(|| format!("writing {}", self.path.display()))?;

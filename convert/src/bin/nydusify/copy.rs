@@ -48,7 +48,7 @@ pub(crate) async fn run(flags: &Copy, progress: &Progress) -> anyhow::Result<()>
     {
         if given {
             tracing::warn!(
-                "{flag} has no effect: nothing is built, and blobs go in parts where a registry wants them so"
+                "{flag} has no effect: copy builds nothing, and uses chunked uploads when the registry needs them"
             );
         }
     }

@@ -18,10 +18,10 @@ pub(crate) struct Insecure {
 /// Which platforms of an index a command works on.
 #[derive(Debug, Args)]
 pub(crate) struct Platforms {
-    /// Take these platforms of an index, for example linux/amd64,linux/arm64 [default: this machine's]
+    /// Select these platforms of an index, for example linux/amd64,linux/arm64 [default: this machine's]
     #[arg(long, value_delimiter = ',', conflicts_with = "all_platforms")]
     platform: Vec<Platform>,
-    /// Take all platforms of an index
+    /// Select all platforms of an index
     #[arg(long)]
     all_platforms: bool,
 }
@@ -35,7 +35,7 @@ impl Platforms {
 /// Which platform of an index a command works on, if it works on one.
 #[derive(Debug, Args)]
 pub(crate) struct OnePlatform {
-    /// Take the image of an index for this platform [default: this machine's]
+    /// Select this platform of an index [default: this machine's]
     #[arg(long)]
     platform: Vec<Platform>,
 }

@@ -21,20 +21,20 @@ use clap::{ArgAction, Args, CommandFactory as _, FromArgMatches as _, Parser, Su
 use nydus_convert::nydusify::progress::Progress;
 use nydus_registry::go_flags::{self, Takes, Word};
 
-/// Makes RAFS images of container images in registries.
+/// Convert container images to the Nydus (RAFS) format.
 #[derive(Debug, Parser)]
 #[command(name = "nydusify", version, disable_version_flag = true)]
 struct Cli {
-    /// Log more
+    /// Log at debug level
     #[arg(short = 'D', long, env = "DEBUG_LOG_LEVEL")]
     debug: bool,
     /// Log level: trace, debug, info, warn, error
     #[arg(short = 'l', long, env = "LOG_LEVEL", default_value = "info")]
     log_level: String,
-    /// Log to the end of this file instead of standard error
+    /// Append the log to this file instead of standard error
     #[arg(long, env = "LOG_FILE")]
     log_file: Option<PathBuf>,
-    /// Seconds until a registry must send the first byte of a blob: some fetch it from elsewhere, or scan it, before
+    /// Timeout in seconds for the first byte of a blob; raise it for registries that proxy or scan blobs
     #[arg(long, env = "BLOB_TIMEOUT", default_value_t = 180, global = true, value_parser = clap::value_parser!(u64).range(1..=3600))]
     blob_timeout: u64,
     /// Print version
@@ -46,7 +46,7 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Convert an image of a registry to a RAFS image in a registry
+    /// Convert an image in a registry or archive to a RAFS image
     Convert(Box<convert::Convert>),
     /// Check a RAFS image, and compare it with its original
     Check(Box<check::Check>),
@@ -58,11 +58,11 @@ enum Command {
     /// Build a RAFS image from a directory (not supported yet)
     #[command(alias = "pack")]
     Build(Rest),
-    /// Copy what a start of a RAFS image needs into a blob of its own
+    /// Copy the startup files of a RAFS image into a separate blob
     Optimize(Box<optimize::Optimize>),
     /// Commit a container to an image (not supported yet)
     Commit(Rest),
-    /// Make chunk dictionaries
+    /// Create chunk dictionaries
     Chunkdict(Box<chunkdict::Chunkdict>),
 }
 
@@ -153,7 +153,7 @@ fn run(cli: Cli, progress: &Progress) -> anyhow::Result<()> {
 }
 
 fn not_yet(command: &str) -> anyhow::Result<()> {
-    bail!("`nydusify {command}` is not supported yet; use the original program for it")
+    bail!("`nydusify {command}` is not supported yet; use upstream nydusify")
 }
 
 fn log_to(cli: &Cli, progress: &Progress) -> anyhow::Result<()> {

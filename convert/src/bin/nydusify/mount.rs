@@ -19,15 +19,15 @@ pub(crate) struct Mount {
     /// Do not check the certificate of the registry; plain HTTP is tried as well
     #[arg(long, env = "TARGET_INSECURE")]
     target_insecure: bool,
-    /// Fetch what is not read yet in the background
+    /// Prefetch the image in the background
     #[arg(long, env = "PREFETCH")]
     prefetch: bool,
-    /// Where the files shall appear
+    /// Mountpoint
     #[arg(long, env = "MOUNT_PATH", default_value = "./image-fs")]
     mount_path: PathBuf,
     #[command(flatten)]
     platform: OnePlatform,
-    /// Directory for metadata and cache; what is made in it goes at the end
+    /// Directory for metadata and cache; cleaned up at exit
     #[arg(long, env = "WORK_DIR", default_value = "./tmp")]
     work_dir: PathBuf,
     /// The nydusd program [default: beside this program, else on PATH]

@@ -21,10 +21,10 @@ pub(crate) struct Optimize {
     target: Reference,
     #[command(flatten)]
     insecure: Insecure,
-    /// What is done
+    /// Optimization policy
     #[arg(long, env = "OPTIMIZE_POLICY", default_value = "separated-blob-with-prefetch-files", value_parser = ["separated-blob-with-prefetch-files"])]
     policy: String,
-    /// List of the files, or parts of them, that a start needs: JSON, or a path a line
+    /// Files or byte ranges that are read at startup: JSON, or one path per line
     #[arg(long, env = "PREFETCH_FILES")]
     prefetch_files: PathBuf,
     #[command(flatten)]

@@ -29,8 +29,8 @@ pub(crate) async fn account(registry: &str) -> anyhow::Result<Credential> {
     let name = registry.to_owned();
     // Credential helpers are programs that may take their time.
     let found = tokio::task::spawn_blocking(move || Credential::from_docker_config(&name));
-    Ok(found.await.context("reading the docker configuration stopped")?.unwrap_or_else(|error| {
-        tracing::warn!("{error}; {registry} is asked anonymously");
+    Ok(found.await.context("the task that reads Docker's configuration failed")?.unwrap_or_else(|error| {
+        tracing::warn!("{error}; accessing {registry} anonymously");
         Credential::Anonymous
     }))
 }
@@ -59,7 +59,7 @@ impl Side {
         let Some(path) = self.archive.clone() else { return self.repository().await };
         let (name, work_dir) = (self.name.clone(), work_dir.to_owned());
         let opening = tokio::task::spawn_blocking(move || Layout::open(&path, &name, &work_dir));
-        Ok(Place::Layout(Arc::new(opening.await.context("reading the archive stopped")??)))
+        Ok(Place::Layout(Arc::new(opening.await.context("the task that reads the archive failed")??)))
     }
 
     /// Returns the place to write to.
@@ -82,7 +82,7 @@ impl Side {
             ..ClientOptions::default()
         };
         let client = Client::for_reference(&self.name, options)
-            .with_context(|| format!("preparing to speak to {}", self.name.registry()))?;
+            .with_context(|| format!("creating the client for {}", self.name.registry()))?;
         if let Some(limit) = PATIENCE.get() {
             client.wait_for_whole_blobs(*limit);
         }
@@ -122,15 +122,16 @@ impl Side {
         let account = match docker_config::account(host) {
             docker_config::Account::Nowhere => {
                 format!(
-                    "there is no docker configuration for this user, so {host} was asked anonymously{scope}; run `docker login {host}`"
+                    "this user has no Docker configuration, so {host} was accessed anonymously{scope}; run `docker \
+                     login {host}`"
                 )
             }
             docker_config::Account::Unknown(path) => format!(
-                "{} holds no entry for host {host}, so it was asked anonymously{scope}; run `docker login {host}`",
+                "{} has no entry for host {host}, so it was accessed anonymously{scope}; run `docker login {host}`",
                 path.display()
             ),
             docker_config::Account::Entry(entry, path) => format!(
-                "used entry `{entry}` of {} for host {host}{scope}; check that its account may do this",
+                "used entry `{entry}` of {} for host {host}{scope}; check that account's password and permissions",
                 path.display()
             ),
         };
@@ -157,7 +158,7 @@ pub(crate) struct WorkDir {
 impl WorkDir {
     pub(crate) fn make(path: &Path) -> anyhow::Result<Self> {
         let made = !path.exists();
-        std::fs::create_dir_all(path).with_context(|| format!("making the work directory {}", path.display()))?;
+        std::fs::create_dir_all(path).with_context(|| format!("creating the work directory {}", path.display()))?;
         Ok(Self { path: path.to_owned(), made })
     }
 }
@@ -169,7 +170,7 @@ impl Drop for WorkDir {
             // A conversion that did not end leaves a note for the next one.
             && error.kind() != ErrorKind::DirectoryNotEmpty
         {
-            tracing::warn!(dir = %self.path.display(), %error, "the work directory was left behind");
+            tracing::warn!(dir = %self.path.display(), %error, "cannot delete the work directory");
         }
     }
 }

@@ -138,7 +138,7 @@ fn what_cannot_be_read_by_itself_is_named() {
             entries[1]["chunkSize"] = json!(2048);
             entries[2]["chunkOffset"] = json!(6144);
         }),
-        ("is wanted", "a gap", |entries| entries[1]["chunkOffset"] = json!(5000)),
+        (", expected", "a gap", |entries| entries[1]["chunkOffset"] = json!(5000)),
         ("chunks of 8192", "a chunk is missing", |entries| drop(entries.remove(2))),
         ("chunk of no file", "a chunk without its file", |entries| drop(entries.remove(0))),
         ("of a layer with", "beyond the end", |entries| entries[3]["offset"] = json!(1_u64 << 40)),

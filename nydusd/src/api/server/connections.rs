@@ -86,7 +86,7 @@ async fn converse(stream: UnixStream, daemon: Daemon, stop: CancellationToken) {
     });
     match ended.await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::debug!(%error, "a connection to the API socket broke"),
-        Err(_) => tracing::debug!("a connection to the API socket was cut off: it lived too long"),
+        Ok(Err(error)) => tracing::debug!(%error, "API connection lost"),
+        Err(_) => tracing::debug!("API connection closed: lifetime exceeded"),
     }
 }

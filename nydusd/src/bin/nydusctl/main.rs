@@ -18,7 +18,7 @@ use nydusd::build;
 use nydusd::failover::HolderClient;
 use serde::Serialize;
 
-/// A client to query and configure the nydusd daemon
+/// Query and control nydusd and nydus-p2p
 #[derive(Debug, Parser)]
 #[command(name = "nydusctl", version = build::VERSION, max_term_width = 120)]
 struct Cli {
@@ -36,9 +36,9 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Shows the daemon and what it has mounted
+    /// Show the daemon's version, state and mounts
     Info,
-    /// Changes the daemon
+    /// Change a setting of the running daemon
     Set {
         /// What to change
         #[arg(value_name = "KIND")]
@@ -46,18 +46,18 @@ enum Command {
         /// The new value: trace, debug, info, warn, error
         value: String,
     },
-    /// Shows counters
+    /// Show metrics
     Metrics {
-        /// Which
+        /// Group of metrics
         category: Category,
-        /// Show the backend's bandwidth every so many seconds
+        /// Show the backend's bandwidth at this interval
         #[arg(short = 'I', long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86_400))]
         interval: Option<u64>,
         /// Mountpoint inside the daemon; without it, all
         #[arg(long, value_name = "MOUNTPOINT")]
         id: Option<String>,
     },
-    /// Mounts an image in a running daemon
+    /// Mount an image in a running daemon
     Mount {
         /// Path of the bootstrap
         #[arg(short, long)]
@@ -72,28 +72,28 @@ enum Command {
         #[arg(short = 't', long = "type", value_parser = ["rafs", "passthrough_fs"])]
         kind: String,
     },
-    /// Lists the files that starts of an image have read, for `nydusify optimize --prefetch-files`
+    /// List the files of an image's startup profile, for `nydusify optimize --prefetch-files`
     Profile {
         /// Mountpoint inside the daemon, if it has several images
         #[arg(long, value_name = "MOUNTPOINT")]
         id: Option<String>,
     },
-    /// Records what readers wait for while containers start
+    /// Trace what reads wait for while containers start
     Trace(trace::Recording),
-    /// Shows the swarm that a node's nydus-p2p is a member of, or has it forget something
+    /// Inspect the P2P cluster, or delete a blob from it
     Swarm {
-        /// Where nydus-p2p answers /metrics (`metrics_listen`)
+        /// Metrics address of nydus-p2p (`metrics_listen`)
         #[arg(long, global = true, value_name = "ADDRESS", default_value = "127.0.0.1:4002")]
         address: String,
         #[command(subcommand)]
         what: swarm::What,
     },
-    /// Has another nydusd take over from the one that runs; containers only wait
+    /// Replace the running nydusd without stopping containers
     Upgrade {
-        /// Path of the other program
+        /// Path of the new nydusd
         program: PathBuf,
     },
-    /// Unmounts an image
+    /// Unmount an image
     Umount {
         /// Mountpoint inside the daemon
         #[arg(short, long)]
@@ -188,7 +188,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
 async fn upgrade(client: &Client, program: &Path) -> anyhow::Result<()> {
     let program = program.canonicalize().with_context(|| format!("could not use {}", program.display()))?;
     let holder = HolderClient::of(client.socket());
-    let old = holder.status().context("this nydusd has no holder, and cannot be replaced under running containers")?;
+    let old = holder.status().context("cannot upgrade under running containers: this nydusd has no holder")?;
     holder.replace(&program)?;
     let mut status = old.clone();
     while status.pid == old.pid || !status.serving {
@@ -196,7 +196,7 @@ async fn upgrade(client: &Client, program: &Path) -> anyhow::Result<()> {
         status = holder.status().context("nydusd ended meanwhile")?;
     }
     let version = client.info().await?.version;
-    say(&format!("{} ({}) serves", version.package_ver, version.git_commit))
+    say(&format!("nydusd upgraded to {} ({})", version.package_ver, version.git_commit))
 }
 
 /// Prints, and ends quietly if nobody reads.

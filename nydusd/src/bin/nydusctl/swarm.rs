@@ -24,17 +24,17 @@ const MOST: usize = 64 << 20;
 /// What is to be done.
 #[derive(Debug, Subcommand)]
 pub(crate) enum What {
-    /// The node itself: its peer id, and bytes by where they came from
+    /// Show this node's peer ID, state and traffic
     Status,
-    /// The members
+    /// List the nodes of the cluster
     Peers,
-    /// What is in its cache
+    /// List the cached blobs
     Blobs,
-    /// Has a blob forgotten by all members, and not kept again for a day
+    /// Delete a blob on all nodes, and do not cache it for 24 h
     Forget {
         /// The blob: sha256: and 64 hex digits
         digest: String,
-        /// nydus-p2p's socket for operators, in its data_dir
+        /// Control socket of nydus-p2p, in its data_dir
         #[arg(long, value_name = "PATH", default_value = "/var/lib/nydus-p2p/control.sock")]
         socket: PathBuf,
     },
@@ -49,9 +49,9 @@ pub(crate) async fn run(address: &str, what: &What, raw: bool) -> anyhow::Result
         What::Forget { digest, socket } => return forget(digest, socket).await,
     };
     let asking = async { ask(TcpStream::connect(address).await?, Method::GET, path, address).await };
-    let text = tokio::time::timeout(LIMIT, asking).await.unwrap_or_else(|_| bail!("no answer within {LIMIT:?}"));
+    let text = tokio::time::timeout(LIMIT, asking).await.unwrap_or_else(|_| bail!("timed out after {LIMIT:?}"));
     let text = text.with_context(|| {
-        format!("could not ask nydus-p2p at {address}; check that it runs and that this is its metrics_listen")
+        format!("cannot query nydus-p2p at {address}; check that it runs and that this is its metrics_listen")
     })?;
     if raw {
         return Ok(String::from_utf8_lossy(&text).into_owned());
@@ -66,19 +66,21 @@ pub(crate) async fn run(address: &str, what: &What, raw: bool) -> anyhow::Result
 async fn forget(digest: &str, socket: &Path) -> anyhow::Result<String> {
     let path = format!("/swarm/forget/{digest}");
     let asking = async { ask(UnixStream::connect(socket).await?, Method::POST, &path, "nydus-p2p").await };
-    let told = tokio::time::timeout(LIMIT, asking).await.unwrap_or_else(|_| bail!("no answer within {LIMIT:?}"));
+    let told = tokio::time::timeout(LIMIT, asking).await.unwrap_or_else(|_| bail!("timed out after {LIMIT:?}"));
     told.with_context(|| {
         format!(
-            "could not have {digest} forgotten through {}; check that nydus-p2p runs with a [swarm] section, that this is control.sock in its data_dir, and that you are its user",
+            "cannot delete {digest} through {}; check that nydus-p2p runs with a [swarm] section, that this \
+             is control.sock in its data_dir, and that you are its user",
             socket.display()
         )
     })?;
-    Ok(format!("{digest} is being forgotten: members serve it for up to 10 s more, and do not keep it again for 24 h"))
+    Ok(format!(
+        "deleting {digest} on all nodes: peers serve it for up to 10 s more, and do not cache it again for 24 h"
+    ))
 }
 
 fn read<T: DeserializeOwned>(text: &[u8]) -> anyhow::Result<T> {
-    serde_json::from_slice(text)
-        .context("nydus-p2p answers in a form that this nydusctl does not know; update the older one")
+    serde_json::from_slice(text).context("unknown response format: use the same version of nydusctl and nydus-p2p")
 }
 
 async fn ask(
@@ -95,12 +97,12 @@ async fn ask(
     let status = answer.status();
     let body = match Limited::new(answer.into_body(), MOST).collect().await {
         Ok(body) => body.to_bytes(),
-        Err(error) => bail!("its answer broke off: {error}"),
+        Err(error) => bail!("response truncated: {error}"),
     };
     match status {
         StatusCode::OK | StatusCode::ACCEPTED => Ok(body),
-        StatusCode::NOT_FOUND => bail!("it is a member of no swarm: its configuration has no [swarm] section"),
-        status => bail!("it answers {status}: {}", String::from_utf8_lossy(&body)),
+        StatusCode::NOT_FOUND => bail!("the node is not in a cluster: its configuration has no [swarm] section"),
+        status => bail!("it returned {status}: {}", String::from_utf8_lossy(&body)),
     }
 }
 

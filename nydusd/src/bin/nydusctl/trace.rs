@@ -12,7 +12,7 @@ use serde_json::Value;
 /// How long to record, and where to.
 #[derive(Debug, Args)]
 pub(super) struct Recording {
-    /// Record for so many seconds; without it, until Ctrl-C
+    /// Duration of the trace [default: until Ctrl-C]
     #[arg(short, long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=3600))]
     seconds: Option<u64>,
     /// Write each read and request as trace events, for ui.perfetto.dev
@@ -22,7 +22,7 @@ pub(super) struct Recording {
 
 /// Records, and returns a table of what readers waited for (with `raw`, what the daemon sent).
 pub(super) async fn run(client: &Client, recording: &Recording, raw: bool) -> anyhow::Result<String> {
-    client.record_trace(true).await.context("this nydusd cannot record")?;
+    client.record_trace(true).await.context("cannot start a trace in this nydusd")?;
     let interrupted = tokio::signal::ctrl_c();
     match recording.seconds {
         Some(seconds) => tokio::select! {
@@ -42,7 +42,7 @@ pub(super) async fn run(client: &Client, recording: &Recording, raw: bool) -> an
 
 fn table(sums: &Value) -> anyhow::Result<String> {
     let (Some(reads), Some(parts)) = (sums["reads"].as_u64(), sums["for"].as_object()) else {
-        bail!("the daemon sent no sums: {sums}");
+        bail!("invalid trace summary: {sums}");
     };
     let all = sums["waited"].as_f64().unwrap_or(0.0);
     let mut out = format!("{reads} reads waited, {:.2} s in all", all / 1e3);
@@ -53,7 +53,7 @@ fn table(sums: &Value) -> anyhow::Result<String> {
         write!(out, "\n  {name:<11} {:>7.2} s {:>4.0} %", time / 1e3, 100.0 * time / all.max(f64::MIN_POSITIVE))?;
     }
     if let Some(lost @ 1..) = sums["lost"].as_u64() {
-        write!(out, "\n{lost} more events did not fit: record for a shorter time")?;
+        write!(out, "\n{lost} events were dropped: record for a shorter time")?;
     }
     Ok(out)
 }

@@ -41,7 +41,7 @@ impl BlobTable {
         let header: &super::TableHeader = view.read("chunk table header", at)?;
         header.check(info, location, location.stored.end - location.stored.start)?;
         if view.len() != at + super::TABLE_HEADER_SIZE {
-            return Err(invalid("chunk table header", at, "bytes follow it"));
+            return Err(invalid("chunk table header", at, "trailing bytes"));
         }
         let mut chunks = Vec::new();
         let containers = Self::parse(info, header, plain, &mut |chunk| chunks.push(chunk))?;

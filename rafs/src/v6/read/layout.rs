@@ -83,16 +83,16 @@ fn check_erofs(bytes: View<'_>, erofs: &ErofsSuper, flags: Flags) -> Result<(), 
         return bad(8, "it is not marked as a RAFS image".into());
     }
     if erofs.block_bits != wanted_bits {
-        return bad(12, format!("blocks of 2^{} bytes, wanted 2^{wanted_bits}", erofs.block_bits));
+        return bad(12, format!("blocks of 2^{} bytes, expected 2^{wanted_bits}", erofs.block_bits));
     }
     if erofs.ext_slots != 0 || erofs.xattr_block.get() != 0 || erofs.union.get() != 0 {
         return bad(13, "extension slots and shared attributes are not expected".into());
     }
     if erofs.feature_incompat.get() != INCOMPAT {
-        return bad(80, format!("features {:#x}, wanted {INCOMPAT:#x}", erofs.feature_incompat));
+        return bad(80, format!("features {:#x}, expected {INCOMPAT:#x}", erofs.feature_incompat));
     }
     if erofs.device_slot.get() != DEVICES_SLOT {
-        return bad(88, format!("devices at slot {}, wanted {DEVICES_SLOT}", erofs.device_slot));
+        return bad(88, format!("devices at slot {}, expected {DEVICES_SLOT}", erofs.device_slot));
     }
     if erofs.inos.get() == 0 {
         return bad(16, "no inodes".into());
@@ -108,7 +108,7 @@ fn table(bytes: View<'_>, what: &'static str, at: u64, size: u64, entry: u64) ->
         return Ok(0..0);
     }
     if !size.is_multiple_of(entry) {
-        return Err(invalid(what, at, format!("{size} bytes are not entries of {entry} bytes")));
+        return Err(invalid(what, at, format!("size {size} is not a multiple of {entry}")));
     }
     bytes.bytes(what, at, size)?;
     Ok(at..at + size)
@@ -152,7 +152,7 @@ impl BlobEntry {
         let bad = |field: u64, why: String| Err(invalid("blob table entry", at + field, why));
         let len = self.id.iter().position(|&byte| byte == 0).unwrap_or(64);
         let Some(id) = std::str::from_utf8(&self.id[..len]).ok().and_then(|id| id.parse().ok()) else {
-            return bad(0, "the blob's name is not one".into());
+            return bad(0, "invalid blob ID".into());
         };
         let Some(compressor) = Compressor::from_code(self.compressor.get()) else {
             return bad(76, format!("compressor {} is unknown", self.compressor));
@@ -170,7 +170,7 @@ impl BlobEntry {
         }
         let needs_v2 = features::BATCH | features::ZRAN | features::ENCRYPTED;
         if bits & needs_v2 != 0 && bits & features::CHUNK_INFO_V2 == 0 {
-            return bad(84, format!("features {bits:#x} want chunk infos of 24 bytes"));
+            return bad(84, format!("features {bits:#x} need chunk infos of 24 bytes"));
         }
         if self.stored_size.get() > 1 << 40 || self.plain_size.get() > 1 << 44 || self.chunk_count.get() > 1 << 24 {
             return bad(88, "the blob is too large".into());
@@ -184,7 +184,7 @@ impl BlobEntry {
                 let start = self.table_at.get();
                 let stored_size = self.table_stored_size.get();
                 let Some(end) = start.checked_add(stored_size).filter(|&end| end <= 1 << 41) else {
-                    return bad(112, "the chunk table lies too far away".into());
+                    return bad(112, "chunk table offset out of range".into());
                 };
                 // Every chunk needs 24 bytes at most; contexts and dictionaries of gzip streams come on top.
                 if stored_size > plain_size || plain_size > 1 << 32 {
