@@ -23,7 +23,7 @@ mod link;
 mod message;
 pub(crate) mod supervisor;
 
-pub use client::{HolderClient, HolderStatus};
+pub use client::{HolderClient, HolderStatus, Takeover};
 pub use holder::run;
 pub(crate) use link::Link;
 pub(crate) use message::Inheritance;

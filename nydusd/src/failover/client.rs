@@ -17,7 +17,9 @@ use crate::api::address::Address;
 /// How long a question may take. A holder answers at once, unless it waits for a new program to say what it can take over: 5 s at most.
 const PATIENCE: Duration = Duration::from_secs(8);
 
-/// What can be asked.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// A request to the holder.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Question {
     /// Which process serves.
@@ -36,7 +38,7 @@ pub(super) enum Question {
     },
 }
 
-/// What a holder says.
+/// The holder's response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct HolderStatus {
@@ -46,11 +48,26 @@ pub struct HolderStatus {
     pub serving: bool,
     /// Why the last thing that was asked for was not done.
     pub error: Option<String>,
+    /// Why the last successor was started. Holders outlive upgrades, and older ones do not send this.
+    #[serde(default)]
+    pub takeover: Takeover,
+}
+
+/// The reason for starting a successor.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Takeover {
+    /// The previous process died.
+    #[default]
+    Failover,
+    /// A new program was requested.
+    Upgrade,
+    /// The new program failed, so the previous one was started again.
+    Rollback,
 }
 
 impl HolderStatus {
-    pub(super) fn new(pid: Option<i32>, serving: bool) -> Self {
-        Self { pid, serving, error: None }
+    pub(super) fn new(pid: Option<i32>, serving: bool, takeover: Takeover) -> Self {
+        Self { pid, serving, error: None, takeover }
     }
 }
 
@@ -89,6 +106,28 @@ impl HolderClient {
         match status.error {
             Some(error) => Err(io::Error::other(error)),
             None => Ok(status),
+        }
+    }
+
+    /// As [`Self::replace`], but blocks until the new program serves.
+    ///
+    /// # Errors
+    /// Also when the new program failed and the previous one serves again.
+    pub fn upgrade(&self, program: &Path) -> io::Result<()> {
+        // The holder responds before it handles the exit of the previous process.
+        let previous = self.replace(program)?.pid;
+        loop {
+            let status = self.status().map_err(|error| broken(format!("nydusd exited during the upgrade: {error}")))?;
+            if !status.serving || status.pid == previous {
+                std::thread::sleep(POLL_INTERVAL);
+            } else if status.takeover == Takeover::Rollback {
+                let program = program.display();
+                return Err(io::Error::other(format!(
+                    "{program} failed during takeover and was rolled back: see nydusd's log"
+                )));
+            } else {
+                return Ok(());
+            }
         }
     }
 

@@ -18,7 +18,7 @@ use nix::sys::signalfd::SignalFd;
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 
-use super::client::{HolderStatus, Question};
+use super::client::{HolderStatus, Question, Takeover};
 use super::message::{FromHolder, ToHolder, pair, receive, send};
 use super::{SUCCESSOR, VARIABLE, broken};
 use crate::api::address::Address;
@@ -92,11 +92,12 @@ struct Holder {
     program: File,
     /// What serves instead if a new program does not.
     fallback: Option<File>,
+    takeover: Takeover,
     listener: Option<(UnixListener, PathBuf)>,
     server: Option<Server>,
     /// Whether successors are started here.
     starts: bool,
-    /// Those who were started elsewhere, and wait for their turn.
+    /// Successors started by a supervisor, in order of arrival.
     applicants: VecDeque<Server>,
     /// The last sign of life, and how many looks found no other one.
     pulse: (u64, u32),
@@ -133,6 +134,7 @@ impl Holder {
             arguments: arguments.into_iter().map(OsString::from_vec).collect(),
             program: program.into(),
             fallback: None,
+            takeover: Takeover::default(),
             listener: path.map(|path| listen(OsString::from_vec(path).into())).transpose()?,
             server: None,
             starts,
@@ -255,7 +257,7 @@ impl Holder {
         self.by_fault = matches!(died, Ok(WaitStatus::Signaled(_, signal, _)) if faults.contains(&signal));
         let lived = server.since.elapsed();
         if !self.starts {
-            // Whoever started it starts another one, which applies.
+            // The supervisor starts the successor.
             tracing::info!(
                 pid = server.pid.as_raw(),
                 ?died,
@@ -265,25 +267,34 @@ impl Holder {
             self.failing_since.get_or_insert_with(Instant::now);
             return;
         }
-        if server.serving {
+        if server.serving && self.fallback.is_some() {
+            self.takeover = Takeover::Upgrade;
+            tracing::info!(pid = server.pid.as_raw(), "nydusd stopped for an upgrade");
+        } else if server.serving {
+            self.takeover = Takeover::Failover;
             tracing::warn!(pid = server.pid.as_raw(), ?died, "nydusd died; restarting it while reads wait");
         } else {
             tracing::error!(pid = server.pid.as_raw(), ?died, ?lived, "new nydusd died during takeover");
             self.failing_since.get_or_insert(server.since);
-            if let Some(fallback) = self.fallback.take() {
-                tracing::error!("nydusd upgrade failed; rolling back");
-                self.program = fallback;
-            }
+            self.roll_back();
         }
         if server.serving && lived > PAUSES.1 {
             self.pause = PAUSES.0;
             self.next = Instant::now();
         } else {
             self.next = Instant::now() + if server.serving { Duration::ZERO } else { self.pause };
-            // Whoever kills it is not put off by waiting.
+            // Backoff does not help against an external kill.
             if !matches!(died, Ok(WaitStatus::Signaled(_, Signal::SIGKILL, _))) {
                 self.pause = (self.pause * 2).min(PAUSES.1);
             }
+        }
+    }
+
+    /// Returns to the previous program if an upgrade is in progress.
+    fn roll_back(&mut self) {
+        if let Some(fallback) = self.fallback.take() {
+            tracing::error!("nydusd upgrade failed; rolling back");
+            (self.program, self.takeover) = (fallback, Takeover::Rollback);
         }
     }
 
@@ -296,6 +307,7 @@ impl Holder {
             Ok(server) => self.server = Some(server),
             Err(error) => {
                 tracing::error!(%error, "cannot restart nydusd");
+                self.roll_back();
                 self.failing_since.get_or_insert_with(Instant::now);
                 self.next = Instant::now() + self.pause;
                 self.pause = (self.pause * 2).min(PAUSES.1);
@@ -303,7 +315,7 @@ impl Holder {
         }
     }
 
-    /// Hands the connection to the first who applied and lives.
+    /// Hands the connection to the first waiting successor that is alive.
     fn admit(&mut self) {
         while let Some(applicant) = self.applicants.pop_front() {
             let handed = FromHolder::Take { by_fault: self.by_fault };
@@ -379,8 +391,11 @@ impl Holder {
             Question::Replace { program } => error = self.replace(&program).err().map(|error| error.to_string()),
         }
         let server = self.server.as_ref();
-        let mut status =
-            HolderStatus::new(server.map(|server| server.pid.as_raw()), server.is_some_and(|it| it.serving));
+        let mut status = HolderStatus::new(
+            server.map(|server| server.pid.as_raw()),
+            server.is_some_and(|it| it.serving),
+            self.takeover,
+        );
         status.error = error;
         if let Err(error) = tell(&mut stream, &status) {
             tracing::debug!(%error, "cannot send the holder's response");
@@ -403,7 +418,7 @@ impl Holder {
         let mut asked = asked.spawn().map_err(named)?;
         let begun = Instant::now();
         while asked.try_wait()?.is_none() {
-            // Nobody is watched over meanwhile.
+            // nydusd is not monitored during this wait.
             if begun.elapsed() > ANSWER {
                 asked.kill()?;
             }

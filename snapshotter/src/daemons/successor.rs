@@ -10,13 +10,13 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nydusd::api::client::{Client, ClientError};
 use nydusd::api::types::DaemonState;
-use nydusd::failover::{HolderClient, HolderStatus};
+use nydusd::failover::{HolderClient, HolderStatus, Takeover};
 
 use super::{Daemon, Inner, Process, process, spawn};
 use crate::meta::Kind;
 
 /// How often a holder is asked whether there is a successor.
-pub(super) const ASK_EVERY: Duration = Duration::from_millis(10);
+const ASK_EVERY: Duration = Duration::from_millis(10);
 
 /// How often a call is repeated because nydusd died under it.
 const REPEATS: usize = 5;
@@ -43,7 +43,8 @@ impl Inner {
                 && matches!(daemon.client().info().await, Ok(info) if info.state == DaemonState::Running)
             {
                 let known = daemon.lock().process.replace(process);
-                if known != Some(process) {
+                let upgraded = status.is_some_and(|status| status.takeover == Takeover::Upgrade);
+                if known != Some(process) && !upgraded {
                     tracing::warn!(
                         daemon = daemon.name,
                         pid = process.pid(),

@@ -9,7 +9,7 @@ use nydusd::api::types::BuildInfo;
 use nydusd::failover::HolderClient;
 use tokio::process::Command;
 
-use super::successor::{ASK_EVERY, ask};
+use super::successor::ask;
 use super::{Daemon, Daemons, Inner, spawn};
 
 impl Daemons {
@@ -25,6 +25,7 @@ impl Daemons {
         for daemon in all {
             let replaced = self.inner.replace(&daemon, program).await;
             replaced.map_err(|error| format!("daemon {}: {error}", daemon.name))?;
+            tracing::info!(daemon = daemon.name, to = %program.display(), "nydusd upgraded under running containers");
         }
         *self.inner.program.lock().expect("no code panics while it holds this lock") = program.to_path_buf();
         Ok(())
@@ -87,21 +88,12 @@ impl Inner {
         }
     }
 
-    /// Has another program serve in the place of a daemon's; containers only wait.
+    /// Replaces a daemon's program. Reads of containers wait meanwhile.
     async fn replace(&self, daemon: &Daemon, program: &Path) -> Result<(), String> {
-        let ended = || "nydusd exited during the upgrade".to_owned();
-        let old = daemon.lock().process.map(|process| process.pid());
         let (holder, program) = (HolderClient::of(&daemon.socket), program.to_path_buf());
-        let replaced = tokio::task::spawn_blocking(move || holder.replace(&program)).await;
+        let replaced = tokio::task::spawn_blocking(move || holder.upgrade(&program)).await;
         replaced.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
-        loop {
-            let status = ask(daemon, HolderClient::status).await.ok_or_else(ended)?;
-            if status.serving && status.pid != old {
-                break;
-            }
-            tokio::time::sleep(ASK_EVERY).await;
-        }
-        if self.succeeded(daemon).await { Ok(()) } else { Err(ended()) }
+        if self.succeeded(daemon).await { Ok(()) } else { Err("nydusd exited after the upgrade".to_owned()) }
     }
 }
 

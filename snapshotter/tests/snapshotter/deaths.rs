@@ -213,11 +213,11 @@ async fn nydusd_is_upgraded_under_a_container_by_a_restart_and_by_the_system_api
     let Some(golden) = Golden::unpack() else { return };
     let mut bed = Bed::unstarted(&nydusd, &golden.template(), &[]);
     let (socket, newer) = (bed.dir.path().join("system.sock"), bed.dir.path().join("newer"));
-    let script = format!(
-        "#!/bin/sh\n[ $1 != --version ] || {{ {0} --version | sed 's/Build Time:.*/Build Time: later/'; exit; }}\nexec {0} \"$@\"\n",
-        nydusd.display()
-    );
-    std::fs::write(&newer, script).expect("written");
+    // Another build: a wrapper script would not do, because the holder executes a file descriptor.
+    let mut patch = Command::new("sed");
+    patch.env("LC_ALL", "C").arg(r"s/Build Time: \t/Build Time: +/g").arg(&nydusd);
+    assert!(patch.stdout(std::fs::File::create(&newer).expect("created")).status().expect("sed runs").success());
+    drop(patch);
     std::fs::set_permissions(&newer, std::os::unix::fs::PermissionsExt::from_mode(0o755)).expect("made executable");
     bed.configure(&format!("[system]\nenable = true\naddress = \"{}\"", socket.display()));
     bed.start().await;
@@ -234,14 +234,24 @@ async fn nydusd_is_upgraded_under_a_container_by_a_restart_and_by_the_system_api
     let second = serving();
     assert_ne!(second, first);
 
-    let body = serde_json::json!({"nydusd_path": nydusd}).to_string();
-    let head = "PUT /api/v1/daemons/upgrade HTTP/1.1\r\nHost: localhost\r\nConnection: close";
-    let mut connection = std::os::unix::net::UnixStream::connect(socket).expect("connected");
-    write!(connection, "{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).expect("sent");
-    let mut answer = String::new();
-    connection.read_to_string(&mut answer).expect("answered");
+    let upgrade = |program: &Path| {
+        let body = serde_json::json!({"nydusd_path": program}).to_string();
+        let head = "PUT /api/v1/daemons/upgrade HTTP/1.1\r\nHost: localhost\r\nConnection: close";
+        let mut connection = std::os::unix::net::UnixStream::connect(&socket).expect("connected");
+        write!(connection, "{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).expect("sent");
+        let mut answer = String::new();
+        connection.read_to_string(&mut answer).expect("answered");
+        answer
+    };
+    let answer = upgrade(&nydusd);
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
     assert_ne!(serving(), second);
+    assert!(!bed.log().contains("failover completed"), "an upgrade is not a crash: {}", bed.log());
+
+    // This program passes the compatibility check and then fails.
+    std::fs::write(&newer, format!("#!/bin/sh\necho {}\n", nydusd::failover::layout())).expect("written");
+    let answer = upgrade(&newer);
+    assert!(answer.starts_with("HTTP/1.1 500") && answer.contains("rolled back"), "{answer}");
     golden.compare(container.path());
 }
 

@@ -188,13 +188,8 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
 async fn upgrade(client: &Client, program: &Path) -> anyhow::Result<()> {
     let program = program.canonicalize().with_context(|| format!("could not use {}", program.display()))?;
     let holder = HolderClient::of(client.socket());
-    let old = holder.status().context("cannot upgrade under running containers: this nydusd has no holder")?;
-    holder.replace(&program)?;
-    let mut status = old.clone();
-    while status.pid == old.pid || !status.serving {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-        status = holder.status().context("nydusd ended meanwhile")?;
-    }
+    holder.status().context("cannot upgrade under running containers: this nydusd has no holder")?;
+    tokio::task::spawn_blocking(move || holder.upgrade(&program)).await??;
     let version = client.info().await?.version;
     say(&format!("nydusd upgraded to {} ({})", version.package_ver, version.git_commit))
 }
