@@ -19,7 +19,7 @@ use crate::keychain::Keychain;
 use crate::labels::{self, Labels, PullSecret};
 
 /// Tells a mirror which registry a request is meant for.
-const MIRROR_HEADER: &str = "X-Dragonfly-Registry";
+pub(crate) const MIRROR_HEADER: &str = "X-Dragonfly-Registry";
 
 /// Why an image has no configuration.
 #[derive(Debug, thiserror::Error)]

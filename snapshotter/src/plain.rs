@@ -1,8 +1,8 @@
-//! Registries without TLS, found out before a container reads from one in vain.
+//! Detects registries without TLS before a container reads from them.
 //!
-//! The template says how registries are spoken to, and the default is TLS. Where a registry has none, reads fail, and whoever starts a
-//! container is told of an input/output error. So a registry is asked once, without any credential, when the first layer of an image
-//! is pulled from there, and the container is refused with the reason.
+//! With an HTTPS template, reads from such a registry fail, and the user sees only an I/O error. So each registry is probed once,
+//! anonymously, at the first pull, and the container is refused with the reason. A mirror may reach the registry by plain HTTP, so
+//! the container is refused only if every mirror of the template rejects that registry.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -11,22 +11,25 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
+use nydus_registry::config::Mirror;
 use nydus_registry::http::{Pools, Timeouts, Tls};
-use nydus_registry::registry::{Client, ClientOptions, Reference, Scheme};
+use nydus_registry::registry::{Client, ClientOptions, Reference, RegistryError, Scheme, headers};
 use nydusd::config::Template;
 
+use crate::configure::MIRROR_HEADER;
 use crate::labels::{self, Labels};
 
 /// How long a container waits for the answer. One that comes later is for the next.
 const PATIENCE: Duration = Duration::from_millis(500);
 
-/// Whether a registry speaks plain text only.
+/// Whether a registry lacks TLS and no mirror serves it.
 type Answer = Shared<BoxFuture<'static, bool>>;
 
 /// What is known of registries.
 pub struct Plain {
-    /// Whether it matters: nothing is asked where the template allows plain text, or reads by way of others.
+    /// False if the template allows plain HTTP or uses a proxy.
     matters: bool,
+    mirrors: Vec<Mirror>,
     asked: Mutex<HashMap<String, Answer>>,
     pools: Pools,
     patience: Duration,
@@ -43,12 +46,13 @@ impl Plain {
     pub fn new(template: &Template, skip_verify: bool) -> Self {
         let text = |key: &str| template.backend(key).and_then(|value| value.as_str()).unwrap_or_default();
         let skip_verify = skip_verify || template.backend("skip_verify").is_some_and(|value| *value == true);
-        let mirrored =
-            template.backend("mirrors").and_then(|mirrors| mirrors.as_array()).is_some_and(|all| !all.is_empty());
+        // nydusd reports an invalid list at the mount.
+        let mirrors =
+            template.backend("mirrors").and_then(|list| serde_json::from_value(list.clone()).ok()).unwrap_or_default();
         let proxy = template.backend("proxy").and_then(|proxy| proxy.get("url")?.as_str()).unwrap_or_default();
-        let others = mirrored || !proxy.is_empty();
-        let matters = template.backend_kind() == "registry" && text("scheme") != "http" && !skip_verify && !others;
-        Self { matters, asked: Mutex::default(), pools: Pools::default(), patience: PATIENCE }
+        let matters =
+            template.backend_kind() == "registry" && text("scheme") != "http" && !skip_verify && proxy.is_empty();
+        Self { matters, mirrors, asked: Mutex::default(), pools: Pools::default(), patience: PATIENCE }
     }
 
     /// Begins to find out about the registry of an image.
@@ -59,7 +63,7 @@ impl Plain {
         if let Some(answer) = asked.get(&host) {
             return Some((host, answer.clone()));
         }
-        let task = tokio::spawn(is_plain(host.clone(), self.pools.clone()));
+        let task = tokio::spawn(is_unreadable(host.clone(), self.mirrors.clone(), self.pools.clone()));
         let answer = task.map(|ended| ended.unwrap_or(false)).boxed().shared();
         asked.insert(host.clone(), answer.clone());
         Some((host, answer))
@@ -72,18 +76,57 @@ impl Plain {
         if !tokio::time::timeout(self.patience, answer).await.unwrap_or(false) {
             return None;
         }
-        // It may have changed when somebody tries again.
+        // The user may fix the registry or the mirror before the next attempt.
         self.asked.lock().unwrap_or_else(PoisonError::into_inner).remove(&host);
         Some(format!(
-            "the registry {host} has no TLS, and the template for nydusd does not allow that: set device.backend.config.scheme to \"http\" in it, and restart this service"
+            "registry {host} has no TLS: set device.backend.config.scheme to \"http\" in the nydusd template and \
+             restart the snapshotter, or add the registry to the mirror with an http:// url"
         ))
+    }
+}
+
+async fn is_unreadable(host: String, mirrors: Vec<Mirror>, pools: Pools) -> bool {
+    if !is_plain(host.clone(), pools.clone()).await {
+        return false;
+    }
+    for mirror in mirrors {
+        let rejected = rejects(mirror, &host, pools.clone()).await.unwrap_or_else(|error| {
+            tracing::warn!(host, %error, "registry has no TLS and its mirror is unreachable; uncached reads will fail");
+            false
+        });
+        if !rejected {
+            return false;
+        }
+    }
+    true
+}
+
+/// Whether the mirror responds that it does not serve this registry.
+async fn rejects(mut mirror: Mirror, registry: &str, pools: Pools) -> anyhow::Result<bool> {
+    let url = mirror.url().map_err(anyhow::Error::msg)?;
+    mirror.headers.retain(|name, _| !name.eq_ignore_ascii_case(MIRROR_HEADER));
+    mirror.headers.insert(MIRROR_HEADER.to_owned(), format!("https://{registry}"));
+    let options = ClientOptions {
+        scheme: if url.scheme() == "https" { Scheme::Https } else { Scheme::Http },
+        headers: headers(&mirror.headers).map_err(|name| anyhow::anyhow!("invalid header {name}"))?,
+        timeouts: Timeouts::MIRROR,
+        pools,
+        ..ClientOptions::default()
+    };
+    match Client::new(url.authority(), options)?.ping().await {
+        Err(RegistryError::Refused(refusal)) => {
+            Ok(refusal.by_mirror && String::from_utf8_lossy(&refusal.body).contains("\"UNSUPPORTED\""))
+        }
+        Err(RegistryError::Http(error)) => Err(error.into()),
+        // Any other outcome, such as a denied anonymous token, shows that the mirror reached the registry.
+        _ => Ok(false),
     }
 }
 
 async fn is_plain(host: String, pools: Pools) -> bool {
     let options = ClientOptions {
         scheme: Scheme::Auto,
-        // Whose certificate it is does not matter here, and nothing is said that is not for everybody.
+        // The probe sends no secret, so any certificate will do.
         tls: Tls { skip_verify: true, ..Tls::default() },
         timeouts: Timeouts::MIRROR,
         pools,
@@ -92,7 +135,7 @@ async fn is_plain(host: String, pools: Pools) -> bool {
     match Client::new(&host, options) {
         Ok(client) => client.is_plain().await.unwrap_or(false),
         Err(error) => {
-            tracing::debug!(host, %error, "a registry cannot be asked whether it has TLS");
+            tracing::debug!(host, %error, "cannot probe the registry for TLS");
             false
         }
     }
@@ -112,13 +155,32 @@ mod tests {
     #[test]
     fn it_matters_only_where_nydusd_asks_registries_by_tls_itself() {
         assert!(plain("{}").matters && plain(r#"{"scheme":"https","mirrors":[]}"#).matters);
-        for config in [
-            r#"{"scheme":"http"}"#,
-            r#"{"skip_verify":true}"#,
-            r#"{"mirrors":[{"host":"http://m:1"}]}"#,
-            r#"{"proxy":{"url":"http://p:1"}}"#,
-        ] {
+        for config in [r#"{"scheme":"http"}"#, r#"{"skip_verify":true}"#, r#"{"proxy":{"url":"http://p:1"}}"#] {
             assert!(!plain(config).matters, "{config}");
+        }
+    }
+
+    #[tokio::test]
+    async fn behind_a_mirror_a_registry_without_tls_is_refused_only_if_the_mirror_rejects_it() {
+        use axum::http::StatusCode;
+        let serve = async |status: StatusCode, body: &'static str| {
+            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bound");
+            let host = listener.local_addr().expect("it listens").to_string();
+            let respond = move || async move { (status, [("x-dragonfly-error-type", "proxy")], body) };
+            tokio::spawn(axum::serve(listener, axum::Router::new().fallback(respond)).into_future());
+            host
+        };
+        let image = format!("{}/a/b:1", serve(StatusCode::OK, "").await);
+        let labels: Labels = [(labels::IMAGE_REF.to_owned(), image)].into();
+        for (status, body, refused) in [
+            (StatusCode::BAD_GATEWAY, r#"{"errors":[{"code":"UNSUPPORTED"}]}"#, true),
+            (StatusCode::BAD_GATEWAY, "", false),
+            (StatusCode::OK, "", false),
+        ] {
+            let shipped = include_str!("../../config/nydusd-config.json");
+            let template = Template::parse(&shipped.replace("127.0.0.1:4001", &serve(status, body).await));
+            let probe = Plain { patience: Duration::from_secs(60), ..Plain::new(&template.expect("valid"), false) };
+            assert_eq!(probe.refuses(&labels).await.is_some(), refused, "{status} {body}");
         }
     }
 
