@@ -74,11 +74,11 @@ pub struct Global {
 /// What is done with pending requests of the kernel at a takeover.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum FailoverPolicy {
-    /// Nothing.
+    /// Leave them pending.
     None,
-    /// They are sent again.
+    /// Resend them.
     Resend,
-    /// They fail.
+    /// Fail them.
     Flush,
 }
 

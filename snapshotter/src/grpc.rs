@@ -168,7 +168,7 @@ fn tell<T>(answer: &Result<T>, begun: Instant) {
             | SnapshotError::AlreadyExists(_)
             | SnapshotError::FailedPrecondition(_)),
         ) => tracing::debug!(took = ?begun.elapsed(), answer = %error, "done"),
-        Err(error) => tracing::warn!(took = ?begun.elapsed(), error = error.full_text(), "failed"),
+        Err(error) => tracing::warn!(took = ?begun.elapsed(), error = error.full_text(), "snapshot operation failed"),
     }
 }
 

@@ -144,7 +144,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
         }
     });
     let service = containerd_snapshots::server(Arc::new(Service::new(snapshots.clone(), metrics)));
-    tracing::info!(address = %config.address.display(), root = %config.root.display(), "serving");
+    tracing::info!(address = %config.address.display(), root = %config.root.display(), "snapshotter is ready");
     if let Some(address) = std::env::var_os("NOTIFY_SOCKET").filter(|address| !address.is_empty())
         && let Err(error) = crate::notify::send(&address, "READY=1")
     {

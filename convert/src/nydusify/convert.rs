@@ -254,8 +254,8 @@ impl Image<'_> {
             metrics.verify_cpu += nanos(cpu);
             tracing::info!(
                 entries,
-                seconds = begun.elapsed().as_secs_f32(),
-                cpu_seconds = cpu.as_secs_f32(),
+                seconds = %format_args!("{:.3}", begun.elapsed().as_secs_f32()),
+                cpu_seconds = %format_args!("{:.3}", cpu.as_secs_f32()),
                 "pushed image verified: it equals the source"
             );
         } else {
