@@ -2,9 +2,10 @@
 
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 PROGRAMS := containerd-nydus-grpc nydus-overlayfs nydusd nydusctl nydus-image nydusify nydus-p2p
+PORTABLE := $(TARGET)/$(shell uname -m)-unknown-linux-gnu/release
 DEMONSTRATED := containerd-nydus-grpc nydusd nydusify nydus-p2p shoal-demo
 
-.PHONY: help setup build demo test test-all soak bench check clean
+.PHONY: help setup build portable deb dist demo test test-all soak bench check clean
 
 help:
 	@echo 'make demo      convert a real image, run it lazily on nodes alone, in pairs and in a swarm, print what came from where'
@@ -14,12 +15,23 @@ help:
 	@echo 'make bench     what a user waits for and pays, beside plain containerd, as ratios (half an hour)'
 	@echo 'make check     the quick look before a push: format, lints, documents'
 	@echo 'make build     release binaries in $(TARGET)/release'
+	@echo 'make deb       Debian package in $(TARGET)/dist'
+	@echo 'make dist      tarball with an install script, for glibc 2.31 or newer, in $(TARGET)/dist'
 
 setup:
 	@tests/setup.sh
 
 build: setup
 	cargo build --release --locked $(PROGRAMS:%=--bin %)
+
+portable: setup
+	systemd/package/portable.sh $(PROGRAMS)
+
+deb: portable
+	systemd/package/deb.sh $(PORTABLE) $(TARGET)/dist
+
+dist: portable
+	systemd/package/tarball.sh $(PORTABLE) $(TARGET)/dist
 
 demo:
 	@echo 'demo: installs the Debian packages that are missing, builds five programs (on two cores some ten minutes the first time),'

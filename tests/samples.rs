@@ -121,7 +121,7 @@ fn systemd_accepts_the_units() -> Result<()> {
         return Ok(());
     }
     let mut command = Command::new("systemd-analyze");
-    command.arg("verify");
+    command.args(["verify", "--man=no"]);
     for unit in ["nydus-snapshotter.service", "nydus-snapshotter.socket", "nydus-p2p.service", "nydus.slice"] {
         command.arg(top().join("systemd").join(unit));
     }

@@ -17,6 +17,9 @@ use nydusd::{crashed, limits, log};
 use tokio::signal::unix::{SignalKind, signal};
 
 fn main() -> ExitCode {
+    if let Some(exit) = nydus_package::generate_if_requested(cli::command) {
+        return exit;
+    }
     let role = Role::of_this_process();
     if let Role::Holder = role {
         return failover::run();

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Context as _;
-use clap::Parser;
+use clap::{CommandFactory as _, Parser};
 use nydus_backend::mirror::config::{DEFAULT_PATH, parse_size};
 use nydus_backend::mirror::{Config, Further, Mirror};
 use tokio::signal::unix::{SignalKind, signal};
@@ -72,6 +72,9 @@ impl Flags {
 
 #[expect(clippy::print_stderr, reason = "the last word of a program that could not start")]
 fn main() -> ExitCode {
+    if let Some(exit) = nydus_package::generate_if_requested(Flags::command) {
+        return exit;
+    }
     match run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -85,7 +88,7 @@ fn run() -> anyhow::Result<()> {
     let flags = Flags::parse();
     let (config, further) = flags.resolve()?;
     if flags.check_config {
-        Mirror::check(&config).context("reading what the configuration names")?;
+        Mirror::check(&config).context("reading the keys, certificates and passwords of the configuration")?;
         writeln!(std::io::stdout(), "the configuration is good")?;
         return Ok(());
     }

@@ -22,6 +22,9 @@ use tracing_subscriber::util::SubscriberInitExt as _;
     reason = "the version and a failed start are for whoever typed the command"
 )]
 fn main() -> ExitCode {
+    if let Some(exit) = nydus_package::generate_if_requested(Cli::command) {
+        return exit;
+    }
     let (args, warnings) = match cli::as_in_go(std::env::args_os()) {
         Ok(args) => cli::without_retired(args),
         Err(why) => Cli::command().error(ErrorKind::InvalidValue, why).exit(),

@@ -166,6 +166,9 @@ fn command() -> clap::Command {
 }
 
 fn main() -> ExitCode {
+    if let Some(exit) = nydus_package::generate_if_requested(command) {
+        return exit;
+    }
     nydus_convert::allocator::be_modest();
     let cli = Cli::from_arg_matches(&command().get_matches()).unwrap_or_else(|error| error.exit());
     match run(cli) {

@@ -74,6 +74,9 @@ struct Rest {
 }
 
 fn main() -> ExitCode {
+    if let Some(exit) = nydus_package::generate_if_requested(Cli::command) {
+        return exit;
+    }
     nydus_convert::allocator::be_modest();
     let cli = match parse() {
         Ok(cli) => cli,

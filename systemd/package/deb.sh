@@ -1,0 +1,17 @@
+#!/usr/bin/env bash
+# deb.sh PROGRAMS OUTPUT [FLAG...]: packs the binaries in PROGRAMS as a Debian package in OUTPUT. Flags go to cargo-deb.
+set -euo pipefail
+programs=$(realpath "$1") output=$(realpath -m "$2")
+cd "$(dirname "$0")/../.."
+tools=$(realpath -m "${CARGO_TARGET_DIR:-target}")/tools
+PATH=$tools/bin:$PATH
+# The system's xz compresses, so an unoptimized build is fast enough.
+command -v cargo-deb >/dev/null ||
+  env -u RUSTC_WORKSPACE_WRAPPER cargo install --debug --locked --no-default-features --root "$tools" --target-dir "$tools/build" cargo-deb@3.8.0
+
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+systemd/package/stage.sh "$programs" /usr "$work/release"
+mv "$work"/release/share/zsh/{site-functions,vendor-completions}
+mkdir -p "$output"
+CARGO_TARGET_DIR=$work cargo-deb --package nydus-package --locked --no-build --no-strip --compress-system --output "$output/" "${@:3}"

@@ -1,0 +1,76 @@
+#!/bin/sh
+# Installs, upgrades or removes the files of this tarball in /usr/local.
+set -eu
+umask 022
+cd "$(dirname "$0")"
+prefix=/usr/local
+# The installed files, so that any version of this script can remove any other.
+manifest=$prefix/lib/shoal/manifest
+units='nydus-p2p.service nydus-snapshotter.socket nydus-snapshotter.service'
+
+usage() {
+  cat <<EOF
+usage: $0 [install|remove|purge]
+  install  install or upgrade in $prefix; keeps /etc/nydus and running containers (default)
+  remove   stop the services and delete the programs
+  purge    also delete /etc/nydus, and the state and caches in their default directories
+EOF
+}
+
+fail() {
+  echo "shoal: $*" >&2
+  exit 1
+}
+
+has() { command -v "$1" >/dev/null; }
+
+delete_listed() { (cd $prefix && xargs -r rm -f); }
+
+install_files() {
+  bin/nydusd --version >/dev/null || fail "the programs do not run on this machine"
+  files=$(find bin lib share -type f)
+  for file in $files; do
+    mode=644
+    [ ! -x "$file" ] || mode=755
+    # Renaming leaves running programs intact, and a restart never sees half a file.
+    install -D -m $mode "$file" "$prefix/$file.new"
+    mv -f "$prefix/$file.new" "$prefix/$file"
+  done
+  for file in config.toml nydus-p2p.toml; do
+    [ -e /etc/nydus/$file ] || install -D -m 644 etc/$file /etc/nydus/$file
+  done
+  [ -e /etc/nydus/config.json ] || install -m 600 etc/config.json /etc/nydus/
+  if [ -f $manifest ]; then
+    grep -vxF "$files" $manifest | delete_listed
+  elif has systemctl; then
+    systemctl --quiet enable $units
+  fi
+  echo "$files" >$manifest
+  $prefix/lib/shoal/lifecycle restart
+}
+
+remove_files() {
+  if [ ! -f $manifest ]; then
+    [ ! -e $prefix/bin/containerd-nydus-grpc ] || fail "the programs in $prefix/bin were not installed by this script"
+    return
+  fi
+  $prefix/lib/shoal/lifecycle stop
+  if has systemctl; then systemctl --quiet disable $units; fi
+  delete_listed <$manifest
+  rm -rf $prefix/lib/shoal $prefix/share/shoal $prefix/share/doc/shoal
+  if [ -d /run/systemd/system ]; then systemctl daemon-reload; fi
+}
+
+action=${1:-install}
+case $action in
+  install | remove | purge) ;;
+  -h | --help) usage; exit ;;
+  *) usage >&2; exit 2 ;;
+esac
+[ "$(id -u)" = 0 ] || fail "run this as root"
+has pgrep || fail "pgrep is missing: install procps"
+[ ! -e /usr/lib/shoal/lifecycle ] || fail "the Debian package shoal is installed: use apt-get instead"
+if [ "$action" = install ]; then install_files; else remove_files; fi
+if [ "$action" = purge ]; then
+  rm -rf --one-file-system /var/lib/containerd/io.containerd.snapshotter.v1.nydus /var/lib/nydus-p2p /run/containerd-nydus /etc/nydus
+fi

@@ -1,0 +1,28 @@
+#!/usr/bin/env bash
+# stage.sh PROGRAMS PREFIX DIR: collects a package's files in DIR. DIR/etc is for /etc/nydus, the rest for PREFIX.
+set -euo pipefail
+umask 022
+programs=$(realpath "$1") prefix=$2 stage=$(realpath -m "$3")
+cd "$(dirname "$0")/../.."
+
+for program in containerd-nydus-grpc nydusd nydusctl nydusify nydus-image nydus-p2p; do
+  install -D -t "$stage/bin" "$programs/$program"
+  "$programs/$program" --generate-manual "$stage/share"
+done
+install -t "$stage/bin" "$programs/nydus-overlayfs"
+install -m 644 -t "$stage/share/man/man1" systemd/package/nydus-overlayfs.1
+gzip -9n "$stage"/share/man/man1/*.1
+
+install -D -t "$stage/lib/shoal" systemd/package/lifecycle
+install -D -m 644 -t "$stage/lib/systemd/system" systemd/*.{service,socket,slice}
+install -D -m 644 -t "$stage/lib/tmpfiles.d" systemd/nydus.conf
+sed -i "s|/usr/local|$prefix|g" "$stage"/lib/systemd/system/* "$stage/lib/shoal/lifecycle"
+
+install -D -m 644 -t "$stage/etc" config/{config,nydus-p2p}.toml
+# The template may come to hold a credential.
+install -m 600 config/nydusd-config.json "$stage/etc/config.json"
+# Minimal systems drop share/doc, and the setup needs the samples.
+install -D -m 644 -t "$stage/share/shoal" config/*.{toml,json}
+for page in ./*.md LICENSE docs/* config/* systemd/README.md; do
+  install -D -m 644 "$page" "$stage/share/doc/shoal/$page"
+done
