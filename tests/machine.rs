@@ -1,13 +1,11 @@
 //! The units under a real systemd, on a machine in namespaces that is booted, used and rebooted.
 
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
-use nydus_tests::cri::Cri;
+use nydus_tests::machine::{Machine, Network};
 use nydus_tests::needs::{CONTAINERD, Need, met, program};
 use nydus_tests::process::{run, shoal};
 use nydus_tests::registry::Registry;
@@ -37,75 +35,7 @@ fn last_look(into: &Path) -> String {
     )
 }
 
-/// A machine; it is off when dropped.
-struct Machine {
-    dir: PathBuf,
-    boot: Child,
-    init: Pid,
-}
-
-impl Machine {
-    fn boot(dir: &Path) -> Result<Self> {
-        let log = std::fs::File::options().create(true).append(true).open(dir.join("console"))?;
-        let mut command = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("machine/boot.sh"));
-        command.arg(dir).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        let mut boot = command.spawn()?;
-        let (begin, children) = (Instant::now(), format!("/proc/{0}/task/{0}/children", boot.id()));
-        loop {
-            let init = std::fs::read_to_string(&children).ok().and_then(|text| text.trim().parse().ok());
-            if let Some(init) = init.map(Pid::from_raw) {
-                let is_up = within(init, &["systemctl", "is-active", "machine.target"]).output()?.status.success();
-                if is_up {
-                    return Ok(Self { dir: dir.to_owned(), boot, init });
-                }
-            }
-            let ended = boot.try_wait()?;
-            let console = || std::fs::read_to_string(dir.join("console")).unwrap_or_default();
-            ensure!(ended.is_none() && begin.elapsed() < PATIENCE, "the machine does not boot: {}", console());
-            std::thread::sleep(Duration::from_millis(50));
-        }
-    }
-
-    fn run(&self, words: &[&str]) -> Result<String> {
-        run(&mut within(self.init, words))
-    }
-
-    async fn cri(&self) -> Result<Cri> {
-        let socket = format!("/proc/{}/root/run/containerd/containerd.sock", self.init);
-        Cri::connect(Path::new(&socket), &self.dir.join("pods")).await
-    }
-
-    fn reboot(mut self) -> Result<()> {
-        // It may be gone before it has answered.
-        drop(self.run(&["systemctl", "reboot"]));
-        let begin = Instant::now();
-        while self.boot.try_wait()?.is_none() {
-            ensure!(begin.elapsed() < 2 * PATIENCE, "the machine does not end");
-            std::thread::sleep(Duration::from_millis(50));
-        }
-        Ok(())
-    }
-}
-
-impl Drop for Machine {
-    fn drop(&mut self) {
-        // With its first process all others end.
-        let _ = kill(self.init, Signal::SIGKILL);
-        drop(self.boot.wait());
-        for group in std::fs::read_to_string(self.dir.join("groups")).unwrap_or_default().lines() {
-            drop(run(Command::new("find").arg(group).args(["-depth", "-type", "d", "-delete"])));
-        }
-    }
-}
-
-/// Returns a command that runs in the machine of this first process.
-fn within(init: Pid, words: &[&str]) -> Command {
-    let mut command = Command::new("nsenter");
-    command.args(["-t", &init.to_string(), "-m", "-p", "-u", "-i", "-C", "timeout", "60"]).args(words);
-    command
-}
-
-/// Installs everything as README and the units' own page say.
+/// Copies programs, units and samples into the machine, so that they are present at each boot.
 fn install(files: &Path, registry: &str) -> Result<()> {
     let top = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let (programs, units) = (files.join("usr/local/bin"), files.join("etc/systemd/system"));
@@ -187,7 +117,7 @@ async fn containers_live_through_restarts_and_save_when_the_machine_is_rebooted(
     std::fs::write(&hook, last_look(&left))?;
     std::fs::set_permissions(&hook, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
 
-    let machine = Machine::boot(&dir)?;
+    let machine = Machine::boot(&dir, Network::Host)?;
     let cri = machine.cri().await?;
     cri.pull(&format!("{}/pause:1", registry.host)).await?;
     cri.pull(&image).await?;
@@ -224,7 +154,7 @@ async fn containers_live_through_restarts_and_save_when_the_machine_is_rebooted(
 
     // Pods come back while nobody has the registry.
     registry.process.crash()?;
-    let machine = Machine::boot(&dir)?;
+    let machine = Machine::boot(&dir, Network::Host)?;
     let ended = machine.cri().await?.run("again", &image, &["/bin/sha256sum", "/bin/busybox"]).await?;
     ensure!(ended.code == 0 && before.contains(ended.output.split_whitespace().next().context("a sum")?), "{ended:?}");
     Ok(())

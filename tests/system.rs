@@ -17,6 +17,7 @@ mod model;
 mod nodes;
 mod oracle;
 mod owners;
+mod package;
 mod parade;
 mod push;
 mod samples;

@@ -14,8 +14,8 @@ use tokio_rustls::rustls::{ServerConfig, crypto};
 
 use crate::process::run;
 
-/// An authority, with a certificate that it gave to `127.0.0.1`, `localhost`, and the name `registry.shoal.test`, which no
-/// resolver knows.
+/// An authority, with a certificate that it gave to `127.0.0.1`, `localhost`, and the names `registry.shoal.test` and
+/// `registry.example.com`, which no resolver knows.
 #[derive(Debug, Clone)]
 pub struct Authority {
     dir: PathBuf,
@@ -31,7 +31,7 @@ impl Authority {
     pub fn make_for(dir: &Path, address: Ipv4Addr) -> Result<Self> {
         std::fs::create_dir_all(dir)?;
         let names = format!(
-            "subjectAltName=IP:{address},DNS:localhost,DNS:registry.shoal.test\nextendedKeyUsage=serverAuth\nbasicConstraints=CA:FALSE\n"
+            "subjectAltName=IP:{address},DNS:localhost,DNS:registry.shoal.test,DNS:registry.example.com\nextendedKeyUsage=serverAuth\nbasicConstraints=CA:FALSE\n"
         );
         std::fs::write(dir.join("names"), names)?;
         for arguments in [

@@ -24,6 +24,7 @@ pub mod image;
 pub mod keeper;
 pub mod lab;
 pub mod liar;
+pub mod machine;
 pub mod manner;
 pub mod memory;
 pub mod moments;

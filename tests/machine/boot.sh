@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # Boots systemd as process 1 of a machine in namespaces, and returns when that machine is off.
 #
-# boot.sh DIR: the machine's disk is this machine's, read-only, with the files of DIR/files over it; what containerd and its
-# snapshotter keep is in DIR/disk, and outlives a reboot. DIR is seen under the same path. The network is this machine's.
+# boot.sh DIR [--net]: the machine's disk is this machine's, read-only, with the files of DIR/files over it; what containerd and its
+# snapshotter keep is in DIR/disk, and outlives a reboot. DIR is seen under the same path. The network is this machine's,
+# or with --net a new namespace.
 set -euo pipefail
 dir=$1
 
@@ -17,7 +18,7 @@ if [ "${2:-}" != inside ]; then
     echo $$ >"$group$name/cgroup.procs"
   done
   printf '%s\n' "${groups[@]/%/$name}" >"$dir/groups"
-  exec unshare --mount --pid --fork --uts --ipc --cgroup --propagation private "$0" "$dir" inside
+  exec unshare "${@:2}" --mount --pid --fork --uts --ipc --cgroup --propagation private "$0" "$dir" inside
 fi
 
 root=$dir/root

@@ -1,0 +1,50 @@
+//! The `sh` blocks of a page in `docs/`.
+
+use std::cell::Cell;
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+
+pub(super) struct Page(Vec<Block>);
+
+struct Block {
+    heading: String,
+    script: String,
+    used: Cell<bool>,
+}
+
+impl Page {
+    pub(super) fn read(name: &str) -> Result<Self> {
+        let text = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(name))?;
+        let (mut blocks, mut heading, mut lines) = (Vec::new(), "", text.lines());
+        while let Some(line) = lines.next() {
+            if line.starts_with('#') {
+                heading = line.trim_start_matches(['#', ' ']);
+            } else if let Some(indent) = line.strip_suffix("```sh") {
+                let body = lines.by_ref().take_while(|line| line.trim() != "```");
+                let script = body.flat_map(|line| [line.strip_prefix(indent).unwrap_or(line), "\n"]).collect();
+                blocks.push(Block { heading: heading.to_owned(), script, used: Cell::new(false) });
+            }
+        }
+        Ok(Self(blocks))
+    }
+
+    /// Returns a block by its position below a heading.
+    pub(super) fn block(&self, heading: &str, index: usize) -> Result<&str> {
+        let block = self.0.iter().filter(|block| block.heading == heading).nth(index);
+        let block = block.with_context(|| format!("no block {index} below `{heading}`"))?;
+        block.used.set(true);
+        Ok(&block.script)
+    }
+
+    /// Fails if a block below any other heading was never requested.
+    pub(super) fn ensure_used_except(&self, headings: &[&str]) -> Result<()> {
+        for Block { heading, script, used } in &self.0 {
+            ensure!(
+                used.get() || headings.contains(&heading.as_str()),
+                "no test runs this block of `{heading}`:\n{script}"
+            );
+        }
+        Ok(())
+    }
+}
