@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Context as _;
-use clap::Parser;
+use clap::{CommandFactory as _, Parser};
 use nydus_backend::mirror::config::{DEFAULT_PATH, parse_size};
 use nydus_backend::mirror::{Config, Further, Mirror};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-/// Serves blobs and manifests of registries to this node from a cache of pieces, each fetched once.
+/// Caching registry mirror that shares blobs between nodes peer to peer.
 #[derive(Debug, Parser)]
 #[command(name = "nydus-p2p", version)]
 struct Flags {
@@ -32,7 +32,7 @@ struct Flags {
     /// Directory of the cache
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Bytes of the cache, such as 20GiB
+    /// Maximum size of the cache, such as 20GiB
     #[arg(long, value_name = "SIZE", value_parser = quota)]
     quota: Option<u64>,
     /// error, warn, info, debug, trace, or a filter
@@ -72,6 +72,9 @@ impl Flags {
 
 #[expect(clippy::print_stderr, reason = "the last word of a program that could not start")]
 fn main() -> ExitCode {
+    if let Some(exit) = nydus_package::generate_if_requested(Flags::command) {
+        return exit;
+    }
     match run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -85,7 +88,7 @@ fn run() -> anyhow::Result<()> {
     let flags = Flags::parse();
     let (config, further) = flags.resolve()?;
     if flags.check_config {
-        Mirror::check(&config).context("reading what the configuration names")?;
+        Mirror::check(&config).context("reading the keys, certificates and passwords of the configuration")?;
         writeln!(std::io::stdout(), "the configuration is good")?;
         return Ok(());
     }

@@ -10,13 +10,13 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nydusd::api::client::{Client, ClientError};
 use nydusd::api::types::DaemonState;
-use nydusd::failover::{HolderClient, HolderStatus};
+use nydusd::failover::{HolderClient, HolderStatus, Takeover};
 
 use super::{Daemon, Inner, Process, process, spawn};
 use crate::meta::Kind;
 
 /// How often a holder is asked whether there is a successor.
-pub(super) const ASK_EVERY: Duration = Duration::from_millis(10);
+const ASK_EVERY: Duration = Duration::from_millis(10);
 
 /// How often a call is repeated because nydusd died under it.
 const REPEATS: usize = 5;
@@ -43,11 +43,12 @@ impl Inner {
                 && matches!(daemon.client().info().await, Ok(info) if info.state == DaemonState::Running)
             {
                 let known = daemon.lock().process.replace(process);
-                if known != Some(process) {
+                let upgraded = status.is_some_and(|status| status.takeover == Takeover::Upgrade);
+                if known != Some(process) && !upgraded {
                     tracing::warn!(
                         daemon = daemon.name,
                         pid = process.pid(),
-                        "another nydusd took over: containers go on"
+                        "nydusd failover completed; containers keep running"
                     );
                 }
                 return true;
@@ -88,7 +89,7 @@ impl Inner {
             tracing::error!(
                 daemon = daemon.name,
                 containers = found.join(" "),
-                "nydusd died, and so did its holder: these containers lost their files and must be restarted"
+                "nydusd and its holder died: these containers lost their files and must be restarted"
             );
         }
     }
@@ -116,11 +117,11 @@ pub(super) async fn let_go(daemon: &Daemon) {
         let Some(status) = ask(daemon, HolderClient::close).await else { return };
         if let Some(process) = status.pid.and_then(Process::find) {
             let killed = kill(Pid::from_raw(process.pid()), Signal::SIGKILL);
-            tracing::debug!(daemon = daemon.name, pid = process.pid(), ?killed, "a nydusd is not needed any more");
+            tracing::debug!(daemon = daemon.name, pid = process.pid(), ?killed, "killing unused nydusd");
         }
         tokio::time::sleep(ASK_EVERY).await;
     }
-    tracing::warn!(daemon = daemon.name, "the holder of a nydusd does not end");
+    tracing::warn!(daemon = daemon.name, "nydus-holder did not stop in time");
 }
 
 /// Asks the holder of a daemon; none if there is no holder.
@@ -132,11 +133,11 @@ pub(super) async fn ask(
     match tokio::task::spawn_blocking(move || question(&holder)).await {
         Ok(Ok(status)) => Some(status),
         Ok(Err(error)) => {
-            tracing::debug!(daemon = daemon.name, %error, "there is no holder");
+            tracing::debug!(daemon = daemon.name, %error, "nydus-holder unreachable");
             None
         }
         Err(error) => {
-            tracing::warn!(daemon = daemon.name, %error, "the holder was not asked");
+            tracing::warn!(daemon = daemon.name, %error, "cannot query nydus-holder");
             None
         }
     }

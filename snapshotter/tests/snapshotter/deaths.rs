@@ -43,7 +43,7 @@ async fn a_container_keeps_its_files_when_nydusd_the_snapshotter_or_both_are_kil
         golden.compare(mounted(&bed.mounts("c").await.expect("mounts")).path());
     }
     let log = bed.log();
-    assert!(!log.contains("must be restarted") && !log.contains("a dead mount is detached"), "{log}");
+    assert!(!log.contains("must be restarted") && !log.contains("detaching stale mount"), "{log}");
     assert_eq!(bed.nydusds().len(), 1);
 }
 
@@ -93,7 +93,7 @@ async fn a_nydusd_that_dies_while_it_is_being_adopted_has_a_successor() {
     golden.compare(mounted(&bed.mounts("c").await.expect("mounts")).path());
     golden.compare(container.path());
     let log = bed.log();
-    assert!(!log.contains("must be restarted") && !log.contains("a dead mount is detached"), "{log}");
+    assert!(!log.contains("must be restarted") && !log.contains("detaching stale mount"), "{log}");
 }
 
 #[tokio::test]
@@ -121,7 +121,7 @@ async fn a_nydusd_of_a_release_without_holders_serves_until_its_last_image_goes(
     bed.use_nydusd(&new);
     bed.start().await;
     golden.compare(mounted(&bed.mounts("c").await.expect("mounts")).path());
-    while !bed.log().contains("runs on until its last image goes") {
+    while !bed.log().contains("upgrade postponed") {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     assert_eq!((bed.nydusds(), bed.holders()), (running, Vec::new()));
@@ -200,7 +200,7 @@ async fn without_a_recover_policy_nydusd_has_no_holder_and_is_restarted_on_deman
     bed.prepare("c", &image, labels(&[])).await.expect("prepared");
     assert!(bed.holders().is_empty());
     signal(bed.nydusds()[0], Signal::SIGKILL);
-    until_logged(&bed, "it stays dead until it is needed").await;
+    until_logged(&bed, "restarts only on demand").await;
     assert!(bed.nydusds().is_empty());
     golden.compare(mounted(&bed.prepare("d", &image, labels(&[])).await.expect("prepared")).path());
 }
@@ -213,11 +213,11 @@ async fn nydusd_is_upgraded_under_a_container_by_a_restart_and_by_the_system_api
     let Some(golden) = Golden::unpack() else { return };
     let mut bed = Bed::unstarted(&nydusd, &golden.template(), &[]);
     let (socket, newer) = (bed.dir.path().join("system.sock"), bed.dir.path().join("newer"));
-    let script = format!(
-        "#!/bin/sh\n[ $1 != --version ] || {{ {0} --version | sed 's/Build Time:.*/Build Time: later/'; exit; }}\nexec {0} \"$@\"\n",
-        nydusd.display()
-    );
-    std::fs::write(&newer, script).expect("written");
+    // Another build: a wrapper script would not do, because the holder executes a file descriptor.
+    let mut patch = Command::new("sed");
+    patch.env("LC_ALL", "C").arg(r"s/Build Time: \t/Build Time: +/g").arg(&nydusd);
+    assert!(patch.stdout(std::fs::File::create(&newer).expect("created")).status().expect("sed runs").success());
+    drop(patch);
     std::fs::set_permissions(&newer, std::os::unix::fs::PermissionsExt::from_mode(0o755)).expect("made executable");
     bed.configure(&format!("[system]\nenable = true\naddress = \"{}\"", socket.display()));
     bed.start().await;
@@ -230,18 +230,28 @@ async fn nydusd_is_upgraded_under_a_container_by_a_restart_and_by_the_system_api
     bed.stop().await;
     bed.use_nydusd(&newer);
     bed.start().await;
-    until_logged(&bed, "nydusd was replaced under running containers").await;
+    until_logged(&bed, "nydusd upgraded under running containers").await;
     let second = serving();
     assert_ne!(second, first);
 
-    let body = serde_json::json!({"nydusd_path": nydusd}).to_string();
-    let head = "PUT /api/v1/daemons/upgrade HTTP/1.1\r\nHost: localhost\r\nConnection: close";
-    let mut connection = std::os::unix::net::UnixStream::connect(socket).expect("connected");
-    write!(connection, "{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).expect("sent");
-    let mut answer = String::new();
-    connection.read_to_string(&mut answer).expect("answered");
+    let upgrade = |program: &Path| {
+        let body = serde_json::json!({"nydusd_path": program}).to_string();
+        let head = "PUT /api/v1/daemons/upgrade HTTP/1.1\r\nHost: localhost\r\nConnection: close";
+        let mut connection = std::os::unix::net::UnixStream::connect(&socket).expect("connected");
+        write!(connection, "{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).expect("sent");
+        let mut answer = String::new();
+        connection.read_to_string(&mut answer).expect("answered");
+        answer
+    };
+    let answer = upgrade(&nydusd);
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
     assert_ne!(serving(), second);
+    assert!(!bed.log().contains("failover completed"), "an upgrade is not a crash: {}", bed.log());
+
+    // This program passes the compatibility check and then fails.
+    std::fs::write(&newer, format!("#!/bin/sh\necho {}\n", nydusd::failover::layout())).expect("written");
+    let answer = upgrade(&newer);
+    assert!(answer.starts_with("HTTP/1.1 500") && answer.contains("rolled back"), "{answer}");
     golden.compare(container.path());
 }
 
