@@ -210,7 +210,7 @@ impl Mirror {
             let listener = StallListener { listener, stall: self.stall };
             serving.spawn(async move {
                 if let Err(error) = axum::serve(listener, router).with_graceful_shutdown(quit.cancelled_owned()).await {
-                    tracing::error!(%error, "a listener ended");
+                    tracing::error!(%error, "listener failed; restart nydus-p2p");
                 }
             });
         }

@@ -90,8 +90,10 @@ async fn the_messages_of_the_first_hour_match_the_snapshot() -> Result<()> {
         await_cluster(&site.nodes[..count])?;
     }
     seen.printed(&node.sh("nydusctl swarm peers | sed 1d | sort -k 2")?)?;
+    node.until(&format!("{MIRROR} | grep 'peer joined'"))?;
     peer.sh(p2p.block("Remove a node", 0)?)?;
     await_cluster(&site.nodes[..1])?;
+    node.until(&format!("{MIRROR} | grep 'peer left'"))?;
     seen.printed(
         &node.sh(&format!("systemctl stop nydus-p2p; journalctl --sync; {MIRROR} | sed '1,/SIGTERM/d' | grep INFO"))?,
     )?;

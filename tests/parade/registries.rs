@@ -237,7 +237,7 @@ async fn meet(
             (Refused(_), Read::Right) => bail!("{} read what nobody could give\n{}", post.name, post.page()),
             (Soon, Read::Right) => {
                 ensure!(took < SOON, "{}: it took {took:.1?}\n{}", post.name, post.page());
-                let ill = post.page().contains("a source of blobs does not answer");
+                let ill = post.page().contains("blob source unreachable");
                 ensure!(!ill, "{}: it was held against a source:\n{}", post.name, post.page());
             }
             (Stumbles, Read::Failed(_)) => drop(post.recovers(*file).await?),

@@ -191,7 +191,7 @@ impl BlobReader {
             {
                 tracing::warn!(
                     digest = %self.pin.digest(), piece, ?source,
-                    "a reader says that this piece does not verify; reading it from the registry"
+                    "a reader reported a digest mismatch in this piece; reading it from the registry"
                 );
             }
         }

@@ -25,12 +25,22 @@ fn zone(name: &str) -> Zone {
     Zone(u32::from_le_bytes([hash[0], hash[1], hash[2], hash[3]]))
 }
 
+/// Logs the peers that are ready in `table` and not in `other`, in one line however many they are.
+fn log_changes(event: &str, table: &Table, other: &Table, me: Peer) {
+    let is_ready = |member: &Member| member.standing == Standing::Ready && member.peer() != me;
+    let mut changed =
+        table.iter().filter(|member| is_ready(member) && !find(other, &member.peer()).as_ref().is_some_and(is_ready));
+    if let Some(first) = changed.next() {
+        tracing::info!(peer = %first.peer(), address = %first.address, others = changed.count(), "{event}");
+    }
+}
+
 impl Driver {
     /// Sends the scheduler a new view whenever the membership changes.
     pub(super) async fn watch_members(self: Arc<Self>, mut table: watch::Receiver<Table>) {
         // Since when each has been ready, by our clock.
         let mut since: HashMap<(Peer, u32), Time> = HashMap::new();
-        let mut view = Arc::new(View::default());
+        let (mut view, mut before) = (Arc::new(View::default()), Table::default());
         loop {
             let (now, members) = (self.now(), table.borrow_and_update().clone());
             let alone = members.len() == 1;
@@ -45,6 +55,10 @@ impl Driver {
             let settles = view.settles(now);
             if let Some(node) = self.node() {
                 node.forget(&members);
+                let me = node.identity().peer();
+                log_changes("peer joined", &members, &before, me);
+                log_changes("peer left", &before, &members, me);
+                before = members.clone();
             }
             let ready = members.iter().filter(|member| member.standing == Standing::Ready).count();
             // An empty member list before discovery starts does not mean that the node is alone.

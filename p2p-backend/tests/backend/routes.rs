@@ -337,8 +337,7 @@ async fn each_way_to_fail_says_what_to_do() {
     let cases = answers.into_iter().map(async |(reply, advice)| {
         let text = format!("{reply:?}");
         let origin = Server::start(move |_| reply.clone()).await;
-        let registry_limits =
-            if advice.ends_with("its load") { crate::server::hasty() } else { options.registry_limits };
+        let registry_limits = if advice.ends_with("its load") { hasty() } else { options.registry_limits };
         let options = RouteOptions { registry_limits, ..options.clone() };
         let error = read(&route(&origin.host(), json!([]), options)).await.unwrap_err().to_string();
         for part in [origin.host().as_str(), "repository a/b", "b10b", advice] {

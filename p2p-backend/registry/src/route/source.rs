@@ -142,7 +142,7 @@ impl Source {
     pub(super) fn failed(self: &Arc<Self>, weight: Weight) {
         if lock(&self.health).failed(weight, Instant::now()) {
             let then = if self.last { "reads wait for it" } else { "reads skip it" };
-            tracing::warn!(source = %self.name, "source unreachable: a source of blobs does not answer; {then} until it recovers");
+            tracing::warn!(source = %self.name, "blob source unreachable; {then} until it recovers");
             self.probe();
         }
     }
