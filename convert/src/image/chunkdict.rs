@@ -117,11 +117,7 @@ mod tests {
         let told = |request: &Request| format!("{:#}", generate(request).expect_err("it cannot be done"));
         assert!(told(&request).contains("--bootstrap or --blob-dir is needed"));
         let request = Request { blob_dir: Some(dir.path().to_owned()), ..request };
-        assert!(
-            told(&request).contains("both6/bootstrap: its RAFS version is 6, and 5 is wanted"),
-            "{}",
-            told(&request)
-        );
+        assert!(told(&request).contains("both6/bootstrap: its RAFS version is 6, expected 5"), "{}", told(&request));
         Ok(())
     }
 }
