@@ -167,7 +167,7 @@ mod tests {
         tell(&mut introduced);
         introduced.met(&peer(8));
         (0..4).for_each(|number| assert_eq!(introduced.missed(&peer(number), at(1)), [peer(number)]));
-        assert_eq!(introduced.missed(&peer(4), at(1)).len(), 4, "all of whom nothing was heard, whoever named them");
+        assert_eq!(introduced.missed(&peer(4), at(1)).len(), 4, "every unconfirmed peer, of any introducer");
         assert!(introduced.has(&peer(8), at(1)));
         introduced.note(peer(20), BOB, at(2));
         assert!(!introduced.has(&peer(20), at(2)));

@@ -14,7 +14,7 @@ async fn a_registry_that_says_no_length_and_knows_no_ranges_sends_a_blob_once() 
     let other = origin.blob("b", &content);
     origin.set(Mode::Bare);
     let node = Node::start(dir.path(), &origin, "").await;
-    // Until somebody has read it, it is not even there.
+    // The registry answers HEAD with 404 until the blob was read once.
     let (status, headers, _) = tell(node.request(Method::HEAD, &path)).await;
     assert_eq!((status, headers["content-length"].to_str().unwrap()), (200, content.len().to_string().as_str()));
     assert_eq!(node.part(&path, "bytes=9437180-").await.2, content[9 * MIB - 4..]);

@@ -12,11 +12,12 @@ use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::HeaderValue;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::UpstreamError;
 
@@ -70,7 +71,7 @@ impl Spools {
         let mut all = lock(&self.all);
         all.retain(|_, whole| whole.is_of_use());
         let whole = all.get(name)?.clone();
-        *lock(&whole.used) = Instant::now();
+        whole.touch();
         Some(whole)
     }
 
@@ -96,6 +97,11 @@ impl Spools {
 }
 
 impl Spool {
+    /// Idle time begins with the last use or the last byte: a transfer may take much longer than [`IDLE`].
+    fn touch(&self) {
+        *lock(&self.used) = Instant::now();
+    }
+
     fn is_of_use(&self) -> bool {
         match self.flow.borrow().end {
             None => true,
@@ -131,6 +137,7 @@ impl Spool {
 
     /// Ends the download, with the reason if it failed.
     pub(super) fn end(&self, why: Option<String>) {
+        self.touch();
         self.flow.send_modify(|flow| {
             let short = flow.size.filter(|size| *size != flow.got);
             let why = why.or_else(|| short.map(|size| format!("ended the body after {} of {size} bytes", flow.got)));
@@ -163,6 +170,7 @@ impl Spool {
             let reason = end.flatten().unwrap_or_else(|| "ended the body early".to_owned());
             return Err(UpstreamError::Invalid { by: by.to_owned(), reason });
         }
+        self.touch();
         let (whole, length) = (self.clone(), (got.min(within.end) - within.start).min(PART));
         let reading = tokio::task::spawn_blocking(move || {
             let mut bytes = vec![0; usize::try_from(length).map_err(io::Error::other)?];
@@ -187,6 +195,22 @@ fn gone(by: &str) -> UpstreamError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_spool_expires_only_when_idle_however_long_its_transfer_and_its_readers_take() {
+        let dir = tempfile::tempdir().unwrap();
+        let spools = Spools::new(dir.path().to_owned());
+        let spool = spools.begin("a", None).unwrap().0;
+        spool.push(&Bytes::from_static(b"hello")).unwrap();
+        tokio::time::advance(2 * IDLE).await;
+        spool.end(None);
+        assert!(spools.find("a").is_some());
+        tokio::time::advance(2 * IDLE).await;
+        spool.next(0..5, "r").await.unwrap();
+        assert!(spools.find("a").is_some());
+        tokio::time::advance(IDLE).await;
+        assert!(spools.find("a").is_none());
+    }
 
     #[tokio::test]
     async fn a_spool_is_readable_during_and_after_the_download() {
