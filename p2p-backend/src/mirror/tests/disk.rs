@@ -135,8 +135,12 @@ async fn a_full_disk_does_not_stand_in_the_way() {
     let evicted = node.metric("nydus_p2p_evictions_total").await;
     let content = noise(3 * MIB, 52);
     let path = origin.blob("a", &content);
-    for _ in 0..2 {
+    // A reader has its bytes before their write fails and makes room, so the next one may join a piece that is not kept.
+    let mut tries = 0..100;
+    while node.metric("nydus_p2p_finished_blobs_total").await == 0 {
+        assert!(tries.next().is_some(), "the blob is never cached");
         assert!(node.whole(&path).await == content);
+        tokio::time::sleep(Duration::from_millis(50)).await;
     }
     assert!(node.metric("nydus_p2p_evictions_total").await > evicted);
     let before = origin.sent.load(Ordering::SeqCst);
