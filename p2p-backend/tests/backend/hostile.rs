@@ -114,6 +114,8 @@ async fn a_member_that_signs_wrong_bytes_is_found_out_by_a_reader_that_verifies(
             lies += 1;
             // As nydusd does when a chunk does not match its digest.
             assert_eq!(part(at, "X-Shoal-No-Peer: 1\r\n"), (true, true), "the registry's own bytes at {at}");
+            // The reader has these bytes before they are hashed.
+            node.says(&["peer quarantined"]);
         }
     }
     assert_eq!(lies, 1, "one lie is enough; it told {}", liar.told.load(Ordering::SeqCst));
