@@ -52,6 +52,11 @@ impl Daemon {
         answer.split_off(body)
     }
 
+    /// Waits for a log line with this text.
+    pub(crate) fn says(&mut self, text: &str) {
+        assert!(self.log.by_ref().lines().any(|line| line.unwrap().contains(text)), "it ended without `{text}`");
+    }
+
     pub(crate) fn end(mut self, signal: Signal) -> (Option<i32>, String) {
         kill(Pid::from_raw(self.child.id() as i32), signal).unwrap();
         let mut log = String::new();

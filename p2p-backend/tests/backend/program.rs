@@ -74,8 +74,10 @@ fn it_ends_well_when_told_and_keeps_its_pieces_when_killed() {
     let registry = Registry::start(content.clone());
     let (config, sent) = (config(dir.path(), &registry.name), &registry.sent);
 
-    let daemon = Daemon::start(&config);
+    let mut daemon = Daemon::start(&config);
     assert!(daemon.get(&path) == *content);
+    // A reader has its bytes before they are stored.
+    daemon.says("blob finished");
     let second = program().arg("--config").arg(&config).output().unwrap();
     assert!(!second.status.success());
     assert!(String::from_utf8_lossy(&second.stderr).contains("in use by another nydus-p2p"));
