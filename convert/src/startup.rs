@@ -7,7 +7,6 @@
 //! The result is the image's prefetch table: a hint. A wrong guess costs a fetch.
 
 mod command;
-mod elf;
 mod files;
 mod javascript;
 mod python;
@@ -17,7 +16,7 @@ use std::collections::HashSet;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use nydus_rafs::{NodeId, NodeKind, Tree};
+use nydus_rafs::{NodeId, NodeKind, Tree, elf};
 
 pub use command::Command;
 use files::Files;

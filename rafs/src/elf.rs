@@ -1,11 +1,12 @@
-//! What the dynamic linker loads for an executable: 64-bit little-endian ELF, which all machines are that images are made for.
+//! What the dynamic linker loads for a 64-bit little-endian ELF file. The converter and nydusd predict the reads of a start from it.
 
 use std::ffi::OsStr;
 use std::ops::Range;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
-pub(super) const MAGIC: &[u8] = b"\x7fELF\x02\x01";
+/// The first bytes of such a file.
+pub const MAGIC: &[u8] = b"\x7fELF\x02\x01";
 
 /// Bytes of the string table that are looked at.
 const STRINGS: u64 = 4 << 20;
@@ -25,13 +26,13 @@ const DT_RUNPATH: u64 = 29;
 
 /// The needs of a file.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Needs {
+pub struct Needs {
     /// The dynamic linker.
-    pub(super) interpreter: Option<PathBuf>,
+    pub interpreter: Option<PathBuf>,
     /// Names of libraries.
-    pub(super) libraries: Vec<PathBuf>,
+    pub libraries: Vec<PathBuf>,
     /// Where these are looked up first; may begin with `$ORIGIN`.
-    pub(super) search: Vec<PathBuf>,
+    pub search: Vec<PathBuf>,
 }
 
 fn number<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
@@ -43,7 +44,7 @@ fn long(bytes: &[u8], at: usize) -> Option<u64> {
 }
 
 /// Reads them from the parts of a file that `read` gives; `None` if it is damaged or another kind of file.
-pub(super) fn needs(read: &mut dyn FnMut(Range<u64>) -> Option<Vec<u8>>) -> Option<Needs> {
+pub fn needs(read: &mut dyn FnMut(Range<u64>) -> Option<Vec<u8>>) -> Option<Needs> {
     let header = read(0..64)?;
     if !header.starts_with(MAGIC) {
         return None;
@@ -100,7 +101,7 @@ fn text(bytes: &[u8], at: usize) -> Option<PathBuf> {
 }
 
 /// Puts the directory of the file in the place of `$ORIGIN`.
-pub(super) fn origin(path: &Path, directory: &Path) -> PathBuf {
+pub fn origin(path: &Path, directory: &Path) -> PathBuf {
     let rest = ["$ORIGIN", "${ORIGIN}"].into_iter().find_map(|origin| path.strip_prefix(origin).ok());
     rest.map_or_else(|| path.to_owned(), |rest| directory.join(rest))
 }
