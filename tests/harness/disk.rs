@@ -91,16 +91,23 @@ impl Disk {
     /// Comes back with all that is on it, as after a start of the machine.
     pub fn start_again(&mut self) -> Result<()> {
         self.detach()?;
-        if let Some(before) = self.lost.take() {
-            self.image = before;
-        }
+        // Always another file: a mount namespace that some process made meanwhile keeps the dead file system alive, and `mount` would
+        // reuse its loop device.
+        self.image = match self.lost.take() {
+            Some(before) => before,
+            None => {
+                let copy = tempfile::NamedTempFile::new()?;
+                run(Command::new("cp").arg("--sparse=always").arg(self.image.path()).arg(copy.path()))?;
+                copy
+            }
+        };
         self.attach()
     }
 
     /// Is replaced by a new one of `mib` MiB.
     pub fn replace(&mut self, mib: u64) -> Result<()> {
         self.detach()?;
-        self.lost = None;
+        (self.lost, self.image) = (None, tempfile::NamedTempFile::new()?);
         self.format(mib)?;
         self.attach()
     }

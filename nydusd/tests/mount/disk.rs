@@ -64,7 +64,12 @@ impl Disk {
 
     /// Unmounts and mounts again, as a machine does that starts.
     pub(crate) fn start_again(&self, options: &str) {
-        umount2(&self.path, MntFlags::empty()).unwrap();
+        super::daemon::wait_for("the disk's last user", || umount2(&self.path, MntFlags::empty()).is_ok());
+        // A mount namespace that another process made meanwhile keeps the dead file system alive, and the same image would bring it back.
+        let image = self.image.as_ref().expect("an ext4 has an image").path();
+        let copy = image.with_extension("copy");
+        run(Command::new("cp").arg("--sparse=always").arg(image).arg(&copy));
+        std::fs::rename(copy, image).unwrap();
         self.mount(options);
     }
 }
