@@ -15,7 +15,7 @@ const STREAMS: usize = 8;
 
 /// Chunks that one window has at most, however small they are: each miss looks at all of them, and with files of ten bytes
 /// a request's worth would be a hundred thousand.
-const MOST_CHUNKS: usize = 2048;
+pub(super) const MOST_CHUNKS: usize = 2048;
 
 /// The readers followed.
 #[derive(Debug)]
@@ -26,6 +26,8 @@ pub(super) struct Ahead {
     chunks: usize,
     /// Stored bytes of neighbours.
     bytes: u64,
+    /// Misses in a row that continued no read.
+    jumps: usize,
 }
 
 #[derive(Debug)]
@@ -47,7 +49,7 @@ pub(super) struct Window {
 
 impl Ahead {
     pub(super) fn new(chunks: u32, bytes: u64) -> Self {
-        Self { streams: Vec::new(), chunks: chunks as usize, bytes }
+        Self { streams: Vec::new(), chunks: chunks as usize, bytes, jumps: 0 }
     }
 
     /// Finds the stream of a read: inside what was fetched ahead, or again in the last chunk, since parts of chunks are read in turn.
@@ -78,6 +80,11 @@ impl Ahead {
                 (read.end, false)
             }
         };
+        self.jumps = if sequential { 0 } else { self.jumps + 1 };
+        // Whoever samples a large file would wait behind a neighbour of each sample.
+        if self.jumps > STREAMS && stored(from)? > self.bytes / 2 {
+            return None;
+        }
         let mut until = from;
         let mut bytes = 0;
         while let Some(size) = stored(until) {
@@ -140,6 +147,16 @@ mod tests {
         assert_eq!(ahead.after(100..101, large), None);
         assert_eq!(ahead.after(501..502, large).unwrap().chunks, 502..510);
         assert_eq!(ahead.after(6..7, large).unwrap().chunks, 7..15);
+    }
+
+    #[test]
+    fn a_reader_that_keeps_jumping_gets_no_large_neighbours_until_it_reads_in_order() {
+        let mut ahead = Ahead::new(8, MIB);
+        let windows = (0..20).filter_map(|jump| ahead.after(jump * 10..jump * 10 + 1, large));
+        assert_eq!(windows.count(), STREAMS);
+        assert_eq!(ahead.after(300..301, |_| Some(MIB / 4)).unwrap().chunks, 301..305);
+        assert_eq!(ahead.after(191..192, large).unwrap().chunks, 192..200);
+        assert_eq!(ahead.after(500..501, large).unwrap().chunks, 501..502);
     }
 
     #[test]
