@@ -21,5 +21,6 @@ mod package;
 mod parade;
 mod push;
 mod samples;
+mod starts;
 mod strange;
 mod weather;

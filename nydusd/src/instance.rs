@@ -13,6 +13,7 @@ use nydus_registry::http::Pools;
 use nydus_registry::{Credential, CredentialSource, Route, RouteOptions, SourceError};
 use serde_json::value::RawValue;
 use tokio::runtime::Handle;
+use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, ConfigError, Extensions, Prefetch};
@@ -28,6 +29,7 @@ mod bootstrap;
 mod learning;
 mod prefetch;
 mod recipe;
+mod related;
 mod table;
 
 /// Why an image cannot be mounted. The texts begin as those of the program we replace do, for whoever looks for them.
@@ -112,6 +114,8 @@ pub struct Instance {
     mounted_at: SystemTime,
     owner: (u32, u32),
     stop: CancellationToken,
+    /// The files that readers begin, for [`related`].
+    begun: OnceLock<mpsc::Sender<Ino>>,
     /// Found out when somebody asks.
     any_xattrs: OnceLock<bool>,
     /// Made when it is needed.
@@ -160,6 +164,7 @@ impl Instance {
             mounted_at: SystemTime::now(),
             owner: (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw()),
             stop: CancellationToken::new(),
+            begun: OnceLock::new(),
             any_xattrs: OnceLock::new(),
             recipe: OnceLock::new(),
             extensions: Extensions::default(),
@@ -200,6 +205,15 @@ impl Instance {
     pub fn start_prefetch(self: &Arc<Self>, runtime: &Handle) {
         if self.store.keeps() {
             prefetch::start(self, runtime);
+            related::start(self, runtime);
+        }
+    }
+
+    /// Notes that a reader wants the first bytes of a file.
+    pub(crate) fn begin(&self, file: Ino) {
+        // Full or closed once the limits of a start are reached.
+        if let Some(room) = self.begun.get().and_then(|begun| begun.try_reserve().ok()) {
+            room.send(file);
         }
     }
 
@@ -314,4 +328,15 @@ impl Drop for Instance {
 /// Returns the blob id that a file name stands for: what is before its first dot.
 fn named_by(path: &Path) -> Option<BlobId> {
     path.file_name()?.to_str()?.split('.').next()?.parse().ok()
+}
+
+/// Walking a large tree takes a while: not on a thread that serves others.
+async fn compute<T: Send + 'static>(instance: &Arc<Instance>, work: impl FnOnce(&Instance) -> T + Send + 'static) -> T {
+    let instance = instance.clone();
+    match tokio::task::spawn_blocking(move || work(&instance)).await {
+        Ok(done) => done,
+        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+        // The runtime shuts down, and drops this task next.
+        Err(_) => std::future::pending().await,
+    }
 }

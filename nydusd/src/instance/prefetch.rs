@@ -6,7 +6,7 @@
 //! 4. What of these exceeds the limits of a start, and whole blobs where the configuration asks for them ([`hints`]).
 
 mod hints;
-mod list;
+pub(super) mod list;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use nydus_rafs::FormatError;
 use nydus_registry::Urgency;
 use tokio::runtime::Handle;
 
-use super::{Instance, learning};
+use super::{Instance, compute, learning};
 use crate::profile::{self, Ranks};
 use crate::store::{Blob, Hint, PrefetchOptions, prefetch, stream_startup};
 
@@ -134,15 +134,4 @@ fn missing(instance: &Instance, ranks: &Ranks) -> Chunks {
     }
     wanted.sort_by_key(|(rank, _, at)| (*rank, *at));
     wanted.into_iter().map(|(_, blob, at)| (blob.clone(), at)).collect()
-}
-
-/// Walking a large tree takes a while: not on a thread that serves others.
-async fn compute<T: Send + 'static>(instance: &Arc<Instance>, work: impl FnOnce(&Instance) -> T + Send + 'static) -> T {
-    let instance = instance.clone();
-    match tokio::task::spawn_blocking(move || work(&instance)).await {
-        Ok(done) => done,
-        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-        // The runtime shuts down, and drops this task next.
-        Err(_) => std::future::pending().await,
-    }
 }

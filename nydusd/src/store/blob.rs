@@ -42,6 +42,9 @@ const LONG_READ: u64 = 8 << 20;
 /// sequential read.
 const SHORT_REACH: u64 = 2 << 20;
 
+/// Stored bytes that are read ahead beyond the end of a file while [related files](super::related) are fetched.
+const BEYOND_FILE: u64 = 128 << 10;
+
 /// One blob, as one image sees it.
 #[derive(Debug)]
 pub struct Blob {
@@ -306,16 +309,29 @@ impl Blob {
         let so_far = so_far.end - so_far.start;
         let is_long = so_far >= LONG_READ;
         let is_expected = self.forecast.missed(&bound.layout.chunks()[wanted.clone()]);
+        let mut purpose = if self.forecast.is_poor() { Purpose::OffForecast } else { Purpose::ReadAhead };
+        let mut reach = if is_long { u64::MAX } else { so_far.max(SHORT_REACH).max(self.options.amplify) };
+        let follows_files = self.forecast.follows_files() && !is_long;
+        if follows_files {
+            let rest = bound.rest_of_file(wanted.end - 1, reach);
+            reach = reach.min(rest.saturating_add(BEYOND_FILE)).max(so_far);
+            if rest > 0 {
+                purpose = Purpose::OffForecast;
+            }
+        }
+        let waiting = (missed > 0 && !is_long).then(|| self.link.wait());
+        // The rest of a file is likely enough to share the reader's round trip. Mere neighbours must not compete with its bytes.
+        if !is_expected && follows_files {
+            self.look_ahead(bound, wanted.clone(), reach, purpose);
+        }
         let mut got = Ok(Got::new());
         if missed > 0 {
-            let (began, _waiting) = (Instant::now(), (!is_long).then(|| self.link.wait()));
+            let began = Instant::now();
             got = self.obtain(bound, wanted.clone()).await;
             TRACE.waited(self.id(), wanted.clone(), began);
         }
-        // After the reader's own bytes: what is fetched ahead does not compete with them.
-        if got.is_ok() && !is_expected {
-            let purpose = if self.forecast.is_poor() { Purpose::OffForecast } else { Purpose::ReadAhead };
-            let reach = if is_long { u64::MAX } else { so_far.max(SHORT_REACH).max(self.options.amplify) };
+        drop(waiting);
+        if got.is_ok() && !is_expected && !follows_files {
             self.look_ahead(bound, wanted, reach, purpose);
         }
         got
@@ -340,6 +356,10 @@ impl Blob {
                 tracing::debug!(blob = %me.id(), %error, "read-ahead failed");
             }
         });
+    }
+
+    pub(super) fn is_fetched_whole(&self) -> bool {
+        self.whole.load(Ordering::Relaxed)
     }
 
     /// The source sends the blob from its first byte on, whatever part is asked for: has all of it fetched, once,

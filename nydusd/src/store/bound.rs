@@ -4,6 +4,9 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
+use nydus_rafs::Chunk;
+
+use super::ahead::MOST_CHUNKS;
 use super::cache::Cache;
 use super::claim::State;
 use super::fill::{Got, left_behind};
@@ -26,6 +29,16 @@ impl Bound {
     /// Returns the stored bytes from the first to the last of the chunks at these positions.
     pub(super) fn span(&self, at: impl Iterator<Item = usize>) -> Range<u64> {
         runs::span(at.map(|at| self.layout.chunk(at).stored.clone()))
+    }
+
+    /// Estimates the stored bytes of a file that follow its chunk at `at`, up to about `most`. All chunks of a file but the last have the
+    /// image's chunk size, which is a power of two.
+    pub(super) fn rest_of_file(&self, at: usize, most: u64) -> u64 {
+        let chunks = &self.layout.chunks()[at..];
+        let distance = |chunk: &Chunk| chunk.stored.end.saturating_sub(chunks[0].stored.end);
+        let is_full = |chunk: &Chunk| chunk.plain_len().is_power_of_two() && chunk.plain_len() >= layout::BLOCK;
+        let last = chunks.iter().take(MOST_CHUNKS).find(|chunk| !is_full(chunk) || distance(chunk) >= most);
+        last.map_or(most, distance)
     }
 
     /// Groups the chunks that are still to be fetched into requests of at most `max` stored bytes.

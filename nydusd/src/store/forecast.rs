@@ -1,6 +1,7 @@
 //! The chunks that a start is expected to read, and where its readers have departed from that.
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use nydus_rafs::Chunk;
@@ -17,6 +18,7 @@ const POOR: usize = 32;
 pub(crate) struct Forecast {
     state: Mutex<State>,
     incomplete: CancellationToken,
+    follows_files: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -57,6 +59,15 @@ impl Forecast {
     pub(super) fn is_poor(&self) -> bool {
         let state = self.state();
         !state.requests.is_empty() && state.unexpected >= POOR
+    }
+
+    /// Returns whether related files are being fetched, so that read-ahead need not reach far beyond the end of a file.
+    pub(super) fn follows_files(&self) -> bool {
+        self.follows_files.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn follow_files(&self, on: bool) {
+        self.follows_files.store(on, Ordering::Relaxed);
     }
 
     /// Returns the request that a reader has needed since the last call.

@@ -17,6 +17,8 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use super::related::Relation;
+
 const CONTENDED: u64 = 1 << 20;
 /// Also bounds the bytes that have arrived and are still to be decoded.
 const OPEN: u64 = 16 << 20;
@@ -30,10 +32,14 @@ const RECENTLY: Duration = Duration::from_millis(250);
 /// What a request is for; the first goes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Purpose {
+    /// Files that a running program is about to read.
+    Needed(Relation),
     /// Read-ahead for a start that goes another way than expected.
     OffForecast,
     /// Chunks that a start is expected to read.
     Startup,
+    /// Files that a running program may read.
+    Likely(Relation),
     /// Chunks after those that were read.
     ReadAhead,
     /// Files and blobs that are prefetched.
@@ -140,7 +146,7 @@ impl State {
     fn limit(&self, purpose: Purpose) -> u64 {
         if self.readers > 0 {
             CONTENDED
-        } else if purpose == Purpose::Startup || self.is_contended() {
+        } else if purpose < Purpose::ReadAhead || self.is_contended() {
             ((2.0 * self.rate * self.latency) as u64).clamp(CONTENDED, OPEN)
         } else {
             OPEN
@@ -168,8 +174,10 @@ impl Grant {
             self.outstanding.store(before - bytes, Ordering::Relaxed);
             state.outstanding -= bytes;
             state.delivered += bytes;
-            if before == self.bytes && self.measures_latency {
-                state.latency += (seconds - state.latency) / 4.0;
+            let met_no_queue =
+                self.measures_latency || state.delivered - bytes - self.delivered_before <= SMALL_REQUEST;
+            if before == self.bytes && met_no_queue {
+                state.latency = if state.latency > 0.0 { (3.0 * state.latency + seconds) / 4.0 } else { seconds };
             }
             if bytes > 0 && bytes == before {
                 // An answer from a mirror's cache is no measure of the link.
@@ -239,6 +247,15 @@ mod tests {
         assert!((&mut bulk).now_or_never().is_none());
         assert!(startup.now_or_never().is_some());
         assert!(bulk.now_or_never().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_limit_of_a_start_doubles_with_the_first_round_trip() {
+        let link = Arc::<Link>::default();
+        let grants = all_that_fit(&link, Purpose::Startup, SMALL_REQUEST);
+        tokio::time::advance(Duration::from_millis(125)).await;
+        grants.into_iter().for_each(|grant| grant.arrived(SMALL_REQUEST));
+        assert_eq!(all_that_fit(&link, Purpose::Startup, SMALL_REQUEST).len(), 4);
     }
 
     #[tokio::test(start_paused = true)]

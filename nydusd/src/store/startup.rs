@@ -117,7 +117,7 @@ pub(super) fn plan(wanted: &[(Arc<Blob>, usize)], cap: u64) -> Vec<Request> {
 }
 
 /// Joins neighbours that are wanted at about the same time.
-fn join(wanted: &[(Arc<Blob>, usize)], gap: u64) -> Vec<Request> {
+pub(super) fn join(wanted: &[(Arc<Blob>, usize)], gap: u64) -> Vec<Request> {
     let (mut requests, mut covered) = (Vec::new(), HashSet::new());
     let mut wanted = wanted.iter().enumerate().peekable();
     let mut size = WINDOW.0;

@@ -23,6 +23,9 @@ impl Filesystem {
         range: Range<u64>,
         reply: &mut dyn ZeroCopyWriter,
     ) -> Result<usize, FsError> {
+        if range.start == 0 {
+            instance.begin(ino);
+        }
         let mut at = range.start;
         // Neighbouring chunks are asked for together, so that they can be fetched together.
         let mut run: Option<(u16, Range<u64>)> = None;

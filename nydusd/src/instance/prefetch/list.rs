@@ -16,13 +16,13 @@ const MOST_BYTES: u64 = 1 << 30;
 /// Files of more bytes are not fetched from end to end.
 const LARGE: u64 = 16 << 20;
 /// Bytes at each end of these that come first: headers and relocations, and data.
-const ENDS: u64 = 4 << 20;
+pub(crate) const ENDS: u64 = 4 << 20;
 
 /// The largest files that `nydusify convert` names by itself.
 const PREDICTED: u64 = 48 << 20;
 
 /// Returns the files and directories that the mount names, or else those of the image's own table.
-pub(super) fn named(instance: &Instance, learned: &Ranks) -> Result<Vec<Ino>, FormatError> {
+pub(crate) fn named(instance: &Instance, learned: &Ranks) -> Result<Vec<Ino>, FormatError> {
     match &instance.spec.prefetch_files {
         Some(paths) => paths.iter().filter_map(|path| resolve(instance, path).transpose()).collect(),
         None if learned.is_empty() => instance.bootstrap.prefetch(),
@@ -137,7 +137,7 @@ fn unknown(instance: &Instance, learned: &Ranks) -> Result<Vec<Ino>, FormatError
 }
 
 /// Finds an absolute path; `None` if the image has no such file.
-fn resolve(instance: &Instance, path: &str) -> Result<Option<Ino>, FormatError> {
+pub(crate) fn resolve(instance: &Instance, path: &str) -> Result<Option<Ino>, FormatError> {
     let mut ino = instance.bootstrap.root();
     for name in path.split('/').filter(|name| !name.is_empty()) {
         if instance.bootstrap.attr(ino)?.kind != Kind::Directory {

@@ -8,7 +8,7 @@ use super::fake::{Fake, Fault};
 use super::prefetching::{large, of};
 use super::*;
 use crate::store::startup::plan;
-use crate::store::{prefetch_metrics, stream_startup};
+use crate::store::{Hint, RelatedFetcher, Relation, prefetch_metrics, stream_startup};
 
 fn chunks(blob: &Arc<Blob>, at: impl IntoIterator<Item = usize>) -> Vec<(Arc<Blob>, usize)> {
     at.into_iter().map(|at| (blob.clone(), at)).collect()
@@ -131,4 +131,28 @@ fn the_cap_of_a_profile_counts_the_gaps_between_its_chunks() {
     let bytes = |cap| plan(&chunks(&blob, (0..400).step_by(2)), cap).iter().map(|request| request.stored).sum::<u64>();
     assert!(bytes(u64::MAX) > 1 << 20);
     assert!((1..=1 << 20).contains(&bytes(1 << 20)));
+}
+
+#[test]
+fn related_files_stay_within_their_budget_and_do_not_count_as_read() {
+    let dir = tempfile::tempdir().unwrap();
+    let (lab, sample) = (Lab::new(dir.path(), exact(), Fake::default()), large());
+    let (blob, fetcher) = (lab.open(&sample), RelatedFetcher::new(&lab.store, 1 << 20));
+    let all = [Hint { blob: blob.clone(), plain: 0..sample.len() }];
+    lab.runtime().block_on(fetcher.fetch(&all, Relation::Code)).unwrap();
+    let asked: u64 = of(&lab, Urgency::Prefetch).iter().map(|range| range.end - range.start).sum();
+    assert!((1..=1 << 20).contains(&asked) && fetcher.budget() == 0, "{asked}");
+    assert_eq!(lab.runtime().block_on(blob.peek(&(5..50))).unwrap(), sample.plain(5..50));
+    assert_eq!(lab.runtime().block_on(blob.peek(&sample.chunks[29].plain)), None);
+    assert_eq!(prefetch_metrics(&[blob]).hit_chunks, 0);
+}
+
+#[test]
+fn a_file_ends_with_its_first_short_chunk() {
+    let dir = tempfile::tempdir().unwrap();
+    let lab = Lab::new(dir.path(), exact(), Fake::default());
+    let blob = lab.open(&Sample::new(3, &[8192, 8192, 100, 8192, 512]));
+    let rest = |at, most| blob.bound_now().unwrap().rest_of_file(at, most);
+    assert_eq!([0, 2, 4].map(|at| rest(at, u64::MAX)), [blob.stored_len(1) + blob.stored_len(2), 0, 0]);
+    assert_eq!(rest(0, 1), blob.stored_len(1));
 }

@@ -1,0 +1,147 @@
+//! An image's libraries by name, and its modules by package: what the bootstrap cannot be asked directly.
+
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::ffi::{OsStr, OsString};
+use std::path::Path;
+
+use nydus_rafs::{Bootstrap, FormatError, Ino, Kind};
+
+/// Directory entries that are indexed, breadth first.
+const MOST_ENTRIES: usize = 200_000;
+/// Directories that are searched for the modules of one package.
+const MOST_DIRECTORIES: usize = 2048;
+/// Symbolic links from a library's name to its file.
+const MOST_LINKS: usize = 4;
+/// What a start rarely imports from.
+const UNIMPORTED: [&str; 6] = ["test", "tests", "__tests__", "doc", "docs", "examples"];
+/// What every dynamically linked program reads, wherever the image keeps it.
+const C_RUNTIME: [&str; 5] =
+    ["ld.so.cache", "gconv-modules.cache", "libc.so.6", "ld-musl-x86_64.so.1", "ld-musl-aarch64.so.1"];
+
+/// A language whose programs load many small files.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum Language {
+    Python,
+    JavaScript,
+    Ruby,
+    Php,
+    Perl,
+    Java,
+}
+
+impl Language {
+    fn of(name: &str) -> Option<Self> {
+        match name.rsplit_once('.')? {
+            (_, "py" | "pyc") => Some(Self::Python),
+            (stem, "so") if stem.contains(".cpython-") || stem.ends_with(".abi3") => Some(Self::Python),
+            (_, "js" | "cjs" | "mjs") | ("package", "json") => Some(Self::JavaScript),
+            (_, "rb") => Some(Self::Ruby),
+            (_, "php") => Some(Self::Php),
+            (_, "pm") => Some(Self::Perl),
+            (_, "class") => Some(Self::Java),
+            _ => None,
+        }
+    }
+}
+
+/// The modules of one language in a directory and below it.
+pub(super) type Package = (Ino, Language);
+
+#[derive(Debug, Default)]
+pub(super) struct Index {
+    parents: HashMap<Ino, Ino>,
+    subdirectories: HashMap<Ino, Vec<Ino>>,
+    modules: HashMap<Package, Vec<Ino>>,
+    packages: HashMap<Ino, Package>,
+    /// By name, the one nearest to the root first.
+    libraries: HashMap<OsString, Vec<Ino>>,
+    library_directories: HashMap<Ino, Ino>,
+    /// The file name that a library's symbolic link leads to.
+    links: HashMap<OsString, OsString>,
+}
+
+impl Index {
+    /// Walks the tree. Blocks.
+    pub(super) fn of(bootstrap: &Bootstrap<Vec<u8>>) -> Result<Self, FormatError> {
+        let (mut index, root, mut left) = (Self::default(), bootstrap.root(), MOST_ENTRIES);
+        let (mut todo, mut seen) = (VecDeque::from([(root, root)]), HashSet::from([root]));
+        while let Some((directory, package)) = todo.pop_front() {
+            for entry in bootstrap.entries(directory, 0)?.take(left) {
+                let entry = entry?;
+                left -= 1;
+                let name = entry.name.to_str().unwrap_or_default();
+                let is_library = name.split('.').skip(1).any(|part| part == "so") || C_RUNTIME.contains(&name);
+                match entry.kind {
+                    Kind::Directory if !seen.insert(entry.ino) => {}
+                    Kind::Directory if name == "__pycache__" => todo.push_back((entry.ino, package)),
+                    Kind::Directory => {
+                        todo.push_back((entry.ino, entry.ino));
+                        index.parents.insert(entry.ino, package);
+                        if !UNIMPORTED.contains(&name) {
+                            index.subdirectories.entry(package).or_default().push(entry.ino);
+                        }
+                    }
+                    Kind::Symlink if is_library => {
+                        let target = bootstrap.readlink(entry.ino)?;
+                        if let Some(target) = Path::new(&target).file_name().filter(|target| *target != name) {
+                            index.links.entry(name.into()).or_insert_with(|| target.to_owned());
+                        }
+                    }
+                    Kind::Regular => {
+                        if is_library {
+                            index.libraries.entry(name.into()).or_default().push(entry.ino);
+                            index.library_directories.insert(entry.ino, directory);
+                        }
+                        if let Some(language) = Language::of(name) {
+                            index.modules.entry((package, language)).or_default().push(entry.ino);
+                            index.packages.insert(entry.ino, (package, language));
+                        }
+                    }
+                    _ => {}
+                }
+            }
+        }
+        // Compiled modules were found after their sources, and are read rather than these.
+        index.modules.values_mut().for_each(|modules| modules.reverse());
+        Ok(index)
+    }
+
+    pub(super) fn is_library(&self, file: Ino) -> bool {
+        self.library_directories.contains_key(&file)
+    }
+
+    /// Finds a library by its file name, preferably beside the library that needs it.
+    pub(super) fn library(&self, name: &OsStr, needed_by: Option<Ino>) -> Option<Ino> {
+        let names = std::iter::successors(Some(name), |name| self.links.get(*name).map(OsString::as_os_str));
+        let found = names.take(MOST_LINKS + 1).find_map(|name| self.libraries.get(name))?;
+        let directory = needed_by.and_then(|file| self.library_directories.get(&file));
+        found.iter().find(|file| self.library_directories.get(file) == directory).or(found.first()).copied()
+    }
+
+    pub(super) fn c_runtime(&self) -> impl Iterator<Item = Ino> {
+        C_RUNTIME.iter().filter_map(|name| self.library(OsStr::new(name), None))
+    }
+
+    pub(super) fn package_of(&self, module: Ino) -> Option<Package> {
+        self.packages.get(&module).copied()
+    }
+
+    pub(super) fn parent_of(&self, (directory, language): Package) -> Option<Package> {
+        Some((*self.parents.get(&directory)?, language))
+    }
+
+    /// Lists the modules of a package, breadth first.
+    pub(super) fn modules(&self, (directory, language): Package) -> impl Iterator<Item = Ino> {
+        let mut todo = VecDeque::from([directory]);
+        let directories = std::iter::from_fn(move || {
+            let next = todo.pop_front()?;
+            todo.extend(self.subdirectories.get(&next).into_iter().flatten());
+            Some(next)
+        });
+        directories
+            .take(MOST_DIRECTORIES)
+            .filter_map(move |next| self.modules.get(&(next, language)))
+            .flatten()
+            .copied()
+    }
+}
