@@ -170,7 +170,8 @@ impl OutgoingRequest {
             return Timeout::Silent;
         }
         let within = |deadlines: u32| waits && now < sent + cx.config.deadline * deadlines;
-        if limits.unranged && now >= self.timing.deadline && within(UNRANGED_PATIENCE) {
+        // At every check, so that a whole deadline is left when the keeper begins to send.
+        if limits.unranged && within(UNRANGED_PATIENCE) {
             self.renew_deadline(cx);
         }
         // Another source would only wait for the same registry. One peer's report prevents the hedge, not the deadline.

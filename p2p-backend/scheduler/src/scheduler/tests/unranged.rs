@@ -103,3 +103,28 @@ fn a_node_without_a_size_waits_as_long_as_the_keeper_reads() {
         assert!(!commands.iter().any(gives_up), "at {time}: {commands:?}");
     }
 }
+
+#[test]
+fn a_keeper_that_begins_to_send_has_time_for_its_piece_however_long_it_was_awaited() {
+    for begins in (112_000..115_000).step_by(250) {
+        let mut scheduler = new_scheduler(Config::default());
+        scheduler.step(at(99_000), view(&[other(1), other(2)]));
+        let (number, commands) = begin_elsewhere(&mut scheduler, &mut (20..60), None);
+        let outgoing = asks(&commands).remove(0).0;
+        scheduler.step(at(100_020), Event::SizeUnknown { object: Object(Digest([number; 32])) });
+        for time in (100_050..begins + 1000_u32).step_by(50) {
+            let event = match time.checked_sub(begins) {
+                Some(since) => Event::Bytes { outgoing, piece: 0, got: 1 + since * 1000 },
+                None => Event::Framed {
+                    outgoing,
+                    frame: Frame::Pending { mask: Mask::of(0), depth: Some(0), retry_after: 0 },
+                },
+            };
+            let mut commands = scheduler.step(at(time.into()), event);
+            commands.extend(until(&mut scheduler, at((time + 40).into())));
+            let gives_up =
+                |command: &Command| matches!(command, Command::Cancel { outgoing: left } if *left == outgoing);
+            assert!(!commands.iter().any(gives_up), "begun at {begins}, cancelled at {time}");
+        }
+    }
+}
