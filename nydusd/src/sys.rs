@@ -6,5 +6,6 @@
 pub(crate) mod allocator;
 pub(crate) mod idmap;
 pub(crate) mod mount;
+pub(crate) mod own_mount;
 pub(crate) mod reply;
 pub(crate) mod shared;

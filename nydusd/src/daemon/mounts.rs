@@ -30,10 +30,10 @@ impl Daemon {
     pub fn mount_with(&self, spec: Spec, extensions: Extensions) -> Result<(), DaemonError> {
         let instance = self.open(spec, extensions)?;
         let changed = self.0.namespace.mount(instance.clone())?;
-        self.revoke(&changed);
         instance.announce();
         instance.learn(&self.0.runtime);
         instance.start_prefetch(&self.0.runtime);
+        self.revoke(&changed);
         Ok(())
     }
 

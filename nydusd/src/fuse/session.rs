@@ -33,8 +33,8 @@ use super::filesystem::{Filesystem, Mode};
 use super::namespace::{Changed, Namespace};
 use super::requests::{Place, Requests, SLOTS, Unanswered, interrupted_by, takes_no_reply};
 use super::slot::{Slot, Slots};
-use crate::sys::mount;
 use crate::sys::shared::{REQUEST, pin_written, unpin};
+use crate::sys::{mount, own_mount};
 
 /// Idle threads that are kept beyond the configured number, so that a changing load does not start and end threads all
 /// the time. Each may hold a megabyte of reply buffer.
@@ -160,7 +160,7 @@ impl Session {
     /// may ask them something meanwhile.
     pub fn tune(&self) {
         // Whoever looks at the mount while nobody serves is answered from there.
-        if let Err(error) = std::fs::symlink_metadata(self.mountpoint()) {
+        if let Err(error) = own_mount::stat(self.mountpoint()) {
             tracing::debug!(%error, "cannot stat the mount's root");
         }
         let tuned = match mount::mounted(self.mountpoint()) {
@@ -176,10 +176,9 @@ impl Session {
     /// Tells the kernel that names changed. Not for serving threads, nor under any lock that they take: the kernel may
     /// wait for an answer about the same directory first.
     pub fn revoke(&self, changed: &[Changed]) {
-        for change in changed {
-            if let Err(error) = self.shared.revoke(change) {
-                tracing::debug!(%error, name = %change.name.display(), "the kernel had not cached the name");
-            }
+        let messages: Vec<Vec<u8>> = changed.iter().map(invalidation).collect();
+        if let Err(error) = own_mount::notify(&self.shared.device, &messages) {
+            tracing::debug!(%error, ?changed, "the kernel had not cached a name");
         }
     }
 
@@ -394,33 +393,21 @@ impl Shared {
         // The kernel refuses answers to requests that are over; that is as good.
         let _ = write(&self.device, &message);
     }
+}
 
-    /// Tells the kernel to forget a name.
-    fn revoke(&self, change: &Changed) -> Result<(), Errno> {
-        use std::os::unix::ffi::OsStrExt;
-        const INVALIDATE_INODE: u32 = 2;
-        const INVALIDATE_ENTRY: u32 = 3;
-        if change.name.is_empty() {
-            // Its attributes, and no data.
-            let attributes = (-1_i64).to_ne_bytes();
-            let len = size_of::<OutHeader>() as u32 + 24;
-            let head = [&len.to_ne_bytes()[..], &INVALIDATE_INODE.to_ne_bytes(), &0_u64.to_ne_bytes()].concat();
-            let message = [&head[..], &change.parent.0.to_ne_bytes(), &attributes, &0_i64.to_ne_bytes()].concat();
-            return write(&self.device, &message).map(drop);
-        }
-        let name = change.name.as_bytes();
-        let len = size_of::<OutHeader>() + 16 + name.len() + 1;
-        let mut message = Vec::with_capacity(len);
-        message.extend_from_slice(&u32::try_from(len).map_err(|_| Errno::ENAMETOOLONG)?.to_ne_bytes());
-        message.extend_from_slice(&INVALIDATE_ENTRY.to_ne_bytes());
-        message.extend_from_slice(&0u64.to_ne_bytes());
-        message.extend_from_slice(&change.parent.0.to_ne_bytes());
-        message.extend_from_slice(&u32::try_from(name.len()).map_err(|_| Errno::ENAMETOOLONG)?.to_ne_bytes());
-        message.extend_from_slice(&0u32.to_ne_bytes());
-        message.extend_from_slice(name);
-        message.push(0);
-        write(&self.device, &message).map(drop)
-    }
+/// Returns the notification that makes the kernel forget a name.
+fn invalidation(change: &Changed) -> Vec<u8> {
+    const INVALIDATE_INODE: u32 = 2;
+    const INVALIDATE_ENTRY: u32 = 3;
+    let (parent, name) = (change.parent.0.to_ne_bytes(), change.name.as_encoded_bytes());
+    let (code, body) = if name.is_empty() {
+        // Its attributes, and no data.
+        (INVALIDATE_INODE, [parent, (-1_i64).to_ne_bytes(), [0; 8]].concat())
+    } else {
+        (INVALIDATE_ENTRY, [&parent[..], &(name.len() as u32).to_ne_bytes(), &[0; 4], name, &[0]].concat())
+    };
+    let len = (size_of::<OutHeader>() + body.len()) as u32;
+    [&len.to_ne_bytes()[..], &code.to_ne_bytes(), &[0; 8], &body].concat()
 }
 
 /// Returns the size of the kernel's pages.

@@ -94,6 +94,29 @@ impl Place {
         self.spawn_as(Command::new(env!("CARGO_BIN_EXE_nydusd")), more)
     }
 
+    /// Returns a command for a daemon whose replies to the kernel (`writev`) are each held back for a second.
+    pub(crate) fn slow_replies(&self) -> Command {
+        let mut command = Command::new("strace");
+        command.args([
+            "-D",
+            "-f",
+            "-qqq",
+            "-P",
+            "/dev/fuse",
+            "-e",
+            "trace=write,writev",
+            "-e",
+            "inject=writev:delay_enter=1s",
+        ]);
+        command.arg("-o").arg(self.path("calls")).arg(env!("CARGO_BIN_EXE_nydusd"));
+        command
+    }
+
+    /// Counts how often that daemon has begun a system call on the FUSE device.
+    pub(crate) fn calls(&self, name: &str) -> usize {
+        std::fs::read_to_string(self.path("calls")).unwrap_or_default().matches(&format!(" {name}(")).count()
+    }
+
     /// Starts a daemon by a command that ends in the program's path.
     pub(crate) fn spawn_as(&self, mut command: Command, more: &[&str]) -> Daemon<'_> {
         let child = command
@@ -170,6 +193,10 @@ impl Daemon<'_> {
 impl Drop for Daemon<'_> {
     fn drop(&mut self) {
         let _ = self.child.kill();
+        // Aborts the connection, in case a thread of the daemon waits for it.
+        if std::thread::panicking() {
+            let _ = nix::mount::umount2(&self.place.mnt(), nix::mount::MntFlags::MNT_FORCE);
+        }
         let _ = self.child.wait();
         let _ = nix::mount::umount2(&self.place.mnt(), nix::mount::MntFlags::MNT_DETACH);
     }

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use fuse_backend_rs::abi::fuse_abi::Opcode;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nydusd::api::types::DaemonState;
@@ -112,6 +113,35 @@ fn a_read_that_waits_is_answered_by_the_successor() {
     block_on(first.client().umount("/1")).unwrap();
     kill_and_wait(&holder);
     assert!(place.mnt().join("2/sizes/m1").exists() && !place.mnt().join("1").exists());
+    first.wait();
+    end(&place, &holder);
+}
+
+#[test]
+fn a_nydusd_that_is_killed_while_a_mount_waits_for_a_lookup_is_succeeded() {
+    if !can_mount() || !has(&["strace"]) {
+        return;
+    }
+    let place = Place::new();
+    let mut command = place.slow_replies();
+    command.env(VARIABLE, ON);
+    let mut first = place.spawn_as(command, &[]);
+    wait_for("the API socket", || std::os::unix::net::UnixStream::connect(place.path("api.sock")).is_ok());
+    let holder = HolderClient::of(&place.path("api.sock"));
+    let config = place.localfs(&file("v6-none", "blobs")).to_string();
+    let request = MountRequest::rafs(file("v6-none", "bootstrap").to_str().unwrap(), config);
+    block_on(first.client().mount("/1", &request)).unwrap();
+    let mut lookup = Command::new("test").arg("-d").arg(place.mnt().join("1")).spawn().unwrap();
+    wait_for("the reply to the lookup", || {
+        block_on(first.client().inflight()).unwrap().iter().any(|request| request.opcode == Opcode::Lookup as u32)
+            || lookup.try_wait().unwrap().is_some()
+    });
+    let (notifications, client) = (place.calls("write"), first.client());
+    let mounting = std::thread::spawn(move || drop(block_on(client.mount("/2", &request))));
+    wait_for("the mount's notification", || place.calls("write") > notifications);
+    kill_and_wait(&holder);
+    assert!(lookup.wait().unwrap().success() && place.mnt().join("2").is_dir());
+    mounting.join().unwrap();
     first.wait();
     end(&place, &holder);
 }

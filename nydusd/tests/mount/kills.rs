@@ -132,6 +132,18 @@ fn a_daemon_killed_at_any_moment_leaves_nothing_wrong_or_stuck() {
 }
 
 #[test]
+fn a_daemon_that_is_killed_while_it_looks_at_its_own_mount_exits() {
+    if !can_mount() || !has(&["strace"]) {
+        return;
+    }
+    let place = Place::new();
+    let mut daemon = place.spawn_as(place.slow_replies(), &[]);
+    wait_for("the replies to INIT and GETATTR", || place.calls("writev") >= 2);
+    daemon.signal(Signal::SIGKILL);
+    assert_eq!(daemon.wait().signal(), Some(libc::SIGKILL));
+}
+
+#[test]
 fn an_image_is_unmounted_with_reads_under_way() {
     if !can_mount() {
         return;
