@@ -118,7 +118,7 @@ fn a_read_that_waits_is_answered_by_the_successor() {
 }
 
 #[test]
-fn a_nydusd_that_is_killed_while_a_mount_waits_for_a_lookup_is_succeeded() {
+fn a_nydusd_that_is_killed_while_an_unmount_waits_for_a_lookup_is_succeeded() {
     if !can_mount() || !has(&["strace"]) {
         return;
     }
@@ -130,18 +130,21 @@ fn a_nydusd_that_is_killed_while_a_mount_waits_for_a_lookup_is_succeeded() {
     let holder = HolderClient::of(&place.path("api.sock"));
     let config = place.localfs(&file("v6-none", "blobs")).to_string();
     let request = MountRequest::rafs(file("v6-none", "bootstrap").to_str().unwrap(), config);
-    block_on(first.client().mount("/1", &request)).unwrap();
+    for name in ["/1", "/2"] {
+        block_on(first.client().mount(name, &request)).unwrap();
+    }
+    assert!(place.mnt().join("2").is_dir());
     let mut lookup = Command::new("test").arg("-d").arg(place.mnt().join("1")).spawn().unwrap();
     wait_for("the reply to the lookup", || {
         block_on(first.client().inflight()).unwrap().iter().any(|request| request.opcode == Opcode::Lookup as u32)
             || lookup.try_wait().unwrap().is_some()
     });
     let (notifications, client) = (place.calls("write"), first.client());
-    let mounting = std::thread::spawn(move || drop(block_on(client.mount("/2", &request))));
-    wait_for("the mount's notification", || place.calls("write") > notifications);
+    let unmounting = std::thread::spawn(move || drop(block_on(client.umount("/2"))));
+    wait_for("the unmount's notification", || place.calls("write") > notifications);
     kill_and_wait(&holder);
-    assert!(lookup.wait().unwrap().success() && place.mnt().join("2").is_dir());
-    mounting.join().unwrap();
+    assert!(lookup.wait().unwrap().success() && !place.mnt().join("2").exists());
+    unmounting.join().unwrap();
     first.wait();
     end(&place, &holder);
 }
