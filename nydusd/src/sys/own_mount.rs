@@ -13,14 +13,19 @@ use std::path::Path;
 use nix::errno::Errno;
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::Signal;
-use nix::sys::stat::lstat;
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{ForkResult, fork, write};
 
-/// Has the kernel ask for the attributes of `path`.
+/// Has the kernel ask for the attributes of `path`. Also for the birth time: the kernel has to learn that there is none.
 pub(crate) fn stat(path: &Path) -> io::Result<()> {
     let path = CString::new(path.as_os_str().as_bytes())?;
-    apart(None, || lstat(path.as_c_str()).map(drop))
+    apart(None, || {
+        let (mask, mut found) = (libc::STATX_BASIC_STATS | libc::STATX_BTIME, std::mem::MaybeUninit::uninit());
+        // SAFETY: `path` ends with a zero, and `found` has room for the answer.
+        let result =
+            unsafe { libc::statx(libc::AT_FDCWD, path.as_ptr(), libc::AT_SYMLINK_NOFOLLOW, mask, found.as_mut_ptr()) };
+        Errno::result(result).map(drop)
+    })
 }
 
 /// Writes all notifications to a FUSE device, and returns the first error. They wait for the lookups in their directories, and
@@ -53,7 +58,7 @@ fn apart(keep: Option<RawFd>, calls: impl Fn() -> nix::Result<()>) -> io::Result
 fn in_child(keep: Option<RawFd>, calls: impl Fn() -> nix::Result<()>) -> io::Result<WaitStatus> {
     let open = std::fs::read_dir("/proc/self/fd")?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
     let others: Vec<RawFd> = open.filter(|descriptor| Some(*descriptor) != keep).collect();
-    // SAFETY: the child makes only async-signal-safe calls: `prctl`, `close`, `_exit`, and `lstat` or `write` on prepared arguments.
+    // SAFETY: the child makes only async-signal-safe calls: `prctl`, `close`, `_exit`, and `statx` or `write` on prepared arguments.
     let ForkResult::Parent { child } = (unsafe { fork() })? else {
         let dies_with_parent = set_pdeathsig(Signal::SIGKILL);
         for descriptor in &others {
