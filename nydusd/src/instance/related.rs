@@ -28,7 +28,7 @@ use crate::profile::{self, Ranks};
 use crate::store::{Hint, ReadError, RelatedFetcher, Relation};
 use index::{Index, Package};
 
-/// Files of one mount that are followed. Whoever reads more is copying the tree, and is best served in the order of the blobs.
+/// Files of one mount that are followed. More indicate a copy of the tree, for which read-ahead in blob order is faster.
 const MOST_FILES: usize = 4096;
 /// Stored bytes that are fetched for one mount.
 const BUDGET: u64 = 128 << 20;
@@ -156,7 +156,7 @@ impl Follower<'_> {
             let followed =
                 next.and_then(|files| files.into_iter().try_for_each(|file| self.follow(file, seen, &steps)));
             if let Err(error) = followed {
-                // A source in trouble is left to the readers, who report it.
+                // Demand reads retry a failing source and report its errors.
                 tracing::debug!(%error, "read-ahead of related files failed");
                 steps.clear();
             }

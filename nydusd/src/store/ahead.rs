@@ -81,7 +81,7 @@ impl Ahead {
             }
         };
         self.jumps = if sequential { 0 } else { self.jumps + 1 };
-        // Whoever samples a large file would wait behind a neighbour of each sample.
+        // Each random read of a large file would wait behind the unused neighbour of the last one.
         if self.jumps > STREAMS && stored(from)? > self.bytes / 2 {
             return None;
         }
