@@ -9,9 +9,12 @@ use bytes::Bytes;
 use nydus_backend::http::Timeouts;
 use nydus_backend::registry::{Client, ClientOptions, Scheme};
 use sha2::Digest as _;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufStream};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufStream};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
+
+/// The first byte of a TLS connection (RFC 8446, 5.1).
+const TLS_HANDSHAKE: u8 = 22;
 
 /// A request as it came.
 #[derive(Debug, Clone)]
@@ -224,6 +227,10 @@ pub(crate) fn skipped(why: &str) {
 }
 
 async fn serve(mut stream: BufStream<TcpStream>, log: &Mutex<Vec<Seen>>, handler: &Handler) -> std::io::Result<()> {
+    // Parsed as HTTP, the random bytes of a ClientHello sometimes look like an unfinished head, and the client waits for its timeout.
+    if stream.fill_buf().await?.first() == Some(&TLS_HANDSHAKE) {
+        return send(&mut stream, &Reply::new(400), false).await.map(drop);
+    }
     loop {
         let Some(seen) = receive(&mut stream).await? else { return Ok(()) };
         log.lock().unwrap().push(seen.clone());

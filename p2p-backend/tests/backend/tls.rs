@@ -44,8 +44,7 @@ async fn https_never_becomes_http() {
     let credential = Credential::Basic { user: "u".into(), password: "p".into() };
     let options = ClientOptions { credential, ..options(Scheme::Https, insecure) };
     assert!(read(&plain.host(), options).await.is_err());
-    assert!(plain.seen().iter().all(|seen| seen.headers.is_empty() || seen.header("authorization").is_empty()));
-    assert_eq!(plain.count("/blobs/"), 0);
+    assert!(plain.seen().is_empty(), "{:?}", plain.seen());
 }
 
 #[tokio::test]
