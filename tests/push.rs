@@ -16,13 +16,14 @@ use nix::mount::{MsFlags, mount, umount};
 use nydus_backend::registry::Client;
 use nydus_tests::authority::Authority;
 use nydus_tests::converted::Converted;
+use nydus_tests::disk::Disk;
 use nydus_tests::front::Front;
 use nydus_tests::gate::{Gate, Loss, Pace};
 use nydus_tests::image::{self, Layer};
 use nydus_tests::keeper::Keeper;
 use nydus_tests::moody::{Asked, Mood, Moody};
 use nydus_tests::needs::{Need, met};
-use nydus_tests::process::{run, shoal};
+use nydus_tests::process::shoal;
 use nydus_tests::proxy::Proxy;
 use nydus_tests::registry::Registry;
 use nydus_tests::scratch::Scratch;
@@ -365,21 +366,14 @@ async fn a_disk_that_dies_under_the_work_directory_ends_the_conversion() -> Resu
     }
     let bed = Bed::new("eio").await?;
     let other = Registry::start(&bed.scratch.dir("other")?)?;
-    let work = bed.scratch.dir("work")?;
-    let disk = bed.scratch.path().join("disk");
-    std::fs::File::create(&disk)?.set_len(64 << 20)?;
-    run(Command::new("mkfs.ext4").arg("-q").arg(&disk))?;
-    run(Command::new("mount").args(["-o", "loop"]).arg(&disk).arg(&work))?;
+    let disk = Disk::mount(&bed.work(), 64)?;
     // It dies when the first upload begins: the large layer's blob is read from it then.
     let shut = Arc::new(AtomicBool::new(false));
     let moods = {
-        let (shut, work) = (Arc::clone(&shut), work.clone());
+        let shut = Arc::clone(&shut);
         move |asked: &Asked<'_>| {
             if step(asked) == "open" && !shut.swap(true, Ordering::Relaxed) {
-                // EXT4_IOC_SHUTDOWN, without flushing the journal.
-                let script = "import fcntl,os,struct,sys; \
-                    fcntl.ioctl(os.open(sys.argv[1], os.O_RDONLY), 0x8004587d, struct.pack('I', 2))";
-                drop(run(Command::new("python3").args(["-c", script]).arg(&work)));
+                disk.cut_power().expect("the disk is mounted");
             }
             Mood::Fair
         }

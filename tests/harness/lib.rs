@@ -14,7 +14,6 @@ pub mod containerd;
 pub mod converted;
 pub mod cri;
 pub mod debian;
-pub mod disk;
 pub mod estargz;
 pub mod fixture;
 pub mod front;
@@ -48,3 +47,5 @@ pub mod smoke;
 pub mod stack;
 mod tls;
 pub mod tree;
+
+pub use nydus_test_disk as disk;

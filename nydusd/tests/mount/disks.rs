@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::signal::Signal;
+use nydus_test_disk::Disk;
 
 use super::BUILT;
 use super::daemon::{Daemon, Place, can_mount, has};
-use super::disk::{Disk, drop_pages, drop_pages_below};
+use super::disk::{Tmpfs, drop_pages, drop_pages_below};
 use super::fixture::{describe, differences, file, manifest};
 use super::origin::{Mood, Origin};
 
@@ -96,7 +97,7 @@ fn a_full_disk_fails_no_read_and_is_used_again_when_it_has_room() {
         return;
     }
     let bed = Bed::new();
-    let disk = Disk::tmpfs(&bed.cache(), "size=2m");
+    let disk = Tmpfs::mount(&bed.cache(), "size=2m");
     let daemon = bed.start();
     bed.check("full");
     bed.assert_warned("No space left on device");
@@ -112,12 +113,13 @@ fn a_disk_that_cannot_be_read_any_more_fails_no_read() {
         return;
     }
     let bed = Bed::new();
-    let disk = Disk::ext4(&bed.cache(), 64, "errors=continue");
+    let disk = Disk::mount(&bed.cache(), 64).unwrap();
+    disk.continue_on_errors().unwrap();
     let _daemon = bed.start();
     bed.check("well");
     let before = bed.origin.requests();
     bed.drop_cache_pages();
-    disk.lose_all_behind(2);
+    disk.lose_all_behind(2).unwrap();
     let error = std::fs::read(bed.data()).expect_err("the disk is broken");
     assert_eq!(error.raw_os_error(), Some(libc::EIO));
     bed.check("broken");
@@ -165,10 +167,10 @@ fn a_disk_that_turns_read_only_in_the_middle_fails_no_read() {
         return;
     }
     let bed = Bed::new();
-    let disk = Disk::ext4(&bed.cache(), 64, "errors=remount-ro");
+    let disk = Disk::mount(&bed.cache(), 64).unwrap();
     let daemon = bed.start();
     assert!(std::fs::read(bed.place.mnt().join("hl-in-root")).is_ok());
-    disk.find_error();
+    disk.find_error().unwrap();
     std::fs::write(bed.cache().join("probe"), "x").expect_err("the disk is read-only");
     bed.check("read-only");
     bed.check("read-only, again");
@@ -184,18 +186,18 @@ fn a_power_cut_leaves_nothing_that_is_believed_wrongly() {
         return;
     }
     let bed = Bed::new();
-    let disk = Disk::ext4(&bed.cache(), 64, "data=ordered");
+    let mut disk = Disk::mount(&bed.cache(), 64).unwrap();
     let mut daemon = bed.start();
     let files = super::large_files(&bed.place.mnt());
     for path in &files[..files.len() / 2] {
         std::fs::read(path).unwrap();
     }
-    disk.cut_power();
+    disk.cut_power().unwrap();
     bed.check("without power for the disk");
     daemon.signal(Signal::SIGKILL);
     daemon.wait();
     drop(daemon);
-    disk.start_again("data=ordered");
+    disk.start_again().unwrap();
     let _daemon = bed.start();
     bed.check("after the cut");
     bed.check_warm("warm");

@@ -8,8 +8,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::bed::{Bed, labels, localfs_template, may_mount, mounted};
-use crate::disk::Disk;
 use containerd_snapshots::api::snapshots::v1::{Info, Kind};
+use nydus_test_disk::Disk;
 use tonic::{Code, Status};
 
 /// Where Debian puts the library that tells programs another time.
@@ -21,7 +21,7 @@ async fn bed_on_a_disk() -> Option<(Bed, Disk)> {
         return None;
     }
     let mut bed = Bed::unstarted(Path::new("/bin/true"), &localfs_template(Path::new("/nonexistent")), &[]);
-    let disk = Disk::mount(&bed.root(), 16);
+    let disk = Disk::mount(&bed.root(), 16).expect("mounted");
     bed.start().await;
     Some((bed, disk))
 }
@@ -104,17 +104,17 @@ async fn a_full_disk_is_told_by_name_and_needs_no_restart_once_there_is_room() {
 
 #[tokio::test]
 async fn a_disk_that_turns_read_only_is_told_by_name_and_comes_back_whole() {
-    let Some((mut bed, disk)) = bed_on_a_disk().await else { return };
+    let Some((mut bed, mut disk)) = bed_on_a_disk().await else { return };
     let mut answered = BTreeSet::new();
     for number in 0..5 {
         layer(&mut bed, &format!("layer-{number}")).await.expect("made");
         answered.insert(format!("layer-{number}"));
     }
-    disk.find_error();
+    disk.find_error().expect("injected");
     let refused = layer(&mut bed, "late").await.expect_err("nothing can be written");
     named(&refused, "Read-only file system");
     bed.kill();
-    disk.start_again();
+    disk.start_again().expect("mounted");
     bed.start().await;
     check(&mut bed, &answered).await;
     layer(&mut bed, "late").await.expect("made");
@@ -228,7 +228,7 @@ async fn writes_and_syncs_that_fail_lose_nothing_that_was_answered() {
 
 #[tokio::test]
 async fn a_power_cut_takes_nothing_that_was_answered() {
-    let Some((mut bed, disk)) = bed_on_a_disk().await else { return };
+    let Some((mut bed, mut disk)) = bed_on_a_disk().await else { return };
     let mut answered = BTreeSet::new();
     for round in 0..4 {
         for number in 0..3 + round {
@@ -238,10 +238,10 @@ async fn a_power_cut_takes_nothing_that_was_answered() {
         }
         bed.prepare(&format!("{round}-active"), "", labels(&[])).await.expect("prepared");
         answered.insert(format!("{round}-active"));
-        disk.cut_power();
+        disk.cut_power().expect("injected");
         layer(&mut bed, "lost").await.expect_err("there is no disk");
         bed.kill();
-        disk.start_again();
+        disk.start_again().expect("mounted");
         bed.start().await;
         check(&mut bed, &answered).await;
         let active = bed.mounts(&format!("{round}-active")).await.expect("mounts");

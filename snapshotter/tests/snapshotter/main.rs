@@ -4,7 +4,6 @@
 mod bed;
 mod conformance;
 mod deaths;
-mod disk;
 mod disks;
 mod golden;
 mod images;

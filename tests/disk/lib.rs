@@ -1,4 +1,6 @@
-//! A disk of one's own, with ways to break it.
+//! A loop-mounted ext4 with fault injection.
+//!
+//! Separate from the harness, which depends on all programs, so that the tests of one crate can use it.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -6,10 +8,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use nix::mount::{MntFlags, umount2};
 
-use crate::process::{READY, run};
+/// How long a killed program may keep the disk busy.
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// An ext4 in a file, mounted at a place until dropped. It turns read-only where it finds an error in itself.
 #[derive(Debug)]
@@ -41,6 +44,11 @@ impl Disk {
     fn attach(&self) -> Result<()> {
         let options = "loop,errors=remount-ro";
         run(Command::new("mount").args(["-t", "ext4", "-o", options]).arg(self.image.path()).arg(&self.at)).map(drop)
+    }
+
+    /// Keeps the file system writable after errors.
+    pub fn continue_on_errors(&self) -> Result<()> {
+        run(Command::new("mount").args(["-o", "remount,errors=continue"]).arg(&self.at)).map(drop)
     }
 
     /// Fills it to the last block; returns the file that does.
@@ -116,7 +124,7 @@ impl Disk {
         let begin = Instant::now();
         while let Err(error) = umount2(&self.at, MntFlags::empty()) {
             // Something of a killed program is still on its way out.
-            if begin.elapsed() > READY {
+            if begin.elapsed() > UNMOUNT_TIMEOUT {
                 bail!("{} cannot be unmounted: {error}", self.at.display());
             }
             std::thread::sleep(Duration::from_millis(50));
@@ -130,4 +138,10 @@ impl Drop for Disk {
         // It is gone where its user has unmounted all below a folder.
         let _ = umount2(&self.at, MntFlags::MNT_DETACH);
     }
+}
+
+fn run(command: &mut Command) -> Result<String> {
+    let output = command.output().with_context(|| format!("starting {command:?}"))?;
+    ensure!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    Ok(String::from_utf8(output.stdout)?)
 }
