@@ -43,7 +43,6 @@ use std::collections::HashMap;
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
@@ -116,8 +115,8 @@ struct Inner {
     shelf: Arc<Shelf>,
     /// By registry: a silent one must not hold up the images of others.
     links: Mutex<HashMap<String, Arc<Link>>>,
-    /// Another process was seen to use the directory.
-    shared: AtomicBool,
+    /// How long to wait for a locked cache file. Zero once another process was seen to use the directory.
+    patience: Mutex<Duration>,
 }
 
 /// How a chunk table is fetched.
@@ -192,7 +191,7 @@ impl Store {
             caches: Mutex::default(),
             shelf: Arc::default(),
             links: Mutex::default(),
-            shared: AtomicBool::new(false),
+            patience: Mutex::new(PATIENCE),
         };
         Self {
             inner: Arc::new(inner),
@@ -311,12 +310,13 @@ impl Inner {
         }
         let size = chunks.last().map_or(0, |chunk| chunk.plain.end).max(info.plain_size);
         // In vain only once: where daemons share a directory, mounts are not to wait for each other.
-        let patience = if same.is_empty() && !self.shared.load(Ordering::Relaxed) { PATIENCE } else { Duration::ZERO };
-        let opened = if self.keeps { CacheFile::open(&self.dir, &info.id, size, patience) } else { Ok(None) };
+        let mut patience = self.patience.lock().unwrap_or_else(PoisonError::into_inner);
+        let wait = if same.is_empty() { *patience } else { Duration::ZERO };
+        let opened = if self.keeps { CacheFile::open(&self.dir, &info.id, size, wait) } else { Ok(None) };
         let file = match opened {
             Ok(Some(file)) => {
                 if same.is_empty() && !file.is_first() {
-                    self.shared.store(true, Ordering::Relaxed);
+                    *patience = Duration::ZERO;
                     tracing::info!(blob = %info.id, path = %file.path().display(),
                         "cache file locked by another process; using a separate cache file");
                 }

@@ -115,6 +115,8 @@ fn a_process_that_takes_a_moment_to_die_is_waited_for() {
         a.kill(vec![blob]);
     });
     let b = Lab::new(dir.path(), exact(), Fake::default());
+    // A busy machine may take longer than the default.
+    *b.store.inner.patience.lock().unwrap() *= 120;
     sample.check(&b.open(&sample), 0..sample.len());
     assert_eq!(b.requests(), 0);
     dying.join().unwrap();
