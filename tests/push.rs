@@ -2,25 +2,22 @@
 //! its own sudden death, and proxies. Whatever happens, no tag appears before the image was read back.
 
 mod deaths;
+mod disks;
+mod interruptions;
 
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use axum::http::{Method, StatusCode};
-use nix::mount::{MsFlags, mount, umount};
 use nydus_backend::registry::Client;
 use nydus_tests::authority::Authority;
 use nydus_tests::converted::Converted;
-use nydus_tests::disk::Disk;
 use nydus_tests::front::Front;
-use nydus_tests::gate::{Gate, Loss, Pace};
 use nydus_tests::image::{self, Layer};
-use nydus_tests::keeper::Keeper;
 use nydus_tests::moody::{Asked, Mood, Moody};
 use nydus_tests::needs::{Need, met};
 use nydus_tests::process::shoal;
@@ -124,73 +121,6 @@ fn step(asked: &Asked<'_>) -> &'static str {
         Method::GET if path.ends_with("/tags/list") => "list",
         _ => "other",
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_registry_that_restarts_in_the_middle_of_a_push_gets_the_image() -> Result<()> {
-    if !met(NEEDS) {
-        return Ok(());
-    }
-    let bed = Bed::new("restart").await?;
-    let dir = bed.scratch.dir("other")?;
-    let mut other = Registry::start(&dir)?;
-    // 40 Mbit/s: the large blob takes more than two seconds.
-    let gate = Gate::open(&other.host, Pace { bits_per_second: 40_000_000, round_trip: Duration::ZERO })?;
-    let converting = tokio::spawn({
-        let mut command = bed.convert(&bed.registry.host, &gate.host)?;
-        async move { ended(&mut command).await }
-    });
-    let uploads = dir.join("data/docker/registry/v2/repositories/target/_uploads");
-    let begun = Instant::now();
-    while std::fs::read_dir(&uploads).map_or(0, Iterator::count) == 0 {
-        ensure!(begun.elapsed() < Duration::from_secs(60), "no upload has begun");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    tokio::time::sleep(Duration::from_millis(500)).await;
-    other.process.crash()?;
-    ensure!(!converting.is_finished(), "the conversion was over before the registry went");
-    tokio::time::sleep(Duration::from_secs(1)).await;
-    let port = other.host.rsplit_once(':').context("a port")?.1.parse()?;
-    let other = Registry::start_at(&dir, port)?;
-    let output = converting.await??;
-    ensure!(output.status.success(), "the conversion did not survive:\n{}", said(&output));
-    ensure!(said(&output).contains("upload interrupted"), "nothing was said of the restart:\n{}", said(&output));
-    bed.is_right(&other.host).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_push_that_breaks_in_the_middle_goes_on_there_if_the_registry_kept_what_came() -> Result<()> {
-    if !met(NEEDS) {
-        return Ok(());
-    }
-    let bed = Bed::new("resume").await?;
-    let other = Registry::start(&bed.scratch.dir("other")?)?;
-    let keeper = Keeper::start(&other.host).await?;
-    // 40 Mbit/s: the large blob takes more than two seconds.
-    let gate = Gate::open(&keeper.host, Pace { bits_per_second: 40_000_000, round_trip: Duration::ZERO })?;
-    let converting = tokio::spawn({
-        let mut command = bed.convert(&bed.registry.host, &gate.host)?;
-        command.arg("--no-verify");
-        async move { ended(&mut command).await }
-    });
-    for come in [6_000_000, 10_000_000] {
-        let begun = Instant::now();
-        while keeper.came() < come {
-            ensure!(begun.elapsed() < Duration::from_secs(60), "only {} bytes have come", keeper.came());
-            ensure!(!converting.is_finished(), "the conversion is over with {} bytes", keeper.came());
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-        gate.cut(Loss::Reset)?;
-    }
-    let output = converting.await??;
-    ensure!(output.status.success(), "the conversion did not survive:\n{}", said(&output));
-    ensure!(said(&output).contains("resuming upload"), "it began again:\n{}", said(&output));
-    bed.is_right(&other.host).await?;
-    let image = Converted::pull(&image::client(&other.host)?, "target", "nydus", &bed.scratch.dir("sizes")?).await?;
-    let sizes = image.manifest["layers"].as_array().into_iter().flatten().filter_map(|layer| layer["size"].as_u64());
-    let whole = sizes.sum::<u64>() + image.manifest["config"]["size"].as_u64().unwrap_or_default();
-    ensure!(keeper.came() == whole, "{} bytes were sent of blobs of {whole}", keeper.came());
-    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -333,62 +263,6 @@ async fn an_image_that_cannot_be_read_back_as_pushed_is_not_tagged() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_work_directory_that_is_full_or_read_only_is_named() -> Result<()> {
-    if !met(NEEDS) || !met(&[Need::Root]) {
-        return Ok(());
-    }
-    let bed = Bed::new("disk").await?;
-    let other = Registry::start(&bed.scratch.dir("other")?)?;
-    for (options, flags, why) in [
-        ("size=5m", MsFlags::empty(), "No space left on device"),
-        ("size=5m", MsFlags::MS_RDONLY, "Read-only file system"),
-    ] {
-        let work = bed.scratch.dir("work")?;
-        mount(Some("shoal"), &work, Some("tmpfs"), flags, Some(options))?;
-        let output = ended(&mut bed.convert(&bed.registry.host, &other.host)?).await?;
-        umount(&work)?;
-        let text = said(&output);
-        ensure!(!output.status.success(), "a conversion without room succeeded ({why})");
-        let named = text.contains(why) && text.contains(&*work.to_string_lossy());
-        ensure!(named, "`{why}` of {} is not named:\n{text}", work.display());
-        ensure!(!has_tag(&other.host).await?, "it left a tag ({why})");
-    }
-    let output = ended(&mut bed.convert(&bed.registry.host, &other.host)?).await?;
-    ensure!(output.status.success(), "with room again it still fails:\n{}", said(&output));
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_disk_that_dies_under_the_work_directory_ends_the_conversion() -> Result<()> {
-    let needs = [Need::Root, Need::Program("mkfs.ext4"), Need::Program("python3")];
-    if !met(NEEDS) || !met(&needs) {
-        return Ok(());
-    }
-    let bed = Bed::new("eio").await?;
-    let other = Registry::start(&bed.scratch.dir("other")?)?;
-    let disk = Disk::mount(&bed.work(), 64)?;
-    // It dies when the first upload begins: the large layer's blob is read from it then.
-    let shut = Arc::new(AtomicBool::new(false));
-    let moods = {
-        let shut = Arc::clone(&shut);
-        move |asked: &Asked<'_>| {
-            if step(asked) == "open" && !shut.swap(true, Ordering::Relaxed) {
-                disk.cut_power().expect("the disk is mounted");
-            }
-            Mood::Fair
-        }
-    };
-    let moody = Moody::start(&other.host, moods).await?;
-    let output = ended(&mut bed.convert(&bed.registry.host, &moody.host)?).await?;
-    let text = said(&output);
-    ensure!(shut.load(Ordering::Relaxed), "nothing was pushed:\n{text}");
-    ensure!(!output.status.success(), "the conversion succeeded without its disk");
-    ensure!(text.contains("Input/output error") && text.contains("work directory"), "the disk is not named:\n{text}");
-    ensure!(!has_tag(&other.host).await?, "it left a tag");
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn proxies_are_used_as_the_environment_says_and_never_for_this_machine() -> Result<()> {
     if !met(NEEDS) || !met(&[Need::Program("openssl")]) {
         return Ok(());
@@ -419,48 +293,6 @@ async fn proxies_are_used_as_the_environment_says_and_never_for_this_machine() -
     let output = ended(&mut convert(&front.host)?).await?;
     ensure!(output.status.success(), "the conversion on this machine failed:\n{}", said(&output));
     ensure!(proxy.asked().len() == before, "the proxy was asked for {:?}", &proxy.asked()[before..]);
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_download_that_breaks_goes_on_with_a_range() -> Result<()> {
-    if !met(NEEDS) {
-        return Ok(());
-    }
-    let bed = Bed::new("truncated").await?;
-    let moody = Moody::start(&bed.registry.host, |_| Mood::Truncating).await?;
-    let output = ended(&mut bed.convert(&moody.host, &bed.registry.host)?).await?;
-    ensure!(output.status.success(), "the conversion failed:\n{}", said(&output));
-    ensure!(said(&output).contains("download interrupted"), "nothing was truncated:\n{}", said(&output));
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_upload_is_cancelled_after_five_tries() -> Result<()> {
-    if !met(NEEDS) {
-        return Ok(());
-    }
-    let bed = Bed::new("cancel").await?;
-    let tally = Tally::default();
-    let counting = tally.clone();
-    let moody = Moody::start(&bed.registry.host, move |asked| {
-        if *asked.method == Method::DELETE {
-            counting.add("cancel");
-        }
-        match step(asked) {
-            "close" if asked.length == 0 => {
-                Mood::Refuse(StatusCode::TOO_MANY_REQUESTS, Some(("retry-after", "1".into())))
-            }
-            _ => Mood::Fair,
-        }
-    });
-    let moody = moody.await?;
-    let output = ended(&mut bed.convert(&bed.registry.host, &moody.host)?).await?;
-    let log = said(&output);
-    ensure!(!output.status.success(), "the conversion succeeded without its blobs");
-    // The fifth failure is the error itself.
-    ensure!(log.contains("attempt=4") && !log.contains("attempt=5"), "not five tries:\n{log}");
-    ensure!(tally.get("cancel") > 0, "the upload was left open:\n{log}");
     Ok(())
 }
 

@@ -160,13 +160,14 @@ async fn reads_live_through_outages_of_mirror_registry_and_both() -> Result<()> 
 
     // Without both, what was read is readable, and what was not waits.
     bed.front.shut();
+    // Before the cold read, whose deadline a slow start would use up.
+    let second = idle(&cri, "second", &bed).await?;
     let waiting = {
         let cri = cri.clone();
         let id = container.clone();
         tokio::spawn(async move { read(&cri, &id, 8).await })
     };
     check(&cri, &container, 0, &node).await?;
-    let second = idle(&cri, "second", &bed).await?;
     check(&cri, &second, 4, &node).await?;
     tokio::time::sleep(Duration::from_secs(2)).await;
     ensure!(!waiting.is_finished(), "a cold read did not wait for its source: {:?}", waiting.await??);

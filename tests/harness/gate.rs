@@ -58,6 +58,10 @@ struct Inner {
     pace: Pace,
     requests: AtomicU64,
     bytes: AtomicU64,
+    /// Bytes from clients, headers included.
+    uploaded: AtomicU64,
+    /// Clients stall while `uploaded` exceeds this.
+    upload_limit: AtomicU64,
     turned_away: AtomicU64,
     /// When a request came, and when the last bytes of an answer went.
     busy: Mutex<Option<(Instant, Instant)>>,
@@ -95,6 +99,8 @@ impl Gate {
             pace,
             requests: AtomicU64::new(0),
             bytes: AtomicU64::new(0),
+            uploaded: AtomicU64::new(0),
+            upload_limit: AtomicU64::new(u64::MAX),
             turned_away: AtomicU64::new(0),
             busy: Mutex::new(None),
             shut: AtomicBool::new(false),
@@ -125,6 +131,16 @@ impl Gate {
     /// Returns how many connections were refused while it was shut.
     pub fn turned_away(&self) -> u64 {
         self.inner.turned_away.load(Ordering::Relaxed)
+    }
+
+    /// Stalls clients once they have sent `bytes` in total, until the limit is raised.
+    pub fn limit_uploads(&self, bytes: u64) {
+        self.inner.upload_limit.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns whether clients have reached the limit of [`Gate::limit_uploads`].
+    pub fn is_stalled(&self) -> bool {
+        self.inner.is_stalled()
     }
 
     /// Refuses connections, and cuts those that are open, until [`Gate::reopen`].
@@ -210,6 +226,10 @@ fn relay(client: &Arc<TcpStream>, inner: &Arc<Inner>) -> io::Result<()> {
                     lock(&inner.busy).get_or_insert((now, now));
                     asked.store(true, Ordering::Relaxed);
                 }
+                inner.uploaded.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+                while inner.is_stalled() && !inner.shut.load(Ordering::Relaxed) {
+                    std::thread::sleep(Duration::from_millis(5));
+                }
                 inner.take_turn(&inner.free_at[0], bytes.len());
             }));
         })
@@ -267,6 +287,10 @@ fn copy(mut from: &TcpStream, mut to: &TcpStream, inner: &Inner, mut on_bytes: i
 }
 
 impl Inner {
+    fn is_stalled(&self) -> bool {
+        self.uploaded.load(Ordering::Relaxed) > self.upload_limit.load(Ordering::Relaxed)
+    }
+
     /// Waits until `bytes` have gone over the link.
     fn take_turn(&self, free_at: &Mutex<Instant>, bytes: usize) {
         if self.pace.bits_per_second == 0 {

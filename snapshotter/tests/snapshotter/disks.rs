@@ -140,15 +140,15 @@ impl Injected {
             "/dev/null",
         ]);
         let child = strace.stdin(Stdio::null()).stderr(Stdio::null()).spawn().expect("strace starts");
-        let status = format!("/proc/{pid}/status");
-        let traced = || fs::read_to_string(&status).is_ok_and(|text| !text.contains("TracerPid:\t0"));
+        // strace attaches to one thread after another.
+        let untraced = |task: fs::DirEntry| {
+            fs::read_to_string(task.path().join("status")).is_ok_and(|text| text.contains("TracerPid:\t0"))
+        };
         let begun = Instant::now();
-        while !traced() {
+        while fs::read_dir(format!("/proc/{pid}/task")).expect("it runs").flatten().any(untraced) {
             assert!(begun.elapsed() < Duration::from_secs(60), "strace does not attach");
             std::thread::sleep(Duration::from_millis(10));
         }
-        // All threads are attached one after another.
-        std::thread::sleep(Duration::from_millis(200));
         Self(child)
     }
 }
