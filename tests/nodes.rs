@@ -212,7 +212,7 @@ async fn what_a_crowd_reads_leaves_the_registry_once_whatever_happens_to_its_mem
         return Ok(());
     }
     let _alone = ONE_AT_A_TIME.lock().await;
-    let mut cluster = Cluster::start(0, 4, KEYS).await?;
+    let mut cluster = Cluster::start(4, KEYS).await?;
     for node in cluster.everybody() {
         cluster.lab.shape(node, "1gbit")?;
     }
@@ -241,7 +241,7 @@ async fn members_on_one_link_find_each_other_without_being_told() -> Result<()> 
     let manner = Manner { keys: Some(&keys), pace, seeds: Seeds::None, log: TALKATIVE };
     let _alone = ONE_AT_A_TIME.lock().await;
     // It waits until all know each other.
-    let cluster = Cluster::start_in(1, 3, manner).await?;
+    let cluster = Cluster::start_in(3, manner).await?;
     // Large enough that a member that is slow to answer for once, so that another one reads a piece of 1 MiB for it, is within 5 %.
     let (path, bytes) = cluster.push(40, 64 << 20).await?;
     leaves(&cluster, "read by three that nobody told of each other", bytes.len() as u64, 105, || {
@@ -259,7 +259,7 @@ async fn members_find_each_other_by_names_and_again_after_they_took_each_other_f
     let manner = Manner { keys: Some(""), pace, seeds: Seeds::Names, log: TALKATIVE };
     let _alone = ONE_AT_A_TIME.lock().await;
     let begin = Instant::now();
-    let cluster = Cluster::start_in(2, 4, manner).await?;
+    let cluster = Cluster::start_in(4, manner).await?;
     let named = begin.elapsed();
     for node in [0, 1] {
         cluster.lab.cut(node, [2, 3])?;

@@ -14,7 +14,7 @@ const WATCHED: Duration = Duration::from_secs(20);
 const SETTLED_AFTER: Duration = Duration::from_secs(600);
 
 pub(crate) async fn run() -> Result<()> {
-    let lab = Lab::new(2, 1)?;
+    let lab = Lab::new(1)?;
     let memory = || held(std::process::id(), Memory::Own).context("this process has memory");
     let before = memory()?;
     let sockets =

@@ -53,9 +53,9 @@ pub(crate) async fn run(rounds: usize) -> Result<()> {
     // As it is installed: each line of a log has its price.
     let log = "info";
     let swarm = |keys| Manner { keys: Some(keys), pace: slow, seeds: Seeds::Address, log };
-    let alone = Cluster::start_in(3, 4, Manner { keys: None, pace: slow, seeds: Seeds::None, log }).await?;
-    let sealed = Cluster::start_in(4, 4, swarm("")).await?;
-    let plain = Cluster::start_in(5, 4, swarm("tls = false")).await?;
+    let alone = Cluster::start_in(4, Manner { keys: None, pace: slow, seeds: Seeds::None, log }).await?;
+    let sealed = Cluster::start_in(4, swarm("")).await?;
+    let plain = Cluster::start_in(4, swarm("tls = false")).await?;
     let begin = Instant::now();
     idle::run().await?;
     hits(&sealed).await?;

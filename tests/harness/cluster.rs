@@ -94,16 +94,16 @@ pub struct Cluster {
 
 impl Cluster {
     /// Starts so many nodes that know each other; `keys` are further ones of `[swarm]`.
-    pub async fn start(tag: u8, nodes: usize, keys: &str) -> Result<Self> {
+    pub async fn start(nodes: usize, keys: &str) -> Result<Self> {
         let pace = Pace { bits_per_second: 0, round_trip: Duration::from_millis(20) };
-        Self::start_in(tag, nodes, Manner { keys: Some(keys), pace, seeds: Seeds::Address, log: TALKATIVE }).await
+        Self::start_in(nodes, Manner { keys: Some(keys), pace, seeds: Seeds::Address, log: TALKATIVE }).await
     }
 
     /// Starts so many nodes in a manner of one's own.
-    pub async fn start_in(tag: u8, nodes: usize, manner: Manner<'_>) -> Result<Self> {
+    pub async fn start_in(nodes: usize, manner: Manner<'_>) -> Result<Self> {
         let Manner { keys, pace, seeds, log } = manner;
         let scratch = Scratch::new("swarm")?;
-        let lab = Lab::new(tag, nodes)?;
+        let lab = Lab::new(nodes)?;
         let registry = Registry::start(&scratch.dir("registry")?)?;
         let gate = Gate::open_at(&format!("{}:0", lab.gateway()), &registry.host, pace)?;
         let authority = Authority::make_for(&scratch.dir("authority")?, lab.gateway())?;

@@ -5,12 +5,13 @@
 //!     node 1, 2, …                        10.N.0.11, 10.N.0.12, …
 //! ```
 //!
-//! Links can be shaped, and a node can be cut off from others by routes that lead nowhere. N is of the process, so that tests do
+//! Links can be shaped, and a node can be cut off from others by routes that lead nowhere. N is reserved, so that tests do
 //! not meet. Everything goes when the lab is dropped.
 
 use std::ffi::OsStr;
 use std::fs::File;
 use std::net::Ipv4Addr;
+use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -18,7 +19,7 @@ use anyhow::{Context, Result};
 use nix::sched::{CloneFlags, setns};
 
 use crate::needs::{Need, program};
-use crate::process::run;
+use crate::process::{reserve, run};
 
 /// What a lab needs of the machine.
 pub const LAB: &[Need] = &[Need::Root, Need::Program("ip"), Need::Program("tc"), Need::Program("nsenter")];
@@ -29,15 +30,16 @@ pub struct Lab {
     name: String,
     subnet: u8,
     nodes: usize,
+    _reservation: UnixListener,
 }
 
 impl Lab {
-    /// Builds a network of so many nodes. `tag` tells labs of one process apart.
-    pub fn new(tag: u8, nodes: usize) -> Result<Self> {
-        let process = std::process::id();
-        let subnet =
-            64 + u8::try_from((process.wrapping_mul(4) + u32::from(tag)) % 128).context("a number below 128")?;
-        let lab = Self { name: format!("sl{subnet}"), subnet, nodes };
+    /// Builds a network of so many nodes.
+    pub fn new(nodes: usize) -> Result<Self> {
+        let (subnet, _reservation) = (64..192)
+            .find_map(|subnet| Some((subnet, reserve(&format!("subnet-{subnet}"))?)))
+            .context("other tests have reserved all subnets")?;
+        let lab = Self { name: format!("sl{subnet}"), subnet, nodes, _reservation };
         // What a killed run left.
         lab.remove();
         let bridge = lab.bridge();
@@ -135,6 +137,8 @@ impl Lab {
     fn remove(&self) {
         // What is not there is not removed, which is as well.
         for node in 0..self.nodes {
+            // The links of a deleted namespace linger, and the next lab may reuse their names at once.
+            let _ = ip(&["link", "del", &self.host_end(node)]);
             let _ = ip(&["netns", "del", &self.namespace(node)]);
         }
         let _ = ip(&["link", "del", &self.bridge()]);

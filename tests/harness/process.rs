@@ -187,8 +187,13 @@ pub fn run(command: &mut Command) -> Result<String> {
     Ok(printed)
 }
 
+/// Reserves `name` among all test processes until the result is dropped; `None` if it is taken.
+pub(crate) fn reserve(name: &str) -> Option<UnixListener> {
+    UnixListener::bind_addr(&SocketAddr::from_abstract_name(format!("shoal-{name}")).ok()?).ok()
+}
+
 /// Returns a port that stays free for its program, also across restarts: it lies below those that the kernel hands out, in a block that
-/// this process has reserved against other tests by the name of a socket.
+/// this process has reserved against other tests.
 pub fn free_port() -> io::Result<u16> {
     const BLOCK: u16 = 64;
     static RESERVED: Mutex<(Vec<UnixListener>, Range<u16>)> = Mutex::new((Vec::new(), 0..0));
@@ -200,7 +205,7 @@ pub fn free_port() -> io::Result<u16> {
             return Ok(port);
         }
         let first = blocks.next().ok_or_else(|| io::Error::other("other tests have reserved all ports"))?;
-        if let Ok(lock) = UnixListener::bind_addr(&SocketAddr::from_abstract_name(format!("shoal-ports-{first}"))?) {
+        if let Some(lock) = reserve(&format!("ports-{first}")) {
             locks.push(lock);
             *ports = first..first + BLOCK;
         }
