@@ -37,6 +37,7 @@ pub mod oddity;
 pub mod oracle;
 pub mod parsers;
 pub mod process;
+mod procfs;
 pub mod proxy;
 pub mod rawtar;
 pub mod registry;

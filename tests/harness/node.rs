@@ -264,15 +264,7 @@ impl Node {
 
     /// Returns the process ids of the node's nydusd daemons.
     pub fn nydusd_pids(&self) -> Vec<Pid> {
-        let mine = format!("{}/", self.dir.display());
-        let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-        let daemons = processes.filter(|entry| {
-            let line = std::fs::read(entry.path().join("cmdline")).unwrap_or_default();
-            let line = String::from_utf8_lossy(&line);
-            let mut words = line.split('\0');
-            words.next().is_some_and(|program| program.ends_with("/nydusd")) && words.any(|word| word.contains(&mine))
-        });
-        daemons.filter_map(|entry| Some(Pid::from_raw(entry.file_name().to_str()?.parse().ok()?))).collect()
+        crate::process::running_below("nydusd", &self.dir)
     }
 
     /// Returns the processes that would start another nydusd if one died.

@@ -125,6 +125,15 @@ pub fn cpu_seconds(pid: Pid) -> Result<f64> {
     Ok(ticks.iter().sum::<f64>() / 100.0)
 }
 
+/// Returns the processes of `program` that have an argument below `dir`.
+pub(crate) fn running_below(program: &str, dir: &Path) -> Vec<Pid> {
+    let dir = format!("{}/", dir.display());
+    let found = crate::procfs::find(|words| {
+        Path::new(words[0]).ends_with(program) && words[1..].iter().any(|word| word.contains(&dir))
+    });
+    found.into_iter().map(Pid::from_raw).collect()
+}
+
 /// Ends the processes that the programs of a test started: those whose command line names something below `dir`, holders of nydusd, and those
 /// whose root file system is made of something below it, which are the containers.
 pub fn end_all_below(dir: &Path) {

@@ -171,18 +171,7 @@ impl Stack {
 
     /// Returns the processes of `program` whose command line names something of this stack.
     pub fn processes(&self, program: &str) -> Vec<Pid> {
-        let mine = self.dir.display().to_string();
-        let mut found = Vec::new();
-        for entry in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
-            let line = std::fs::read(entry.path().join("cmdline")).unwrap_or_default();
-            let line = String::from_utf8_lossy(&line);
-            let mut words = line.split('\0');
-            let named = words.next().is_some_and(|first| first.rsplit('/').next() == Some(program));
-            if named && words.any(|word| word.contains(&mine)) {
-                found.extend(entry.file_name().to_str().and_then(|name| name.parse().ok()).map(Pid::from_raw));
-            }
-        }
-        found
+        crate::process::running_below(program, &self.dir)
     }
 
     /// Returns what the snapshotter and all its daemons logged.

@@ -234,16 +234,7 @@ impl Bed {
     /// Processes of nydusd that serve this root.
     pub(crate) fn nydusds(&self) -> Vec<i32> {
         let root = self.dir.path().to_string_lossy().into_owned();
-        let mut found = Vec::new();
-        for entry in std::fs::read_dir("/proc").expect("mounted").flatten() {
-            let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
-            let words = std::fs::read(entry.path().join("cmdline")).unwrap_or_default();
-            let words = String::from_utf8_lossy(&words).into_owned();
-            if words.split('\0').any(|word| word == "--apisock") && words.contains(&root) {
-                found.push(pid);
-            }
-        }
-        found
+        crate::procfs::find(|words| words.contains(&"--apisock") && words.iter().any(|word| word.contains(&root)))
     }
 }
 

@@ -8,6 +8,8 @@ mod disks;
 mod golden;
 mod images;
 mod nerdctl;
+#[path = "../../../tests/harness/procfs.rs"]
+mod procfs;
 mod renewal;
 mod strangers;
 mod wrong_hands;
