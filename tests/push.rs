@@ -37,6 +37,11 @@ struct Bed {
 
 impl Bed {
     async fn new(purpose: &str) -> Result<Self> {
+        Self::with_layers(purpose, 2).await
+    }
+
+    /// With only the first `count` layers.
+    async fn with_layers(purpose: &str, count: usize) -> Result<Self> {
         let scratch = Scratch::new(purpose)?;
         let registry = Registry::start(&scratch.dir("registry")?)?;
         let client = image::client(&registry.host)?;
@@ -44,7 +49,7 @@ impl Bed {
         let large: Vec<_> = (0..4).map(|turn| rawtar::file(format!("large/{turn}"), noise(turn))).collect();
         let small = [rawtar::file("small", noise(5)), rawtar::file("text", "some text")];
         let layers = [Layer::new(&rawtar::tar(&large))?, Layer::new(&rawtar::tar(&small))?];
-        image::push(&client, "source", "oci", &layers, json!({})).await?;
+        image::push(&client, "source", "oci", &layers[..count], json!({})).await?;
         Ok(Self { registry, scratch })
     }
 

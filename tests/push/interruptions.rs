@@ -55,7 +55,7 @@ async fn a_push_that_breaks_in_the_middle_goes_on_there_if_the_registry_kept_wha
     if !met(NEEDS) {
         return Ok(());
     }
-    let bed = Bed::new("resume").await?;
+    let bed = Bed::with_layers("resume", 1).await?;
     let other = Registry::start(&bed.scratch.dir("other")?)?;
     let keeper = Keeper::start(&other.host).await?;
     let gate = Gate::open(&keeper.host, Pace::default())?;
@@ -76,8 +76,11 @@ async fn a_push_that_breaks_in_the_middle_goes_on_there_if_the_registry_kept_wha
     bed.is_right(&other.host).await?;
     let image = Converted::pull(&image::client(&other.host)?, "target", "nydus", &bed.scratch.dir("sizes")?).await?;
     let sizes = image.manifest["layers"].as_array().into_iter().flatten().filter_map(|layer| layer["size"].as_u64());
+    let data = sizes.clone().max().context("an image has layers")?;
     let whole = sizes.sum::<u64>() + image.manifest["config"]["size"].as_u64().unwrap_or_default();
-    ensure!(keeper.came() == whole, "{} bytes were sent of blobs of {whole}", keeper.came());
+    // The bootstrap and the configuration, a few kB, are sent again if a cut hits their last request.
+    let allowed = whole..=whole + 2 * (whole - data);
+    ensure!(allowed.contains(&keeper.came()), "{} bytes were sent of blobs of {whole}", keeper.came());
     Ok(())
 }
 
