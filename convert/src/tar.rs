@@ -7,7 +7,7 @@
 //!
 //! What is accepted is what Go's `archive/tar` accepts, since containerd unpacks with it: links and directories
 //! carry no data whatever their size field says, a V7 entry whose name ends in `/` is a directory, a global pax
-//! header changes no entry (but see [`Global`]), and the end may be two zero blocks, one, or none. pax records are cut by
+//! header changes no entry (but see `Global`), and the end may be two zero blocks, one, or none. pax records are cut by
 //! their own length, because a value may hold newlines (a file capability often does).
 //! Contiguous files and old GNU sparse files are read as the files they are; [`crate::layer`] refuses them where
 //! containerd does.

@@ -1,12 +1,12 @@
 //! The nydusd processes, and the images that they mount.
 //!
 //! One daemon serves all images (the default), or each image has its own. The former runs from the start on, and mounts an image as soon as
-//! that is pulled ([`ahead`]), the latter when the first snapshot on the image is prepared; it stays until its bootstrap snapshot is
+//! that is pulled (`ahead`), the latter when the first snapshot on the image is prepared; it stays until its bootstrap snapshot is
 //! removed; containers do not count. Order: the intent is recorded, then
 //! nydusd mounts, then the image is recorded as live; so after a kill at any moment the records name everything that
 //! nydusd may have.
 //!
-//! A daemon that dies is taken over from ([`successor`]), and its mount with all that uses it stays.
+//! A daemon that dies is taken over from (`successor`), and its mount with all that uses it stays.
 //!
 //! Whoever wants an image that is being mounted joins the one attempt, and waits no longer than 19 seconds; the attempt
 //! goes on, so that a repeat finds it further along. Images of one daemon are mounted beside each other; only its start and its end

@@ -3,7 +3,7 @@
 //! The tree is an immutable `Table` behind a lock that is held for the time of one pointer's copy; a mount or
 //! an unmount makes the next table. So a request sees one consistent tree from its beginning to its end, and an
 //! image that is unmounted meanwhile lives until its last request is answered. An image that somebody looks up with other
-//! owners ([`owners`](super::owners)) gets another mount number, and no instance of its own.
+//! owners ([`owners`]) gets another mount number, and no instance of its own.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::{OsStr, OsString};

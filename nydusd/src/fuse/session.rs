@@ -4,7 +4,7 @@
 //! grows when the last idle one takes a request, up to a limit; surplus threads end when they fall idle. A thread
 //! costs little while it waits for bytes: its reply buffer has no pages until data is copied into it.
 //!
-//! Each thread reads into a slot of shared memory ([`requests`](super::requests)), and all that wait at once are at most as many as there
+//! Each thread reads into a slot of shared memory (`requests`), and all that wait at once are at most as many as there
 //! are slots: 1,024. With the kernel's read-ahead that is more than a node's worth of readers.
 //!
 //! The threads end by themselves when the filesystem is gone (unmounted, and nobody holds a file of it). They cannot be
