@@ -7,6 +7,7 @@
 
 pub mod errno;
 pub mod filesystem;
+pub mod identity;
 pub mod inodes;
 pub mod namespace;
 pub mod owners;

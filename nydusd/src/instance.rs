@@ -177,6 +177,10 @@ impl Instance {
         self
     }
 
+    pub(crate) fn has_small_inode_numbers(&self) -> bool {
+        self.extensions.small_inode_numbers
+    }
+
     /// Returns whether starts are learned and streamed. Local blobs are at hand anyway.
     fn prepares_starts(&self) -> bool {
         let wanted = self.extensions.startup_prefetch && self.spec.config.rafs.prefetch != Prefetch::REFUSED;

@@ -28,7 +28,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::credentials::Found;
 use crate::keychain::Keychain;
-use crate::labels::IdMap;
 use crate::layout::Layout;
 use crate::meta::{Meta, Record};
 use crate::plain::Plain;
@@ -37,6 +36,7 @@ use crate::status::SnapshotError;
 mod ahead;
 mod error;
 mod instance;
+mod lower;
 mod process;
 mod recover;
 mod renewal;
@@ -258,31 +258,6 @@ impl Daemons {
     /// Hears that an image is being pulled: what its registry is can be found out before a container waits for it.
     pub fn expect(&self, image: &str) {
         self.inner.plain.ask(image);
-    }
-
-    /// Makes sure that a mounted image is to be had with the owners of a user namespace.
-    ///
-    /// # Errors
-    /// When it is not.
-    pub async fn show(&self, image: u64, map: &IdMap) -> Result<(), SnapshotError> {
-        let other =
-            "remove \"remap-ids\" from the capabilities of containerd's proxy plugin, so that containerd maps the IDs";
-        if self.inner.mode() == Mode::Dedicated {
-            return Err(SnapshotError::Unimplemented(format!(
-                "a dedicated nydusd cannot map IDs into a user namespace: set daemon_mode to \"shared\", or {other}"
-            )));
-        }
-        let Some(place) = self.inner.layout.mapped(image, map) else {
-            return Err(SnapshotError::Unimplemented(format!("the user namespace has too many ID ranges: {other}")));
-        };
-        instance::look(place).await.map(drop).map_err(|error| match error {
-            ServeError::Dead { path, why } => SnapshotError::Unavailable(format!(
-                "ID mapping failed at {} ({why}): if nydusd is outdated, stop its containers and restart the \
-                 snapshotter, or {other}",
-                path.display()
-            )),
-            error => error.status(image),
-        })
     }
 
     /// Unmounts the image of a bootstrap snapshot that was removed. What fails is tried again by

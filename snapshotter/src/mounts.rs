@@ -2,11 +2,12 @@
 //!
 //! Pure: a snapshot, the chain below it and what the kernel wants give the mounts. Plain images get exactly what containerd's
 //! own overlayfs would give them. Images served by nydusd get the same overlay with the RAFS mount as lowest directory, and
-//! with the same options: `index=off` is what lets an overlay be mounted again after its RAFS was mounted anew. For a user
+//! with the same options: `index=off` is what lets an overlay be mounted again after its RAFS was mounted anew. `xino=on` makes one
+//! file system of the two, in which files have the device of their directories and keep their inode numbers. For a user
 //! namespace the directories below are others, where files have the owners that it sees ([`Layout::upper_for`],
 //! [`Layout::mapped`]); so any containerd can mount them.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crate::labels::IdMap;
 use crate::layout::Layout;
@@ -54,30 +55,50 @@ pub struct Subject<'a> {
     pub id_map: Option<&'a IdMap>,
 }
 
+/// The directory that shows the image of a snapshot.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Lower {
+    pub(crate) directory: PathBuf,
+    /// Whether its inode numbers are fit for `xino=on`.
+    pub(crate) xino: bool,
+}
+
 /// The mounts of `subject` on `chain`.
 pub fn of(subject: Subject<'_>, chain: &Chain, layout: &Layout, overlay: Overlay) -> Vec<Mount> {
+    let rafs = |id| subject.id_map.and_then(|map| layout.mapped(id, map)).unwrap_or_else(|| layout.rafs(id));
+    let image = chain.image.map(|id| Lower { directory: rafs(id), xino: true });
+    on(subject, &chain.local, image.as_ref(), layout, overlay)
+}
+
+/// The mounts of `subject` on `local` snapshots, the uppermost first, and an image below them.
+pub(crate) fn on(
+    subject: Subject<'_>,
+    local: &[u64],
+    image: Option<&Lower>,
+    layout: &Layout,
+    overlay: Overlay,
+) -> Vec<Mount> {
     let mut options = Vec::new();
-    let rafs = |id| match subject.id_map {
-        Some(map) => layout.mapped(id, map).unwrap_or_else(|| layout.rafs(id)),
-        None => layout.rafs(id),
-    };
     let upper = |id| match subject.id_map {
         Some(_) => layout.upper_for(subject.id, id),
         None => layout.upper(id),
     };
     let active = subject.kind == Kind::Active;
-    let mut lowers: Vec<String> = chain.local.iter().map(|id| text(&upper(*id))).collect();
-    lowers.extend(chain.image.map(|id| text(&rafs(id))));
+    let mut lowers: Vec<String> = local.iter().map(|id| text(&upper(*id))).collect();
+    lowers.extend(image.map(|image| text(&image.directory)));
 
     match (&lowers[..], active) {
         ([], _) => return vec![bind(text(&layout.upper(subject.id)), active, options)],
-        ([only], false) if chain.image.is_none() => return vec![bind(only.clone(), false, options)],
+        ([only], false) if image.is_none() => return vec![bind(only.clone(), false, options)],
         // An overlay without an upper needs two lowers; our own directory is empty.
         ([_], false) => lowers.push(text(&layout.upper(subject.id))),
         _ => {}
     }
     if overlay.index_off {
         options.push("index=off".to_owned());
+    }
+    if let Some(image) = image {
+        options.push(if image.xino { "xino=on" } else { "xino=off" }.to_owned());
     }
     if overlay.userxattr {
         options.push("userxattr".to_owned());
@@ -147,13 +168,13 @@ mod tests {
         let table = [
             (
                 mounts(9, Kind::Active, &[], Some(4)),
-                "overlay overlay index=off,workdir=/r/snapshots/9/work,upperdir=/r/snapshots/9/fs,lowerdir=/r/mnt/4",
+                "overlay overlay index=off,xino=on,workdir=/r/snapshots/9/work,upperdir=/r/snapshots/9/fs,lowerdir=/r/mnt/4",
             ),
-            (mounts(9, Kind::View, &[], Some(4)), "overlay overlay index=off,lowerdir=/r/mnt/4:/r/snapshots/9/fs"),
-            (mounts(9, Kind::View, &[6], Some(4)), "overlay overlay index=off,lowerdir=/r/snapshots/6/fs:/r/mnt/4"),
+            (mounts(9, Kind::View, &[], Some(4)), "overlay overlay index=off,xino=on,lowerdir=/r/mnt/4:/r/snapshots/9/fs"),
+            (mounts(9, Kind::View, &[6], Some(4)), "overlay overlay index=off,xino=on,lowerdir=/r/snapshots/6/fs:/r/mnt/4"),
             (
                 mounts(9, Kind::Active, &[7, 6], Some(4)),
-                "overlay overlay index=off,workdir=/r/snapshots/9/work,upperdir=/r/snapshots/9/fs,lowerdir=/r/snapshots/7/fs:/r/snapshots/6/fs:/r/mnt/4",
+                "overlay overlay index=off,xino=on,workdir=/r/snapshots/9/work,upperdir=/r/snapshots/9/fs,lowerdir=/r/snapshots/7/fs:/r/snapshots/6/fs:/r/mnt/4",
             ),
         ];
         for (got, want) in table {

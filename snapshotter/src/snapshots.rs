@@ -25,7 +25,7 @@ use crate::filter::{Filters, Subject as Filtered};
 use crate::labels::{self, Content, IdMap, Labels, Layer, Table};
 use crate::layout::Layout;
 use crate::meta::{Kind, Meta, Record};
-use crate::mounts::{self, Chain, Mount, Overlay, Subject};
+use crate::mounts::{self, Chain, Lower, Mount, Overlay, Subject};
 use crate::overlay;
 use crate::plan::{self, Ancestor, Plan};
 use crate::status::{SnapshotError, full_text};
@@ -137,6 +137,7 @@ impl Snapshots {
             Plan::Unpack(chain) => (chain, None),
             Plan::Serve { chain, image } => (chain, Some(self.serve(image, &ancestors, &layer).await?)),
         };
+        let (served, lower) = served.unzip();
         self.blocking(move |inner| {
             let owner = inner.root_owner(&layer, &chain, served)?;
             let record = inner.meta.create(&key, &parent, kind, &labels, |id| {
@@ -154,7 +155,7 @@ impl Snapshots {
                 }
                 made
             })?;
-            Ok(inner.mounts(&record, &layer, &chain))
+            Ok(inner.mounts(&record, &layer, &chain, lower.as_ref()))
         })
         .await
     }
@@ -170,12 +171,13 @@ impl Snapshots {
             Plan::Unpack(chain) => (chain, None),
             Plan::Serve { chain, image } => (chain, Some(self.serve(image, &ancestors, &layer).await?)),
         };
+        let (served, lower) = served.unzip();
         self.blocking(move |inner| {
             inner.restore_directories(&record, &layer, &chain, served)?;
             inner.show_layers(record.id, &layer, &chain)?;
             overlay::forget_volatile(&inner.layout.upper(record.id), &inner.layout.work(record.id))
                 .map_err(SnapshotError::io("clearing", inner.layout.work(record.id)))?;
-            Ok(inner.mounts(&record, &layer, &chain))
+            Ok(inner.mounts(&record, &layer, &chain, lower.as_ref()))
         })
         .await
     }
@@ -202,13 +204,10 @@ impl Snapshots {
         }
     }
 
-    async fn serve(&self, image: u64, ancestors: &[Record], layer: &Layer) -> Result<Owner> {
+    async fn serve(&self, image: u64, ancestors: &[Record], layer: &Layer) -> Result<(Owner, Lower)> {
         let record = ancestors.iter().find(|record| record.id == image).expect("the image is one of the ancestors");
         let owner = self.inner.daemons.serve(record).await?;
-        if let Some(map) = &layer.id_map {
-            self.inner.daemons.show(image, map).await?;
-        }
-        Ok(owner)
+        Ok((owner, self.inner.daemons.lower(image, layer.id_map.as_ref()).await?))
     }
 
     /// Turns an active snapshot into a committed one. What it uses is measured afterwards, because containerd holds its
@@ -420,14 +419,14 @@ impl Inner {
         Err(SnapshotError::AlreadyExists(target.to_owned()))
     }
 
-    fn mounts(&self, record: &Record, layer: &Layer, chain: &Chain) -> Vec<Mount> {
+    fn mounts(&self, record: &Record, layer: &Layer, chain: &Chain, image: Option<&Lower>) -> Vec<Mount> {
         let subject = Subject {
             id: record.id,
             kind: record.kind,
             volatile: layer.volatile || self.always_volatile,
             id_map: layer.id_map.as_ref(),
         };
-        mounts::of(subject, chain, &self.layout, self.overlay)
+        mounts::on(subject, &chain.local, image, &self.layout, self.overlay)
     }
 
     /// Who owns the root of a snapshot. The root of its mount is our directory, so it needs its owner from below, as in

@@ -12,11 +12,13 @@ use super::ConfigError;
 pub struct Extensions {
     /// Whether starts are learned and prepared. Without it only `fs_prefetch.enable` fetches anything in advance.
     pub startup_prefetch: bool,
+    /// Whether inode numbers fit 32 bits, for programs without large-file support. Containers then run without `xino`.
+    pub small_inode_numbers: bool,
 }
 
 impl Default for Extensions {
     fn default() -> Self {
-        Self { startup_prefetch: true }
+        Self { startup_prefetch: true, small_inode_numbers: false }
     }
 }
 
@@ -28,6 +30,6 @@ impl Extensions {
 
     pub(super) fn of(document: &Value) -> Self {
         let table = if document.get("version").is_some() { &document["rafs"] } else { document };
-        Self { startup_prefetch: table["startup_prefetch"] != false }
+        Self { startup_prefetch: table["startup_prefetch"] != false, small_inode_numbers: table["small_inode_numbers"] == true }
     }
 }

@@ -29,6 +29,7 @@ pub(super) struct V1 {
     pub(super) read_deadline: Option<u64>,
     #[serde(default)]
     pub(super) startup_prefetch: Option<bool>,
+    pub(super) small_inode_numbers: Option<bool>,
     /// Written by snapshotters, never used by a daemon.
     #[serde(default)]
     pub(super) warmup: Option<Value>,
@@ -165,6 +166,7 @@ pub(super) struct V2Rafs {
     pub(super) read_deadline: Option<u64>,
     #[serde(default)]
     pub(super) startup_prefetch: Option<bool>,
+    pub(super) small_inode_numbers: Option<bool>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -242,6 +244,7 @@ impl From<V1> for V2 {
                 prefetch,
                 read_deadline: v1.read_deadline,
                 startup_prefetch: v1.startup_prefetch,
+                small_inode_numbers: v1.small_inode_numbers,
             }),
             overlay: None,
         }

@@ -98,3 +98,6 @@ pub(crate) const READ_ONLY: Errno = Errno::EROFS;
 
 /// The answer to an interruption of a request that this thread has not seen yet: ask again.
 pub(crate) const AGAIN: Errno = Errno::EAGAIN;
+
+/// The answer to an `ioctl` that images do not have.
+pub(crate) const UNKNOWN_IOCTL: Errno = Errno::ENOTTY;

@@ -12,13 +12,13 @@ use std::time::{Duration, Instant};
 
 use fuse_backend_rs::abi::fuse_abi::{CreateIn, FsOptions, OpenOptions, SetattrValid, stat64, statvfs64};
 use fuse_backend_rs::api::filesystem::{
-    Context, DirEntry, Entry, FileSystem, GetxattrReply, ListxattrReply, ZeroCopyReader, ZeroCopyWriter,
+    Context, DirEntry, Entry, FileSystem, GetxattrReply, IoctlData, ListxattrReply, ZeroCopyReader, ZeroCopyWriter,
 };
 use nydus_rafs::Ino;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 
-use super::errno::FsError;
+use super::errno::{FsError, UNKNOWN_IOCTL};
 use super::inodes::{MountIndex, NodeId, ROOT, USERNS};
 use super::namespace::{Namespace, Node, Shown, Table};
 use super::owners;
@@ -80,7 +80,7 @@ impl Filesystem {
         let attr = instance.bootstrap().attr(ino)?;
         Ok(Entry {
             inode: NodeId::new(mount, ino).0,
-            generation: 0,
+            generation: instance.identity.generation.into(),
             attr: stat_of(instance, NodeId::new(mount, ino), &attr),
             attr_flags: 0,
             attr_timeout: FOREVER,
@@ -103,6 +103,19 @@ impl Filesystem {
             None => Err(FsError::NoEntry),
         }
     }
+
+    /// Describes the node of a file handle, or its parent. The handle may be of an earlier mount with the same number, and then names
+    /// any place of the bootstrap; the kernel compares the generation.
+    fn resolve_handle(&self, node: NodeId, parent: bool) -> Result<Entry, FsError> {
+        let table = self.namespace.table();
+        if table.is_lost(node) {
+            return Err(FsError::lost());
+        }
+        let node = if parent { table.parent(node).ok_or(FsError::Unmounted)? } else { node };
+        let entry = self.pseudo_entry(&table, node).ok().filter(|entry| entry.attr.st_size >= 0);
+        let entry = entry.ok_or(FsError::Unmounted)?;
+        Ok(if node == ROOT { Entry { inode: ROOT.0, generation: 0, ..entry } } else { entry })
+    }
 }
 
 impl FileSystem for Filesystem {
@@ -124,6 +137,8 @@ impl FileSystem for Filesystem {
             | FsOptions::ZERO_MESSAGE_OPENDIR
             | FsOptions::INIT_EXT
             | FsOptions::HAS_RESEND
+            // overlayfs finds the inode number of a copied-up file by a handle of its origin.
+            | FsOptions::EXPORT_SUPPORT
             // Who may read a file is for its access control list to say, too.
             | FsOptions::POSIX_ACL;
         Ok(wanted)
@@ -131,6 +146,9 @@ impl FileSystem for Filesystem {
 
     fn lookup(&self, _ctx: &Context, parent: u64, name: &CStr) -> io::Result<Entry> {
         let name = OsStr::from_bytes(name.to_bytes());
+        if name == "." || name == ".." {
+            return Ok(self.resolve_handle(NodeId(parent), name == "..")?);
+        }
         self.image(
             Op::Lookup,
             parent,
@@ -344,6 +362,26 @@ impl FileSystem for Filesystem {
             };
             Ok(add_entry(entry, described)? > 0)
         })
+    }
+
+    /// `lsattr` and `cp` ask for a file's flags, of which images have none.
+    fn ioctl(
+        &self,
+        _ctx: &Context,
+        _node: u64,
+        _handle: u64,
+        _flags: u32,
+        command: u32,
+        _data: IoctlData<'_>,
+        size: u32,
+    ) -> io::Result<IoctlData<'_>> {
+        /// `struct fsxattr`, the larger of the two answers.
+        static NO_FLAGS: [u8; 28] = [0; 28];
+        // Type and number of FS_IOC_GETFLAGS and FS_IOC_FSGETXATTR. The other bits differ between architectures.
+        match (command as u16).to_be_bytes() {
+            [b'f', 1] | [b'X', 31] => Ok(IoctlData { result: 0, data: NO_FLAGS.get(..size as usize) }),
+            _ => Err(UNKNOWN_IOCTL.into()),
+        }
     }
 
     fn releasedir(&self, _ctx: &Context, _node: u64, _flags: u32, _handle: u64) -> io::Result<()> {

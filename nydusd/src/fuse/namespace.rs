@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 
 use nydus_rafs::Ino;
 
+use super::identity::Identity;
 use super::inodes::{MountIndex, NodeId, ROOT, USERNS};
 use super::owners::{self, Owners};
 use crate::instance::Instance;
@@ -66,6 +67,10 @@ pub(crate) struct Table {
     nodes: HashMap<u64, Pseudo>,
     mounts: HashMap<MountIndex, Arc<Instance>>,
     views: HashMap<MountIndex, View>,
+    /// Of mounts and views; none for those that were inherited without one.
+    identities: HashMap<MountIndex, Identity>,
+    /// Whether the kernel resolves file handles on this connection.
+    handles: bool,
     next_node: u64,
     next_mount: u16,
 }
@@ -85,6 +90,7 @@ pub(crate) struct Shown<'a> {
     pub(crate) instance: &'a Arc<Instance>,
     /// Present if its files belong to others than it says.
     pub(crate) owners: Option<&'a Owners>,
+    pub(crate) identity: Identity,
 }
 
 impl Deref for Shown<'_> {
@@ -111,6 +117,8 @@ impl Table {
             nodes: HashMap::from([(ROOT.0, Pseudo { parent: ROOT.0, ..Pseudo::default() }), (USERNS.0, others)]),
             mounts: HashMap::new(),
             views: HashMap::new(),
+            identities: HashMap::new(),
+            handles: true,
             next_node: ROOT.0 + 1,
             next_mount: 1,
         }
@@ -136,7 +144,28 @@ impl Table {
     fn shown(&self, mount: MountIndex) -> Option<Shown<'_>> {
         let view = self.views.get(&mount);
         let instance = self.mounts.get(&view.map_or(mount, |view| view.of))?;
-        Some(Shown { instance, owners: view.map(|view| &*view.owners) })
+        let identity = self.identities.get(&mount).copied().unwrap_or_default();
+        Some(Shown { instance, owners: view.map(|view| &*view.owners), identity })
+    }
+
+    /// Returns the inode number of a node.
+    pub(crate) fn number(&self, node: NodeId) -> u64 {
+        self.shown(node.mount()).map_or(node.0, |shown| shown.identity.number(node))
+    }
+
+    /// Returns the directory above a directory; none if there is no such directory.
+    pub(crate) fn parent(&self, node: NodeId) -> Option<NodeId> {
+        let mounted_on = |mount| self.nodes.values().find(|pseudo| pseudo.mount == Some(mount));
+        match self.node(node)? {
+            Node::Pseudo(_, pseudo) => Some(NodeId(pseudo.parent)),
+            Node::Image(mount, image, ino) if ino == image.root() => {
+                Some(mounted_on(mount).map_or(USERNS, |pseudo| NodeId(pseudo.parent)))
+            }
+            Node::Image(mount, image, ino) => {
+                let parent = NodeId::new(mount, image.bootstrap().lookup(ino, OsStr::new("..")).ok()??);
+                Some(if parent == self.covered(ROOT.0) { ROOT } else { parent })
+            }
+        }
     }
 
     /// Returns what is mounted.
@@ -179,11 +208,13 @@ impl Table {
         path.iter().try_fold(ROOT.0, |node, name| self.nodes.get(&node)?.children.get(*name).copied())
     }
 
-    fn free_index(&mut self) -> Option<MountIndex> {
+    /// Takes a free mount number for `instance`, or for a view of it.
+    fn allocate(&mut self, instance: &Instance) -> Option<MountIndex> {
         for _ in 0..=u16::MAX {
             let index = MountIndex(self.next_mount);
             self.next_mount = self.next_mount.checked_add(1).unwrap_or(1);
             if index != MountIndex::PSEUDO && !self.mounts.contains_key(&index) && !self.views.contains_key(&index) {
+                self.identities.insert(index, Identity::new(instance.has_small_inode_numbers(), self.handles));
                 return Some(index);
             }
         }
@@ -303,7 +334,7 @@ impl Namespace {
                 Some(index) if table.mounts.contains_key(&index) => return Err(TreeError::Exists),
                 // What a successor could not open is mounted again where it was.
                 Some(index) => index,
-                None => table.free_index().ok_or(TreeError::Full)?,
+                None => table.allocate(&instance).ok_or(TreeError::Full)?,
             };
             table.mounts.insert(index, instance);
             if let Some(pseudo) = table.nodes.get_mut(&node) {
@@ -326,7 +357,8 @@ impl Namespace {
             }
             let node = table.find(&[OsStr::new(image)]).ok_or(TreeError::Missing)?;
             let of = table.nodes.get(&node).and_then(|pseudo| pseudo.mount).ok_or(TreeError::Missing)?;
-            let index = table.free_index().ok_or(TreeError::Full)?;
+            let instance = table.mounts.get(&of).cloned().ok_or(TreeError::Missing)?;
+            let index = table.allocate(&instance).ok_or(TreeError::Full)?;
             table.views.insert(index, View { of, name: name.to_owned(), owners: Arc::new(owners) });
             Ok((table.view(name).ok_or(TreeError::Missing)?, Vec::new()))
         });
@@ -355,6 +387,7 @@ impl Namespace {
             let views = table.views.values().filter(|view| gone(view));
             let mut changed: Vec<Changed> =
                 views.map(|view| Changed { parent: USERNS, name: view.name.clone() }).collect();
+            table.identities.retain(|mount, _| *mount != index && !table.views.get(mount).is_some_and(gone));
             table.views.retain(|_, view| !gone(view));
             if node == ROOT.0 {
                 changed.push(Changed::root());

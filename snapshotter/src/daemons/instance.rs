@@ -219,13 +219,18 @@ fn remove_quietly(result: std::io::Result<()>, path: &Path) {
     }
 }
 
-/// Asks a mount for its root directory, and gives up on one that does not answer.
+/// Returns the owner of a mount's root directory.
 pub(super) async fn look(path: PathBuf) -> Result<Owner, ServeError> {
+    stat(path).await.map(|found| (found.uid(), found.gid()))
+}
+
+/// Asks a mount for its root directory, and gives up on one that does not answer.
+pub(super) async fn stat(path: PathBuf) -> Result<std::fs::Metadata, ServeError> {
     let asked = path.clone();
-    let answer = tokio::task::spawn_blocking(move || std::fs::metadata(&asked).map(|found| (found.uid(), found.gid())));
+    let answer = tokio::task::spawn_blocking(move || std::fs::metadata(&asked));
     let dead = |why: String| ServeError::Dead { path: path.clone(), why };
     match tokio::time::timeout(LOOK_LIMIT, answer).await {
-        Ok(Ok(Ok(owner))) => Ok(owner),
+        Ok(Ok(Ok(found))) => Ok(found),
         Ok(Ok(Err(error))) => Err(dead(error.to_string())),
         Ok(Err(error)) => Err(dead(error.to_string())),
         Err(_) => Err(dead(format!("timed out after {} s", LOOK_LIMIT.as_secs()))),

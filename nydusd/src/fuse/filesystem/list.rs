@@ -31,7 +31,7 @@ impl Filesystem {
                     let entry = entry?;
                     let id = NodeId::new(mount, entry.ino);
                     let listed = DirEntry {
-                        ino: id.0,
+                        ino: instance.identity.number(id),
                         offset: position + 1,
                         type_: directory_type(entry.kind),
                         name: entry.name.as_bytes(),
@@ -50,7 +50,7 @@ impl Filesystem {
                 for (position, (name, &child)) in pseudo.children.iter().enumerate().skip(from) {
                     let id = table.covered(child);
                     let listed = DirEntry {
-                        ino: id.0,
+                        ino: table.number(id),
                         offset: position as u64 + 1,
                         type_: directory_type(Kind::Directory),
                         name: name.as_bytes(),

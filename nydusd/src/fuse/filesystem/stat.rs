@@ -13,9 +13,9 @@ pub(super) fn stat_of(instance: Shown<'_>, node: NodeId, attr: &Attr) -> stat64 
     // The image knows one time; all three are shown as that, as an unpacked layer would nearly have it.
     let seconds = attr.mtime.cast_unsigned();
     abi::Attr {
-        ino: node.0,
+        ino: instance.identity.number(node),
         size: attr.size,
-        blocks: attr.size.div_ceil(512),
+        blocks: blocks(attr),
         atime: seconds,
         mtime: seconds,
         ctime: seconds,
@@ -31,6 +31,12 @@ pub(super) fn stat_of(instance: Shown<'_>, node: NodeId, attr: &Attr) -> stat64 
         flags: 0,
     }
     .into()
+}
+
+/// Returns the sectors that a file takes on ext4 and XFS: whole blocks, and none for a link that fits into its inode.
+fn blocks(attr: &Attr) -> u64 {
+    const INLINE_LINK: u64 = 60;
+    if attr.kind == Kind::Symlink && attr.size < INLINE_LINK { 0 } else { attr.size.div_ceil(4096) * 8 }
 }
 
 /// Describes a directory of the pseudo tree.

@@ -10,6 +10,7 @@ use serde_json::value::RawValue;
 use super::{Changed, MountIndex, Namespace, Pseudo, Table, View};
 use crate::fuse::NodeId;
 use crate::fuse::filesystem::Mode;
+use crate::fuse::identity::Identity;
 use crate::fuse::owners::Owners;
 use crate::instance::{Instance, Recipe};
 
@@ -25,6 +26,10 @@ pub(crate) struct Saved {
     directories: Vec<Directory>,
     pub(crate) images: Vec<Image>,
     views: Vec<OtherOwners>,
+    #[serde(default)]
+    identities: BTreeMap<u16, Identity>,
+    #[serde(default)]
+    handles: bool,
     /// Names that the kernel may know wrongly, and their directories.
     revoking: Vec<(u64, String)>,
     pub(crate) values: Values,
@@ -89,6 +94,8 @@ impl Saved {
             directories: table.nodes.iter().map(directory).collect(),
             images: table.mounts.iter().map(image).collect::<serde_json::Result<_>>()?,
             views: table.views.iter().map(view).collect(),
+            identities: table.identities.iter().map(|(mount, identity)| (mount.0, *identity)).collect(),
+            handles: table.handles,
             revoking: revoking.iter().map(|changed| (changed.parent.0, text(&changed.name))).collect(),
             values,
         })
@@ -122,6 +129,8 @@ impl Saved {
             nodes,
             mounts,
             views: self.views.into_iter().filter_map(view).collect(),
+            identities: self.identities.into_iter().map(|(mount, identity)| (MountIndex(mount), identity)).collect(),
+            handles: self.handles,
             next_node: self.next_node,
             next_mount: self.next_mount,
         };

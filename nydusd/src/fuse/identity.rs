@@ -1,0 +1,86 @@
+//! What tells a program that two names are one file: inode numbers and file handles.
+//!
+//! Node ids ([`super::inodes`]) are for the kernel alone. Programs see `st_ino`, which overlayfs with `xino=on` passes on with the layer
+//! in its top three bits.
+
+use std::hash::{BuildHasher as _, RandomState};
+
+use serde::{Deserialize, Serialize};
+
+use super::inodes::NodeId;
+
+/// Low bits of an inode number that stay zero. With bit 63 set, doubles are 2,048 apart, and JavaScript has no other numbers.
+const SPACING_BITS: u32 = 11;
+
+/// Bits for an inode of an image. Inodes take 32 bytes or more of a bootstrap, which has at most 2 GiB.
+const INO_BITS: u32 = 34;
+
+/// Returns whether the image with this root directory has numbers that are fit for `xino=on`.
+pub fn fits_xino(root: u64) -> bool {
+    root.trailing_zeros() >= SPACING_BITS
+}
+
+/// How the inode numbers of a mount are made.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Numbers {
+    /// The node ids. A mount that was inherited with these keeps them.
+    #[default]
+    NodeIds,
+    /// Unique among all images of the daemon, and still distinct as doubles.
+    Spaced,
+    /// Below 2^32, and unique only within the image.
+    Small,
+}
+
+/// The identity of the files of one mount.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Identity {
+    numbers: Numbers,
+    /// Part of each file handle. overlayfs stores handles on disk, and after a reboot the same node id may be of another image.
+    pub(crate) generation: u32,
+}
+
+impl Identity {
+    /// Makes the identity of a new mount. Without `handles` the generation is 0, which is all that layout 1 knows.
+    pub(crate) fn new(small: bool, handles: bool) -> Self {
+        let generation = if handles { (RandomState::new().hash_one(0) as u32).max(1) } else { 0 };
+        Self { numbers: if small { Numbers::Small } else { Numbers::Spaced }, generation }
+    }
+
+    /// Returns the inode number of a node.
+    pub(crate) fn number(self, node: NodeId) -> u64 {
+        match self.numbers {
+            Numbers::NodeIds => node.0,
+            Numbers::Spaced => {
+                (u64::from(node.mount().0) << INO_BITS | node.ino().0 & ((1 << INO_BITS) - 1)) << SPACING_BITS
+            }
+            // Odd: never 0, which readdir takes for a deleted entry, and never fit for `xino`.
+            Numbers::Small => node.ino().0 << 1 | 1,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use nydus_rafs::Ino;
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::fuse::inodes::MountIndex;
+
+    proptest! {
+        #[test]
+        fn numbers_leave_three_bits_free_and_differ_as_doubles(mount in 1..u16::MAX, ino in 0..1_u64 << 26, layer in 0..8_u64) {
+            let number = |mount, ino| Identity::new(false, true).number(NodeId::new(MountIndex(mount), Ino(ino)));
+            let double = |mount, ino| (number(mount, ino) | layer << 61) as f64;
+            prop_assert!(number(u16::MAX, ino).leading_zeros() >= 3 && fits_xino(number(mount, ino)));
+            prop_assert!(double(mount, ino) < double(mount, ino + 1) && double(mount, ino + 1) < double(mount + 1, 0));
+        }
+
+        #[test]
+        fn small_numbers_fit_32_bits(mount: u16, ino in 0..1_u64 << 26) {
+            let number = Identity::new(true, true).number(NodeId::new(MountIndex(mount), Ino(ino)));
+            prop_assert!(i32::try_from(number).is_ok() && !fits_xino(number));
+        }
+    }
+}

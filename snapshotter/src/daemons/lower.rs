@@ -1,0 +1,66 @@
+//! Which directory of nydusd's mount becomes the lower directory of a container.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
+
+use nydusd::fuse::identity::fits_xino;
+
+use super::{Daemons, Mode, ServeError, instance};
+use crate::labels::IdMap;
+use crate::mounts::Lower;
+use crate::status::SnapshotError;
+
+impl Daemons {
+    /// Returns the directory that shows a mounted image, with the owners of a user namespace if there is one.
+    pub(crate) async fn lower(&self, image: u64, map: Option<&IdMap>) -> Result<Lower, SnapshotError> {
+        let layout = &self.inner.layout;
+        let inspect = async |directory: PathBuf| {
+            let root = instance::stat(directory.clone()).await.map_err(|error| error.status(image))?;
+            Ok::<_, SnapshotError>(Lower { directory, xino: fits_xino(root.ino()) })
+        };
+        if let Some(map) = map {
+            self.show(image, map).await?;
+            return inspect(layout.mapped(image, map).unwrap_or_else(|| layout.rafs(image))).await;
+        }
+        let plain = inspect(layout.rafs(image)).await?;
+        if plain.xino || self.inner.mode() == Mode::Dedicated || self.inner.template.extensions().small_inode_numbers {
+            return Ok(plain);
+        }
+        // An earlier release mounted the image, and running containers know its numbers. A mapping that changes no owner shows it
+        // again with new ones.
+        let all = format!("0:0:{}", u32::MAX);
+        let unchanged = IdMap { users: all.clone(), groups: all, root_user: 0, root_group: 0 };
+        let Some(directory) = layout.mapped(image, &unchanged) else { return Ok(plain) };
+        match inspect(directory).await {
+            Ok(renumbered) if renumbered.xino => return Ok(renumbered),
+            Ok(_) => tracing::debug!(image, "nydusd is outdated; the container runs without xino"),
+            Err(error) => tracing::debug!(image, error = error.full_text(), "the container runs without xino"),
+        }
+        Ok(plain)
+    }
+
+    /// Makes sure that a mounted image is to be had with the owners of a user namespace.
+    ///
+    /// # Errors
+    /// When it is not.
+    pub async fn show(&self, image: u64, map: &IdMap) -> Result<(), SnapshotError> {
+        let other =
+            "remove \"remap-ids\" from the capabilities of containerd's proxy plugin, so that containerd maps the IDs";
+        if self.inner.mode() == Mode::Dedicated {
+            return Err(SnapshotError::Unimplemented(format!(
+                "a dedicated nydusd cannot map IDs into a user namespace: set daemon_mode to \"shared\", or {other}"
+            )));
+        }
+        let Some(place) = self.inner.layout.mapped(image, map) else {
+            return Err(SnapshotError::Unimplemented(format!("the user namespace has too many ID ranges: {other}")));
+        };
+        instance::look(place).await.map(drop).map_err(|error| match error {
+            ServeError::Dead { path, why } => SnapshotError::Unavailable(format!(
+                "ID mapping failed at {} ({why}): if nydusd is outdated, stop its containers and restart the \
+                 snapshotter, or {other}",
+                path.display()
+            )),
+            error => error.status(image),
+        })
+    }
+}
