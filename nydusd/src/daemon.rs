@@ -28,7 +28,10 @@ use crate::log::LevelControl;
 use crate::store::Store;
 
 mod mounts;
+mod reopen;
 mod succession;
+
+pub use succession::Termination;
 
 /// How long the end may take while reads are under way. With what follows it stays below 5 s.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -138,6 +141,7 @@ struct Inner {
     changing: Mutex<HashSet<String>>,
     changed: Condvar,
     dynamic: Mutex<Values>,
+    certificates: Mutex<reopen::Certificates>,
     /// The tie to the process by which a successor finds what this one leaves.
     link: OnceLock<Arc<Link>>,
     /// The socket of the holder that will hand over the connection.
@@ -169,6 +173,7 @@ impl Daemon {
             changing: Mutex::default(),
             changed: Condvar::new(),
             dynamic: Mutex::default(),
+            certificates: Mutex::default(),
             link: OnceLock::new(),
             awaited: Mutex::default(),
             serves: Notify::new(),

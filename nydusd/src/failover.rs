@@ -11,6 +11,7 @@
 //! [`requests`]: crate::fuse
 
 use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use nix::sys::signal::{SigSet, Signal};
@@ -21,12 +22,14 @@ mod client;
 mod holder;
 mod link;
 mod message;
+mod program;
 pub(crate) mod supervisor;
 
 pub use client::{HolderClient, HolderStatus, Takeover};
 pub use holder::run;
 pub(crate) use link::Link;
 pub(crate) use message::Inheritance;
+pub use program::runs;
 
 /// The environment variable that says what a process is: [`ON`], or one of two values that processes of ours give each other.
 pub const VARIABLE: &str = "NYDUSD_FAILOVER";
@@ -34,18 +37,25 @@ pub const VARIABLE: &str = "NYDUSD_FAILOVER";
 /// The value of [`VARIABLE`] with which nydusd has a holder.
 pub const ON: &str = "on";
 
-/// The name of a holder's process. Its only argument is where it [listens](holder_socket).
+/// The name of a holder's process. Its command line is this name behind an `@`, and where it [listens](holder_socket).
 pub const HOLDER_NAME: &str = "nydus-holder";
 
 const HOLDER: &str = "holder";
 const SUCCESSOR: &str = "successor";
 
-/// The argument with which the program says what it can take over, and ends.
+/// The argument with which the program says what it can take over, and ends: see [`layouts`].
 pub const LAYOUT_FLAG: &str = "--failover-layout";
 
 /// Returns the version of all that a dead nydusd leaves to its successor.
 pub fn layout() -> String {
     format!("{:#x}", crate::fuse::requests::LAYOUT)
+}
+
+/// Returns what the program prints for [`LAYOUT_FLAG`]. Holders of layout 1 add no argument, and expect their own layout alone; later
+/// ones ask for `all`.
+pub fn layouts(all: bool) -> String {
+    let first = format!("{:#x}", crate::fuse::requests::LAYOUT_1);
+    if all { format!("{first} {}", layout()) } else { first }
 }
 
 /// What this process is.
@@ -127,6 +137,12 @@ fn be_named(name: &std::ffi::CStr) {
     if let Err(error) = nix::sys::prctl::set_name(name) {
         tracing::debug!(%error, "cannot set the process name");
     }
+}
+
+/// Makes the directory of a socket or a log again, after an operator has removed it.
+pub fn restore_directory(file: &Path) -> io::Result<()> {
+    let directory = file.parent().unwrap_or(Path::new(""));
+    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)
 }
 
 fn broken(why: impl Into<String>) -> io::Error {

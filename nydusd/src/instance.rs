@@ -27,6 +27,7 @@ pub(crate) use recipe::Recipe;
 mod attributes;
 mod bootstrap;
 mod learning;
+mod paths;
 mod prefetch;
 mod recipe;
 mod related;
@@ -118,6 +119,8 @@ pub struct Instance {
     begun: OnceLock<mpsc::Sender<Ino>>,
     /// Found out when somebody asks.
     any_xattrs: OnceLock<bool>,
+    /// Made for the first file handle.
+    paths: OnceLock<paths::Paths>,
     /// Made when it is needed.
     recipe: OnceLock<Arc<RawValue>>,
 }
@@ -166,6 +169,7 @@ impl Instance {
             stop: CancellationToken::new(),
             begun: OnceLock::new(),
             any_xattrs: OnceLock::new(),
+            paths: OnceLock::new(),
             recipe: OnceLock::new(),
             extensions: Extensions::default(),
             spec,
@@ -174,6 +178,12 @@ impl Instance {
 
     pub(crate) fn with(mut self, extensions: Extensions) -> Self {
         self.extensions = extensions;
+        self
+    }
+
+    /// Names what it stands for, if it was opened with substitutes.
+    pub(crate) fn described_as(mut self, spec: Spec) -> Self {
+        self.spec = spec;
         self
     }
 
@@ -269,6 +279,17 @@ impl Instance {
     /// Returns the root directory.
     pub fn root(&self) -> Ino {
         self.bootstrap.root()
+    }
+
+    /// Returns a path of an inode, from the root. The first call walks the tree.
+    pub(crate) fn path_of(&self, ino: Ino) -> Option<PathBuf> {
+        let paths = self.paths.get_or_init(|| {
+            paths::Paths::of(&self.bootstrap).unwrap_or_else(|error| {
+                tracing::warn!(mountpoint = self.mountpoint(), %error, "damaged bootstrap; file handles do not resolve");
+                paths::Paths::default()
+            })
+        });
+        paths.find(&self.bootstrap, ino)
     }
 
     /// Returns the blob that extents call `index`.

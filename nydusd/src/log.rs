@@ -6,6 +6,7 @@
 use std::fmt;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -20,6 +21,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Registry, reload};
 
 use crate::clock::Moment;
+use crate::failover::restore_directory;
 
 /// Rotated files that are kept.
 const KEPT: usize = 10;
@@ -156,6 +158,12 @@ impl LogFile {
     }
 
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        // An operator has cleared the directory. Where it cannot be made again, the log goes on in the deleted file.
+        if self.file.metadata().is_ok_and(|file| file.nlink() == 0)
+            && let Ok(fresh) = restore_directory(&self.path).and_then(|()| Self::open(self.path.clone(), self.limit))
+        {
+            *self = fresh;
+        }
         if self.limit > 0 && self.written > 0 && self.written + line.len() as u64 > self.limit {
             // Where rotation fails the log goes on in the old file: a long log is better than none.
             let _ = self.rotate();

@@ -8,7 +8,7 @@ use nydusd::api::server;
 use nydusd::backend_source::{BACKEND_SOURCE, BackendSource};
 use nydusd::cli::{self, Asked, Invocation};
 use nydusd::config;
-use nydusd::daemon::{Daemon, Ending, Settings};
+use nydusd::daemon::{Daemon, Ending, Settings, Termination};
 use nydusd::failover::{self, Inherited, Role};
 use nydusd::fuse::filesystem::Mode;
 use nydusd::fuse::session;
@@ -25,7 +25,7 @@ fn main() -> ExitCode {
         return failover::run();
     }
     if std::env::args_os().nth(1).is_some_and(|argument| argument == failover::LAYOUT_FLAG) {
-        print(&failover::layout());
+        print(&failover::layouts(std::env::args_os().len() > 2));
         return ExitCode::SUCCESS;
     }
     let invocation = match cli::parse(std::env::args_os()) {
@@ -74,11 +74,7 @@ fn told(error: &anyhow::Error) -> String {
 fn start(invocation: &Invocation, role: &Role) -> anyhow::Result<()> {
     limits::hoard_less_memory();
     let global = &invocation.global;
-    let log =
-        log::init(&global.log_level, global.log_file.as_deref(), global.log_rotation_size).with_context(|| {
-            let file = global.log_file.as_deref().unwrap_or(Path::new("stderr"));
-            format!("could not open log file {}", log::with_extension(file).display())
-        })?;
+    let log = open_log(global, role)?;
     limits::raise_open_files(global.rlimit_nofile);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .thread_name("nydusd")
@@ -90,6 +86,25 @@ fn start(invocation: &Invocation, role: &Role) -> anyhow::Result<()> {
     // them it would make them panic, and waiting for them could take until their deadline.
     std::mem::forget(runtime);
     result
+}
+
+/// Opens the log. A successor serves whatever has become of the file.
+fn open_log(global: &cli::Global, role: &Role) -> anyhow::Result<log::LevelControl> {
+    let open = |file| log::init(&global.log_level, file, global.log_rotation_size);
+    let opened = match (global.log_file.as_deref(), role) {
+        (Some(file), Role::Successor) => {
+            failover::restore_directory(file).and_then(|()| open(Some(file))).or_else(|error| {
+                open(None).inspect(
+                    |_| tracing::warn!(file = %file.display(), %error, "cannot open the log file; logging to stderr"),
+                )
+            })
+        }
+        (file, _) => open(file),
+    };
+    opened.with_context(|| {
+        let file = global.log_file.as_deref().unwrap_or(Path::new("stderr"));
+        format!("could not open log file {}", log::with_extension(file).display())
+    })
 }
 
 async fn serve(invocation: &Invocation, role: &Role, log: log::LevelControl) -> anyhow::Result<()> {
@@ -167,6 +182,12 @@ async fn serve(invocation: &Invocation, role: &Role, log: log::LevelControl) -> 
         tokio::task::spawn_blocking(move || tuned.tune()).await?;
     }
     let api = match &global.apisock {
+        Some(path) if matches!(role, Role::Successor) => {
+            let api = failover::restore_directory(path)
+                .map_err(Into::into)
+                .and_then(|()| server::serve(path, daemon.clone()));
+            api.inspect_err(|error| tracing::error!("serving containers without the API: {}", told(error))).ok()
+        }
         Some(path) => Some(server::serve(path, daemon.clone()).inspect_err(|_| daemon.close_link())?),
         None => None,
     };
@@ -176,11 +197,14 @@ async fn serve(invocation: &Invocation, role: &Role, log: log::LevelControl) -> 
     tracing::info!(state = %daemon.info(false).state, mountpoint = %invocation.mountpoint.display(), "nydusd is ready");
     let watched = daemon.clone();
     let signals = tokio::spawn(async move {
-        tokio::select! {
-            _ = terminate.recv() => tracing::info!("SIGTERM: stopping"),
-            _ = interrupt.recv() => tracing::info!("SIGINT: stopping"),
+        loop {
+            let signal = tokio::select! {
+                _ = terminate.recv() => "SIGTERM",
+                _ = interrupt.recv() => "SIGINT",
+            };
+            let daemon = watched.clone();
+            tokio::task::spawn_blocking(move || terminate_on(signal, &daemon));
         }
-        watched.end(Ending::Stop);
     });
     daemon.ended().await;
     signals.abort();
@@ -189,6 +213,20 @@ async fn serve(invocation: &Invocation, role: &Role, log: log::LevelControl) -> 
     }
     tracing::info!("nydusd stopped");
     Ok(())
+}
+
+fn terminate_on(signal: &str, daemon: &Daemon) {
+    match daemon.on_termination() {
+        Termination::Stop => {
+            tracing::info!("{signal}: stopping");
+            daemon.end(Ending::Stop);
+        }
+        Termination::Pause => {
+            tracing::warn!("{signal}: containers use the images, so a successor takes over; stop them to end nydusd");
+            std::process::exit(0);
+        }
+        _ => tracing::error!("{signal} ignored: containers use the images, and there is no nydus-holder"),
+    }
 }
 
 /// Returns who knows the current pull credential. A snapshotter names itself in the environment, which a daemon that does

@@ -30,6 +30,9 @@ impl Extensions {
 
     pub(super) fn of(document: &Value) -> Self {
         let table = if document.get("version").is_some() { &document["rafs"] } else { document };
-        Self { startup_prefetch: table["startup_prefetch"] != false, small_inode_numbers: table["small_inode_numbers"] == true }
+        Self {
+            startup_prefetch: table["startup_prefetch"] != false,
+            small_inode_numbers: table["small_inode_numbers"] == true,
+        }
     }
 }

@@ -56,9 +56,9 @@ impl Daemon {
     /// Unmounts an image. Blocks while the kernel forgets its names.
     pub fn umount(&self, mountpoint: &str) -> Result<(), DaemonError> {
         let _changing = self.changing(mountpoint)?;
-        let (instance, changed) = self.0.namespace.umount(mountpoint)?;
-        instance.stop();
-        lock(&self.0.dynamic).remove(instance.mountpoint());
+        let (instance, changed) = self.0.namespace.remove(mountpoint)?;
+        instance.as_deref().inspect(|instance| instance.stop());
+        lock(&self.0.dynamic).remove(instance.as_deref().map_or(mountpoint, Instance::mountpoint));
         self.revoke(&changed);
         tracing::info!(mountpoint, "unmounted");
         Ok(())
@@ -67,14 +67,18 @@ impl Daemon {
     pub(super) fn open(&self, spec: Spec, extensions: Extensions) -> Result<Arc<Instance>, DaemonError> {
         spec.config.ready_to_mount().map_err(InstanceError::from)?;
         let store = self.store(&spec.config)?;
+        Ok(Arc::new(self.open_in(spec, &store)?.with(extensions)))
+    }
+
+    pub(super) fn open_in(&self, spec: Spec, store: &Store) -> Result<Instance, DaemonError> {
         let renewal = self.0.settings.backend_source.as_ref().map(|source| source.of_mount(&spec.mountpoint));
-        Ok(Arc::new(
-            Instance::open(spec, &store, self.0.events.clone(), self.0.pools.clone(), renewal)?.with(extensions),
-        ))
+        let instance = Instance::open(spec, store, self.0.events.clone(), self.0.pools.clone(), renewal)?;
+        lock(&self.0.certificates).remember(&instance.spec().config);
+        Ok(instance)
     }
 
     /// Returns the store of a cache directory, opened once however many images use it.
-    fn store(&self, config: &Config) -> Result<Store, DaemonError> {
+    pub(super) fn store(&self, config: &Config) -> Result<Store, DaemonError> {
         let (dir, verify) = (&config.cache.work_dir, !config.cache.skip_verification);
         if config.cache.kind == CacheKind::None {
             return Ok(Store::without_files(verify, self.0.runtime.clone()));

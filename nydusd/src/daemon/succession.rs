@@ -3,16 +3,28 @@
 use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use super::{Daemon, DaemonError, Ending, Inheritance, Instance, Link, Saved, Session, lock};
 use crate::api::types::DaemonState;
 use crate::failover::{HolderClient, holder_socket, supervisor};
-use crate::fuse::inodes::MountIndex;
 use crate::fuse::requests::Requests;
+use crate::sys::mount;
 
 /// How long a request may take beyond the deadline of its read.
 const GRACE: u64 = 5_000;
+
+/// What a daemon does on SIGTERM.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Termination {
+    /// It unmounts and ends.
+    Stop,
+    /// Containers use its images: it exits as if it were killed, and its holder starts a successor.
+    Pause,
+    /// Containers use its images, and its holder cannot be restarted.
+    Ignore,
+}
 
 impl Daemon {
     /// Starts a process that keeps what a successor needs. Without it readers get errors when this daemon dies.
@@ -34,7 +46,7 @@ impl Daemon {
     /// Takes over from a daemon that died: INIT to RUNNING.
     ///
     /// # Errors
-    /// When what it left cannot be read. Images that cannot be opened are no reason: their readers get errors.
+    /// When what it left cannot be read. Images that cannot be opened are no reason: they are tried again.
     pub(crate) fn succeed(&self, inherited: Inheritance, holder: Option<PathBuf>) -> Result<(), DaemonError> {
         let mut options = self.0.settings.session.clone();
         let mountpoint = options.mountpoint.clone();
@@ -43,14 +55,15 @@ impl Daemon {
         let (requests, unanswered) = Requests::inherit(memory, inherited.by_fault).map_err(failed)?;
         let document = requests.document().map_err(failed)?;
         let mut saved: Saved = serde_json::from_slice(&document).map_err(|error| failed(error.into()))?;
-        let values = std::mem::take(&mut saved.values);
-        let mounts = self.open_again(&saved);
-        for (mountpoint, changed) in &values {
-            for instance in mounts.values().filter(|instance| instance.mountpoint() == mountpoint) {
-                changed.iter().for_each(|(key, value)| instance.change(key, value));
-            }
+        *lock(&self.0.dynamic) = std::mem::take(&mut saved.values);
+        lock(&self.0.certificates).contents = std::mem::take(&mut saved.certificates);
+        let reopened = self.reopen(&saved.images);
+        let mounts: HashMap<_, _> =
+            reopened.iter().filter_map(|image| Some((image.mount(), image.instance.clone()?))).collect();
+        mounts.values().for_each(|instance| self.apply_changed_values(instance));
+        if inherited.extended {
+            requests.extend();
         }
-        *lock(&self.0.dynamic) = values;
         let (images, left) = (mounts.len(), unanswered.len());
         // The command line need not say what is mounted.
         options.mode = saved.mode;
@@ -72,6 +85,9 @@ impl Daemon {
         for instance in self.0.namespace.all() {
             instance.start_prefetch(&self.0.runtime);
         }
+        if let Err(error) = self.keep_reopening(reopened) {
+            tracing::error!(%error, "cannot retry the images that were not reopened");
+        }
         // The kernel may have been told of some of them.
         self.revoke(&self.0.namespace.unrevoked());
         Ok(())
@@ -81,6 +97,22 @@ impl Daemon {
     pub fn confirm_succession(&self) {
         if let Some(link) = self.0.link.get() {
             link.serving();
+        }
+    }
+
+    /// Decides what a signal to end means. Blocks.
+    pub fn on_termination(&self) -> Termination {
+        let Some(link) = self.0.link.get().filter(|_| self.0.settings.supervisor.is_none()) else {
+            return Termination::Stop;
+        };
+        let is_used = mount::is_below_an_overlay(&self.0.settings.session.mountpoint).unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot read the mount tables; assuming that containers use the images");
+            true
+        });
+        match is_used {
+            false => Termination::Stop,
+            true if link.wait_for_holder() => Termination::Pause,
+            true => Termination::Ignore,
         }
     }
 
@@ -103,8 +135,9 @@ impl Daemon {
 
     /// Tells a supervisor where a successor finds the holder.
     pub(super) fn inform(&self, supervisor: &Path) -> Result<(), DaemonError> {
-        let holder = self.0.link.get().and_then(|link| link.path()).ok_or(DaemonError::Unsupported)?;
-        supervisor::send(supervisor, holder).map_err(|error| self.failed(error))
+        let link = self.0.link.get().ok_or(DaemonError::Unsupported)?;
+        let holder = link.path().ok_or(DaemonError::Unsupported)?;
+        supervisor::send(supervisor, holder, link.layout()).map_err(|error| self.failed(error))
     }
 
     /// Learns from a supervisor where the holder is: INIT to READY.
@@ -142,31 +175,10 @@ impl Daemon {
         }
     }
 
-    /// Opens what was mounted, some images at a time.
-    fn open_again(&self, saved: &Saved) -> HashMap<MountIndex, Arc<Instance>> {
-        let opened = Mutex::new(HashMap::new());
-        let left = Mutex::new(saved.images.iter());
-        let open = || {
-            while let Some(image) = { lock(&left).next() } {
-                let spec = image.recipe().map_err(|error| error.to_string());
-                let spec = spec.and_then(|recipe| recipe.spec().map_err(|error| error.to_string()));
-                match spec.and_then(|(spec, extensions)| self.open(spec, extensions).map_err(|error| error.to_string()))
-                {
-                    Ok(instance) => drop(lock(&opened).insert(image.mount(), instance)),
-                    Err(error) => {
-                        tracing::error!(mount = image.mount().0, %error, "cannot reopen image after failover; its reads will fail");
-                    }
-                }
-            }
-        };
-        let threads = std::thread::available_parallelism().map_or(2, usize::from).min(saved.images.len());
-        std::thread::scope(|scope| {
-            for _ in 1..threads {
-                scope.spawn(open);
-            }
-            open();
-        });
-        opened.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner)
+    /// Gives an image that was opened again the values that were changed while it was mounted.
+    pub(super) fn apply_changed_values(&self, instance: &Instance) {
+        let values = lock(&self.0.dynamic).get(instance.mountpoint()).cloned();
+        values.iter().flatten().for_each(|(key, value)| instance.change(key, value));
     }
 
     /// Has what is mounted written down for a successor, before the kernel sees it.
@@ -178,7 +190,8 @@ impl Daemon {
             let slowest = table.images().map(|image| image.spec().config.request_deadline().as_millis()).max();
             requests.be_patient(slowest.and_then(|limit| u64::try_from(limit).ok()).unwrap_or(0) + GRACE);
             let (values, mode) = (lock(&daemon.dynamic).clone(), mode);
-            let written = Saved::of(table, mode, revoking, values)
+            let certificates = lock(&daemon.certificates).contents.clone();
+            let written = Saved::of(table, mode, revoking, values, certificates)
                 .and_then(|saved| serde_json::to_vec(&saved))
                 .map_err(io::Error::from)
                 .and_then(|document| requests.write_document(&document));

@@ -6,18 +6,21 @@ use std::io::{self, BufRead, BufReader};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
 use super::message::{Inheritance, pair, send};
-use super::{broken, holder_socket};
+use super::{broken, holder_socket, runs};
 use crate::api::address::Address;
 
 /// How long a question may take. A holder answers at once, unless it waits for a new program to say what it can take over: 5 s at most.
 const PATIENCE: Duration = Duration::from_secs(8);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// How long a holder may be missing before an upgrade gives up: nydusd replaces one that died or is outdated.
+const RESTART: Duration = Duration::from_secs(2);
 
 /// A request to the holder.
 #[derive(Debug, Serialize, Deserialize)]
@@ -114,20 +117,44 @@ impl HolderClient {
     /// # Errors
     /// Also when the new program failed and the previous one serves again.
     pub fn upgrade(&self, program: &Path) -> io::Result<()> {
-        // The holder responds before it handles the exit of the previous process.
-        let previous = self.replace(program)?.pid;
-        loop {
-            let status = self.status().map_err(|error| broken(format!("nydusd exited during the upgrade: {error}")))?;
-            if !status.serving || status.pid == previous {
-                std::thread::sleep(POLL_INTERVAL);
-            } else if status.takeover == Takeover::Rollback {
-                let program = program.display();
-                return Err(io::Error::other(format!(
-                    "{program} failed during takeover and was rolled back: see nydusd's log"
-                )));
-            } else {
+        // A holder of layout 1 rolls back at once if it is asked while a successor starts. It is asked again then.
+        for _ in 0..2 {
+            let asked = self.replace(program)?;
+            if self.serves_next(asked.pid, program)? {
                 return Ok(());
             }
+            if asked.serving || asked.takeover == Takeover::Upgrade {
+                break;
+            }
+        }
+        let program = program.display();
+        Err(io::Error::other(format!("{program} failed during takeover and was rolled back: see nydusd's log")))
+    }
+
+    /// Waits until another process serves than `previous`; returns whether it runs `program`.
+    fn serves_next(&self, previous: Option<i32>, program: &Path) -> io::Result<bool> {
+        let mut answered = Instant::now();
+        loop {
+            let serves = self.status().and_then(|status| match status.pid {
+                // The holder responds before it handles the exit of the previous process.
+                Some(pid) if status.serving && status.pid != previous => match runs(pid, program) {
+                    // A caller in another PID namespace has only the holder's word.
+                    Err(error) if error.kind() == io::ErrorKind::NotFound && answered.elapsed() > RESTART / 2 => {
+                        Ok(Some(status.takeover != Takeover::Rollback))
+                    }
+                    runs => runs.map(Some),
+                },
+                _ => Ok(None),
+            });
+            match serves {
+                Ok(Some(serves)) => return Ok(serves),
+                Ok(None) => answered = Instant::now(),
+                Err(error) if answered.elapsed() > RESTART => {
+                    return Err(broken(format!("nydusd exited during the upgrade: {error}")));
+                }
+                Err(_) => {}
+            }
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 

@@ -14,13 +14,14 @@ use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal, kill};
-use nix::sys::signalfd::SignalFd;
+use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 
 use super::client::{HolderStatus, Question, Takeover};
 use super::message::{FromHolder, ToHolder, pair, receive, send};
-use super::{SUCCESSOR, VARIABLE, broken};
+use super::program::Program;
+use super::{SUCCESSOR, VARIABLE, broken, restore_directory};
 use crate::api::address::Address;
 use crate::fuse::requests::Observer;
 use crate::sys::shared;
@@ -40,9 +41,6 @@ const LOOKS: u32 = 5;
 /// Pauses between attempts to start a successor that does not live long.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
 
-/// How long a program may take to say what it can take over.
-const ANSWER: Duration = Duration::from_secs(5);
-
 /// How long a question may take to arrive.
 const QUESTION: Duration = Duration::from_millis(500);
 
@@ -53,7 +51,9 @@ pub fn run() -> ExitCode {
     if let Err(error) = crate::log::init("info", None, 0) {
         tracing::debug!(%error, "cannot open the holder's log");
     }
-    match Holder::begin().and_then(Holder::hold) {
+    let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT]);
+    let signals = signals.thread_block().and_then(|()| SignalFd::with_flags(&signals, SfdFlags::SFD_CLOEXEC));
+    match signals.map_err(io::Error::from).and_then(|signals| Holder::begin()?.hold(&signals)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             tracing::error!(%error, "nydus-holder failed");
@@ -72,6 +72,8 @@ struct Server {
     silent: bool,
     /// It ends, and does not die.
     leaves: bool,
+    /// It was killed for an upgrade.
+    replaced: bool,
     serving: bool,
     since: Instant,
 }
@@ -79,7 +81,7 @@ struct Server {
 impl Server {
     fn new(pid: i32, process: OwnedFd, socket: OwnedFd) -> Self {
         let (pid, since) = (Pid::from_raw(pid), Instant::now());
-        Self { pid, process, socket, silent: false, leaves: false, serving: false, since }
+        Self { pid, process, socket, silent: false, leaves: false, replaced: false, serving: false, since }
     }
 }
 
@@ -89,11 +91,12 @@ struct Holder {
     memory: File,
     observer: Observer,
     arguments: Vec<OsString>,
-    program: File,
+    program: Program,
     /// What serves instead if a new program does not.
-    fallback: Option<File>,
+    fallback: Option<Program>,
     takeover: Takeover,
-    listener: Option<(UnixListener, PathBuf)>,
+    path: Option<PathBuf>,
+    listener: Option<UnixListener>,
     server: Option<Server>,
     /// Whether successors are started here.
     starts: bool,
@@ -120,22 +123,23 @@ impl Holder {
     fn begin() -> io::Result<Self> {
         let socket = shared::standard_input()?;
         let (message, descriptors) = receive(&socket)?;
-        let Some(ToHolder::Hold { arguments, socket: path, pid, starts }) = message else {
+        let Some(ToHolder::Hold { arguments, socket: path, pid, starts, replaces }) = message else {
             return Err(broken("no FUSE connection received: only nydusd can start nydus-holder"));
         };
         let Ok([device, memory, process, program]) = <[OwnedFd; 4]>::try_from(descriptors) else {
             return Err(broken("too few file descriptors received from nydusd"));
         };
         let memory = File::from(memory);
-        let holder = Self {
+        let mut holder = Self {
             observer: Observer::new(memory.try_clone()?)?,
             device: device.into(),
             memory,
             arguments: arguments.into_iter().map(OsString::from_vec).collect(),
-            program: program.into(),
+            program: Program { file: program.into(), extended: true },
             fallback: None,
             takeover: Takeover::default(),
-            listener: path.map(|path| listen(OsString::from_vec(path).into())).transpose()?,
+            path: path.map(|path| OsString::from_vec(path).into()),
+            listener: None,
             server: None,
             starts,
             applicants: VecDeque::new(),
@@ -146,6 +150,17 @@ impl Holder {
             next: Instant::now(),
             pause: PAUSES.0,
         };
+        let outdated = replaces.map(Pid::from_raw);
+        if let Some(outdated) = outdated {
+            // Two holders would start two successors. One that is stopped while nydusd lives has started none.
+            kill(outdated, Signal::SIGSTOP)?;
+            if poll(&mut [PollFd::new(process.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO) != Ok(0) {
+                kill(outdated, Signal::SIGCONT)?;
+                return Err(broken("nydusd exited while its holder was replaced; the previous holder goes on"));
+            }
+        }
+        holder.listen();
+        outdated.map(|outdated| kill(outdated, Signal::SIGKILL)).transpose()?;
         // If nydusd is dead by now, that is what this process is for.
         if let Err(error) = send(&socket, &FromHolder::Held, &[]) {
             tracing::debug!(%error, "nydusd has already exited");
@@ -154,18 +169,17 @@ impl Holder {
         Ok(Self { server: Some(server), ..holder })
     }
 
-    fn hold(mut self) -> io::Result<()> {
-        let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT]);
-        signals.thread_block()?;
-        let signals = SignalFd::new(&signals)?;
+    fn hold(mut self, signals: &SignalFd) -> io::Result<()> {
         let mut looked = Instant::now();
         loop {
-            let [process, socket, signal, listener] = self.wait(&signals)?;
+            let [process, socket, signal, listener] = self.wait(signals)?;
             if signal {
-                if let Some(server) = &self.server {
-                    let _ = send(&server.socket, &FromHolder::Leaving, &[]);
+                signals.read_signal()?;
+                // The same signal may be on its way to nydusd, which decides whether containers need both.
+                if self.server.is_none() && !self.starts {
+                    break;
                 }
-                break;
+                tracing::info!("signal ignored: nydus-holder ends with its nydusd");
             }
             // What it said last counts, so this comes before its death.
             if socket && let Next::End = self.hear()? {
@@ -193,14 +207,26 @@ impl Holder {
             if looked.elapsed() >= LOOK_EVERY {
                 looked = Instant::now();
                 self.look_for_hangs();
+                if self.path.as_ref().is_some_and(|path| !path.exists()) {
+                    self.listen();
+                }
             }
         }
-        if let Some((_, path)) = &self.listener
+        if let Some(path) = &self.path
             && let Err(error) = std::fs::remove_file(path)
         {
             tracing::debug!(%error, path = %path.display(), "cannot delete socket");
         }
         Ok(())
+    }
+
+    /// Listens for questions, in the place of an earlier holder. Failover works without.
+    fn listen(&mut self) {
+        let Some(path) = &self.path else { return };
+        match listen(path) {
+            Ok(listener) => self.listener = Some(listener),
+            Err(error) => tracing::warn!(%error, path = %path.display(), "cannot listen; upgrades are not possible"),
+        }
     }
 
     /// Waits until something happens: a death, a word of nydusd, a signal, a question.
@@ -216,7 +242,7 @@ impl Holder {
                 watched.push((1, PollFd::new(server.socket.as_fd(), PollFlags::POLLIN)));
             }
         }
-        if let Some((listener, _)) = &self.listener {
+        if let Some(listener) = &self.listener {
             watched.push((3, PollFd::new(listener.as_fd(), PollFlags::POLLIN)));
         }
         let mut polled: Vec<PollFd<'_>> = watched.iter().map(|(_, descriptor)| descriptor.clone()).collect();
@@ -237,6 +263,7 @@ impl Holder {
         match receive(&server.socket)?.0 {
             Some(ToHolder::Closing) => return Ok(Next::End),
             Some(ToHolder::Leaving) => server.leaves = true,
+            Some(ToHolder::Serving) if server.replaced => {}
             Some(ToHolder::Serving) => {
                 server.serving = true;
                 (self.failing_since, self.fallback) = (None, None);
@@ -267,9 +294,8 @@ impl Holder {
             self.failing_since.get_or_insert_with(Instant::now);
             return;
         }
-        if server.serving && self.fallback.is_some() {
-            self.takeover = Takeover::Upgrade;
-            tracing::info!(pid = server.pid.as_raw(), "nydusd stopped for an upgrade");
+        if server.replaced {
+            return tracing::info!(pid = server.pid.as_raw(), "nydusd stopped for an upgrade");
         } else if server.serving {
             self.takeover = Takeover::Failover;
             tracing::warn!(pid = server.pid.as_raw(), ?died, "nydusd died; restarting it while reads wait");
@@ -318,7 +344,7 @@ impl Holder {
     /// Hands the connection to the first waiting successor that is alive.
     fn admit(&mut self) {
         while let Some(applicant) = self.applicants.pop_front() {
-            let handed = FromHolder::Take { by_fault: self.by_fault };
+            let handed = FromHolder::Take { by_fault: self.by_fault, extended: false };
             match send(&applicant.socket, &handed, &[&self.device, &self.memory]) {
                 Ok(()) => {
                     self.server = Some(Server { since: Instant::now(), ..applicant });
@@ -331,10 +357,18 @@ impl Holder {
     }
 
     fn start(&self) -> io::Result<Server> {
+        if !self.program.extended {
+            self.observer.narrow(&self.device).map_err(|error| {
+                broken(format!(
+                    "too many reads wait for the older program to take them over ({error}): try again later"
+                ))
+            })?;
+        }
+        let extended = self.program.extended && self.fallback.as_ref().is_none_or(|fallback| fallback.extended);
         let (ours, theirs) = pair()?;
-        send(&ours, &FromHolder::Take { by_fault: self.by_fault }, &[&self.device, &self.memory])?;
+        send(&ours, &FromHolder::Take { by_fault: self.by_fault, extended }, &[&self.device, &self.memory])?;
         let (name, rest) = self.arguments.split_first().ok_or_else(|| broken("nydusd's command line is empty"))?;
-        let program = format!("/proc/self/fd/{}", self.program.as_raw_fd());
+        let program = format!("/proc/self/fd/{}", self.program.file.as_raw_fd());
         let mut command = Command::new(program);
         command.arg0(name).args(rest).env(VARIABLE, SUCCESSOR).stdin(Stdio::from(theirs)).process_group(0);
         let pid = command.spawn()?.id().cast_signed();
@@ -364,7 +398,7 @@ impl Holder {
 
     /// Answers a question.
     fn answer(&mut self) {
-        let Some((listener, _)) = &self.listener else { return };
+        let Some(listener) = &self.listener else { return };
         let asked = listener.accept().and_then(|(stream, _)| {
             // Like the listener, which never waits, some systems make it.
             stream.set_nonblocking(false)?;
@@ -411,30 +445,19 @@ impl Holder {
 
     /// Has another program serve, provided that it can take over.
     fn replace(&mut self, program: &Path) -> io::Result<()> {
-        let named = |error: io::Error| io::Error::other(format!("{}: {error}", program.display()));
-        let new = File::open(program).map_err(named)?;
-        let mut asked = Command::new(program);
-        asked.arg(super::LAYOUT_FLAG).env_remove(VARIABLE).stdin(Stdio::null()).stdout(Stdio::piped());
-        let mut asked = asked.spawn().map_err(named)?;
-        let begun = Instant::now();
-        while asked.try_wait()?.is_none() {
-            // nydusd is not monitored during this wait.
-            if begun.elapsed() > ANSWER {
-                asked.kill()?;
+        // nydusd is not monitored while the program is asked.
+        let new = Program::open(program, self.observer.layout())?;
+        let previous = std::mem::replace(&mut self.program, new);
+        // The last program that served stays the one to return to.
+        self.fallback.get_or_insert(previous);
+        (self.takeover, self.failing_since, self.next, self.pause) =
+            (Takeover::Upgrade, None, Instant::now(), PAUSES.0);
+        if let Some(server) = &mut self.server {
+            (server.replaced, server.serving) = (true, false);
+            match kill(server.pid, Signal::SIGKILL) {
+                Ok(()) | Err(nix::errno::Errno::ESRCH) => {}
+                Err(error) => return Err(error.into()),
             }
-            std::thread::sleep(Duration::from_millis(2));
-        }
-        let tried = asked.wait_with_output().map_err(named)?;
-        if !tried.status.success() || String::from_utf8_lossy(&tried.stdout).trim() != super::layout() {
-            return Err(io::Error::other(format!(
-                "{} cannot take over from the running nydusd: stop its containers, or upgrade to an intermediate \
-                 release first",
-                program.display()
-            )));
-        }
-        self.fallback = Some(std::mem::replace(&mut self.program, new));
-        if let Some(server) = &self.server {
-            kill(server.pid, Signal::SIGKILL)?;
         }
         Ok(())
     }
@@ -446,13 +469,13 @@ fn tell(stream: &mut UnixStream, status: &HolderStatus) -> io::Result<()> {
     stream.write_all(&line)
 }
 
-/// Listens for questions, in the place of a holder that died.
-fn listen(path: PathBuf) -> io::Result<(UnixListener, PathBuf)> {
-    match std::fs::remove_file(&path) {
+fn listen(path: &Path) -> io::Result<UnixListener> {
+    restore_directory(path)?;
+    match std::fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    let listener = UnixListener::bind(Address::of(&path)?.path())?;
+    let listener = UnixListener::bind(Address::of(path)?.path())?;
     listener.set_nonblocking(true)?;
-    Ok((listener, path))
+    Ok(listener)
 }

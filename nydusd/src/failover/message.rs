@@ -32,6 +32,8 @@ pub(super) enum ToHolder {
         pid: i32,
         /// Whether the holder starts successors by itself. Else somebody else does, and they apply.
         starts: bool,
+        /// The process of a holder that this one takes the place of.
+        replaces: Option<i32>,
     },
     /// A successor serves.
     Serving,
@@ -50,8 +52,11 @@ pub(super) enum FromHolder {
     Take {
         /// The last one died by a fault of its own.
         by_fault: bool,
+        /// Requests may stand beyond the slots of layout 1: each program that the holder may start next will find them.
+        #[serde(default)]
+        extended: bool,
     },
-    /// The machine is shutting down: no other holder is needed.
+    /// A holder of layout 1 got SIGTERM, and ends.
     Leaving,
 }
 
@@ -61,6 +66,7 @@ pub(crate) struct Inheritance {
     pub(crate) device: File,
     pub(crate) memory: File,
     pub(crate) by_fault: bool,
+    pub(crate) extended: bool,
     pub(super) socket: OwnedFd,
 }
 
@@ -78,8 +84,8 @@ impl Inheritance {
         let (message, descriptors) = receive(&socket)?;
         let mut descriptors = descriptors.into_iter().map(File::from);
         match (message, descriptors.next(), descriptors.next()) {
-            (Some(FromHolder::Take { by_fault }), Some(device), Some(memory)) => {
-                Ok(Self { device, memory, by_fault, socket })
+            (Some(FromHolder::Take { by_fault, extended }), Some(device), Some(memory)) => {
+                Ok(Self { device, memory, by_fault, extended, socket })
             }
             _ => Err(broken("the holder did not hand over the connection")),
         }

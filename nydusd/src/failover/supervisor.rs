@@ -15,7 +15,7 @@ use std::time::Duration;
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
 use serde::{Deserialize, Serialize};
 
-use super::{broken, layout};
+use super::{broken, layout, layouts};
 use crate::api::address::Address;
 use crate::sys::shared;
 
@@ -33,9 +33,9 @@ struct State {
 }
 
 /// Gives a supervisor what the next nydusd needs.
-pub(crate) fn send(supervisor: &Path, holder: &Path) -> io::Result<()> {
+pub(crate) fn send(supervisor: &Path, holder: &Path, layout: u64) -> io::Result<()> {
     let stream = connect(supervisor)?;
-    let state = State { layout: layout(), holder: holder.as_os_str().as_bytes().to_vec() };
+    let state = State { layout: format!("{layout:#x}"), holder: holder.as_os_str().as_bytes().to_vec() };
     let bytes = serde_json::to_vec(&state)?;
     let harmless = File::open("/dev/null")?;
     let descriptors = [harmless.as_raw_fd()];
@@ -64,7 +64,7 @@ pub(crate) fn receive(supervisor: &Path) -> io::Result<PathBuf> {
     stream.take(LONGEST).read_to_end(&mut bytes)?;
     let state: State = serde_json::from_slice(&bytes)
         .map_err(|error| broken(format!("the supervisor's saved state is incompatible: {error}")))?;
-    if state.layout != layout() {
+    if !layouts(true).split(' ').any(|known| known == state.layout) {
         return Err(broken(format!("incompatible failover state: layout {}, expected {}", state.layout, layout())));
     }
     Ok(std::ffi::OsString::from_vec(state.holder).into())
@@ -89,7 +89,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("supervisor.sock");
         let listener = UnixListener::bind(&path).unwrap();
-        send(&path, Path::new("/run/holder.sock")).unwrap();
+        send(&path, Path::new("/run/holder.sock"), crate::fuse::requests::LAYOUT_1).unwrap();
         let mut state = Vec::new();
         listener.accept().unwrap().0.read_to_end(&mut state).unwrap();
         for (kept, taken) in [(state, true), (vec![0; 40_000], false), (Vec::new(), false)] {

@@ -88,9 +88,9 @@ impl From<FsError> for io::Error {
 }
 
 /// The answer to a request that could not be served to its end.
-pub(crate) const PANICKED: Errno = Errno::EIO;
+pub(crate) const FAILED: Errno = Errno::EIO;
 
-/// The answer to a request whose reader gave up.
+/// The answer to a request whose reader is dying.
 pub(crate) const INTERRUPTED: Errno = Errno::EINTR;
 
 /// The answer to whoever wants to write.

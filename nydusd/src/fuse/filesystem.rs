@@ -12,17 +12,17 @@ use std::time::{Duration, Instant};
 
 use fuse_backend_rs::abi::fuse_abi::{CreateIn, FsOptions, OpenOptions, SetattrValid, stat64, statvfs64};
 use fuse_backend_rs::api::filesystem::{
-    Context, DirEntry, Entry, FileSystem, GetxattrReply, IoctlData, ListxattrReply, ZeroCopyReader, ZeroCopyWriter,
+    Context, DirEntry, Entry, FileSystem, GetxattrReply, IoctlData, ListxattrReply, ZeroCopyReader,
 };
 use nydus_rafs::Ino;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 
 use super::errno::{FsError, UNKNOWN_IOCTL};
+use super::handles::Handles;
 use super::inodes::{MountIndex, NodeId, ROOT, USERNS};
 use super::namespace::{Namespace, Node, Shown, Table};
 use super::owners;
-use super::slot::Slot;
 use crate::instance::Instance;
 use crate::metrics::Op;
 use crate::sys::reply::empty_statvfs;
@@ -45,12 +45,13 @@ pub enum Mode {
     Shared,
 }
 
-/// What one serving thread answers with.
+/// What the serving threads answer with.
+#[derive(Debug, Clone)]
 pub(super) struct Filesystem {
     pub(super) namespace: Namespace,
     pub(super) runtime: Handle,
     pub(super) mode: Mode,
-    pub(super) slot: Arc<Slot>,
+    pub(super) handles: Arc<Handles>,
 }
 
 impl Filesystem {
@@ -104,17 +105,10 @@ impl Filesystem {
         }
     }
 
-    /// Describes the node of a file handle, or its parent. The handle may be of an earlier mount with the same number, and then names
-    /// any place of the bootstrap; the kernel compares the generation.
-    fn resolve_handle(&self, node: NodeId, parent: bool) -> Result<Entry, FsError> {
+    /// Describes the node of a file handle. The kernel compares the generation.
+    fn resolve_handle(&self, node: NodeId) -> Result<Entry, FsError> {
         let table = self.namespace.table();
-        if table.is_lost(node) {
-            return Err(FsError::lost());
-        }
-        let node = if parent { table.parent(node).ok_or(FsError::Unmounted)? } else { node };
-        let entry = self.pseudo_entry(&table, node).ok().filter(|entry| entry.attr.st_size >= 0);
-        let entry = entry.ok_or(FsError::Unmounted)?;
-        Ok(if node == ROOT { Entry { inode: ROOT.0, generation: 0, ..entry } } else { entry })
+        if self.handles.connect(&table, node) { self.pseudo_entry(&table, node) } else { Err(FsError::Unmounted) }
     }
 }
 
@@ -146,8 +140,9 @@ impl FileSystem for Filesystem {
 
     fn lookup(&self, _ctx: &Context, parent: u64, name: &CStr) -> io::Result<Entry> {
         let name = OsStr::from_bytes(name.to_bytes());
+        // Both come only for file handles. The second is for a directory without a name, which is never made.
         if name == "." || name == ".." {
-            return Ok(self.resolve_handle(NodeId(parent), name == "..")?);
+            return Ok(if name == "." { self.resolve_handle(NodeId(parent)) } else { Err(FsError::Unmounted) }?);
         }
         self.image(
             Op::Lookup,
@@ -220,46 +215,6 @@ impl FileSystem for Filesystem {
             |_, _, _| Ok((None, OpenOptions::KEEP_CACHE | OpenOptions::CACHE_DIR)),
             // The listing of a pseudo directory changes with each mount.
             |_, _| Ok((None, OpenOptions::empty())),
-        )
-    }
-
-    fn read(
-        &self,
-        _ctx: &Context,
-        node: u64,
-        _handle: u64,
-        reply: &mut dyn ZeroCopyWriter,
-        size: u32,
-        offset: u64,
-        _lock_owner: Option<u64>,
-        _flags: u32,
-    ) -> io::Result<usize> {
-        let began = Instant::now();
-        self.image(
-            Op::Read,
-            node,
-            |instance, _, ino| {
-                let end = offset.saturating_add(u64::from(size)).min(instance.bootstrap().attr(ino)?.size);
-                if offset >= end {
-                    return Ok(0);
-                }
-                let result = self.copy(&instance, ino, offset..end, reply);
-                match &result {
-                    Ok(bytes) => instance.counters().read(ino, *bytes as u64, began.elapsed()),
-                    Err(FsError::Interrupted) => {}
-                    Err(error) => {
-                        let mountpoint = instance.mountpoint();
-                        instance.events().push(&error.to_string());
-                        if error.is_logged() {
-                            tracing::debug!(mountpoint, ino = ino.0, offset, size, %error, "read failed");
-                        } else {
-                            tracing::error!(mountpoint, ino = ino.0, offset, size, %error, "read failed");
-                        }
-                    }
-                }
-                result
-            },
-            |_, _| Err(FsError::NoEntry),
         )
     }
 

@@ -8,9 +8,11 @@
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::{OsStr, OsString};
 use std::ops::Deref;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 
 use nydus_rafs::Ino;
+use serde_json::value::RawValue;
 
 use super::identity::Identity;
 use super::inodes::{MountIndex, NodeId, ROOT, USERNS};
@@ -66,6 +68,8 @@ pub(crate) struct Pseudo {
 pub(crate) struct Table {
     nodes: HashMap<u64, Pseudo>,
     mounts: HashMap<MountIndex, Arc<Instance>>,
+    /// How the images were mounted that a successor could not open.
+    lost: HashMap<MountIndex, Arc<RawValue>>,
     views: HashMap<MountIndex, View>,
     /// Of mounts and views; none for those that were inherited without one.
     identities: HashMap<MountIndex, Identity>,
@@ -116,6 +120,7 @@ impl Table {
         Self {
             nodes: HashMap::from([(ROOT.0, Pseudo { parent: ROOT.0, ..Pseudo::default() }), (USERNS.0, others)]),
             mounts: HashMap::new(),
+            lost: HashMap::new(),
             views: HashMap::new(),
             identities: HashMap::new(),
             handles: true,
@@ -153,19 +158,14 @@ impl Table {
         self.shown(node.mount()).map_or(node.0, |shown| shown.identity.number(node))
     }
 
-    /// Returns the directory above a directory; none if there is no such directory.
-    pub(crate) fn parent(&self, node: NodeId) -> Option<NodeId> {
-        let mounted_on = |mount| self.nodes.values().find(|pseudo| pseudo.mount == Some(mount));
-        match self.node(node)? {
-            Node::Pseudo(_, pseudo) => Some(NodeId(pseudo.parent)),
-            Node::Image(mount, image, ino) if ino == image.root() => {
-                Some(mounted_on(mount).map_or(USERNS, |pseudo| NodeId(pseudo.parent)))
-            }
-            Node::Image(mount, image, ino) => {
-                let parent = NodeId::new(mount, image.bootstrap().lookup(ino, OsStr::new("..")).ok()??);
-                Some(if parent == self.covered(ROOT.0) { ROOT } else { parent })
-            }
-        }
+    /// Returns a path of an image's node, from the root of the tree.
+    pub(crate) fn path(&self, node: NodeId) -> Option<PathBuf> {
+        let shown = self.shown(node.mount())?;
+        let image = match self.views.get(&node.mount()) {
+            Some(view) => Path::new(owners::DIRECTORY).join(&view.name),
+            None => shown.mountpoint().trim_start_matches('/').into(),
+        };
+        Some(image.join(shown.path_of(node.ino())?))
     }
 
     /// Returns what is mounted.
@@ -179,9 +179,15 @@ impl Table {
             MountIndex::PSEUDO => self.nodes.get(&node.0).and_then(|pseudo| pseudo.mount),
             mount => Some(self.views.get(&mount).map_or(mount, |view| view.of)),
         };
-        mount.is_some_and(|mount| {
-            !self.mounts.contains_key(&mount) && self.nodes.values().any(|pseudo| pseudo.mount == Some(mount))
-        })
+        mount.is_some_and(|mount| self.lost.contains_key(&mount))
+    }
+
+    /// Whether `instance` still serves a mount; without one, whether the mount is still lost.
+    pub(crate) fn is_served_by(&self, mount: MountIndex, instance: Option<&Arc<Instance>>) -> bool {
+        match instance {
+            Some(instance) => self.mounts.get(&mount).is_some_and(|serving| Arc::ptr_eq(serving, instance)),
+            None => self.lost.contains_key(&mount),
+        }
     }
 
     /// Returns the root of the image that [`Namespace::view`] has made of this name.
@@ -213,7 +219,9 @@ impl Table {
         for _ in 0..=u16::MAX {
             let index = MountIndex(self.next_mount);
             self.next_mount = self.next_mount.checked_add(1).unwrap_or(1);
-            if index != MountIndex::PSEUDO && !self.mounts.contains_key(&index) && !self.views.contains_key(&index) {
+            let taken =
+                self.mounts.contains_key(&index) || self.lost.contains_key(&index) || self.views.contains_key(&index);
+            if index != MountIndex::PSEUDO && !taken {
                 self.identities.insert(index, Identity::new(instance.has_small_inode_numbers(), self.handles));
                 return Some(index);
             }
@@ -336,6 +344,7 @@ impl Namespace {
                 Some(index) => index,
                 None => table.allocate(&instance).ok_or(TreeError::Full)?,
             };
+            table.lost.remove(&index);
             table.mounts.insert(index, instance);
             if let Some(pseudo) = table.nodes.get_mut(&node) {
                 pseudo.mount = Some(index);
@@ -376,13 +385,34 @@ impl Namespace {
         })
     }
 
+    /// Has `instance` serve an inherited mount in the place of `old`; false if the mount was changed meanwhile.
+    pub(crate) fn reopened(&self, mount: MountIndex, old: Option<&Arc<Instance>>, instance: Arc<Instance>) -> bool {
+        let changed = self.change(|table| {
+            if !table.is_served_by(mount, old) {
+                return Err(TreeError::Missing);
+            }
+            table.lost.remove(&mount);
+            Ok((table.mounts.insert(mount, instance), Vec::new()))
+        });
+        changed.is_ok()
+    }
+
     /// Unmounts what is mounted at `path`, and removes the directories that were only there for it.
     pub fn umount(&self, path: &str) -> Result<(Arc<Instance>, Vec<Changed>), TreeError> {
+        components(path)?;
+        self.get(path).ok_or(TreeError::Missing)?;
+        let (instance, changed) = self.remove(path)?;
+        Ok((instance.ok_or(TreeError::Missing)?, changed))
+    }
+
+    /// As [`Self::umount`], also for an image that a successor could not open.
+    pub(crate) fn remove(&self, path: &str) -> Result<(Option<Arc<Instance>>, Vec<Changed>), TreeError> {
         let path = components(path)?;
         self.change(|table| {
             let mut node = table.find(&path).ok_or(TreeError::Missing)?;
             let index = table.nodes.get_mut(&node).and_then(|pseudo| pseudo.mount.take()).ok_or(TreeError::Missing)?;
-            let instance = table.mounts.remove(&index).ok_or(TreeError::Missing)?;
+            let instance = table.mounts.remove(&index);
+            table.lost.remove(&index);
             let gone = |view: &View| view.of == index;
             let views = table.views.values().filter(|view| gone(view));
             let mut changed: Vec<Changed> =

@@ -4,28 +4,42 @@
 //! reads into a slot of shared memory and marks the slot when the answer is written. A successor that is handed the connection and the
 //! memory answers what is left there. [`failover`](crate::failover) says who hands it over.
 //!
+//! | layout | slots | connection |
+//! | --- | --- | --- |
+//! | 1 | 1,024. A server of layout 2 adds more behind them, and its holder takes them back before a server of layout 1 follows | no file handles |
+//! | 2 | up to 131,071 | file handles and generations, which a server of layout 1 would get wrong |
+//!
+//! A connection keeps the layout of the server that mounted it.
+//!
 //! Rules that were learned from lost requests: a slot's page is written before the kernel is asked for a request, since the kernel cannot
 //! bring it in for a process that is being killed; the request is never changed in its slot; a reply is written from memory that is
 //! present for the same reason.
 
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
 use std::fs::File;
-use std::io;
+use std::io::{self, Write as _};
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
-use fuse_backend_rs::abi::fuse_abi::{InHeader, Opcode};
+use fuse_backend_rs::abi::fuse_abi::{InHeader, Opcode, OutHeader};
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::time::{ClockId, clock_gettime};
 
-use crate::sys::shared::{REQUEST, Shared};
+use crate::sys::shared::{BLOCK, REQUEST, Shared};
 
-/// Slots, and threads that serve at most.
-pub(crate) const SLOTS: usize = 1024;
+/// Slots that every layout has. Blocks count from 1, behind the head.
+const BASE_SLOTS: usize = 1024;
 
-/// The version of all that a successor reads: the slots, and the documents.
-pub(crate) const LAYOUT: u64 = 0x5348_4f41_4c00_0001;
+/// All slots: for the 65,535 requests that the kernel reads ahead, and as many readers. Only those in use take memory.
+const SLOTS: usize = (1 << 17) - 1;
+
+/// The versions of all that a successor reads: the slots, and the documents.
+pub(crate) const LAYOUT_1: u64 = 0x5348_4f41_4c00_0001;
+/// See [`LAYOUT_1`].
+pub(crate) const LAYOUT: u64 = 0x5348_4f41_4c00_0002;
 
 /// A request is given up when its servers died so often: a death by a fault counts [`FAULT`], one by a kill counts 1.
 const MOST_DEATHS: u64 = 20;
@@ -42,15 +56,17 @@ mod head {
     pub(super) const LENGTHS: [usize; 2] = [3, 4];
     /// When the server last showed that it is not stopped.
     pub(super) const PULSE: usize = 5;
+    /// The highest block that may hold a request; 0 in layout 1.
+    pub(super) const HIGHEST: usize = 6;
 }
 
 /// Words behind a request.
 mod word {
     /// The request that was answered last.
     pub(super) const ANSWERED: usize = 0;
-    /// The request whose reader gave up.
+    /// The request whose reader got a signal.
     pub(super) const INTERRUPTED: usize = 1;
-    /// When it was read, in milliseconds of the monotonic clock.
+    /// When it was read, in milliseconds of the monotonic clock; 0 while it is parked.
     pub(super) const SINCE: usize = 2;
     /// See [`super::MOST_DEATHS`].
     pub(super) const DEATHS: usize = 3;
@@ -63,12 +79,23 @@ const DOCUMENTS: [u64; 2] = [1 << 30, 2 << 30];
 #[derive(Debug)]
 pub(crate) struct Requests {
     memory: Shared,
-    free: Mutex<Vec<usize>>,
+    free: Mutex<Free>,
+    freed: Condvar,
     /// One document is written at a time.
     writing: Mutex<()>,
 }
 
-/// A slot that belongs to one thread. Free again when dropped.
+/// The slots that can be taken, the lowest first.
+#[derive(Debug)]
+struct Free {
+    used_before: BinaryHeap<Reverse<usize>>,
+    /// The first block of those that were never used.
+    next: usize,
+    /// The last block that a successor is sure to look at.
+    limit: usize,
+}
+
+/// A slot that belongs to one thread, or to a parked read. Free again when dropped.
 #[derive(Debug)]
 pub(crate) struct Place {
     requests: Arc<Requests>,
@@ -80,7 +107,7 @@ pub(crate) struct Place {
 pub(crate) struct Unanswered {
     pub(crate) place: Place,
     pub(crate) request: Box<[u8; REQUEST]>,
-    /// Its reader gave up.
+    /// Its reader got a signal.
     pub(crate) interrupted: bool,
     /// Too many servers died with it.
     pub(crate) hopeless: bool,
@@ -94,42 +121,34 @@ impl Requests {
     pub(crate) fn new() -> io::Result<Self> {
         let memory = Shared::new(SLOTS + 1)?;
         memory.word(0, head::LAYOUT).store(LAYOUT, Release);
-        Ok(Self { memory, free: Mutex::new((1..=SLOTS).rev().collect()), writing: Mutex::default() })
+        Ok(Self::with(memory, Free { used_before: BinaryHeap::new(), next: 1, limit: SLOTS }))
     }
 
-    /// Takes over the slots of a server that is dead.
+    fn with(memory: Shared, free: Free) -> Self {
+        Self { memory, free: Mutex::new(free), freed: Condvar::new(), writing: Mutex::default() }
+    }
+
+    /// Takes over the slots of a server that is dead; returns its requests, the oldest first.
     ///
     /// # Errors
     /// When the file is of another version.
     pub(crate) fn inherit(file: File, by_fault: bool) -> io::Result<(Arc<Self>, Vec<Unanswered>)> {
         let memory = Self::open(file)?;
-        let (mut free, mut open, mut gave_up) = (Vec::new(), Vec::new(), Vec::new());
-        for block in (1..=SLOTS).rev() {
-            let unique = memory.unique(block).load(Acquire);
-            if unique == 0 || unique == memory.word(block, word::ANSWERED).load(Acquire) {
-                free.push(block);
-                continue;
-            }
-            let mut request = Box::new([0; REQUEST]);
+        let mut open = settle(&memory);
+        let highest = open.last().copied().unwrap_or(0);
+        let unused = (1..highest).filter(|block| open.binary_search(block).is_err());
+        let limit = if memory.word(0, head::LAYOUT).load(Acquire) == LAYOUT { SLOTS } else { BASE_SLOTS };
+        let free = Free { used_before: unused.map(Reverse).collect(), next: highest + 1, limit };
+        memory.word(0, head::HIGHEST).store(highest as u64, Release);
+        discard(&memory, highest.max(BASE_SLOTS) + 1..SLOTS + 1)?;
+        open.sort_unstable_by_key(|block| memory.unique(*block).load(Acquire));
+        let requests = Arc::new(Self::with(memory, free));
+        let open = open.into_iter().map(|block| {
+            let (memory, mut request) = (&requests.memory, Box::new([0; REQUEST]));
             memory.copy(block, &mut request);
-            let opcode = u32::from_ne_bytes([request[4], request[5], request[6], request[7]]);
-            if opcode == Opcode::Interrupt as u32 {
-                gave_up.extend(interrupted_by(&*request));
-            }
-            if takes_no_reply(opcode) {
-                memory.word(block, word::ANSWERED).store(unique, Release);
-                free.push(block);
-            } else {
-                open.push((block, unique, request));
-            }
-        }
-        let requests = Arc::new(Self { memory, free: Mutex::new(free), writing: Mutex::default() });
-        let open = open.into_iter().map(|(block, unique, request)| {
-            let memory = &requests.memory;
             let death = if by_fault { FAULT } else { 1 };
             let deaths = memory.word(block, word::DEATHS).fetch_add(death, AcqRel) + death;
-            let interrupted =
-                memory.word(block, word::INTERRUPTED).load(Acquire) == unique || gave_up.contains(&unique);
+            let interrupted = memory.word(block, word::INTERRUPTED).load(Acquire) == memory.unique(block).load(Acquire);
             // The read's deadline begins anew.
             memory.word(block, word::SINCE).store(now(), Release);
             let place = Place { requests: requests.clone(), block };
@@ -140,9 +159,10 @@ impl Requests {
     }
 
     fn open(file: File) -> io::Result<Shared> {
+        // The file of layout 1 is long enough, too: its documents lie behind all slots.
         let memory = Shared::map(file, SLOTS + 1)?;
         match memory.word(0, head::LAYOUT).load(Acquire) {
-            LAYOUT => Ok(memory),
+            LAYOUT | LAYOUT_1 => Ok(memory),
             other => Err(io::Error::new(
                 io::ErrorKind::InvalidData,
                 format!("incompatible request memory: layout {other:#x}, expected {LAYOUT:#x}"),
@@ -150,18 +170,48 @@ impl Requests {
         }
     }
 
+    /// Returns the layout of the connection.
+    pub(crate) fn layout(&self) -> u64 {
+        self.memory.word(0, head::LAYOUT).load(Acquire)
+    }
+
+    /// Lets all slots be used on a connection of layout 1. Its holder must know of them.
+    pub(crate) fn extend(&self) {
+        self.free().limit = SLOTS;
+        self.freed.notify_all();
+    }
+
+    fn free(&self) -> MutexGuard<'_, Free> {
+        self.free.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Returns the file, to be handed over.
     pub(crate) fn file(&self) -> &File {
         self.memory.file()
     }
 
-    /// Takes a free slot.
-    pub(crate) fn take(self: &Arc<Self>) -> Option<Place> {
-        let block = self.free.lock().unwrap_or_else(PoisonError::into_inner).pop()?;
+    /// Takes a slot; waits if none is free.
+    pub(crate) fn take(self: &Arc<Self>) -> Place {
+        let mut free = self.free();
+        let block = loop {
+            match free.used_before.peek() {
+                Some(&Reverse(block)) if block <= free.limit => {
+                    free.used_before.pop();
+                    break block;
+                }
+                _ if free.next <= free.limit => {
+                    self.memory.word(0, head::HIGHEST).store(free.next as u64, Release);
+                    free.next += 1;
+                    break free.next - 1;
+                }
+                _ => free = self.freed.wait(free).unwrap_or_else(PoisonError::into_inner),
+            }
+        };
+        drop(free);
         if let Err(error) = self.memory.pin(block) {
             tracing::debug!(%error, "cannot lock a request slot in memory");
         }
-        Some(Place { requests: self.clone(), block })
+        Place { requests: self.clone(), block }
     }
 
     /// Writes a document that a successor [reads](Self::document), in the place of the last one.
@@ -218,6 +268,34 @@ impl Observer {
         Requests::open(file).map(Self)
     }
 
+    /// Returns the layout of the connection.
+    pub(crate) fn layout(&self) -> u64 {
+        self.0.word(0, head::LAYOUT).load(Acquire)
+    }
+
+    /// Puts the requests of a dead server where a successor of layout 1 finds them: into its slots or, if they are too many, back
+    /// into the kernel's queue.
+    ///
+    /// # Errors
+    /// When they are too many, and the kernel is older than 6.9. Nothing is lost then.
+    pub(crate) fn narrow(&self, mut device: &File) -> io::Result<()> {
+        const RESEND: i32 = 7;
+        let (memory, open) = (&self.0, settle(&self.0));
+        if open.len() <= BASE_SLOTS {
+            let unused = (1..=BASE_SLOTS).filter(|block| open.binary_search(block).is_err());
+            for (from, to) in open.iter().filter(|block| **block > BASE_SLOTS).zip(unused) {
+                let mut block = [0; BLOCK];
+                memory.file().read_exact_at(&mut block, (from * BLOCK) as u64)?;
+                memory.file().write_all_at(&block, (to * BLOCK) as u64)?;
+            }
+        } else {
+            let length = size_of::<OutHeader>() as u32;
+            device.write_all(&[&length.to_ne_bytes()[..], &RESEND.to_ne_bytes(), &[0; 8]].concat())?;
+            discard(memory, 1..BASE_SLOTS + 1)?;
+        }
+        discard(memory, BASE_SLOTS + 1..SLOTS + 1)
+    }
+
     /// Returns what changes as long as the server is not stopped.
     pub(crate) fn pulse(&self) -> u64 {
         self.0.word(0, head::PULSE).load(Acquire)
@@ -233,7 +311,7 @@ impl Observer {
             let waits = unique != 0 && unique != self.0.word(block, word::ANSWERED).load(Acquire) && since != 0;
             if waits { now.saturating_sub(since.saturating_add(patience)) } else { 0 }
         };
-        if patience == 0 { 0 } else { (1..self.0.blocks()).map(late).max().unwrap_or(0) }
+        if patience == 0 { 0 } else { (1..=BASE_SLOTS).map(late).max().unwrap_or(0) }
     }
 }
 
@@ -254,7 +332,12 @@ impl Place {
         self.requests.memory.word(self.block, word::ANSWERED).store(unique, Release);
     }
 
-    /// Notes that the reader who waits for a request gave up.
+    /// Stops the clock by which the holder finds hung requests, or starts it anew.
+    pub(crate) fn park(&self, parked: bool) {
+        self.requests.memory.word(self.block, word::SINCE).store(if parked { 0 } else { now() }, Release);
+    }
+
+    /// Notes that the reader of a request got a signal.
     pub(crate) fn interrupted(&self, unique: u64) {
         self.requests.memory.word(self.block, word::INTERRUPTED).store(unique, Release);
     }
@@ -262,8 +345,52 @@ impl Place {
 
 impl Drop for Place {
     fn drop(&mut self) {
-        self.requests.free.lock().unwrap_or_else(PoisonError::into_inner).push(self.block);
+        if self.block > BASE_SLOTS
+            && let Err(error) = discard(&self.requests.memory, self.block..self.block + 1)
+        {
+            tracing::debug!(%error, "cannot free the memory of a request slot");
+        }
+        self.requests.free().used_before.push(Reverse(self.block));
+        self.requests.freed.notify_one();
     }
+}
+
+/// Carries out the requests of a dead server that take no reply; returns the blocks of the others, in order.
+fn settle(memory: &Shared) -> Vec<usize> {
+    let highest = usize::try_from(memory.word(0, head::HIGHEST).load(Acquire)).unwrap_or(SLOTS);
+    let (mut open, mut unreplied, mut request) = (Vec::new(), Vec::new(), [0; REQUEST]);
+    for block in 1..=highest.clamp(BASE_SLOTS, SLOTS) {
+        let unique = memory.unique(block).load(Acquire);
+        if unique != 0 && unique != memory.word(block, word::ANSWERED).load(Acquire) {
+            memory.copy(block, &mut request);
+            let opcode = u32::from_ne_bytes([request[4], request[5], request[6], request[7]]);
+            if takes_no_reply(opcode) {
+                unreplied.push((
+                    block,
+                    unique,
+                    interrupted_by(&request).filter(|_| opcode == Opcode::Interrupt as u32),
+                ));
+            } else {
+                open.push(block);
+            }
+        }
+    }
+    for (block, unique, interrupted) in unreplied {
+        if let Some(target) = open.iter().find(|open| Some(memory.unique(**open).load(Acquire)) == interrupted) {
+            memory.word(*target, word::INTERRUPTED).store(memory.unique(*target).load(Acquire), Release);
+        }
+        memory.word(block, word::ANSWERED).store(unique, Release);
+    }
+    open
+}
+
+/// Gives the memory of blocks back; they read as free slots afterwards.
+fn discard(memory: &Shared, blocks: std::ops::Range<usize>) -> io::Result<()> {
+    if blocks.is_empty() {
+        return Ok(());
+    }
+    let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
+    Ok(fallocate(memory.file(), flags, (blocks.start * BLOCK) as i64, (blocks.len() * BLOCK) as i64)?)
 }
 
 /// Returns the request that an interruption is about.
@@ -286,6 +413,42 @@ fn now() -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Takes slots and puts a read into each.
+    fn fill(requests: &Arc<Requests>, count: usize) -> Vec<Place> {
+        let fill = |place: &Place| {
+            let at = (place.block * BLOCK) as u64;
+            requests.file().write_all_at(&(Opcode::Read as u32).to_ne_bytes(), at + 4).unwrap();
+            requests.memory.unique(place.block).store(2 * place.block as u64, Release);
+        };
+        std::iter::repeat_with(|| requests.take()).take(count).inspect(fill).collect()
+    }
+
+    fn inherited(requests: &Requests) -> Vec<(usize, u64, bool)> {
+        let (successor, open) = Requests::inherit(requests.file().try_clone().unwrap(), false).unwrap();
+        let describe = |left: &Unanswered| {
+            (left.place.block, successor.memory.unique(left.place.block).load(Acquire), left.interrupted)
+        };
+        let found = open.iter().map(describe).collect();
+        // As if it were killed.
+        std::mem::forget(open);
+        found
+    }
+
+    #[test]
+    fn requests_beyond_the_base_slots_are_inherited_and_narrowed() {
+        let requests = Arc::new(Requests::new().unwrap());
+        let places = fill(&requests, 3000);
+        places[2999].interrupted(6000);
+        let observer = Observer::new(requests.file().try_clone().unwrap()).unwrap();
+        // A kernel that cannot send requests again.
+        let device = File::options().write(true).open("/dev/full").unwrap();
+        assert!(observer.narrow(&device).is_err());
+        assert_eq!(inherited(&requests).len(), 3000);
+        places[1..2998].iter().for_each(|place| place.answered(2 * place.block as u64));
+        observer.narrow(&device).unwrap();
+        assert_eq!(inherited(&requests), [(1, 2, false), (2, 5998, false), (3, 6000, true)]);
+    }
 
     #[test]
     fn a_request_is_given_up_after_five_crashes_or_twenty_kills() {

@@ -1,18 +1,17 @@
-//! What each serving thread is doing, for interruptions and for whoever asks.
+//! The requests that are being served, for interruptions and for the API.
 //!
-//! A thread has one slot for life and writes down the request that it serves before it serves it. All writes
-//! are plain atomics: nothing here slows a request down.
+//! A thread writes down the request that it serves in its slot. A read that is parked keeps the slot, and the thread takes another. All
+//! writes are plain atomics: nothing here slows a request down.
 
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use tokio::sync::Notify;
-
 use super::requests::Place;
 use crate::api::types::Inflight;
 
-/// One thread's present request.
+/// One request.
 #[derive(Debug, Default)]
 pub struct Slot {
     unique: AtomicU64,
@@ -20,7 +19,6 @@ pub struct Slot {
     opcode: AtomicU32,
     since: AtomicU64,
     interrupted: AtomicU64,
-    interruption: Notify,
     /// Where the request stands, if a successor could find it there.
     place: Option<Place>,
 }
@@ -35,9 +33,19 @@ impl Slot {
         self.unique.store(unique, Ordering::Release);
     }
 
-    /// Crosses the request out.
-    pub(crate) fn end(&self) {
+    /// Crosses out a request that was answered.
+    pub(crate) fn end(&self, unique: u64) {
         self.unique.store(0, Ordering::Release);
+        if let Some(place) = &self.place {
+            place.answered(unique);
+        }
+    }
+
+    /// Says whether the request is parked. The holder sees no hang in one that is.
+    pub(crate) fn park(&self, parked: bool) {
+        if let Some(place) = &self.place {
+            place.park(parked);
+        }
     }
 
     /// Returns where the request stands in shared memory.
@@ -45,20 +53,13 @@ impl Slot {
         self.place.as_ref()
     }
 
-    /// Waits until the present request is interrupted.
-    pub(crate) async fn interrupted(&self) {
-        let unique = self.unique.load(Ordering::Relaxed);
-        loop {
-            let interruption = self.interruption.notified();
-            if self.interrupted.load(Ordering::Acquire) == unique {
-                return;
-            }
-            // May wake for an interruption of an earlier request that ended first; hence the loop.
-            interruption.await;
-        }
+    /// Returns whether the reader of the request `unique` got a signal.
+    pub(crate) fn is_interrupted(&self, unique: u64) -> bool {
+        self.interrupted.load(Ordering::Acquire) == unique
     }
 
-    fn interrupt(&self, unique: u64) -> bool {
+    /// Notes such a signal; returns whether the request is this slot's.
+    pub(crate) fn interrupt(&self, unique: u64) -> bool {
         if self.unique.load(Ordering::Acquire) != unique {
             return false;
         }
@@ -66,31 +67,30 @@ impl Slot {
             place.interrupted(unique);
         }
         self.interrupted.store(unique, Ordering::Release);
-        self.interruption.notify_one();
         true
     }
 }
 
-/// The slots of all threads of a session. Cheap to clone.
+/// The slots of a session, by their addresses. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub struct Slots(Arc<Mutex<Vec<Arc<Slot>>>>);
+pub struct Slots(Arc<Mutex<HashMap<usize, Arc<Slot>>>>);
 
 impl Slots {
-    /// Adds a slot, for a new thread that reads requests into `place`.
+    /// Adds a slot, for requests that are read into `place`.
     pub(crate) fn add(&self, place: Option<Place>) -> Arc<Slot> {
         let slot = Arc::new(Slot { place, ..Slot::default() });
-        self.lock().push(slot.clone());
+        self.lock().insert(Arc::as_ptr(&slot).addr(), slot.clone());
         slot
     }
 
-    /// Removes the slot of a thread that ends.
+    /// Removes a slot that is not used any more.
     pub(crate) fn remove(&self, slot: &Arc<Slot>) {
-        self.lock().retain(|other| !Arc::ptr_eq(other, slot));
+        self.lock().remove(&Arc::as_ptr(slot).addr());
     }
 
-    /// Interrupts the request `unique`; returns whether a thread serves it.
+    /// Interrupts the request `unique`; returns whether it is being served.
     pub(crate) fn interrupt(&self, unique: u64) -> bool {
-        self.lock().iter().any(|slot| slot.interrupt(unique))
+        self.lock().values().any(|slot| slot.interrupt(unique))
     }
 
     /// Returns the requests that are being served.
@@ -104,34 +104,29 @@ impl Slots {
                 timestamp_secs: slot.since.load(Ordering::Relaxed),
             })
         };
-        self.lock().iter().filter_map(busy).collect()
+        self.lock().values().filter_map(busy).collect()
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Vec<Arc<Slot>>> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<usize, Arc<Slot>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
-    #[tokio::test]
-    async fn only_the_interrupted_request_wakes() {
+    #[test]
+    fn only_the_named_request_is_interrupted() {
         let slots = Slots::default();
         let slot = slots.add(None);
         slot.begin(6, 15, 1);
-        assert!(!slots.interrupt(4), "nobody serves request 4");
-        assert!(slots.interrupt(6));
-        slot.interrupted().await;
-        slot.end();
+        assert!(!slots.interrupt(4) && !slot.is_interrupted(6));
+        assert!(slots.interrupt(6) && slot.is_interrupted(6));
+        slot.end(6);
         slot.begin(8, 15, 1);
-        let waited = tokio::time::timeout(Duration::from_millis(20), slot.interrupted()).await;
-        assert!(waited.is_err(), "request 8 was not interrupted");
-        assert!(slots.interrupt(8));
-        slot.interrupted().await;
+        assert!(!slot.is_interrupted(8));
+        assert!(slots.interrupt(8) && slot.is_interrupted(8));
         assert_eq!(slots.inflight().len(), 1);
         slots.remove(&slot);
         assert_eq!(slots.inflight().len(), 0);

@@ -125,6 +125,13 @@ impl Blob {
         })
     }
 
+    /// Returns whether `plain` is on this disk, verified or still to be checked. Never blocks.
+    pub(crate) fn is_local(&self, plain: &Range<u64>) -> bool {
+        self.bound.get().is_some_and(|Bound { layout, .. }| {
+            layout.covering(plain).all(|at| matches!(layout.slot(at).state(), State::Ready | State::Unsure))
+        })
+    }
+
     /// Returns how many chunks the image has in this blob and how many of them are ready; `None` before the table
     /// is known.
     pub fn progress(&self) -> Option<(usize, usize)> {

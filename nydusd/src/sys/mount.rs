@@ -1,5 +1,6 @@
 //! The kernel's side of a mount: attaching the device, detaching it, finding it in the mount table.
 
+use std::collections::HashSet;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::fd::AsRawFd;
@@ -84,6 +85,32 @@ fn find(table: &[u8], mountpoint: &Path) -> Option<Mounted> {
     })
 }
 
+/// Returns whether an overlay in any visible mount namespace has a lower directory at or below `mountpoint`. An overlay keeps no mount
+/// busy, so only the tables tell.
+pub(crate) fn is_below_an_overlay(mountpoint: &Path) -> io::Result<bool> {
+    let mountpoint = resolved(mountpoint);
+    if has_overlay_on(&std::fs::read("/proc/self/mountinfo")?, &mountpoint) {
+        return Ok(true);
+    }
+    let mut seen = HashSet::from([std::fs::read_link("/proc/self/ns/mnt")?]);
+    // Entries that are no processes, and processes that have just ended, have no table.
+    Ok(std::fs::read_dir("/proc")?.flatten().map(|entry| entry.path()).any(|process| {
+        std::fs::read_link(process.join("ns/mnt")).is_ok_and(|namespace| seen.insert(namespace))
+            && std::fs::read(process.join("mountinfo")).is_ok_and(|table| has_overlay_on(&table, &mountpoint))
+    }))
+}
+
+fn has_overlay_on(table: &[u8], mountpoint: &Path) -> bool {
+    let options = table.split(|&byte| byte == b'\n').filter_map(|line| line.rsplit(|&byte| byte == b' ').next());
+    let options = options.flat_map(|options| options.split(|&byte| byte == b','));
+    let lowers = options.filter_map(|option| option.strip_prefix(b"lowerdir=").or(option.strip_prefix(b"lowerdir+=")));
+    // containerd names many layers relative to the directory that they share.
+    let tails: Vec<&Path> =
+        mountpoint.ancestors().skip(1).filter_map(|above| mountpoint.strip_prefix(above).ok()).collect();
+    let mut lowers = lowers.flat_map(|lowers| lowers.split(|&byte| byte == b':')).map(unescape);
+    lowers.any(|lower| lower.starts_with(mountpoint) || tails.iter().any(|tail| lower.starts_with(tail)))
+}
+
 /// The kernel writes space, tab, newline and backslash as three octal digits.
 fn unescape(field: &[u8]) -> PathBuf {
     let mut out = Vec::with_capacity(field.len());
@@ -130,6 +157,21 @@ mod tests {
             assert_eq!(resolved(&real.join(path)), real.join("disk/mnt"), "{path}");
         }
         assert_eq!(resolved(Path::new("/")), Path::new("/"));
+    }
+
+    #[test]
+    fn an_overlay_on_the_mount_is_found_by_its_lower_directories() {
+        let table = [
+            ("lowerdir=/r\\040s/mnt/4", true),
+            ("lowerdir=/r\\040s/snapshots/6/fs:/r\\040s/mnt/.userns/4~0-5-9", true),
+            ("lowerdir=snapshots/6/fs:mnt/4", true),
+            ("lowerdir+=/a,lowerdir+=/r\\040s/mnt", true),
+            ("lowerdir=/r\\040s/mnt2/4:/other/mnt/4:6/fs", false),
+        ];
+        for (lowers, found) in table {
+            let line = format!("36 35 0:60 / /rootfs rw - overlay overlay rw,{lowers},upperdir=/u,xino=on\n");
+            assert_eq!(has_overlay_on(line.as_bytes(), Path::new("/r s/mnt")), found, "{lowers}");
+        }
     }
 
     #[test]

@@ -3,18 +3,23 @@
 //! No signal ends such a wait. If nydusd were killed meanwhile, the waiting thread would keep it from exiting for ever: the connection
 //! would stay open, and the holder would start no successor.
 
-use std::ffi::CString;
+use std::ffi::{CStr, CString};
 use std::fs::File;
-use std::io;
+use std::io::{self, Read as _};
 use std::os::fd::{AsRawFd as _, RawFd};
 use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::net::UnixStream;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
-use nix::sys::prctl::set_pdeathsig;
+use nix::fcntl::{OFlag, open};
+use nix::sys::prctl::{set_name, set_pdeathsig};
 use nix::sys::signal::Signal;
+use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockType, send, socketpair};
+use nix::sys::stat::{Mode, fstat};
 use nix::sys::wait::{WaitStatus, waitpid};
-use nix::unistd::{ForkResult, fork, write};
+use nix::unistd::{ForkResult, Pid, fork, read, write};
 
 /// Has the kernel ask for the attributes of `path`. Also for the birth time: the kernel has to learn that there is none.
 pub(crate) fn stat(path: &Path) -> io::Result<()> {
@@ -56,23 +61,85 @@ fn apart(keep: Option<RawFd>, calls: impl Fn() -> nix::Result<()>) -> io::Result
 }
 
 fn in_child(keep: Option<RawFd>, calls: impl Fn() -> nix::Result<()>) -> io::Result<WaitStatus> {
+    wait(spawn(keep, || {
+        let dies_with_parent = set_pdeathsig(Signal::SIGKILL);
+        calls().and(dies_with_parent)
+    })?)
+}
+
+/// Starts a child that has only the descriptor `keep`, and exits with the `errno` of `calls`. They must neither allocate nor lock.
+fn spawn(keep: Option<RawFd>, calls: impl FnOnce() -> nix::Result<()>) -> io::Result<Pid> {
     let open = std::fs::read_dir("/proc/self/fd")?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
     let others: Vec<RawFd> = open.filter(|descriptor| Some(*descriptor) != keep).collect();
-    // SAFETY: the child makes only async-signal-safe calls: `prctl`, `close`, `_exit`, and `statx` or `write` on prepared arguments.
+    // SAFETY: the child makes only async-signal-safe calls: `close`, `_exit`, and system calls on prepared arguments.
     let ForkResult::Parent { child } = (unsafe { fork() })? else {
-        let dies_with_parent = set_pdeathsig(Signal::SIGKILL);
         for descriptor in &others {
             // SAFETY: its owner does not run in this process.
             unsafe { libc::close(*descriptor) };
         }
-        let errno = calls().and(dies_with_parent).map_or_else(|errno| errno as i32, |()| 0);
+        let errno = calls().map_or_else(|errno| errno as i32, |()| 0);
         // SAFETY: it runs no destructor and no exit handler.
         unsafe { libc::_exit(errno) }
     };
+    Ok(child)
+}
+
+fn wait(child: Pid) -> io::Result<WaitStatus> {
     loop {
         match waitpid(child, None) {
             Err(Errno::EINTR) => {}
             status => return Ok(status?),
         }
+    }
+}
+
+/// A child that opens paths, and keeps the last ones open. It ends after a second without work, so that the mount is not busy, and is
+/// started again when needed.
+#[derive(Debug, Default)]
+pub(crate) struct Opener(Option<UnixStream>);
+
+impl Opener {
+    /// Returns the inode number of what was opened.
+    pub(crate) fn open(&mut self, path: &Path, deadline: Instant) -> io::Result<u64> {
+        let path = CString::new(path.as_os_str().as_bytes())?;
+        let ask = |mut child: UnixStream| {
+            let left = deadline.checked_duration_since(Instant::now()).ok_or(io::ErrorKind::TimedOut)?;
+            let mut number = [0; 8];
+            child.set_read_timeout(Some(left))?;
+            send(child.as_raw_fd(), path.as_bytes_with_nul(), MsgFlags::MSG_NOSIGNAL)?;
+            child.read_exact(&mut number)?;
+            Ok::<_, io::Error>((child, u64::from_ne_bytes(number)))
+        };
+        let (child, number) = match self.0.take().map(ask) {
+            Some(Ok(answered)) => answered,
+            _ if Instant::now() >= deadline => return Err(io::ErrorKind::TimedOut.into()),
+            _ => ask(Self::start()?)?,
+        };
+        self.0 = Some(child);
+        if number == 0 { Err(io::ErrorKind::NotFound.into()) } else { Ok(number) }
+    }
+
+    fn start() -> io::Result<UnixStream> {
+        let (ours, theirs) = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC)?;
+        let theirs = UnixStream::from(theirs);
+        theirs.set_read_timeout(Some(Duration::from_secs(1)))?;
+        let child = spawn(Some(theirs.as_raw_fd()), || {
+            let (mut path, mut kept) = ([0; libc::PATH_MAX as usize], [const { None }; 512]);
+            set_name(c"nydus-opener")?;
+            for turn in (0..kept.len()).cycle() {
+                let length = read(&theirs, &mut path)?;
+                let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW;
+                let path = CStr::from_bytes_until_nul(&path[..length]).map_err(|_| Errno::EINVAL)?;
+                kept[turn] = open(path, flags, Mode::empty()).ok();
+                let number = kept[turn].as_ref().and_then(|file| fstat(file).ok()).map_or(0, |found| found.st_ino);
+                write(&theirs, &number.to_ne_bytes())?;
+            }
+            Ok(())
+        })?;
+        std::thread::Builder::new().name("opener_wait".to_owned()).spawn(move || {
+            let status = wait(child);
+            tracing::trace!(?status, "nydus-opener has ended");
+        })?;
+        Ok(ours.into())
     }
 }

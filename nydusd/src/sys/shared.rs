@@ -71,11 +71,6 @@ impl Shared {
         &self.file
     }
 
-    /// Returns the number of blocks.
-    pub(crate) fn blocks(&self) -> usize {
-        self.blocks
-    }
-
     /// Returns a word behind a request.
     pub(crate) fn word(&self, block: usize, word: usize) -> &AtomicU64 {
         assert!(word < WORDS, "a block has {WORDS} words");

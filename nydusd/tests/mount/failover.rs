@@ -19,7 +19,7 @@ use super::origin::{Mood, Origin};
 use super::readers::reader;
 use super::{BUILT, block_on};
 
-fn held<'a>(place: &'a Place, more: &[&str]) -> Daemon<'a> {
+pub(crate) fn held<'a>(place: &'a Place, more: &[&str]) -> Daemon<'a> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_nydusd"));
     command.env(VARIABLE, ON);
     let daemon = place.spawn_as(command, more);
@@ -27,8 +27,14 @@ fn held<'a>(place: &'a Place, more: &[&str]) -> Daemon<'a> {
     daemon
 }
 
+/// Mounts the image `v6-none`.
+pub(crate) fn mount(daemon: &Daemon<'_>, mountpoint: &str, config: &serde_json::Value) {
+    let request = MountRequest::rafs(file("v6-none", "bootstrap").to_str().unwrap(), config.to_string());
+    block_on(daemon.client().mount(mountpoint, &request)).unwrap();
+}
+
 /// Kills the nydusd that serves, and waits for the next one.
-fn kill_and_wait(holder: &HolderClient) -> i32 {
+pub(crate) fn kill_and_wait(holder: &HolderClient) -> i32 {
     let pid = holder.status().unwrap().pid.unwrap();
     kill(Pid::from_raw(pid), Signal::SIGKILL).unwrap();
     wait_for("the next nydusd", || holder.status().is_ok_and(|next| next.serving && next.pid != Some(pid)));
@@ -36,7 +42,7 @@ fn kill_and_wait(holder: &HolderClient) -> i32 {
 }
 
 /// Ends a nydusd that this process did not start.
-fn end(place: &Place, holder: &HolderClient) {
+pub(crate) fn end(place: &Place, holder: &HolderClient) {
     let pid = holder.status().unwrap().pid.unwrap();
     kill(Pid::from_raw(pid), Signal::SIGTERM).unwrap();
     wait_for("the end of nydusd and its holder", || holder.status().is_err() && !place.path("api.sock").exists());

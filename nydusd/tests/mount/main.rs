@@ -7,11 +7,15 @@ mod disk;
 mod disks;
 mod failover;
 mod fixture;
+mod identity;
 mod kills;
 mod learning;
+mod operations;
 mod origin;
 mod outages;
 mod readers;
+mod signals;
+mod stalls;
 
 use std::fs::File;
 use std::io::Read;

@@ -1,94 +1,112 @@
-//! The bytes of files: from the cache file into the reply, or from whoever has them.
+//! The bytes of files: from the cache file into the reply, or from their source.
 //!
-//! A read whose bytes are all in the cache file is answered from there, into the reply, by the thread that took the
-//! request. Otherwise that thread waits for the bytes; it gives up when the kernel says that the reader was interrupted.
+//! A read whose bytes are all in the cache file is answered from there by the thread that took the request. Otherwise that thread
+//! fetches them, if the caller lets it wait. A fetch runs to its end whatever becomes of the reader.
 
-use std::io;
 use std::ops::Range;
+use std::time::{Duration, Instant};
 
-use fuse_backend_rs::api::filesystem::ZeroCopyWriter;
 use nydus_rafs::Ino;
 
 use super::Filesystem;
 use crate::fuse::errno::FsError;
+use crate::fuse::namespace::Node;
+use crate::fuse::waiting::Read;
 use crate::instance::Instance;
-use crate::sys::reply::Source;
+use crate::metrics::Op;
+use crate::store::Blob;
+
+/// Neighbouring chunks of one blob, which can be fetched together.
+type Run<'a> = (&'a Blob, Range<u64>);
 
 impl Filesystem {
-    /// Copies the bytes `range` of a file into the reply; returns how many there were.
-    pub(super) fn copy(
+    /// Fills `buffer` with the bytes of a read, and returns their number. Before it waits it asks `may_wait`, with the image's deadline
+    /// and whether all bytes are on this disk; it returns none if the answer is no.
+    pub(in crate::fuse) fn read_into(
+        &self,
+        read: &Read,
+        buffer: &mut [u8],
+        may_wait: impl FnOnce(Duration, bool) -> bool,
+    ) -> Option<Result<usize, FsError>> {
+        let (table, began) = (self.namespace.table(), Instant::now());
+        let Some(Node::Image(_, instance, ino)) = table.node(read.node) else {
+            return Some(Err(if table.is_lost(read.node) { FsError::lost() } else { FsError::Unmounted }));
+        };
+        if read.offset == 0 {
+            instance.begin(ino);
+        }
+        let result = self.copy(&instance, ino, read.range(), buffer, may_wait).transpose()?;
+        instance.counters().call(Op::Read, ino, result.is_ok(), began.elapsed());
+        match &result {
+            Ok(0) => {}
+            Ok(bytes) => instance.counters().read(ino, *bytes as u64, began.elapsed()),
+            Err(error) => {
+                let (mountpoint, offset, size) = (instance.mountpoint(), read.offset, read.size);
+                instance.events().push(&error.to_string());
+                if error.is_logged() {
+                    tracing::debug!(mountpoint, ino = ino.0, offset, size, %error, "read failed");
+                } else {
+                    tracing::error!(mountpoint, ino = ino.0, offset, size, %error, "read failed");
+                }
+            }
+        }
+        Some(result)
+    }
+
+    /// Returns whether a read can be answered without a source, if only with an error.
+    pub(in crate::fuse) fn is_local(&self, read: &Read) -> bool {
+        let table = self.namespace.table();
+        let Some(Node::Image(_, instance, ino)) = table.node(read.node) else { return true };
+        runs(&instance, ino, read.range()).map_or(true, |runs| are_local(&runs))
+    }
+
+    fn copy(
         &self,
         instance: &Instance,
         ino: Ino,
         range: Range<u64>,
-        reply: &mut dyn ZeroCopyWriter,
-    ) -> Result<usize, FsError> {
-        if range.start == 0 {
-            instance.begin(ino);
-        }
-        let mut at = range.start;
-        // Neighbouring chunks are asked for together, so that they can be fetched together.
-        let mut run: Option<(u16, Range<u64>)> = None;
-        for extent in instance.bootstrap().extents(ino, range.clone())? {
-            let extent = extent?;
-            if extent.file.start != at {
-                return Err(FsError::Gap { ino: ino.0, from: at });
-            }
-            at = extent.file.end;
-            match &mut run {
-                Some((blob, plain)) if *blob == extent.blob && plain.end == extent.plain.start => {
-                    plain.end = extent.plain.end;
+        buffer: &mut [u8],
+        may_wait: impl FnOnce(Duration, bool) -> bool,
+    ) -> Result<Option<usize>, FsError> {
+        let (runs, mut may_wait, mut filled) = (runs(instance, ino, range)?, Some(may_wait), 0_usize);
+        for (blob, plain) in &runs {
+            let end = filled.saturating_add(usize::try_from(plain.end - plain.start).unwrap_or(usize::MAX));
+            let part = buffer.get_mut(filled..end).ok_or(FsError::Range)?;
+            if !blob.serve(part, plain.start) {
+                let deadline = instance.spec().config.request_deadline();
+                if may_wait.take().is_some_and(|may_wait| !may_wait(deadline, are_local(&runs))) {
+                    return Ok(None);
                 }
-                _ => {
-                    if let Some((blob, plain)) = run.replace((extent.blob, extent.plain)) {
-                        self.copy_run(instance, ino, blob, plain, reply)?;
-                    }
-                }
+                self.runtime.block_on(blob.read(part, plain.start))?;
             }
+            filled = end;
         }
-        if let Some((blob, plain)) = run {
-            self.copy_run(instance, ino, blob, plain, reply)?;
-        }
-        if at < range.end {
-            return Err(FsError::Gap { ino: ino.0, from: at });
-        }
-        Ok(usize::try_from(at - range.start).unwrap_or(usize::MAX))
+        Ok(Some(filled))
     }
+}
 
-    /// Copies plain bytes of one blob into the reply, fetching what is missing.
-    fn copy_run(
-        &self,
-        instance: &Instance,
-        ino: Ino,
-        blob: u16,
-        plain: Range<u64>,
-        reply: &mut dyn ZeroCopyWriter,
-    ) -> Result<(), FsError> {
-        let blob = instance.blob(blob).ok_or(FsError::Gap { ino: ino.0, from: plain.start })?;
-        let len = usize::try_from(plain.end - plain.start).unwrap_or(usize::MAX);
-        let mut failed = None;
-        let mut source = Source(|buffer: &mut [u8], offset: u64| {
-            let read = if blob.serve(buffer, offset) {
-                Ok(buffer.len())
-            } else {
-                // The future is dropped when the reader gives up, and with it what it claimed.
-                self.runtime.block_on(async {
-                    tokio::select! {
-                        biased;
-                        read = blob.read(buffer, offset) => read.map_err(FsError::from),
-                        () = self.slot.interrupted() => Err(FsError::Interrupted),
-                    }
-                })
-            };
-            read.map_err(|error| {
-                failed = Some(error);
-                // Never EINTR itself: whoever fills the reply would ask again, and again.
-                io::ErrorKind::Other.into()
-            })
-        });
-        match reply.write_all_from(&mut source, len, plain.start) {
-            Ok(()) => Ok(()),
-            Err(error) => Err(failed.take().unwrap_or(FsError::Reply(error))),
+fn are_local(runs: &[Run<'_>]) -> bool {
+    runs.iter().all(|(blob, plain)| blob.is_local(plain))
+}
+
+/// Returns where the bytes of `range` are that the file has.
+fn runs(instance: &Instance, ino: Ino, range: Range<u64>) -> Result<Vec<Run<'_>>, FsError> {
+    let end = range.end.min(instance.bootstrap().attr(ino)?.size);
+    let (mut runs, mut at) = (Vec::<Run<'_>>::new(), range.start);
+    if at >= end {
+        return Ok(runs);
+    }
+    for extent in instance.bootstrap().extents(ino, at..end)? {
+        let extent = extent?;
+        let blob = instance.blob(extent.blob).filter(|_| extent.file.start == at);
+        let blob: &Blob = blob.ok_or(FsError::Gap { ino: ino.0, from: at })?;
+        at = extent.file.end;
+        match runs.last_mut() {
+            Some((last, plain)) if std::ptr::eq(*last, blob) && plain.end == extent.plain.start => {
+                plain.end = extent.plain.end;
+            }
+            _ => runs.push((blob, extent.plain)),
         }
     }
+    if at < end { Err(FsError::Gap { ino: ino.0, from: at }) } else { Ok(runs) }
 }

@@ -33,6 +33,9 @@ pub(crate) struct Saved {
     /// Names that the kernel may know wrongly, and their directories.
     revoking: Vec<(u64, String)>,
     pub(crate) values: Values,
+    /// The contents of CA files, by path.
+    #[serde(default)]
+    pub(crate) certificates: BTreeMap<String, String>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -44,7 +47,7 @@ struct Directory {
 }
 
 /// An image, and its number.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Image {
     mount: u16,
     recipe: Arc<RawValue>,
@@ -76,7 +79,13 @@ fn text(name: &OsStr) -> String {
 
 impl Saved {
     /// Describes a tree.
-    pub(crate) fn of(table: &Table, mode: Mode, revoking: &[Changed], values: Values) -> serde_json::Result<Self> {
+    pub(crate) fn of(
+        table: &Table,
+        mode: Mode,
+        revoking: &[Changed],
+        values: Values,
+        certificates: BTreeMap<String, String>,
+    ) -> serde_json::Result<Self> {
         let directory = |(node, pseudo): (&u64, &Pseudo)| Directory {
             node: *node,
             parent: pseudo.parent,
@@ -85,6 +94,7 @@ impl Saved {
         };
         let image =
             |(mount, instance): (&MountIndex, &Arc<Instance>)| Ok(Image { mount: mount.0, recipe: instance.recipe()? });
+        let lost = table.lost.iter().map(|(mount, recipe)| Ok(Image { mount: mount.0, recipe: recipe.clone() }));
         let view =
             |(mount, view): (&MountIndex, &View)| OtherOwners { mount: mount.0, of: view.of.0, name: text(&view.name) };
         Ok(Self {
@@ -92,12 +102,13 @@ impl Saved {
             next_node: table.next_node,
             next_mount: table.next_mount,
             directories: table.nodes.iter().map(directory).collect(),
-            images: table.mounts.iter().map(image).collect::<serde_json::Result<_>>()?,
+            images: table.mounts.iter().map(image).chain(lost).collect::<serde_json::Result<_>>()?,
             views: table.views.iter().map(view).collect(),
             identities: table.identities.iter().map(|(mount, identity)| (mount.0, *identity)).collect(),
             handles: table.handles,
             revoking: revoking.iter().map(|changed| (changed.parent.0, text(&changed.name))).collect(),
             values,
+            certificates,
         })
     }
 
@@ -125,8 +136,10 @@ impl Saved {
             let view = View { of: MountIndex(saved.of), owners: Arc::new(owners), name: saved.name.into() };
             Some((MountIndex(saved.mount), view))
         };
+        let lost = self.images.into_iter().filter(|image| !mounts.contains_key(&image.mount()));
         let table = Table {
             nodes,
+            lost: lost.map(|image| (image.mount(), image.recipe)).collect(),
             mounts,
             views: self.views.into_iter().filter_map(view).collect(),
             identities: self.identities.into_iter().map(|(mount, identity)| (MountIndex(mount), identity)).collect(),

@@ -1,0 +1,94 @@
+//! The thread that ends waiting reads: those of dying readers, and those whose deadline has passed.
+
+use std::sync::{Arc, PoisonError};
+use std::time::{Duration, Instant};
+
+use super::worker::Job;
+use super::{Shared, lock};
+use crate::fuse::errno::{FAILED, INTERRUPTED};
+use crate::fuse::signals::is_dying;
+use crate::fuse::slot::Slot;
+use crate::fuse::waiting::{Admission, End, Read, Step};
+
+/// How often waiting reads are looked at.
+const INTERVAL: Duration = Duration::from_millis(100);
+
+/// Between two log lines about reads that were given up.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Whether the watcher has to be woken.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) enum Watcher {
+    #[default]
+    Awake,
+    Asleep,
+}
+
+impl Shared {
+    /// Decides about a read that has to wait, and has it watched.
+    pub(super) fn admit(&self, read: Read, slot: &Arc<Slot>, deadline: Duration, local: bool) -> Admission {
+        let (waiting, watcher) = &mut *lock(&self.waiting);
+        if std::mem::take(watcher) == Watcher::Asleep {
+            self.watcher.notify_one();
+        }
+        waiting.enter(read, slot, deadline, local, Instant::now())
+    }
+
+    pub(super) fn wake_watcher(&self) {
+        lock(&self.waiting).1 = Watcher::Awake;
+        self.watcher.notify_one();
+    }
+
+    /// Runs until the connection ends.
+    pub(super) fn watch(self: Arc<Self>) {
+        let mut logged: Option<Instant> = None;
+        while self.wait_for_reads() {
+            std::thread::sleep(INTERVAL);
+            let signalled = lock(&self.waiting).0.signalled();
+            let dying = signalled.iter().map(|read| (read.unique, is_dying(read.thread))).collect();
+            let steps = lock(&self.waiting).0.review(&dying, |read| self.filesystem.is_local(read), Instant::now());
+            let ends: Vec<End> = steps.into_iter().filter_map(|step| self.carry_out(step)).collect();
+            let [expired, shed] = [End::Expired, End::Shed].map(|why| ends.iter().filter(|end| **end == why).count());
+            if expired + shed > 0 && logged.is_none_or(|logged| logged.elapsed() >= LOG_INTERVAL) {
+                logged = Some(Instant::now());
+                tracing::warn!(
+                    expired,
+                    shed,
+                    "gave up reads that waited for a source: check the registry and the mirrors"
+                );
+            }
+        }
+    }
+
+    /// Sleeps while no read waits; returns whether the connection lives.
+    fn wait_for_reads(&self) -> bool {
+        let mut state = lock(&self.waiting);
+        if !state.0.prune(Instant::now()) && !*self.ended.borrow() {
+            state.1 = Watcher::Asleep;
+            drop(
+                self.watcher
+                    .wait_while(state, |state| state.1 == Watcher::Asleep)
+                    .unwrap_or_else(PoisonError::into_inner),
+            );
+        }
+        !*self.ended.borrow()
+    }
+
+    fn carry_out(self: &Arc<Self>, step: Step) -> Option<End> {
+        let answer = |read: Read, end| {
+            self.reply(read.unique, Err(if end == End::Interrupted { INTERRUPTED } else { FAILED }));
+            Some(end)
+        };
+        match step {
+            Step::Answer(read, end) => answer(read, end),
+            Step::Drop(waiter, end) => {
+                answer(waiter.read, end).inspect(|_| self.release(&waiter.slot, waiter.read.unique))
+            }
+            Step::Fetch(waiter) => {
+                lock(&self.jobs).push_back(Job::Resumed(waiter));
+                self.spawn();
+                None
+            }
+        }
+    }
+}

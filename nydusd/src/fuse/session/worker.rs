@@ -1,0 +1,287 @@
+//! The threads that serve a connection.
+//!
+//! They read the device and block in it; the kernel wakes one per request. The pool begins with a few and grows when the last idle one
+//! takes a request; surplus threads end when they fall idle. Each reads into a slot of shared memory, and takes another when its read
+//! is parked there.
+
+use std::io::{self, IoSlice};
+use std::os::fd::AsRawFd;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::thread;
+use std::time::Instant;
+
+use fuse_backend_rs::abi::fuse_abi::{InHeader, Opcode, OutHeader};
+use fuse_backend_rs::api::server::Server;
+use fuse_backend_rs::transport::{FuseBuf, FuseDevWriter, Reader, Writer};
+use nix::errno::Errno;
+use nix::sys::uio::writev;
+use nix::unistd::read;
+
+use super::{Shared, lock};
+use crate::fuse::NodeId;
+use crate::fuse::errno::{AGAIN, FAILED, READ_ONLY};
+use crate::fuse::filesystem::Filesystem;
+use crate::fuse::requests::{Requests, Unanswered, interrupted_by, takes_no_reply};
+use crate::fuse::slot::Slot;
+use crate::fuse::waiting::{Admission, Read, Waiter};
+use crate::sys::shared::{REQUEST, pin_written, unpin};
+
+/// Threads at most.
+const MOST_THREADS: usize = 1024;
+
+/// Idle threads that are kept beyond the configured number, so that a changing load does not start and end threads all
+/// the time. Each may hold a megabyte of reply buffer.
+const SPARE_THREADS: usize = 4;
+
+/// The bit by which the kernel marks the number of an interruption.
+const INTERRUPT_BIT: u64 = 1;
+
+/// A request that was read earlier, and needs a thread.
+#[derive(Debug)]
+pub(super) enum Job {
+    /// A dead server left it.
+    Inherited(Unanswered),
+    /// It was parked, and its turn has come.
+    Resumed(Waiter),
+}
+
+/// What is left to do with a slot.
+#[derive(PartialEq, Eq)]
+enum Outcome {
+    Answered,
+    /// The slot belongs to the parked read.
+    Parked,
+}
+
+struct Worker {
+    shared: Arc<Shared>,
+    server: Server<Filesystem>,
+    reply: Vec<u8>,
+}
+
+impl Shared {
+    /// Starts a thread, unless there are enough.
+    pub(super) fn spawn(self: &Arc<Self>) {
+        let threads = self.threads.fetch_add(1, Ordering::Relaxed);
+        if threads < MOST_THREADS {
+            let shared = self.clone();
+            match thread::Builder::new().name("fuse_server".to_owned()).spawn(move || Worker::new(shared).run()) {
+                Ok(_) => return,
+                Err(error) => tracing::warn!(threads, %error, "cannot start another FUSE thread"),
+            }
+        }
+        self.threads.fetch_sub(1, Ordering::Relaxed);
+    }
+
+    /// Answers a request with bytes or an error.
+    pub(super) fn reply(&self, unique: u64, result: Result<&[u8], Errno>) {
+        let (body, error) = result.map_or_else(|errno| (&[][..], -(errno as i32)), |body| (body, 0));
+        let mut header = [0; size_of::<OutHeader>()];
+        header[..4].copy_from_slice(&((size_of::<OutHeader>() + body.len()) as u32).to_ne_bytes());
+        header[4..8].copy_from_slice(&error.to_ne_bytes());
+        header[8..].copy_from_slice(&unique.to_ne_bytes());
+        // The kernel refuses answers to requests that are over.
+        if let Err(error) = writev(&self.device, &[IoSlice::new(&header), IoSlice::new(body)]) {
+            tracing::trace!(%error, unique, "kernel rejected a FUSE reply");
+        }
+    }
+
+    /// Frees the slot of a request that was answered, and that no thread reads into.
+    pub(super) fn release(&self, slot: &Arc<Slot>, unique: u64) {
+        slot.end(unique);
+        self.slots.remove(slot);
+    }
+}
+
+impl Worker {
+    fn new(shared: Arc<Shared>) -> Self {
+        let mut reply = vec![0; shared.buffer];
+        if let Err(error) = pin_written(&mut reply) {
+            tracing::debug!(%error, "cannot lock the reply buffer in memory");
+        }
+        Self { server: Server::new(shared.filesystem.clone()), shared, reply }
+    }
+
+    fn run(mut self) {
+        let shared = self.shared.clone();
+        let (mut request, mut rest, mut own) = ([0; REQUEST], vec![0; shared.buffer], None);
+        loop {
+            let job = lock(&shared.jobs).pop_front();
+            if let Some(job) = job {
+                self.take_up(job);
+                continue;
+            }
+            if shared.idle.fetch_add(1, Ordering::AcqRel) >= shared.options.threads + SPARE_THREADS {
+                // Others wait already; this one was needed for a moment only.
+                shared.idle.fetch_sub(1, Ordering::AcqRel);
+                break;
+            }
+            let slot: &Arc<Slot> =
+                own.get_or_insert_with(|| shared.slots.add(shared.requests.as_ref().map(Requests::take)));
+            let result = match slot.place() {
+                Some(place) => place.receive(&shared.device, &mut rest, &mut request),
+                None => read(&shared.device, &mut rest).inspect(|len| {
+                    let len = REQUEST.min(*len);
+                    request[..len].copy_from_slice(&rest[..len]);
+                }),
+            };
+            let last = shared.idle.fetch_sub(1, Ordering::AcqRel) == 1;
+            let len = match result {
+                Ok(len) => len,
+                // Interrupted before it was read, or a signal, or nothing after all.
+                Err(Errno::ENOENT | Errno::EINTR | Errno::EAGAIN) => continue,
+                Err(error) => {
+                    if error != Errno::ENODEV {
+                        tracing::error!(%error, "could not read the FUSE device");
+                    }
+                    shared.ended.send_replace(true);
+                    shared.wake_watcher();
+                    break;
+                }
+            };
+            if last {
+                shared.spawn();
+            }
+            if self.answer(slot, &mut request, len, false) == Outcome::Parked {
+                own = None;
+            }
+        }
+        unpin(&mut self.reply);
+        own.inspect(|slot| shared.slots.remove(slot));
+        shared.threads.fetch_sub(1, Ordering::Relaxed);
+    }
+
+    fn take_up(&mut self, job: Job) {
+        match job {
+            Job::Resumed(Waiter { read, slot, .. }) => {
+                self.read(&read, None, false);
+                self.shared.release(&slot, read.unique);
+            }
+            Job::Inherited(Unanswered { place, mut request, interrupted, hopeless }) => {
+                let Some(header) = header(&*request) else { return };
+                let slot = self.shared.slots.add(Some(place));
+                slot.begin(header.unique, header.opcode, header.nodeid);
+                if interrupted {
+                    slot.interrupt(header.unique);
+                }
+                if hopeless {
+                    let (node, opcode) = (header.nodeid, header.opcode);
+                    tracing::error!(node, opcode, "FUSE request crashed nydusd repeatedly; failing it");
+                    self.shared.reply(header.unique, Err(FAILED));
+                } else if self.answer(&slot, &mut request, header.len as usize, true) == Outcome::Parked {
+                    return;
+                }
+                self.shared.release(&slot, header.unique);
+            }
+        }
+    }
+
+    /// Answers a request of `len` bytes, of which `request` has the first.
+    fn answer(&mut self, slot: &Arc<Slot>, request: &mut [u8; REQUEST], len: usize, inherited: bool) -> Outcome {
+        let Some(header) = header(&request[..len.min(REQUEST)]) else { return Outcome::Answered };
+        if header.opcode == Opcode::Interrupt as u32 {
+            if interrupted_by(request).is_some_and(|unique| !self.shared.slots.interrupt(unique)) {
+                // Either answered meanwhile, and the kernel drops this, or read by a thread that has not begun yet.
+                self.shared.reply(header.unique | INTERRUPT_BIT, Err(AGAIN));
+            }
+        } else if len > REQUEST {
+            // Many inodes to forget, or something to write.
+            if !takes_no_reply(header.opcode) {
+                self.shared.reply(header.unique, Err(READ_ONLY));
+            }
+        } else {
+            slot.begin(header.unique, header.opcode, header.nodeid);
+            match as_read(&header, &request[..len]) {
+                Some(read) if self.read(&read, Some(slot), inherited) == Outcome::Parked => return Outcome::Parked,
+                Some(_) => {}
+                None => self.serve(&header, &mut request[..len]),
+            }
+        }
+        slot.end(header.unique);
+        Outcome::Answered
+    }
+
+    /// Answers a read or parks it in `slot`; without one it was admitted before.
+    fn read(&mut self, read: &Read, slot: Option<&Arc<Slot>>, inherited: bool) -> Outcome {
+        let shared = &self.shared;
+        let mut admission = slot.is_none().then_some(Admission::Fetch);
+        let may_wait = |deadline, local| {
+            if let Some(slot) = slot {
+                admission = Some(shared.admit(*read, slot, deadline, local));
+            }
+            let waits = admission == Some(Admission::Fetch);
+            if waits && inherited {
+                // For the other inherited requests.
+                shared.spawn();
+            }
+            waits
+        };
+        let result = catch_unwind(AssertUnwindSafe(|| shared.filesystem.read_into(read, &mut self.reply, may_wait)));
+        let result = match result {
+            Ok(None) if admission == Some(Admission::Parked) => return Outcome::Parked,
+            Ok(Some(result)) => result.map_err(|error| error.errno()),
+            // Refused, or a panic, which its hook has logged.
+            Ok(None) | Err(_) => Err(FAILED),
+        };
+        if admission == Some(Admission::Fetch) {
+            let next = lock(&shared.waiting).0.finish(read, result.is_ok(), Instant::now());
+            lock(&shared.jobs).extend(next.map(Job::Resumed));
+        }
+        shared.reply(read.unique, result.map(|len| &self.reply[..len]));
+        Outcome::Answered
+    }
+
+    /// Answers any other request.
+    fn serve(&mut self, header: &InHeader, request: &mut [u8]) {
+        // The caller must get an answer, whatever happens here.
+        let served = catch_unwind(AssertUnwindSafe(|| {
+            let reader = Reader::<()>::from_fuse_buffer(FuseBuf::new(request));
+            let writer = FuseDevWriter::<()>::new(self.shared.device.as_raw_fd(), &mut self.reply);
+            match (reader, writer) {
+                (Ok(reader), Ok(writer)) => self.server.handle_message(reader, Writer::from(writer), None, None),
+                (Err(error), _) | (_, Err(error)) => {
+                    Err(fuse_backend_rs::Error::InvalidMessage(io::Error::other(error)))
+                }
+            }
+        }));
+        match served {
+            Ok(Ok(_)) => {}
+            // A reader that was killed takes no answer: the kernel says so here.
+            Ok(Err(error)) => tracing::debug!(?error, opcode = header.opcode, "kernel rejected a FUSE reply"),
+            Err(_) => {
+                tracing::error!(opcode = header.opcode, node = header.nodeid, "FUSE request handler panicked");
+                self.shared.reply(header.unique, Err(FAILED));
+            }
+        }
+    }
+}
+
+/// Returns the bytes of a field (in native byte order, as the kernel writes them).
+fn field<const N: usize>(request: &[u8], at: usize) -> Option<[u8; N]> {
+    request.get(at..)?.first_chunk().copied()
+}
+
+fn header(request: &[u8]) -> Option<InHeader> {
+    Some(InHeader {
+        len: u32::from_ne_bytes(field(request, 0)?),
+        opcode: u32::from_ne_bytes(field(request, 4)?),
+        unique: u64::from_ne_bytes(field(request, 8)?),
+        nodeid: u64::from_ne_bytes(field(request, 16)?),
+        pid: u32::from_ne_bytes(field(request, 32)?),
+        ..InHeader::default()
+    })
+}
+
+/// Reads `struct fuse_read_in`, which begins with handle, offset and size.
+fn as_read(header: &InHeader, request: &[u8]) -> Option<Read> {
+    let body = request.get(size_of::<InHeader>()..).filter(|_| header.opcode == Opcode::Read as u32)?;
+    Some(Read {
+        unique: header.unique,
+        node: NodeId(header.nodeid),
+        offset: u64::from_ne_bytes(field(body, 8)?),
+        size: u32::from_ne_bytes(field(body, 16)?),
+        thread: header.pid,
+    })
+}

@@ -1,0 +1,70 @@
+//! Whether a signal ends the thread that waits for a read.
+//!
+//! The kernel interrupts a request for the first signal of any kind, and for no later one. A local disk ends a read only for a fatal
+//! signal, so the thread's pending signals are polled.
+
+use nix::sys::signal::Signal;
+
+/// Signals whose default action leaves the process alive.
+const HARMLESS: [Signal; 8] = [
+    Signal::SIGCHLD,
+    Signal::SIGCONT,
+    Signal::SIGSTOP,
+    Signal::SIGTSTP,
+    Signal::SIGTTIN,
+    Signal::SIGTTOU,
+    Signal::SIGURG,
+    Signal::SIGWINCH,
+];
+
+/// Returns whether the thread dies once its read returns; none if it cannot be seen. The kernel sends 0 for a thread outside nydusd's
+/// PID namespace.
+pub(super) fn is_dying(thread: u32) -> Option<bool> {
+    // The thread's name need not be UTF-8.
+    let status = std::fs::read(format!("/proc/{thread}/status")).ok()?;
+    has_fatal_signal(&String::from_utf8_lossy(&status))
+}
+
+/// SIGKILL alone does not tell: the kernel adds it for another fatal signal only if that dumps no core and is the first one pending.
+fn has_fatal_signal(status: &str) -> Option<bool> {
+    let field = |name: &str| {
+        let value = status.lines().find_map(|line| line.strip_prefix(name))?;
+        u128::from_str_radix(value.trim(), 16).ok()
+    };
+    let bit = |signal: Signal| 1 << (signal as u32 - 1);
+    let pending = field("SigPnd:")? | field("ShdPnd:")?;
+    if field("TracerPid:")? != 0 {
+        // A debugger may discard any other signal.
+        return Some(pending & bit(Signal::SIGKILL) != 0);
+    }
+    let survived = field("SigBlk:")? | field("SigIgn:")? | field("SigCgt:")? | HARMLESS.map(bit).iter().sum::<u128>();
+    Some(pending & !survived != 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_signal_with_a_fatal_action_counts() {
+        let (alarm, term, kill, child) = (1 << 13, 1 << 14, 1 << 8, 1 << 16);
+        // Pending, blocked, caught, tracer.
+        let table: [([u32; 4], bool); 8] = [
+            ([0, 0, 0, 0], false),
+            ([alarm, 0, alarm, 0], false),
+            ([child, 0, 0, 0], false),
+            ([term, term, 0, 0], false),
+            ([term, 0, 0, 7], false),
+            ([alarm | term, 0, alarm, 0], true),
+            ([alarm | kill, 0, alarm, 0], true),
+            ([kill, 0, 0, 7], true),
+        ];
+        for ([pending, blocked, caught, tracer], fatal) in table {
+            let status = format!(
+                "TracerPid:\t{tracer}\nSigPnd:\t0\nShdPnd:\t{pending:016x}\nSigBlk:\t{blocked:x}\nSigIgn:\t0\nSigCgt:\t{caught:x}\n"
+            );
+            assert_eq!(has_fatal_signal(&status), Some(fatal), "{status}");
+        }
+        assert_eq!((is_dying(std::process::id()), is_dying(0)), (Some(false), None));
+    }
+}

@@ -1,0 +1,278 @@
+//! Reads that wait for a source: which of them get a thread, and when each ends without its bytes.
+//!
+//! A read waits on the thread that took it, within limits for each file, each image and all images. Beyond them it is *parked*: it stays in
+//! its slot, where a successor finds it, and the thread takes the next request. So hits, metadata and other images never queue behind a
+//! silent registry. Nothing here does I/O or reads a clock.
+
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::inodes::{MountIndex, NodeId};
+use super::slot::Slot;
+
+mod retries;
+#[cfg(test)]
+mod tests;
+
+use retries::{Repeat, Retries};
+
+/// Threads that wait for one file: 32 MiB of the kernel's read-ahead.
+const PER_FILE: usize = 128;
+
+/// Threads that wait for one image, by how many wait for all images. The rest of the pool is for requests that do not wait.
+const PER_IMAGE: [(usize, usize); 2] = [(512, 256), (896, 4)];
+
+/// The kernel sends no read-ahead for any image while 65,535 requests of that kind are open.
+const MOST_PARKED: usize = 32_768;
+
+/// The store has the same deadline, and its error names the source: it gets the first word.
+const GRACE: Duration = Duration::from_secs(1);
+
+/// How long a signalled reader waits if its signals cannot be seen. It may have been killed.
+const UNSEEN: Duration = Duration::from_millis(500);
+
+/// The latest parked reads of an image are looked at again: another read may have been verifying their chunks.
+const RECHECKED: usize = 64;
+
+/// A read request of the kernel.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Read {
+    pub(super) unique: u64,
+    pub(super) node: NodeId,
+    pub(super) offset: u64,
+    pub(super) size: u32,
+    /// The thread that caused it; 0 if it is outside our PID namespace.
+    pub(super) thread: u32,
+}
+
+impl Read {
+    pub(super) fn range(&self) -> Range<u64> {
+        self.offset..self.offset.saturating_add(self.size.into())
+    }
+}
+
+/// A read that waits.
+#[derive(Debug, Clone)]
+pub(super) struct Waiter {
+    pub(super) read: Read,
+    pub(super) slot: Arc<Slot>,
+    arrived: Instant,
+    /// When the first of the failed requests came that this one repeats.
+    first_request: Instant,
+    /// Of one request. The kernel repeats one that failed, so a reader waits twice as long.
+    deadline: Duration,
+    /// When a signal was first noticed.
+    signalled: Option<Instant>,
+    /// The kernel has its error. The fetch goes on.
+    ended: Option<End>,
+}
+
+/// What becomes of a read that has to wait.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Admission {
+    /// It waits on its thread, which calls [`Waiting::finish`] afterwards.
+    Fetch,
+    /// It waits without one.
+    Parked,
+    /// It fails at once.
+    Refused,
+}
+
+/// Why a read ends without its bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum End {
+    /// Its reader is dying, or may be.
+    Interrupted,
+    /// Its deadline has passed.
+    Expired,
+    /// It is read-ahead, and too much of that waits. The kernel asks again when a reader needs the page.
+    Shed,
+}
+
+/// What a look at all waiting reads asks for.
+#[derive(Debug)]
+pub(super) enum Step {
+    /// Answer a read whose thread goes on fetching.
+    Answer(Read, End),
+    /// Answer a parked read, and free its slot.
+    Drop(Waiter, End),
+    /// Give a parked read a thread.
+    Fetch(Waiter),
+}
+
+#[derive(Debug)]
+struct Image {
+    /// Reads that have a thread, and how many of them each file has.
+    fetching: HashMap<u64, Waiter>,
+    files: HashMap<NodeId, usize>,
+    parked: VecDeque<Waiter>,
+    /// When a fetch last succeeded. A queue that moves has no deadline.
+    progress: Instant,
+}
+
+/// The waiting reads of one connection.
+#[derive(Debug, Default)]
+pub(super) struct Waiting {
+    images: HashMap<MountIndex, Image>,
+    /// Reads of all images that have a thread.
+    fetching: usize,
+    retries: Retries,
+}
+
+impl Waiting {
+    /// Takes a read that cannot be answered at once. One that is `local` needs no source, and is never parked.
+    pub(super) fn enter(
+        &mut self,
+        read: Read,
+        slot: &Arc<Slot>,
+        deadline: Duration,
+        local: bool,
+        now: Instant,
+    ) -> Admission {
+        let first_request = match self.retries.check(&read, deadline * 2, now) {
+            Repeat::Refused if !local => return Admission::Refused,
+            Repeat::Since(first_request) => first_request,
+            _ => now,
+        };
+        let waiter =
+            Waiter { read, slot: slot.clone(), arrived: now, first_request, deadline, signalled: None, ended: None };
+        let image = self.images.entry(read.node.mount()).or_insert_with(|| Image {
+            fetching: HashMap::new(),
+            files: HashMap::new(),
+            parked: VecDeque::new(),
+            progress: now,
+        });
+        if local || image.has_thread_for(read.node, self.fetching) {
+            image.begin(waiter, &mut self.fetching);
+            Admission::Fetch
+        } else {
+            slot.park(true);
+            image.parked.push_back(waiter);
+            Admission::Parked
+        }
+    }
+
+    /// Notes that a thread has fetched or failed, before it answers; returns a parked read for it to go on with.
+    pub(super) fn finish(&mut self, read: &Read, succeeded: bool, now: Instant) -> Option<Waiter> {
+        let image = self.images.get_mut(&read.node.mount())?;
+        let waiter = image.fetching.remove(&read.unique)?;
+        self.fetching -= 1;
+        match image.files.get_mut(&read.node) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => drop(image.files.remove(&read.node)),
+        }
+        if succeeded {
+            image.progress = now;
+        } else if waiter.ended != Some(End::Expired) {
+            waiter.note_failure(&mut self.retries, now);
+        }
+        let next = image.parked.iter().position(|next| image.has_thread_for(next.read.node, self.fetching))?;
+        let next = image.parked.remove(next)?;
+        Some(image.begin(next, &mut self.fetching))
+    }
+
+    /// Returns the reads whose readers got a signal.
+    pub(super) fn signalled(&self) -> Vec<Read> {
+        let all = self.images.values().flat_map(|image| image.fetching.values().chain(&image.parked));
+        all.filter(|waiter| waiter.ended.is_none() && waiter.is_signalled()).map(|waiter| waiter.read).collect()
+    }
+
+    /// Looks at all reads. `dying` says for those of [`Self::signalled`] whether the reader dies, if that can be seen.
+    pub(super) fn review(
+        &mut self,
+        dying: &HashMap<u64, Option<bool>>,
+        is_local: impl Fn(&Read) -> bool,
+        now: Instant,
+    ) -> Vec<Step> {
+        let (shed, mut steps) = (self.surplus(), Vec::new());
+        for image in self.images.values_mut() {
+            let progress = image.progress;
+            let mut end = |waiter: &mut Waiter| {
+                let end = waiter.end(dying.get(&waiter.read.unique).copied(), progress, now);
+                if end == Some(End::Expired) {
+                    waiter.note_failure(&mut self.retries, now);
+                }
+                end
+            };
+            for waiter in image.fetching.values_mut().filter(|waiter| waiter.ended.is_none()) {
+                waiter.ended = end(waiter);
+                steps.extend(waiter.ended.map(|end| Step::Answer(waiter.read, end)));
+            }
+            for left in (0..image.parked.len()).rev() {
+                let Some(mut waiter) = image.parked.pop_front() else { break };
+                if let Some(end) = end(&mut waiter).or(shed.contains(&waiter.read.unique).then_some(End::Shed)) {
+                    steps.push(Step::Drop(waiter, end));
+                } else if image.has_thread_for(waiter.read.node, self.fetching)
+                    || (left < RECHECKED && is_local(&waiter.read))
+                {
+                    steps.push(Step::Fetch(image.begin(waiter, &mut self.fetching)));
+                } else {
+                    image.parked.push_back(waiter);
+                }
+            }
+        }
+        steps
+    }
+
+    /// Forgets what has ended; returns whether [`Self::review`] has anything left to look at.
+    pub(super) fn prune(&mut self, now: Instant) -> bool {
+        self.images.retain(|_, image| !image.fetching.is_empty() || !image.parked.is_empty());
+        self.retries.prune(now) || !self.images.is_empty()
+    }
+
+    /// Returns the latest parked reads beyond [`MOST_PARKED`] that are read-ahead for certain: their thread has sent a later request.
+    fn surplus(&self) -> HashSet<u64> {
+        let count: usize = self.images.values().map(|image| image.parked.len()).sum();
+        if count <= MOST_PARKED {
+            return HashSet::new();
+        }
+        let mut reads: Vec<Read> =
+            self.images.values().flat_map(|image| &image.parked).map(|waiter| waiter.read).collect();
+        reads.sort_unstable_by_key(|read| std::cmp::Reverse(read.unique));
+        let mut threads = HashSet::new();
+        let ahead = reads.iter().filter(|read| read.thread != 0 && !threads.insert(read.thread));
+        ahead.map(|read| read.unique).take(count - MOST_PARKED).collect()
+    }
+}
+
+impl Image {
+    fn has_thread_for(&self, file: NodeId, of_all: usize) -> bool {
+        PER_IMAGE.iter().any(|(all, own)| of_all < *all && self.fetching.len() < *own)
+            && self.files.get(&file).is_none_or(|count| *count < PER_FILE)
+    }
+
+    fn begin(&mut self, waiter: Waiter, of_all: &mut usize) -> Waiter {
+        *of_all += 1;
+        *self.files.entry(waiter.read.node).or_default() += 1;
+        waiter.slot.park(false);
+        self.fetching.insert(waiter.read.unique, waiter.clone());
+        waiter
+    }
+}
+
+impl Waiter {
+    fn is_signalled(&self) -> bool {
+        self.slot.is_interrupted(self.read.unique)
+    }
+
+    fn note_failure(&self, retries: &mut Retries, now: Instant) {
+        retries.failed(&self.read, [self.first_request, self.arrived], self.is_signalled(), now);
+    }
+
+    /// Returns why it ends now. `dying` is present for a signalled reader.
+    fn end(&mut self, dying: Option<Option<bool>>, progress: Instant, now: Instant) -> Option<End> {
+        if let Some(dying) = dying {
+            let signalled = *self.signalled.get_or_insert(now);
+            if dying.unwrap_or(now >= signalled + UNSEEN) {
+                return Some(End::Interrupted);
+            }
+        }
+        let mut due = self.arrived.max(progress) + self.deadline;
+        if self.first_request < self.arrived {
+            due = due.min(self.first_request + self.deadline * 2);
+        }
+        (now >= due + GRACE).then_some(End::Expired)
+    }
+}

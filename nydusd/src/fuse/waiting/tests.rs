@@ -1,0 +1,124 @@
+use nydus_rafs::Ino;
+
+use super::*;
+use crate::fuse::slot::Slots;
+
+const DEADLINE: Duration = Duration::from_secs(30);
+
+/// Reads with a clock of their own.
+struct Bench {
+    waiting: Waiting,
+    slots: Slots,
+    now: Instant,
+    uniques: u64,
+}
+
+impl Bench {
+    fn new() -> Self {
+        Self { waiting: Waiting::default(), slots: Slots::default(), now: Instant::now(), uniques: 0 }
+    }
+
+    fn enter(&mut self, image: u16, file: u64, local: bool) -> (Read, Admission) {
+        self.uniques += 2;
+        let node = NodeId::new(MountIndex(image), Ino(file));
+        let read = Read { unique: self.uniques, node, offset: 0, size: 4096, thread: 7 };
+        let slot = self.slots.add(None);
+        slot.begin(read.unique, 15, node.0);
+        (read, self.waiting.enter(read, &slot, DEADLINE, local, self.now))
+    }
+
+    /// Enters reads; returns those that got a thread.
+    fn flood(&mut self, image: u16, files: impl Iterator<Item = u64>) -> Vec<Read> {
+        let entered = files.map(|file| self.enter(image, file, false));
+        entered.filter(|(_, admission)| *admission == Admission::Fetch).map(|(read, _)| read).collect()
+    }
+
+    /// Lets time pass; returns the reads that end.
+    fn after(&mut self, time: Duration, dying: Option<bool>) -> Vec<(u64, End)> {
+        self.now += time;
+        let dying = self.waiting.signalled().iter().map(|read| (read.unique, dying)).collect();
+        let steps = self.waiting.review(&dying, |_| false, self.now).into_iter();
+        let ended = steps.filter_map(|step| match step {
+            Step::Answer(read, end) | Step::Drop(Waiter { read, .. }, end) => Some((read.unique, end)),
+            Step::Fetch(_) => None,
+        });
+        ended.collect()
+    }
+}
+
+#[test]
+fn a_flood_leaves_threads_for_other_files_images_and_local_reads() {
+    let mut bench = Bench::new();
+    assert_eq!(bench.flood(1, std::iter::repeat_n(1, 1000)).len(), PER_FILE);
+    assert_eq!(bench.enter(1, 1, true).1, Admission::Fetch);
+    assert_eq!(bench.flood(1, 2..1000).len(), 256 - PER_FILE - 1);
+    assert_eq!(bench.flood(2, 0..1000).len(), 256);
+    for image in 3..90 {
+        assert_eq!(bench.flood(image, 0..300).len(), 4, "image {image}");
+    }
+}
+
+#[test]
+fn parked_reads_follow_in_order_and_expire_only_without_progress() {
+    let mut bench = Bench::new();
+    let first = bench.flood(1, std::iter::repeat_n(1, PER_FILE + 10));
+    for (at, read) in first[..3].iter().enumerate() {
+        assert_eq!(bench.after(DEADLINE, None), []);
+        let next = bench.waiting.finish(read, true, bench.now).unwrap();
+        assert_eq!(next.read.unique, 2 * (PER_FILE + at + 1) as u64);
+    }
+    let ended = bench.after(DEADLINE + GRACE, None);
+    assert!(ended.len() == PER_FILE + 7 && ended.iter().all(|(_, end)| *end == End::Expired), "{ended:?}");
+}
+
+#[test]
+fn a_signal_ends_a_read_only_if_the_reader_dies_or_cannot_be_seen() {
+    let mut bench = Bench::new();
+    let (read, _) = bench.enter(1, 1, false);
+    assert_eq!(bench.after(UNSEEN, Some(true)), []);
+    bench.slots.interrupt(read.unique);
+    assert_eq!(bench.after(UNSEEN * 10, Some(false)), []);
+    assert_eq!(bench.after(Duration::ZERO, Some(true)), [(read.unique, End::Interrupted)]);
+    let (read, _) = bench.enter(1, 2, false);
+    bench.slots.interrupt(read.unique);
+    assert_eq!(bench.after(Duration::ZERO, None), []);
+    assert_eq!(bench.after(UNSEEN, None), [(read.unique, End::Interrupted)]);
+}
+
+#[test]
+fn the_third_request_of_a_signalled_reader_fails_at_once() {
+    for (signalled, third) in [(true, Admission::Refused), (false, Admission::Fetch)] {
+        let mut bench = Bench::new();
+        for _ in 0..2 {
+            let (read, admission) = bench.enter(1, 1, false);
+            assert!(admission == Admission::Fetch && (!signalled || bench.slots.interrupt(read.unique)));
+            bench.after(DEADLINE, Some(false));
+            bench.waiting.finish(&read, false, bench.now);
+        }
+        assert_eq!(bench.enter(1, 1, false).1, third);
+        bench.after(Duration::from_secs(1), None);
+        assert_eq!(bench.enter(1, 1, false).1, Admission::Fetch, "the failure is forgotten");
+    }
+}
+
+#[test]
+fn the_deadline_counts_from_the_first_request_for_a_chunk() {
+    let mut bench = Bench::new();
+    for _ in 0..2 {
+        let (read, _) = bench.enter(1, 1, false);
+        bench.after(Duration::from_secs(25), None);
+        bench.waiting.finish(&read, false, bench.now);
+    }
+    let (third, _) = bench.enter(1, 1, false);
+    assert_eq!(bench.after(Duration::from_secs(10), None), []);
+    assert_eq!(bench.after(GRACE, None), [(third.unique, End::Expired)]);
+}
+
+#[test]
+fn surplus_read_ahead_is_shed_but_not_the_last_request_of_a_thread() {
+    let mut bench = Bench::new();
+    bench.flood(1, std::iter::repeat_n(1, PER_FILE + MOST_PARKED + 2));
+    let mut ended = bench.after(Duration::ZERO, None);
+    ended.sort_unstable_by_key(|(unique, _)| *unique);
+    assert_eq!(ended, [(bench.uniques - 4, End::Shed), (bench.uniques - 2, End::Shed)]);
+}

@@ -1,0 +1,80 @@
+//! Inode numbers and file handles, as overlayfs uses them.
+
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use nix::mount::{MntFlags, MsFlags, umount2};
+
+use super::daemon::{Place, can_mount};
+use super::failover::mount;
+use super::fixture::file;
+
+/// An overlay on an image, as a container has it.
+pub(crate) struct Overlay(pub(crate) PathBuf);
+
+impl Overlay {
+    pub(crate) fn on(place: &Place, lower: &Path, xino: &str) -> Self {
+        let [upper, work, root] = ["upper", "work", "root"].map(|name| place.path(name));
+        [&upper, &work, &root].iter().for_each(|dir| std::fs::create_dir_all(dir).unwrap());
+        let [lower, upper, work] = [lower, &upper, &work].map(Path::display);
+        let options = format!("index=off,xino={xino},lowerdir={lower},upperdir={upper},workdir={work}");
+        nix::mount::mount(Some("overlay"), &root, Some("overlay"), MsFlags::empty(), Some(options.as_str())).unwrap();
+        Self(root)
+    }
+
+    fn number(&self, name: &str) -> u64 {
+        std::fs::metadata(self.0.join(name)).unwrap().ino()
+    }
+}
+
+impl Drop for Overlay {
+    fn drop(&mut self) {
+        umount2(&self.0, MntFlags::MNT_DETACH).unwrap();
+    }
+}
+
+#[test]
+fn a_handle_keeps_the_number_of_a_copy_and_never_resolves_into_another_mount() {
+    if !can_mount() {
+        return;
+    }
+    let place = Place::new();
+    let start = || {
+        let daemon = place.start(&[]);
+        mount(&daemon, "/1", &place.localfs(&file("v6-none", "blobs")));
+        (Overlay::on(&place, &place.mnt().join("1"), "on"), daemon)
+    };
+    let (overlay, daemon) = start();
+    let before = overlay.number("sizes/m1");
+    std::fs::set_permissions(overlay.0.join("sizes/m1"), PermissionsExt::from_mode(0o600)).unwrap();
+    drop(overlay);
+    std::fs::write("/proc/sys/vm/drop_caches", "2").unwrap();
+    let overlay = Overlay::on(&place, &place.mnt().join("1"), "on");
+    // The second use checks what the first has found.
+    assert_eq!([overlay.number("sizes/m1"), overlay.number("sizes/m1")], [before; 2]);
+    drop(overlay);
+
+    // The stored handle names the same node of the next daemon, which may be of any image.
+    drop(daemon);
+    std::fs::remove_file(place.path("api.sock")).unwrap();
+    let (overlay, _daemon) = start();
+    assert_eq!(overlay.number("sizes/m1"), std::fs::metadata(place.path("upper/sizes/m1")).unwrap().ino());
+}
+
+#[test]
+fn small_inode_numbers_fit_32_bits() {
+    if !can_mount() {
+        return;
+    }
+    let place = Place::new();
+    let (daemon, mut config) = (place.start(&[]), place.localfs(&file("v6-none", "blobs")));
+    config["small_inode_numbers"] = true.into();
+    mount(&daemon, "/1", &config);
+    assert!(!nydusd::fuse::identity::fits_xino(std::fs::metadata(place.mnt().join("1")).unwrap().ino()));
+    let overlay = Overlay::on(&place, &place.mnt().join("1"), "off");
+    for entry in std::fs::read_dir(overlay.0.join("sizes")).unwrap().map(Result::unwrap) {
+        let listed = std::os::unix::fs::DirEntryExt::ino(&entry);
+        assert!(listed == entry.metadata().unwrap().ino() && u32::try_from(listed).is_ok(), "{entry:?}: {listed}");
+    }
+    assert!(!place.log().contains("small_inode_numbers"), "the key is known: {}", place.log());
+}

@@ -1,0 +1,116 @@
+//! Signals to readers that wait: only one that ends the reader ends its read.
+
+use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
+use std::process::{Child, Command};
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use nydusd::failover::HolderClient;
+
+use super::daemon::{Place, SOONER, can_mount, has, wait_for};
+use super::failover::{end, held, kill_and_wait, mount};
+use super::fixture::file;
+use super::origin::{Mood, Origin};
+use super::over;
+
+/// Reads one cold page by a fault or by `O_DIRECT`, with a signal every millisecond. Exits with the `errno` of a failed read.
+const TIMED: &str = "import ctypes, mmap, os, signal, sys\n\
+     file, room = os.open(sys.argv[2], os.O_RDONLY | os.O_DIRECT), mmap.mmap(-1, 4096)\n\
+     pages, libc = mmap.mmap(file, 0, prot=mmap.PROT_READ), ctypes.CDLL(None, use_errno=True)\n\
+     pages.madvise(mmap.MADV_RANDOM)\n\
+     signal.signal(signal.SIGALRM, lambda *_: None); signal.setitimer(signal.ITIMER_REAL, 0.001, 0.001)\n\
+     if sys.argv[1] == 'fault': pages[0]\n\
+     elif libc.read(file, ctypes.byref(ctypes.c_char.from_buffer(room)), 4096) < 0: os._exit(ctypes.get_errno())\n\
+     os._exit(0)";
+
+fn timed(way: &str, path: &Path) -> Child {
+    Command::new("python3").args(["-c", TIMED, way]).arg(path).spawn().unwrap()
+}
+
+/// Starts such a reader, and waits until it has a signal that it cannot take while it reads.
+fn signalled(way: &str, path: &Path) -> Child {
+    let reader = timed(way, path);
+    wait_for("a signalled read", || {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", reader.id())).unwrap();
+        let stack = std::fs::read_to_string(format!("/proc/{}/stack", reader.id())).unwrap_or_default();
+        status.contains("ShdPnd:\t0000000000002000") && stack.contains("fuse")
+    });
+    reader
+}
+
+fn ends_by(mut reader: Child, signal: Signal) {
+    let began = std::time::Instant::now();
+    kill(Pid::from_raw(reader.id().cast_signed()), signal).unwrap();
+    assert_eq!(reader.wait().unwrap().signal(), Some(signal as i32));
+    assert!(began.elapsed() < SOONER / 2, "{signal} waited for the source");
+}
+
+#[test]
+fn a_signalled_reader_waits_until_it_is_killed_or_served_also_by_a_successor() {
+    if !can_mount() || !has(&["python3"]) {
+        return;
+    }
+    let (origin, place) = (Origin::serve(file("v6-none", "blobs"), Mood::Hold), Place::new());
+    let (mut first, holder) = (held(&place, &[]), HolderClient::of(&place.path("api.sock")));
+    mount(&first, "/1", &place.config(origin.backend()));
+    let start = |way, name: &str| signalled(way, &place.mnt().join("1").join(name));
+    let patient = [start("fault", "sizes/m1"), start("direct", "sizes/m1")];
+    ends_by(start("fault", "sizes/m3_5"), Signal::SIGKILL);
+    ends_by(start("direct", "sizes/m3_5"), Signal::SIGTERM);
+    let inherited = start("fault", "sizes/m1plus1");
+    kill_and_wait(&holder);
+    ends_by(inherited, Signal::SIGKILL);
+    origin.set(Mood::Serve);
+    for mut reader in patient {
+        assert_eq!(reader.wait().unwrap().code(), Some(0));
+    }
+    first.wait();
+    end(&place, &holder);
+}
+
+#[test]
+fn a_fetch_outlives_its_reader() {
+    if !can_mount() || !has(&["python3"]) {
+        return;
+    }
+    let (origin, place) = (Origin::serve(file("v6-none", "blobs"), Mood::Hold), Place::new());
+    let daemon = over(&place, &origin);
+    let reader = signalled("direct", &place.mnt().join("sizes/m1"));
+    wait_for("a request that is held", || origin.held() > 0);
+    ends_by(reader, Signal::SIGKILL);
+    origin.set(Mood::Serve);
+    wait_for("the end of the fetch", || super::block_on(daemon.client().inflight()).unwrap().is_empty());
+    origin.set(Mood::Hold);
+    assert_eq!(timed("direct", &place.mnt().join("sizes/m1")).wait().unwrap().code(), Some(0));
+}
+
+#[test]
+fn a_reader_outside_the_pid_namespace_can_be_killed_and_finishes_its_faults() {
+    if !can_mount() || !has(&["python3", "unshare"]) {
+        return;
+    }
+    let (origin, place) = (Origin::serve(file("v6-none", "blobs"), Mood::Hold), Place::new());
+    let mut command = Command::new("unshare");
+    command.args(["--pid", "--kill-child", env!("CARGO_BIN_EXE_nydusd")]);
+    let _daemon = place.start_as(command, &file("v6-none", "bootstrap"), &place.config(origin.backend()));
+    let mut patient = signalled("fault", &place.mnt().join("sizes/m1"));
+    ends_by(signalled("fault", &place.mnt().join("sizes/m3_5")), Signal::SIGKILL);
+    origin.set(Mood::Serve);
+    assert_eq!(patient.wait().unwrap().code(), Some(0));
+}
+
+#[test]
+fn a_reader_under_a_timer_fails_at_the_deadline() {
+    if !can_mount() || !has(&["python3"]) {
+        return;
+    }
+    let (origin, place) = (Origin::serve(file("v6-none", "blobs"), Mood::Hold), Place::new());
+    let mut config = place.config(origin.backend());
+    config["read_deadline"] = 5.into();
+    let _daemon = place.start_with(&file("v6-none", "bootstrap"), &config);
+    let mut fault = timed("fault", &place.mnt().join("sizes/m1"));
+    assert_eq!(timed("direct", &place.mnt().join("sizes/m3_5")).wait().unwrap().code(), Some(libc::EIO));
+    wait_for("the end of the fault", || fault.try_wait().unwrap().is_some());
+    assert_eq!(fault.wait().unwrap().signal(), Some(libc::SIGBUS));
+}
