@@ -314,19 +314,21 @@ impl Daemons {
         reports
     }
 
-    /// Ends watching; daemons go on, unless they are to end with us.
+    /// Ends watching; daemons go on, unless they have no image or are to end with us.
     pub async fn close(&self) {
         self.inner.closing.cancel();
-        if !self.inner.settings.end_on_close {
-            return;
-        }
         let daemons: Vec<_> = {
             let daemons = self.inner.daemons.lock().expect("no code panics while it holds this lock");
             daemons.values().cloned().collect()
         };
         for daemon in daemons {
-            let _turn = daemon.turn.write().await;
-            spawn::stop(&daemon).await;
+            let ends = || self.inner.settings.end_on_close || !self.inner.is_used(&daemon);
+            if ends() {
+                let _turn = daemon.turn.write().await;
+                if ends() {
+                    spawn::stop(&daemon).await;
+                }
+            }
         }
     }
 }
@@ -352,6 +354,17 @@ impl Inner {
         let attempt = joined.boxed().shared();
         attempts.insert(image, attempt.clone());
         attempt
+    }
+
+    /// Whether an image is recorded for a daemon; true if that cannot be found out.
+    fn is_used(&self, daemon: &Daemon) -> bool {
+        match self.meta.instances() {
+            Ok(instances) => instances.iter().any(|instance| instance.daemon == daemon.name),
+            Err(error) => {
+                tracing::warn!(error = error.full_text(), "cannot check whether nydusd is in use");
+                true
+            }
+        }
     }
 
     fn mode(&self) -> Mode {

@@ -170,8 +170,14 @@ mod tests {
                 mounts(9, Kind::Active, &[], Some(4)),
                 "overlay overlay index=off,xino=on,workdir=/r/snapshots/9/work,upperdir=/r/snapshots/9/fs,lowerdir=/r/mnt/4",
             ),
-            (mounts(9, Kind::View, &[], Some(4)), "overlay overlay index=off,xino=on,lowerdir=/r/mnt/4:/r/snapshots/9/fs"),
-            (mounts(9, Kind::View, &[6], Some(4)), "overlay overlay index=off,xino=on,lowerdir=/r/snapshots/6/fs:/r/mnt/4"),
+            (
+                mounts(9, Kind::View, &[], Some(4)),
+                "overlay overlay index=off,xino=on,lowerdir=/r/mnt/4:/r/snapshots/9/fs",
+            ),
+            (
+                mounts(9, Kind::View, &[6], Some(4)),
+                "overlay overlay index=off,xino=on,lowerdir=/r/snapshots/6/fs:/r/mnt/4",
+            ),
             (
                 mounts(9, Kind::Active, &[7, 6], Some(4)),
                 "overlay overlay index=off,xino=on,workdir=/r/snapshots/9/work,upperdir=/r/snapshots/9/fs,lowerdir=/r/snapshots/7/fs:/r/snapshots/6/fs:/r/mnt/4",

@@ -42,7 +42,7 @@ pub(super) fn serves(socket: &Path) -> bool {
         let words: Vec<&[u8]> = line.split(|byte| *byte == 0).collect();
         words.windows(2).any(|pair| match pair {
             [b"--apisock", value] => *value == socket,
-            [name, value] => *name == HOLDER_NAME.as_bytes() && *value == holder.as_os_str().as_bytes(),
+            [name, value] => name.ends_with(HOLDER_NAME.as_bytes()) && *value == holder.as_os_str().as_bytes(),
             _ => false,
         })
     };

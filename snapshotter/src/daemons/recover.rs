@@ -12,6 +12,7 @@ use nydusd::api::types::DaemonState;
 use nydusd::failover::HolderClient;
 use tokio::sync::OwnedRwLockWriteGuard;
 
+use super::successor::ask;
 use super::{Daemon, Daemons, Inner, Mode, Process, Recovery, SHARED, ServeError, Serves};
 use crate::meta::Instance;
 
@@ -112,7 +113,7 @@ impl Inner {
                 }
                 if self.settings.recovery == Recovery::None {
                     // It was started when the policy was another one.
-                    super::successor::ask(&daemon, HolderClient::close).await;
+                    ask(&daemon, HolderClient::close).await;
                 }
                 drop(turn);
                 self.watch(&daemon);
@@ -120,6 +121,10 @@ impl Inner {
                 self.keep_up_to_date(&daemon).await;
             }
             None => {
+                // Its holder may be restarting a program that cannot serve, and the installed one may be the repair.
+                if ask(&daemon, HolderClient::status).await.is_some() {
+                    self.keep_up_to_date(&daemon).await;
+                }
                 if let Err(error) = self.revive(&daemon, turn).await {
                     // Plain images must work all the same; whoever wants this daemon's images will start it or hear why.
                     tracing::error!(daemon = daemon.name, %error, "cannot restart nydusd");
@@ -201,10 +206,7 @@ impl Inner {
                 continue;
             }
             let turn = daemon.turn.clone().write_owned().await;
-            let wanted = match self.meta.instances() {
-                Ok(instances) => instances.iter().any(|instance| instance.daemon == daemon.name),
-                Err(_) => true,
-            };
+            let wanted = self.is_used(daemon);
             if daemon.alive() {
                 continue;
             }

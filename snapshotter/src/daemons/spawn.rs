@@ -125,6 +125,8 @@ pub(super) async fn stop(daemon: &Daemon) {
         state.process.take()
     };
     if let Some(process) = process.filter(Process::alive) {
+        // Else the signal would be a pause if a container is left.
+        successor::ask(daemon, failover::HolderClient::close).await;
         let told = kill(Pid::from_raw(process.pid()), Signal::SIGTERM);
         tracing::info!(daemon = daemon.name, pid = process.pid(), ?told, "stopping nydusd");
         let begun = tokio::time::Instant::now();

@@ -9,10 +9,10 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nydusd::api::client::{Client, ClientError};
-use nydusd::api::types::DaemonState;
+use nydusd::api::types::{DaemonInfo, DaemonState};
 use nydusd::failover::{HolderClient, HolderStatus, Takeover};
 
-use super::{Daemon, Inner, Process, process, spawn};
+use super::{Daemon, Inner, Process, Serves, process, spawn};
 use crate::meta::Kind;
 
 /// How often a holder is asked whether there is a successor.
@@ -40,11 +40,19 @@ impl Inner {
                 None => daemon.server().await.and_then(Process::find),
             };
             if let Some(process) = process
-                && matches!(daemon.client().info().await, Ok(info) if info.state == DaemonState::Running)
+                && let Ok(info) = daemon.client().info().await
+                && info.state == DaemonState::Running
             {
                 let known = daemon.lock().process.replace(process);
                 let upgraded = status.is_some_and(|status| status.takeover == Takeover::Upgrade);
-                if known != Some(process) && !upgraded {
+                let lost = forget_lost(daemon, &info);
+                if !lost.is_empty() {
+                    tracing::error!(
+                        daemon = daemon.name,
+                        images = ?lost,
+                        "the new nydusd cannot open these images: their containers get I/O errors while it retries, see its log"
+                    );
+                } else if known != Some(process) && !upgraded {
                     tracing::warn!(
                         daemon = daemon.name,
                         pid = process.pid(),
@@ -108,6 +116,15 @@ impl Inner {
         }
         Ok(found)
     }
+}
+
+/// Returns the images that a successor does not serve. The next container on one of them has it mounted, or hears why not.
+fn forget_lost(daemon: &Daemon, info: &DaemonInfo) -> Vec<u64> {
+    let is_served = |image: u64| {
+        let mountpoint = if daemon.serves == Serves::All { format!("/{image}") } else { "/".to_owned() };
+        info.backend_collection.as_ref().is_none_or(|mounts| mounts.contains_key(&mountpoint))
+    };
+    daemon.lock().mounted.extract_if(|image, _| !is_served(*image)).map(|(image, _)| image).collect()
 }
 
 /// Makes sure that nobody takes over from a daemon that is to end, or did.

@@ -3,10 +3,11 @@
 //! The holder of a daemon starts the new program and lets it take over; if that does not serve, the old one does again. No program file is
 //! changed.
 
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use nydusd::api::types::BuildInfo;
-use nydusd::failover::HolderClient;
+use nydusd::failover::{self, HolderClient};
 use tokio::process::Command;
 
 use super::successor::ask;
@@ -18,16 +19,26 @@ impl Daemons {
     /// # Errors
     /// At the first daemon that it cannot take over from.
     pub async fn upgrade(&self, program: &Path) -> Result<(), String> {
-        let all: Vec<_> = {
-            let daemons = self.inner.daemons.lock().expect("no code panics while it holds this lock");
-            daemons.values().filter(|daemon| daemon.alive()).cloned().collect()
-        };
+        let program = program.canonicalize().map_err(|error| format!("{}: {error}", program.display()))?;
+        version(&program).await?;
+        // First, so that a daemon that starts meanwhile runs it.
+        let previous = self.inner.set_program(program.clone());
+        let all: Vec<_> =
+            self.inner.daemons.lock().expect("no code panics while it holds this lock").values().cloned().collect();
         for daemon in all {
-            let replaced = self.inner.replace(&daemon, program).await;
-            replaced.map_err(|error| format!("daemon {}: {error}", daemon.name))?;
+            // A dead daemon has a holder, too; one that is being started has none yet.
+            if ask(&daemon, HolderClient::status).await.is_none() {
+                let _turn = daemon.turn.read().await;
+                if !daemon.alive() && !self.inner.succeeded(&daemon).await {
+                    continue;
+                }
+            }
+            if let Err(error) = self.inner.replace(&daemon, &program).await {
+                self.inner.set_program(previous);
+                return Err(format!("daemon {}: {error}", daemon.name));
+            }
             tracing::info!(daemon = daemon.name, to = %program.display(), "nydusd upgraded under running containers");
         }
-        *self.inner.program.lock().expect("no code panics while it holds this lock") = program.to_path_buf();
         Ok(())
     }
 }
@@ -38,22 +49,25 @@ impl Inner {
         self.program.lock().expect("no code panics while it holds this lock").clone()
     }
 
-    /// Replaces a daemon that ran already, if the program on the disk is another one.
+    fn set_program(&self, program: PathBuf) -> PathBuf {
+        std::mem::replace(&mut self.program.lock().expect("no code panics while it holds this lock"), program)
+    }
+
+    /// Replaces a daemon that ran already, if the program on the disk is another one or the daemon does not answer.
     pub(super) async fn keep_up_to_date(&self, daemon: &Daemon) {
         let program = self.program();
-        let (running, installed) = match (daemon.client().info().await, version(&program).await) {
-            (Ok(info), Ok(installed)) => (Version::of(&info.version), installed),
-            (Err(error), _) => {
-                return tracing::warn!(%error, "upgrade skipped: cannot get the version of the running nydusd");
-            }
-            (_, Err(error)) => {
+        let installed = match version(&program).await {
+            Ok(installed) => installed,
+            Err(error) => {
                 return tracing::warn!(%error, "upgrade skipped: cannot get the version of the installed nydusd");
             }
         };
-        if running == installed {
+        let running = daemon.client().info().await.map(|info| Version::of(&info.version));
+        if running.as_ref().is_ok_and(|running| *running == installed) && !is_another_build(daemon, &program).await {
             return;
         }
-        let (from, to) = (running.to_string(), installed.to_string());
+        let from = running.map_or_else(|error| format!("unknown ({error})"), |running| running.to_string());
+        let to = installed.to_string();
         if ask(daemon, HolderClient::status).await.is_none() {
             tracing::info!(
                 daemon = daemon.name,
@@ -76,13 +90,7 @@ impl Inner {
             return;
         }
         let _turn = daemon.turn.write().await;
-        let is_used = match self.meta.instances() {
-            Ok(instances) => instances.iter().any(|instance| instance.daemon == daemon.name),
-            Err(error) => {
-                return tracing::warn!(error = error.full_text(), "cannot check whether the outdated nydusd is in use");
-            }
-        };
-        if !is_used && std::mem::take(&mut daemon.lock().outdated) {
+        if !self.is_used(daemon) && std::mem::take(&mut daemon.lock().outdated) {
             tracing::info!(daemon = daemon.name, "stopping outdated nydusd: its last image was removed");
             spawn::stop(daemon).await;
         }
@@ -90,11 +98,29 @@ impl Inner {
 
     /// Replaces a daemon's program. Reads of containers wait meanwhile.
     async fn replace(&self, daemon: &Daemon, program: &Path) -> Result<(), String> {
+        // The rollback needs it if the previous program is of a release that does not make it again.
+        if let Err(error) = failover::restore_directory(&self.layout.daemon_log(&daemon.name)) {
+            tracing::warn!(daemon = daemon.name, %error, "cannot create the directory of nydusd's log");
+        }
         let (holder, program) = (HolderClient::of(&daemon.socket), program.to_path_buf());
         let replaced = tokio::task::spawn_blocking(move || holder.upgrade(&program)).await;
         replaced.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
         if self.succeeded(daemon).await { Ok(()) } else { Err("nydusd exited after the upgrade".to_owned()) }
     }
+}
+
+/// Whether the daemon runs another file than `program`. A script that starts nydusd is known only by its version.
+async fn is_another_build(daemon: &Daemon, program: &Path) -> bool {
+    let (Some(pid), program) = (daemon.server().await, program.to_owned()) else { return true };
+    let compared = tokio::task::spawn_blocking(move || {
+        let mut magic = [0; 2];
+        std::fs::File::open(&program)?.read_exact(&mut magic)?;
+        Ok(magic != *b"#!" && !failover::runs(pid, &program)?)
+    });
+    compared.await.map_err(std::io::Error::other).flatten().unwrap_or_else(|error| {
+        tracing::warn!(daemon = daemon.name, %error, "cannot compare the running nydusd with the installed one");
+        false
+    })
 }
 
 /// Which build a program is.
@@ -125,7 +151,8 @@ impl std::fmt::Display for Version {
 }
 
 async fn version(program: &Path) -> Result<Version, String> {
-    let said = Command::new(program).arg("--version").output().await;
+    let said = Command::new(program).arg("--version").kill_on_drop(true).output();
+    let said = tokio::time::timeout(super::API_LIMIT, said).await.unwrap_or_else(|late| Err(late.into()));
     let said = said.map_err(|error| format!("{}: {error}", program.display()))?;
     let text = String::from_utf8_lossy(&said.stdout);
     Version::read(&text)

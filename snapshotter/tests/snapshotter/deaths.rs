@@ -1,5 +1,6 @@
 //! Containers outlive nydusd, its holder and the snapshotter.
 
+use std::io::{Read as _, Write as _};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -207,18 +208,11 @@ async fn without_a_recover_policy_nydusd_has_no_holder_and_is_restarted_on_deman
 
 #[tokio::test]
 async fn nydusd_is_upgraded_under_a_container_by_a_restart_and_by_the_system_api() {
-    use std::io::{Read as _, Write as _};
-
     let Some(nydusd) = bed::nydusd() else { return };
     let Some(golden) = Golden::unpack() else { return };
     let mut bed = Bed::unstarted(&nydusd, &golden.template(), &[]);
     let (socket, newer) = (bed.dir.path().join("system.sock"), bed.dir.path().join("newer"));
-    // Another build: a wrapper script would not do, because the holder executes a file descriptor.
-    let mut patch = Command::new("sed");
-    patch.env("LC_ALL", "C").arg(r"s/Build Time: \t/Build Time: +/g").arg(&nydusd);
-    assert!(patch.stdout(std::fs::File::create(&newer).expect("created")).status().expect("sed runs").success());
-    drop(patch);
-    std::fs::set_permissions(&newer, std::os::unix::fs::PermissionsExt::from_mode(0o755)).expect("made executable");
+    another_build(&nydusd, &newer);
     bed.configure(&format!("[system]\nenable = true\naddress = \"{}\"", socket.display()));
     bed.start().await;
     let image = pull(&mut bed, &golden, "one").await;
@@ -234,25 +228,79 @@ async fn nydusd_is_upgraded_under_a_container_by_a_restart_and_by_the_system_api
     let second = serving();
     assert_ne!(second, first);
 
-    let upgrade = |program: &Path| {
-        let body = serde_json::json!({"nydusd_path": program}).to_string();
-        let head = "PUT /api/v1/daemons/upgrade HTTP/1.1\r\nHost: localhost\r\nConnection: close";
-        let mut connection = std::os::unix::net::UnixStream::connect(&socket).expect("connected");
-        write!(connection, "{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).expect("sent");
-        let mut answer = String::new();
-        connection.read_to_string(&mut answer).expect("answered");
-        answer
-    };
+    let upgrade = |program: &Path| upgrade(&socket, program);
     let answer = upgrade(&nydusd);
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
     assert_ne!(serving(), second);
     assert!(!bed.log().contains("failover completed"), "an upgrade is not a crash: {}", bed.log());
 
     // This program passes the compatibility check and then fails.
-    std::fs::write(&newer, format!("#!/bin/sh\necho {}\n", nydusd::failover::layout())).expect("written");
+    std::fs::write(&newer, format!("#!/bin/sh\nexec {} $1 $2\n", nydusd.display())).expect("written");
     let answer = upgrade(&newer);
     assert!(answer.starts_with("HTTP/1.1 500") && answer.contains("rolled back"), "{answer}");
     golden.compare(container.path());
+}
+
+#[tokio::test]
+async fn an_upgrade_reaches_a_nydusd_that_has_just_died_or_cannot_start() {
+    let Some(nydusd) = bed::nydusd() else { return };
+    let Some(golden) = Golden::unpack() else { return };
+    let mut bed = Bed::unstarted(&nydusd, &golden.template(), &[]);
+    let [socket, old, new] = ["system.sock", "old", "new"].map(|name| bed.dir.path().join(name));
+    [&old, &new].iter().for_each(|program| another_build(&nydusd, program));
+    bed.use_nydusd(&old);
+    bed.configure(&format!("[system]\nenable = true\naddress = \"{}\"", socket.display()));
+    bed.start().await;
+    let image = pull(&mut bed, &golden, "one").await;
+    let container = mounted(&bed.prepare("c", &image, labels(&[])).await.expect("prepared"));
+    let holder = HolderClient::of(&bed.root().join("socket/shared/api.sock"));
+    let serving = || holder.status().expect("the holder answers").pid.expect("a nydusd serves");
+    for (broken, program) in [(Some(&old), &new), (None, &nydusd)] {
+        if let Some(broken) = broken {
+            std::fs::set_permissions(broken, std::os::unix::fs::PermissionsExt::from_mode(0o644)).expect("ours");
+        }
+        signal(serving(), Signal::SIGKILL);
+        let answer = upgrade(&socket, program);
+        assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+        assert_eq!(std::fs::read_link(format!("/proc/{}/exe", serving())).ok(), program.canonicalize().ok());
+    }
+    assert!(upgrade(&socket, &old).starts_with("HTTP/1.1 500"));
+    golden.compare(container.path());
+}
+
+#[tokio::test]
+async fn nydusd_ends_with_the_snapshotter_only_without_images() {
+    let Some(nydusd) = bed::nydusd() else { return };
+    let Some(golden) = Golden::unpack() else { return };
+    let mut bed = Bed::new(&nydusd, &golden.template(), &[]).await;
+    let image = pull(&mut bed, &golden, "one").await;
+    bed.view("v", &image).await.expect("mounted");
+    bed.stop().await;
+    assert_eq!(bed.nydusds().len(), 1);
+    bed.start().await;
+    for key in ["v", &image] {
+        bed.remove(key).await.expect("removed");
+    }
+    until_logged(&bed, "image unmounted").await;
+    bed.stop().await;
+    assert!(bed.nydusds().is_empty(), "{}", bed.log());
+}
+
+/// Copies nydusd with one more byte: another program of the same version.
+fn another_build(nydusd: &Path, copy: &Path) {
+    // Not in this process: a child of another test would inherit the open file, and it could not be run.
+    let copied = Command::new("sh").args(["-c", r#"cp "$0" "$1" && echo >> "$1""#]).arg(nydusd).arg(copy).status();
+    assert!(copied.expect("sh runs").success());
+}
+
+fn upgrade(socket: &Path, program: &Path) -> String {
+    let body = serde_json::json!({"nydusd_path": program}).to_string();
+    let head = "PUT /api/v1/daemons/upgrade HTTP/1.1\r\nHost: localhost\r\nConnection: close";
+    let mut connection = std::os::unix::net::UnixStream::connect(socket).expect("connected");
+    write!(connection, "{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).expect("sent");
+    let mut answer = String::new();
+    connection.read_to_string(&mut answer).expect("answered");
+    answer
 }
 
 async fn until_logged(bed: &Bed, text: &str) {
