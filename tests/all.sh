@@ -7,6 +7,13 @@ cd "$(dirname "$0")/.."
 logs=${ALL_LOGS:-$(mktemp -d /tmp/shoal-all-XXXXXX)}
 mkdir -p "$logs"
 
+# The last release whose nydusd has failover layout 1: upgrades from it and rollbacks are tested.
+released=$(realpath -m "${CARGO_TARGET_DIR:-target}/released")
+mkdir -p "$released/source"
+git archive d2a6b1c | tar -x -C "$released/source"
+cargo build --locked --manifest-path "$released/source/Cargo.toml" --target-dir "$released" --bin nydusd
+export SHOAL_RELEASED=$released/debug/nydusd
+
 outcome=green
 RUSTC_WORKSPACE_WRAPPER="$PWD/tests/lint.sh" SHOAL_ALL=1 \
   cargo test --workspace --locked --tests --no-fail-fast -- --include-ignored 2>&1 | tee "$logs/tests.log" || outcome=RED

@@ -19,6 +19,7 @@ mod oracle;
 mod owners;
 mod package;
 mod parade;
+mod programs;
 mod push;
 mod samples;
 mod starts;

@@ -44,6 +44,9 @@ pub(crate) enum Kind {
     NydusdReplaced,
     NydusdAndReadersKilled,
     NydusdKilledAmongGuests,
+    NydusdTerminated,
+    NydusdFilesRemoved,
+    ReadersSignalled,
     SnapshotterKilled,
     ContainerdKilled,
     CacheFull,
@@ -76,6 +79,9 @@ impl Kind {
         Self::NydusdReplaced,
         Self::NydusdAndReadersKilled,
         Self::NydusdKilledAmongGuests,
+        Self::NydusdTerminated,
+        Self::NydusdFilesRemoved,
+        Self::ReadersSignalled,
         Self::SnapshotterKilled,
         Self::ContainerdKilled,
         Self::CacheFull,
@@ -108,6 +114,9 @@ impl Kind {
             Self::NydusdReplaced => "nydusd replaced",
             Self::NydusdAndReadersKilled => "nydusd and readers killed",
             Self::NydusdKilledAmongGuests => "nydusd killed while images come and go",
+            Self::NydusdTerminated => "SIGTERM to nydusd and holder",
+            Self::NydusdFilesRemoved => "files of nydusd removed",
+            Self::ReadersSignalled => "readers of nydusd signalled",
             Self::SnapshotterKilled => "snapshotter killed",
             Self::ContainerdKilled => "containerd killed",
             Self::CacheFull => "cache disk full",
@@ -130,6 +139,9 @@ impl Kind {
             | Self::NydusdReplaced
             | Self::NydusdAndReadersKilled
             | Self::NydusdKilledAmongGuests
+            | Self::NydusdTerminated
+            | Self::NydusdFilesRemoved
+            | Self::ReadersSignalled
             | Self::CacheDamaged
             | Self::CacheHoles => (200, 600),
             _ => (1_500, 3_000),
@@ -152,6 +164,9 @@ impl Kind {
                 | Self::NydusdReplaced
                 | Self::NydusdAndReadersKilled
                 | Self::NydusdKilledAmongGuests
+                | Self::NydusdTerminated
+                | Self::NydusdFilesRemoved
+                | Self::ReadersSignalled
                 | Self::SnapshotterKilled
                 | Self::ContainerdKilled
                 | Self::CacheFull
@@ -170,6 +185,8 @@ impl Kind {
                 | Self::NydusdReplaced
                 | Self::NydusdAndReadersKilled
                 | Self::NydusdKilledAmongGuests
+                | Self::NydusdTerminated
+                | Self::NydusdFilesRemoved
         )
     }
 
@@ -276,6 +293,19 @@ impl Raging {
                 }
             }
             Kind::NydusdKilledAmongGuests => guests::come_and_go(site, &mut dice).await?,
+            Kind::NydusdTerminated => {
+                for _ in 0..=dice.below(3) {
+                    site.terminate_nydusd(dice.below(2) == 0).await?;
+                }
+            }
+            Kind::NydusdFilesRemoved => site.fail_over_without_files(half).await?,
+            Kind::ReadersSignalled => {
+                let mut sent = 0;
+                while sent < 2000 {
+                    sent += site.shared.workers.signal_all();
+                    tokio::time::sleep(Duration::from_millis(dice.below(6))).await;
+                }
+            }
             Kind::SnapshotterKilled => {
                 let start = site.start_beside();
                 for _ in 0..dice.below(4) {
@@ -334,6 +364,9 @@ impl Raging {
             | Kind::NydusdReplaced
             | Kind::NydusdAndReadersKilled
             | Kind::NydusdKilledAmongGuests
+            | Kind::NydusdTerminated
+            | Kind::NydusdFilesRemoved
+            | Kind::ReadersSignalled
             | Kind::CacheDamaged => right > 0,
             Kind::SnapshotterKilled | Kind::ContainerdKilled | Kind::CacheFull | Kind::CacheCut | Kind::CacheHoles => {
                 counted && right > 0
@@ -370,6 +403,9 @@ impl Raging {
             | Kind::NydusdReplaced
             | Kind::NydusdAndReadersKilled
             | Kind::NydusdKilledAmongGuests
+            | Kind::NydusdTerminated
+            | Kind::NydusdFilesRemoved
+            | Kind::ReadersSignalled
             | Kind::SnapshotterKilled
             | Kind::ContainerdKilled
             | Kind::CacheFull
@@ -416,6 +452,9 @@ impl Raging {
             | Kind::NydusdReplaced
             | Kind::NydusdAndReadersKilled
             | Kind::NydusdKilledAmongGuests
+            | Kind::NydusdTerminated
+            | Kind::NydusdFilesRemoved
+            | Kind::ReadersSignalled
             | Kind::CacheCut => {}
         }
         Ok(())

@@ -4,12 +4,16 @@ Each reader is a process of its own, so that one that hangs can be seen to hang,
 (SIGBUS) dies alone. Before each read the kernel is asked to drop the file's pages, so that reads reach the filesystem.
 """
 
+import ctypes
 import errno
 import hashlib
 import mmap
 import os
+import signal
 import subprocess
 import sys
+
+LIBC = ctypes.CDLL(None, use_errno=True)
 
 
 def opened(path, flags=0):
@@ -44,10 +48,11 @@ def direct(path):
         found = hashlib.sha256()
         # Direct reads want memory at page boundaries.
         with mmap.mmap(-1, 1 << 20) as buffer:
-            at = 0
-            while count := os.preadv(fd, [buffer], at):
+            # Not `os.preadv`, which hides EINTR.
+            while count := LIBC.read(fd, ctypes.byref(ctypes.c_char.from_buffer(buffer)), len(buffer)):
+                if count < 0:
+                    raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
                 found.update(buffer[:count])
-                at += count
         return found.hexdigest()
     finally:
         os.close(fd)
@@ -62,6 +67,8 @@ def exec_(path):
 
 
 WAYS = {"read": read, "mmap": map_, "direct": direct, "exec": exec_}
+
+signal.signal(signal.SIGURG, lambda *_: None)
 
 for line in sys.stdin:
     way, path = line.rstrip("\n").split(" ", 1)

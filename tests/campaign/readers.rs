@@ -82,6 +82,11 @@ impl Workers {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Sends each a signal that it handles, or ignores until it can; returns how many there were.
+    pub(crate) fn signal_all(&self) -> usize {
+        self.all().values().filter(|(pid, _)| kill(*pid, Signal::SIGURG).is_ok()).count()
+    }
+
     /// Kills that of a reader, which gets another one; false if there is none now.
     pub(crate) fn kill(&self, reader: usize) -> bool {
         self.all().get_mut(&reader).is_some_and(|(pid, fate)| {

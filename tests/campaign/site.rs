@@ -127,6 +127,35 @@ impl Site {
         Ok(())
     }
 
+    /// Sends SIGTERM to nydusd, and perhaps to its holder, as `systemctl kill` does; waits for the successor.
+    pub(crate) async fn terminate_nydusd(&self, with_holder: bool) -> Result<()> {
+        self.wait_for_holder().await?;
+        let serving: Vec<Pid> =
+            self.holders().iter().filter_map(|holder| Some(Pid::from_raw(holder.status().ok()?.pid?))).collect();
+        let holders = if with_holder { self.node.holder_pids() } else { Vec::new() };
+        serving.iter().chain(&holders).try_for_each(|pid| kill(*pid, Signal::SIGTERM))?;
+        *self.killed.lock().unwrap_or_else(PoisonError::into_inner) = serving;
+        self.shared.ledger.died(Victim::Nydusd);
+        self.wait_for_holder().await
+    }
+
+    /// Has a successor take over while logs, configurations and the CA file are gone.
+    pub(crate) async fn fail_over_without_files(&self, by_upgrade: bool) -> Result<()> {
+        self.wait_for_holder().await?;
+        let dir = &self.node.dir;
+        let files = [self.bed.authority.ca(), dir.join("nydusd-config.json"), dir.join("snap/config")];
+        let aside = |file: &PathBuf| file.with_extension("aside");
+        files.iter().try_for_each(|file| std::fs::rename(file, aside(file)))?;
+        std::fs::rename(dir.join("snap/logs"), tempfile::tempdir_in(dir)?.path()).context("removing the logs")?;
+        if by_upgrade {
+            self.replace_nydusd().await?;
+        } else {
+            self.kill_nydusd().await?;
+        }
+        self.wait_for_holder().await?;
+        Ok(files.iter().try_for_each(|file| std::fs::rename(aside(file), file))?)
+    }
+
     /// Kills every holder, and waits for the next one.
     pub(crate) async fn kill_holder(&self) -> Result<()> {
         let holders = self.node.holder_pids();
