@@ -20,6 +20,8 @@ const HARMLESS: [Signal; 8] = [
 /// Returns whether the thread dies once its read returns; none if it cannot be seen. The kernel sends 0 for a thread outside nydusd's
 /// PID namespace.
 pub(super) fn is_dying(thread: u32) -> Option<bool> {
+    // In the `/proc` of another namespace the number is another thread's.
+    std::fs::read_link("/proc/self").ok().filter(|own| *own.as_os_str() == *std::process::id().to_string())?;
     // The thread's name need not be UTF-8.
     let status = std::fs::read(format!("/proc/{thread}/status")).ok()?;
     has_fatal_signal(&String::from_utf8_lossy(&status))

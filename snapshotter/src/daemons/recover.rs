@@ -119,6 +119,7 @@ impl Inner {
                 self.watch(&daemon);
                 self.clone().mount_recorded(daemon.clone()).await;
                 self.keep_up_to_date(&daemon).await;
+                self.retire(&daemon).await;
             }
             None => {
                 // Its holder may be restarting a program that cannot serve, and the installed one may be the repair.

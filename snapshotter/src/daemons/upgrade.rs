@@ -76,7 +76,7 @@ impl Inner {
                 "upgrade postponed: nydusd has no holder, and runs until its last image is removed"
             );
             daemon.lock().outdated = true;
-            return self.retire(daemon).await;
+            return;
         }
         match self.replace(daemon, &program).await {
             Ok(()) => tracing::info!(daemon = daemon.name, from, to, "nydusd upgraded under running containers"),
