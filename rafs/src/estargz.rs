@@ -20,7 +20,7 @@ pub const TOC_NAME: &str = "stargz.index.json";
 /// The largest table that is believed, as stored: some 100,000 files have 10 MB.
 pub const MAX_STORED: u64 = 64 << 20;
 /// The largest table that is believed, plain.
-const MAX_PLAIN: u64 = 256 << 20;
+pub const MAX_PLAIN: u64 = 256 << 20;
 
 /// Everything of the footer but the 16 hexadecimal digits of the position, which stand between them.
 const FOOTER: (&[u8], &[u8]) =

@@ -8,15 +8,13 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::ops::Range;
 
 use super::toc::{self, Toc};
-use crate::bootstrap::FormatError;
+use crate::bootstrap::{self, FormatError, HEAD_SIZE};
+use crate::chunk::Codec;
 use crate::codec::{self, DecodeError};
 use crate::view::invalid;
 
 /// Size of a tar header.
 pub const HEADER_SIZE: u64 = 512;
-
-/// Bootstraps are at most this large once decompressed: room for some ten million files.
-const MAX_BOOTSTRAP: u64 = 4 << 30;
 
 /// A section of a blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -159,9 +157,10 @@ pub fn read_bootstrap(blob: &mut (impl Read + Seek)) -> Result<Vec<u8>, SectionE
     if let Some(toc) = read_toc(blob)? {
         let entry = toc.get(Section::Bootstrap).ok_or(SectionError::Missing(Section::Bootstrap))?;
         let size = blob.seek(SeekFrom::End(0))?;
-        if entry.stored.end > size || entry.plain_size > MAX_BOOTSTRAP {
+        if entry.stored.end > size {
             return Err(invalid("table of contents", entry.stored.start, "the bootstrap does not fit").into());
         }
+        check_bootstrap(blob, &entry.stored, entry.codec, entry.plain_size)?;
         let stored = read_range(blob, &entry.stored)?;
         // zstd frames promise their size; a false promise must not reserve memory.
         if entry.plain_size > stored.len() as u64 * 4096 {
@@ -180,9 +179,36 @@ pub fn read_bootstrap(blob: &mut (impl Read + Seek)) -> Result<Vec<u8>, SectionE
         return Ok(plain);
     }
     match locate(blob)?.first() {
-        Some((Section::Bootstrap, range)) => Ok(read_range(blob, range)?),
+        Some((Section::Bootstrap, range)) => {
+            check_bootstrap(blob, range, Codec::Plain, range.end - range.start)?;
+            Ok(read_range(blob, range)?)
+        }
         _ => Err(SectionError::Missing(Section::Bootstrap)),
     }
+}
+
+/// Checks size and beginning of a stored bootstrap before memory is taken for all of it.
+fn check_bootstrap(
+    blob: &mut (impl Read + Seek),
+    stored: &Range<u64>,
+    codec: Codec,
+    plain_size: u64,
+) -> Result<(), SectionError> {
+    let stored_size = stored.end - stored.start;
+    let size = plain_size.max(stored_size);
+    bootstrap::check_size(size)?;
+    if size <= HEAD_SIZE {
+        return Ok(());
+    }
+    blob.seek(SeekFrom::Start(stored.start))?;
+    let (stored, mut head) = (blob.take(stored_size), Vec::new());
+    match codec {
+        Codec::Plain => stored.take(HEAD_SIZE).read_to_end(&mut head)?,
+        Codec::Zstd => zstd::Decoder::new(stored)?.take(HEAD_SIZE).read_to_end(&mut head)?,
+        // An LZ4 block is decoded only as a whole.
+        _ => return Ok(()),
+    };
+    Ok(bootstrap::check_head(&head)?)
 }
 
 /// Reads a range that is known to lie inside the blob.
@@ -220,6 +246,24 @@ mod tests {
         let mut blob = b"short".to_vec();
         blob.extend_from_slice(&tar_header(Section::Bootstrap, 6));
         assert!(matches!(read_bootstrap(&mut Cursor::new(blob)), Err(SectionError::Format(_))));
+    }
+
+    #[test]
+    fn zeros_are_refused_by_their_beginning() {
+        let mut zeros = io::repeat(0).take(bootstrap::MAX_SIZE);
+        let error = bootstrap::read(&mut zeros, bootstrap::MAX_SIZE).expect_err("no magic");
+        assert!(error.to_string().contains("neither RAFS v5 nor RAFS v6"), "{error}");
+        assert_eq!(zeros.limit(), bootstrap::MAX_SIZE - HEAD_SIZE);
+        let error = bootstrap::read(io::empty(), bootstrap::MAX_SIZE + 1).expect_err("too large");
+        assert!(error.to_string().contains("limit"), "{error}");
+
+        let plain = vec![0; 2 << 20];
+        for (codec, stored) in [(Codec::Zstd, zstd::bulk::compress(&plain, 1).expect("encoded")), (Codec::Plain, plain)]
+        {
+            let range = 0..stored.len() as u64;
+            let checked = check_bootstrap(&mut Cursor::new(stored), &range, codec, 2 << 20);
+            assert!(matches!(checked, Err(SectionError::Format(_))), "{checked:?}");
+        }
     }
 
     #[test]
