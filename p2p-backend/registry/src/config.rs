@@ -11,6 +11,8 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
+use crate::text::{without_userinfo, without_value};
+
 /// Types that the program we replace knows and we do not serve.
 const UNSUPPORTED: [&str; 4] = ["oss", "s3", "localdisk", "http-proxy"];
 
@@ -51,7 +53,10 @@ impl Config {
     /// [`ConfigError`] if the type is not served or a key has the wrong type.
     pub fn from_parts(kind: &str, table: Value) -> Result<Self, ConfigError> {
         fn read<T: DeserializeOwned>(kind: &str, table: Value) -> Result<T, ConfigError> {
-            serde_json::from_value(table).map_err(|source| ConfigError::Key { kind: kind.to_owned(), source })
+            serde_path_to_error::deserialize(table).map_err(|error| {
+                let why = format!("key `{}`: {}", error.path(), without_value(&error.inner().to_string()));
+                ConfigError::Key { kind: kind.to_owned(), source: serde_json::Error::custom(why) }
+            })
         }
         match kind {
             "localfs" => Ok(Self::LocalFs(read(kind, table)?)),
@@ -268,7 +273,7 @@ pub(crate) fn asked_at(text: &str) -> Result<url::Url, String> {
     let text = text.trim();
     let whole = if text.contains("://") { text.to_owned() } else { format!("http://{text}") };
     let url = url::Url::parse(&whole).ok().filter(|url| matches!(url.scheme(), "http" | "https") && url.has_host());
-    url.ok_or_else(|| format!("`{text}` is not a valid URL: write it like http://127.0.0.1:4001"))
+    url.ok_or_else(|| format!("`{}` is not a valid URL: write it like http://127.0.0.1:4001", without_userinfo(text)))
 }
 
 impl Default for Mirror {

@@ -5,11 +5,13 @@
 
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc;
+use std::process::Command;
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
+
+use crate::{input, text};
 
 /// Timeout for a credential helper: it may call a cloud API while a mount or read is blocked.
 const HELPER_LIMIT: Duration = Duration::from_secs(5);
@@ -133,7 +135,7 @@ impl Credential {
     ///
     /// As [`Credential::from_docker_config`].
     pub fn from_docker_config_at(path: PathBuf, registry: &str) -> Result<Self, CredentialError> {
-        let text = match std::fs::read(&path) {
+        let text = match input::read_named(&path, input::MAX_LIST) {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Self::Anonymous),
             Err(error) => return Err(refuse(registry, &path, error.to_string())),
@@ -149,36 +151,36 @@ fn refuse(registry: &str, path: &Path, reason: String) -> CredentialError {
 
 /// Has a credential helper say what it holds for a server.
 fn ask_helper(helper: &str, server: &str) -> Result<Credential, String> {
-    use docker_credential::{CredentialRetrievalError as Failure, DockerCredential};
-    // The library knows how to speak to helpers; it is given a file that names this one alone.
-    let file = serde_json::json!({ "credHelpers": { server: helper } }).to_string();
-    let key = server.to_owned();
-    let found = within(HELPER_LIMIT, move || docker_credential::get_credential_from_reader(file.as_bytes(), &key));
-    let late = || format!("the helper {helper} did not answer within {} s", HELPER_LIMIT.as_secs());
-    match found.ok_or_else(late)? {
-        Ok(DockerCredential::IdentityToken(token)) if token.is_empty() => Ok(Credential::Anonymous),
-        Ok(DockerCredential::IdentityToken(token)) => Ok(Credential::Identity(token)),
-        Ok(DockerCredential::UsernamePassword(user, password)) => Ok(Credential::Basic { user, password }),
-        Err(Failure::NoCredentialConfigured | Failure::ConfigNotFound) => Ok(Credential::Anonymous),
-        // What helpers say when they hold nothing for this server; it is no failure.
-        Err(Failure::HelperFailure { stdout, stderr, .. })
-            if stdout.contains("credentials not found") || stderr.contains("credentials not found") =>
-        {
-            Ok(Credential::Anonymous)
-        }
-        Err(Failure::HelperFailure { helper, stderr, .. }) => Err(format!("{helper} failed: {}", stderr.trim())),
-        Err(other) => Err(format!("the helper {helper}: {other}")),
+    #[derive(serde::Deserialize)]
+    #[serde(rename_all = "PascalCase")]
+    struct Answer {
+        username: String,
+        secret: String,
     }
-}
 
-/// Waits for an answer on a thread that is left to itself when it takes too long.
-fn within<T: Send + 'static>(limit: Duration, answer: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-    let (tell, told) = mpsc::channel();
-    std::thread::spawn(move || {
-        // The receiver is gone after a timeout.
-        drop(tell.send(answer()));
-    });
-    told.recv_timeout(limit).ok()
+    let program = format!("docker-credential-{helper}");
+    let output = input::run(Command::new(&program).arg("get"), server.as_bytes(), HELPER_LIMIT);
+    let output = output.map_err(|error| match error.kind() {
+        std::io::ErrorKind::TimedOut => {
+            format!("the helper {helper} did not answer within {} s", HELPER_LIMIT.as_secs())
+        }
+        _ => format!("the helper {program}: {error}"),
+    })?;
+    if !output.status.success() {
+        let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+        // What helpers say when they hold nothing for this server; it is no failure.
+        if stdout.contains("credentials not found") || stderr.contains("credentials not found") {
+            return Ok(Credential::Anonymous);
+        }
+        return Err(format!("{program} failed: {:.500}", stderr.trim()));
+    }
+    let Answer { username, secret } =
+        text::from_json(&output.stdout).map_err(|error| format!("the helper {program}: invalid response: {error}"))?;
+    Ok(match username.as_str() {
+        IDENTITY if secret.is_empty() => Credential::Anonymous,
+        IDENTITY => Credential::Identity(secret),
+        _ => Credential::Basic { user: username, password: secret },
+    })
 }
 
 /// Docker's configuration file: where it is, and which of its entries is used.
@@ -189,6 +191,8 @@ pub mod docker_config {
     use serde::Deserialize;
 
     use super::{Credential, ask_helper};
+    use crate::input;
+    use crate::text::from_json;
 
     /// Names of Docker Hub; the last is the one that helpers know.
     const HUB: [&str; 5] = [
@@ -276,7 +280,7 @@ pub mod docker_config {
             if text.trim_ascii().is_empty() {
                 return Ok(Self::default());
             }
-            serde_json::from_slice(text).map_err(|error| format!("it is not valid JSON of the expected form: {error}"))
+            from_json(text).map_err(|error| format!("it is not valid JSON of the expected form: {error}"))
         }
 
         /// Tries the registry's credential helper, then the default one, then the file itself.
@@ -320,7 +324,7 @@ pub mod docker_config {
             return Account::Entry(name.clone(), "DOCKER_AUTH_CONFIG".into());
         }
         let Some(path) = path() else { return Account::Nowhere };
-        let Ok(text) = std::fs::read(&path) else { return Account::Nowhere };
+        let Ok(text) = input::read_named(&path, input::MAX_LIST) else { return Account::Nowhere };
         let file = File::parse(&text).unwrap_or_default();
         if let Some((name, helper)) = entry(&file.cred_helpers, registry) {
             return Account::Entry(format!("credHelpers {name}: {helper}"), path);
@@ -413,14 +417,5 @@ mod tests {
             assert_eq!(file(empty).credential("r.example"), Ok(Credential::Anonymous), "{empty:?}");
         }
         assert_eq!(Credential::from_auth(&STANDARD.encode("<token>:t")).unwrap(), Credential::Identity("t".into()));
-    }
-
-    #[test]
-    fn who_takes_too_long_is_not_waited_for() {
-        let (end, ended) = mpsc::channel::<()>();
-        let hung = move || ended.recv().is_ok();
-        assert_eq!(within(Duration::from_millis(50), hung), None);
-        drop(end);
-        assert_eq!(within(HELPER_LIMIT, || 7), Some(7));
     }
 }

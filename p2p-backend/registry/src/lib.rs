@@ -2,19 +2,26 @@
 //!
 //! [`Route`] is what readers of images use: it knows the mirrors, the registry behind them, and how long to try.
 //! [`registry::Client`] speaks the OCI distribution protocol for the converter, the snapshotter and the mirror.
-//! Items that are hidden from this documentation let `nydus-p2p` relay requests, and may change in any release.
+//! Items that are hidden from this documentation let `nydus-p2p` relay requests, or are shared by all programs (`input`, `private`,
+//! `text`), and may change in any release.
 #![forbid(unsafe_code)]
 
 pub mod config;
 pub mod credentials;
 pub mod go_flags;
 pub mod http;
+#[doc(hidden)]
+pub mod input;
 pub mod localfs;
 pub mod memory;
 pub mod metrics;
 pub mod overview;
+#[doc(hidden)]
+pub mod private;
 pub mod registry;
 pub mod route;
+#[doc(hidden)]
+pub mod text;
 
 pub use config::Config;
 pub use credentials::Credential;

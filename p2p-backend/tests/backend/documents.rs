@@ -25,8 +25,17 @@ async fn the_digest_of_a_manifest_is_computed_and_not_believed() {
 #[tokio::test]
 async fn a_manifest_without_end_is_refused() {
     let registry = Server::start(|_| Reply::new(200).body(vec![b' '; 1 << 16]).how(How::Endless)).await;
-    let error = registry.client().manifest("r", "latest").await.unwrap_err().to_string();
-    assert!(error.contains(&MAX_MANIFEST.to_string()), "{error}");
+    let error = registry.client().manifest("r", "latest").await.unwrap_err();
+    assert!(error.to_string().contains(&MAX_MANIFEST.to_string()) && !error.is_transient(), "{error}");
+}
+
+#[tokio::test]
+async fn a_token_without_end_is_refused_for_good() {
+    let service = Server::start(|_| Reply::new(200).body(vec![b' '; 1 << 16]).how(How::Endless)).await;
+    let challenge = format!(r#"Bearer realm="{}""#, service.url("/token"));
+    let registry = Server::start(move |_| Reply::new(401).header("WWW-Authenticate", challenge.clone())).await;
+    let error = registry.client().manifest("r", "latest").await.unwrap_err();
+    assert!(error.to_string().contains("limit") && !error.is_transient(), "{error}");
 }
 
 #[tokio::test]

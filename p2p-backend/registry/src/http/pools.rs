@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use super::{Http, HttpError, HttpOptions, Inner};
+use crate::input;
 
 /// The pools of connections of a program, one for each set of options in use. Cheap to clone.
 #[derive(Clone, Default)]
@@ -32,7 +33,7 @@ impl Pools {
         for path in &options.tls.ca_cert_files {
             let unread =
                 |error: std::io::Error| HttpError::Certificates { path: path.clone(), reason: error.to_string() };
-            contents.push(std::fs::read(path).map_err(unread)?);
+            contents.push(input::read_named(path, input::MAX_LIST).map_err(unread)?);
         }
         let key = (options, contents);
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);

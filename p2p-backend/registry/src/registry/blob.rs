@@ -171,8 +171,7 @@ impl BlobStream {
         limit: u64,
         progress: Progress<'_>,
     ) -> Result<Bytes, RegistryError> {
-        let too_long =
-            |url: &str| RegistryError::Form { url: url.to_owned(), reason: format!("with more than {limit} bytes") };
+        let too_long = |url: &str| RegistryError::too_large(url, "this blob", limit);
         if self.want.is_some_and(|want| want > limit) {
             return Err(too_long(&self.url));
         }

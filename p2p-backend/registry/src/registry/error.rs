@@ -8,6 +8,9 @@ use http::{HeaderValue, Method, StatusCode};
 
 use crate::http::HttpError;
 
+/// Begins the reason of a [`RegistryError::Form`] for an answer above its limit; the released enum cannot gain a variant.
+const TOO_LARGE: &str = "with more than the limit of";
+
 /// An answer that is not what was asked for.
 #[derive(Debug, Clone)]
 pub struct Refusal {
@@ -130,6 +133,11 @@ pub enum RegistryError {
 }
 
 impl RegistryError {
+    /// The error for an answer of more than `limit` bytes. It is not transient: the next answer would be as large.
+    pub(super) fn too_large(url: &str, what: &str, limit: u64) -> Self {
+        Self::Form { url: url.to_owned(), reason: format!("{TOO_LARGE} {limit} bytes for {what}") }
+    }
+
     /// Returns the status of the answer, if there was one. A token service's counts as well.
     pub fn status(&self) -> Option<StatusCode> {
         match self {
@@ -153,6 +161,7 @@ impl RegistryError {
         match self {
             Self::Http(HttpError::Certificates { .. } | HttpError::Untrusted { .. } | HttpError::Client(_)) => false,
             Self::Http(error) if error.is_without_tls() => false,
+            Self::Form { reason, .. } if reason.starts_with(TOO_LARGE) => false,
             Self::Http(_) | Self::Short { .. } | Self::Form { .. } | Self::Digest { .. } => true,
             Self::Refused(refusal) => {
                 refusal.status.is_server_error()

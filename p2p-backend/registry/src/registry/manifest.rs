@@ -179,13 +179,16 @@ impl Client {
     }
 
     async fn document(&self, url: &str, response: reqwest::Response) -> Result<Bytes, RegistryError> {
-        let form = |reason: String| RegistryError::Form { url: url.to_owned(), reason };
+        let too_large = || RegistryError::too_large(url, "a document", MAX_MANIFEST as u64);
+        if response.content_length().is_some_and(|length| length > MAX_MANIFEST as u64) {
+            return Err(too_large());
+        }
         let mut body = self.http().body(response);
         let mut held = Vec::new();
         while let Some(piece) = body.next().await? {
             held.extend_from_slice(&piece);
             if held.len() > MAX_MANIFEST {
-                return Err(form(format!("with a document of more than {MAX_MANIFEST} bytes")));
+                return Err(too_large());
             }
         }
         Ok(held.into())

@@ -268,8 +268,11 @@ impl Identity {
             })));
         }
         let form = |reason: &str| RegistryError::Form { url: url.clone(), reason: reason.to_owned() };
+        if !whole && body.len() >= MAX_ANSWER {
+            return Err(RegistryError::too_large(&url, "a token", MAX_ANSWER as u64));
+        }
         if !whole {
-            return Err(form("with an oversized or truncated token"));
+            return Err(form("with a truncated token"));
         }
         parse(&body, Instant::now()).ok_or_else(|| form("with invalid JSON or no token"))
     }
@@ -298,7 +301,7 @@ fn form(key: &TokenKey, credential: &Credential) -> String {
 }
 
 fn parse(body: &[u8], now: Instant) -> Option<Token> {
-    let answer: serde_json::Value = serde_json::from_slice(body).ok()?;
+    let answer: serde_json::Value = crate::text::from_json(body).ok()?;
     let text = ["token", "access_token"]
         .into_iter()
         .filter_map(|name| answer.get(name)?.as_str())

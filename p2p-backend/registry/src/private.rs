@@ -1,0 +1,112 @@
+//! Files, directories and sockets that only their owner can use, whatever the umask and the parent directory.
+//!
+//! A directory that the configuration names may be shared (`/tmp`, `/var/cache`), so an existing one keeps its mode and each entry
+//! in it is private by itself. The umask is left alone: helper programs and output files inherit it.
+
+use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
+use std::io::{self, Write as _};
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::net::UnixListener;
+use std::path::Path;
+
+use nix::sys::socket::{self, AddressFamily, Backlog, SockFlag, SockType, UnixAddr};
+use nix::sys::stat::{Mode, fchmod};
+
+const DIRECTORY_MODE: u32 = 0o700;
+const FILE_MODE: u32 = 0o600;
+const GROUP_AND_OTHERS: u32 = 0o077;
+
+/// Creates a directory that the configuration names, and its parents. An existing one keeps its mode.
+pub fn create_dir(path: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(path)
+}
+
+/// Creates a directory whose name the program chose, or tightens it.
+pub fn own_dir(path: &Path) -> io::Result<()> {
+    create_dir(path)?;
+    tighten(path);
+    Ok(())
+}
+
+/// Returns the permissions for a temporary directory.
+pub fn directory_permissions() -> Permissions {
+    Permissions::from_mode(DIRECTORY_MODE)
+}
+
+/// Returns options that create a private file.
+pub fn options() -> OpenOptions {
+    let mut options = File::options();
+    options.mode(FILE_MODE);
+    options
+}
+
+/// Replaces the content of a file, which is private before it holds the first byte.
+pub fn write(path: &Path, bytes: impl AsRef<[u8]>) -> io::Result<()> {
+    tighten(path);
+    options().write(true).create(true).truncate(true).open(path)?.write_all(bytes.as_ref())
+}
+
+/// Removes the permissions of group and others from a regular file or directory, if it exists.
+///
+/// Links and devices are left alone: a log may be `/dev/stderr`, and a link may lead to a shared directory. A failure is logged and
+/// not returned, because state on a file system without modes is still usable.
+pub fn tighten(path: &Path) {
+    let tightened = fs::symlink_metadata(path).and_then(|found| {
+        let mode = found.permissions().mode();
+        if mode & GROUP_AND_OTHERS == 0 || !(found.is_file() || found.is_dir()) {
+            return Ok(());
+        }
+        // Through a descriptor, so that a link that takes the name meanwhile is not followed.
+        let file = File::options().read(true).custom_flags(nix::libc::O_NOFOLLOW | nix::libc::O_NONBLOCK).open(path)?;
+        file.set_permissions(Permissions::from_mode(mode & !GROUP_AND_OTHERS))
+    });
+    if let Err(error) = tightened
+        && !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
+    {
+        tracing::warn!(path = %path.display(), %error, "cannot restrict permissions; other users may have access");
+    }
+}
+
+/// Listens on a Unix socket that is private from its first moment. The listener does not block.
+pub fn listen(path: &Path) -> io::Result<UnixListener> {
+    let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
+    let listener = socket::socket(AddressFamily::Unix, SockType::Stream, flags, None)?;
+    // Linux gives the file the mode of the unbound socket; a chmod after bind would leave time to connect.
+    fchmod(&listener, Mode::from_bits_truncate(FILE_MODE))?;
+    socket::bind(listener.as_raw_fd(), &UnixAddr::new(path)?)?;
+    socket::listen(&listener, Backlog::MAXALLOWABLE)?;
+    Ok(listener.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn mode(path: &Path) -> u32 {
+        path.metadata().unwrap().permissions().mode() & 0o7777
+    }
+
+    #[test]
+    fn own_entries_are_tightened_and_a_shared_directory_keeps_its_mode() {
+        let shared = tempfile::tempdir().unwrap();
+        let path = |name| shared.path().join(name);
+        fs::create_dir(path("old")).unwrap();
+        fs::write(path("file"), "").unwrap();
+        std::os::unix::fs::symlink(shared.path(), path("link")).unwrap();
+        for (name, mode) in [("", 0o1777), ("old", 0o755), ("file", 0o644)] {
+            fs::set_permissions(path(name), Permissions::from_mode(mode)).unwrap();
+        }
+
+        create_dir(shared.path()).unwrap();
+        for name in ["old", "new", "link"] {
+            own_dir(&path(name)).unwrap();
+        }
+        for name in ["file", "fresh"] {
+            write(&path(name), "secret").unwrap();
+        }
+        let _listener = listen(&path("socket")).unwrap();
+        let modes = ["", "old", "new", "file", "fresh", "socket"].map(|name| mode(&path(name)));
+        assert_eq!(modes, [0o1777, 0o700, 0o700, 0o600, 0o600, 0o600]);
+    }
+}
