@@ -10,6 +10,7 @@ use anyhow::Context as _;
 use clap::{CommandFactory as _, Parser};
 use nydus_backend::mirror::config::{DEFAULT_PATH, parse_size};
 use nydus_backend::mirror::{Config, Further, Mirror};
+use nydus_registry::text::{self, OneLine};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
@@ -78,7 +79,7 @@ fn main() -> ExitCode {
     match run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("nydus-p2p: {error:#}");
+            eprintln!("nydus-p2p: {}", text::report(&*error));
             ExitCode::FAILURE
         }
     }
@@ -93,10 +94,11 @@ fn run() -> anyhow::Result<()> {
         return Ok(());
     }
     let filter = tracing_subscriber::EnvFilter::try_new(&config.log_level)?;
+    let colors = std::io::IsTerminal::is_terminal(&std::io::stderr());
     tracing_subscriber::fmt()
         .with_env_filter(filter.add_directive("libp2p_swarm=warn".parse()?))
-        .with_writer(std::io::stderr)
-        .with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()))
+        .with_writer(move || OneLine::with_colors(std::io::stderr(), colors))
+        .with_ansi(colors)
         .init();
     raise_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the runtime")?;

@@ -4,7 +4,6 @@
 //! A lost or torn record does not verify. Its piece is not announced, and is fetched again on demand.
 
 use std::collections::HashMap;
-use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
@@ -12,6 +11,7 @@ use std::pin::pin;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use nydus_rafs::Digest;
+use nydus_registry::{input, private};
 use tokio::sync::Notify;
 
 use crate::cache::store::Pin;
@@ -72,7 +72,7 @@ impl Attestations {
     pub(crate) fn keep(&self, digest: &Digest, piece: u32) {
         let Some(signed) = self.get(digest, piece) else { return };
         let write = || {
-            let file = OpenOptions::new().write(true).create(true).truncate(false).open(self.path(digest))?;
+            let file = private::options().write(true).create(true).truncate(false).open(self.path(digest))?;
             let record = [&signed.by.0[..], &signed.signature.0].concat();
             file.write_all_at(&record, u64::from(piece) * RECORD)
         };
@@ -118,9 +118,7 @@ impl Attestations {
     }
 
     fn read(&self, digest: &Digest) -> io::Result<HashMap<u32, (Peer, Signature)>> {
-        let mut file = File::open(self.path(digest))?;
-        let mut bytes = Vec::new();
-        io::Read::read_to_end(&mut file, &mut bytes)?;
+        let bytes = input::read(&self.path(digest), input::MAX_STATE)?;
         let records = bytes.chunks_exact(RECORD as usize).enumerate().filter_map(|(piece, record)| {
             let by = Peer(record[..32].try_into().ok()?);
             Some((u32::try_from(piece).ok()?, (by, Signature(record[32..].try_into().ok()?))))

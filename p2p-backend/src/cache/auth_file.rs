@@ -10,12 +10,11 @@
 //!
 //! The file is replaced whole and not synced: a lost one costs authorization checks, a torn one fails its checksum.
 
-use std::fs::OpenOptions;
-use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use nydus_registry::{input, private};
 use nydus_scheduler::SavedGrant;
 
 const MAGIC: &[u8; 8] = b"shoalrt1";
@@ -35,7 +34,7 @@ impl AuthCacheFile {
 
     /// Returns the key and the unexpired grants, or `None` if the file is missing or corrupt. Blocks.
     pub(crate) fn read(&self, now: SystemTime) -> Option<([u8; 32], Vec<SavedGrant>)> {
-        match std::fs::read(&self.path) {
+        match input::read(&self.path, input::MAX_STATE) {
             Ok(bytes) => decode(&bytes, now),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => {
@@ -48,8 +47,7 @@ impl AuthCacheFile {
     /// Replaces the file. Blocks.
     pub(crate) fn write(&self, secret: &[u8; 32], entries: &[SavedGrant], now: SystemTime) -> io::Result<()> {
         let new = self.path.with_extension("new");
-        let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-        file.write_all(&encode(secret, entries, now))?;
+        private::write(&new, encode(secret, entries, now))?;
         std::fs::rename(&new, &self.path)
     }
 }

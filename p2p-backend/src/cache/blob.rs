@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use bytes::Bytes;
 use nydus_rafs::{Digest, Sha256};
+use nydus_registry::{input, private};
 use rustix::io::{ReadWriteFlags, preadv2};
 
 use crate::cache::map::Map;
@@ -78,7 +79,7 @@ impl Blob {
     /// Loads a blob from disk; none if its files are inconsistent.
     pub(crate) fn reopen(dir: &Path, digest: Digest, usage: Arc<AtomicU64>) -> Option<Self> {
         let path = dir.join(digest.to_string());
-        let map = Map::parse(&digest, &std::fs::read(path.with_extension("pieces")).ok()?)?;
+        let map = Map::parse(&digest, &input::read(&path.with_extension("pieces"), input::MAX_STATE).ok()?)?;
         let length = path.with_extension("data").metadata().ok()?.len();
         if length != map.size || map.sums.iter().all(Option::is_none) {
             return None;
@@ -107,7 +108,7 @@ impl Blob {
     fn make_files(&self) -> io::Result<Files> {
         let open = |extension| {
             let path = self.path.with_extension(extension);
-            OpenOptions::new().read(true).write(true).create(true).truncate(true).open(path)
+            private::options().read(true).write(true).create(true).truncate(true).open(path)
         };
         // The map comes first: the next start removes data that has no map.
         let map = open("pieces")?;

@@ -5,7 +5,7 @@
 //! through uncached.
 
 use std::collections::HashMap;
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io;
 use std::ops::{Deref, Range};
 use std::path::{Path, PathBuf};
@@ -15,10 +15,14 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use bytes::Bytes;
 use nix::fcntl::{Flock, FlockArg};
 use nydus_rafs::Digest;
+use nydus_registry::private;
 use tokio::sync::mpsc;
 
 use crate::cache::blob::Blob;
 use crate::mirror::metrics::Metrics;
+
+/// The files beside `blobs/` that earlier releases created with the umask's mode.
+const STATE_FILES: [&str; 4] = ["lock", "members", "forgotten", "healthy"];
 
 /// Why the cache cannot be opened.
 #[derive(Debug, thiserror::Error)]
@@ -61,9 +65,12 @@ impl Store {
             let path = path.to_owned();
             move |source| StoreError::Io { path, source }
         };
-        std::fs::create_dir_all(&dir).map_err(failed(&dir))?;
+        private::own_dir(&dir).map_err(failed(&dir))?;
+        for name in STATE_FILES {
+            private::tighten(&data_dir.join(name));
+        }
         let path = data_dir.join("lock");
-        let lock = OpenOptions::new().write(true).create(true).truncate(false).open(&path).map_err(failed(&path))?;
+        let lock = private::options().write(true).create(true).truncate(false).open(&path).map_err(failed(&path))?;
         let lock = Flock::lock(lock, FlockArg::LockExclusiveNonblock).map_err(|(_, errno)| match errno {
             nix::errno::Errno::EWOULDBLOCK => StoreError::Taken { path: data_dir.to_owned() },
             _ => StoreError::Io { path, source: errno.into() },
@@ -87,6 +94,7 @@ impl Store {
         let mut found = Vec::new();
         for entry in std::fs::read_dir(&self.dir)? {
             let path = entry?.path();
+            private::tighten(&path);
             let digest = path.file_stem().and_then(|stem| stem.to_str()).and_then(|stem| stem.parse::<Digest>().ok());
             let is_map = path.extension().is_some_and(|extension| extension == "pieces");
             // The cache id belongs to the node's identity.

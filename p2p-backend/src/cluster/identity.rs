@@ -17,6 +17,7 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
+use nydus_registry::{input, private, text};
 use ring::rand::{SecureRandom, SystemRandom};
 use ring::signature::{Ed25519KeyPair, KeyPair};
 use serde::{Deserialize, Serialize};
@@ -101,12 +102,12 @@ impl Identity {
             }
         };
         let cache = data_dir.join("blobs/id");
-        let id = match std::fs::read_to_string(&cache) {
+        let id = match input::read_text(&cache, input::MAX_CONFIG) {
             Ok(id) => id.trim().to_owned(),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let id = hex::encode(random::<8>()?);
-                std::fs::create_dir_all(data_dir.join("blobs")).map_err(failed(&cache))?;
-                std::fs::write(&cache, &id).map_err(failed(&cache))?;
+                private::own_dir(&data_dir.join("blobs")).map_err(failed(&cache))?;
+                private::write(&cache, &id).map_err(failed(&cache))?;
                 id
             }
             Err(error) => return Err(failed(&cache)(error)),
@@ -190,7 +191,7 @@ fn failed(path: &Path) -> impl FnOnce(io::Error) -> IdentityError {
 /// Returns the parsed file and the key's seed; none if the file is missing.
 fn read(path: &Path) -> Result<Option<(IdentityFile, [u8; 32])>, IdentityError> {
     let damaged = |reason: &str| IdentityError::Damaged { path: path.to_owned(), reason: reason.to_owned() };
-    let text = match std::fs::read_to_string(path) {
+    let text = match input::read_text(path, input::MAX_CONFIG) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(failed(path)(error)),
@@ -199,7 +200,8 @@ fn read(path: &Path) -> Result<Option<(IdentityFile, [u8; 32])>, IdentityError> 
     if mode & 0o077 != 0 {
         return Err(IdentityError::Readable { path: path.to_owned(), mode });
     }
-    let stored = toml::from_str::<IdentityFile>(&text).map_err(|error| damaged(error.message()))?;
+    let stored =
+        toml::from_str::<IdentityFile>(&text).map_err(|error| damaged(&text::without_value(error.message())))?;
     let mut seed = [0; 32];
     hex::decode_to_slice(&stored.secret, &mut seed).map_err(|_| damaged("`secret` is not 64 hex digits"))?;
     Ok(Some((stored, seed)))

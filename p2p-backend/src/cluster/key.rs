@@ -8,6 +8,8 @@ use std::fmt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use nydus_registry::input;
+
 /// Keys that are accepted at a time.
 const MAX_KEYS: usize = 2;
 
@@ -95,7 +97,7 @@ impl ClusterKeys {
     /// Reads the file. Blocks.
     pub fn read(path: &Path) -> Result<Self, KeyError> {
         let failed = |source| KeyError::Io { path: path.to_owned(), source };
-        let text = std::fs::read_to_string(path).map_err(failed)?;
+        let text = input::read_text(path, input::MAX_CONFIG).map_err(failed)?;
         let mode = path.metadata().map_err(failed)?.permissions().mode() & 0o777;
         if mode & 0o007 != 0 {
             return Err(KeyError::Readable { path: path.to_owned(), mode });

@@ -12,6 +12,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use nydus_registry::{input, private};
+
 const MAX_ADDRESSES: usize = 64;
 
 #[derive(Debug)]
@@ -25,7 +27,7 @@ impl PeerCache {
     /// Loads the cache from `data_dir`. Blocks.
     pub(super) fn read(data_dir: &Path) -> Self {
         let path = data_dir.join("members");
-        let text = match std::fs::read_to_string(&path) {
+        let text = match input::read_text(&path, input::MAX_CONFIG) {
             Ok(text) => text,
             Err(error) => {
                 if error.kind() != io::ErrorKind::NotFound {
@@ -60,7 +62,8 @@ impl PeerCache {
         let text: String = self.addresses.iter().map(|address| format!("{address}\n")).collect();
         let new = self.path.with_extension("new");
         let write = async {
-            tokio::fs::write(&new, text).await?;
+            let written = new.clone();
+            tokio::task::spawn_blocking(move || private::write(&written, text)).await??;
             tokio::fs::rename(&new, &self.path).await
         };
         if let Err(error) = write.await {

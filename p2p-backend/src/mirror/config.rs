@@ -14,7 +14,9 @@ use url::Url;
 use crate::cluster;
 use crate::quantity::{size, span};
 use nydus_registry::http::Reach;
+use nydus_registry::input;
 use nydus_registry::registry::WHOLE_BLOB;
+use nydus_registry::text::{from_toml, report, without_userinfo};
 
 pub use crate::quantity::parse_size;
 
@@ -33,11 +35,11 @@ pub enum ConfigError {
         source: std::io::Error,
     },
     /// The file is not TOML, or a key is unknown or of the wrong type.
-    #[error("{}: {error}correct or remove the key shown above; config/nydus-p2p.toml explains every key", path.display())]
+    #[error("{}: {}; correct or remove that line; config/nydus-p2p.toml explains every key", path.display(), report(&**error))]
     Parse {
         /// The file.
         path: PathBuf,
-        /// The place and the reason, several lines.
+        /// The place and the reason.
         error: Box<toml::de::Error>,
     },
     /// A key has an invalid value.
@@ -154,8 +156,8 @@ impl Default for Further {
 impl Further {
     /// Reads `path`, which must be a valid [`Config`].
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
-        let text =
-            std::fs::read_to_string(path).map_err(|source| ConfigError::Read { path: path.to_owned(), source })?;
+        let text = input::read_text(path, input::MAX_CONFIG)
+            .map_err(|source| ConfigError::Read { path: path.to_owned(), source })?;
         Self::parse(&text, path)
     }
 
@@ -165,8 +167,8 @@ impl Further {
             #[serde(default)]
             timeouts: WrittenTimeouts,
         }
-        let file: File = toml::from_str(text)
-            .map_err(|error| ConfigError::Parse { path: path.to_owned(), error: Box::new(error) })?;
+        let file: File =
+            from_toml(text).map_err(|error| ConfigError::Parse { path: path.to_owned(), error: Box::new(error) })?;
         let whole_blob = file.timeouts.whole_blob;
         if whole_blob < Duration::from_secs(1) || whole_blob > Duration::from_secs(3600) {
             let reason = format!("{whole_blob:?} is out of range; give 1s to 60m");
@@ -289,14 +291,14 @@ impl Default for Lasting {
 impl Config {
     /// Reads `path` and checks it.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
-        let text =
-            std::fs::read_to_string(path).map_err(|source| ConfigError::Read { path: path.to_owned(), source })?;
+        let text = input::read_text(path, input::MAX_CONFIG)
+            .map_err(|source| ConfigError::Read { path: path.to_owned(), source })?;
         Self::parse(&text, path)
     }
 
     /// Reads `text`, which came from `path`.
     pub fn parse(text: &str, path: &Path) -> Result<Self, ConfigError> {
-        toml::from_str(text).map_err(|error| ConfigError::Parse { path: path.to_owned(), error: Box::new(error) })
+        from_toml(text).map_err(|error| ConfigError::Parse { path: path.to_owned(), error: Box::new(error) })
     }
 
     /// Validates the values, and adds Docker Hub where it is not configured.
@@ -344,7 +346,7 @@ impl Config {
         for registry in &mut self.registries {
             registry.name = canonical(&registry.name);
             if registry.name.is_empty() || registry.name.contains(['/', '@', ' ', '?', '#']) {
-                return value("registry.name", format!("`{}` is not host[:port]", registry.name));
+                return value("registry.name", format!("`{}` is not host[:port]", without_userinfo(&registry.name)));
             }
             if !names.insert(registry.name.clone()) {
                 return value("registry.name", format!("`{}` is configured twice; remove one", registry.name));
@@ -381,7 +383,7 @@ impl Config {
 fn usable(url: &Url, key: &str) -> Result<(), ConfigError> {
     let value = |reason: String| Err(ConfigError::Value { key: key.into(), reason });
     if !matches!(url.scheme(), "http" | "https") || url.host_str().is_none() {
-        return value(format!("`{url}` is not http://host[:port] or https://host[:port]"));
+        return value(format!("`{}` is not http://host[:port] or https://host[:port]", without_userinfo(url.as_str())));
     }
     if !url.username().is_empty() || url.password().is_some() {
         return value("credentials do not belong into a URL; use [registry.lend]".into());
@@ -406,8 +408,10 @@ pub fn canonical(name: &str) -> String {
 
 fn url<'de, D: Deserializer<'de>>(from: D) -> Result<Url, D::Error> {
     let text = String::deserialize(from)?;
-    let wrong =
-        |error| serde::de::Error::custom(format!("`{text}` is not http://host[:port] or https://host[:port]: {error}"));
+    let shown = without_userinfo(&text);
+    let wrong = |error| {
+        serde::de::Error::custom(format!("`{shown}` is not http://host[:port] or https://host[:port]: {error}"))
+    };
     Url::parse(&text).map_err(wrong)
 }
 

@@ -5,7 +5,6 @@
 //! | `POST /swarm/forget/sha256:…` | deletes a blob on all members, with a tombstone for 24 h |
 
 use std::io;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -14,6 +13,7 @@ use axum::extract::Path as Part;
 use axum::routing::post;
 use http::StatusCode;
 use nydus_rafs::Digest;
+use nydus_registry::private;
 use tokio::net::UnixListener;
 
 use crate::transfer::Driver;
@@ -39,9 +39,7 @@ impl Control {
                 _ => {}
             }
         }
-        let listener = UnixListener::bind(&new)?;
-        // Restrict the mode before the socket gets its public name.
-        std::fs::set_permissions(&new, std::fs::Permissions::from_mode(0o600))?;
+        let listener = UnixListener::from_std(private::listen(&new)?)?;
         std::fs::rename(&new, &path)?;
         Ok(Self { listener: Some(listener), path })
     }

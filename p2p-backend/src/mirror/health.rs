@@ -1,11 +1,11 @@
 //! The health check: covers the mirror's listener and disk, not the registries.
 
-use std::io::Write;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use http::StatusCode;
+use nydus_registry::private;
 
 /// Timeout for each check.
 const LIMIT: Duration = Duration::from_secs(2);
@@ -46,6 +46,5 @@ impl Health {
 }
 
 fn touch(dir: &Path) -> std::io::Result<()> {
-    let mut file = std::fs::File::create(dir.join("healthy"))?;
-    file.write_all(b"ok")
+    private::write(&dir.join("healthy"), "ok")
 }

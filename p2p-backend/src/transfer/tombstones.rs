@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use nydus_rafs::Digest;
+use nydus_registry::{input, private};
 
 use super::Driver;
 use crate::cluster::Audience;
@@ -70,7 +71,7 @@ impl Tombstones {
 
     /// Returns the unexpired tombstones and their remaining lifetimes. Blocks.
     pub(super) fn read(&self, now: SystemTime) -> Vec<(Object, Duration)> {
-        let text = std::fs::read_to_string(&self.path).unwrap_or_default();
+        let text = input::read_text(&self.path, input::MAX_STATE).unwrap_or_default();
         let tomb = |line: &str| {
             let (digest, end) = line.split_once(' ')?;
             let left = end.parse::<u64>().ok()?.checked_sub(seconds(now)).filter(|left| *left > 0)?;
@@ -86,7 +87,7 @@ impl Tombstones {
         let line = |(object, left): &(Object, u32)| format!("{} {}\n", object.0, seconds(now) + u64::from(*left));
         let new = self.path.with_extension("new");
         let text: String = forgotten.iter().map(line).collect();
-        if let Err(error) = std::fs::write(&new, text).and_then(|()| std::fs::rename(&new, &self.path)) {
+        if let Err(error) = private::write(&new, text).and_then(|()| std::fs::rename(&new, &self.path)) {
             tracing::warn!(path = %self.path.display(), %error, "could not save the tombstones; peers restore them after a restart");
         }
     }

@@ -18,6 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::header::{ACCEPT, ACCEPT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, RANGE};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+use nydus_registry::input;
 use nydus_scheduler::port::Upstream;
 
 use crate::mirror::config::{Account, Config, Further};
@@ -411,7 +412,7 @@ impl Upstreams {
 
 impl Account {
     fn credential(&self) -> std::io::Result<Credential> {
-        let text = std::fs::read_to_string(&self.password_file)?;
+        let text = input::read_text(&self.password_file, input::MAX_CONFIG)?;
         let password = text.lines().next().unwrap_or_default().to_owned();
         Ok(Credential::Basic { user: self.username.clone(), password })
     }

@@ -216,3 +216,52 @@ async fn readers_go_past_a_mirror_that_hangs_and_come_back_to_it() {
     daemon.end(Signal::SIGKILL);
     assert!(!read(5_000_000).await);
 }
+
+#[test]
+fn the_data_directory_is_private_inside_and_what_was_left_open_is_tightened() {
+    let dir = tempfile::tempdir().unwrap();
+    let content = noise(100_000);
+    let registry = Registry::start(content.clone());
+    let (config, data) = (config(dir.path(), &registry.name), dir.path().join("data"));
+    let mode = |path: &Path| path.metadata().unwrap().permissions().mode() & 0o777;
+    let open_up = |path: &Path| std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).unwrap();
+    std::fs::create_dir(&data).unwrap();
+    open_up(&data);
+    for first in [true, false] {
+        let mut daemon = Daemon::start(&config);
+        assert!(daemon.get(&blob("some/repo", &content)) == *content);
+        if first {
+            daemon.says("blob finished");
+        }
+        daemon.end(Signal::SIGKILL);
+        assert_eq!(mode(&data), 0o755, "the directory may be shared");
+        for entry in [data.clone(), data.join("blobs")].iter().flat_map(|dir| dir.read_dir().unwrap()) {
+            let path = entry.unwrap().path();
+            assert_eq!(mode(&path) & 0o077, 0, "{}", path.display());
+            // These were private in every release.
+            if path.file_stem().unwrap() != "rights" {
+                open_up(&path);
+            }
+        }
+    }
+}
+
+#[test]
+fn an_error_is_one_line_with_each_cause_once_and_no_secret() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("config.toml");
+    let lend = "[[registry]]\nname = \"a.example\"\n[registry.lend]\nusername = \"a\"";
+    for (text, cause) in [
+        (format!("{lend}\npassword_file = \"/nonexistent\\nERROR\""), "No such file"),
+        (format!("{lend}\npassword_file = \"/dev/zero\""), "not a regular file"),
+        (format!("{lend}\npassword = \"hunter2\""), "unknown field `password`"),
+        (format!("{lend}\npassword_file = \"hunter2"), "line 5"),
+        ("[[mirror]]\nurl = \"http://a:hunter2@b:port\"".to_owned(), "***@b"),
+        ("#".repeat(2 << 20), "limit"),
+    ] {
+        std::fs::write(&path, text).unwrap();
+        let told = String::from_utf8(check(&path, &[]).stderr).unwrap();
+        assert_eq!((told.matches(cause).count(), told.lines().count()), (1, 1), "{told}");
+        assert!(!told.contains("hunter2"), "{told}");
+    }
+}

@@ -5,7 +5,7 @@
 //! are in the cache.
 
 use std::collections::HashMap;
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::HeaderValue;
+use nydus_registry::private;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -82,7 +83,7 @@ impl Spools {
             return Ok((whole.clone(), false));
         }
         let path = self.dir.join(format!("whole-{}", self.next.fetch_add(1, Ordering::Relaxed)));
-        let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&path)?;
+        let file = private::options().read(true).write(true).create(true).truncate(true).open(&path)?;
         std::fs::remove_file(&path)?;
         let whole = Arc::new(Spool {
             file,
