@@ -13,11 +13,10 @@
 //! `cache.validate` may ask for it, which is moot, since it is always on. Our own key
 //! `cache.skip_verification` does.
 
-use std::fs::File;
-use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use nydus_registry::{input, text};
 use serde_json::{Value, json};
 
 mod document;
@@ -30,7 +29,7 @@ pub use extensions::Extensions;
 pub use template::Template;
 
 /// Largest document that is read, in bytes (the limit of the program we replace).
-pub const MAX_SIZE: u64 = 1 << 20;
+pub const MAX_SIZE: u64 = input::MAX_CONFIG;
 
 /// Longest time a cold read may take unless configured otherwise.
 pub const READ_DEADLINE: Duration = Duration::from_secs(60);
@@ -56,7 +55,7 @@ pub enum ConfigError {
     #[error("failed to parse configuration information: invalid JSON: {0}")]
     Json(#[source] serde_json::Error),
     /// The text is not TOML either.
-    #[error("failed to parse configuration information: neither JSON nor TOML: {0}")]
+    #[error("failed to parse configuration information: neither JSON nor TOML: {}", text::report(&**.0))]
     Toml(#[source] Box<toml::de::Error>),
     /// The document is neither version 1 nor version 2.
     #[error("failed to parse configuration information: expected the key `device` (version 1) or `version` (2)")]
@@ -223,15 +222,11 @@ pub fn load(path: &Path) -> Result<Parsed, ConfigError> {
 /// Reads a file of at most [`MAX_SIZE`] bytes.
 fn read(path: &Path) -> Result<String, ConfigError> {
     let failed = |source| ConfigError::Read { path: path.to_owned(), source };
-    let file = File::open(path).map_err(failed)?;
-    let size = file.metadata().map_err(failed)?.len();
+    let size = path.metadata().map_err(failed)?.len();
     if size > MAX_SIZE {
         return Err(ConfigError::TooLarge { size });
     }
-    // Pipes and devices say nothing of their size.
-    let mut text = String::new();
-    file.take(MAX_SIZE + 1).read_to_string(&mut text).map_err(failed)?;
-    Ok(text)
+    input::read_text(path, MAX_SIZE).map_err(failed)
 }
 
 /// Brings JSON or TOML into one shape.
@@ -239,17 +234,14 @@ fn to_value(text: &str) -> Result<Value, ConfigError> {
     if text.len() as u64 > MAX_SIZE {
         return Err(ConfigError::TooLarge { size: text.len() as u64 });
     }
-    match serde_json::from_str(text) {
-        Ok(value) => Ok(value),
+    text::from_json(text).or_else(|json| {
         // What begins like JSON is meant as JSON: an error of the TOML parser would only confuse its author.
-        Err(error) if text.trim_start().starts_with(['{', '[']) && !text.trim_start().starts_with("[[") => {
-            match toml::from_str(text) {
-                Ok(value) => Ok(value),
-                Err(_) => Err(ConfigError::Json(error)),
-            }
-        }
-        Err(_) => toml::from_str(text).map_err(|error| ConfigError::Toml(Box::new(error))),
-    }
+        let mut lines = text::without_bom(text).lines().map(str::trim);
+        let first = lines.find(|line| !line.is_empty() && !line.starts_with('#')).unwrap_or_default();
+        let is_json = first.starts_with(['{', '/']);
+        text::from_toml(text)
+            .map_err(|toml| if is_json { ConfigError::Json(json) } else { ConfigError::Toml(Box::new(toml)) })
+    })
 }
 
 impl Config {

@@ -4,11 +4,13 @@
 //! be changed while the daemon runs, and a log file can be kept below a size.
 
 use std::fmt;
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use nydus_registry::private;
+use nydus_registry::text::OneLine;
 use tracing::level_filters::LevelFilter;
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::filter::Targets;
@@ -85,6 +87,13 @@ pub fn init(level: &str, file: Option<&Path>, rotation: u64) -> io::Result<Level
     let (filter, handle) = reload::Layer::new(targets(level));
     let lines = tracing_subscriber::fmt::layer().with_ansi(false).event_format(Line).with_writer(sink);
     tracing_subscriber::registry().with(filter).with(lines).try_init().map_err(io::Error::other)?;
+    if let Some(path) = file.map(with_extension) {
+        private::tighten(&path);
+        match rotated(&path) {
+            Ok(old) => old.iter().for_each(|path| private::tighten(path)),
+            Err(error) => tracing::warn!(path = %path.display(), %error, "cannot list rotated logs"),
+        }
+    }
     std::panic::set_hook(Box::new(|info| {
         let trace = std::backtrace::Backtrace::force_capture();
         tracing::error!("{info}\n{trace}");
@@ -120,10 +129,10 @@ enum Sink {
 }
 
 impl<'a> MakeWriter<'a> for Sink {
-    type Writer = Self;
+    type Writer = OneLine<Self>;
 
-    fn make_writer(&'a self) -> Self {
-        self.clone()
+    fn make_writer(&'a self) -> Self::Writer {
+        OneLine::new(self.clone())
     }
 }
 
@@ -150,7 +159,7 @@ struct LogFile {
 
 impl LogFile {
     fn open(path: PathBuf, limit: u64) -> io::Result<Self> {
-        let file = OpenOptions::new().create(true).append(true).open(&path)?;
+        let file = private::options().create(true).append(true).open(&path)?;
         let written = file.metadata()?.len();
         Ok(Self { path, file, limit, written })
     }
@@ -169,26 +178,29 @@ impl LogFile {
         let mut old = self.path.clone().into_os_string();
         old.push(format!(".{}", Moment::now().file()));
         std::fs::rename(&self.path, &old)?;
-        self.file = OpenOptions::new().create(true).append(true).open(&self.path)?;
+        self.file = private::options().create(true).append(true).open(&self.path)?;
         self.written = 0;
-        let (Some(dir), Some(name)) = (self.path.parent(), self.path.file_name().and_then(|name| name.to_str())) else {
-            return Ok(());
-        };
-        let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
-        let prefix = format!("{name}.");
-        let mut old: Vec<PathBuf> = std::fs::read_dir(dir)?
-            .filter_map(|entry| Some(entry.ok()?.path()))
-            .filter(|path| {
-                path.file_name().and_then(|name| name.to_str()).is_some_and(|name| name.starts_with(&prefix))
-            })
-            .collect();
-        // The names sort by time.
-        old.sort();
-        for path in old.iter().rev().skip(KEPT) {
+        for path in rotated(&self.path)?.iter().rev().skip(KEPT) {
             std::fs::remove_file(path)?;
         }
         Ok(())
     }
+}
+
+/// Returns the rotated files of a log, the oldest first.
+fn rotated(log: &Path) -> io::Result<Vec<PathBuf>> {
+    let (Some(dir), Some(name)) = (log.parent(), log.file_name().and_then(|name| name.to_str())) else {
+        return Ok(Vec::new());
+    };
+    let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
+    let prefix = format!("{name}.");
+    let mut old: Vec<PathBuf> = std::fs::read_dir(dir)?
+        .filter_map(|entry| Some(entry.ok()?.path()))
+        .filter(|path| path.file_name().and_then(|name| name.to_str()).is_some_and(|name| name.starts_with(&prefix)))
+        .collect();
+    // The names sort by time.
+    old.sort();
+    Ok(old)
 }
 
 #[cfg(test)]

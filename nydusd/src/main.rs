@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context, bail};
+use nydus_registry::{input, text};
 use nydusd::api::server;
 use nydusd::backend_source::{BACKEND_SOURCE, BackendSource};
 use nydusd::cli::{self, Asked, Invocation};
@@ -42,9 +43,9 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             if invocation.global.log_file.is_some() {
-                tracing::error!("could not start: {}", told(&error));
+                tracing::error!("could not start: {}", text::report(&*error));
             }
-            say(&format!("Error: {}", told(&error)));
+            say(&format!("Error: {}", text::report(&*error)));
             ExitCode::FAILURE
         }
     }
@@ -58,17 +59,6 @@ fn say(text: &str) {
 #[expect(clippy::print_stdout, reason = "what another process of ours asks for")]
 fn print(text: &str) {
     println!("{text}");
-}
-
-/// Tells an error with its causes, each once: some have said already what their cause says.
-fn told(error: &anyhow::Error) -> String {
-    let mut text = error.to_string();
-    for cause in error.chain().skip(1).map(ToString::to_string) {
-        if !text.contains(&cause) {
-            text = format!("{text}: {cause}");
-        }
-    }
-    text
 }
 
 fn start(invocation: &Invocation, role: &Role) -> anyhow::Result<()> {
@@ -229,7 +219,7 @@ fn commanded(invocation: &Invocation) -> anyhow::Result<Option<(Spec, config::Ex
     let prefetch_files = match &fuse.prefetch_files {
         None => None,
         Some(path) => {
-            let text = std::fs::read_to_string(path)
+            let text = input::read_text(path, input::MAX_LIST)
                 .with_context(|| format!("could not read --prefetch-files {}", path.display()))?;
             Some(text.lines().map(str::trim).filter(|line| !line.is_empty()).map(str::to_owned).collect())
         }

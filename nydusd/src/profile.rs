@@ -18,6 +18,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::SystemTime;
 
 use nydus_rafs::{Algorithm, Digest};
+use nydus_registry::{input, private};
 use tempfile::NamedTempFile;
 
 /// Runs that are remembered.
@@ -56,7 +57,9 @@ pub(crate) struct Profiles {
 
 impl Profiles {
     pub(crate) fn below(cache: &Path) -> Self {
-        Self { dir: cache.join("profiles") }
+        let dir = cache.join("profiles");
+        private::tighten(&dir);
+        Self { dir }
     }
 
     fn path(&self, repository: &str) -> PathBuf {
@@ -76,9 +79,7 @@ impl Profiles {
     }
 
     fn read(&self, repository: &str) -> Vec<Run> {
-        let path = self.path(repository);
-        let small = fs::metadata(&path).is_ok_and(|file| file.len() <= MOST);
-        let bytes = if small { fs::read(&path).unwrap_or_default() } else { Vec::new() };
+        let bytes = input::read(&self.path(repository), MOST).unwrap_or_default();
         decode(&bytes).unwrap_or_default()
     }
 
@@ -98,7 +99,7 @@ impl Profiles {
         }
         runs.insert(0, run);
         runs.truncate(RUNS);
-        fs::create_dir_all(&self.dir)?;
+        private::own_dir(&self.dir)?;
         let mut fresh = NamedTempFile::new_in(&self.dir)?;
         fresh.write_all(&encode(&runs))?;
         fresh.persist(self.path(repository)).map_err(|error| error.error)?;

@@ -49,6 +49,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use nydus_rafs::{BlobId, BlobInfo, ChunkTable};
 use nydus_registry::Route;
+use nydus_registry::private;
 use tokio::runtime::Handle;
 
 pub use blob::Blob;
@@ -172,7 +173,7 @@ impl Store {
     }
 
     fn with(dir: PathBuf, verify: bool, runtime: Handle) -> Result<Self, StoreError> {
-        let usable = std::fs::create_dir_all(&dir).and_then(|()| std::fs::read_dir(&dir).map(drop));
+        let usable = private::create_dir(&dir).and_then(|()| std::fs::read_dir(&dir).map(drop));
         match usable {
             Err(error) if is_disk_trouble(&error) => {
                 tracing::warn!(dir = %dir.display(), %error, "cache directory unusable; caching is disabled");

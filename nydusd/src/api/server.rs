@@ -15,6 +15,7 @@ use axum::extract::{Request, State};
 use axum::http::{Method, StatusCode, header};
 use axum::response::Response;
 use bytes::Bytes;
+use nydus_registry::{private, text};
 use serde::Serialize;
 use tokio::net::UnixListener;
 use tokio::task::JoinHandle;
@@ -61,7 +62,7 @@ pub fn serve(path: &Path, daemon: Daemon) -> anyhow::Result<Api> {
         Err(error) => return Err(error).with_context(failed),
     }
     let address = Address::of(path).with_context(failed)?;
-    let listener = UnixListener::bind(address.path()).with_context(failed)?;
+    let listener = private::listen(address.path()).and_then(UnixListener::from_std).with_context(failed)?;
     let stop = CancellationToken::new();
     let task = tokio::spawn(connections::serve(listener, daemon, stop.clone()));
     Ok(Api { path: path.to_owned(), stop, task })
@@ -240,7 +241,7 @@ fn parse<T: serde::de::DeserializeOwned>(body: &[u8]) -> Result<T, Refusal> {
     if body.is_empty() {
         return Err(Refusal::bad("BadRequest"));
     }
-    serde_json::from_slice(body).map_err(|error| {
+    text::from_json(body).map_err(|error| {
         let (line, column) = (error.line(), error.column());
         let text = error.to_string();
         let text = text.split(" at line ").next().unwrap_or_default();

@@ -6,6 +6,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use nydus_registry::text::without_value;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -156,7 +157,7 @@ fn checked(given: V2, dialect: Dialect, mut ignored: Vec<String>) -> Result<Pars
 fn typed<T: DeserializeOwned + Serialize>(value: &Value, at: &str) -> Result<T, ConfigError> {
     let typed: T = serde_path_to_error::deserialize(value).map_err(|error| {
         let inner = error.path().to_string();
-        let why = error.into_inner().to_string();
+        let why = without_value(&error.into_inner().to_string());
         // A missing field is reported at its parent: name the field itself.
         let (inner, why) = match why.strip_prefix("missing field `").and_then(|rest| rest.split_once('`')) {
             Some((field, _)) => (join(&inner, field), "is missing".to_owned()),

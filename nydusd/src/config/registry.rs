@@ -3,6 +3,7 @@
 //! What is blank is checked when an image is mounted: a template has no host and no repository yet.
 
 use nydus_registry::config::Registry;
+use nydus_registry::text::without_userinfo;
 
 use super::ConfigError;
 
@@ -18,7 +19,7 @@ pub(super) fn check(registry: &Registry, at: &str) -> Result<(), ConfigError> {
     }
     for (key, host) in [("host", &registry.host), ("blob_redirected_host", &registry.blob_redirected_host)] {
         if !host.is_empty() && !is_host(host) {
-            return wrong(key, host, "a host: write `name` or `name:port`, without scheme and path");
+            return wrong(key, &without_userinfo(host), "a host: write `name` or `name:port`, without scheme and path");
         }
     }
     if !registry.repo.is_empty() && !is_repository(&registry.repo) {

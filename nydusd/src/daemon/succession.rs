@@ -9,6 +9,7 @@ use super::{Daemon, DaemonError, Ending, Inheritance, Instance, Link, Saved, Ses
 use crate::api::types::DaemonState;
 use crate::failover::{HolderClient, holder_socket, supervisor};
 use crate::fuse::inodes::MountIndex;
+use crate::fuse::namespace::Changed;
 use crate::fuse::requests::Requests;
 
 /// How long a request may take beyond the deadline of its read.
@@ -73,7 +74,10 @@ impl Daemon {
             instance.start_prefetch(&self.0.runtime);
         }
         // The kernel may have been told of some of them.
-        self.revoke(&self.0.namespace.unrevoked());
+        let mut changed = self.0.namespace.unrevoked();
+        // The kernel keeps the mode of the root, which an earlier release showed as 0755.
+        changed.push(Changed::root());
+        self.revoke(&changed);
         Ok(())
     }
 

@@ -8,6 +8,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use nydus_registry::input;
 use serde::{Deserialize, Serialize};
 
 use super::message::{Inheritance, pair, send};
@@ -159,7 +160,7 @@ impl HolderClient {
         send(&stream, question, descriptors)?;
         let stream = UnixStream::from(stream);
         let mut answer = String::new();
-        BufReader::new(stream).read_line(&mut answer)?;
+        BufReader::new(io::Read::take(stream, input::MAX_CONFIG)).read_line(&mut answer)?;
         serde_json::from_str(&answer)
             .map_err(|error| broken(format!("invalid response from nydus-holder `{}`: {error}", answer.trim())))
     }

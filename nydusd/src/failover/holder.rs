@@ -17,6 +17,7 @@ use nix::sys::signal::{SigSet, Signal, kill};
 use nix::sys::signalfd::SignalFd;
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
+use nydus_registry::private;
 
 use super::client::{HolderStatus, Question, Takeover};
 use super::message::{FromHolder, ToHolder, pair, receive, send};
@@ -452,7 +453,6 @@ fn listen(path: PathBuf) -> io::Result<(UnixListener, PathBuf)> {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    let listener = UnixListener::bind(Address::of(&path)?.path())?;
-    listener.set_nonblocking(true)?;
+    let listener = private::listen(Address::of(&path)?.path())?;
     Ok((listener, path))
 }

@@ -46,7 +46,7 @@ pub struct Changed {
 
 impl Changed {
     /// What is mounted at `/` takes the place of the root.
-    fn root() -> Self {
+    pub(crate) fn root() -> Self {
         Self { parent: ROOT, name: OsString::new() }
     }
 }

@@ -5,17 +5,14 @@
 //! its first dot.
 
 use std::fs::File;
-use std::io::{self, Read};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use nydus_rafs::blob::section;
-use nydus_rafs::{BlobInfo, Bootstrap};
+use nydus_rafs::{BlobInfo, Bootstrap, bootstrap};
+use nydus_registry::input;
 
 use super::{InstanceError, named_by};
-
-/// Largest bootstrap that is taken into memory: a million entries take about 300 MB.
-const LARGEST: u64 = 2 << 30;
 
 /// The first bytes of a v5 bootstrap (`RAFS` as a little-endian number).
 const V5_MAGIC: [u8; 4] = [0x53, 0x46, 0x41, 0x52];
@@ -26,16 +23,14 @@ const V6_MAGIC: [u8; 4] = [0xe2, 0xe1, 0xf5, 0xe0];
 /// Reads and checks the bootstrap in `path`.
 pub(super) fn load(path: &Path) -> Result<Bootstrap<Vec<u8>>, InstanceError> {
     let unread = |source| InstanceError::ReadBootstrap { path: path.to_owned(), source };
-    let (mut file, size) = open(path).map_err(unread)?;
+    let (mut file, size) = input::open(path).map_err(unread)?;
     let bytes = if inside(&file) {
         let source = section::read_bootstrap(&mut file);
         source.map_err(|source| InstanceError::Inlined { path: path.to_owned(), source: Box::new(source) })?
-    } else if size > LARGEST {
+    } else if size > bootstrap::MAX_SIZE {
         return Err(InstanceError::TooLarge { path: path.to_owned(), size });
     } else {
-        let mut bytes = Vec::new();
-        file.read_to_end(&mut bytes).map_err(unread)?;
-        bytes
+        bootstrap::read(file, size).map_err(unread)?
     };
     let damaged = |source| InstanceError::Bootstrap { path: path.to_owned(), source };
     let mut bootstrap = Bootstrap::open(bytes).map_err(damaged)?;
@@ -44,17 +39,6 @@ pub(super) fn load(path: &Path) -> Result<Bootstrap<Vec<u8>>, InstanceError> {
         bootstrap.name_inlined_blob(&id);
     }
     Ok(bootstrap)
-}
-
-/// Opens a file that an image brought; returns its length, too.
-pub(super) fn open(path: &Path) -> io::Result<(File, u64)> {
-    // A pipe without a writer would keep us waiting for one.
-    let file = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path)?;
-    let meta = file.metadata()?;
-    if !meta.is_file() {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file"));
-    }
-    Ok((file, meta.len()))
 }
 
 /// Returns whether the file is none of a bootstrap but ends as a blob with sections does.

@@ -5,16 +5,16 @@
 //! there needs no source after a restart; and bootstrap layers bring it, so that many images never ask for it. Wherever it comes from,
 //! it is a hint: chunks are believed by their digests.
 
-use std::io::{Read as _, Write as _};
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use nydus_rafs::blob::format::features;
 use nydus_rafs::blob::table::BlobTable;
 use nydus_rafs::{Algorithm, BlobInfo, ChunkTable, FormatError};
+use nydus_registry::input;
 use nydus_registry::{Route, Urgency};
 
-use super::bootstrap;
 use crate::store::{ReadError, Store, Table};
 
 /// Larger files that an image brings are not taken into memory: the blob is asked instead.
@@ -61,14 +61,13 @@ pub(super) fn of(info: &BlobInfo, known: ChunkTable, bootstrap: &Path, store: &S
 impl Described {
     /// Looks for the table in files. One that is damaged is as good as none.
     fn find(&self) -> Option<ChunkTable> {
-        let kept = self.kept.as_ref().and_then(|path| std::fs::read(path).ok());
+        let stored = self.info.table.as_ref().map_or(0..0, |location| location.with_header());
+        let kept = self.kept.as_ref().and_then(|path| input::read(path, 32 + stored.end - stored.start).ok());
         let kept = kept.as_ref().and_then(|file| file.split_first_chunk::<32>());
         let kept = kept.filter(|(sum, stored)| Algorithm::Blake3.digest(stored).0 == **sum);
         let kept = kept.and_then(|(_, stored)| self.join(BlobTable::read(&self.info, stored)).ok());
         kept.or_else(|| {
-            let (file, _) = bootstrap::open(&self.brought).ok().filter(|(_, size)| *size <= LARGEST)?;
-            let mut bytes = Vec::new();
-            file.take(LARGEST).read_to_end(&mut bytes).ok()?;
+            let bytes = input::read(&self.brought, LARGEST).ok()?;
             // Some converters write files with nothing in them.
             self.join(BlobTable::of_file(&self.info, &bytes)).ok()
         })

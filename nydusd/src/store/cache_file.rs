@@ -26,6 +26,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError, TryLockError as Contended};
 use std::time::{Duration, Instant, SystemTime};
 
 use nydus_rafs::{Algorithm, BlobId, Chunk};
+use nydus_registry::private;
 
 use super::ready::ReadyMap;
 
@@ -134,6 +135,9 @@ impl CacheFile {
                 locked = lock(&path, true)?;
             }
             let Some(data) = locked else { continue };
+            // Upstream nydusd leaves them readable by all.
+            private::tighten(&path);
+            private::tighten(&map_path(&path));
             // Opened before the file grows: a seal on the shorter file is no seal on the longer one.
             let map = match ReadyMap::open(&map_path(&path), blob, &data) {
                 Ok(map) => Some(map),

@@ -12,6 +12,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use clap::error::ErrorKind;
 use clap::{CommandFactory as _, Parser, Subcommand, ValueEnum};
+use nydus_registry::{input, text};
 use nydusd::api::types::{BackendMetrics, CacheMetrics, DaemonInfo, FsMetrics, MountRequest, PrefetchMetrics};
 use nydusd::api::{Client, ClientError};
 use nydusd::build;
@@ -138,7 +139,7 @@ async fn main() -> ExitCode {
 
 #[expect(clippy::print_stderr, reason = "the last word of a program that failed")]
 fn complain(error: &anyhow::Error) {
-    eprintln!("Error: {error:#}");
+    eprintln!("Error: {}", text::report(&**error));
 }
 
 async fn run(cli: Cli) -> anyhow::Result<()> {
@@ -170,7 +171,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         }
         Command::Metrics { .. } => bail!("--interval is for `metrics backend`"),
         Command::Mount { source, config, mountpoint, kind } => {
-            let text = std::fs::read_to_string(&config)
+            let text = input::read_text(&config, input::MAX_CONFIG)
                 .with_context(|| format!("could not read configuration {}", config.display()))?;
             let request = MountRequest { fs_type: kind, source, config: text, prefetch_files: None };
             client.mount(&mountpoint, &request).await.with_context(|| format!("could not mount at {mountpoint}"))

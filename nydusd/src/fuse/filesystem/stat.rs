@@ -3,7 +3,8 @@
 use fuse_backend_rs::abi::fuse_abi::{self as abi, stat64};
 use nydus_rafs::{Attr, Kind};
 
-use crate::fuse::inodes::{NodeId, USERNS};
+use crate::backend_source::BACKEND_SOURCE;
+use crate::fuse::inodes::{NodeId, ROOT, USERNS};
 use crate::fuse::namespace::Shown;
 
 /// Describes an inode of an image.
@@ -35,7 +36,9 @@ pub(super) fn stat_of(instance: Shown<'_>, node: NodeId, attr: &Attr) -> stat64 
 
 /// Describes a directory of the pseudo tree.
 pub(super) fn pseudo_stat(number: u64) -> stat64 {
-    let permissions = if number == USERNS.0 { 0o700 } else { 0o755 };
+    // The root hides the mode of the snapshotter's `mnt/`. Containers never pass through it: overlayfs holds the images below it.
+    let private = number == USERNS.0 || number == ROOT.0 && std::env::var_os(BACKEND_SOURCE).is_some();
+    let permissions = if private { 0o700 } else { 0o755 };
     abi::Attr {
         ino: number,
         mode: Kind::Directory.mode() | permissions,
