@@ -1,10 +1,10 @@
 //! The metadata file that containerd unpacked into a bootstrap snapshot.
 
-use std::fs;
-use std::io;
+use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
-use nydus_rafs::bootstrap::Bootstrap;
+use nydus_rafs::bootstrap::{Bootstrap, FormatError, HEAD_SIZE, MAX_SIZE};
+use nydus_registry::input;
 
 /// Where it usually is.
 pub const PLACE: &str = "image/image.boot";
@@ -20,7 +20,7 @@ const V6_MAGIC: [u8; 4] = 0xE0F5_E1E2_u32.to_le_bytes();
 const V5_MAGIC: [u8; 4] = 0x5241_4653_u32.to_le_bytes();
 
 /// Version 6 files are made of blocks of this size.
-const V6_BLOCK: usize = 4096;
+const V6_BLOCK: u64 = 4096;
 
 /// Why a snapshot has no metadata to mount.
 #[derive(Debug, thiserror::Error)]
@@ -67,32 +67,50 @@ pub struct Found {
 pub fn find(upper: &Path) -> Result<Found, BootstrapError> {
     for place in PLACES {
         let path = upper.join(place);
-        match fs::read(&path) {
-            Ok(bytes) => {
-                complete(&bytes).map_err(|why| BootstrapError::Incomplete { path: path.clone(), why })?;
-                // What our reader does not know yet is for nydusd to judge; then only the cache is kept longer.
-                let blobs = Bootstrap::open(bytes)
-                    .map(|boot| boot.blobs().iter().map(|blob| blob.id.to_string()).collect())
-                    .inspect_err(
-                        |error| tracing::debug!(path = %path.display(), %error, "cannot list the blobs of an image"),
-                    )
-                    .ok();
-                return Ok(Found { path, blobs });
-            }
-            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {}
+        let resolved = match path.canonicalize() {
+            Ok(resolved) => resolved,
+            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => continue,
             Err(source) => return Err(BootstrapError::Io { path, source }),
+        };
+        let top = upper.canonicalize().map_err(|source| BootstrapError::Io { path: upper.to_owned(), source })?;
+        // The layer is untrusted, and its links are followed as root on the host.
+        if !resolved.starts_with(top) {
+            return Err(BootstrapError::Incomplete { path, why: "it is a link that leaves its layer" });
         }
+        let blobs = blobs(&path)?;
+        return Ok(Found { path, blobs });
     }
     Err(BootstrapError::Missing { in_dir: upper.to_path_buf() })
 }
 
-fn complete(bytes: &[u8]) -> Result<(), &'static str> {
+/// Checks kind, size and magic of a bootstrap, and reads no more of it than the list of its blobs needs.
+fn blobs(path: &Path) -> Result<Option<Vec<String>>, BootstrapError> {
+    let failed = |source| BootstrapError::Io { path: path.to_owned(), source };
+    let (file, size) = input::open(path).map_err(failed)?;
+    let (mut file, mut bytes) = (file.take(size), Vec::new());
+    file.by_ref().take(HEAD_SIZE).read_to_end(&mut bytes).map_err(failed)?;
+    complete(&bytes, size).map_err(|why| BootstrapError::Incomplete { path: path.to_owned(), why })?;
+    let list =
+        |bytes: &[u8]| Bootstrap::open(bytes).map(|boot| boot.blobs().iter().map(|blob| blob.id.to_string()).collect());
+    let mut blobs = list(&bytes);
+    if matches!(blobs, Err(FormatError::Truncated { .. })) {
+        bytes.try_reserve_exact(file.limit() as usize).map_err(|error| failed(error.into()))?;
+        file.read_to_end(&mut bytes).map_err(failed)?;
+        blobs = list(&bytes);
+    }
+    // What our reader does not know yet is for nydusd to judge; then only the cache is kept longer.
+    Ok(blobs
+        .inspect_err(|error| tracing::debug!(path = %path.display(), %error, "cannot list the blobs of an image"))
+        .ok())
+}
+
+/// Judges a file of `size` bytes by its beginning.
+fn complete(bytes: &[u8], size: u64) -> Result<(), &'static str> {
+    if size > MAX_SIZE {
+        return Err("it is larger than the limit of 2 GiB");
+    }
     if bytes.get(V6_AT..V6_AT + 4) == Some(&V6_MAGIC) {
-        return if bytes.len().is_multiple_of(V6_BLOCK) {
-            Ok(())
-        } else {
-            Err("its size is not a multiple of 4096 bytes")
-        };
+        return if size.is_multiple_of(V6_BLOCK) { Ok(()) } else { Err("its size is not a multiple of 4096 bytes") };
     }
     match bytes.get(..4) {
         Some(start) if start == V5_MAGIC => Ok(()),
@@ -103,6 +121,8 @@ fn complete(bytes: &[u8]) -> Result<(), &'static str> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     fn v6(len: usize) -> Vec<u8> {
@@ -120,6 +140,30 @@ mod tests {
         fs::create_dir(dir.path().join("image")).expect("made");
         fs::write(dir.path().join("image/image.boot"), v6(8192)).expect("written");
         assert_eq!(find(dir.path()).expect("found").path, dir.path().join("image/image.boot"));
+    }
+
+    #[test]
+    fn kind_size_and_magic_are_checked_first() {
+        let refusal = |make: &dyn Fn(&Path) -> io::Result<()>| {
+            let dir = tempfile::tempdir().expect("a directory");
+            make(&dir.path().join("image.boot")).expect("made");
+            find(dir.path()).err().map(|error| error.to_string()).unwrap_or_default()
+        };
+        let sparse = |head: &[u8], size| {
+            refusal(&|path| {
+                fs::write(path, head).and_then(|()| fs::File::options().write(true).open(path)?.set_len(size))
+            })
+        };
+        assert!(sparse(&[], MAX_SIZE).contains("no RAFS v5 or v6 superblock"));
+        assert!(sparse(&v6(4096), MAX_SIZE + 4096).contains("limit of 2 GiB"));
+        assert_eq!(sparse(&v6(4096), MAX_SIZE), "");
+        assert!(refusal(&|path| std::os::unix::fs::symlink("/dev/zero", path)).contains("leaves its layer"));
+        let pipe = refusal(&|path| Ok(nix::unistd::mkfifo(path, nix::sys::stat::Mode::S_IRWXU)?));
+        assert!(pipe.contains("not a regular file"));
+        let inside = |path: &Path| {
+            fs::write(path.with_file_name("real"), v6(4096)).and_then(|()| std::os::unix::fs::symlink("real", path))
+        };
+        assert_eq!(refusal(&inside), "");
     }
 
     #[test]

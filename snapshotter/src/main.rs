@@ -1,13 +1,13 @@
 //! `containerd-nydus-grpc`: the snapshotter as a process.
 #![forbid(unsafe_code)]
 
-use std::fs::OpenOptions;
-use std::os::unix::fs::OpenOptionsExt;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use clap::error::ErrorKind;
 use clap::{CommandFactory as _, Parser as _};
+use nydus_registry::private;
+use nydus_registry::text::{self, OneLine};
 use nydus_snapshotter::cli::{self, Cli};
 use nydus_snapshotter::config::{Config, LogTo, Settings};
 use nydus_snapshotter::run;
@@ -39,8 +39,7 @@ fn main() -> ExitCode {
     match start(&cli, warnings) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            tracing::error!("{error:#}");
-            eprintln!("containerd-nydus-grpc: {error:#}");
+            eprintln!("containerd-nydus-grpc: {}", text::report(&*error));
             ExitCode::FAILURE
         }
     }
@@ -53,6 +52,7 @@ fn start(cli: &Cli, mut warnings: Vec<String>) -> Result<()> {
     })?;
     warnings.extend(more);
     open_log(&settings.config)?;
+    let to_file = matches!(settings.config.log_to, LogTo::Directory(_));
     for warning in warnings {
         tracing::warn!("{warning}");
     }
@@ -60,6 +60,10 @@ fn start(cli: &Cli, mut warnings: Vec<String>) -> Result<()> {
     let ended = runtime.block_on(run::serve_all(settings));
     // A blocked file system must not keep us from ending.
     runtime.shutdown_background();
+    // Standard output and standard error end up in one journal.
+    if to_file && let Err(error) = &ended {
+        tracing::error!("{}", text::report(&**error));
+    }
     ended
 }
 
@@ -72,13 +76,14 @@ fn open_log(config: &Config) -> Result<()> {
     let log = tracing_subscriber::fmt::layer().with_ansi(false);
     let registry = tracing_subscriber::registry();
     match &config.log_to {
-        LogTo::Stdout => registry.with(log.with_filter(filter)).init(),
+        LogTo::Stdout => registry.with(log.with_writer(|| OneLine::new(std::io::stdout())).with_filter(filter)).init(),
         LogTo::Directory(directory) => {
             let path = directory.join("nydus-snapshotter.log");
-            let opened = std::fs::create_dir_all(directory)
-                .and_then(|()| OpenOptions::new().create(true).append(true).mode(0o640).open(&path));
+            let opened =
+                private::create_dir(directory).and_then(|()| private::options().create(true).append(true).open(&path));
             let file = opened.with_context(|| format!("opening the log {}", path.display()))?;
-            registry.with(log.with_writer(std::sync::Mutex::new(file)).with_filter(filter)).init();
+            registry.with(log.with_writer(std::sync::Mutex::new(OneLine::new(file))).with_filter(filter)).init();
+            private::tighten(&path);
         }
     }
     Ok(())

@@ -90,14 +90,7 @@ impl SnapshotError {
 
 /// The text of an error with every cause, on one line.
 pub fn full_text(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        text.push_str(": ");
-        text.push_str(&error.to_string());
-        cause = error.source();
-    }
-    text
+    nydus_registry::text::report(error)
 }
 
 impl From<SnapshotError> for Status {

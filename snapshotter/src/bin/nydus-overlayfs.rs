@@ -23,7 +23,7 @@ fn main() -> ExitCode {
     match run(std::env::args_os().skip(1)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("nydus-overlayfs: {error:#}");
+            eprintln!("nydus-overlayfs: {}", nydus_registry::text::report(&*error));
             ExitCode::FAILURE
         }
     }

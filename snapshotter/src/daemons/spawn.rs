@@ -1,8 +1,7 @@
 //! Starting and stopping one nydusd.
 
 use std::fs;
-use std::io;
-use std::os::unix::fs::DirBuilderExt;
+use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::path::Path;
 use std::process::Stdio;
 use std::sync::Arc;
@@ -11,6 +10,7 @@ use std::time::Duration;
 use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use nydus_registry::private;
 use nydusd::api::types::DaemonState;
 use nydusd::backend_source::BACKEND_SOURCE;
 use nydusd::{activation, failover};
@@ -43,13 +43,13 @@ impl Inner {
         }
         clear(daemon)?;
         let log = self.layout.daemon_log(&daemon.name);
-        private_directory(&daemon.mountpoint, 0o755)?;
+        private_directory(&daemon.mountpoint)?;
         for file in [&log, &daemon.socket] {
-            private_directory(file.parent().expect("a file of ours has a directory"), 0o700)?;
+            private_directory(file.parent().expect("a file of ours has a directory"))?;
         }
-        private_directory(&self.settings.work_dir, 0o755)?;
+        private_directory(&self.settings.work_dir)?;
         let output =
-            fs::OpenOptions::new().create(true).append(true).open(&log).map_err(ServeError::io("opening", &log))?;
+            private::options().create(true).append(true).open(&log).map_err(ServeError::io("opening", &log))?;
         let errors = output.try_clone().map_err(ServeError::io("opening", &log))?;
 
         let program = self.program();
@@ -159,7 +159,7 @@ pub(super) fn clear(daemon: &Daemon) -> Result<(), ServeError> {
 }
 
 /// Whether something is mounted exactly there. A dead FUSE mount cannot be asked by `stat`, so the table is read.
-pub(super) fn is_mounted(path: &Path) -> io::Result<bool> {
+pub(crate) fn is_mounted(path: &Path) -> io::Result<bool> {
     let mounts = fs::read_to_string("/proc/self/mountinfo")?;
     let path = path.to_string_lossy();
     Ok(mounts.lines().filter_map(|line| line.split(' ').nth(4)).any(|mounted| unescape(mounted) == path))
@@ -186,15 +186,22 @@ fn unescape(text: &str) -> String {
     String::from_utf8_lossy(&plain).into_owned()
 }
 
-fn private_directory(path: &Path, mode: u32) -> Result<(), ServeError> {
-    fs::DirBuilder::new().recursive(true).mode(mode).create(path).map_err(ServeError::io("creating", path))
+fn private_directory(path: &Path) -> Result<(), ServeError> {
+    private::create_dir(path).map_err(ServeError::io("creating", path))
 }
 
 /// What a log ends with, to go into an error.
 fn last_line(log: &Path) -> String {
-    let text = fs::read(log).unwrap_or_default();
-    let end = &text[text.len().saturating_sub(2048)..];
-    let end = String::from_utf8_lossy(end);
+    const TAIL: u64 = 2048;
+    let mut end = Vec::new();
+    let read = nydus_registry::input::open(log).and_then(|(mut file, size)| {
+        file.seek(SeekFrom::Start(size.saturating_sub(TAIL)))?;
+        file.take(TAIL).read_to_end(&mut end)
+    });
+    if let Err(error) = read {
+        return format!("its log {} cannot be read: {error}", log.display());
+    }
+    let end = String::from_utf8_lossy(&end);
     match end.lines().rev().find(|line| !line.trim().is_empty()) {
         Some(line) => format!("its log {} ends with: {}", log.display(), line.trim()),
         None => format!("its log {} is empty", log.display()),

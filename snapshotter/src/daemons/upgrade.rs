@@ -4,10 +4,12 @@
 //! changed.
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
 
+use nydus_registry::input;
 use nydusd::api::types::BuildInfo;
 use nydusd::failover::HolderClient;
-use tokio::process::Command;
 
 use super::successor::ask;
 use super::{Daemon, Daemons, Inner, spawn};
@@ -125,7 +127,10 @@ impl std::fmt::Display for Version {
 }
 
 async fn version(program: &Path) -> Result<Version, String> {
-    let said = Command::new(program).arg("--version").output().await;
+    const TIMEOUT: Duration = Duration::from_secs(10);
+    let mut command = Command::new(program);
+    let said = tokio::task::spawn_blocking(move || input::run(command.arg("--version"), &[], TIMEOUT)).await;
+    let said = said.unwrap_or_else(|error| Err(error.into()));
     let said = said.map_err(|error| format!("{}: {error}", program.display()))?;
     let text = String::from_utf8_lossy(&said.stdout);
     Version::read(&text)

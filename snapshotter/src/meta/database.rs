@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
+use nydus_registry::private;
 use redb::{ReadTransaction, ReadableDatabase, WriteTransaction};
 
 use crate::status::SnapshotError;
@@ -76,6 +77,10 @@ impl Database {
 
 fn open(path: &Path) -> Result<redb::Database> {
     let begun = Instant::now();
+    // Labels in it hold pull secrets.
+    private::tighten(path);
+    let created = private::options().write(true).create(true).truncate(false).open(path);
+    drop(created.map_err(SnapshotError::io("opening", path))?);
     loop {
         match redb::Database::create(path) {
             Ok(db) => return Ok(db),

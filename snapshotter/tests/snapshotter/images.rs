@@ -416,3 +416,25 @@ async fn a_user_namespace_sees_the_owners_of_the_image() {
     let other = mounted(&bed.prepare("other", &image, map).await.expect("prepared"));
     assert_eq!(other.path().metadata().expect("there").uid(), 100_000);
 }
+
+#[tokio::test]
+async fn images_and_records_are_private_in_a_root_that_all_may_enter() {
+    let (Some(nydusd), Some(golden)) = (bed::nydusd(), Golden::unpack()) else { return };
+    for mode in ["shared", "dedicated"] {
+        let mut bed = Bed::unstarted(&nydusd, &golden.template(), &["--daemon-mode", mode]);
+        let root = bed.root();
+        fs::create_dir(&root).expect("made");
+        fs::write(root.join("metadata.redb"), "").expect("written");
+        for (name, mode) in [("", 0o755), ("metadata.redb", 0o644)] {
+            fs::set_permissions(root.join(name), fs::Permissions::from_mode(mode)).expect("set");
+        }
+        bed.start().await;
+        let image = pull(&mut bed, &golden, "one").await;
+        golden.compare(mounted(&bed.prepare("c", &image, none()).await.expect("prepared")).path());
+
+        assert_eq!(root.metadata().expect("there").mode() & 0o777, 0o755, "the root may be shared");
+        for name in ["metadata.redb", "mnt", "snapshots", "config", "logs", "cache"] {
+            assert_eq!(root.join(name).metadata().expect(name).mode() & 0o077, 0, "{mode}: {name}");
+        }
+    }
+}

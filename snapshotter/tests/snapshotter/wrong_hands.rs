@@ -97,6 +97,10 @@ fn a_template_that_cannot_be_followed_stops_the_start_and_names_file_and_key() {
         (TEMPLATE.replace(r#""mode":"direct""#, r#""mode":7"#), &["template.json", "mode"]),
         (TEMPLATE.replace(r#""mode""#, r#"mode""#), &["template.json", "line 1"]),
         (String::new(), &["template.json"]),
+        (format!("// the node's\n{TEMPLATE}"), &["template.json", "no comments", "line 1"]),
+        (TEMPLATE.replace(r#""/x""#, r#""hunter2","#), &["template.json", "trailing comma"]),
+        (format!("\u{feff}{}", TEMPLATE.replace(r#"{"dir":"/x"}"#, r#""hunter2""#)), &["device.backend.config"]),
+        ("version = 2\nauth = \"hunter2".to_owned(), &["template.json", "line 2"]),
     ] {
         fs::write(&template, &text).expect("written");
         let output = Command::new("timeout")
@@ -112,6 +116,7 @@ fn a_template_that_cannot_be_followed_stops_the_start_and_names_file_and_key() {
         let told = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(1), "{text}: {told}");
         assert!(parts.iter().all(|part| told.contains(part)), "{text}: {told}");
+        assert!(!told.contains("hunter2") && told.lines().count() == 1 && output.stdout.is_empty(), "{text}: {told}");
         assert!(!dir.path().join("s.sock").exists());
     }
 }
