@@ -7,6 +7,7 @@ use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
 
+use nydus_registry::text::{decode, from_json};
 use serde::Deserialize;
 
 /// Why a list cannot be taken.
@@ -51,12 +52,15 @@ impl Hot {
     ///
     /// If it has neither form.
     pub fn list(text: &[u8]) -> Result<Vec<Self>, HotError> {
-        let text = text.trim_ascii();
-        if !text.starts_with(b"{") {
+        // Paths need not be UTF-8.
+        let decoded = decode(text);
+        let text = decoded.as_ref().map_or(text, |text| text.as_bytes());
+        let mut lines = text.split(|&byte| byte == b'\n').map(<[u8]>::trim_ascii);
+        if !lines.any(|line| line.starts_with(b"{")) {
             let lines = crate::prefetch::read(text)?;
             return Ok(lines.into_iter().map(|path| Self { path, ranges: None }).collect());
         }
-        let List { version, files } = serde_json::from_slice(text)?;
+        let List { version, files } = from_json(text)?;
         if version != "v1" {
             return Err(HotError::Version(version));
         }

@@ -20,12 +20,14 @@ pub mod stat;
 pub mod unpack;
 mod verity;
 
-use std::io::Cursor;
+use std::io::{Cursor, Read, Seek};
+use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
 
 use anyhow::Context as _;
 use nydus_rafs::blob::section::{self, SectionError};
-use nydus_rafs::{BlobId, Bootstrap};
+use nydus_rafs::{BlobId, Bootstrap, bootstrap};
+use nydus_registry::input;
 
 /// Reads the bootstrap at `path`, or that at the end of the blob at `path`.
 ///
@@ -34,18 +36,32 @@ use nydus_rafs::{BlobId, Bootstrap};
 /// If there is none, or it is damaged.
 pub fn open(path: &Path) -> anyhow::Result<Bootstrap<Vec<u8>>> {
     let context = || format!("reading {}", path.display());
-    let bytes = std::fs::read(path).with_context(context)?;
-    let mut image = match section::read_bootstrap(&mut Cursor::new(&bytes)) {
-        Ok(boot) => Bootstrap::open(boot),
-        Err(SectionError::Missing(_)) => Bootstrap::open(bytes),
-        Err(error) => return Err(error).with_context(context),
-    }
-    .with_context(context)?;
+    let mut image = Bootstrap::open(read(path).with_context(context)?).with_context(context)?;
     // A bootstrap inside its blob is named by the blob's file.
     if let Some(id) = stem(path).and_then(|name| name.parse::<BlobId>().ok()) {
         image.name_inlined_blob(&id);
     }
     Ok(image)
+}
+
+/// Reads a bootstrap, and nothing else of a blob around it.
+pub(crate) fn read(path: &Path) -> anyhow::Result<Vec<u8>> {
+    fn extract(mut file: impl Read + Seek, size: u64) -> anyhow::Result<Vec<u8>> {
+        match section::read_bootstrap(&mut file) {
+            Err(SectionError::Missing(_)) => {
+                file.rewind()?;
+                Ok(bootstrap::read(file, size)?)
+            }
+            inlined => Ok(inlined?),
+        }
+    }
+
+    if path.metadata()?.file_type().is_fifo() {
+        let bytes = input::read_named(path, bootstrap::MAX_SIZE)?;
+        return extract(Cursor::new(&bytes), bytes.len() as u64);
+    }
+    let (file, size) = input::open(path)?;
+    extract(file, size)
 }
 
 /// Returns a file's name up to the first dot: bootstraps of layers are named by their blobs.

@@ -8,15 +8,19 @@ use std::io::{self, BufRead};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::PathBuf;
 
+use nydus_registry::{input, text};
+
 /// Parses patterns, one a line; relative ones are warned about and left out.
 ///
 /// # Errors
 ///
-/// If the input cannot be read.
+/// If the input cannot be read, or is longer than 16 MiB.
 pub fn read(input: impl BufRead) -> io::Result<Vec<PathBuf>> {
     let mut patterns: Vec<PathBuf> = Vec::new();
-    for line in input.split(b'\n') {
-        let line = line?;
+    let bytes = input::read_stream(input, input::MAX_LIST)?;
+    // Paths need not be UTF-8.
+    let decoded = text::decode(&bytes);
+    for line in decoded.as_ref().map_or(&bytes[..], |text| text.as_bytes()).split(|&byte| byte == b'\n') {
         let line = line.trim_ascii();
         if line.is_empty() {
             continue;

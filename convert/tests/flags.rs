@@ -131,3 +131,23 @@ fn both_programs_tell_their_version_as_callers_ask_for_it() {
         assert!(said(&output).contains(env!("CARGO_PKG_VERSION")), "{}", said(&output));
     }
 }
+
+#[test]
+fn inputs_of_the_wrong_kind_or_size_are_refused_unread() {
+    let dir = tempfile::tempdir().unwrap();
+    let zeros = |name: &str, size: u64| {
+        let path = dir.path().join(name);
+        std::fs::File::create(&path).unwrap().set_len(size).unwrap();
+        path.display().to_string()
+    };
+    let (fits, large) = (zeros("fits", 2 << 30), zeros("large", 1 << 40));
+    refuses(
+        env!("CARGO_BIN_EXE_nydus-image"),
+        &[
+            (&format!("check {fits}"), &["neither RAFS v5 nor RAFS v6"]),
+            (&format!("check {large}"), &["limit"]),
+            ("check /dev/zero", &["not a regular file"]),
+            (&format!("export --block -O {fits} -C {large}"), &["limit"]),
+        ],
+    );
+}

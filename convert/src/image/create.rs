@@ -9,6 +9,7 @@ use std::time::Instant;
 use anyhow::{Context as _, bail};
 use nydus_rafs::blob::write::{Finished, Form, Sealed};
 use nydus_rafs::{BlobId, BlobInfo, Bootstrap, Chunk, NodeKind, Tree};
+use nydus_registry::input;
 
 pub use super::output::{BlobPlace, BootstrapPlace};
 use super::output::{BootstrapFile, Output, beside, keep_blob, open_blob};
@@ -133,8 +134,9 @@ pub fn create(request: &Request) -> anyhow::Result<Report> {
     let (toc, request) = match request.source {
         Source::Toc { chunk_size, .. } => {
             let context = || format!("reading the table of contents {}", request.path.display());
-            let toc =
-                estargz::Toc::parse(&std::fs::read(&request.path).with_context(context)?).with_context(context)?;
+            let json = input::read_named(&request.path, nydus_rafs::estargz::MAX_PLAIN).with_context(context)?;
+            let toc = estargz::Toc::parse(&json).with_context(context)?;
+            drop(json);
             let wanted = chunk_size.or_else(|| below.as_ref().map(Bootstrap::chunk_size));
             let recipe = Recipe { chunk_size: toc.chunk_size(wanted)?, ..request.recipe };
             (Some(toc), &Request { recipe, ..request.clone() })

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 use nydus_rafs::{Bootstrap, FormatError, Ino, Kind, NodeId, NodeKind, Tree};
+use nydus_registry::input::MAX_LIST;
 use serde_json::{Value, json};
 
 /// What can be asked.
@@ -71,7 +72,7 @@ impl Inspector {
     ///
     /// If `input` cannot be read or `out` not written.
     pub fn converse(&mut self, input: impl BufRead, out: &mut impl Write) -> io::Result<()> {
-        let mut lines = input.lines();
+        let mut lines = input.take(MAX_LIST).lines();
         loop {
             write!(out, "Inspecting RAFS :> ")?;
             out.flush()?;

@@ -155,7 +155,7 @@ impl Toc {
     ///
     /// If it is not valid, or the layer's chunks cannot be read by themselves.
     pub fn parse(json: &[u8]) -> Result<Self, EstargzError> {
-        let document: Document = serde_json::from_slice(json)?;
+        let document: Document = nydus_registry::text::from_json(json)?;
         if document.version != 1 {
             return Err(EstargzError::Version(document.version));
         }

@@ -114,19 +114,19 @@ pub(super) fn header(tar: &mut Vec<u8>, name: &str, mode: u32, size: u64, kind: 
 }
 
 /// Takes `image/image.boot` out of a bundle.
-pub(super) fn bootstrap(gzip: impl Read, limit: u64) -> anyhow::Result<Vec<u8>> {
+pub(super) fn bootstrap(gzip: impl Read) -> anyhow::Result<Vec<u8>> {
     let mut archive = Archive::new(flate2::read::MultiGzDecoder::new(gzip));
     while let Some(entry) = archive.next_entry()? {
         if entry.kind == EntryKind::Regular
             && crate::path::clean(&entry.path) == crate::path::clean(BOOTSTRAP.as_bytes())
         {
-            return body(&mut archive, entry.size, limit).context("the bootstrap");
+            return nydus_rafs::bootstrap::read(Body(&mut archive), entry.size).context("the bootstrap");
         }
     }
     bail!("the bootstrap layer holds no {BOOTSTRAP}")
 }
 
-/// Takes all files out of a bundle, with their names; together they have `limit` bytes at most.
+/// Takes all files out of a bundle, with their names; beside the bootstrap, their headers and bodies have `limit` bytes at most.
 pub(super) fn members(gzip: impl Read, limit: u64) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
     let mut archive = Archive::new(flate2::read::MultiGzDecoder::new(gzip));
     let (mut members, mut left) = (Vec::new(), limit);
@@ -135,27 +135,30 @@ pub(super) fn members(gzip: impl Read, limit: u64) -> anyhow::Result<Vec<(String
             let path: PathBuf = crate::path::clean(&entry.path).into_iter().collect();
             let name = path.into_os_string().into_string();
             let name = name.map_err(|name| anyhow!("invalid file name {name:?} in the bootstrap layer"))?;
-            let bytes = body(&mut archive, entry.size, left).with_context(|| name.clone())?;
-            left -= bytes.len() as u64;
+            let bytes = if name == BOOTSTRAP && members.iter().all(|(earlier, _)| *earlier != name) {
+                nydus_rafs::bootstrap::read(Body(&mut archive), entry.size)
+            } else {
+                let Some(rest) = left.checked_sub(entry.size.saturating_add(name.len().next_multiple_of(512) as u64))
+                else {
+                    bail!("the files beside the bootstrap are larger than the limit of {limit} bytes");
+                };
+                left = rest;
+                nydus_registry::input::read_stream(Body(&mut archive), entry.size)
+            };
+            let bytes = bytes.with_context(|| name.clone())?;
             members.push((name, bytes));
         }
     }
     Ok(members)
 }
 
-fn body(archive: &mut Archive<impl Read>, size: u64, limit: u64) -> anyhow::Result<Vec<u8>> {
-    if size > limit {
-        bail!("it has {size} bytes; {limit} is the limit");
+/// The body of an archive's current entry.
+struct Body<'a, R>(&'a mut Archive<R>);
+
+impl<R: Read> Read for Body<'_, R> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        self.0.read_body(into).map_err(|error| io::Error::other(nydus_registry::text::report(&error)))
     }
-    let mut bytes = vec![0; usize::try_from(size).context("it does not fit into memory")?];
-    let mut filled = 0;
-    while filled < bytes.len() {
-        match archive.read_body(&mut bytes[filled..])? {
-            0 => bail!("it is truncated"),
-            len => filled += len,
-        }
-    }
-    Ok(bytes)
 }
 
 #[cfg(test)]
@@ -173,15 +176,22 @@ mod tests {
         };
         let (one, two) = (pack(), pack());
         assert_eq!((&one.out, one.diff_id), (&two.out, two.diff_id));
-        assert_eq!(bootstrap(&one.out[..], 1 << 20).unwrap(), vec![7; 5000]);
-        assert!(bootstrap(&one.out[..], 100).is_err());
+        assert_eq!(bootstrap(&one.out[..]).unwrap(), vec![7; 5000]);
         let named = [("image/image.boot", vec![7; 5000]), ("image/aa.blob.meta", vec![1; 512])];
-        assert_eq!(members(&one.out[..], 5512).unwrap(), named.map(|(name, bytes)| (name.to_owned(), bytes)));
-        assert!(members(&one.out[..], 5511).is_err());
+        assert_eq!(members(&one.out[..], 1024).unwrap(), named.map(|(name, bytes)| (name.to_owned(), bytes)));
+        assert!(members(&one.out[..], 1023).is_err());
         assert_eq!(Algorithm::Sha256.digest(&one.out), one.digest);
         let mut tar = Vec::new();
         flate2::bufread::MultiGzDecoder::new(&one.out[..]).read_to_end(&mut tar).unwrap();
         assert_eq!(Algorithm::Sha256.digest(&tar), one.diff_id);
+    }
+
+    #[test]
+    fn a_bootstrap_of_zeros_is_refused_by_its_beginning() {
+        let packed = pack(vec![Member::new(BOOTSTRAP.to_owned(), vec![0; 2 << 20])], Vec::new()).unwrap().out;
+        for error in [bootstrap(&packed[..]).unwrap_err(), members(&packed[..], 0).unwrap_err()] {
+            assert!(format!("{error:#}").contains("neither RAFS v5 nor RAFS v6"), "{error:#}");
+        }
     }
 
     #[test]

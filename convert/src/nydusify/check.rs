@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
 use nydus_rafs::{Compressor, Version};
+use nydus_registry::private;
 use nydus_registry::registry::Reference;
 
 use super::convert::diff_ids;
@@ -115,7 +116,7 @@ pub async fn check(request: &Request, progress: &Progress) -> anyhow::Result<Ver
 async fn leave(place: &Place, found: &[Found], index: Option<&Index>, dir: &Path) -> anyhow::Result<()> {
     let write = |name: &str, bytes: &[u8]| {
         let path = dir.join(name);
-        let made = std::fs::create_dir_all(path.parent().unwrap_or(dir)).and_then(|()| std::fs::write(&path, bytes));
+        let made = private::create_dir(path.parent().unwrap_or(dir)).and_then(|()| private::write(&path, bytes));
         made.with_context(|| format!("writing {}", path.display()))
     };
     for image in found {
@@ -129,6 +130,7 @@ async fn leave(place: &Place, found: &[Found], index: Option<&Index>, dir: &Path
         }
         if let Some(layer) = bootstrap {
             let members = readback::members(place, layer).await.context("the bootstrap cannot be read")?;
+            private::tighten(&dir.join("nydus_bootstrap"));
             for (name, bytes) in members {
                 write(&format!("nydus_bootstrap/{name}"), &bytes)?;
             }

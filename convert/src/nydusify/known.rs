@@ -62,7 +62,7 @@ impl Known {
                 readback::bootstrap(place, layer).await?
             }
             (Named::File(path), _) => {
-                let bytes = std::fs::read(path).with_context(|| format!("reading {}", path.display()))?;
+                let bytes = crate::image::read(path).with_context(|| format!("reading {}", path.display()))?;
                 Bootstrap::open(bytes).with_context(|| format!("reading {}", path.display()))?
             }
             (Named::Image(name), None) => bail!("no registry is configured for the chunk dictionary {name}"),

@@ -18,6 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use nydus_rafs::{Algorithm, Sha256};
 use nydus_registry::registry::{Manifest, Reference};
+use nydus_registry::{input, text};
 use serde::Deserialize;
 
 use crate::layer::stream::Packing;
@@ -34,6 +35,9 @@ const IMAGE_NAME: &str = "io.containerd.image.name";
 const REF_NAME: &str = "org.opencontainers.image.ref.name";
 /// The largest document that is read: an index, a manifest or a configuration.
 const MAX_DOCUMENT: u64 = 16 << 20;
+
+/// The most bytes of tar headers in an archive: 131,072 files.
+const MAX_LISTING: usize = 64 << 20;
 /// How much is read at once.
 const PIECE: u64 = 256 << 10;
 
@@ -265,15 +269,14 @@ impl Layout {
                     io::ErrorKind::NotFound => missing(),
                     _ => LayoutError::File { what: "opening", path: path.clone(), source },
                 };
-                let file = File::open(&path).map_err(failed)?;
-                let len = file.metadata().map_err(failed)?.len();
+                let (file, len) = input::open(&path).map_err(failed)?;
                 Ok(Span { file: Arc::new(file), path, range: 0..len })
             }
         }
     }
 
     fn document<T: serde::de::DeserializeOwned>(&self, what: &str, span: &Span) -> Result<T, LayoutError> {
-        serde_json::from_slice(&span.read(0, MAX_DOCUMENT)?).map_err(|error| self.odd(what, error.to_string()))
+        text::from_json(span.read(0, MAX_DOCUMENT)?).map_err(|error| self.odd(what, error.to_string()))
     }
 
     fn odd(&self, what: &str, why: String) -> LayoutError {
@@ -327,7 +330,7 @@ impl Layout {
         };
         let config = self.member(&image.config)?.read(0, MAX_DOCUMENT)?;
         let parsed: serde_json::Value =
-            serde_json::from_slice(&config).map_err(|error| self.odd(&image.config, error.to_string()))?;
+            text::from_json(&config).map_err(|error| self.odd(&image.config, error.to_string()))?;
         let diff_ids = parsed.pointer("/rootfs/diff_ids").and_then(serde_json::Value::as_array);
         let diff_ids: Vec<&str> = diff_ids.into_iter().flatten().filter_map(serde_json::Value::as_str).collect();
         if diff_ids.len() != image.layers.len() {
@@ -386,30 +389,36 @@ impl Layout {
 /// Finds the members of an archive.
 fn members(path: &Path, work_dir: &Path) -> Result<Members, LayoutError> {
     let failed = |what: &'static str| move |source| LayoutError::File { what, path: path.to_owned(), source };
-    let mut file = File::open(path).map_err(failed("opening"))?;
+    let (file, _) = input::open(path).map_err(failed("opening"))?;
     let mut start = [0; BLOCK];
     let len = file.read_at(&mut start, 0).map_err(failed("reading"))?;
     let packing = Packing::of(&start[..len]);
-    if packing != Packing::Plain {
-        let mut plain = tempfile::tempfile_in(work_dir).map_err(|source| LayoutError::File {
+    let (file, tar): (_, Box<dyn io::Read>) = if packing == Packing::Plain {
+        let file = Arc::new(file);
+        (Arc::clone(&file), Box::new(Whole { file, at: 0 }))
+    } else {
+        let plain = tempfile::tempfile_in(work_dir).map(Arc::new).map_err(|source| LayoutError::File {
             what: "creating a file in the work directory",
             path: work_dir.to_owned(),
             source,
         })?;
-        let mut reader = packing.open(BufReader::with_capacity(256 << 10, file)).map_err(failed("opening"))?;
-        io::copy(&mut reader, &mut plain).map_err(failed("unpacking to the work directory"))?;
-        drop(reader);
-        file = plain;
-    }
-    let file = Arc::new(file);
-    let mut archive = Archive::new(BufReader::with_capacity(256 << 10, Whole { file: Arc::clone(&file), at: 0 }));
+        let input = packing.open(BufReader::with_capacity(256 << 10, file)).map_err(failed("opening"))?;
+        (Arc::clone(&plain), Box::new(Unpacking { input, plain }))
+    };
+    let mut archive = Archive::new(BufReader::with_capacity(256 << 10, tar));
     let mut members = Members { file, spans: HashMap::new(), aliases: HashMap::new() };
     let name = |parts: &[u8]| {
         let parts = crate::path::clean(parts);
         parts.iter().map(|part| part.to_string_lossy()).collect::<Vec<_>>().join("/")
     };
     let read = |source| LayoutError::Archive { path: path.to_owned(), source };
+    let mut listed = 0;
     while let Some(entry) = archive.next_entry().map_err(read)? {
+        listed += (entry.path.len() + entry.link.len()).next_multiple_of(BLOCK).max(BLOCK);
+        if listed > MAX_LISTING {
+            let why = format!("its headers are larger than the limit of {MAX_LISTING} bytes");
+            return Err(LayoutError::Document { path: path.to_owned(), what: "the list of files".into(), why });
+        }
         let at = archive.position();
         match entry.kind {
             EntryKind::Regular => drop(members.spans.insert(name(&entry.path), at..at + entry.size)),
@@ -422,6 +431,21 @@ fn members(path: &Path, work_dir: &Path) -> Result<Members, LayoutError> {
         }
     }
     Ok(members)
+}
+
+/// Keeps what is read of a compressed archive, so that unpacking ends where the tar ends or turns out to be none.
+struct Unpacking<R> {
+    input: R,
+    plain: Arc<File>,
+}
+
+impl<R: io::Read> io::Read for Unpacking<R> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        let len = self.input.read(into)?;
+        io::Write::write_all(&mut self.plain, &into[..len])
+            .map_err(|error| io::Error::new(error.kind(), format!("unpacking to the work directory: {error}")))?;
+        Ok(len)
+    }
 }
 
 /// Reads a file from a position of its own.

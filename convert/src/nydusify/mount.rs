@@ -110,8 +110,5 @@ pub(super) async fn backend(
 
 /// Writes a file for our eyes only: the configuration holds the credential.
 fn private(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
-    use std::io::Write as _;
-    use std::os::unix::fs::OpenOptionsExt as _;
-    let file = std::fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(path);
-    file.and_then(|mut file| file.write_all(bytes)).with_context(|| format!("writing {}", path.display()))
+    nydus_registry::private::write(path, bytes).with_context(|| format!("writing {}", path.display()))
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
 use nydus_rafs::{BlobInfo, Bootstrap};
+use nydus_registry::private;
 use nydus_registry::registry::Reference;
 use nydus_registry::{Config, Credential};
 
@@ -127,7 +128,11 @@ fn build(
 ) -> anyhow::Result<Optimized> {
     let image = Bootstrap::open(bootstrap).context("the bootstrap cannot be read")?;
     let before = image.blobs().len();
-    let dir = tempfile::Builder::new().prefix("nydusify-optimize-").tempdir_in(work_dir).context("--work-dir")?;
+    let dir = tempfile::Builder::new()
+        .prefix("nydusify-optimize-")
+        .permissions(private::directory_permissions())
+        .tempdir_in(work_dir)
+        .context("--work-dir")?;
     let output = dir.path().join("bootstrap");
     let backend = Config::from_parts("registry", registry.clone())?;
     optimize::optimize(image, &optimize::Request { backend: &backend, hot, blob_dir: dir.path(), output: &output })?;

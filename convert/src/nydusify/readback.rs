@@ -21,8 +21,8 @@ use super::progress::LayerBar;
 use crate::oci::Descriptor;
 use crate::verify::{self, Inventory, Rigour, Sound, VerifyError};
 
-/// The largest bootstrap that is read back.
-const MAX_BOOTSTRAP: u64 = 2 << 30;
+/// The most that the other files of a bootstrap layer hold together: chunk tables, of 24 bytes a chunk or 32 KiB a gzip restart point.
+const MAX_TABLES: u64 = 512 << 20;
 
 type Image = Bootstrap<Vec<u8>>;
 
@@ -36,12 +36,12 @@ pub(super) async fn bootstrap(place: &Place, layer: &Descriptor) -> anyhow::Resu
 
 /// Reads the bootstrap of an image as it is.
 pub(super) async fn bootstrap_bytes(place: &Place, layer: &Descriptor) -> anyhow::Result<Vec<u8>> {
-    unpacked(place, layer, |input| bundle::bootstrap(input, MAX_BOOTSTRAP)).await
+    unpacked(place, layer, bundle::bootstrap).await
 }
 
 /// Reads all files of a bootstrap layer, with their names.
 pub(super) async fn members(place: &Place, layer: &Descriptor) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
-    unpacked(place, layer, |input| bundle::members(input, MAX_BOOTSTRAP)).await
+    unpacked(place, layer, |input| bundle::members(input, MAX_TABLES)).await
 }
 
 async fn unpacked<T: Send + 'static>(

@@ -3,11 +3,12 @@
 //! Whoever finds it knows that blobs may be there although the target looks new, and sends none before its digest told
 //! whether it is. It lies in the work directory and outlives a killed conversion.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use nydus_rafs::Algorithm;
+use nydus_registry::private;
 
 use super::place::Place;
 
@@ -32,7 +33,7 @@ impl Unfinished {
     ///
     /// Those of making a file.
     pub(super) fn note(&self) -> io::Result<()> {
-        File::create(&self.0).map(drop)
+        private::write(&self.0, "")
     }
 
     /// Takes the note away. If it stays, the next conversion only sends its blobs later than it could.

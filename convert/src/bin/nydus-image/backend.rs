@@ -4,7 +4,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 use clap::Args;
-use nydus_registry::Config;
+use nydus_registry::text::from_json;
+use nydus_registry::{Config, input};
 use serde_json::{Value, json};
 
 /// A storage backend that flags describe.
@@ -31,11 +32,11 @@ impl Named {
         let text = match (&self.backend_config, &self.backend_config_file) {
             (Some(text), _) => text.clone(),
             (None, Some(path)) => {
-                std::fs::read_to_string(path).with_context(|| format!("reading {}", path.display()))?
+                input::read_text(path, input::MAX_CONFIG).with_context(|| format!("reading {}", path.display()))?
             }
             (None, None) => bail!("--backend-type needs --backend-config or --backend-config-file"),
         };
-        let table = serde_json::from_str(&text).context("reading the configuration of the storage backend")?;
+        let table = from_json(&text).context("reading the configuration of the storage backend")?;
         Ok(Some(Config::from_parts(kind, table)?))
     }
 }
@@ -64,8 +65,8 @@ impl Backend {
         }
         let (kind, table) = if let Some(path) = &self.config {
             let context = || format!("reading {}", path.display());
-            let text = std::fs::read_to_string(path).with_context(context)?;
-            backend_of(&serde_json::from_str(&text).with_context(context)?)
+            let text = input::read_text(path, input::MAX_CONFIG).with_context(context)?;
+            backend_of(&from_json(&text).with_context(context)?)
                 .with_context(|| format!("{} names no backend", path.display()))?
         } else if let Some(file) = &self.blob {
             ("localfs".to_owned(), json!({ "blob_file": file }))

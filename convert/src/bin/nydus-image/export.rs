@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use clap::Args;
 use nydus_convert::image::{self, export};
-use nydus_registry::Config;
+use nydus_registry::text::from_json;
+use nydus_registry::{Config, input};
 use serde_json::{Value, json};
 
 use crate::backend::backend_of;
@@ -39,8 +40,8 @@ pub(crate) struct Export {
 /// Returns bootstrap and backend of a blob cache's entry, old form or new.
 fn entry(path: &Path) -> anyhow::Result<(PathBuf, Config)> {
     let context = || format!("reading {}", path.display());
-    let text = std::fs::read_to_string(path).with_context(context)?;
-    let entry: Value = serde_json::from_str(&text).with_context(context)?;
+    let text = input::read_text(path, input::MAX_CONFIG).with_context(context)?;
+    let entry: Value = from_json(&text).with_context(context)?;
     let config = entry.get("config_v2").or_else(|| entry.get("config")).unwrap_or(&entry);
     let bootstrap = config.get("metadata_path").and_then(Value::as_str);
     let bootstrap = bootstrap.with_context(|| format!("{} has no metadata_path", path.display()))?;

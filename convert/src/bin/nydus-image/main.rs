@@ -20,6 +20,7 @@ use nydus_convert::image::merge::Incompatible;
 use nydus_convert::image::report::Report;
 use nydus_convert::image::{self, check, report, unpack};
 use nydus_convert::prefetch;
+use nydus_registry::text::{self, OneLine};
 
 /// Build, merge and check RAFS images
 #[derive(Debug, Parser)]
@@ -178,10 +179,11 @@ fn main() -> ExitCode {
                 tracing::error!("message:{incompatible}");
                 return ExitCode::from(2);
             }
-            let mut text = format!("Error: {error}\n");
-            if error.chain().len() > 1 {
+            let mut causes = text::causes(&*error);
+            let mut text = format!("Error: {}\n", causes.remove(0));
+            if !causes.is_empty() {
                 text.push_str("\nCaused by:\n");
-                for (number, cause) in error.chain().skip(1).enumerate() {
+                for (number, cause) in causes.iter().enumerate() {
                     text.push_str(&format!("    {number}: {cause}\n"));
                 }
             }
@@ -268,9 +270,9 @@ fn log_to(file: Option<&std::path::Path>, level: &str) -> anyhow::Result<()> {
         Some(path) => {
             let file = std::fs::File::options().create(true).append(true).open(path);
             let file = file.with_context(|| format!("opening the log file {}", path.display()))?;
-            builder.with_writer(std::sync::Mutex::new(file)).init();
+            builder.with_writer(std::sync::Mutex::new(OneLine::new(file))).init();
         }
-        None => builder.with_writer(io::stderr).init(),
+        None => builder.with_writer(|| OneLine::new(io::stderr())).init(),
     }
     Ok(())
 }

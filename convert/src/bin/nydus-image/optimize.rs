@@ -6,6 +6,7 @@ use anyhow::Context as _;
 use clap::Args;
 use nydus_convert::hot::Hot;
 use nydus_convert::image::{self, optimize};
+use nydus_registry::input;
 
 use crate::backend::Backend;
 use crate::say;
@@ -34,7 +35,8 @@ pub(crate) struct Optimize {
 /// Runs the command.
 pub(crate) fn run(flags: Optimize) -> anyhow::Result<()> {
     let context = || format!("reading the prefetch files {}", flags.prefetch_files.display());
-    let hot = Hot::list(&std::fs::read(&flags.prefetch_files).with_context(context)?).with_context(context)?;
+    let hot = Hot::list(&input::read_named(&flags.prefetch_files, input::MAX_LIST).with_context(context)?)
+        .with_context(context)?;
     let report = optimize::optimize(
         image::open(&flags.bootstrap)?,
         &optimize::Request {

@@ -20,6 +20,7 @@ use clap::error::ErrorKind;
 use clap::{ArgAction, Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use nydus_convert::nydusify::progress::Progress;
 use nydus_registry::go_flags::{self, Takes, Word};
+use nydus_registry::text::{self, OneLine};
 
 /// Convert container images to the Nydus (RAFS) format.
 #[derive(Debug, Parser)]
@@ -90,13 +91,13 @@ fn main() -> ExitCode {
     let progress = Progress::on_stderr();
     if let Err(error) = log_to(&cli, &progress) {
         // There is no log to write to.
-        drop(writeln!(io::stderr(), "Error: {error:#}"));
+        drop(writeln!(io::stderr(), "Error: {}", text::report(&*error)));
         return ExitCode::FAILURE;
     }
     match run(cli, &progress) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            tracing::error!("{error:#}");
+            tracing::error!("{}", text::report(&*error));
             ExitCode::FAILURE
         }
     }
@@ -173,11 +174,12 @@ fn log_to(cli: &Cli, progress: &Progress) -> anyhow::Result<()> {
         Some(path) => {
             let file = std::fs::File::options().create(true).append(true).open(path);
             let file = file.with_context(|| format!("opening the log file {}", path.display()))?;
-            builder.with_ansi(false).with_writer(std::sync::Mutex::new(file)).init();
+            builder.with_ansi(false).with_writer(std::sync::Mutex::new(OneLine::new(file))).init();
         }
         None => {
             let writer = progress.log_writer();
-            builder.with_ansi(io::stderr().is_terminal()).with_writer(move || writer.clone()).init();
+            let colors = io::stderr().is_terminal();
+            builder.with_ansi(colors).with_writer(move || OneLine::with_colors(writer.clone(), colors)).init();
         }
     }
     if !known {

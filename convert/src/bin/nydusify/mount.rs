@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use anyhow::{Context as _, bail};
 use clap::Args;
 use nydus_convert::nydusify::mount::{self, Request};
+use nydus_registry::private;
 use nydus_registry::registry::Reference;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -50,7 +51,11 @@ pub(crate) async fn run(flags: &Mount) -> anyhow::Result<()> {
         flags.nydusd.clone().or_else(|| beside.filter(|path| path.is_file())).unwrap_or_else(|| "nydusd".into());
     let target = Side::registry(&flags.target, flags.target_insecure);
     let work_dir = WorkDir::make(&flags.work_dir).context("--work-dir")?;
-    let own = tempfile::Builder::new().prefix("nydusify-mount-").tempdir_in(&work_dir.path).context("--work-dir")?;
+    let own = tempfile::Builder::new()
+        .prefix("nydusify-mount-")
+        .permissions(private::directory_permissions())
+        .tempdir_in(&work_dir.path)
+        .context("--work-dir")?;
     let request = Request {
         place: target.target().await.context("--target")?,
         target: target.name.clone(),

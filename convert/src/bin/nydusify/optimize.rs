@@ -6,6 +6,7 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use nydus_convert::nydusify::optimize::{self, Request};
 use nydus_convert::nydusify::progress::Progress;
+use nydus_registry::input;
 use nydus_registry::registry::Reference;
 
 use crate::flags::{Insecure, OnePlatform};
@@ -51,7 +52,7 @@ pub(crate) async fn run(flags: &Optimize, progress: &Progress) -> anyhow::Result
     }
     let (source, target) =
         (Side::registry(&flags.source, flags.insecure.source), Side::registry(&flags.target, flags.insecure.target));
-    let list = std::fs::read(&flags.prefetch_files);
+    let list = input::read_named(&flags.prefetch_files, input::MAX_LIST);
     let work_dir = WorkDir::make(&flags.work_dir).context("--work-dir")?;
     let request = Request {
         source: source.name.clone(),

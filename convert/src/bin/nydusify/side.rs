@@ -11,6 +11,7 @@ use nydus_convert::nydusify::place::{Place, PlaceError};
 use nydus_registry::Credential;
 use nydus_registry::credentials::docker_config;
 use nydus_registry::http::{Pools, Proxy, Timeouts, Tls};
+use nydus_registry::private;
 use nydus_registry::registry::{Client, ClientOptions, Reference, RegistryError, Scheme};
 
 /// The connections of all sides, and what is needed to make them.
@@ -158,7 +159,7 @@ pub(crate) struct WorkDir {
 impl WorkDir {
     pub(crate) fn make(path: &Path) -> anyhow::Result<Self> {
         let made = !path.exists();
-        std::fs::create_dir_all(path).with_context(|| format!("creating the work directory {}", path.display()))?;
+        private::create_dir(path).with_context(|| format!("creating the work directory {}", path.display()))?;
         Ok(Self { path: path.to_owned(), made })
     }
 }
@@ -172,5 +173,20 @@ impl Drop for WorkDir {
         {
             tracing::warn!(dir = %self.path.display(), %error, "cannot delete the work directory");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
+
+    #[test]
+    fn a_new_work_directory_is_private_and_an_existing_one_keeps_its_mode() {
+        let shared = tempfile::tempdir().unwrap();
+        std::fs::set_permissions(shared.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
+        let mode = |path: &Path| WorkDir::make(path).unwrap().path.metadata().unwrap().permissions().mode() & 0o777;
+        assert_eq!([mode(&shared.path().join("new")), mode(shared.path())], [0o700, 0o755]);
     }
 }
