@@ -11,7 +11,6 @@
 //! [`requests`]: crate::fuse
 
 use std::io;
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use nix::sys::signal::{SigSet, Signal};
@@ -141,8 +140,7 @@ fn be_named(name: &std::ffi::CStr) {
 
 /// Makes the directory of a socket or a log again, after an operator has removed it.
 pub fn restore_directory(file: &Path) -> io::Result<()> {
-    let directory = file.parent().unwrap_or(Path::new(""));
-    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)
+    nydus_registry::private::create_dir(file.parent().unwrap_or(Path::new("")))
 }
 
 fn broken(why: impl Into<String>) -> io::Error {

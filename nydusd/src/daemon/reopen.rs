@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use nix::sys::memfd::{MFdFlags, memfd_create};
+use nydus_registry::input;
 
 use super::{Daemon, DaemonError, lock};
 use crate::config::Config;
@@ -37,7 +38,7 @@ impl Certificates {
     /// Keeps the files of an image that was opened.
     pub(super) fn remember(&mut self, config: &Config) {
         for path in ca_files(config).iter().filter(|path| !path.starts_with(COPIES)) {
-            match std::fs::read(path) {
+            match input::read(path.as_ref(), input::MAX_LIST) {
                 Ok(pem) => drop(self.contents.insert(path.clone(), String::from_utf8_lossy(&pem).into_owned())),
                 Err(error) => tracing::debug!(path, %error, "cannot keep a CA file for a successor"),
             }

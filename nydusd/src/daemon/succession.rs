@@ -8,6 +8,7 @@ use std::sync::Arc;
 use super::{Daemon, DaemonError, Ending, Inheritance, Instance, Link, Saved, Session, lock};
 use crate::api::types::DaemonState;
 use crate::failover::{HolderClient, holder_socket, supervisor};
+use crate::fuse::namespace::Changed;
 use crate::fuse::requests::Requests;
 use crate::sys::mount;
 
@@ -89,7 +90,11 @@ impl Daemon {
             tracing::error!(%error, "cannot retry the images that were not reopened");
         }
         // The kernel may have been told of some of them.
-        self.revoke(&self.0.namespace.unrevoked());
+        let mut changed = self.0.namespace.unrevoked();
+        // The kernel keeps the mode of the root, which an earlier release showed as 0755. A supervisor needs it kept: it looks at
+        // the mount of a dead nydusd.
+        changed.extend(starts.then(Changed::root));
+        self.revoke(&changed);
         Ok(())
     }
 

@@ -17,6 +17,7 @@ use nix::sys::signal::{SigSet, Signal, kill};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
+use nydus_registry::private;
 
 use super::client::{HolderStatus, Question, Takeover};
 use super::message::{FromHolder, ToHolder, pair, receive, send};
@@ -475,7 +476,5 @@ fn listen(path: &Path) -> io::Result<UnixListener> {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    let listener = UnixListener::bind(Address::of(path)?.path())?;
-    listener.set_nonblocking(true)?;
-    Ok(listener)
+    private::listen(Address::of(path)?.path())
 }

@@ -4,8 +4,10 @@ use std::fs::File;
 use std::io::{self, BufRead as _, BufReader};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
-use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::Command;
+use std::time::Duration;
+
+use nydus_registry::input;
 
 use super::{LAYOUT_FLAG, VARIABLE};
 use crate::fuse::requests::LAYOUT;
@@ -25,17 +27,7 @@ impl Program {
     /// Opens a program, provided that it can take over a connection of `layout`. Blocks while it is asked.
     pub(super) fn open(path: &Path, layout: u64) -> io::Result<Self> {
         let named = |error: io::Error| io::Error::other(format!("{}: {error}", path.display()));
-        let mut asked = Command::new(path);
-        asked.args([LAYOUT_FLAG, "all"]).env_remove(VARIABLE).stdin(Stdio::null()).stdout(Stdio::piped());
-        let mut asked = asked.spawn().map_err(named)?;
-        let begun = Instant::now();
-        while asked.try_wait()?.is_none() {
-            if begun.elapsed() > ANSWER {
-                asked.kill()?;
-            }
-            std::thread::sleep(Duration::from_millis(2));
-        }
-        let tried = asked.wait_with_output().map_err(named)?;
+        let tried = input::run(Command::new(path).args([LAYOUT_FLAG, "all"]).env_remove(VARIABLE), &[], ANSWER).map_err(named)?;
         let said = String::from_utf8_lossy(&tried.stdout);
         let knows = |layout: u64| said.split_whitespace().any(|known| known == format!("{layout:#x}"));
         if !tried.status.success() || !knows(layout) {
