@@ -5,6 +5,8 @@
 
 use std::path::{Path, PathBuf};
 
+use nydus_registry::input;
+use nydus_registry::text::from_toml;
 use toml::Table;
 
 use crate::cli::Cli;
@@ -146,7 +148,8 @@ impl Settings {
     /// When a key or flag cannot be followed.
     pub fn load(cli: &Cli) -> Result<(Self, Vec<String>), ConfigError> {
         let Some(path) = &cli.config else { return Config::resolve(cli, Table::new()) };
-        let text = std::fs::read_to_string(path).map_err(|source| ConfigError::Read { path: path.clone(), source })?;
+        let text = input::read_text(path, input::MAX_CONFIG)
+            .map_err(|source| ConfigError::Read { path: path.clone(), source })?;
         Self::parse(&text, path, cli)
     }
 
@@ -155,8 +158,8 @@ impl Settings {
     /// # Errors
     /// When a key or flag cannot be followed.
     pub fn parse(text: &str, path: &Path, cli: &Cli) -> Result<(Self, Vec<String>), ConfigError> {
-        let table: Table =
-            text.parse().map_err(|source| ConfigError::Syntax { path: path.to_owned(), source: Box::new(source) })?;
+        let table: Table = from_toml(text)
+            .map_err(|source| ConfigError::Syntax { path: path.to_owned(), source: Box::new(source) })?;
         match table.get("version").map(toml::Value::as_integer) {
             Some(Some(1)) => Config::resolve(cli, table),
             _ => Err(value("version", "must be 1: add the line `version = 1` at the top of the file")),

@@ -46,6 +46,7 @@ mod upgrade;
 
 pub use error::ServeError;
 pub use process::Process;
+pub(crate) use spawn::is_mounted;
 
 /// How long a call waits for its image, the start of nydusd included. The call itself has 20 s, for records and directories
 /// too.

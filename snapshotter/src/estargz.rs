@@ -93,7 +93,8 @@ impl Fresh {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let name = format!("{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
         let directory = scratch.join(name);
-        fs::create_dir_all(&directory).map_err(|source| IndexError::Io { path: directory.clone(), source })?;
+        nydus_registry::private::create_dir(&directory)
+            .map_err(|source| IndexError::Io { path: directory.clone(), source })?;
         Ok(Self { directory })
     }
 

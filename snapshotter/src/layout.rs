@@ -13,13 +13,18 @@
 //!       cache/                                 blob caches, unless the template names another place
 //! ```
 //!
+//! The root may be shared, so each entry in it is private by itself.
+//!
 //! No mount lies in `snapshots/`: it is shown again as a whole in `ids/`.
 
+use std::io;
 use std::path::{Path, PathBuf};
 
+use nydus_registry::private;
 use nydusd::api::address::LIMIT as SOCKET_PATH_LIMIT;
 use nydusd::fuse::owners::{DIRECTORY, Owners};
 
+use crate::daemons::is_mounted;
 use crate::labels::IdMap;
 
 /// The places below one root.
@@ -37,6 +42,21 @@ impl Layout {
     /// The root itself.
     pub fn root(&self) -> &Path {
         &self.root
+    }
+
+    /// Makes the directories below the root private, also those that an earlier release left open.
+    pub(crate) fn make_private(&self) -> io::Result<()> {
+        for directory in [self.snapshots(), self.ids(), self.root.join("socket")] {
+            private::own_dir(&directory)?;
+        }
+        for directory in [self.configurations(), self.logs(), self.index(), self.cache()] {
+            private::tighten(&directory);
+        }
+        // A mount there has the mode that nydusd gives it, and blocks every access while nydusd is dead.
+        if !is_mounted(&self.mounts())? {
+            private::tighten(&self.mounts());
+        }
+        Ok(())
     }
 
     /// The records.
@@ -150,4 +170,26 @@ impl Layout {
 /// Whether a unix socket can be bound at `path`.
 pub fn fits_socket(path: &Path) -> bool {
     path.as_os_str().len() <= SOCKET_PATH_LIMIT
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
+
+    #[test]
+    fn directories_that_were_left_open_are_tightened() {
+        let root = tempfile::tempdir().expect("a directory");
+        let names = ["snapshots", "ids", "socket", "config", "logs", "index", "cache", "mnt", "foreign"];
+        let paths = names.map(|name| root.path().join(name));
+        for path in &paths {
+            fs::create_dir(path).expect("made");
+            fs::set_permissions(path, fs::Permissions::from_mode(0o755)).expect("set");
+        }
+        Layout::new(root.path()).make_private().expect("tightened");
+        let [own @ .., foreign] = paths.map(|path| path.metadata().expect("there").permissions().mode() & 0o777);
+        assert_eq!((own, foreign), ([0o700; 8], 0o755));
+    }
 }

@@ -4,20 +4,18 @@
 //! (after a reboot, or when a password has expired). What a provider says is kept for as long as it says.
 
 use std::collections::{BTreeMap, HashMap};
-use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use nydus_registry::{input, text};
 use serde::Deserialize;
 
 use crate::credentials::Found;
 
 /// How long a provider may take: it asks a cloud, and somebody waits.
 const LIMIT: Duration = Duration::from_secs(10);
-/// How often it is looked whether it has ended.
-const LOOK: Duration = Duration::from_millis(10);
 const API: &str = "credentialprovider.kubelet.k8s.io/v1";
 
 /// Why there are no providers; completes "reading kubelet's credential providers".
@@ -110,9 +108,9 @@ impl Providers {
     /// When it cannot be read, or names a provider that kubelet would not take.
     pub fn load(file: &Path, programs: &Path) -> Result<Self, ProvidersError> {
         let odd = |why: String| ProvidersError::Odd { path: file.to_owned(), why };
-        let text =
-            std::fs::read_to_string(file).map_err(|source| ProvidersError::Read { path: file.to_owned(), source })?;
-        let read: File = serde_saphyr::from_str(&text).map_err(|error| odd(error.to_string()))?;
+        let text = input::read_text(file, input::MAX_CONFIG)
+            .map_err(|source| ProvidersError::Read { path: file.to_owned(), source })?;
+        let read: File = serde_saphyr::from_str(&text).map_err(|error| odd(without_content(&error)))?;
         if read.providers.is_empty() {
             return Err(odd("`providers` is empty".to_owned()));
         }
@@ -196,40 +194,24 @@ fn run(provider: &Provider, program: &Path, image: &str) -> Result<Answer, Strin
     let mut command = Command::new(program);
     command.args(provider.args.iter().flatten());
     command.envs(provider.env.iter().flatten().map(|Variable { name, value }| (name, value)));
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
-    let mut child = command.spawn().map_err(|error| format!("{}: {error}", program.display()))?;
     let request = serde_json::json!({ "apiVersion": API, "kind": "CredentialProviderRequest", "image": image });
-    let (stdin, stdout) = (child.stdin.take(), child.stdout.take());
-    // One that does not listen, or says too much, must not stop us.
-    let talking = std::thread::spawn(move || {
-        if let Some(mut stdin) = stdin {
-            // Some know without being asked.
-            drop(stdin.write_all(request.to_string().as_bytes()));
-        }
-        let mut said = Vec::new();
-        stdout.map(|stdout| stdout.take(1 << 20).read_to_end(&mut said)).transpose().map(|_| said)
-    });
-    let ended = wait(&mut child);
-    let said = match &ended {
-        Ok(()) => talking.join().map_err(|_| "cannot read its response")?.map_err(|error| error.to_string())?,
-        Err(why) => return Err(why.clone()),
-    };
-    serde_json::from_slice(&said).map_err(|error| format!("invalid response: {error}"))
+    let output = input::run(&mut command, request.to_string().as_bytes(), LIMIT);
+    let output = output.map_err(|error| format!("{}: {error}", program.display()))?;
+    if !output.status.success() {
+        return Err(format!("it exited with {}", output.status));
+    }
+    text::from_json(&output.stdout).map_err(|error| format!("invalid response: {error}"))
 }
 
-fn wait(child: &mut Child) -> Result<(), String> {
-    let begun = Instant::now();
-    loop {
-        match child.try_wait() {
-            Ok(Some(status)) if status.success() => return Ok(()),
-            Ok(Some(status)) => return Err(format!("it exited with {status}")),
-            Ok(None) if begun.elapsed() < LIMIT => std::thread::sleep(LOOK),
-            Ok(None) => {
-                let ended = child.kill().and_then(|()| child.wait());
-                return Err(format!("timed out after {} s ({ended:?})", LIMIT.as_secs()));
-            }
-            Err(error) => return Err(error.to_string()),
-        }
+/// Describes a YAML error by its place. The parser quotes lines and values, and `env` and `args` hold secrets.
+fn without_content(error: &serde_saphyr::Error) -> String {
+    let message = error.without_snippet().to_string();
+    let missing = message.strip_prefix("missing field `").and_then(|rest| rest.split_once('`'));
+    let what = missing
+        .map_or("invalid YAML, or a value of the wrong type".to_owned(), |(key, _)| format!("missing field `{key}`"));
+    match error.location() {
+        Some(at) => format!("{what} at line {}, column {}", at.line(), at.column()),
+        None => what,
     }
 }
 
@@ -341,10 +323,13 @@ mod tests {
             ("io/v1\n    args", "io/v1beta1\n    args", "v1beta1"),
             ("12h", "long", "defaultCacheDuration"),
             ("providers:", "others:", "providers"),
+            ("- name: cloud", "- title: cloud", "missing field `name`"),
+            ("value: me}", "value: hunter2", "line 1"),
+            ("{name: WHO, value: me}", "WHO=hunter2", "line 12"),
         ] {
             std::fs::write(&file, text.replace(from, to)).expect("written");
             let error = Providers::load(&file, dir.path()).expect_err("it is wrong").to_string();
-            assert!(error.contains(named) && error.contains("config.yaml"), "{error}");
+            assert!(error.contains(named) && error.contains("config.yaml") && !error.contains("hunter2"), "{error}");
         }
     }
 }

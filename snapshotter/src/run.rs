@@ -1,7 +1,6 @@
 //! Puts the parts together and serves until told to stop.
 
 use std::fs;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,7 +56,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     config.root = real(&config.root)?;
     config::check_root(&config.root).context("the root is a symbolic link to an unusable path")?;
     let layout = Layout::new(&config.root);
-    private_directory(&layout.snapshots())?;
+    layout.make_private().with_context(|| format!("creating the directories in {}", config.root.display()))?;
     let template = Template::load(&config.template).with_context(|| {
         format!("loading the nydusd template {} (set by --nydusd-config)", config.template.display())
     })?;
@@ -189,8 +188,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
 }
 
 fn private_directory(path: &Path) -> Result<()> {
-    let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
-    made.with_context(|| format!("creating {}", path.display()))
+    nydus_registry::private::create_dir(path).with_context(|| format!("creating {}", path.display()))
 }
 
 fn real(path: &Path) -> Result<PathBuf> {

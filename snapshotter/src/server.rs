@@ -3,6 +3,7 @@
 use std::fs;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -48,7 +49,8 @@ pub struct SocketOwner {
 pub async fn bind(path: &Path, owner: SocketOwner) -> Result<UnixListener, BindError> {
     let failed = |source| BindError::Io { path: path.to_path_buf(), source };
     if let Some(directory) = path.parent() {
-        fs::create_dir_all(directory).map_err(failed)?;
+        // Searchable for the `uid` and `gid` of the socket, and writable by the owner alone whatever the umask.
+        fs::DirBuilder::new().recursive(true).mode(0o755).create(directory).map_err(failed)?;
     }
     let begun = Instant::now();
     loop {
@@ -67,7 +69,7 @@ pub async fn bind(path: &Path, owner: SocketOwner) -> Result<UnixListener, BindE
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    let listener = UnixListener::bind(path).map_err(failed)?;
+    let listener = nydus_registry::private::listen(path).and_then(UnixListener::from_std).map_err(failed)?;
     // Whoever may connect may have directories mounted as root: nobody but the owner, whatever the umask.
     fs::set_permissions(path, fs::Permissions::from_mode(0o700)).map_err(failed)?;
     if owner != SocketOwner::default() {

@@ -77,7 +77,7 @@ struct Upgrade {
 
 /// Answers `PUT /api/v1/daemons/upgrade`: nothing, once all daemons are replaced.
 async fn upgrade(State(sources): State<Sources>, body: Bytes) -> Response {
-    let wanted: Upgrade = match serde_json::from_slice(&body) {
+    let wanted: Upgrade = match nydus_registry::text::from_json(&body) {
         Ok(wanted) => wanted,
         Err(error) => {
             return problem(

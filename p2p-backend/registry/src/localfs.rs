@@ -86,11 +86,10 @@ impl LocalFs {
         };
         let mut first = None;
         for path in candidates {
-            match File::open(&path) {
-                Ok(file) => {
+            match crate::input::open(&path) {
+                Ok((file, size)) => {
                     // An empty file is what a broken download leaves behind; another directory may have all of it.
-                    let empty = file.metadata().is_ok_and(|meta| meta.len() == 0);
-                    if !empty || self.dirs.len() < 2 {
+                    if size > 0 || self.dirs.len() < 2 {
                         return Ok((file, path));
                     }
                 }
