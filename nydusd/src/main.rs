@@ -176,7 +176,8 @@ async fn serve(invocation: &Invocation, role: &Role, log: log::LevelControl) -> 
             let api = failover::restore_directory(path)
                 .map_err(Into::into)
                 .and_then(|()| server::serve(path, daemon.clone()));
-            api.inspect_err(|error| tracing::error!("serving containers without the API: {}", text::report(&**error))).ok()
+            api.inspect_err(|error| tracing::error!("serving containers without the API: {}", text::report(&**error)))
+                .ok()
         }
         Some(path) => Some(server::serve(path, daemon.clone()).inspect_err(|_| daemon.close_link())?),
         None => None,

@@ -27,7 +27,8 @@ impl Program {
     /// Opens a program, provided that it can take over a connection of `layout`. Blocks while it is asked.
     pub(super) fn open(path: &Path, layout: u64) -> io::Result<Self> {
         let named = |error: io::Error| io::Error::other(format!("{}: {error}", path.display()));
-        let tried = input::run(Command::new(path).args([LAYOUT_FLAG, "all"]).env_remove(VARIABLE), &[], ANSWER).map_err(named)?;
+        let tried = input::run(Command::new(path).args([LAYOUT_FLAG, "all"]).env_remove(VARIABLE), &[], ANSWER)
+            .map_err(named)?;
         let said = String::from_utf8_lossy(&tried.stdout);
         let knows = |layout: u64| said.split_whitespace().any(|known| known == format!("{layout:#x}"));
         if !tried.status.success() || !knows(layout) {
