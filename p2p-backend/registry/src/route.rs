@@ -6,7 +6,10 @@
 //!
 //! Source failures are tracked (`health`); blob failures are never cached. If no source is healthy, those that fail
 //! quickly are tried anyway, because a real request is a better test than a probe.
+//!
+//! A read that fails or stalls turns to the other places that hold the same blobs (`alternatives`).
 
+mod alternatives;
 mod error;
 mod health;
 mod renewal;
@@ -28,6 +31,8 @@ use bytes::Bytes;
 use nydus_rafs::BlobId;
 use tokio::time::{Instant, timeout_at};
 
+pub use alternatives::Alternative;
+use alternatives::Alternatives;
 pub use error::SourceError;
 pub use renewal::CredentialSource;
 use source::{Answer, Ask};
@@ -97,7 +102,7 @@ pub struct RouteOptions {
     pub counters: Arc<Counters>,
     /// Takes the place of the credential in the configuration.
     pub credential: Option<Credential>,
-    /// Asked for the current credential when the registry refuses the one in use.
+    /// Asked for the current credential when the registry refuses the one in use, and for alternatives when a read fails.
     pub renewal: Option<CredentialSource>,
     /// How long mirrors and proxies may be silent; the configuration may lower it.
     pub mirror_limits: Timeouts,
@@ -130,10 +135,14 @@ pub struct Route(Arc<Inner>);
 
 struct Inner {
     backend: Backend,
+    alternatives: Option<Alternatives>,
     options: RouteOptions,
     /// When each kind of failure was last logged, per blob.
     logged: Mutex<HashMap<(BlobId, Discriminant<SourceError>), Instant>>,
 }
+
+/// An answer, the name of its source, and whether that is a mirror.
+type Reply = (Answer, Arc<str>, bool);
 
 enum Backend {
     LocalFs(LocalFs),
@@ -165,12 +174,17 @@ impl Route {
             Config::LocalFs(config) => Backend::LocalFs(LocalFs::open(config)?),
             Config::Registry(config) => Backend::Registry(Arc::new(Sources::open(config, &options)?)),
         };
-        Ok(Self(Arc::new(Inner { backend, options, logged: Mutex::default() })))
+        Ok(Self::new(backend, options))
     }
 
     /// Makes a route to a store in memory.
     pub fn memory(memory: Memory, options: RouteOptions) -> Self {
-        Self(Arc::new(Inner { backend: Backend::Memory(memory), options, logged: Mutex::default() }))
+        Self::new(Backend::Memory(memory), options)
+    }
+
+    fn new(backend: Backend, options: RouteOptions) -> Self {
+        let alternatives = options.renewal.as_ref().and_then(CredentialSource::lookup).map(Alternatives::new);
+        Self(Arc::new(Inner { backend, alternatives, options, logged: Mutex::default() }))
     }
 
     /// Returns the counters.
@@ -253,8 +267,7 @@ impl Route {
         avoid: Avoid,
         progress: Progress<'_>,
     ) -> Result<Served, SourceError> {
-        let length = stored.end.saturating_sub(stored.start);
-        if length == 0 {
+        if stored.is_empty() {
             return Ok(Served {
                 bytes: Bytes::new(),
                 source: self.place().into(),
@@ -262,26 +275,65 @@ impl Route {
                 ignores_ranges: false,
             });
         }
-        let began = Instant::now();
-        let local = match &self.0.backend {
-            Backend::Registry(sources) => {
-                let ask = Ask::Bytes { range: stored, urgency, avoid, progress };
-                return match self.go_round(sources, blob, &ask, urgency).await? {
-                    (Answer::Bytes(stream, ignores_ranges), name, from_mirror) => {
-                        Ok(Served { bytes: stream, source: name, from_mirror, ignores_ranges })
-                    }
-                    _ => unreachable!("bytes were asked for"),
-                };
+        let ask = Ask::Bytes { range: stored, urgency, avoid, progress };
+        match self.ask_any(blob, &ask, urgency).await? {
+            (Answer::Bytes(bytes, ignores_ranges), source, from_mirror) => {
+                Ok(Served { bytes, source, from_mirror, ignores_ranges })
             }
-            Backend::LocalFs(local) => local.read(blob, stored.clone()).await,
-            Backend::Memory(memory) => {
-                let limit = began + self.budget(urgency);
-                match timeout_at(limit, memory.read(blob, stored.clone())).await {
+            _ => unreachable!("bytes were asked for"),
+        }
+    }
+
+    /// Returns the size of blob `blob` as stored.
+    ///
+    /// # Errors
+    ///
+    /// As [`Route::read`].
+    pub async fn size(&self, blob: &BlobId) -> Result<u64, SourceError> {
+        match self.ask_any(blob, &Ask::Size, Urgency::Demand).await? {
+            (Answer::Size(size), ..) => Ok(size),
+            _ => unreachable!("the size was asked for"),
+        }
+    }
+
+    /// Streams all of `blob`: for sources that ignore ranges ([`Served::ignores_ranges`]), and for callers that need
+    /// the whole blob. Opening is retried like a read; a broken stream is not.
+    ///
+    /// # Errors
+    ///
+    /// As [`Route::read`].
+    pub async fn stream(&self, blob: &BlobId, urgency: Urgency) -> Result<WholeBlob, SourceError> {
+        match self.ask_any(blob, &Ask::Whole { urgency }, urgency).await? {
+            (Answer::Whole(stream), source, from_mirror) => {
+                Ok(WholeBlob::from_registry(self.clone(), blob.clone(), stream, source, from_mirror))
+            }
+            (Answer::Size(size), ..) => Ok(WholeBlob::in_pieces(self.clone(), blob.clone(), size, urgency)),
+            (Answer::Bytes(..), ..) => unreachable!("all of it was asked for"),
+        }
+    }
+
+    /// Asks the backend of the configuration alone. Local ones have no streams, and answer [`Ask::Whole`] with the size.
+    async fn ask_own(
+        &self,
+        blob: &BlobId,
+        ask: &Ask<'_>,
+        urgency: Urgency,
+        deadline: Instant,
+    ) -> Result<Reply, SourceError> {
+        let (began, length) = (Instant::now(), ask.length());
+        let size = |size| (Answer::Size(size), self.place().into(), false);
+        let local = match (&self.0.backend, ask) {
+            (Backend::Registry(sources), _) => return self.go_round(sources, blob, ask, urgency, deadline).await,
+            (Backend::LocalFs(local), Ask::Size | Ask::Whole { .. }) => return local.size(blob).await.map(size),
+            (Backend::Memory(memory), Ask::Size | Ask::Whole { .. }) => return memory.size(blob).await.map(size),
+            (Backend::LocalFs(local), Ask::Bytes { range, .. }) => local.read(blob, range.clone()).await,
+            (Backend::Memory(memory), Ask::Bytes { range, .. }) => {
+                match timeout_at(deadline, memory.read(blob, range.clone())).await {
                     Ok(Ok(bytes)) if bytes.len() as u64 != length => Err(SourceError::Outside {
                         place: "memory".to_owned(),
                         blob: blob.clone(),
-                        size: stored.start + bytes.len() as u64,
-                        stored,
+                        size: range.start + bytes.len() as u64,
+                        stored: range.clone(),
                     }),
                     Ok(outcome) => outcome,
                     Err(_) => Err(SourceError::Deadline {
@@ -297,42 +349,7 @@ impl Route {
         self.0.options.counters.attempt(length, began.elapsed(), local.is_ok());
         let bytes = local.inspect_err(|error| self.log(blob, error, urgency))?;
         self.0.options.counters.arrived(length, false);
-        Ok(Served { bytes, source: self.place().into(), from_mirror: false, ignores_ranges: false })
-    }
-
-    /// Returns the size of blob `blob` as stored.
-    ///
-    /// # Errors
-    ///
-    /// As [`Route::read`].
-    pub async fn size(&self, blob: &BlobId) -> Result<u64, SourceError> {
-        match &self.0.backend {
-            Backend::LocalFs(local) => local.size(blob).await,
-            Backend::Memory(memory) => memory.size(blob).await,
-            Backend::Registry(sources) => match self.go_round(sources, blob, &Ask::Size, Urgency::Demand).await? {
-                (Answer::Size(size), ..) => Ok(size),
-                _ => unreachable!("the size was asked for"),
-            },
-        }
-    }
-
-    /// Streams all of `blob`: for sources that ignore ranges ([`Served::ignores_ranges`]), and for callers that need
-    /// the whole blob. Opening is retried like a read; a broken stream is not.
-    ///
-    /// # Errors
-    ///
-    /// As [`Route::read`].
-    pub async fn stream(&self, blob: &BlobId, urgency: Urgency) -> Result<WholeBlob, SourceError> {
-        if let Backend::Registry(sources) = &self.0.backend {
-            return match self.go_round(sources, blob, &Ask::Whole { urgency }, urgency).await? {
-                (Answer::Whole(stream), source, from_mirror) => {
-                    Ok(WholeBlob::from_registry(self.clone(), blob.clone(), stream, source, from_mirror))
-                }
-                _ => unreachable!("all of it was asked for"),
-            };
-        }
-        let size = self.size(blob).await?;
-        Ok(WholeBlob::in_pieces(self.clone(), blob.clone(), size, urgency))
+        Ok((Answer::Bytes(bytes, false), self.place().into(), false))
     }
 
     fn budget(&self, urgency: Urgency) -> Duration {

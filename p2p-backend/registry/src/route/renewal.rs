@@ -13,6 +13,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 
+use super::alternatives::{Alternative, Lookup};
 use super::sources::Sources;
 use crate::credentials::Credential;
 
@@ -23,9 +24,12 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 type Answer = Result<Credential, String>;
 
-/// Knows the current credential of one repository. Cheap to clone.
+/// Knows the current credential of one repository, and may know other places with its blobs. Cheap to clone.
 #[derive(Clone)]
-pub struct CredentialSource(Arc<dyn Fn() -> BoxFuture<'static, Answer> + Send + Sync>);
+pub struct CredentialSource {
+    ask: Arc<dyn Fn() -> BoxFuture<'static, Answer> + Send + Sync>,
+    lookup: Option<Lookup>,
+}
 
 impl fmt::Debug for CredentialSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -39,7 +43,24 @@ impl CredentialSource {
     where
         F: Future<Output = Answer> + Send + 'static,
     {
-        Self(Arc::new(move || ask().boxed()))
+        Self { ask: Arc::new(move || ask().boxed()), lookup: None }
+    }
+
+    /// Adds a question for the other places that hold the repository's blobs, asked when a read fails or stalls.
+    #[must_use]
+    pub fn with_alternatives<F>(self, list: impl Fn() -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<Vec<Alternative>, String>> + Send + 'static,
+    {
+        Self { lookup: Some(Arc::new(move || list().boxed())), ..self }
+    }
+
+    pub(super) fn current(&self) -> BoxFuture<'static, Answer> {
+        (self.ask)()
+    }
+
+    pub(super) fn lookup(&self) -> Option<Lookup> {
+        self.lookup.clone()
     }
 }
 
@@ -78,7 +99,7 @@ impl Sources {
                 return false;
             }
         }
-        let answer = timeout_at(deadline.min(Instant::now() + PATIENCE), (renewal.source.0)()).await;
+        let answer = timeout_at(deadline.min(Instant::now() + PATIENCE), renewal.source.current()).await;
         *asked = Some(Instant::now());
         let place = &self.place;
         match answer {

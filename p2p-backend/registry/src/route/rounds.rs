@@ -7,9 +7,9 @@ use nydus_rafs::BlobId;
 use tokio::time::{Instant, timeout_at};
 
 use super::health::Weight;
-use super::source::{Answer, Ask};
+use super::source::Ask;
 use super::sources::Sources;
-use super::{Route, SourceError, Urgency, error};
+use super::{Reply, Route, SourceError, Urgency, error};
 use crate::http::HttpError;
 use crate::registry::RegistryError;
 
@@ -28,13 +28,12 @@ impl Route {
         blob: &BlobId,
         ask: &Ask<'_>,
         urgency: Urgency,
-    ) -> Result<(Answer, Arc<str>, bool), SourceError> {
+        mut deadline: Instant,
+    ) -> Result<Reply, SourceError> {
         let began = Instant::now();
-        let mut budget = self.budget(urgency);
         if sources.down_since().is_some_and(|since| began.duration_since(since) >= self.0.options.outage) {
-            budget = budget.min(self.0.options.outage_wait);
+            deadline = deadline.min(began + self.0.options.outage_wait);
         }
-        let deadline = began + budget;
         let outcome = self.rounds(sources, blob, ask, urgency, deadline).await;
         outcome.map_err(|failure| {
             let error = failure.into_error(sources.place.to_string(), blob.clone(), began.elapsed());
@@ -50,7 +49,7 @@ impl Route {
         ask: &Ask<'_>,
         urgency: Urgency,
         deadline: Instant,
-    ) -> Result<(Answer, Arc<str>, bool), Failure> {
+    ) -> Result<Reply, Failure> {
         let mut last: Option<RegistryError> = None;
         let mut backoff = BACKOFF.0;
         let mut odd = 0;

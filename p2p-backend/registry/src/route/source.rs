@@ -46,6 +46,24 @@ impl Ask<'_> {
         }
     }
 
+    /// Returns the same request with another observer of its bytes.
+    pub(super) fn with_progress<'p>(&self, progress: Progress<'p>) -> Ask<'p> {
+        match *self {
+            Self::Bytes { ref range, urgency, avoid, .. } => {
+                Ask::Bytes { range: range.clone(), urgency, avoid, progress }
+            }
+            Self::Size => Ask::Size,
+            Self::Whole { urgency } => Ask::Whole { urgency },
+        }
+    }
+
+    /// Shows the observer the bytes that have arrived.
+    pub(super) fn show(&self, bytes: &[u8]) {
+        if let Self::Bytes { progress, .. } = self {
+            progress(bytes);
+        }
+    }
+
     /// Returns the bytes asked for; a size is none, and a whole blob is counted as it comes.
     pub(super) fn length(&self) -> u64 {
         match self {

@@ -1,0 +1,307 @@
+//! Other places that hold the blobs of a route: further repositories of the same image, or a local directory.
+//!
+//! They are looked up only when a read fails or stalls, so a healthy route pays nothing. A place that fails is followed by
+//! the next at once. One that stalls keeps its attempt while the next is started beside it, because it may be the only one
+//! with the blob. All attempts share the deadline of the read, and the place that answered is the first of later reads.
+//!
+//! Each place is a route of its own, with its own mirrors, health and credential.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::future::{BoxFuture, Fuse, FusedFuture as _, FutureExt as _};
+use futures::stream::FuturesUnordered;
+use nydus_rafs::BlobId;
+use tokio::sync::OnceCell;
+use tokio::time::{Instant, timeout_at};
+
+use super::source::Ask;
+use super::{Avoid, CredentialSource, Reply, Route, RouteOptions, SourceError, Urgency};
+use crate::config::Config;
+use crate::registry::lock;
+
+/// How long a read goes without a byte before the next place is started; at most a quarter of its time.
+const STALL: Duration = Duration::from_secs(2);
+/// Between two lookups.
+const INTERVAL: Duration = Duration::from_millis(250);
+
+/// Lists the alternatives as they are now.
+pub(super) type Lookup = Arc<dyn Fn() -> BoxFuture<'static, Result<Vec<Alternative>, String>> + Send + Sync>;
+
+/// Another place with blobs of a route.
+#[derive(Debug, Clone)]
+pub struct Alternative {
+    config: Config,
+    blobs: Option<Vec<BlobId>>,
+    credentials: Option<CredentialSource>,
+}
+
+impl Alternative {
+    /// Describes a place that holds `blobs`, or all of them for `None`. `credentials` is asked before the first read from it,
+    /// and after each refusal.
+    pub fn new(config: Config, blobs: Option<Vec<BlobId>>, credentials: Option<CredentialSource>) -> Self {
+        Self { config, blobs, credentials }
+    }
+}
+
+/// The alternatives of one route, and which of them served last.
+pub(super) struct Alternatives {
+    lookup: Lookup,
+    /// When the last lookup began; locked while one runs.
+    looked: tokio::sync::Mutex<Option<Instant>>,
+    known: Mutex<Known>,
+}
+
+#[derive(Default)]
+struct Known {
+    /// Each place with the blobs that it holds.
+    others: Vec<(Arc<Other>, Option<Vec<BlobId>>)>,
+    served: HashMap<BlobId, Place>,
+    /// Where a blob is looked for first that was not read yet.
+    latest: Place,
+}
+
+/// An alternative, opened by its first read.
+struct Other {
+    config: Config,
+    credentials: Option<CredentialSource>,
+    route: OnceCell<Route>,
+}
+
+#[derive(Clone, Default)]
+enum Place {
+    /// The backend of the route's configuration.
+    #[default]
+    Own,
+    Other(Arc<Other>),
+}
+
+impl PartialEq for Place {
+    fn eq(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Own, Self::Own) => true,
+            (Self::Other(one), Self::Other(other)) => Arc::ptr_eq(one, other),
+            _ => false,
+        }
+    }
+}
+
+impl Alternatives {
+    pub(super) fn new(lookup: Lookup) -> Self {
+        Self { lookup, looked: tokio::sync::Mutex::default(), known: Mutex::default() }
+    }
+
+    /// Returns the best place for `blob` that is not among `started`.
+    fn next(&self, blob: &BlobId, avoid: Avoid, started: &[Place]) -> Option<Place> {
+        let known = lock(&self.known);
+        let preferred = known.served.get(blob).unwrap_or(&known.latest);
+        let holders = known.others.iter().filter(|(_, blobs)| blobs.as_ref().is_none_or(|blobs| blobs.contains(blob)));
+        let places = std::iter::once(Place::Own).chain(holders.map(|(other, _)| Place::Other(other.clone())));
+        // After corrupt data, the place that sent it comes last.
+        let comes_later = |place: &Place| (place == preferred) == (avoid == Avoid::Mirrors);
+        places.filter(|place| !started.contains(place)).min_by_key(comes_later)
+    }
+
+    /// Notes that `place` has served `blob`; returns whether the read would have begun elsewhere.
+    fn note_served(&self, blob: &BlobId, place: Place) -> bool {
+        let mut known = lock(&self.known);
+        let moved = *known.served.get(blob).unwrap_or(&known.latest) != place;
+        if moved {
+            known.latest = place.clone();
+        }
+        if moved || !known.served.contains_key(blob) {
+            known.served.insert(blob.clone(), place);
+        }
+        moved
+    }
+
+    /// Updates the list; concurrent reads share one lookup. The old list stays if it fails.
+    async fn look_up(&self) {
+        let came = Instant::now();
+        let mut looked = self.looked.lock().await;
+        match *looked {
+            Some(last) if last >= came => return,
+            Some(last) => tokio::time::sleep_until(last + INTERVAL).await,
+            None => {}
+        }
+        let began = Instant::now();
+        match (self.lookup)().await {
+            Ok(found) => {
+                *looked = Some(began);
+                let mut known = lock(&self.known);
+                let others = found.into_iter().map(|Alternative { config, blobs, credentials }| {
+                    let kept = known.others.iter().find(|(other, _)| other.config == config);
+                    let fresh = || Arc::new(Other { config, credentials, route: OnceCell::new() });
+                    (kept.map_or_else(fresh, |(other, _)| other.clone()), blobs)
+                });
+                known.others = others.collect();
+            }
+            Err(why) => {
+                // Reads that waited for this lookup do not repeat it one after another.
+                *looked = Some(Instant::now());
+                tracing::warn!(why, "cannot look up other sources of the image");
+            }
+        }
+    }
+}
+
+impl Other {
+    async fn route(&self, options: &RouteOptions, deadline: Instant) -> Result<&Route, SourceError> {
+        let open = || async {
+            let credential = match &self.credentials {
+                Some(source) => {
+                    let answer = timeout_at(deadline, source.current()).await;
+                    Some(answer.unwrap_or_else(|_| Err("timed out".to_owned())).map_err(|why| {
+                        SourceError::Config(format!("cannot get the credential of another source: {why}"))
+                    })?)
+                }
+                None => None,
+            };
+            Route::open(&self.config, RouteOptions { credential, renewal: self.credentials.clone(), ..options.clone() })
+        };
+        let opened = self.route.get_or_try_init(open).await;
+        opened.inspect_err(|error| tracing::warn!(%error, "skipping another source of the image"))
+    }
+}
+
+impl Route {
+    /// Asks the route's own backend and its alternatives until one answers. The error is that of the own backend, if that
+    /// was asked; the others are in the log.
+    pub(super) async fn ask_any(&self, blob: &BlobId, ask: &Ask<'_>, urgency: Urgency) -> Result<Reply, SourceError> {
+        let (began, budget) = (Instant::now(), self.budget(urgency));
+        let deadline = began + budget;
+        let Some(alternatives) = &self.0.alternatives else { return self.ask_own(blob, ask, urgency, deadline).await };
+
+        // The caller sees the bytes of the first attempt only: those of two at once would be mixed.
+        let flowing = AtomicBool::new(false);
+        let note = |_: &[u8]| flowing.store(true, Ordering::Relaxed);
+        let show = |bytes: &[u8]| {
+            note(bytes);
+            ask.show(bytes);
+        };
+        let (first, later) = (ask.with_progress(&show), ask.with_progress(&note));
+        let attempt = |place: Place, is_first: bool| {
+            let ask = if is_first { &first } else { &later };
+            async move {
+                let route = match &place {
+                    Place::Own => Ok(self),
+                    Place::Other(other) => other.route(&self.0.options, deadline).await,
+                };
+                let outcome = match route {
+                    Ok(route) => route.ask_own(blob, ask, urgency, deadline).await.map(|reply| (reply, route.clone())),
+                    Err(error) => Err(error),
+                };
+                (place, outcome)
+            }
+        };
+
+        let (mut started, mut running) = (Vec::new(), FuturesUnordered::new());
+        let mut lookup = std::pin::pin!(Fuse::terminated());
+        let mut failure = None;
+        // Whether to look for more places once the known ones are started.
+        let mut outdated = true;
+        loop {
+            let in_time = Instant::now() < deadline;
+            match alternatives.next(blob, ask.avoid(), &started) {
+                Some(place) if in_time || started.is_empty() => {
+                    running.push(attempt(place.clone(), started.is_empty()));
+                    started.push(place);
+                }
+                None if in_time && outdated && lookup.is_terminated() => {
+                    lookup.set(timeout_at(deadline, alternatives.look_up()).fuse());
+                    outdated = false;
+                }
+                _ => {}
+            }
+            if running.is_empty() && lookup.is_terminated() {
+                return Err(failure.expect("an attempt was started, and none has succeeded"));
+            }
+            let stalled = async {
+                loop {
+                    tokio::time::sleep(STALL.min(budget / 4)).await;
+                    // A trickle may not use up all the time.
+                    if !flowing.swap(false, Ordering::Relaxed) || began.elapsed() >= budget / 2 {
+                        break;
+                    }
+                }
+            };
+            tokio::select! {
+                Some((place, outcome)) = running.next() => match outcome {
+                    Ok((reply, route)) => {
+                        if alternatives.note_served(blob, place) {
+                            tracing::info!(image = self.place(), source = route.place(), "image source changed");
+                        }
+                        return Ok(reply);
+                    }
+                    Err(error) if place == Place::Own || failure.is_none() => failure = Some(error),
+                    Err(_) => {}
+                },
+                _ = &mut lookup => {}
+                () = stalled, if !running.is_empty() => outdated = true,
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::LocalFs;
+
+    fn directory(path: &std::path::Path) -> Config {
+        Config::LocalFs(LocalFs { dir: path.to_str().unwrap().to_owned(), ..LocalFs::default() })
+    }
+
+    fn route(own: &Config, listed: &Arc<Mutex<Vec<Alternative>>>, lookups: &Arc<Mutex<u32>>) -> Route {
+        let (listed, lookups) = (listed.clone(), lookups.clone());
+        let source =
+            CredentialSource::new(|| async { Ok(crate::Credential::Anonymous) }).with_alternatives(move || {
+                *lock(&lookups) += 1;
+                std::future::ready(Ok(lock(&listed).clone()))
+            });
+        Route::open(own, RouteOptions { renewal: Some(source), ..RouteOptions::default() }).unwrap()
+    }
+
+    #[tokio::test]
+    async fn alternatives_are_looked_up_after_a_failure_only_and_asked_for_their_own_blobs() {
+        let [own, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let [here, there, unlisted] = ["here", "there", "unlisted"].map(|name| name.parse::<BlobId>().unwrap());
+        std::fs::write(own.path().join("here"), "own").unwrap();
+        for name in ["there", "unlisted"] {
+            std::fs::write(other.path().join(name), "alt").unwrap();
+        }
+        let (listed, lookups) = Default::default();
+        let route = route(&directory(own.path()), &listed, &lookups);
+        let read = async |blob| route.read(blob, 0..3, Urgency::Demand).await;
+        assert_eq!(read(&here).await.unwrap(), "own");
+        assert_eq!(*lock(&lookups), 0);
+
+        read(&there).await.unwrap_err();
+        lock(&listed).push(Alternative::new(directory(other.path()), Some(vec![there.clone()]), None));
+        assert_eq!(read(&there).await.unwrap(), "alt", "a failure is not cached");
+        assert_eq!(route.size(&there).await.unwrap(), 3);
+        assert_eq!(route.stream(&there, Urgency::Demand).await.unwrap().next().await.unwrap().unwrap(), "alt");
+        assert_eq!(read(&here).await.unwrap(), "own");
+        assert_eq!(*lock(&lookups), 2);
+
+        let error = read(&unlisted).await.unwrap_err().to_string();
+        assert!(error.contains(own.path().to_str().unwrap()), "{error}");
+    }
+
+    #[tokio::test]
+    async fn the_place_that_served_comes_first_unless_its_bytes_were_corrupt() {
+        let [own, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let blob: BlobId = "b".parse().unwrap();
+        std::fs::write(other.path().join("b"), "alt").unwrap();
+        let listed = Arc::new(Mutex::new(vec![Alternative::new(directory(other.path()), None, None)]));
+        let route = route(&directory(own.path()), &listed, &Arc::default());
+        let read = async |avoid| route.read_from(&blob, 0..3, Urgency::Demand, avoid).await.unwrap().bytes;
+        assert_eq!(read(Avoid::Nothing).await, "alt");
+        std::fs::write(own.path().join("b"), "own").unwrap();
+        assert_eq!(read(Avoid::Nothing).await, "alt");
+        assert_eq!(read(Avoid::Mirrors).await, "own");
+    }
+}
