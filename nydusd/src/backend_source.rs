@@ -1,23 +1,35 @@
-//! Who knows the current pull credential: the snapshotter, asked over its socket.
+//! Asks the snapshotter, over its socket, for the current pull credential and for other sources of an image.
 //!
 //! The address is that of the program we replace, `SOCKET/api/v1/daemons/ID/backend`; it answers with the backend section of
 //! a configuration, `{"type": .., "config": {"auth": .., "registry_token": ..}}`. One daemon serves many images there, so the
 //! mountpoint of the image goes along as a query, which others ignore.
+//!
+//! Shoal's snapshotter also answers `backend/alternatives` with a list of such sections, without credentials. An entry may
+//! have `blobs`, if it holds only those, and `repository`: with that as a further query, `backend/credential` answers
+//! with its credential, and with another one for `refused=true`.
 
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use hyper::Method;
-use nydus_registry::{Credential, CredentialSource};
+use hyper::{Method, StatusCode};
+use nydus_registry::route::Alternative;
+use nydus_registry::{Config, Credential, CredentialSource};
+use serde::Deserialize;
 use serde_json::Value;
+use tokio::time::Instant;
 
-use crate::api::client::{Client, with_query};
+use crate::api::client::{Client, ClientError, with_query};
 
 /// The environment variable that stands for `--backend-source`.
 pub const BACKEND_SOURCE: &str = "NYDUSD_BACKEND_SOURCE";
 
 /// How long one answer may take; behind it may be a helper that asks a cloud.
 const LIMIT: Duration = Duration::from_secs(8);
+
+/// Between two attempts to reach a snapshotter that is restarting.
+const RETRY: Duration = Duration::from_millis(100);
 
 /// Where the current backend sections of this daemon's images are told.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,17 +54,80 @@ impl std::str::FromStr for BackendSource {
     }
 }
 
+/// An entry of the list of alternatives.
+#[derive(Deserialize)]
+struct Listed {
+    #[serde(flatten)]
+    backend: Config,
+    blobs: Option<Vec<String>>,
+    repository: Option<String>,
+}
+
 impl BackendSource {
-    /// Returns whom to ask about the image at `mountpoint`.
+    /// Returns the source of credentials and alternatives for the image at `mountpoint`.
     pub fn of_mount(&self, mountpoint: &str) -> CredentialSource {
-        let client = Client::new(&self.socket).with_timeout(LIMIT);
-        let path = with_query(&self.path, &[("mountpoint", mountpoint)]);
+        let mount = Arc::new(Mount { source: self.clone(), mountpoint: mountpoint.to_owned() });
+        let renewing = mount.clone();
+        let own = CredentialSource::new(move || {
+            let mount = renewing.clone();
+            async move { credential(&mount.get("", &[]).await.map_err(|error| error.to_string())?) }
+        });
+        own.with_alternatives(move || mount.clone().alternatives())
+    }
+}
+
+/// The questions about one image.
+struct Mount {
+    source: BackendSource,
+    mountpoint: String,
+}
+
+impl Mount {
+    async fn get(&self, below: &str, query: &[(&str, &str)]) -> Result<Value, ClientError> {
+        let query = [&[("mountpoint", self.mountpoint.as_str())], query].concat();
+        let path = with_query(&format!("{}{below}", self.source.path), &query);
+        Client::new(&self.source.socket).with_timeout(LIMIT).raw(Method::GET, &path, bytes::Bytes::new()).await
+    }
+
+    /// As [`Mount::get`], and waits for a snapshotter that is restarting: the read would fail without the answer.
+    async fn get_patiently(&self, below: &str, query: &[(&str, &str)]) -> Result<Value, ClientError> {
+        let deadline = Instant::now() + LIMIT;
+        loop {
+            match self.get(below, query).await {
+                Err(ClientError::Connect { .. } | ClientError::Broken { .. }) if Instant::now() < deadline => {
+                    tokio::time::sleep(RETRY).await;
+                }
+                answer => return answer,
+            }
+        }
+    }
+
+    async fn alternatives(self: Arc<Self>) -> Result<Vec<Alternative>, String> {
+        let listed: Vec<Listed> = match self.get_patiently("/alternatives", &[]).await {
+            Ok(list) => serde_json::from_value(list).map_err(|error| format!("invalid list: {error}"))?,
+            // Other snapshotters have no such route.
+            Err(ClientError::Refused { status: StatusCode::NOT_FOUND, .. }) => Vec::new(),
+            Err(error) => return Err(error.to_string()),
+        };
+        let alternatives = listed.into_iter().map(|Listed { backend, blobs, repository }| {
+            let blobs = blobs.map(|blobs| blobs.iter().map(|blob| blob.parse()).collect::<Result<_, _>>()).transpose();
+            let blobs = blobs.map_err(|error| format!("invalid list: {error}"))?;
+            Ok(Alternative::new(backend, blobs, repository.map(|repository| self.clone().credentials_of(repository))))
+        });
+        alternatives.collect()
+    }
+
+    fn credentials_of(self: Arc<Self>, repository: String) -> CredentialSource {
+        let answered = Arc::new(AtomicBool::new(false));
         CredentialSource::new(move || {
-            let (client, path) = (client.clone(), path.clone());
+            let (mount, repository, answered) = (self.clone(), repository.clone(), answered.clone());
             async move {
-                let told =
-                    client.raw(Method::GET, &path, bytes::Bytes::new()).await.map_err(|error| error.to_string())?;
-                credential(&told)
+                // Every question but the first follows a refusal.
+                let refused = if answered.load(Ordering::Relaxed) { "true" } else { "false" };
+                let query = [("repository", repository.as_str()), ("refused", refused)];
+                let section = mount.get_patiently("/credential", &query).await.map_err(|error| error.to_string())?;
+                answered.store(true, Ordering::Relaxed);
+                credential(&section)
             }
         })
     }
