@@ -21,6 +21,7 @@ mod package;
 mod parade;
 mod push;
 mod samples;
+mod sources;
 mod starts;
 mod strange;
 mod weather;

@@ -131,11 +131,13 @@ pub struct Settings {
     pub sync_remove: bool,
     /// kubelet's file of credential providers, and where their programs are.
     pub providers: Option<[PathBuf; 2]>,
+    /// containerd's socket; `None`: that of the process that calls.
+    pub(crate) containerd: Option<PathBuf>,
 }
 
 impl From<Config> for Settings {
     fn from(config: Config) -> Self {
-        Self { config, sync_remove: false, providers: None }
+        Self { config, sync_remove: false, providers: None, containerd: None }
     }
 }
 
@@ -294,7 +296,9 @@ impl Config {
             _ => None,
         };
         let sync_remove = keys.flag("snapshot.sync_remove").unwrap_or(false);
-        Ok((Settings { config, sync_remove, providers }, warnings))
+        let containerd =
+            keys.text("containerd.address").map(|text| text.strip_prefix("unix://").unwrap_or(text).into());
+        Ok((Settings { config, sync_remove, providers, containerd }, warnings))
     }
 }
 

@@ -12,7 +12,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use nydus_registry::Credential;
 use nydus_registry::registry::{Reference, host_of};
-use nydusd::config::{ConfigError, Template};
+use nydusd::config::{ConfigError, Dialect, Template};
+use serde_json::{Value, json};
 
 use crate::credentials::{self, Found};
 use crate::keychain::Keychain;
@@ -26,8 +27,9 @@ pub(crate) const MIRROR_HEADER: &str = "X-Dragonfly-Registry";
 pub enum ConfigureError {
     /// The client did not say which image it is.
     #[error(
-        "cannot determine the image's registry: label {label} is missing; pull with nerdctl, or for CRI \
-         set disable_snapshot_annotations = false in containerd's configuration",
+        "cannot determine the image's registry (label {label} is missing), and containerd's content store lacks \
+         its blobs: remove the image, then load an archive with all its blobs, pull it with nerdctl, or pull it \
+         through CRI with disable_snapshot_annotations = false in containerd's configuration",
         label = labels::IMAGE_REF
     )]
     NoReference,
@@ -87,19 +89,7 @@ pub fn fill(
         let text = layer.image.clone().ok_or(ConfigureError::NoReference)?;
         let bad = |why: String| ConfigureError::BadReference { text: text.clone(), why };
         let reference: Reference = text.parse().map_err(|error| bad(format!("{error}")))?;
-        let host = match reference.registry() {
-            "docker.io" => "index.docker.io",
-            other => other,
-        };
-        let foreign = take_foreign_account(&mut template, host);
-        template.set_backend("host", host);
-        template.set_backend("repo", reference.repository());
-        if skip_verify {
-            template.set_backend("skip_verify", true);
-        }
-        let scheme = template.backend("scheme").and_then(|scheme| scheme.as_str()).filter(|scheme| !scheme.is_empty());
-        let registry = format!("{}://{host}", scheme.unwrap_or("https"));
-        template.set_mirror_header(MIRROR_HEADER, &registry, false);
+        let foreign = set_repository(&mut template, &reference, skip_verify);
         let secret = layer.secret.clone().or_else(|| keychain.find(&reference));
         let earlier = earlier.and_then(|path| Template::load(path).ok());
         let earlier = earlier.filter(|before| foreign.as_ref() != Some(&account(before)));
@@ -107,6 +97,44 @@ pub fn fill(
     }
     template.config()?;
     Ok(Filled { text: template.to_json(), image: layer.image })
+}
+
+/// Points the backend section at the repository of `image`. Returns the template's account if that is for another registry,
+/// and was therefore removed.
+pub(crate) fn set_repository(
+    template: &mut Template,
+    image: &Reference,
+    skip_verify: bool,
+) -> Option<[Option<String>; 2]> {
+    let host = match image.registry() {
+        "docker.io" => "index.docker.io",
+        other => other,
+    };
+    let foreign = take_foreign_account(template, host);
+    template.set_backend("host", host);
+    template.set_backend("repo", image.repository());
+    if skip_verify {
+        template.set_backend("skip_verify", true);
+    }
+    let scheme = template.backend("scheme").and_then(|scheme| scheme.as_str()).filter(|scheme| !scheme.is_empty());
+    let registry = format!("{}://{host}", scheme.unwrap_or("https"));
+    template.set_mirror_header(MIRROR_HEADER, &registry, false);
+    foreign
+}
+
+/// Returns the template with a `localfs` backend of this table in the place of its own.
+pub(crate) fn with_local_backend(template: &Template, table: Value) -> Result<Template, ConfigureError> {
+    let mut document = template.document().clone();
+    match template.resolve()?.config.dialect {
+        Dialect::V1 => document["device"]["backend"] = json!({"type": "localfs", "config": table}),
+        Dialect::V2 => document["backend"] = json!({"type": "localfs", "localfs": table}),
+    }
+    Ok(Template::parse(&document.to_string())?)
+}
+
+/// Removes the credential of the backend section.
+pub(crate) fn remove_credential(template: &mut Template) {
+    ACCOUNT.iter().for_each(|key| template.remove_backend(key));
 }
 
 fn authenticate(
@@ -150,7 +178,7 @@ fn take_foreign_account(template: &mut Template, host: &str) -> Option<[Option<S
     if own == host_of(host) || foreign == [None, None] {
         return None;
     }
-    ACCOUNT.iter().for_each(|key| template.remove_backend(key));
+    remove_credential(template);
     Some(foreign)
 }
 
@@ -202,8 +230,6 @@ pub fn write(path: &Path, text: &str) -> Result<(), ConfigureError> {
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::PermissionsExt;
-
-    use serde_json::{Value, json};
 
     use super::*;
 

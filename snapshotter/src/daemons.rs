@@ -32,6 +32,7 @@ use crate::labels::IdMap;
 use crate::layout::Layout;
 use crate::meta::{Meta, Record};
 use crate::plain::Plain;
+use crate::repositories::Repositories;
 use crate::status::SnapshotError;
 
 mod ahead;
@@ -40,6 +41,7 @@ mod instance;
 mod process;
 mod recover;
 mod renewal;
+mod sources;
 mod spawn;
 mod successor;
 mod upgrade;
@@ -124,6 +126,9 @@ struct Inner {
     attempts: Mutex<HashMap<u64, Attempt>>,
     /// Credentials that the registry of an image refused.
     refusals: Mutex<HashMap<u64, Vec<Found>>>,
+    /// Credentials that nydusd was given for each of an image's other repositories.
+    offers: sources::Offers,
+    repositories: Arc<Repositories>,
     plain: Plain,
     closing: CancellationToken,
 }
@@ -211,6 +216,7 @@ impl Daemons {
     pub fn new(layout: Layout, settings: Settings, template: Template, meta: Arc<Meta>) -> Self {
         let (mode, program) = (Mutex::new(settings.mode), Mutex::new(settings.nydusd.clone()));
         let plain = Plain::new(&template, settings.skip_verify);
+        let repositories = Arc::new(Repositories::new(meta.clone(), settings.keychain.clone()));
         let inner = Inner {
             layout,
             settings,
@@ -221,6 +227,8 @@ impl Daemons {
             daemons: Mutex::default(),
             attempts: Mutex::default(),
             refusals: Mutex::default(),
+            offers: sources::Offers::default(),
+            repositories,
             plain,
             closing: CancellationToken::new(),
         };
@@ -241,7 +249,9 @@ impl Daemons {
             tokio::time::timeout(SERVE_LIMIT, self.inner.attempt(record)).await
         };
         let (refused, served) = tokio::join!(refused, served);
-        if let Some(reason) = refused {
+        if let Some(reason) = refused
+            && self.inner.alternatives(record.clone()).await?.is_empty()
+        {
             return Err(SnapshotError::Image(format!("image of snapshot {image}: {reason}")));
         }
         match served {

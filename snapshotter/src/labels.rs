@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use nydus_rafs::Digest;
+use nydus_registry::registry::Reference;
 use nydusd::fuse::owners::Owners;
 
 /// The labels of a snapshot, as containerd gave them.
@@ -168,6 +169,16 @@ pub fn content(labels: &Labels) -> Content {
 pub fn data_blob(labels: &Labels) -> Option<String> {
     let digest = labels.get(LAYER_DIGEST)?;
     matches!(content(labels), Content::Data | Content::Indexed).then(|| hex_of(digest))?
+}
+
+/// The id of the blob of an eStargz layer.
+pub(crate) fn indexed_blob(labels: &Labels) -> Option<String> {
+    table(labels).map(|table| table.layer)
+}
+
+/// The image that the layer was pulled for, if the client named a valid one.
+pub(crate) fn reference(labels: &Labels) -> Option<Reference> {
+    parse(labels).ok()?.image?.parse().ok()
 }
 
 fn table(labels: &Labels) -> Option<Table> {

@@ -3,7 +3,8 @@
 //! containerd asks over gRPC ([`grpc`]) for snapshots. Labels tell what a layer is ([`labels`]), a pure function says what is to
 //! be done ([`plan`]), another what is to be mounted ([`mounts`]); [`snapshots`] carries it out on the records ([`meta`]), the
 //! directories ([`layout`]) and the nydusd processes ([`daemons`]). Beside it, kubelet's image service is passed on to
-//! containerd ([`image_service`]) where the operator wants the secrets of its pulls to be used.
+//! containerd ([`image_service`]) where the operator wants the secrets of its pulls to be used. containerd is
+//! asked in turn (`containerd`) by which other names it has pulled an image (`repositories`).
 #![forbid(unsafe_code)]
 
 pub mod authority;
@@ -12,6 +13,7 @@ pub mod cache;
 pub mod cli;
 pub mod config;
 pub mod configure;
+mod containerd;
 pub mod credentials;
 pub mod daemons;
 pub mod estargz;
@@ -29,6 +31,7 @@ pub mod overlay;
 pub mod plain;
 pub mod plan;
 pub mod providers;
+mod repositories;
 pub mod run;
 pub mod server;
 pub mod snapshots;

@@ -1,12 +1,14 @@
 //! The records: which snapshots exist, and which images are mounted.
 //!
 //! ```text
-//! snapshots  key or name        -> Record (JSON)
-//! names      number             -> key or name; the number also names the directory
-//! children   (parent, child) by number -> ()
-//! instances  bootstrap's number -> Instance (JSON)
-//! garbage    id of a blob       -> (); no longer wanted by the snapshot or image that wanted it
-//! counters   "next"             -> the next number
+//! snapshots     key or name        -> Record (JSON)
+//! names         number             -> key or name; the number also names the directory
+//! children      (parent, child) by number -> ()
+//! instances     bootstrap's number -> Instance (JSON)
+//! repositories  bootstrap's number -> the repositories that it was pulled from (JSON)
+//! containerd    "location"         -> where containerd was last found (JSON)
+//! garbage       id of a blob       -> (); no longer wanted by the snapshot or image that wanted it
+//! counters      "next"             -> the next number
 //! ```
 //!
 //! Every call is one transaction, durable when it returns. Numbers are never used twice, except those of a transaction that
@@ -25,9 +27,11 @@ use crate::usage::Usage;
 
 mod database;
 mod record;
+mod sources;
 
 use database::Database;
 pub use record::{Frozen, Instance, Kind, Record, Stage};
+pub(crate) use sources::{Location, Repository};
 
 const SNAPSHOTS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("snapshots");
 const NAMES: TableDefinition<'_, u64, &str> = TableDefinition::new("names");
@@ -59,7 +63,7 @@ impl Meta {
             txn.open_table(INSTANCES)?;
             txn.open_table(GARBAGE)?;
             txn.open_table(COUNTERS)?;
-            Ok(())
+            sources::open(txn)
         })?;
         Ok(meta)
     }
@@ -433,6 +437,7 @@ fn put(txn: &WriteTransaction, key: &str, record: &Record) -> Result<()> {
 fn delete(txn: &WriteTransaction, key: &str, record: &Record) -> Result<()> {
     txn.open_table(SNAPSHOTS)?.remove(key)?;
     txn.open_table(NAMES)?.remove(record.id)?;
+    sources::forget(txn, record.id)?;
     if let Some(parent) = (!record.parent.is_empty()).then(|| get(txn, &record.parent)).transpose()?.flatten() {
         txn.open_table(CHILDREN)?.remove((parent.id, record.id))?;
     }

@@ -26,6 +26,7 @@ use crate::meta::Meta;
 use crate::metrics::Metrics;
 use crate::overlay;
 use crate::providers::Providers;
+use crate::repositories::Address;
 use crate::server::{self, SocketOwner};
 use crate::snapshots::Snapshots;
 use crate::system_api::{self, Sources};
@@ -46,7 +47,7 @@ pub async fn serve(config: Config) -> Result<()> {
 /// # Errors
 /// As [`serve`].
 pub async fn serve_all(settings: Settings) -> Result<()> {
-    let Settings { mut config, sync_remove, providers } = settings;
+    let Settings { mut config, sync_remove, providers, containerd } = settings;
     let sockets = nydusd::activation::sockets().context("receiving sockets from systemd")?;
     let mut terminate = signal(SignalKind::terminate()).context("catching SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("catching SIGINT")?;
@@ -103,6 +104,10 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
         Some((address, owner)) => Some(server::bind(address, *owner).await.context("serving system.address")?),
         None => None,
     };
+    let repositories = daemons.repositories();
+    tokio::spawn(
+        repositories.clone().follow(Address { configured: containerd, fallback: config.image_service.clone() }),
+    );
     // Before any nydusd starts: its first read may be refused.
     let own = server::bind(&layout.own_socket(), SocketOwner::default()).await?;
     tokio::spawn(axum::serve(own, system_api::private(daemons.clone())).into_future());
@@ -157,7 +162,8 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     let alpha = config.image_service.clone().map(|socket| ImageService::<true>::new(socket, keychain));
     let router = tonic::transport::Server::builder().add_service(service);
     let server = router.add_optional_service(v1).add_optional_service(alpha).serve_with_incoming_shutdown(
-        UnixListenerStream::new(listener).map(|accepted| accepted.map(Connection::new)),
+        UnixListenerStream::new(listener)
+            .map(|accepted| accepted.inspect(|stream| repositories.note_caller(stream)).map(Connection::new)),
         async {
             // A sender that is gone means stop as well.
             drop(stopped.await);

@@ -5,6 +5,7 @@
 //! threads that may block.
 
 mod directories;
+mod imports;
 mod walks;
 
 use std::fs;
@@ -108,6 +109,7 @@ impl Snapshots {
         match (&layer.target, &layer.image) {
             (Some(_), Some(image)) => self.inner.daemons.expect(image),
             (Some(_), None) => advise(),
+            (None, _) if parent.is_empty() => self.refuse_bare_blob(&key).await?,
             (None, _) => {}
         }
         if let Some(map) = layer.id_map.clone() {
@@ -472,10 +474,10 @@ fn advise() {
     static SAID: Once = Once::new();
     SAID.call_once(|| {
         tracing::warn!(
-            "image pulled without the labels for lazy loading: it is downloaded whole, and a Nydus image \
-             will not run. In containerd's configuration set disable_snapshot_annotations = false for CRI \
-             and enable_remote_snapshot_annotations = \"true\" in the exports of the proxy plugin, as in the \
-             sample containerd.toml (`ctr` 1.x never passes labels; nerdctl does)"
+            "image pulled without the labels for lazy loading, or loaded from an archive: eStargz layers are unpacked, \
+             and a Nydus image depends on containerd's content store and image records. For pulls, set \
+             disable_snapshot_annotations = false for CRI and enable_remote_snapshot_annotations = \"true\" in the \
+             exports of the proxy plugin, as in the sample containerd.toml (`ctr` 1.x never passes labels; nerdctl does)"
         );
     });
 }

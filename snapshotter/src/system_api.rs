@@ -19,6 +19,7 @@ use crate::daemons::Daemons;
 use crate::layout::Layout;
 use crate::meta::Meta;
 use crate::metrics::{Metrics, Usage};
+use crate::status::SnapshotError;
 
 /// What the answers are made of.
 #[derive(Debug, Clone)]
@@ -50,10 +51,14 @@ pub fn system(sources: Sources) -> Router {
         .with_state(sources)
 }
 
-/// Answers `GET /api/v1/daemons/ID/backend`. The answer holds credentials, so this is not for the system API's socket,
+/// Answers `GET /api/v1/daemons/ID/backend` and the routes below it. The answers hold credentials, so this is not for the system API's socket,
 /// which may belong to others.
 pub fn private(daemons: Daemons) -> Router {
-    Router::new().route("/api/v1/daemons/{id}/backend", get(show_backend)).with_state(daemons)
+    Router::new()
+        .route("/api/v1/daemons/{id}/backend", get(show_backend))
+        .route("/api/v1/daemons/{id}/backend/alternatives", get(show_alternatives))
+        .route("/api/v1/daemons/{id}/backend/credential", get(show_credential))
+        .with_state(daemons)
 }
 
 async fn show_backend(
@@ -62,7 +67,39 @@ async fn show_backend(
     Query(query): Query<BTreeMap<String, String>>,
 ) -> Response {
     let mountpoint = query.get("mountpoint").cloned().unwrap_or_default();
-    match daemons.backend(id, mountpoint).await {
+    about_image(daemons.backend(id, mountpoint).await)
+}
+
+#[derive(Deserialize)]
+struct AlternativesQuery {
+    mountpoint: String,
+}
+
+async fn show_alternatives(
+    State(daemons): State<Daemons>,
+    Path(id): Path<String>,
+    Query(query): Query<AlternativesQuery>,
+) -> Response {
+    about_image(daemons.alternatives(id, query.mountpoint).await)
+}
+
+#[derive(Deserialize)]
+struct CredentialQuery {
+    mountpoint: String,
+    repository: String,
+    refused: bool,
+}
+
+async fn show_credential(
+    State(daemons): State<Daemons>,
+    Path(id): Path<String>,
+    Query(query): Query<CredentialQuery>,
+) -> Response {
+    about_image(daemons.credential(id, query.mountpoint, query.repository, query.refused).await)
+}
+
+fn about_image(answer: Result<Option<Value>, SnapshotError>) -> Response {
+    match answer {
         Ok(Some(section)) => axum::Json(section).into_response(),
         Ok(None) => problem(StatusCode::NOT_FOUND, "this daemon serves no such image"),
         Err(error) => problem(StatusCode::INTERNAL_SERVER_ERROR, &error.full_text()),

@@ -19,6 +19,7 @@ pub mod fixture;
 pub mod front;
 pub mod fuse;
 pub mod gate;
+pub mod guard;
 pub mod image;
 pub mod keeper;
 pub mod lab;

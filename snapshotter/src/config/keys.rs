@@ -40,6 +40,7 @@ const KEYS: &[(&str, Type, Use)] = &[
     ("gid", Int, Followed),
     ("daemon_mode", Text, Followed),
     ("cleanup_on_close", Bool, Followed),
+    ("containerd.address", Text, Followed),
     ("system.enable", Bool, Followed),
     ("system.address", Text, Followed),
     ("system.uid", Int, Followed),

@@ -13,7 +13,7 @@ use nydusd::api::client::Client;
 use nydusd::api::types::{DaemonState, MountRequest};
 use tokio::sync::RwLockReadGuard;
 
-use super::{Daemon, Inner, Owner, ServeError, Serves, spawn};
+use super::{Daemon, Inner, Owner, ServeError, Serves, sources, spawn};
 use crate::bootstrap;
 use crate::configure;
 use crate::meta::{Instance, Record, Stage};
@@ -61,13 +61,22 @@ impl Inner {
     /// Writes the configuration of an image and records that it is to be mounted.
     pub(super) async fn prepare(&self, daemon: &Daemon, record: &Record, stage: Stage) -> Result<Prepared, ServeError> {
         let image = record.id;
-        let (upper, labels) = (self.layout.upper(image), record.labels.clone());
+        let (layout, labels) = (self.layout.clone(), record.labels.clone());
         let (template, settings) = (self.template.clone(), self.settings.clone());
+        let unnamed = sources::is_unnamed(&template, &labels);
+        if unnamed {
+            self.repositories.refresh().await;
+        }
         let file = self.layout.image_config(&daemon.name, image);
         let meta = self.meta.clone();
         let daemon = daemon.name.clone();
         let work = tokio::task::spawn_blocking(move || -> Result<Prepared, ServeError> {
-            let found = bootstrap::find(&upper)?;
+            let found = bootstrap::find(&layout.upper(image))?;
+            let (template, labels) = if unnamed {
+                sources::of_unnamed(template, &meta, &layout, image, found.blobs.as_deref())?
+            } else {
+                (template, labels)
+            };
             let filled = configure::fill(
                 template,
                 image,
@@ -185,6 +194,7 @@ impl Inner {
         }
         daemon.lock().mounted.remove(&image);
         self.refusals.lock().expect("no code panics while it holds this lock").remove(&image);
+        self.offers.forget(image);
         let meta = self.meta.clone();
         let forgotten = tokio::task::spawn_blocking(move || meta.forget_instance(image)).await;
         forgotten.map_err(|error| ServeError::Records(error.to_string()))??;

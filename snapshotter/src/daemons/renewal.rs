@@ -14,6 +14,7 @@ use super::{Daemons, Inner, ServeError};
 use crate::configure;
 use crate::credentials;
 use crate::labels::{self, PullSecret};
+use crate::meta::{Instance, Record};
 use crate::status::SnapshotError;
 
 impl Daemons {
@@ -31,18 +32,14 @@ impl Daemons {
 
 impl Inner {
     fn backend(&self, name: &str, mountpoint: &str) -> Result<Option<Value>, SnapshotError> {
-        // A daemon of one image has it at its root.
-        let number = mountpoint.trim_matches('/');
-        let number = if number.is_empty() { name.strip_prefix("image-").unwrap_or_default() } else { number };
-        let Ok(image) = number.parse::<u64>() else { return Ok(None) };
-        let instance = self.meta.instance(image)?.filter(|instance| instance.daemon == name);
-        let (Some(_), Some(record)) = (instance, self.meta.by_id(image)?) else { return Ok(None) };
+        let Some((instance, _)) = self.image_at(name, mountpoint)? else { return Ok(None) };
+        let image = instance.id;
 
         let file = self.layout.image_config(name, image);
         let failed = |error: ServeError| error.status(image);
         let mut template =
             Template::load(&file).map_err(|error| failed(configure::ConfigureError::from(error).into()))?;
-        let reference = labels::parse(&record.labels).ok().and_then(|layer| layer.image?.parse::<Reference>().ok());
+        let reference = instance.image.and_then(|image| image.parse::<Reference>().ok());
         if template.backend_kind() == "registry"
             && let Some(reference) = reference
         {
@@ -71,6 +68,16 @@ impl Inner {
         Ok(Some(json!({ "type": template.backend_kind(), "config": template.backend_table() })))
     }
 
+    /// Returns the image that the daemon `name` has at `mountpoint`.
+    pub(super) fn image_at(&self, name: &str, mountpoint: &str) -> Result<Option<(Instance, Record)>, SnapshotError> {
+        // A daemon of one image has it at its root.
+        let number = mountpoint.trim_matches('/');
+        let number = if number.is_empty() { name.strip_prefix("image-").unwrap_or_default() } else { number };
+        let Ok(image) = number.parse::<u64>() else { return Ok(None) };
+        let instance = self.meta.instance(image)?.filter(|instance| instance.daemon == name);
+        Ok(instance.zip(self.meta.by_id(image)?))
+    }
+
     /// Remembers that `credential` was refused; returns all that were.
     fn refused(&self, image: u64, credential: Option<credentials::Found>) -> Vec<credentials::Found> {
         let mut all = self.refusals();
@@ -84,7 +91,7 @@ impl Inner {
     }
 
     /// The secrets that came with pulls of the same repository, the latest first.
-    fn pulls_of(&self, reference: &Reference) -> Result<Vec<PullSecret>, SnapshotError> {
+    pub(super) fn pulls_of(&self, reference: &Reference) -> Result<Vec<PullSecret>, SnapshotError> {
         let mut pulls = Vec::new();
         for (_, record) in self.meta.list()? {
             let Ok(layer) = labels::parse(&record.labels) else { continue };

@@ -1,0 +1,67 @@
+//! Finds containerd's socket from its process. containerd does not tell its snapshotters where it listens.
+
+use std::collections::HashSet;
+use std::path::PathBuf;
+use std::{fs, io};
+
+/// `__SO_ACCEPTCON` in the flags of `/proc/net/unix`.
+const LISTENING: &str = "00010000";
+
+/// Whether `pid` is a containerd, and not another client such as kubelet.
+pub(crate) fn is_containerd(pid: i32) -> bool {
+    fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name.contains("containerd"))
+}
+
+/// Returns the sockets of containerd's process that may serve its gRPC API.
+pub(crate) fn of_process(pid: i32) -> io::Result<Vec<PathBuf>> {
+    let mut inodes = HashSet::new();
+    for entry in fs::read_dir(format!("/proc/{pid}/fd"))? {
+        match fs::read_link(entry?.path()) {
+            Ok(link) => inodes.extend(inode_of(&link.to_string_lossy()).map(str::to_owned)),
+            // Closed since it was listed.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(error),
+        }
+    }
+    let table = fs::read(format!("/proc/{pid}/net/unix"))?;
+    Ok(candidates(&String::from_utf8_lossy(&table), &inodes))
+}
+
+fn inode_of(link: &str) -> Option<&str> {
+    link.strip_prefix("socket:[")?.strip_suffix(']')
+}
+
+/// Picks from the rows of `/proc/net/unix`: `Num RefCount Protocol Flags Type St Inode Path`.
+fn candidates(table: &str, inodes: &HashSet<String>) -> Vec<PathBuf> {
+    let listeners = table.lines().filter_map(|row| {
+        let path = &row[row.find(" /")? + 1..];
+        let columns: Vec<&str> = row.split_whitespace().take(7).collect();
+        (*columns.get(3)? == LISTENING && inodes.contains(*columns.get(6)?)).then_some(path)
+    });
+    let paths: Vec<&str> = listeners.collect();
+    // Unless it is configured otherwise, the socket for shims has the name of the gRPC socket and this ending.
+    if let Some(path) = paths.iter().find(|path| paths.contains(&format!("{path}.ttrpc").as_str())) {
+        return vec![path.into()];
+    }
+    let is_other = |path: &&str| [".ttrpc", "/debug.sock", "/nri.sock"].iter().any(|ending| path.ends_with(ending));
+    paths.into_iter().filter(|path| !is_other(path)).map(PathBuf::from).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_grpc_socket_is_told_from_the_other_sockets() {
+        let table = "Num       RefCount Protocol Flags    Type St Inode Path\n\
+            0: 00000002 00000000 00010000 0001 01     1 /run/c/debug.sock\n\
+            0: 00000002 00000000 00010000 0001 01     2 /run/c d/c.sock.ttrpc\n\
+            0: 00000002 00000000 00010000 0001 01     3 /run/c d/c.sock\n\
+            0: 00000003 00000000 00000000 0001 03     4 /run/accepted.sock\n\
+            0: 00000002 00000000 00010000 0001 01     5 @abstract\n\
+            0: 00000002 00000000 00010000 0001 01     6 /run/of-another-process.sock\n";
+        let found = |inodes: &[&str]| candidates(table, &inodes.iter().map(|inode| (*inode).to_owned()).collect());
+        assert_eq!(found(&["1", "2", "3", "4", "5"]), [PathBuf::from("/run/c d/c.sock")]);
+        assert_eq!(found(&["1", "3", "4", "5"]), [PathBuf::from("/run/c d/c.sock")]);
+    }
+}

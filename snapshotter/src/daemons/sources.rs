@@ -1,0 +1,250 @@
+//! The sources of an image besides the repository in its labels: the other repositories that it was pulled from, and
+//! containerd's content store.
+//!
+//! nydusd asks for them when a read fails or stalls, so they are in no configuration file, and a running container gains
+//! those that come later. Each repository gets the backend section that it would have had as the first. Its credential is a
+//! separate question, asked only if it is used.
+
+use std::collections::HashMap;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::{fs, io};
+
+use nydus_registry::registry::Reference;
+use nydusd::config::Template;
+use serde_json::{Value, json};
+
+use super::{Daemons, Inner, ServeError};
+use crate::configure::{self, ConfigureError};
+use crate::credentials::{self, Found};
+use crate::labels::{self, Content, Labels, PullSecret};
+use crate::layout::Layout;
+use crate::meta::{Meta, Record, Repository};
+use crate::repositories::{Repositories, name_of};
+use crate::status::SnapshotError;
+
+type Result<T, E = SnapshotError> = std::result::Result<T, E>;
+
+/// The credentials that nydusd has tried, by image and repository.
+#[derive(Default)]
+pub(super) struct Offers(Mutex<HashMap<(u64, String), Vec<Found>>>);
+
+impl Offers {
+    pub(super) fn forget(&self, image: u64) {
+        self.lock().retain(|(of, _), _| *of != image);
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashMap<(u64, String), Vec<Found>>> {
+        self.0.lock().expect("no code panics while it holds this lock")
+    }
+}
+
+/// Another repository of an image.
+struct Remote {
+    reference: Reference,
+    secret: Option<PullSecret>,
+    /// The eStargz layers that it shares; `None` if it has the whole image.
+    blobs: Option<Vec<String>>,
+}
+
+impl Daemons {
+    pub(crate) fn repositories(&self) -> Arc<Repositories> {
+        self.inner.repositories.clone()
+    }
+
+    /// Returns the other sources of the image that the daemon `name` has at `mountpoint`; `None` if there is no such image.
+    pub(crate) async fn alternatives(&self, name: String, mountpoint: String) -> Result<Option<Value>> {
+        let found = self.inner.blocking(move |inner| inner.image_at(&name, &mountpoint)).await?;
+        let Some((_, record)) = found else { return Ok(None) };
+        Ok(Some(self.inner.alternatives(record).await?.into()))
+    }
+
+    /// Returns the backend section of one of those repositories with its first credential, or with the next if the last was
+    /// `refused`; `None` if the image has no such repository.
+    pub(crate) async fn credential(
+        &self,
+        name: String,
+        mountpoint: String,
+        repository: String,
+        refused: bool,
+    ) -> Result<Option<Value>> {
+        let answer = move |inner: &Inner| {
+            let Some((_, record)) = inner.image_at(&name, &mountpoint)? else { return Ok(None) };
+            let remote = inner.remotes(&record)?.into_iter().find(|remote| name_of(&remote.reference) == repository);
+            remote.map(|remote| inner.offer(record.id, remote, refused)).transpose()
+        };
+        self.inner.blocking(answer).await
+    }
+}
+
+impl Inner {
+    /// Returns the backend sections of an image's other sources, the local one first.
+    pub(super) async fn alternatives(self: &Arc<Self>, record: Record) -> Result<Vec<Value>> {
+        if self.template.backend_kind() != "registry" {
+            return Ok(Vec::new());
+        }
+        self.repositories.refresh().await;
+        self.blocking(move |inner| {
+            let mut sections = Vec::new();
+            let blobs = inner.meta.instance(record.id)?.and_then(|instance| instance.blobs).unwrap_or_default();
+            if let Some(Local { table, blobs }) = Local::keep(&inner.meta, &inner.layout, record.id, &blobs)?
+                && !blobs.is_empty()
+            {
+                sections.push(json!({"type": "localfs", "config": table, "blobs": blobs}));
+            }
+            for Remote { reference, blobs, .. } in inner.remotes(&record)? {
+                let mut template = inner.template_for(&reference);
+                configure::remove_credential(&mut template);
+                let (config, repository) = (template.backend_table(), name_of(&reference));
+                sections.push(json!({"type": "registry", "config": config, "blobs": blobs, "repository": repository}));
+            }
+            Ok(sections)
+        })
+        .await
+    }
+
+    /// Returns the repositories of an image, but for the one that it is mounted with.
+    fn remotes(&self, record: &Record) -> Result<Vec<Remote>> {
+        let mounted = self.meta.instance(record.id)?.and_then(|instance| instance.image?.parse().ok());
+        let mounted = mounted.as_ref().map(name_of);
+        let mut layers = vec![record.clone()];
+        let indexed = labels::content(&record.labels) == Content::Indexed;
+        if indexed {
+            layers.extend(self.meta.ancestors(&record.parent)?.into_iter().map(|(_, layer)| layer));
+        }
+        let mut remotes: Vec<Remote> = Vec::new();
+        for layer in layers {
+            let mut repositories = self.meta.repositories(layer.id)?;
+            let labelled = labels::reference(&layer.labels);
+            repositories.extend(labelled.map(|image| Repository { name: name_of(&image), secret: None }));
+            let blobs = indexed.then(|| Vec::from_iter(labels::indexed_blob(&layer.labels)));
+            for Repository { name, secret } in repositories {
+                if let Some(known) = remotes.iter_mut().find(|known| name_of(&known.reference) == name) {
+                    known.secret = known.secret.take().or(secret);
+                    known.blobs.iter_mut().for_each(|known| known.extend(blobs.iter().flatten().cloned()));
+                } else if mounted.as_ref() != Some(&name) {
+                    let invalid = |error| SnapshotError::Image(format!("invalid recorded repository: {error}"));
+                    remotes.push(Remote { reference: name.parse().map_err(invalid)?, secret, blobs: blobs.clone() });
+                }
+            }
+        }
+        Ok(remotes)
+    }
+
+    fn template_for(&self, repository: &Reference) -> Template {
+        let mut template = self.template.clone();
+        configure::set_repository(&mut template, repository, self.settings.skip_verify);
+        template
+    }
+
+    /// Picks a credential of the repository itself, in the order of a mount. Once all are refused it begins again, because a
+    /// registry may accept later what it did not.
+    fn offer(&self, image: u64, remote: Remote, refused: bool) -> Result<Value> {
+        let Remote { reference, secret, .. } = remote;
+        let mut template = self.template_for(&reference);
+        let mut pulls = Vec::from_iter(self.settings.keychain.find(&reference));
+        pulls.extend(secret.into_iter().chain(self.pulls_of(&reference)?));
+        let key = (image, name_of(&reference));
+        let mut tried = self.offers.lock().remove(&key).filter(|_| refused).unwrap_or_default();
+        let untried = |found: &Found| !tried.contains(found);
+        let found = credentials::find_other(&pulls, reference.registry(), &tried)
+            .or_else(|| self.settings.keychain.provided(&reference).filter(untried))
+            .or_else(|| configure::credential(&template).filter(untried));
+        match found {
+            Some(found) => tried.push(found),
+            None if refused => {
+                tracing::warn!(
+                    image,
+                    repository = key.1,
+                    "registry rejected the pull credential, and no other was found: log in again as root, or pull the \
+                     image again"
+                );
+                tried.truncate(1);
+            }
+            None => {}
+        }
+        if let Some(found) = tried.last() {
+            configure::set_credential(&mut template, found);
+        }
+        self.offers.lock().insert(key, tried);
+        Ok(json!({"type": "registry", "config": template.backend_table()}))
+    }
+
+    async fn blocking<T: Send + 'static>(
+        self: &Arc<Self>,
+        act: impl FnOnce(&Self) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let inner = self.clone();
+        tokio::task::spawn_blocking(move || act(&inner))
+            .await
+            .map_err(|error| SnapshotError::Task(error.to_string()))?
+    }
+}
+
+/// Whether the template needs a repository that the labels do not name, as after a load from an archive.
+pub(super) fn is_unnamed(template: &Template, labels: &Labels) -> bool {
+    template.backend_kind() == "registry" && labels::parse(labels).is_ok_and(|layer| layer.image.is_none())
+}
+
+/// Returns the template and labels with which such an image is mounted: from containerd's content store if that has all its
+/// `blobs`, else from the first repository that it was pulled from.
+pub(super) fn of_unnamed(
+    template: Template,
+    meta: &Meta,
+    layout: &Layout,
+    image: u64,
+    blobs: Option<&[String]>,
+) -> Result<(Template, Labels), ServeError> {
+    if let Some(blobs) = blobs
+        && let Some(local) = Local::keep(meta, layout, image, blobs)?
+        && local.blobs.len() == blobs.len()
+    {
+        return Ok((configure::with_local_backend(&template, local.table)?, Labels::new()));
+    }
+    let Repository { name, secret } =
+        meta.repositories(image)?.into_iter().next().ok_or(ConfigureError::NoReference)?;
+    let mut labels = Labels::from([(labels::IMAGE_REF.to_owned(), name)]);
+    if let Some(PullSecret { user, secret }) = secret {
+        labels.extend([(labels::PULL_USER.to_owned(), user), (labels::PULL_SECRET.to_owned(), secret)]);
+    }
+    Ok((template, labels))
+}
+
+/// The blobs of an image that are on this node.
+struct Local {
+    /// The table of a `localfs` backend.
+    table: Value,
+    blobs: Vec<String>,
+}
+
+impl Local {
+    /// Finds `blobs` in containerd's content store, if its place is known, and links them into the image's snapshot:
+    /// containerd deletes them with the image's name, also under a running container.
+    fn keep(meta: &Meta, layout: &Layout, image: u64, blobs: &[String]) -> Result<Option<Self>> {
+        let Some(store) = meta.containerd()?.and_then(|location| location.blobs) else { return Ok(None) };
+        let links = layout.snapshot(image).join("blobs");
+        let mut found = Vec::new();
+        for blob in blobs {
+            let (stored, link) = (store.join(blob), links.join(blob));
+            if !link.is_file() {
+                if !stored.is_file() {
+                    continue;
+                }
+                let made = unless_exists(fs::DirBuilder::new().mode(0o700).create(&links));
+                if let Err(error) = made.and_then(|()| unless_exists(fs::hard_link(&stored, &link))) {
+                    tracing::info!(
+                        image, blob, %error,
+                        "cannot link a blob of containerd's content store; it is readable until the image is removed"
+                    );
+                }
+            }
+            found.push(blob.clone());
+        }
+        let table = json!({"dir": links.to_string_lossy(), "alt_dirs": [store.to_string_lossy()]});
+        Ok(Some(Self { table, blobs: found }))
+    }
+}
+
+fn unless_exists(made: io::Result<()>) -> io::Result<()> {
+    made.or_else(|error| if error.kind() == io::ErrorKind::AlreadyExists { Ok(()) } else { Err(error) })
+}

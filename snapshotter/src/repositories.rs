@@ -1,0 +1,406 @@
+//! The repositories from which this node has pulled each lazy image.
+//!
+//! A snapshot's labels name the first pull only: containerd reuses the snapshot for every other name without a call. So its
+//! image records are scanned in the background whenever one changes. A name belongs to every snapshot whose chain ID is among
+//! those of its image, in any namespace, which is how containerd itself shares snapshots. A name that was only tagged or
+//! loaded does not count: its registry has never served the image.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use nydus_rafs::Algorithm;
+use nydus_registry::registry::Reference;
+use serde::Deserialize;
+use tokio::net::UnixStream;
+use tokio::sync::{Mutex, Notify, watch};
+
+use crate::containerd::{Containerd, Image, Target, sockets};
+use crate::keychain::Keychain;
+use crate::labels::{self, Content};
+use crate::meta::{Kind, Location, Meta, Repository};
+use crate::status::{SnapshotError, full_text};
+
+/// How long a caller waits for a scan; then it goes on with what is recorded.
+const PATIENCE: Duration = Duration::from_secs(1);
+/// First and longest pause between attempts to reach containerd, which calls its snapshotters before it listens.
+const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
+/// Documents that are read for one image.
+const MAX_DOCUMENTS: usize = 256;
+
+/// What the configuration says about containerd's socket.
+#[derive(Debug, Default)]
+pub(crate) struct Address {
+    /// The only one to be used.
+    pub(crate) configured: Option<PathBuf>,
+    /// Used if no other is found: where kubelet's pulls are passed on.
+    pub(crate) fallback: Option<PathBuf>,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum ScanError {
+    #[error("containerd's socket was not found")]
+    NoSocket,
+    #[error("listing the sockets of containerd's process")]
+    Process(#[source] std::io::Error),
+    #[error("{}: {why}", socket.display())]
+    Connect { socket: PathBuf, why: String },
+    #[error("{0}")]
+    Call(String),
+    #[error(transparent)]
+    Records(#[from] SnapshotError),
+}
+
+impl From<tonic::Status> for ScanError {
+    fn from(status: tonic::Status) -> Self {
+        Self::Call(status.message().to_owned())
+    }
+}
+
+/// Keeps the recorded repositories up to date.
+pub(crate) struct Repositories {
+    meta: Arc<Meta>,
+    keychain: Keychain,
+    address: OnceLock<Address>,
+    /// The process of the containerd that connected last.
+    caller: watch::Sender<Option<i32>>,
+    /// Locked while a scan runs.
+    scanner: Mutex<Scanner>,
+    /// Whether the log has a warning since the last scan that succeeded.
+    warned: AtomicBool,
+    /// Whether a call has waited for containerd's location; no other one does.
+    awaited: AtomicBool,
+}
+
+#[derive(Default)]
+struct Scanner {
+    /// When the last scan began, and what became of it.
+    last: Option<(Instant, Result<Containerd, Arc<ScanError>>)>,
+    /// The caller at that time.
+    caller: Option<i32>,
+    /// The chain IDs of each image that it saw.
+    chains: HashMap<Target, BTreeSet<String>>,
+}
+
+/// A snapshot with a bootstrap.
+struct Lazy {
+    id: u64,
+    chain: String,
+    /// A repository that needs no record, because the snapshot's labels and nydusd's configuration have it.
+    implied: Option<String>,
+    repositories: Vec<Repository>,
+}
+
+impl Repositories {
+    pub(crate) fn new(meta: Arc<Meta>, keychain: Keychain) -> Self {
+        let (address, caller, scanner, warned, awaited) = Default::default();
+        Self { meta, keychain, address, caller, scanner, warned, awaited }
+    }
+
+    /// Notes the process behind a new connection, if it is containerd.
+    pub(crate) fn note_caller(&self, stream: &UnixStream) {
+        match stream.peer_cred().map(|peer| peer.pid()) {
+            Ok(Some(pid)) if sockets::is_containerd(pid) => {
+                self.caller.send_if_modified(|caller| caller.replace(pid) != Some(pid));
+            }
+            Ok(_) => {}
+            Err(error) => tracing::debug!(%error, "cannot identify the caller"),
+        }
+    }
+
+    /// Sets the address, and returns the task that scans after every change of an image record.
+    pub(crate) fn follow(self: Arc<Self>, address: Address) -> impl Future<Output = ()> {
+        self.address.get_or_init(|| address);
+        async move {
+            let mut callers = self.caller.subscribe();
+            let mut pause = RETRY.0;
+            loop {
+                let session = async {
+                    let Err(error) = self.follow_events().await;
+                    tracing::debug!(error = full_text(&*error), "not following containerd's image records");
+                    if matches!(*error, ScanError::NoSocket) && self.caller.borrow().is_none() {
+                        std::future::pending::<()>().await;
+                    }
+                    tokio::time::sleep(pause).await;
+                };
+                tokio::select! {
+                    () = session => pause = (pause * 2).min(RETRY.1),
+                    _ = callers.changed() => pause = RETRY.0,
+                }
+            }
+        }
+    }
+
+    async fn follow_events(&self) -> Result<std::convert::Infallible, Arc<ScanError>> {
+        let containerd = self.scan().await?;
+        let changed = Notify::new();
+        // For what changed before the subscription began.
+        changed.notify_one();
+        let scans = async {
+            loop {
+                changed.notified().await;
+                self.scan().await?;
+            }
+        };
+        tokio::select! {
+            ended = containerd.watch_images(|| changed.notify_one()) => {
+                Err(Arc::new(ended.map_or_else(ScanError::from, |()| ScanError::Call("the events ended".to_owned()))))
+            }
+            failed = scans => failed,
+        }
+    }
+
+    /// Brings the records up to date if containerd answers soon: a pull may have ended just now.
+    pub(crate) async fn refresh(self: &Arc<Self>) {
+        let this = self.clone();
+        let scan = tokio::spawn(async move {
+            if let Err(error) = this.scan().await
+                && !this.warned.swap(true, Ordering::Relaxed)
+            {
+                tracing::warn!(
+                    error = full_text(&*error),
+                    "cannot ask containerd for the other sources of images: if it is running, set containerd.address"
+                );
+            }
+        });
+        if tokio::time::timeout(PATIENCE, scan).await.is_err() {
+            tracing::debug!("containerd is slow; using the recorded sources of images");
+        }
+    }
+
+    /// Returns where containerd's content store has its blobs. containerd's first call may come before that is known.
+    pub(crate) async fn blob_directory(self: &Arc<Self>) -> Result<Option<PathBuf>, SnapshotError> {
+        let mut location = self.blocking(Meta::containerd).await?;
+        if location.is_none() && self.caller.borrow().is_some() && !self.awaited.swap(true, Ordering::Relaxed) {
+            self.refresh().await;
+            location = self.blocking(Meta::containerd).await?;
+        }
+        Ok(location.and_then(|location| location.blobs))
+    }
+
+    /// Scans once; concurrent callers share a scan that began after their call.
+    async fn scan(&self) -> Result<Containerd, Arc<ScanError>> {
+        let came = Instant::now();
+        let mut scanner = self.scanner.lock().await;
+        let (began, caller) = (Instant::now(), *self.caller.borrow());
+        let connected = match &scanner.last {
+            Some((last, outcome)) if *last >= came => return outcome.clone(),
+            Some((_, Ok(containerd))) if scanner.caller == caller => Some(containerd.clone()),
+            _ => None,
+        };
+        let outcome = async {
+            let containerd = match connected {
+                Some(containerd) => containerd,
+                None => self.connect(caller).await?,
+            };
+            self.record(&containerd, &mut scanner.chains).await?;
+            self.warned.store(false, Ordering::Relaxed);
+            Ok(containerd)
+        };
+        let outcome = outcome.await.map_err(Arc::new);
+        (scanner.last, scanner.caller) = (Some((began, outcome.clone())), caller);
+        outcome
+    }
+
+    /// Finds containerd, and records where: after a restart of the snapshotter it calls only when it needs a snapshot.
+    async fn connect(&self, caller: Option<i32>) -> Result<Containerd, ScanError> {
+        let recorded = self.blocking(Meta::containerd).await?;
+        let address = self.address.get();
+        let mut failure = ScanError::NoSocket;
+        let mut groups = Vec::from_iter(address.and_then(|address| Some(vec![address.configured.clone()?])));
+        if groups.is_empty() {
+            if let Some(pid) = caller {
+                match self.blocking(move |_| Ok(sockets::of_process(pid))).await? {
+                    Ok(found) => groups.push(found),
+                    Err(error) => failure = ScanError::Process(error),
+                }
+            }
+            groups.extend(recorded.iter().map(|location| vec![location.socket.clone()]));
+            groups.extend(address.and_then(|address| Some(vec![address.fallback.clone()?])));
+        }
+        for group in groups.into_iter().filter(|group| !group.is_empty()) {
+            // Side by side: containerd's other sockets accept the connection and never answer.
+            match futures::future::select_ok(group.into_iter().map(|socket| Box::pin(probe(socket)))).await {
+                Ok(((containerd, location), _)) => {
+                    if recorded.as_ref() != Some(&location) {
+                        tracing::info!(socket = %location.socket.display(), "containerd found");
+                        self.blocking(move |meta| meta.set_containerd(&location)).await?;
+                    }
+                    return Ok(containerd);
+                }
+                Err(error) => failure = error,
+            }
+        }
+        Err(failure)
+    }
+
+    async fn record(
+        &self,
+        containerd: &Containerd,
+        chains: &mut HashMap<Target, BTreeSet<String>>,
+    ) -> Result<(), ScanError> {
+        let snapshots = self.blocking(lazy_snapshots).await?;
+        if snapshots.is_empty() {
+            return Ok(());
+        }
+        let images = containerd.images().await?;
+        // CRI also names each image by its ID, which would parse as a repository of Docker Hub.
+        let named = images.iter().filter(|image| !image.name.starts_with("sha256:"));
+        let named: Vec<(&Image, Reference)> =
+            named.filter_map(|image| Some((image, image.name.parse().ok()?))).collect();
+        let current: HashSet<&Target> = named.iter().map(|(image, _)| &image.target).collect();
+        chains.retain(|target, _| current.contains(target));
+        let mut names: HashMap<String, Vec<&(&Image, Reference)>> = HashMap::new();
+        for name in &named {
+            let target = &name.0.target;
+            let ids = match chains.get(target) {
+                Some(ids) => ids.clone(),
+                None => chain_ids(containerd, target).await?,
+            };
+            // Without any, the pull may still be fetching them.
+            if !ids.is_empty() {
+                chains.insert(target.clone(), ids.clone());
+            }
+            ids.into_iter().for_each(|id| names.entry(id).or_default().push(name));
+        }
+
+        let mut changed = Vec::new();
+        for Lazy { id, chain, implied, repositories: before } in snapshots {
+            let mut repositories = before.clone();
+            for (image, reference) in names.get(&chain).into_iter().flatten() {
+                let (name, secret) = (name_of(reference), self.keychain.find(reference));
+                if let Some(known) = repositories.iter_mut().find(|known| known.name == name) {
+                    known.secret = secret.or(known.secret.take());
+                } else if implied.as_ref() != Some(&name) {
+                    let labels = containerd.labels(&image.target.namespace, &image.target.digest).await?;
+                    if was_pulled(&image.name, reference, &labels) {
+                        tracing::debug!(image = id, repository = name, "image source recorded");
+                        repositories.push(Repository { name, secret });
+                    }
+                }
+            }
+            if repositories != before {
+                changed.push((id, repositories));
+            }
+        }
+        if !changed.is_empty() {
+            self.blocking(move |meta| meta.set_repositories(&changed)).await?;
+        }
+        Ok(())
+    }
+
+    async fn blocking<T: Send + 'static>(
+        &self,
+        act: impl FnOnce(&Meta) -> Result<T, SnapshotError> + Send + 'static,
+    ) -> Result<T, SnapshotError> {
+        let meta = self.meta.clone();
+        tokio::task::spawn_blocking(move || act(&meta)).await.map_err(|error| SnapshotError::Task(error.to_string()))?
+    }
+}
+
+async fn probe(socket: PathBuf) -> Result<(Containerd, Location), ScanError> {
+    let containerd = Containerd::at(&socket);
+    match containerd.blob_directory().await {
+        Ok(blobs) => Ok((containerd, Location { socket, blobs })),
+        Err(status) => Err(ScanError::Connect { socket, why: status.message().to_owned() }),
+    }
+}
+
+/// Returns `registry/repository`.
+pub(crate) fn name_of(image: &Reference) -> String {
+    format!("{}/{}", image.registry(), image.repository())
+}
+
+fn lazy_snapshots(meta: &Meta) -> Result<Vec<Lazy>, SnapshotError> {
+    let mut found = Vec::new();
+    for (name, record) in meta.list()? {
+        let content = labels::content(&record.labels);
+        if record.kind != Kind::Committed || !content.is_image() {
+            continue;
+        }
+        // containerd commits a layer as `NAMESPACE/NUMBER/CHAIN_ID`.
+        let chain = record.labels.get(labels::TARGET).map_or_else(|| name.rsplit('/').next(), |id| Some(id.as_str()));
+        // An eStargz layer may be below the images of other repositories, and never be mounted itself.
+        let own = labels::reference(&record.labels).filter(|_| content == Content::Bootstrap);
+        found.push(Lazy {
+            id: record.id,
+            chain: chain.unwrap_or_default().to_owned(),
+            implied: own.as_ref().map(name_of),
+            repositories: meta.repositories(record.id)?,
+        });
+    }
+    Ok(found)
+}
+
+/// Whether the labels of an image's target say that it was pulled by this name. They have the host without its port.
+fn was_pulled(name: &str, reference: &Reference, labels: &HashMap<String, String>) -> bool {
+    let registry = name.split('/').next().unwrap_or_default();
+    let host = registry.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')).map_or(registry, |(host, _)| host);
+    let label = labels.get(&format!("containerd.io/distribution.source.{}", host.trim_matches(['[', ']'])));
+    label.is_some_and(|pulled| pulled.split(',').any(|repository| repository == reference.repository()))
+}
+
+/// The fields of an index, a manifest and an image configuration that lead to the layers.
+#[derive(Deserialize)]
+struct Document {
+    manifests: Option<Vec<Link>>,
+    config: Option<Link>,
+    rootfs: Option<RootFs>,
+}
+
+#[derive(Deserialize)]
+struct Link {
+    /// Absent in the `config` of an image configuration.
+    digest: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct RootFs {
+    diff_ids: Vec<String>,
+}
+
+/// Returns the chain IDs of all layers of the platforms that containerd has.
+async fn chain_ids(containerd: &Containerd, target: &Target) -> Result<BTreeSet<String>, ScanError> {
+    let (mut ids, mut waiting) = (BTreeSet::new(), vec![target.digest.clone()]);
+    for _ in 0..MAX_DOCUMENTS {
+        let Some(digest) = waiting.pop() else { break };
+        let Some(bytes) = containerd.document(&target.namespace, &digest).await? else { continue };
+        match serde_json::from_slice(&bytes) {
+            Ok(Document { rootfs: Some(rootfs), .. }) => ids.extend(chain(rootfs.diff_ids)),
+            Ok(Document { manifests, config, .. }) => {
+                waiting.extend(manifests.into_iter().flatten().chain(config).filter_map(|link| link.digest));
+            }
+            Err(error) => tracing::debug!(digest, %error, "skipping content that does not describe an image"),
+        }
+    }
+    Ok(ids)
+}
+
+/// Turns diff IDs into chain IDs, as the OCI image specification defines them.
+fn chain(mut ids: Vec<String>) -> Vec<String> {
+    for at in 1..ids.len() {
+        ids[at] = format!("sha256:{}", Algorithm::Sha256.digest(format!("{} {}", ids[at - 1], ids[at]).as_bytes()));
+    }
+    ids
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_counts_only_if_the_image_was_pulled_by_it() {
+        let labels = [("r.example", "a/b,c"), ("docker.io", "library/app"), ("::1", "d")];
+        let labels =
+            labels.map(|(host, pulled)| (format!("containerd.io/distribution.source.{host}"), pulled.to_owned()));
+        let pulled = |name: &str| was_pulled(name, &name.parse().expect("a reference"), &labels.clone().into());
+        for name in ["r.example/a/b:1", "r.example:5000/c:1", "docker.io/library/app:1", "[::1]:5000/d", "[::1]/d"] {
+            assert!(pulled(name), "{name}");
+        }
+        for name in ["r.example/a:1", "other.example/c:1", "docker.io/library/tagged:1"] {
+            assert!(!pulled(name), "{name}");
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! A plain HTTP front that makes one registry look like another: it has a password of its own, notes the credentials that it is
+//! shown, and fails reads of blobs on demand.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use anyhow::Result;
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::http::StatusCode;
+use axum::http::header::{AUTHORIZATION, WWW_AUTHENTICATE};
+use axum::response::{IntoResponse as _, Response};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use tokio::net::TcpListener;
+
+use crate::gate::{Gate, Pace};
+use crate::moody::{Mood, pass_on};
+
+/// The user of every guard.
+pub const USER: &str = "puller";
+
+/// How reads of blobs fail.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fault {
+    /// With this status.
+    Status(u16),
+    /// They get no answer.
+    Silent,
+    /// Connections are closed.
+    Down,
+}
+
+/// The front; it ends with the runtime that it was started on.
+#[derive(Debug)]
+pub struct Guard {
+    /// `host:port`.
+    pub host: String,
+    gate: Gate,
+    inner: Arc<Inner>,
+}
+
+#[derive(Debug)]
+struct Inner {
+    upstream: String,
+    http: reqwest::Client,
+    /// Base64 of `user:password`; none if it is public.
+    auth: Option<String>,
+    state: Mutex<Seen>,
+}
+
+#[derive(Debug, Default)]
+struct Seen {
+    fault: Option<Fault>,
+    foreign: BTreeSet<String>,
+    blobs: u64,
+}
+
+impl Guard {
+    /// Puts a front before the registry at `upstream` (`host:port`, plain HTTP).
+    pub async fn start(upstream: &str, password: Option<&str>) -> Result<Self> {
+        let listener = TcpListener::bind(("127.0.0.1", 0)).await?;
+        let gate = Gate::open(&listener.local_addr()?.to_string(), Pace::default())?;
+        let inner = Arc::new(Inner {
+            upstream: upstream.to_owned(),
+            http: reqwest::Client::builder().no_proxy().build()?,
+            auth: password.map(|password| STANDARD.encode(format!("{USER}:{password}"))),
+            state: Mutex::default(),
+        });
+        tokio::spawn(axum::serve(listener, Router::new().fallback(answer).with_state(inner.clone())).into_future());
+        Ok(Self { host: gate.host.clone(), gate, inner })
+    }
+
+    /// Returns its credential as configurations write it.
+    pub fn auth(&self) -> Option<&str> {
+        self.inner.auth.as_deref()
+    }
+
+    /// Sets or ends the fault.
+    pub fn fail(&self, fault: Option<Fault>) {
+        self.inner.seen().fault = fault;
+        if fault == Some(Fault::Down) { self.gate.shut() } else { self.gate.reopen() }
+    }
+
+    /// Returns the number of requests.
+    pub fn requests(&self) -> u64 {
+        self.gate.passed().requests
+    }
+
+    /// Returns the number of requests for blobs that it has served.
+    pub fn blobs(&self) -> u64 {
+        self.inner.seen().blobs
+    }
+
+    /// Returns the credentials that it was shown besides its own.
+    pub fn foreign(&self) -> BTreeSet<String> {
+        self.inner.seen().foreign.clone()
+    }
+}
+
+impl Inner {
+    fn seen(&self) -> MutexGuard<'_, Seen> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+async fn answer(State(inner): State<Arc<Inner>>, mut request: Request) -> Response {
+    let shown = request.headers_mut().remove(AUTHORIZATION);
+    let shown = shown.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
+    if shown != inner.auth.as_ref().map(|auth| format!("Basic {auth}")) {
+        inner.seen().foreign.extend(shown);
+        return (StatusCode::UNAUTHORIZED, [(WWW_AUTHENTICATE, "Basic realm=\"guard\"")]).into_response();
+    }
+    if request.uri().path().contains("/blobs/") {
+        let fault = inner.seen().fault;
+        match fault {
+            Some(Fault::Status(status)) => return StatusCode::from_u16(status).expect("a status").into_response(),
+            Some(Fault::Silent | Fault::Down) => std::future::pending().await,
+            None => inner.seen().blobs += 1,
+        }
+    }
+    let passed = pass_on(&inner.http, &inner.upstream, request, &Mood::Fair).await;
+    passed.unwrap_or_else(|error| (StatusCode::BAD_GATEWAY, error.to_string()).into_response())
+}
