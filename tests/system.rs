@@ -22,6 +22,7 @@ mod parade;
 mod programs;
 mod push;
 mod samples;
+mod sources;
 mod starts;
 mod strange;
 mod weather;
