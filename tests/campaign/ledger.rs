@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 
-use crate::faults::Kind;
+use crate::kinds::Kind;
 use crate::readers::{Flight, Readers, Way};
 
 /// How long recovery may take, and a read in calm weather, unless `--limit` says otherwise.

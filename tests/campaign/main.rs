@@ -10,6 +10,7 @@ mod dice;
 mod faults;
 mod files;
 mod guests;
+mod kinds;
 mod ledger;
 mod readers;
 mod schedule;
@@ -25,7 +26,8 @@ use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use nydus_tests::needs::{CONTAINERD, Need, met};
 
-use crate::faults::{Kind, Raging};
+use crate::faults::Raging;
+use crate::kinds::Kind;
 use crate::ledger::{LIMIT, Ledger};
 use crate::readers::Readers;
 use crate::schedule::{Fault, Schedule};

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use crate::dice::Dice;
-use crate::faults::Kind;
+use crate::kinds::Kind;
 
 /// One fault to come.
 #[derive(Debug, Clone, PartialEq, Eq)]

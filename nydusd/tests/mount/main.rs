@@ -492,32 +492,3 @@ fn a_start_without_verification_is_warned_of() {
     let _daemon = place.start_with(&file("v6-none", "bootstrap"), &config);
     wait_for("the warning", || place.log().lines().any(|line| line.contains("WARN") && line.contains("NOT verified")));
 }
-
-#[test]
-fn state_is_private_under_any_umask_and_no_text_begins_a_log_line() {
-    use std::os::unix::fs::PermissionsExt as _;
-    if !can_mount() {
-        return;
-    }
-    let place = Place::new();
-    let mode = |path: &Path| path.metadata().unwrap().permissions().mode() & 0o777;
-    std::fs::remove_dir(place.path("cache")).unwrap();
-    let logs = ["nydusd.log", "nydusd.log.1"].map(|name| place.path(name));
-    for log in &logs {
-        File::create(log).unwrap().set_permissions(std::fs::Permissions::from_mode(0o644)).unwrap();
-    }
-    let mut config = place.localfs(&file("v6-zstd", "blobs"));
-    config["key\nforged"] = true.into();
-    let mut command = Command::new("sh");
-    command.args(["-c", "umask 0; exec \"$0\" \"$@\"", env!("CARGO_BIN_EXE_nydusd")]);
-    let _daemon = place.start_as(command, &file("v6-zstd", "bootstrap"), &config);
-    std::fs::read(&large_files(&place.mnt())[0]).unwrap();
-
-    let cached = place.path("cache").read_dir().unwrap().map(|entry| entry.unwrap().path());
-    // A table's temporary file may be renamed meanwhile.
-    let cached = cached.filter(|path| !path.to_string_lossy().contains(".table."));
-    for path in cached.chain(logs).chain([place.path("cache"), place.path("api.sock")]) {
-        assert_eq!(mode(&path) & 0o077, 0, "{}", path.display());
-    }
-    assert!(place.log().contains(r"key\nforged"), "{}", place.log());
-}

@@ -1,5 +1,7 @@
-//! What operators do to a nydusd under containers: SIGTERM, and removing its files.
+//! What operators do to a nydusd: SIGTERM, removing its files, and a loose umask.
 
+use std::fs::File;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
 
@@ -7,12 +9,12 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nydusd::failover::HolderClient;
 
-use super::block_on;
 use super::daemon::{Place, can_mount, has, wait_for};
 use super::failover::{end, held, kill_and_wait, mount};
 use super::fixture::file;
 use super::identity::Overlay;
 use super::origin::{Mood, Origin};
+use super::{block_on, large_files};
 
 fn holder_pid(place: &Place) -> Pid {
     let socket = std::os::unix::net::UnixStream::connect(place.path("api.sock.holder")).unwrap();
@@ -98,4 +100,32 @@ fn an_image_that_two_successors_cannot_open_is_tried_again_or_unmounted() {
     assert!(!place.mnt().join("2").exists());
     first.wait();
     end(&place, &holder);
+}
+
+#[test]
+fn state_is_private_under_any_umask_and_no_text_begins_a_log_line() {
+    if !can_mount() {
+        return;
+    }
+    let place = Place::new();
+    let mode = |path: &Path| path.metadata().unwrap().permissions().mode() & 0o777;
+    std::fs::remove_dir(place.path("cache")).unwrap();
+    let logs = ["nydusd.log", "nydusd.log.1"].map(|name| place.path(name));
+    for log in &logs {
+        File::create(log).unwrap().set_permissions(std::fs::Permissions::from_mode(0o644)).unwrap();
+    }
+    let mut config = place.localfs(&file("v6-zstd", "blobs"));
+    config["key\nforged"] = true.into();
+    let mut command = Command::new("sh");
+    command.args(["-c", "umask 0; exec \"$0\" \"$@\"", env!("CARGO_BIN_EXE_nydusd")]);
+    let _daemon = place.start_as(command, &file("v6-zstd", "bootstrap"), &config);
+    std::fs::read(&large_files(&place.mnt())[0]).unwrap();
+
+    let cached = place.path("cache").read_dir().unwrap().map(|entry| entry.unwrap().path());
+    // A table's temporary file may be renamed meanwhile.
+    let cached = cached.filter(|path| !path.to_string_lossy().contains(".table."));
+    for path in cached.chain(logs).chain([place.path("cache"), place.path("api.sock")]) {
+        assert_eq!(mode(&path) & 0o077, 0, "{}", path.display());
+    }
+    assert!(place.log().contains(r"key\nforged"), "{}", place.log());
 }

@@ -307,6 +307,7 @@ mod tests {
     use crate::blob::section;
     use crate::blob::table::BlobTable;
     use crate::codec;
+    use crate::v5;
     use crate::verified::Verified;
 
     fn write(options: &Options, contents: &[Vec<u8>], bootstrap: &[u8]) -> (Vec<u8>, Option<BlobInfo>, Vec<Chunk>) {
@@ -380,7 +381,17 @@ mod tests {
 
     #[test]
     fn a_bootstrap_too_large_to_be_held_is_the_same_again() {
-        let bootstrap: Vec<u8> = (0..AT_ONCE + 4096).map(|at| (at / 1000 * at % 251) as u8).collect();
+        let mut bootstrap: Vec<u8> = (0..AT_ONCE + 4096).map(|at| (at / 1000 * at % 251) as u8).collect();
+        // The reader checks the beginning: a superblock whose inode table fills the rest.
+        let superblock = v5::format::Super {
+            magic: v5::format::MAGIC.into(),
+            version: v5::format::VERSION.into(),
+            size: v5::format::SUPER_SIZE.into(),
+            chunk_size: 4096.into(),
+            inode_table_len: (bootstrap.len() as u32 / 4).into(),
+            ..zerocopy::FromZeros::new_zeroed()
+        };
+        zerocopy::IntoBytes::write_to_prefix(&superblock, &mut bootstrap).expect("room");
         for form in [Form::Inline, Form::InlineToc] {
             let options = Options::new(form, Compressor::Zstd, Algorithm::Blake3);
             let (blob, ..) = write(&options, &[vec![7; 5000]], &bootstrap);

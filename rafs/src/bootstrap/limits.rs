@@ -1,0 +1,45 @@
+//! What is checked before a bootstrap is taken into memory.
+
+use std::io::{self, Read};
+
+use super::{Bootstrap, FormatError};
+use crate::view::invalid;
+
+/// The largest bootstrap that is taken into memory: a million entries take about 300 MB.
+pub const MAX_SIZE: u64 = 2 << 30;
+
+/// How much of a bootstrap is checked before the rest is read. A multiple of every block size.
+pub const HEAD_SIZE: u64 = 1 << 20;
+
+/// Reads a bootstrap of `size` bytes for [`Bootstrap::open`], unless its size or its first [`HEAD_SIZE`] bytes show that it is none.
+///
+/// # Errors
+///
+/// Those of `input`, and a [`FormatError`] as [`io::ErrorKind::InvalidData`].
+pub fn read(input: impl Read, size: u64) -> io::Result<Vec<u8>> {
+    let refused = |error| io::Error::new(io::ErrorKind::InvalidData, error);
+    check_size(size).map_err(refused)?;
+    let (mut input, mut bytes) = (input.take(size), Vec::new());
+    input.by_ref().take(HEAD_SIZE).read_to_end(&mut bytes)?;
+    if size > HEAD_SIZE {
+        check_head(&bytes).map_err(refused)?;
+        bytes.try_reserve_exact((size - HEAD_SIZE) as usize)?;
+        input.read_to_end(&mut bytes)?;
+    }
+    if bytes.len() as u64 == size { Ok(bytes) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
+}
+
+pub(crate) fn check_size(size: u64) -> Result<(), FormatError> {
+    if size > MAX_SIZE {
+        return Err(invalid("bootstrap", 0, format!("it has {size} bytes, and the limit is {MAX_SIZE}")));
+    }
+    Ok(())
+}
+
+/// Checks the structures that lie in the beginning of a bootstrap.
+pub(crate) fn check_head(head: &[u8]) -> Result<(), FormatError> {
+    match Bootstrap::open(head) {
+        Ok(_) | Err(FormatError::Truncated { .. }) => Ok(()),
+        Err(error) => Err(error),
+    }
+}

@@ -1,0 +1,183 @@
+//! The kinds of faults, and what the schedule and the ledger need to know of each.
+
+use std::time::Duration;
+
+/// A kind of fault.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Kind {
+    RegistryGone,
+    RegistryKilled,
+    RegistryWedged,
+    StoreSilent,
+    ServerErrors,
+    TooManyRequests,
+    CutBodies,
+    SlowBodies,
+    WrongLengths,
+    WrongBytes,
+    WrongBytesFromMirror,
+    TokensRevoked,
+    TokensShort,
+    MirrorKilled,
+    MirrorWedged,
+    AllSourcesGone,
+    NydusdKilled,
+    HolderKilled,
+    NydusdAndSnapshotterKilled,
+    NydusdReplaced,
+    NydusdAndReadersKilled,
+    NydusdKilledAmongGuests,
+    NydusdTerminated,
+    NydusdFilesRemoved,
+    ReadersSignalled,
+    SnapshotterKilled,
+    ContainerdKilled,
+    CacheFull,
+    CacheCut,
+    CacheHoles,
+    CacheDamaged,
+}
+
+impl Kind {
+    pub(crate) const ALL: &'static [Self] = &[
+        Self::RegistryGone,
+        Self::RegistryKilled,
+        Self::RegistryWedged,
+        Self::StoreSilent,
+        Self::ServerErrors,
+        Self::TooManyRequests,
+        Self::CutBodies,
+        Self::SlowBodies,
+        Self::WrongLengths,
+        Self::WrongBytes,
+        Self::WrongBytesFromMirror,
+        Self::TokensRevoked,
+        Self::TokensShort,
+        Self::MirrorKilled,
+        Self::MirrorWedged,
+        Self::AllSourcesGone,
+        Self::NydusdKilled,
+        Self::HolderKilled,
+        Self::NydusdAndSnapshotterKilled,
+        Self::NydusdReplaced,
+        Self::NydusdAndReadersKilled,
+        Self::NydusdKilledAmongGuests,
+        Self::NydusdTerminated,
+        Self::NydusdFilesRemoved,
+        Self::ReadersSignalled,
+        Self::SnapshotterKilled,
+        Self::ContainerdKilled,
+        Self::CacheFull,
+        Self::CacheCut,
+        Self::CacheHoles,
+        Self::CacheDamaged,
+    ];
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::RegistryGone => "registry refuses connections",
+            Self::RegistryKilled => "registry killed behind its front",
+            Self::RegistryWedged => "registry wedged (SIGSTOP)",
+            Self::StoreSilent => "store of blobs silent",
+            Self::ServerErrors => "5xx",
+            Self::TooManyRequests => "429 with Retry-After",
+            Self::CutBodies => "bodies cut",
+            Self::SlowBodies => "bodies slow",
+            Self::WrongLengths => "wrong lengths",
+            Self::WrongBytes => "wrong bytes from everybody",
+            Self::WrongBytesFromMirror => "wrong bytes from the mirror",
+            Self::TokensRevoked => "tokens revoked",
+            Self::TokensShort => "tokens of one second",
+            Self::MirrorKilled => "mirror killed",
+            Self::MirrorWedged => "mirror wedged (SIGSTOP)",
+            Self::AllSourcesGone => "mirror and registry gone",
+            Self::NydusdKilled => "nydusd killed, some times",
+            Self::HolderKilled => "holder of nydusd killed",
+            Self::NydusdAndSnapshotterKilled => "nydusd and snapshotter killed",
+            Self::NydusdReplaced => "nydusd replaced",
+            Self::NydusdAndReadersKilled => "nydusd and readers killed",
+            Self::NydusdKilledAmongGuests => "nydusd killed while images come and go",
+            Self::NydusdTerminated => "SIGTERM to nydusd and holder",
+            Self::NydusdFilesRemoved => "files of nydusd removed",
+            Self::ReadersSignalled => "readers of nydusd signalled",
+            Self::SnapshotterKilled => "snapshotter killed",
+            Self::ContainerdKilled => "containerd killed",
+            Self::CacheFull => "cache disk full",
+            Self::CacheCut => "cache files cut",
+            Self::CacheHoles => "holes in cache files",
+            Self::CacheDamaged => "cache damaged under a dead nydusd",
+        }
+    }
+
+    /// How long it lasts, at least and at most.
+    pub(crate) fn lasts(self) -> (Duration, Duration) {
+        let (shortest, longest) = match self {
+            // Over half of nydusd's deadline: what a page-cached read has.
+            Self::AllSourcesGone => (11_000, 12_000),
+            // Over the time that a mirror may be silent.
+            Self::MirrorWedged => (6_000, 7_000),
+            Self::NydusdKilled
+            | Self::HolderKilled
+            | Self::NydusdAndSnapshotterKilled
+            | Self::NydusdReplaced
+            | Self::NydusdAndReadersKilled
+            | Self::NydusdKilledAmongGuests
+            | Self::NydusdTerminated
+            | Self::NydusdFilesRemoved
+            | Self::ReadersSignalled
+            | Self::CacheDamaged
+            | Self::CacheHoles => (200, 600),
+            _ => (1_500, 3_000),
+        };
+        (Duration::from_millis(shortest), Duration::from_millis(longest))
+    }
+
+    /// Whether reads may fail in its window. Where they may not, another source, or none at all, is enough.
+    pub(crate) fn forgives(self) -> bool {
+        !matches!(
+            self,
+            Self::WrongBytesFromMirror
+                | Self::TokensRevoked
+                | Self::TokensShort
+                | Self::MirrorKilled
+                | Self::MirrorWedged
+                | Self::NydusdKilled
+                | Self::HolderKilled
+                | Self::NydusdAndSnapshotterKilled
+                | Self::NydusdReplaced
+                | Self::NydusdAndReadersKilled
+                | Self::NydusdKilledAmongGuests
+                | Self::NydusdTerminated
+                | Self::NydusdFilesRemoved
+                | Self::ReadersSignalled
+                | Self::SnapshotterKilled
+                | Self::ContainerdKilled
+                | Self::CacheFull
+                | Self::CacheCut
+                | Self::CacheHoles
+        )
+    }
+
+    /// Whether nydusd dies of it while its sources are well.
+    pub(crate) fn kills_nydusd(self) -> bool {
+        matches!(
+            self,
+            Self::NydusdKilled
+                | Self::HolderKilled
+                | Self::NydusdAndSnapshotterKilled
+                | Self::NydusdReplaced
+                | Self::NydusdAndReadersKilled
+                | Self::NydusdKilledAmongGuests
+                | Self::NydusdTerminated
+                | Self::NydusdFilesRemoved
+        )
+    }
+
+    /// Whether containers have to be started to see that all is well again.
+    pub(crate) fn wants_container(self) -> bool {
+        matches!(
+            self,
+            Self::NydusdAndSnapshotterKilled | Self::SnapshotterKilled | Self::ContainerdKilled | Self::CacheDamaged
+        )
+    }
+}
