@@ -8,9 +8,10 @@
 //! have `blobs`, if it holds only those, and `repository`: with that as a further query, `backend/credential` answers
 //! with its credential, and with another one for `refused=true`.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use hyper::{Method, StatusCode};
@@ -63,10 +64,22 @@ struct Listed {
     repository: Option<String>,
 }
 
+/// The latest answers about one image, by question. A successor of nydusd inherits them.
+pub(crate) type Answers = BTreeMap<String, Value>;
+
+/// Is told a question and its answer.
+type Keep = Box<dyn Fn(&str, &Value) + Send + Sync>;
+
 impl BackendSource {
     /// Returns the source of credentials and alternatives for the image at `mountpoint`.
     pub fn of_mount(&self, mountpoint: &str) -> CredentialSource {
-        let mount = Arc::new(Mount { source: self.clone(), mountpoint: mountpoint.to_owned() });
+        self.of_mount_with(mountpoint, Answers::new(), Box::new(|_, _| ()))
+    }
+
+    /// As [`Self::of_mount`]. Each of the `inherited` answers stands in once for a snapshotter that is down.
+    pub(crate) fn of_mount_with(&self, mountpoint: &str, inherited: Answers, keep: Keep) -> CredentialSource {
+        let (mountpoint, inherited) = (mountpoint.to_owned(), Mutex::new(inherited));
+        let mount = Arc::new(Mount { source: self.clone(), mountpoint, inherited, keep });
         let renewing = mount.clone();
         let own = CredentialSource::new(move || {
             let mount = renewing.clone();
@@ -80,13 +93,23 @@ impl BackendSource {
 struct Mount {
     source: BackendSource,
     mountpoint: String,
+    inherited: Mutex<Answers>,
+    keep: Keep,
 }
 
 impl Mount {
     async fn get(&self, below: &str, query: &[(&str, &str)]) -> Result<Value, ClientError> {
+        // The first parameter is the repository.
+        let question = format!("{below} {}", query.first().map_or("", |(_, value)| value));
         let query = [&[("mountpoint", self.mountpoint.as_str())], query].concat();
         let path = with_query(&format!("{}{below}", self.source.path), &query);
-        Client::new(&self.source.socket).with_timeout(LIMIT).raw(Method::GET, &path, bytes::Bytes::new()).await
+        let answer =
+            Client::new(&self.source.socket).with_timeout(LIMIT).raw(Method::GET, &path, bytes::Bytes::new()).await;
+        let inherited = self.inherited.lock().unwrap_or_else(PoisonError::into_inner).remove(&question);
+        match answer {
+            Err(error @ (ClientError::Connect { .. } | ClientError::Broken { .. })) => inherited.ok_or(error),
+            answer => answer.inspect(|answer| (self.keep)(&question, answer)),
+        }
     }
 
     /// As [`Mount::get`], and waits for a snapshotter that is restarting: the read would fail without the answer.

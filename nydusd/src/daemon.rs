@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::types::{DaemonInfo, DaemonState, MountInfo};
-use crate::backend_source::BackendSource;
+use crate::backend_source::{Answers, BackendSource};
 use crate::build;
 use crate::clock::Moment;
 use crate::events::EventLog;
@@ -142,6 +142,8 @@ struct Inner {
     changed: Condvar,
     dynamic: Mutex<Values>,
     certificates: Mutex<reopen::Certificates>,
+    /// What the snapshotter has said, by mountpoint.
+    answers: Mutex<BTreeMap<String, Answers>>,
     /// The tie to the process by which a successor finds what this one leaves.
     link: OnceLock<Arc<Link>>,
     /// The socket of the holder that will hand over the connection.
@@ -174,6 +176,7 @@ impl Daemon {
             changed: Condvar::new(),
             dynamic: Mutex::default(),
             certificates: Mutex::default(),
+            answers: Mutex::default(),
             link: OnceLock::new(),
             awaited: Mutex::default(),
             serves: Notify::new(),

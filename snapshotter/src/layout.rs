@@ -4,7 +4,7 @@
 //! root/ metadata.redb                          the records
 //!       snapshots/<id>/{fs,work}               upper and work directories
 //!       snapshots/<id>/blobs/                  a loaded image's hard links into containerd's content store
-//!       mnt/ or mnt/<id>                       RAFS mounts; in mnt/.userns/ the same images with other owners
+//!       mnt/ or mnt/<id>                       RAFS mounts; in mnt/.userns/ the same images with other owners; mnt/.empty/
 //!       ids/<id>/                              snapshots/ as the user namespace of snapshot <id> sees it
 //!       config/<daemon>/<id>/config.json       what nydusd is told, credentials included (0600)
 //!       socket/<daemon>/api.sock               nydusd's API

@@ -61,12 +61,14 @@ pub(crate) struct Lower {
     pub(crate) directory: PathBuf,
     /// Whether its inode numbers are fit for `xino=on`.
     pub(crate) xino: bool,
+    /// What goes above local layers, so that copied-up files keep their numbers ([`nydusd::fuse::identity::EMPTY_DIRECTORY`]).
+    pub(crate) empty: Option<PathBuf>,
 }
 
 /// The mounts of `subject` on `chain`.
 pub fn of(subject: Subject<'_>, chain: &Chain, layout: &Layout, overlay: Overlay) -> Vec<Mount> {
     let rafs = |id| subject.id_map.and_then(|map| layout.mapped(id, map)).unwrap_or_else(|| layout.rafs(id));
-    let image = chain.image.map(|id| Lower { directory: rafs(id), xino: true });
+    let image = chain.image.map(|id| Lower { directory: rafs(id), xino: true, empty: None });
     on(subject, &chain.local, image.as_ref(), layout, overlay)
 }
 
@@ -84,7 +86,8 @@ pub(crate) fn on(
         None => layout.upper(id),
     };
     let active = subject.kind == Kind::Active;
-    let mut lowers: Vec<String> = local.iter().map(|id| text(&upper(*id))).collect();
+    let mut lowers = Vec::from_iter(image.and_then(|image| image.empty.as_deref()).filter(|_| active).map(text));
+    lowers.extend(local.iter().map(|id| text(&upper(*id))));
     lowers.extend(image.map(|image| text(&image.directory)));
 
     match (&lowers[..], active) {

@@ -209,7 +209,8 @@ impl Snapshots {
     async fn serve(&self, image: u64, ancestors: &[Record], layer: &Layer) -> Result<(Owner, Lower)> {
         let record = ancestors.iter().find(|record| record.id == image).expect("the image is one of the ancestors");
         let owner = self.inner.daemons.serve(record).await?;
-        Ok((owner, self.inner.daemons.lower(image, layer.id_map.as_ref()).await?))
+        let covered = ancestors[0].id != image;
+        Ok((owner, self.inner.daemons.lower(image, layer.id_map.as_ref(), covered).await?))
     }
 
     /// Turns an active snapshot into a committed one. What it uses is measured afterwards, because containerd holds its

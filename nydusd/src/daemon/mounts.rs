@@ -3,8 +3,12 @@
 use std::path::Path;
 use std::sync::{Arc, PoisonError};
 
+use nydus_registry::CredentialSource;
+use serde_json::Value;
+
 use super::{Daemon, DaemonError, TURN, lock};
 use crate::api::types::MountRequest;
+use crate::backend_source::BackendSource;
 use crate::config::{self, CacheKind, Config, Extensions};
 use crate::fuse::namespace::{TreeError, components};
 use crate::instance::{Instance, InstanceError, Spec};
@@ -58,7 +62,9 @@ impl Daemon {
         let _changing = self.changing(mountpoint)?;
         let (instance, changed) = self.0.namespace.remove(mountpoint)?;
         instance.as_deref().inspect(|instance| instance.stop());
-        lock(&self.0.dynamic).remove(instance.as_deref().map_or(mountpoint, Instance::mountpoint));
+        let mounted_as = instance.as_deref().map_or(mountpoint, Instance::mountpoint);
+        lock(&self.0.dynamic).remove(mounted_as);
+        lock(&self.0.answers).remove(mounted_as);
         self.revoke(&changed);
         tracing::info!(mountpoint, "unmounted");
         Ok(())
@@ -71,10 +77,25 @@ impl Daemon {
     }
 
     pub(super) fn open_in(&self, spec: Spec, store: &Store) -> Result<Instance, DaemonError> {
-        let renewal = self.0.settings.backend_source.as_ref().map(|source| source.of_mount(&spec.mountpoint));
+        let renewal = self.0.settings.backend_source.as_ref().map(|source| self.renewal(source, &spec.mountpoint));
         let instance = Instance::open(spec, store, self.0.events.clone(), self.0.pools.clone(), renewal)?;
         lock(&self.0.certificates).remember(&instance.spec().config);
         Ok(instance)
+    }
+
+    /// Returns where an image gets credentials and other sources. The answers are saved for a successor.
+    fn renewal(&self, source: &BackendSource, mountpoint: &str) -> CredentialSource {
+        let inherited = lock(&self.0.answers).get(mountpoint).cloned().unwrap_or_default();
+        let (daemon, image) = (Arc::downgrade(&self.0), mountpoint.to_owned());
+        let keep = move |question: &str, answer: &Value| {
+            let Some(daemon) = daemon.upgrade().filter(|daemon| daemon.namespace.get(&image).is_some()) else { return };
+            let before =
+                lock(&daemon.answers).entry(image.clone()).or_default().insert(question.to_owned(), answer.clone());
+            if before.as_ref() != Some(answer) {
+                daemon.namespace.record_again();
+            }
+        };
+        source.of_mount_with(mountpoint, inherited, Box::new(keep))
     }
 
     /// Returns the store of a cache directory, opened once however many images use it.

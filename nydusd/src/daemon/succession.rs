@@ -58,6 +58,7 @@ impl Daemon {
         let mut saved: Saved = serde_json::from_slice(&document).map_err(|error| failed(error.into()))?;
         *lock(&self.0.dynamic) = std::mem::take(&mut saved.values);
         lock(&self.0.certificates).contents = std::mem::take(&mut saved.certificates);
+        *lock(&self.0.answers) = std::mem::take(&mut saved.answers);
         let reopened = self.reopen(&saved.images);
         let mounts: HashMap<_, _> =
             reopened.iter().filter_map(|image| Some((image.mount(), image.instance.clone()?))).collect();
@@ -196,7 +197,8 @@ impl Daemon {
             requests.be_patient(slowest.and_then(|limit| u64::try_from(limit).ok()).unwrap_or(0) + GRACE);
             let (values, mode) = (lock(&daemon.dynamic).clone(), mode);
             let certificates = lock(&daemon.certificates).contents.clone();
-            let written = Saved::of(table, mode, revoking, values, certificates)
+            let answers = lock(&daemon.answers).clone();
+            let written = Saved::of(table, mode, revoking, values, certificates, answers)
                 .and_then(|saved| serde_json::to_vec(&saved))
                 .map_err(io::Error::from)
                 .and_then(|document| requests.write_document(&document));

@@ -87,6 +87,14 @@ impl From<FsError> for io::Error {
     }
 }
 
+/// Returns the error for an extended attribute: as on a local disk, one of an unknown namespace is not absent but unsupported.
+pub(crate) fn of_attribute(name: &[u8], error: io::Error) -> io::Error {
+    let known = || {
+        ["user.", "trusted.", "security.", "system.posix_acl_"].iter().any(|space| name.starts_with(space.as_bytes()))
+    };
+    if error.raw_os_error() == Some(Errno::ENODATA as i32) && !known() { Errno::EOPNOTSUPP.into() } else { error }
+}
+
 /// The answer to a request that could not be served to its end.
 pub(crate) const FAILED: Errno = Errno::EIO;
 

@@ -18,9 +18,10 @@ use nydus_rafs::Ino;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 
-use super::errno::{FsError, UNKNOWN_IOCTL};
+use super::errno::{FsError, UNKNOWN_IOCTL, of_attribute};
 use super::handles::Handles;
-use super::inodes::{MountIndex, NodeId, ROOT, USERNS};
+use super::identity::EMPTY_DIRECTORY;
+use super::inodes::{EMPTY, MountIndex, NodeId, ROOT, USERNS};
 use super::namespace::{Namespace, Node, Shown, Table};
 use super::owners;
 use crate::instance::Instance;
@@ -160,6 +161,7 @@ impl FileSystem for Filesystem {
                 Some(Node::Pseudo(number, pseudo)) => match table.child(pseudo, name) {
                     Some(child) => self.pseudo_entry(table, child),
                     None if number == ROOT.0 && name == owners::DIRECTORY => self.pseudo_entry(table, USERNS),
+                    None if number == ROOT.0 && name == EMPTY_DIRECTORY => self.pseudo_entry(table, EMPTY),
                     None => Err(FsError::NoEntry),
                 },
                 _ => Err(FsError::NoEntry),
@@ -260,6 +262,7 @@ impl FileSystem for Filesystem {
             },
             |_, _| Err(FsError::NoAttribute),
         )
+        .map_err(|error| of_attribute(name.to_bytes(), error))
     }
 
     fn listxattr(&self, _ctx: &Context, node: u64, size: u32) -> io::Result<ListxattrReply> {

@@ -15,6 +15,12 @@ const SPACING_BITS: u32 = 11;
 /// Bits for an inode of an image. Inodes take 32 bytes or more of a bootstrap, which has at most 2 GiB.
 const INO_BITS: u32 = 34;
 
+/// An unlisted, empty directory in the root of a shared mount, if the connection has file handles.
+///
+/// overlayfs resolves no handle of a lower file system if one before it in `lowerdir` has the same UUID. FUSE has the null UUID, and so
+/// may the disk with local layers. This directory at the head of the list makes the image's file system the first.
+pub const EMPTY_DIRECTORY: &str = ".empty";
+
 /// Returns whether the image with this root directory has numbers that are fit for `xino=on`.
 pub fn fits_xino(root: u64) -> bool {
     root.trailing_zeros() >= SPACING_BITS

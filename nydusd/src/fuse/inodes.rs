@@ -14,6 +14,9 @@ pub const ROOT: NodeId = NodeId(1);
 /// The directory in which images belong to others ([`super::owners`]): the last node of the pseudo tree.
 pub(crate) const USERNS: NodeId = NodeId((1 << INO_BITS) - 1);
 
+/// [`super::identity::EMPTY_DIRECTORY`]. A container's root directory can take this number, so no image has it, also as a double.
+pub(crate) const EMPTY: NodeId = NodeId(1 << 44);
+
 /// Which mount of the daemon; 0 for pseudo directories.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct MountIndex(pub u16);

@@ -14,8 +14,8 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 use nydus_rafs::Ino;
 use serde_json::value::RawValue;
 
-use super::identity::Identity;
-use super::inodes::{MountIndex, NodeId, ROOT, USERNS};
+use super::identity::{EMPTY_DIRECTORY, Identity};
+use super::inodes::{EMPTY, MountIndex, NodeId, ROOT, USERNS};
 use super::owners::{self, Owners};
 use crate::instance::Instance;
 
@@ -116,9 +116,10 @@ pub(crate) enum Node<'a> {
 
 impl Table {
     fn new() -> Self {
-        let others = Pseudo { parent: ROOT.0, name: owners::DIRECTORY.into(), ..Pseudo::default() };
+        let below_root =
+            |(node, name): (NodeId, &str)| (node.0, Pseudo { parent: ROOT.0, name: name.into(), ..Pseudo::default() });
         Self {
-            nodes: HashMap::from([(ROOT.0, Pseudo { parent: ROOT.0, ..Pseudo::default() }), (USERNS.0, others)]),
+            nodes: [(ROOT, ""), (USERNS, owners::DIRECTORY), (EMPTY, EMPTY_DIRECTORY)].map(below_root).into(),
             mounts: HashMap::new(),
             lost: HashMap::new(),
             views: HashMap::new(),

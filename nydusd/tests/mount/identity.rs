@@ -1,4 +1,4 @@
-//! Inode numbers and file handles, as overlayfs uses them.
+//! Inode numbers, file handles and attributes, as overlayfs passes them on.
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -77,4 +77,15 @@ fn small_inode_numbers_fit_32_bits() {
         assert!(listed == entry.metadata().unwrap().ino() && u32::try_from(listed).is_ok(), "{entry:?}: {listed}");
     }
     assert!(!place.log().contains("small_inode_numbers"), "the key is known: {}", place.log());
+}
+
+#[test]
+fn an_attribute_of_an_unknown_namespace_is_unsupported() {
+    if !can_mount() {
+        return;
+    }
+    let place = Place::new();
+    let _daemon = place.start_with(&file("v6-none", "bootstrap"), &place.localfs(&file("v6-none", "blobs")));
+    let get = |name| xattr::get(place.mnt().join("sizes/m1"), name).map_err(|error| error.raw_os_error());
+    assert_eq!([get("system.nfs4_acl"), get("user.absent")], [Err(Some(libc::EOPNOTSUPP)), Ok(None)]);
 }

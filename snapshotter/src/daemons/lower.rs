@@ -3,7 +3,7 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 
-use nydusd::fuse::identity::fits_xino;
+use nydusd::fuse::identity::{EMPTY_DIRECTORY, fits_xino};
 
 use super::{Daemons, Mode, ServeError, instance};
 use crate::labels::IdMap;
@@ -11,12 +11,27 @@ use crate::mounts::Lower;
 use crate::status::SnapshotError;
 
 impl Daemons {
+    /// Returns what an overlay needs of a mounted image. `covered` says that local layers lie on it.
+    pub(crate) async fn lower(&self, image: u64, map: Option<&IdMap>, covered: bool) -> Result<Lower, SnapshotError> {
+        let mut lower = self.directory(image, map).await?;
+        if covered && lower.xino && self.inner.mode() != Mode::Dedicated {
+            let empty = self.inner.layout.mounts().join(EMPTY_DIRECTORY);
+            match instance::stat(empty.clone()).await {
+                Ok(_) => lower.empty = Some(empty),
+                Err(error) => {
+                    tracing::debug!(image, %error, "nydusd is outdated; copied-up files may change their numbers");
+                }
+            }
+        }
+        Ok(lower)
+    }
+
     /// Returns the directory that shows a mounted image, with the owners of a user namespace if there is one.
-    pub(crate) async fn lower(&self, image: u64, map: Option<&IdMap>) -> Result<Lower, SnapshotError> {
+    async fn directory(&self, image: u64, map: Option<&IdMap>) -> Result<Lower, SnapshotError> {
         let layout = &self.inner.layout;
         let inspect = async |directory: PathBuf| {
             let root = instance::stat(directory.clone()).await.map_err(|error| error.status(image))?;
-            Ok::<_, SnapshotError>(Lower { directory, xino: fits_xino(root.ino()) })
+            Ok::<_, SnapshotError>(Lower { directory, xino: fits_xino(root.ino()), empty: None })
         };
         if let Some(map) = map {
             self.show(image, map).await?;

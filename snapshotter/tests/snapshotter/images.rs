@@ -111,6 +111,13 @@ async fn layers_above_an_image_are_stacked_on_it() {
     bed.start().await;
     let at = mounted(&bed.mounts("c").await.expect("mounts"));
     assert_eq!(fs::read_to_string(at.path().join("second")).expect("read"), "second");
+
+    // A link copies the file up, and the kernel finds the number of the new name by a file handle.
+    let number = |path: &Path| fs::metadata(path).expect("stat").ino();
+    let (file, link) = (at.path().join("m-keep/stay"), at.path().join("link"));
+    let before = number(&file);
+    fs::hard_link(&file, &link).expect("linked");
+    assert_eq!([number(&file), number(&link)], [before; 2]);
 }
 
 #[tokio::test]

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::{Changed, MountIndex, Namespace, Pseudo, Table, View};
+use crate::backend_source::Answers;
 use crate::fuse::NodeId;
 use crate::fuse::filesystem::Mode;
 use crate::fuse::identity::Identity;
@@ -36,6 +37,9 @@ pub(crate) struct Saved {
     /// The contents of CA files, by path.
     #[serde(default)]
     pub(crate) certificates: BTreeMap<String, String>,
+    /// What the snapshotter has said, by mountpoint.
+    #[serde(default)]
+    pub(crate) answers: BTreeMap<String, Answers>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -85,6 +89,7 @@ impl Saved {
         revoking: &[Changed],
         values: Values,
         certificates: BTreeMap<String, String>,
+        answers: BTreeMap<String, Answers>,
     ) -> serde_json::Result<Self> {
         let directory = |(node, pseudo): (&u64, &Pseudo)| Directory {
             node: *node,
@@ -109,6 +114,7 @@ impl Saved {
             revoking: revoking.iter().map(|changed| (changed.parent.0, text(&changed.name))).collect(),
             values,
             certificates,
+            answers,
         })
     }
 
@@ -125,8 +131,8 @@ impl Saved {
             nodes.insert(directory.node, pseudo);
         }
         for Directory { node, parent, name, .. } in self.directories {
-            // The root is its own parent, and the directory of other owners is not listed in it.
-            let listed = node != parent && NodeId(node) != super::USERNS;
+            // The root is its own parent, and two directories are not listed in it.
+            let listed = node != parent && ![super::USERNS, super::EMPTY].contains(&NodeId(node));
             if let Some(parent) = nodes.get_mut(&parent).filter(|_| listed) {
                 parent.children.insert(name.into(), node);
             }
