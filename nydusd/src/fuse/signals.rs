@@ -1,7 +1,7 @@
 //! Whether a signal ends the thread that waits for a read.
 //!
 //! The kernel interrupts a request for the first signal of any kind, and for no later one. A local disk ends a read only for a fatal
-//! signal, so the thread's pending signals are polled.
+//! signal, so the thread's pending signals are polled. Read-ahead is not interrupted at all.
 
 use nix::sys::signal::Signal;
 
@@ -20,11 +20,20 @@ const HARMLESS: [Signal; 8] = [
 /// Returns whether the thread dies once its read returns; none if it cannot be seen. The kernel sends 0 for a thread outside nydusd's
 /// PID namespace.
 pub(super) fn is_dying(thread: u32) -> Option<bool> {
+    has_fatal_signal(&status(thread)?)
+}
+
+/// Returns whether a thread sleeps although it has a fatal signal. Only SIGKILL wakes one that waits for a page.
+pub(super) fn sleeps_dying(thread: u32) -> bool {
+    status(thread).is_some_and(|status| status.contains("\nState:\tD") && has_fatal_signal(&status) == Some(true))
+}
+
+fn status(thread: u32) -> Option<String> {
     // In the `/proc` of another namespace the number is another thread's.
     std::fs::read_link("/proc/self").ok().filter(|own| *own.as_os_str() == *std::process::id().to_string())?;
     // The thread's name need not be UTF-8.
     let status = std::fs::read(format!("/proc/{thread}/status")).ok()?;
-    has_fatal_signal(&String::from_utf8_lossy(&status))
+    Some(String::from_utf8_lossy(&status).into_owned())
 }
 
 /// SIGKILL alone does not tell: the kernel adds it for another fatal signal only if that dumps no core and is the first one pending.

@@ -33,6 +33,9 @@ const GRACE: Duration = Duration::from_secs(1);
 /// How long a signalled reader waits if its signals cannot be seen. It may have been killed.
 const UNSEEN: Duration = Duration::from_millis(500);
 
+/// See [`Waiting::overdue`].
+const OVERDUE: Duration = Duration::from_millis(300);
+
 /// The latest parked reads of an image are looked at again: another read may have been verifying their chunks.
 const RECHECKED: usize = 64;
 
@@ -175,11 +178,21 @@ impl Waiting {
 
     /// Returns the reads whose readers got a signal.
     pub(super) fn signalled(&self) -> Vec<Read> {
-        let all = self.images.values().flat_map(|image| image.fetching.values().chain(&image.parked));
-        all.filter(|waiter| waiter.ended.is_none() && waiter.is_signalled()).map(|waiter| waiter.read).collect()
+        self.open().filter(|waiter| waiter.is_signalled()).map(|waiter| waiter.read).collect()
     }
 
-    /// Looks at all reads. `dying` says for those of [`Self::signalled`] whether the reader dies, if that can be seen.
+    /// Returns the reads without a known signal that have waited so long that their readers are looked at.
+    pub(super) fn overdue(&self, now: Instant) -> Vec<Read> {
+        let overdue = self.open().filter(|waiter| now >= waiter.arrived + OVERDUE && !waiter.is_signalled());
+        overdue.map(|waiter| waiter.read).collect()
+    }
+
+    fn open(&self) -> impl Iterator<Item = &Waiter> {
+        let all = self.images.values().flat_map(|image| image.fetching.values().chain(&image.parked));
+        all.filter(|waiter| waiter.ended.is_none())
+    }
+
+    /// Looks at all reads. `dying` says for those whose reader has a signal whether the reader dies, if that can be seen.
     pub(super) fn review(
         &mut self,
         dying: &HashMap<u64, Option<bool>>,

@@ -14,13 +14,13 @@ use super::fixture::file;
 use super::origin::{Mood, Origin};
 use super::over;
 
-/// Reads one cold page by a fault or by `O_DIRECT`, with a signal every millisecond. Exits with the `errno` of a failed read.
+/// Reads one cold page by a fault, by a fault with read-ahead or by `O_DIRECT`, with a signal every millisecond. Exits with the `errno` of a failed read.
 const TIMED: &str = "import ctypes, mmap, os, signal, sys\n\
      file, room = os.open(sys.argv[2], os.O_RDONLY | os.O_DIRECT), mmap.mmap(-1, 4096)\n\
      pages, libc = mmap.mmap(file, 0, prot=mmap.PROT_READ), ctypes.CDLL(None, use_errno=True)\n\
-     pages.madvise(mmap.MADV_RANDOM)\n\
+     if sys.argv[1] == 'fault': pages.madvise(mmap.MADV_RANDOM)\n\
      signal.signal(signal.SIGALRM, lambda *_: None); signal.setitimer(signal.ITIMER_REAL, 0.001, 0.001)\n\
-     if sys.argv[1] == 'fault': pages[0]\n\
+     if sys.argv[1] != 'direct': pages[0]\n\
      elif libc.read(file, ctypes.byref(ctypes.c_char.from_buffer(room)), 4096) < 0: os._exit(ctypes.get_errno())\n\
      os._exit(0)";
 
@@ -34,7 +34,8 @@ fn signalled(way: &str, path: &Path) -> Child {
     wait_for("a signalled read", || {
         let status = std::fs::read_to_string(format!("/proc/{}/status", reader.id())).unwrap();
         let stack = std::fs::read_to_string(format!("/proc/{}/stack", reader.id())).unwrap_or_default();
-        status.contains("ShdPnd:\t0000000000002000") && stack.contains("fuse")
+        status.contains("ShdPnd:\t0000000000002000")
+            && stack.contains(if way == "ahead" { "filemap_fault" } else { "fuse" })
     });
     reader
 }
@@ -58,6 +59,8 @@ fn a_signalled_reader_waits_until_it_is_killed_or_served_also_by_a_successor() {
     let patient = [start("fault", "sizes/m1"), start("direct", "sizes/m1")];
     ends_by(start("fault", "sizes/m3_5"), Signal::SIGKILL);
     ends_by(start("direct", "sizes/m3_5"), Signal::SIGTERM);
+    // With another signal pending, the kernel does not wake a thread that waits for a page.
+    ends_by(start("ahead", "sizes/m3_5"), Signal::SIGTERM);
     let inherited = start("fault", "sizes/m1plus1");
     kill_and_wait(&holder);
     ends_by(inherited, Signal::SIGKILL);

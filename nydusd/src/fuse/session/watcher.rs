@@ -1,12 +1,13 @@
 //! The thread that ends waiting reads: those of dying readers, and those whose deadline has passed.
 
+use std::collections::HashMap;
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::worker::Job;
 use super::{Shared, lock};
 use crate::fuse::errno::{FAILED, INTERRUPTED};
-use crate::fuse::signals::is_dying;
+use crate::fuse::signals::{is_dying, sleeps_dying};
 use crate::fuse::slot::Slot;
 use crate::fuse::waiting::{Admission, End, Read, Step};
 
@@ -44,8 +45,7 @@ impl Shared {
         let mut logged: Option<Instant> = None;
         while self.wait_for_reads() {
             std::thread::sleep(INTERVAL);
-            let signalled = lock(&self.waiting).0.signalled();
-            let dying = signalled.iter().map(|read| (read.unique, is_dying(read.thread))).collect();
+            let dying = self.dying();
             let steps = lock(&self.waiting).0.review(&dying, |read| self.filesystem.is_local(read), Instant::now());
             let ends: Vec<End> = steps.into_iter().filter_map(|step| self.carry_out(step)).collect();
             let [expired, shed] = [End::Expired, End::Shed].map(|why| ends.iter().filter(|end| **end == why).count());
@@ -58,6 +58,17 @@ impl Shared {
                 );
             }
         }
+    }
+
+    /// Returns for each read whose reader has a signal whether it dies.
+    fn dying(&self) -> HashMap<u64, Option<bool>> {
+        let state = lock(&self.waiting);
+        let (signalled, mut overdue) = (state.0.signalled(), state.0.overdue(Instant::now()));
+        drop(state);
+        let mut threads = HashMap::new();
+        overdue.retain(|read| *threads.entry(read.thread).or_insert_with(|| sleeps_dying(read.thread)));
+        let signalled = signalled.iter().map(|read| (read.unique, is_dying(read.thread)));
+        signalled.chain(overdue.iter().map(|read| (read.unique, Some(true)))).collect()
     }
 
     /// Sleeps while no read waits; returns whether the connection lives.
