@@ -24,7 +24,7 @@ use nydus_tests::{estargz, smoke, stack};
 use serde_json::{Value, json};
 
 /// Files in a layer each, so that reading one leaves the others cold.
-const FILES: usize = 6;
+const FILES: usize = 7;
 const FILE_BYTES: usize = 32 << 10;
 
 fn file(number: usize) -> Vec<u8> {
@@ -200,6 +200,13 @@ async fn a_running_container_reads_from_either_registry_with_that_registrys_secr
     node.containerd.restart()?;
     read?;
 
+    // A successor has what its predecessor was told, and needs no snapshotter.
+    node.snapshotter.crash()?;
+    node.nydusd_pids().into_iter().try_for_each(|pid| kill(pid, Signal::SIGKILL))?;
+    let read = container.read_from(&node, 6, &second);
+    node.restart_snapshotter()?;
+    read?;
+
     // Without any source the read fails, and the failure is not cached.
     second.fail(Some(Fault::Status(404)));
     first.fail(Some(Fault::Status(404)));
@@ -276,6 +283,25 @@ async fn shared_estargz_layers_are_read_from_every_repository_that_has_them() ->
     ensure!(base.read(&node, 2).is_err(), "a layer was read that only the first repository has");
     ensure!(second.requests() == before, "a repository was asked for a layer that it does not share");
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn kubelets_secret_outlives_the_snapshotter_before_the_first_container() -> Result<()> {
+    if !met(CONTAINERD) {
+        return Ok(());
+    }
+    let bed = Bed::new("unmounted")?;
+    let lazy = tars()?[..2].iter().map(|tar| estargz::layer(tar, 1 << 20)).collect::<Result<Vec<_>>>()?;
+    bed.push("app", "1", &lazy).await?;
+    let private = bed.guard(Some("one")).await?;
+    let setup = Setup { image_service: true, ..bed.setup(&private)? };
+    let mut node = bed.node(&setup, &bed.guard(None).await?)?;
+    cri(&node, node.dir.join("snap.sock")).await?.pull_as(&name(&private, "app:1"), USER, "one").await?;
+    let log = node.dir.join("snapshotter.log");
+    node.snapshotter
+        .wait_until(READY, || fs::read_to_string(&log).is_ok_and(|log| log.contains("sources recorded")))?;
+    reconfigure(&mut node)?;
+    Container::start(&node, &name(&private, "app:1"), "unmounted")?.read_from(&node, 0, &private)
 }
 
 /// Imports `app:1` as `image`, without its data blobs unless it is to be `whole`, and unpacks it as the transfer service of
@@ -412,13 +438,14 @@ async fn a_configured_socket_of_containerd_that_is_silent_holds_up_no_container(
     cri.pull(&name(&second, "app:1")).await?;
     let container = Container::start(&node, &name(&second, "app:1"), "address")?;
     container.read_from(&node, 0, &first)?;
-    ensure!(!node.snapshotter.log().contains("source recorded"), "the caller's socket is used in spite of the key");
+    ensure!(!node.snapshotter.log().contains("sources recorded"), "the caller's socket is used in spite of the key");
 
     drop(silent);
     fs::remove_file(&socket)?;
     std::os::unix::fs::symlink(&node.containerd.socket, &socket)?;
     let log = node.dir.join("snapshotter.log");
-    node.snapshotter.wait_until(READY, || fs::read_to_string(&log).is_ok_and(|log| log.contains("source recorded")))?;
+    node.snapshotter
+        .wait_until(READY, || fs::read_to_string(&log).is_ok_and(|log| log.contains("sources recorded")))?;
     first.fail(Some(Fault::Status(404)));
     container.read_from(&node, 1, &second)
 }

@@ -1,8 +1,8 @@
 //! The credentials that kubelet pulled images with.
 //!
 //! kubelet hands them to the image service and to nobody else, so they are taken down where they pass by
-//! ([`crate::image_service`]). They are kept in memory; after a restart a mounted image has those of its configuration file, and
-//! the next pull brings them again. Those of an image's other repositories are recorded with their names.
+//! ([`crate::image_service`]). They are kept in memory. After a restart a mounted image has those of its configuration file; a
+//! refusal leads to those that were recorded with its repositories (`repositories.rs`).
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};

@@ -88,7 +88,7 @@ struct Scanner {
 struct Lazy {
     id: u64,
     chain: String,
-    /// A repository that needs no record, because the snapshot's labels and nydusd's configuration have it.
+    /// The repository in the snapshot's labels. It needs a record only for kubelet's secret.
     implied: Option<String>,
     repositories: Vec<Repository>,
 }
@@ -273,10 +273,9 @@ impl Repositories {
                 let (name, secret) = (name_of(reference), self.keychain.find(reference));
                 if let Some(known) = repositories.iter_mut().find(|known| known.name == name) {
                     known.secret = secret.or(known.secret.take());
-                } else if implied.as_ref() != Some(&name) {
+                } else if implied.as_ref() != Some(&name) || secret.is_some() {
                     let labels = containerd.labels(&image.target.namespace, &image.target.digest).await?;
                     if was_pulled(&image.name, reference, &labels) {
-                        tracing::debug!(image = id, repository = name, "image source recorded");
                         repositories.push(Repository { name, secret });
                     }
                 }
@@ -287,6 +286,7 @@ impl Repositories {
         }
         if !changed.is_empty() {
             self.blocking(move |meta| meta.set_repositories(&changed)).await?;
+            tracing::debug!("image sources recorded");
         }
         Ok(())
     }

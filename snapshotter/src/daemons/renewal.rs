@@ -15,6 +15,7 @@ use crate::configure;
 use crate::credentials;
 use crate::labels::{self, PullSecret};
 use crate::meta::{Instance, Record};
+use crate::repositories::name_of;
 use crate::status::SnapshotError;
 
 impl Daemons {
@@ -93,13 +94,15 @@ impl Inner {
     /// The secrets that came with pulls of the same repository, the latest first.
     pub(super) fn pulls_of(&self, reference: &Reference) -> Result<Vec<PullSecret>, SnapshotError> {
         let mut pulls = Vec::new();
+        let name = name_of(reference);
         for (_, record) in self.meta.list()? {
+            if labels::content(&record.labels).is_image() {
+                let recorded = self.meta.repositories(record.id)?.into_iter().filter(|recorded| recorded.name == name);
+                pulls.extend(recorded.filter_map(|recorded| Some((record.created, recorded.secret?))));
+            }
             let Ok(layer) = labels::parse(&record.labels) else { continue };
             let (Some(image), Some(secret)) = (layer.image, layer.secret) else { continue };
-            let same = image.parse::<Reference>().is_ok_and(|other| {
-                (other.registry(), other.repository()) == (reference.registry(), reference.repository())
-            });
-            if same {
+            if image.parse().is_ok_and(|other| name_of(&other) == name) {
                 pulls.push((record.created, secret));
             }
         }
