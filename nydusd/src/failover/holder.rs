@@ -283,12 +283,17 @@ impl Holder {
         let died = waitpid(server.pid, Some(WaitPidFlag::WNOHANG));
         let faults = [Signal::SIGSEGV, Signal::SIGBUS, Signal::SIGABRT, Signal::SIGILL, Signal::SIGFPE];
         self.by_fault = matches!(died, Ok(WaitStatus::Signaled(_, signal, _)) if faults.contains(&signal));
+        let how = match died {
+            Ok(WaitStatus::Signaled(_, signal, _)) => signal.to_string(),
+            Ok(WaitStatus::Exited(_, code)) => format!("exit code {code}"),
+            _ => "unknown".to_owned(),
+        };
         let lived = server.since.elapsed();
         if !self.starts {
             // The supervisor starts the successor.
             tracing::info!(
                 pid = server.pid.as_raw(),
-                ?died,
+                died = how,
                 left = server.leaves,
                 "nydusd exited; reads wait for its successor"
             );
@@ -299,9 +304,9 @@ impl Holder {
             return tracing::info!(pid = server.pid.as_raw(), "nydusd stopped for an upgrade");
         } else if server.serving {
             self.takeover = Takeover::Failover;
-            tracing::warn!(pid = server.pid.as_raw(), ?died, "nydusd died; restarting it while reads wait");
+            tracing::warn!(pid = server.pid.as_raw(), died = how, "nydusd died; restarting it while reads wait");
         } else {
-            tracing::error!(pid = server.pid.as_raw(), ?died, ?lived, "new nydusd died during takeover");
+            tracing::error!(pid = server.pid.as_raw(), died = how, ?lived, "new nydusd died during takeover");
             self.failing_since.get_or_insert(server.since);
             self.roll_back();
         }

@@ -33,8 +33,7 @@ impl Program {
         let knows = |layout: u64| said.split_whitespace().any(|known| known == format!("{layout:#x}"));
         if !tried.status.success() || !knows(layout) {
             return Err(io::Error::other(format!(
-                "{} cannot take over from the running nydusd: stop its containers, or upgrade to an intermediate \
-                 release first",
+                "{} cannot take over from the running nydusd: stop its containers and nydusd first, as by a reboot",
                 path.display()
             )));
         }

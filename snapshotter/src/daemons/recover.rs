@@ -226,7 +226,9 @@ impl Inner {
                 pause = LOOK_EVERY;
                 continue;
             }
-            tracing::warn!(daemon = daemon.name, "nydusd died; restarting it");
+            if pause == LOOK_EVERY {
+                tracing::warn!(daemon = daemon.name, "nydusd died; restarting it");
+            }
             match self.revive(daemon, turn).await {
                 Ok(()) => pause = LOOK_EVERY,
                 Err(error) => {

@@ -128,7 +128,8 @@ impl Side {
                 )
             }
             docker_config::Account::Unknown(path) => format!(
-                "{} has no entry for host {host}, so it was accessed anonymously{scope}; run `docker login {host}`",
+                "{} is invalid or has no entry for host {host}, so it was accessed anonymously{scope}; run `docker \
+                 login {host}`",
                 path.display()
             ),
             docker_config::Account::Entry(entry, path) => format!(
