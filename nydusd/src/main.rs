@@ -213,7 +213,7 @@ fn terminate_on(signal: &str, daemon: &Daemon) {
             daemon.end(Ending::Stop);
         }
         Termination::Pause => {
-            tracing::warn!("{signal}: containers use the images, so a successor takes over; stop them to end nydusd");
+            tracing::warn!("{signal}: containers use the images, so a successor takes over; remove them to end nydusd");
             std::process::exit(0);
         }
         _ => tracing::error!("{signal} ignored: containers use the images, and there is no nydus-holder"),

@@ -235,6 +235,7 @@ state = "{dir}/state"
 [proxy_plugins.nydus]
   type = "snapshot"
   address = "{}"
+  capabilities = ["remap-ids"]
   [proxy_plugins.nydus.exports]
     enable_remote_snapshot_annotations = "true"
 "#,

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -66,6 +66,8 @@ struct Shared {
     watcher: Condvar,
     idle: AtomicUsize,
     threads: AtomicUsize,
+    /// Whether the pool was large since memory was last given back.
+    flooded: AtomicBool,
     ended: watch::Sender<bool>,
 }
 
@@ -107,6 +109,7 @@ impl Session {
             watcher: Condvar::new(),
             idle: AtomicUsize::new(0),
             threads: AtomicUsize::new(0),
+            flooded: AtomicBool::new(false),
             ended: sender,
         });
         let watched = shared.clone();

@@ -1,4 +1,11 @@
-//! What the C library's allocator keeps for later.
+//! What the C library's allocator keeps for later, and buffers that bypass it.
+
+use std::io;
+use std::num::NonZeroUsize;
+use std::ops::{Deref, DerefMut};
+use std::ptr::NonNull;
+
+use nix::sys::mman::{MapFlags, ProtFlags, mmap_anonymous, munmap};
 
 /// Pools of free memory. One per thread, as the library would have it, is a buffer of every size in each of them.
 #[cfg(target_env = "gnu")]
@@ -13,5 +20,70 @@ pub(crate) fn be_modest() {
     #[cfg(target_env = "gnu")]
     unsafe {
         libc::mallopt(libc::M_ARENA_MAX, ARENAS);
+    }
+}
+
+/// Gives free memory back to the kernel, also what lies amid memory in use. Allocations wait meanwhile.
+pub(crate) fn give_back() {
+    // SAFETY: `malloc_trim` takes an integer and locks what it looks at.
+    #[cfg(target_env = "gnu")]
+    unsafe {
+        libc::malloc_trim(0);
+    }
+}
+
+/// Zeroed bytes of which only the written pages take memory. The allocator would clear reused ones, and so touch all.
+#[derive(Debug)]
+pub(crate) struct Buffer(NonNull<[u8]>);
+
+// SAFETY: it owns its mapping, as a `Box` does.
+unsafe impl Send for Buffer {}
+
+impl Buffer {
+    pub(crate) fn new(len: usize) -> io::Result<Self> {
+        let length = NonZeroUsize::new(len).ok_or(io::ErrorKind::InvalidInput)?;
+        // `MAP_STACK` keeps huge pages out of it.
+        // SAFETY: the kernel picks the address, so nothing is mapped over.
+        let start = unsafe {
+            mmap_anonymous(
+                None,
+                length,
+                ProtFlags::PROT_READ | ProtFlags::PROT_WRITE,
+                MapFlags::MAP_PRIVATE | MapFlags::MAP_STACK,
+            )?
+        };
+        Ok(Self(NonNull::slice_from_raw_parts(start.cast(), len)))
+    }
+
+    /// Keeps pages from being swapped out once they are written, for the same reason as [`super::shared::Shared::pin`].
+    pub(crate) fn pin_written(&self) -> io::Result<()> {
+        // SAFETY: the range is our mapping, and the call does not touch its bytes.
+        let done = unsafe { libc::mlock2(self.as_ptr().cast(), self.len(), libc::MLOCK_ONFAULT as libc::c_uint) };
+        if done == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    }
+}
+
+impl Deref for Buffer {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        // SAFETY: the mapping is initialized, private, and lives as long as `self`.
+        unsafe { self.0.as_ref() }
+    }
+}
+
+impl DerefMut for Buffer {
+    fn deref_mut(&mut self) -> &mut [u8] {
+        // SAFETY: as above, and `self` is borrowed exclusively.
+        unsafe { self.0.as_mut() }
+    }
+}
+
+impl Drop for Buffer {
+    fn drop(&mut self) {
+        // SAFETY: the range is our mapping, and no borrow of it is left.
+        if let Err(error) = unsafe { munmap(self.0.cast(), self.0.len()) } {
+            tracing::warn!(%error, "cannot unmap a buffer");
+        }
     }
 }

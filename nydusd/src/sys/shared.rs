@@ -133,19 +133,6 @@ impl Drop for Shared {
     }
 }
 
-/// Keeps the pages of a buffer from being swapped out once they are written, for the same reason as [`Shared::pin`].
-pub(crate) fn pin_written(buffer: &mut [u8]) -> io::Result<()> {
-    // SAFETY: the range is a buffer of ours, and the call does not touch its bytes.
-    let done = unsafe { libc::mlock2(buffer.as_ptr().cast(), buffer.len(), libc::MLOCK_ONFAULT as libc::c_uint) };
-    if done == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
-}
-
-/// Undoes [`pin_written`], for memory that is given back.
-pub(crate) fn unpin(buffer: &mut [u8]) {
-    // SAFETY: as above. What fails leaves the pages where they are.
-    unsafe { libc::munlock(buffer.as_ptr().cast(), buffer.len()) };
-}
-
 /// Returns a descriptor of a process, which is readable once the process is gone.
 pub(crate) fn process(pid: i32) -> io::Result<OwnedFd> {
     // SAFETY: the call takes two numbers and returns a descriptor that is nobody else's.

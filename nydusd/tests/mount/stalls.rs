@@ -110,3 +110,32 @@ fn an_upgrade_from_layout_1_and_its_rollback_lose_no_request() {
     kill(Pid::from_raw(holder.status().unwrap().pid.unwrap()), Signal::SIGTERM).unwrap();
     second.wait();
 }
+
+#[test]
+fn waiting_threads_take_little_memory_and_give_it_back() {
+    if !can_mount() {
+        return;
+    }
+    let (origin, place) = (Origin::serve(file("v6-none", "blobs"), Mood::Serve), Place::new());
+    let daemon = place.start(&[]);
+    let megabytes = || {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", daemon.pid())).unwrap();
+        let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
+        line.trim_end_matches("kB").trim().parse::<u64>().unwrap() >> 10
+    };
+    // The second flood meets the memory that the first has freed.
+    for name in ["1", "2"] {
+        let mut config = place.config(origin.backend());
+        config["amplify_io"] = 0.into();
+        config["device"]["cache"]["config"]["work_dir"] = serde_json::json!(place.path(name));
+        origin.set(Mood::Serve);
+        mount(&daemon, &format!("/{name}"), &config);
+        std::fs::read(place.mnt().join(name).join("hl-in-root")).unwrap();
+        origin.set(Mood::Hold);
+        wait_for_reads(&daemon, preload(&place.mnt().join(name)));
+        assert!(megabytes() < 160, "{} MiB for 256 threads", megabytes());
+        origin.set(Mood::Serve);
+        wait_for_reads(&daemon, 0);
+        wait_for("the memory to be given back", || megabytes() < 32);
+    }
+}

@@ -147,7 +147,12 @@ impl Inner {
             matches!(state, Ok(DaemonState::Running)) && super::spawn::is_mounted(&daemon.mountpoint).unwrap_or(false);
         if !usable {
             // It listens on our socket, so it is ours, whatever ails it.
-            tracing::warn!(daemon = daemon.name, pid, ?state, "running nydusd is unusable; replacing it");
+            let why = match state {
+                Ok(DaemonState::Running) => "its mount is gone".to_owned(),
+                Ok(state) => format!("its state is {state:?}"),
+                Err(error) => error.to_string(),
+            };
+            tracing::warn!(daemon = daemon.name, pid, why, "running nydusd is unusable; replacing it");
             daemon.lock().process = Process::find(pid);
             super::spawn::stop(daemon).await;
             return None;

@@ -127,8 +127,8 @@ pub(super) async fn stop(daemon: &Daemon) {
     if let Some(process) = process.filter(Process::alive) {
         // Else the signal would be a pause if a container is left.
         successor::ask(daemon, failover::HolderClient::close).await;
-        let told = kill(Pid::from_raw(process.pid()), Signal::SIGTERM);
-        tracing::info!(daemon = daemon.name, pid = process.pid(), ?told, "stopping nydusd");
+        let error = kill(Pid::from_raw(process.pid()), Signal::SIGTERM).err().map(tracing::field::display);
+        tracing::info!(daemon = daemon.name, pid = process.pid(), error, "stopping nydusd");
         let begun = tokio::time::Instant::now();
         while process.alive() && begun.elapsed() < STOP_LIMIT {
             tokio::time::sleep(ASK_EVERY).await;

@@ -26,7 +26,8 @@ use crate::fuse::filesystem::Filesystem;
 use crate::fuse::requests::{Requests, Unanswered, interrupted_by, takes_no_reply};
 use crate::fuse::slot::Slot;
 use crate::fuse::waiting::{Admission, Read, Waiter};
-use crate::sys::shared::{REQUEST, pin_written, unpin};
+use crate::sys::allocator::{Buffer, give_back};
+use crate::sys::shared::REQUEST;
 
 /// Threads at most.
 const MOST_THREADS: usize = 1024;
@@ -34,6 +35,9 @@ const MOST_THREADS: usize = 1024;
 /// Idle threads that are kept beyond the configured number, so that a changing load does not start and end threads all
 /// the time. Each may hold a megabyte of reply buffer.
 const SPARE_THREADS: usize = 4;
+
+/// After a load that took so many threads, the memory that their fetches have freed goes back to the kernel.
+const FLOOD: usize = 128;
 
 /// The bit by which the kernel marks the number of an interruption.
 const INTERRUPT_BIT: u64 = 1;
@@ -58,16 +62,22 @@ enum Outcome {
 struct Worker {
     shared: Arc<Shared>,
     server: Server<Filesystem>,
-    reply: Vec<u8>,
+    /// Takes what of a request does not fit its slot.
+    rest: Buffer,
+    reply: Buffer,
 }
 
 impl Shared {
     /// Starts a thread, unless there are enough.
     pub(super) fn spawn(self: &Arc<Self>) {
         let threads = self.threads.fetch_add(1, Ordering::Relaxed);
+        if threads >= FLOOD {
+            self.flooded.store(true, Ordering::Relaxed);
+        }
         if threads < MOST_THREADS {
-            let shared = self.clone();
-            match thread::Builder::new().name("fuse_server".to_owned()).spawn(move || Worker::new(shared).run()) {
+            let start =
+                |worker: Worker| thread::Builder::new().name("fuse_server".to_owned()).spawn(move || worker.run());
+            match Worker::new(self.clone()).and_then(start) {
                 Ok(_) => return,
                 Err(error) => tracing::warn!(threads, %error, "cannot start another FUSE thread"),
             }
@@ -96,17 +106,17 @@ impl Shared {
 }
 
 impl Worker {
-    fn new(shared: Arc<Shared>) -> Self {
-        let mut reply = vec![0; shared.buffer];
-        if let Err(error) = pin_written(&mut reply) {
+    fn new(shared: Arc<Shared>) -> io::Result<Self> {
+        let (rest, reply) = (Buffer::new(shared.buffer)?, Buffer::new(shared.buffer)?);
+        if let Err(error) = reply.pin_written() {
             tracing::debug!(%error, "cannot lock the reply buffer in memory");
         }
-        Self { server: Server::new(shared.filesystem.clone()), shared, reply }
+        Ok(Self { server: Server::new(shared.filesystem.clone()), shared, rest, reply })
     }
 
     fn run(mut self) {
         let shared = self.shared.clone();
-        let (mut request, mut rest, mut own) = ([0; REQUEST], vec![0; shared.buffer], None);
+        let (mut request, mut own) = ([0; REQUEST], None);
         loop {
             let job = lock(&shared.jobs).pop_front();
             if let Some(job) = job {
@@ -121,10 +131,10 @@ impl Worker {
             let slot: &Arc<Slot> =
                 own.get_or_insert_with(|| shared.slots.add(shared.requests.as_ref().map(Requests::take)));
             let result = match slot.place() {
-                Some(place) => place.receive(&shared.device, &mut rest, &mut request),
-                None => read(&shared.device, &mut rest).inspect(|len| {
+                Some(place) => place.receive(&shared.device, &mut self.rest, &mut request),
+                None => read(&shared.device, &mut self.rest).inspect(|len| {
                     let len = REQUEST.min(*len);
-                    request[..len].copy_from_slice(&rest[..len]);
+                    request[..len].copy_from_slice(&self.rest[..len]);
                 }),
             };
             let last = shared.idle.fetch_sub(1, Ordering::AcqRel) == 1;
@@ -148,9 +158,11 @@ impl Worker {
                 own = None;
             }
         }
-        unpin(&mut self.reply);
         own.inspect(|slot| shared.slots.remove(slot));
-        shared.threads.fetch_sub(1, Ordering::Relaxed);
+        let quiet = shared.threads.fetch_sub(1, Ordering::Relaxed) <= shared.options.threads + 2 * SPARE_THREADS;
+        if quiet && shared.flooded.swap(false, Ordering::Relaxed) {
+            give_back();
+        }
     }
 
     fn take_up(&mut self, job: Job) {
