@@ -78,7 +78,14 @@ impl FromStr for Reference {
     type Err = InvalidReference;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        read(text).map_err(|reason| InvalidReference { text: text.to_owned(), reason })
+        read(text).map_err(|reason| match text.split_once('@') {
+            // `user:password@host/name`; a digest has no slash.
+            Some((_, rest)) if rest.contains('/') => InvalidReference {
+                text: format!("…@{}", rest.rsplit('@').next().unwrap_or_default()),
+                reason: "it may not hold an account: use `docker login`",
+            },
+            _ => InvalidReference { text: text.to_owned(), reason },
+        })
     }
 }
 
@@ -213,6 +220,12 @@ mod tests {
             let theirs = theirs.map(|one| (one.registry().to_owned(), one.repository().to_owned()));
             prop_assert_eq!(ours.as_ref().map(parts), theirs);
         }
+    }
+
+    #[test]
+    fn an_account_in_a_name_is_not_quoted() {
+        let error = "me:hunter2@x@r.example/a:1".parse::<Reference>().expect_err("an account").to_string();
+        assert!(error.starts_with("`…@r.example/a:1`") && error.contains("docker login"), "{error}");
     }
 
     #[test]
