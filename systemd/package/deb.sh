@@ -5,9 +5,10 @@ programs=$(realpath "$1") output=$(realpath -m "$2")
 cd "$(dirname "$0")/../.."
 tools=$(realpath -m "${CARGO_TARGET_DIR:-target}")/tools
 PATH=$tools/bin:$PATH
-# The system's xz compresses, so an unoptimized build is fast enough.
+# The system's xz compresses, so an unoptimized build is fast enough. Two installations at once would take each other's program.
+mkdir -p "$tools"
 command -v cargo-deb >/dev/null ||
-  env -u RUSTC_WORKSPACE_WRAPPER cargo install --debug --locked --no-default-features --root "$tools" --target-dir "$tools/build" cargo-deb@3.8.0
+  flock "$tools" env -u RUSTC_WORKSPACE_WRAPPER cargo install --debug --locked --no-default-features --root "$tools" --target-dir "$tools/build" cargo-deb@3.8.0
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
