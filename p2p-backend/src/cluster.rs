@@ -247,9 +247,19 @@ impl Node {
 
     /// Sends an encoded piece request to a member.
     pub async fn request(&self, to: &Member, body: Bytes) -> Result<Answer, RequestError> {
+        self.request_with(to, body, &|| ()).await
+    }
+
+    /// The same; calls `on_step` after each step of a handshake.
+    pub(crate) async fn request_with(
+        &self,
+        to: &Member,
+        body: Bytes,
+        on_step: link::OnStep<'_>,
+    ) -> Result<Answer, RequestError> {
         let own = || self.table().iter().find(|member| member.peer() == self.identity.peer()).cloned();
         let own = (self.started.elapsed() < ADVERTISE_PERIOD).then(own).flatten().map(|own| members::write_list([own]));
-        self.pool.request(to.peer(), to.address, body, own).await
+        self.pool.request(to.peer(), to.address, body, own, on_step).await
     }
 
     /// Encodes the addresses of `peers` for a node that may lack them; none if all are unknown.

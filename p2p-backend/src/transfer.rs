@@ -11,6 +11,7 @@ mod inflight;
 mod overview;
 mod peer_requests;
 pub(crate) mod rate_limit;
+mod read_ahead;
 pub(crate) mod readers;
 mod registry_reads;
 mod sparse;
@@ -212,6 +213,12 @@ impl Driver {
         }
     }
 
+    fn connecting(self: &Arc<Self>, outgoing: OutgoingId) {
+        let state = &mut *self.state();
+        state.scheduler.connecting(self.now(), outgoing).into_iter().for_each(|command| self.carry_out(state, command));
+        self.feed_all(state, []);
+    }
+
     async fn run_timers(self: Arc<Self>) {
         loop {
             let alarm = {
@@ -290,6 +297,10 @@ impl Driver {
     pub(crate) fn update_metrics(&self) {
         self.store.report();
         self.upstreams.report();
+        self.state()
+            .scheduler
+            .registry_pieces()
+            .for_each(|(cause, total)| self.metrics.set_registry_pieces(cause, total));
         self.metrics.incomplete.set(self.backfill.pending() as i64);
     }
 

@@ -9,6 +9,7 @@ use crate::place::Place;
 use crate::port::{Command, IncomingId, OutgoingId};
 use crate::protocol::Frame;
 use crate::time::Time;
+use crate::timing::Timing;
 use crate::view::Peer;
 
 /// A timer is never cancelled: its handler checks whether it still matters.
@@ -34,6 +35,7 @@ pub(crate) struct Context {
     pub(crate) config: Config,
     pub(crate) rng: fastrand::Rng,
     pub(crate) now: Time,
+    pub(crate) timing: Timing,
     timers: BTreeSet<(Time, Timer)>,
     commands: Vec<Command>,
     last_id: u64,
@@ -42,7 +44,12 @@ pub(crate) struct Context {
 impl Context {
     pub(crate) fn new(config: Config, seed: u64, now: Time) -> Self {
         let rng = fastrand::Rng::with_seed(seed);
-        Self { config, rng, now, timers: BTreeSet::new(), commands: Vec::new(), last_id: 0 }
+        Self { config, rng, now, timing: Timing::default(), timers: BTreeSet::new(), commands: Vec::new(), last_id: 0 }
+    }
+
+    /// Lengthens a timeout for a piece by what this node has measured.
+    pub(crate) fn patient(&self, limit: Duration) -> Duration {
+        limit + self.timing.piece_slack(self.now)
     }
 
     pub(crate) fn emit(&mut self, command: Command) {

@@ -50,6 +50,11 @@ pub(crate) fn saturate(pieces: impl TryInto<u8>) -> u8 {
     pieces.try_into().unwrap_or(u8::MAX)
 }
 
+/// Returns how long a lease lasts after a renewal. Its holder has as long as a silent peer.
+fn lease_time(cx: &Context) -> Duration {
+    cx.config.lease * 2 + cx.timing.message_slack(cx.now)
+}
+
 impl Directory {
     fn get(&self, object: Object) -> &BlobDirectory {
         self.blobs.get(&object).unwrap_or(&self.unknown)
@@ -128,7 +133,8 @@ impl Directory {
         let mut found = Vec::new();
         for (peer, other) in self.neighbours(scope.object).iter() {
             let have = other.have.in_group(scope.group);
-            if !have.and(mask).is_empty() && *peer != scope.peer && peers.can_recommend(peer, cx.now) {
+            let suits = *peer != scope.peer && peers.may_name(peer, &scope.peer) && peers.can_recommend(peer, cx.now);
+            if !have.and(mask).is_empty() && suits {
                 found.push((peers.health.load(peer, cx.now), cx.rng.u32(..), *peer, have));
             }
         }
@@ -137,11 +143,13 @@ impl Directory {
         found.into_iter().take(MOST_HOLDERS).map(holder).collect()
     }
 
-    /// Returns the least loaded holders of a blob, for a have-map: the well-known ones are the busiest.
-    pub(crate) fn idlest(&self, cx: &mut Context, peers: &Peers, object: Object) -> Vec<Other> {
+    /// Returns the least loaded holders of a blob near a peer, for a have-map: the well-known ones are the busiest.
+    pub(crate) fn idlest(&self, cx: &mut Context, peers: &Peers, object: Object, to: &Peer) -> Vec<Other> {
         let (now, skip) = (cx.now, cx.rng.usize(..cx.config.neighbours.max(1)));
         let holders = self.neighbours(object).iter().map(|(peer, other)| (*peer, &other.have));
-        let holders = holders.filter(|(peer, have)| !have.is_empty() && peers.can_recommend(peer, now));
+        let holders = holders.filter(|(peer, have)| {
+            !have.is_empty() && peers.can_recommend(peer, now) && peers.view().are_near(peer, to)
+        });
         let mut holders: Vec<_> = holders.map(|(peer, have)| (peers.health.load(&peer, now), peer, have)).collect();
         let first = skip % holders.len().max(1);
         holders.rotate_left(first);
@@ -181,7 +189,7 @@ impl Directory {
         let blob = self.entry(update.object);
         let group = blob.groups.entry(update.group).or_default();
         let new = group.record(from, update.have, update.all, cx.now);
-        let returned = group.renew(from, update, cx.now + cx.config.lease).without(update.have);
+        let returned = group.renew(from, update, cx.now + lease_time(cx)).without(update.have);
         returned.pieces(update.group).for_each(|piece| blob.neighbours.miss(&from, piece));
         new
     }
@@ -206,8 +214,8 @@ impl Directory {
     }
 
     pub(crate) fn lease(&mut self, cx: &mut Context, scope: Scope, mask: Mask) {
-        let (blob, until) = (self.entry(scope.object), cx.now + Rule::Lease.limit(cx.config.lease));
-        blob.groups.entry(scope.group).or_default().lease(scope.peer, mask, until, cx.now);
+        let (blob, until) = (self.entry(scope.object), cx.now + Rule::Lease.limit(lease_time(cx)));
+        blob.groups.entry(scope.group).or_default().lease(cx, scope.peer, mask, until);
         blob.neighbours.entry(cx, scope.peer).coming.extend(&mask.pieces(scope.group).collect());
         cx.emit(Command::Count(Incident::Lease));
     }
@@ -221,6 +229,10 @@ impl Directory {
         let Some(group) = self.entry(object).groups.get_mut(&group) else { return Mask::NONE };
         group.expire_leases(now);
         group.leased(now)
+    }
+
+    pub(crate) fn revoke_leases(&mut self, peer: &Peer) {
+        self.blobs.values_mut().flat_map(|blob| blob.groups.values_mut()).for_each(|group| group.revoke_leases(peer));
     }
 
     /// Drops all pieces that a peer was said to hold.

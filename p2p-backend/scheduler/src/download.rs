@@ -9,7 +9,6 @@
 //! ```
 
 mod queue;
-mod rate;
 mod reads;
 mod requests;
 
@@ -23,6 +22,7 @@ use crate::rules::Rule;
 use crate::time::Time;
 use crate::view::Peer;
 pub(crate) use queue::Downloads;
+pub use reads::ReadCause;
 pub(crate) use reads::{ReadStage, RegistryRead, RegistryReads};
 pub(crate) use requests::{Limits, OutgoingRequest, OutgoingRequests, Timeout};
 
@@ -66,7 +66,7 @@ enum State {
     /// The registry is read as soon as its backoff or the prefetch budget allows.
     AwaitingRegistry,
     Fetching {
-        /// One, or two while hedging; a home node that looks for replicas adds up to four `CachedOnly` requests.
+        /// One, or two while hedging; a search for replicas adds its `CachedOnly` requests.
         sources: Vec<Source>,
         /// Nodes between this one and the registry, once known.
         depth: Option<u8>,
@@ -152,6 +152,8 @@ pub(crate) struct Attempts {
     pub(crate) not_before: Time,
     /// The mirrors before it are not asked.
     pub(crate) next_mirror: usize,
+    /// Peers were asked for a replica before a read in place of the home node.
+    pub(crate) searched: bool,
     holder_busy: u32,
     backoff: BTreeMap<Peer, Backoff>,
 }
@@ -355,6 +357,11 @@ impl Download {
 
     pub(crate) fn ceiling(&self) -> u8 {
         self.ceiling.filter(|_| Rule::Depth.holds()).unwrap_or(u8::MAX)
+    }
+
+    /// No peer waits here any more.
+    pub(crate) fn release_depth(&mut self) {
+        self.ceiling = self.ceiling.filter(|_| self.mandate == Some(Mandate::Relayed));
     }
 
     /// A peer relies on this depth from now on.

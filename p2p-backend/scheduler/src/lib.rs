@@ -10,6 +10,7 @@
 //! | `upload` | requests from peers: their queue, and those that wait for a download |
 //! | `directory` | holders, home nodes and leases |
 //! | `peers` | members, their health, backoff and quarantine |
+//! | `timing` | measured delays and throughput, which lengthen the timeouts |
 //! | `registries` | backoff and prefetch budget towards registries |
 //! | `access`, `readers` | the authorization cache; local readers |
 //! | `announcements`, `tombstones`, `sole_reader` | pending reports; deleted blobs; repositories that only this node reads |
@@ -36,6 +37,7 @@ mod rules;
 mod scheduler;
 mod sole_reader;
 pub mod time;
+mod timing;
 mod tombstones;
 mod upload;
 pub mod view;
@@ -43,7 +45,7 @@ pub mod wire;
 
 pub use access::{Access, AuthCache, AuthKeys, Authorization, SavedGrant};
 pub use config::Config;
-pub use download::PieceState;
+pub use download::{PieceState, ReadCause};
 pub use grid::Object;
 pub use port::{Command, Event};
 pub use scheduler::{LONGEST_READ, Scheduler};

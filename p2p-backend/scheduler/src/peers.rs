@@ -103,6 +103,11 @@ impl Peers {
         self.usable(peer, now) && (self.in_view(peer) || self.unconfirmed.has_met(peer))
     }
 
+    /// Whether a holder may be named to a peer. Only the home node of a zone asks in another one, and may be sent anywhere.
+    pub(crate) fn may_name(&self, holder: &Peer, to: &Peer) -> bool {
+        self.view.are_near(holder, to) || !self.view.are_near(&self.me, to)
+    }
+
     /// Whether the views of other nodes may still lack a peer.
     pub(crate) fn is_recent(&self, peer: &Peer, now: Time) -> bool {
         self.view.member(peer).is_none_or(|member| now.since(member.since) < unconfirmed::LIFETIME)

@@ -115,9 +115,9 @@ pub(crate) struct PrefetchBudget {
 }
 
 impl PrefetchBudget {
-    /// Charges one piece, or returns when to try again. `homes` nodes may be prefetching, this one with `running` reads.
+    /// Returns when to try again if no read may begin now. `homes` nodes may be prefetching, this one with `running` reads.
     pub(crate) fn acquire(&mut self, cx: &mut Context, homes: usize, running: usize) -> Option<Time> {
-        let (now, most, rate, pause) = (cx.now, cx.config.prefetch_reads, cx.config.prefetch_rate, pause(cx, homes));
+        let (now, most, pause) = (cx.now, cx.config.prefetch_reads, pause(cx, homes));
         if running >= (most / homes).max(1) {
             return Some(now + SOON);
         }
@@ -127,13 +127,16 @@ impl PrefetchBudget {
         if homes > most && self.next_turn > now {
             return Some(self.next_turn);
         }
-        if self.next_byte > now {
-            return Some(self.next_byte);
-        }
+        Some(self.next_byte).filter(|next| *next > now)
+    }
+
+    /// A read of so many pieces begins.
+    pub(crate) fn charge(&mut self, cx: &Context, pieces: u32) {
+        let Some(cost) = (PIECE * 1_000_000).checked_div(cx.config.prefetch_rate).map(Duration::from_micros) else {
+            return;
+        };
         // Unused budget carries over, up to a group.
-        let cost = Duration::from_micros((PIECE * 1_000_000).checked_div(rate)?);
-        self.next_byte = self.next_byte.max(now - cost * GROUP) + cost;
-        None
+        self.next_byte = self.next_byte.max(cx.now - cost * GROUP) + cost * pieces;
     }
 
     pub(crate) fn read_ended(&mut self, cx: &mut Context, homes: usize, started: Time) {

@@ -18,6 +18,7 @@ mod sources;
 mod unranged;
 mod wanting;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::access::{Access, AuthCache, PendingChecks};
@@ -27,7 +28,8 @@ use crate::config::{Config, Trust};
 use crate::context::{Context, Timer};
 use crate::directory::Directory;
 use crate::download::{
-    Backoff, Download, Downloads, OutgoingRequest, OutgoingRequests, PieceState, RegistryRead, RegistryReads, Source,
+    Backoff, Download, Downloads, OutgoingRequest, OutgoingRequests, PieceState, ReadCause, RegistryRead,
+    RegistryReads, Source,
 };
 use crate::grid::{MOST_PIECES, Object};
 use crate::peers::Peers;
@@ -66,6 +68,7 @@ pub struct Scheduler {
     announcements: Announcements,
     tombstones: Tombstones,
     sole_reader: SoleReaderTracker,
+    registry_pieces: BTreeMap<ReadCause, u64>,
 }
 
 impl Scheduler {
@@ -90,14 +93,13 @@ impl Scheduler {
             announcements: Announcements::default(),
             tombstones: Tombstones::default(),
             sole_reader: SoleReaderTracker::default(),
+            registry_pieces: BTreeMap::new(),
         }
     }
 
     /// Takes an event, and returns the commands to carry out, in order.
     pub fn step(&mut self, now: Time, event: Event) -> Vec<Command> {
-        let due = self.wake().map_or(now, |due| due.max(self.cx.now));
-        self.cx.now = self.cx.now.max(now);
-        self.compensate_stall(now.since(due));
+        self.advance(now);
         for (_, timer) in self.cx.take_due() {
             self.fire(timer);
         }
@@ -168,9 +170,20 @@ impl Scheduler {
         !self.peers.is_empty()
     }
 
+    /// Counts the pieces that registries have begun to send to this node, by the cause of the read.
+    pub fn registry_pieces(&self) -> impl Iterator<Item = (ReadCause, u64)> {
+        self.registry_pieces.iter().map(|(cause, count)| (*cause, *count))
+    }
+
     /// For requests that are answered from the cache, and for storing the grants.
     pub fn auth_cache(&mut self) -> &mut AuthCache {
         &mut self.auth
+    }
+
+    fn advance(&mut self, now: Time) {
+        let due = self.wake().map_or(now, |due| due.max(self.cx.now));
+        self.cx.now = self.cx.now.max(now);
+        self.compensate_stall(now.since(due));
     }
 
     fn handle(&mut self, event: Event) {
@@ -237,15 +250,21 @@ impl Scheduler {
         }
     }
 
-    /// The process did not run for so long. Responses wait unread, so this silence counts against no peer.
+    /// The process did not run for so long. Responses wait unread, so this silence counts against no peer; and what delays this node
+    /// may delay its peers.
     fn compensate_stall(&mut self, stall: Duration) {
-        if stall < STALL || self.peers.epoch() == 0 {
+        if stall.is_zero() || self.peers.epoch() == 0 {
+            return;
+        }
+        self.cx.timing.sample_delay(stall, self.cx.now);
+        if stall < STALL {
             return;
         }
         self.requests.compensate_stall(stall);
         self.downloads.compensate_stall(stall);
         self.directory.compensate_stall(stall);
-        if stall >= self.cx.config.peer_timeout {
+        self.peers.health.compensate_stall(stall, self.cx.now);
+        if stall >= self.cx.config.peer_timeout * 2 {
             self.peers.was_absent(&self.cx);
         }
     }
@@ -294,18 +313,25 @@ impl Scheduler {
         // Peers that were told a lower urgency are asked again.
         if self.downloads.is(at, |download| download.urgency() < urgency) {
             self.cancel_where(Backoff::Busy(self.cx.now), |request| {
-                request.scope.object == at.object && request.expects(at.piece) && request.receiving().is_none()
+                let is_waiting = request.expects(at.piece) && request.receiving() != Some(at.piece);
+                request.scope.object == at.object && request.urgency < urgency && is_waiting
             });
         }
         self.downloads.begin(&mut self.cx, at, urgency, order, jitter);
         self.downloads.get_mut(at)
     }
 
+    /// Bytes of a piece have arrived: so many more, or its first.
+    fn sample_throughput(&mut self, more: Option<u32>) {
+        if let Some(took) = self.cx.timing.received(more, self.cx.now) {
+            self.peers.health.sample_piece_time(took);
+        }
+    }
+
     /// A piece has arrived and is good.
     fn complete_piece(&mut self, from: Option<OutgoingId>, at: Place) {
         let Place { object, piece } = at;
         self.cx.emit(Command::Keep { from, object, piece });
-        self.downloads.rate.piece_arrived(self.cx.now);
         // The read that would have authorized a reader may end here.
         self.checks.run_deferred(&mut self.cx, object, false);
         let blob = self.catalog.entry(object);

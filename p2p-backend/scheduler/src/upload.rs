@@ -183,8 +183,8 @@ impl Uploads {
         self.close_if_done(cx, id);
     }
 
-    pub(crate) fn free_slots(&mut self, cx: &Context) {
-        self.queue.free_slots(cx);
+    pub(crate) fn free_slots(&mut self, cx: &Context, piece_time: Duration) {
+        self.queue.free_slots(cx, piece_time);
     }
 
     /// Starts the next upload that the limits allow and whose piece is still `available`.

@@ -52,6 +52,7 @@ pub struct View {
     weights: Vec<u64>,
     duties: Vec<Duty>,
     homes: usize,
+    has_zones: bool,
     /// Zones that were small, and since when they are large enough to leave the pool.
     pooled: BTreeMap<Zone, Option<Time>>,
 }
@@ -113,7 +114,7 @@ impl View {
         };
         let duties = members.iter().map(|member| Duty { pool: pool(member), home: is_home(member) }).collect();
         let homes = members.iter().filter(|member| is_home(member)).count();
-        Self { members, weights, duties, homes, pooled }
+        Self { members, weights, duties, homes, has_zones: sizes.len() > 1, pooled }
     }
 
     /// None if the zone is outside the pool; otherwise since when it has been large enough to leave, if it is.
@@ -144,6 +145,14 @@ impl View {
     /// Returns what is known of a member.
     pub fn member(&self, peer: &Peer) -> Option<&Member> {
         self.place(peer).map(|at| &self.members[at])
+    }
+
+    /// Whether two peers share a zone, or the pool of small zones. One that the view lacks may be anywhere.
+    pub(crate) fn are_near(&self, one: &Peer, other: &Peer) -> bool {
+        let near = |(one, other): (usize, usize)| {
+            self.members[one].zone == self.members[other].zone || self.duties[one].pool == self.duties[other].pool
+        };
+        !self.has_zones || self.place(one).zip(self.place(other)).is_none_or(near)
     }
 
     fn place(&self, peer: &Peer) -> Option<usize> {

@@ -22,6 +22,16 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// Read buffer size: TLS alone would read 4 KiB at a time.
 const READ_BUFFER: usize = 32 << 10;
 
+/// Unsent bytes that a socket accepts. It would take megabytes otherwise: uploads would seem to end at once, and later frames wait
+/// behind them.
+const UNSENT: u32 = 128 << 10;
+
+/// The pause before a second and a third attempt to connect.
+const REDIAL: Duration = Duration::from_millis(150);
+
+/// Called when the peer has answered a step of a handshake.
+pub(crate) type OnStep<'a> = &'a (dyn Fn() + Sync);
+
 pub(super) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
@@ -41,10 +51,15 @@ pub enum LinkError {
 
 impl LinkError {
     /// Whether the peer closed or reset the connection during a handshake, as a killed process does.
-    pub(super) fn is_disconnect(&self) -> bool {
+    pub(crate) fn is_disconnect(&self) -> bool {
         use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
         let (Self::Tls(error) | Self::Proof(ProofError::Io(error))) = self else { return false };
         matches!(error.kind(), UnexpectedEof | ConnectionReset | ConnectionAborted | BrokenPipe)
+    }
+
+    pub(crate) fn is_timeout(&self) -> bool {
+        matches!(self, Self::Connect(error) | Self::Tls(error) if error.kind() == io::ErrorKind::TimedOut)
+            || matches!(self, Self::Proof(ProofError::Silent))
     }
 }
 
@@ -66,9 +81,19 @@ pub(super) struct Linker {
 impl Linker {
     /// Connects to `address`, where `expected` should be.
     pub(super) async fn connect(&self, address: SocketAddr, expected: Option<Peer>) -> Result<Link, LinkError> {
+        self.connect_with(address, expected, &|| ()).await
+    }
+
+    pub(super) async fn connect_with(
+        &self,
+        address: SocketAddr,
+        expected: Option<Peer>,
+        on_step: OnStep<'_>,
+    ) -> Result<Link, LinkError> {
         let timed_out = || io::Error::new(io::ErrorKind::TimedOut, format!("no answer within {TIMEOUT:?}"));
-        let connecting = tokio::time::timeout(TIMEOUT, TcpStream::connect(address)).await;
+        let connecting = tokio::time::timeout(TIMEOUT, dial(address)).await;
         let mut stream = connecting.unwrap_or_else(|_| Err(timed_out())).map_err(LinkError::Connect)?;
+        on_step();
         stream.set_nodelay(true).map_err(LinkError::Connect)?;
         let Some(tls) = &self.tls else {
             let plain = Channel { peer: None, exported: [0; 32] };
@@ -83,13 +108,16 @@ impl Linker {
         let (_, session) = stream.get_ref();
         let exported = session.export_keying_material([0; 32], tls::EXPORTED, None);
         let channel = channel(session.peer_certificates(), exported)?;
+        on_step();
         let peer = proof::connect(&mut stream, &self.identity, &self.keys, channel, expected).await?;
+        on_step();
         Ok(Link { peer, stream: Box::new(stream) })
     }
 
     /// Authenticates an incoming connection.
     pub(super) async fn accept(&self, mut stream: TcpStream) -> Result<Link, LinkError> {
         stream.set_nodelay(true).map_err(LinkError::Connect)?;
+        socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT).map_err(LinkError::Connect)?;
         let Some(tls) = &self.tls else {
             let plain = Channel { peer: None, exported: [0; 32] };
             let peer = proof::accept(&mut stream, &self.identity, &self.keys, plain).await?;
@@ -104,6 +132,20 @@ impl Linker {
         let channel = channel(session.peer_certificates(), exported)?;
         let peer = proof::accept(&mut stream, &self.identity, &self.keys, channel).await?;
         Ok(Link { peer, stream: Box::new(stream) })
+    }
+}
+
+/// TCP repeats a SYN that a full link has dropped only after a second, by when the peer counts as silent.
+async fn dial(address: SocketAddr) -> io::Result<TcpStream> {
+    let after = async |pause| {
+        tokio::time::sleep(pause).await;
+        TcpStream::connect(address).await
+    };
+    tokio::select! {
+        biased;
+        first = TcpStream::connect(address) => first,
+        second = after(REDIAL) => second,
+        third = after(REDIAL * 2) => third,
     }
 }
 

@@ -15,12 +15,12 @@ use hyper_util::rt::TokioIo;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-use super::link::{LinkError, Linker};
+use super::link::{Link, LinkError, Linker, OnStep};
 use super::peer::Peer;
 use super::server::{MEMBER, PIECE_REQUEST, REPORT};
 
 /// Connections per peer for piece requests, each occupied until its response ends. Reports have one more.
-const PER_PEER: usize = 4;
+const PER_PEER: usize = 8;
 /// Shorter than the server's idle timeout of 10 s, so that a connection about to close is not reused.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(8);
 
@@ -140,13 +140,14 @@ impl Pool {
         address: SocketAddr,
         body: Bytes,
         own: Option<Bytes>,
+        on_step: OnStep<'_>,
     ) -> Result<Answer, RequestError> {
         let mut request = request(address, PIECE_REQUEST, body);
         if let Some(own) = own {
             let own = HeaderValue::try_from(hex::encode(own)).expect("hex is visible ASCII");
             request.headers_mut().insert(MEMBER, own);
         }
-        self.send(peer, address, request).await
+        self.send(peer, address, request, on_step).await
     }
 
     /// Sends holder updates.
@@ -156,7 +157,7 @@ impl Pool {
         address: SocketAddr,
         report: Bytes,
     ) -> Result<Answer, RequestError> {
-        self.send(peer, address, request(address, REPORT, report)).await
+        self.send(peer, address, request(address, REPORT, report), &|| ()).await
     }
 
     /// Sends a request on a pooled or new connection.
@@ -165,6 +166,7 @@ impl Pool {
         peer: Peer,
         address: SocketAddr,
         request: Request<Full<Bytes>>,
+        on_step: OnStep<'_>,
     ) -> Result<Answer, RequestError> {
         let permits = {
             let mut slots = self.slots();
@@ -191,9 +193,9 @@ impl Pool {
         }
         let started = Instant::now();
         // Boxed to keep the future small: most requests reuse a connection.
-        let link = Box::pin(self.linker.connect(address, Some(peer))).await?;
+        let link = Box::pin(self.linker.connect_with(address, Some(peer), on_step)).await?;
         tracing::debug!(%peer, took = ?started.elapsed(), "connected");
-        let mut sender = start_http(link.stream).await?;
+        let mut sender = self.start_http(link).await?;
         let answer = sender.send_request(request).await?;
         self.answer(peer, sender, permit, answer).await
     }
@@ -206,10 +208,31 @@ impl Pool {
         body: Bytes,
     ) -> Result<(Peer, Answer), RequestError> {
         let link = self.linker.connect(address, None).await?;
-        let mut sender = start_http(link.stream).await?;
+        let (peer, mut sender) = (link.peer, self.start_http(link).await?);
         let answer = sender.send_request(request(address, path, body)).await?;
         let (head, body) = answer.into_parts();
-        Ok((link.peer, check_status(Answer { body, checkout: None }, head.status).await?))
+        Ok((peer, check_status(Answer { body, checkout: None }, head.status).await?))
+    }
+
+    async fn start_http(self: &Arc<Self>, link: Link) -> Result<Sender, RequestError> {
+        let ((sender, connection), pool) = (handshake(TokioIo::new(link.stream)).await?, Arc::downgrade(self));
+        tokio::spawn(async move {
+            if let Err(error) = connection.await {
+                tracing::trace!(%error, "peer connection lost");
+            }
+            pool.upgrade().inspect(|pool| pool.closed(link.peer));
+        });
+        Ok(sender)
+    }
+
+    /// A connection has ended; an idle node keeps nothing per peer.
+    fn closed(&self, peer: Peer) {
+        let mut slots = self.slots();
+        let Some(slot) = slots.get_mut(&peer) else { return };
+        slot.idle.retain(|(sender, _)| !sender.is_closed());
+        if slot.idle.is_empty() && Arc::strong_count(&slot.requests) + Arc::strong_count(&slot.reports) == 2 {
+            slots.remove(&peer);
+        }
     }
 
     async fn answer(
@@ -231,16 +254,6 @@ async fn check_status(mut answer: Answer, status: StatusCode) -> Result<Answer, 
     }
     let text = answer.whole(4096).await.unwrap_or_default();
     Err(RequestError::Status { status, text: String::from_utf8_lossy(&text).trim().to_owned() })
-}
-
-async fn start_http(stream: Box<dyn super::link::Duplex>) -> Result<Sender, RequestError> {
-    let (sender, connection) = handshake(TokioIo::new(stream)).await?;
-    tokio::spawn(async move {
-        if let Err(error) = connection.await {
-            tracing::trace!(%error, "peer connection lost");
-        }
-    });
-    Ok(sender)
 }
 
 fn request(address: SocketAddr, path: &'static str, body: Bytes) -> Request<Full<Bytes>> {

@@ -37,7 +37,7 @@ use super::proof::ProofError;
 use nydus_registry::http::Reach;
 
 /// Limits on authenticated connections: in total, and per member.
-const CONNECTIONS: usize = 256;
+const CONNECTIONS: usize = 512;
 const PER_MEMBER: usize = 16;
 /// Limits on unauthenticated connections: in total, and per address. They are separate so that non-members cannot
 /// starve members. A handshake times out within seconds.
@@ -199,6 +199,7 @@ impl Server {
             Err(error) => return self.failure_log().record(from, &error),
         };
         drop((handshake, waiting));
+        let is_crowded = permits.available_permits() < CONNECTIONS / 2;
         let Ok(_permit) = permits.try_acquire_owned() else {
             if self.failure_log().limit.now() {
                 tracing::warn!(%from, "limit of {CONNECTIONS} peer connections reached, refusing more");
@@ -219,6 +220,8 @@ impl Server {
         });
         let mut builder = http1::Builder::new();
         builder.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).max_buf_size(64 << 10);
+        // Idle connections must not use up the limit: a peer that is refused takes this node for dead.
+        builder.keep_alive(!is_crowded);
         let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(link.stream), service));
         let ended = tokio::select! {
             ended = connection.as_mut() => ended,

@@ -2,6 +2,7 @@
 
 use std::fmt::Write;
 
+use nydus_scheduler::ReadCause;
 use nydus_scheduler::port::Incident;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -34,6 +35,12 @@ pub(crate) struct Decided {
     pub(crate) event: &'static str,
 }
 
+/// Label: why the registry was read.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct Caused {
+    cause: &'static str,
+}
+
 /// The counters, and the registry that prints them.
 #[derive(Debug, Default)]
 pub(crate) struct Metrics {
@@ -54,6 +61,7 @@ pub(crate) struct Metrics {
     pub(crate) checks: Family<Checked, Counter>,
     pub(crate) members: Gauge,
     pub(crate) decisions: Family<Decided, Counter>,
+    registry_pieces: Family<Caused, Counter>,
     pub(crate) quarantines: Counter,
     pub(crate) to_peers: Counter,
     pub(crate) bypasses: Counter,
@@ -92,6 +100,11 @@ impl Metrics {
         registry.register("auth_checks", "Authorization checks, by result", made.checks.clone());
         registry.register("swarm_members", "Ready members, this node included", made.members.clone());
         registry.register("swarm_decisions", "Scheduler incidents, by event", made.decisions.clone());
+        registry.register(
+            "registry_pieces",
+            "Pieces that registries began to send, by cause",
+            made.registry_pieces.clone(),
+        );
         registry.register("swarm_quarantines", "Peers put in quarantine", made.quarantines.clone());
         registry.register_with_unit("swarm_sent", "Bytes sent to peers", Unit::Bytes, made.to_peers.clone());
         registry.register(
@@ -112,6 +125,20 @@ impl Metrics {
             Incident::Lease => &["lease"],
         };
         names.iter().for_each(|event| _ = self.decisions.get_or_create(&Decided { event }).inc());
+    }
+
+    pub(crate) fn set_registry_pieces(&self, cause: ReadCause, total: u64) {
+        let cause = match cause {
+            ReadCause::Home => "home",
+            ReadCause::Lease => "lease",
+            ReadCause::Takeover => "takeover",
+            ReadCause::Fallback => "fallback",
+            ReadCause::Proof => "proof",
+            ReadCause::Relay => "relay",
+            _ => "alone",
+        };
+        let counter = self.registry_pieces.get_or_create(&Caused { cause });
+        counter.inc_by(total.saturating_sub(counter.get()));
     }
 
     /// Counts bytes accepted from peers.

@@ -13,6 +13,7 @@ use nydus_scheduler::grid::PIECE;
 
 use super::Driver;
 use super::context::FetchContext;
+use super::read_ahead::ReadAhead;
 use super::readers::Held;
 use super::sparse::urgent_part;
 use super::upstream::UpstreamError;
@@ -36,6 +37,7 @@ pub(crate) struct BlobReader {
     at: u64,
     end: u64,
     held: BTreeMap<u64, PieceSubscription>,
+    far: ReadAhead,
     /// The piece at which read-ahead last ran.
     looked: Option<u64>,
     /// Pieces below it were dropped already for a caller that wants the registry's own bytes.
@@ -64,7 +66,8 @@ impl BlobReader {
         let refetched = held.keys().last().map_or(pieces.start, |last| last + 1);
         let needs_proof = driver.wants_proof() && !context.verifies;
         let whole = at == 0 && end == pin.size();
-        Self { driver, pin, context, at, end, held, looked: None, refetched, tries: 0, needs_proof, whole }
+        let far = ReadAhead::new(&driver, &pin, &context, end);
+        Self { driver, pin, context, at, end, held, far, looked: None, refetched, tries: 0, needs_proof, whole }
     }
 
     /// Returns how many bytes are still to come.
@@ -245,6 +248,7 @@ impl BlobReader {
         for (number, subscription) in &self.held {
             subscription.piece.demand(urgent_part(&self.context, &(self.at..self.end), self.pin.extent(*number)));
         }
+        self.far.advance(&self.pin, &self.context, piece);
         self.looked = Some(piece);
         Ok(())
     }

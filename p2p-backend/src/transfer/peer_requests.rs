@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use tokio::task::AbortHandle;
@@ -18,6 +18,8 @@ use nydus_scheduler::{Object, Peer};
 
 /// How often download progress is reported to the scheduler.
 const STEP: usize = 64 << 10;
+/// On a slow link more often, because any byte shows that the peer is alive.
+const STEP_TIME: Duration = Duration::from_millis(50);
 
 /// Delay of a peer request for pieces that are also being read from the registry, so that it does not hold up that read.
 const REGISTRY_FIRST: Duration = Duration::from_millis(1);
@@ -64,6 +66,7 @@ struct Coming {
     /// Covers the bytes in the draft.
     hash: Box<blake3::Hasher>,
     told: usize,
+    told_at: Instant,
     left: u32,
 }
 
@@ -98,11 +101,17 @@ impl Driver {
                 tokio::time::sleep(REGISTRY_FIRST).await;
             }
             let Some(node) = own.node() else { return };
-            let end = match node.request(&member, request.encode().into()).await {
+            let end = match node.request_with(&member, request.encode().into(), &|| own.connecting(outgoing)).await {
                 Ok(answer) => receiver.receive(answer).await,
                 Err(error) => {
                     tracing::debug!(%to, %error, "piece request failed");
-                    if matches!(error, RequestError::Status { .. }) { End::Declined } else { End::Refused }
+                    match error {
+                        RequestError::Status { .. } => End::Declined,
+                        // An overloaded peer looks the same. A dead one refuses the next connection.
+                        RequestError::Link(error) if error.is_disconnect() || error.is_timeout() => End::Broken,
+                        RequestError::Http(_) => End::Broken,
+                        _ => End::Refused,
+                    }
                 }
             };
             receiver.end(end);
@@ -205,7 +214,7 @@ impl Receiver {
                 let Some(draft) = draft else { return false };
                 let mut hash = Box::new(blake3::Hasher::new());
                 hash.update(&draft.lock().unwrap_or_else(PoisonError::into_inner));
-                self.coming = Some(Coming { piece, draft, hash, told: 0, left: length });
+                self.coming = Some(Coming { piece, draft, hash, told: 0, told_at: Instant::now(), left: length });
             }
             Record::Bytes(bytes) => {
                 let Some(coming) = &mut self.coming else { return false };
@@ -216,8 +225,8 @@ impl Receiver {
                 };
                 coming.hash.update(&bytes);
                 coming.left = coming.left.saturating_sub(u32::try_from(bytes.len()).unwrap_or(u32::MAX));
-                if coming.told == 0 || got >= coming.told + STEP {
-                    coming.told = got;
+                if coming.told == 0 || got >= coming.told + STEP || coming.told_at.elapsed() >= STEP_TIME {
+                    (coming.told, coming.told_at) = (got, Instant::now());
                     let (piece, got) = (coming.piece, u32::try_from(got).unwrap_or(u32::MAX));
                     self.driver.feed(Event::Bytes { outgoing: self.outgoing, piece, got });
                 }

@@ -17,8 +17,8 @@ use nydus_scheduler::wire::Message as _;
 
 /// A peer that accepts no byte for so long counts as disconnected.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Parts of a response that wait for the network.
-const BUFFERED: usize = 4;
+/// Parts of a response that wait for the network. More would hide a full link from the scheduler.
+const BUFFERED: usize = 1;
 /// Bytes of one read from the disk.
 const READ: u64 = 256 << 10;
 
@@ -130,6 +130,8 @@ impl Driver {
                 Some(ResponsePart::Record(record)) => write(connection, record.encode()).await?,
                 Some(ResponsePart::Piece { pin, piece, offset, inflight }) => {
                     self.send_piece(&pin, piece, offset, inflight, connection).await?;
+                    // Room for another part means that the connection has taken this piece.
+                    tokio::time::timeout(WRITE_TIMEOUT, connection.reserve()).await.ok()?.ok()?;
                     self.feed(Event::Sent { incoming, piece });
                 }
             }

@@ -7,6 +7,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::context::Context;
 use crate::directory::saturate;
 use crate::grid::Mask;
 use crate::peers::Peers;
@@ -17,8 +18,9 @@ use crate::view::Peer;
 
 /// Holders that are considered for a referral: enough to find an idle one, however large the cluster.
 const SAMPLE: usize = 48;
-/// A prediction expires after this time.
+/// A prediction expires after this time and [`STALE_PIECES`].
 const STALE: Duration = Duration::from_secs(2);
+const STALE_PIECES: u32 = 8;
 /// A lease cannot be renewed beyond the time of a group at 5 Mbit/s.
 const LONGEST_LEASE: Duration = Duration::from_secs(8);
 /// A peer that still waits for a piece costs as much as one with so many pieces to send first.
@@ -76,12 +78,17 @@ impl HolderDirectory {
 
     pub(super) fn forget(&mut self, peer: &Peer) {
         self.entries.remove(peer);
+        self.revoke_leases(peer);
+    }
+
+    pub(super) fn revoke_leases(&mut self, peer: &Peer) {
         self.leases.retain(|lease| lease.to != *peer);
     }
 
-    pub(super) fn lease(&mut self, to: Peer, mask: Mask, until: Time, now: Time) {
-        self.expect(to, mask, now);
-        self.leases.push(Lease { to, mask, until, limit: now + Rule::Lease.limit(LONGEST_LEASE), acknowledged: false });
+    pub(super) fn lease(&mut self, cx: &Context, to: Peer, mask: Mask, until: Time) {
+        self.expect(to, mask, cx.now);
+        let limit = cx.now + cx.patient(Rule::Lease.limit(LONGEST_LEASE));
+        self.leases.push(Lease { to, mask, until, limit, acknowledged: false });
     }
 
     pub(super) fn leased(&self, now: Time) -> Mask {
@@ -117,11 +124,12 @@ impl HolderDirectory {
         start: Peer,
         complete: bool,
         load: impl Fn(&Peer) -> Option<u32>,
-        now: Time,
+        cx: &Context,
     ) -> (Mask, Vec<Holder>) {
+        let stale = cx.now - STALE - cx.timing.pieces(STALE_PIECES);
         let sample = self.entries.range(start..).chain(self.entries.range(..start)).take(SAMPLE);
         let candidates = sample.filter_map(|(peer, entry)| {
-            let coming = if complete || now.since(entry.heard) > STALE { Mask::NONE } else { entry.coming };
+            let coming = if complete || entry.heard < stale { Mask::NONE } else { entry.coming };
             let useful = entry.have.or(coming).and(mask);
             let load = load(peer).filter(|_| !useful.is_empty())?;
             let waits = if entry.have.and(mask) == useful { 0 } else { WAITING_COST };

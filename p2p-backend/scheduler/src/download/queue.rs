@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Range, RangeBounds};
 use std::time::Duration;
 
-use super::rate::DownloadRate;
 use super::{Progress, State};
 use crate::context::{Context, Timer};
 use crate::download::{Download, RETRY, Source};
@@ -37,7 +36,6 @@ impl Default for Priority {
 
 #[derive(Debug, Default)]
 pub(crate) struct Downloads {
-    pub(crate) rate: DownloadRate,
     blobs: BTreeMap<Object, BlobQueue>,
     /// Blobs whose downloads may have something to do.
     ready: BTreeSet<Object>,
@@ -123,6 +121,14 @@ impl Downloads {
         self.within(object, group * GROUP..(group + 1) * GROUP)
     }
 
+    /// Whether a piece is the first that a reader in order waits for.
+    pub(crate) fn is_next(&self, at: Place) -> bool {
+        let first = self.within(at.object, ..).find(|(_, download)| download.has_readers());
+        first.is_some_and(|(first, download)| {
+            first == at && download.priority.rank < UNORDERED && download.urgency() == Urgency::Demand
+        })
+    }
+
     pub(crate) fn is_active(&self, object: Object) -> bool {
         self.within(object, ..).next().is_some()
     }
@@ -192,14 +198,15 @@ impl Downloads {
 
     /// A holder is busy. Nodes that read in order all want the same piece, so it waits, longer each time, and later ones go first.
     pub(crate) fn holder_busy(&mut self, at: Place, piece_time: Duration, now: Time) {
+        let most_steps = if self.is_next(at) { 0 } else { MOST_DELAY_STEPS };
         let Some(queue) = self.blobs.get_mut(&at.object) else { return };
         let Some(Download { attempts, priority, for_peers: false, .. }) = queue.downloads.get_mut(&at.piece) else {
             return;
         };
         if priority.rank < UNORDERED {
-            attempts.holder_busy = MOST_DELAY_STEPS.min(attempts.holder_busy + 1);
+            attempts.holder_busy = most_steps.min(attempts.holder_busy + 1);
             attempts.not_before = now + piece_time * 2 * attempts.holder_busy;
-            queue.scarce_until = now + RETRY;
+            queue.scarce_until = now + RETRY.max(piece_time * 8);
         }
     }
 

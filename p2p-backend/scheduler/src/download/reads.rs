@@ -3,10 +3,31 @@
 use std::collections::BTreeMap;
 
 use crate::download::Provenance;
+use crate::grid::Object;
 use crate::place::Place;
 use crate::port::{ReadRequest, RegistryReadId};
 use crate::protocol::Urgency;
 use crate::time::Time;
+
+/// Why a node reads a piece from the registry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum ReadCause {
+    /// It is the piece's home node.
+    Home,
+    /// The home node has leased the piece to it, or is expected to.
+    Lease,
+    /// The home nodes before it are unreachable or do not deliver, and no peer has the piece.
+    Takeover,
+    /// Peers made no progress.
+    Fallback,
+    /// Bytes of peers do not suffice: they were wrong, or a proof is needed.
+    Proof,
+    /// The reader is another cluster, which must not wait for peers.
+    Relay,
+    /// It has no peers.
+    Alone,
+}
 
 #[derive(Debug)]
 pub(crate) struct RegistryRead {
@@ -18,6 +39,7 @@ pub(crate) struct RegistryRead {
     pub(crate) urgency: Urgency,
     pub(crate) for_readers: bool,
     pub(crate) started: Time,
+    pub(crate) cause: ReadCause,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,6 +84,17 @@ impl RegistryReads {
     /// Counts those for local readers that are at least so urgent.
     pub(crate) fn for_readers(&self, urgency: Urgency) -> usize {
         self.0.values().filter(|read| read.for_readers && read.urgency >= urgency).count()
+    }
+
+    /// Counts the pieces of a blob that wait for an earlier one of the same read.
+    pub(crate) fn queued(&self, object: Object) -> usize {
+        let reads = self.0.values().filter(|read| read.request.object == object);
+        reads.map(|read| read.request.pieces.len().saturating_sub(1)).sum()
+    }
+
+    /// Counts those that were begun only because peers were late.
+    pub(crate) fn fallbacks(&self) -> usize {
+        self.0.values().filter(|read| read.cause == ReadCause::Fallback).count()
     }
 
     pub(crate) fn prefetching(&self) -> usize {

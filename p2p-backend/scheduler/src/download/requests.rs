@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::context::{Context, Timer};
 use crate::download::{RegistryReads, SOON, Source};
-use crate::grid::{Mask, Object, group_of};
+use crate::grid::{Mask, Object, PIECE, group_of};
 use crate::peers::Peers;
 use crate::place::Scope;
 use crate::port::OutgoingId;
@@ -15,16 +15,19 @@ use crate::rules::Rule;
 use crate::time::Time;
 use crate::view::Peer;
 
-/// A request without bytes for so long is stalled, and takes no room in the window.
+/// A request without bytes for so long, and for [`STALL_PIECES`], is stalled, and takes no room in the window.
 const STALL: Duration = Duration::from_secs(1);
-/// The deadline of a search for replicas, during which the registry is read anyway.
+const STALL_PIECES: u32 = 8;
+/// The deadline of a search for replicas, which a holder answers at once.
 const REPLICA_DEADLINE: Duration = Duration::from_millis(500);
-/// How many deadlines a peer gets that has begun to send, or waits for a failing registry.
+/// How many deadlines a peer gets that waits for a failing registry.
 const EXTENSIONS: u32 = 3;
 /// The windows protect peers. Without any, only memory limits the reads, which hold a piece each.
 const WINDOW_WITHOUT_PEERS: usize = 192;
-/// Fewer bytes per second, measured over [`SLOW_INTERVAL`], are hedged.
-const SLOW_RATE: u128 = 64 << 10;
+/// A piece that would take longer, at its rate during [`SLOW_INTERVAL`], is hedged: 64 KiB/s.
+const SLOW_PIECE: Duration = Duration::from_secs(16);
+/// A peer is to blame if it is also so many times slower than this node's link.
+const TRICKLE: u32 = 256;
 const SLOW_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
@@ -54,28 +57,33 @@ pub(crate) struct OutgoingRequest {
     pub(crate) unauthorized: Option<Origin>,
     /// The pieces that are still to come.
     mask: Mask,
+    /// Those of which bytes have come.
+    begun: Mask,
     stage: Stage,
     /// The urgency of its local readers; none if only peers wait for it.
     readers: Option<Urgency>,
-    timing: Timing,
+    pub(crate) urgency: Urgency,
+    times: Times,
 }
 
 #[derive(Debug)]
-struct Timing {
+struct Times {
     sent: Time,
     heard: Time,
-    /// When keepalives no longer suffice.
-    deadline: Time,
+    /// Since when it has had nothing better than keepalives, or the bytes of one piece.
+    progressed: Time,
     /// Each of the two is reported once.
     stalled: bool,
-    slow: bool,
+    /// The time that a piece would take at its rate.
+    slow: Option<Duration>,
 }
 
 /// What a request is checked against.
 #[derive(Debug)]
 pub(crate) struct Limits {
-    pub(crate) hedge: Duration,
     pub(crate) silence: Duration,
+    /// The peer's last byte on any connection.
+    pub(crate) peer_heard: Time,
     pub(crate) registry: Trouble,
     /// The registry ignores ranges, so the last piece comes after all others.
     pub(crate) unranged: bool,
@@ -99,20 +107,17 @@ pub(crate) enum Timeout {
 
 impl OutgoingRequest {
     pub(crate) fn new(cx: &Context, scope: Scope, request: &PieceRequest, for_readers: bool) -> Self {
-        let limit = match scope.mode {
-            RequestMode::Holder => cx.config.deadline * 2,
-            RequestMode::Home | RequestMode::NoReferral => Rule::Promises.limit(cx.config.deadline),
-            RequestMode::CachedOnly => cx.config.deadline.min(REPLICA_DEADLINE),
-        };
         Self {
             scope,
             resumes: request.offset > 0,
             speculative: false,
             unauthorized: request.unauthorized.then(|| request.origin.clone()),
             mask: request.mask,
+            begun: Mask::NONE,
             stage: Stage::Requested { hedged: false },
             readers: for_readers.then_some(request.urgency),
-            timing: Timing { sent: cx.now, heard: cx.now, deadline: cx.now + limit, stalled: false, slow: false },
+            urgency: request.urgency,
+            times: Times { sent: cx.now, heard: cx.now, progressed: cx.now, stalled: false, slow: None },
         }
     }
 
@@ -129,87 +134,120 @@ impl OutgoingRequest {
     }
 
     pub(crate) fn is_slow(&self) -> bool {
-        self.timing.slow
+        self.times.slow.is_some()
     }
 
-    pub(crate) fn is_stalled(&self, now: Time) -> bool {
-        self.receiving().is_none() && now.since(self.timing.sent) > STALL
+    /// Whether it is slow even for a flow on a full link.
+    pub(crate) fn trickles(&self, cx: &Context) -> bool {
+        self.times.slow.is_some_and(|piece_time| piece_time > cx.timing.pieces(TRICKLE))
     }
 
-    /// Returns the latency if this is the first frame.
-    pub(crate) fn heard(&mut self, now: Time) -> Option<Duration> {
-        self.timing.heard = now;
-        let Stage::Requested { .. } = self.stage else { return None };
-        self.stage = Stage::Waiting;
-        Some(now.since(self.timing.sent))
+    fn stalls_at(&self, cx: &Context) -> Time {
+        self.times.progressed + STALL + cx.timing.pieces(STALL_PIECES)
     }
 
-    /// Returns whether these are the first bytes of the piece.
-    pub(crate) fn received(&mut self, cx: &Context, piece: u32, got: u32) -> bool {
+    pub(crate) fn is_stalled(&self, cx: &Context) -> bool {
+        self.receiving().is_none() && cx.now > self.stalls_at(cx)
+    }
+
+    /// Notes a sign of life, and how late it is. `peer_heard` is the one before it on any connection.
+    pub(crate) fn heard(&mut self, cx: &mut Context, peer_heard: Time) {
+        let silence = cx.now.since(std::mem::replace(&mut self.times.heard, cx.now).max(peer_heard));
+        if let Stage::Requested { .. } = self.stage {
+            self.stage = Stage::Waiting;
+            cx.timing.sample_latency(cx.now.since(self.times.sent));
+            cx.timing.sample_delay(silence, cx.now);
+        } else {
+            cx.timing.sample_delay(silence.saturating_sub(cx.config.keepalive_interval), cx.now);
+        }
+    }
+
+    /// A step of the handshake for its connection is done; as [`Self::heard`].
+    pub(crate) fn connecting(&mut self, cx: &mut Context, peer_heard: Time) {
+        let silence = cx.now.since(std::mem::replace(&mut self.times.heard, cx.now).max(peer_heard));
+        cx.timing.sample_delay(silence, cx.now);
+    }
+
+    /// Returns how many bytes are new; none for the first ones of the piece.
+    pub(crate) fn received(&mut self, piece: u32, got: u32, now: Time) -> Option<u32> {
         if let Stage::Receiving { piece: current, bytes, .. } = &mut self.stage
             && *current == piece
         {
-            *bytes = got;
-            return false;
+            return Some(got.saturating_sub(std::mem::replace(bytes, got)));
         }
-        self.stage = Stage::Receiving { piece, bytes: got, sampled_at: cx.now, sampled_bytes: got };
-        // A peer that begins to send just before the deadline is not left in the middle of the piece.
-        let latest = self.timing.sent + cx.config.deadline * EXTENSIONS;
-        self.timing.deadline = self.timing.deadline.max(latest.min(cx.now + cx.config.deadline / 2));
-        true
+        self.stage = Stage::Receiving { piece, bytes: got, sampled_at: now, sampled_bytes: got };
+        // Once per piece, or a peer could begin pieces in turn for ever.
+        if !self.begun.has(piece) {
+            (self.begun, self.times.progressed) = (self.begun.or(Mask::of(piece)), now);
+        }
+        None
     }
 
-    pub(crate) fn renew_deadline(&mut self, cx: &Context) {
-        self.timing.deadline = cx.now + cx.config.deadline;
+    pub(crate) fn renew_deadline(&mut self, now: Time) {
+        self.times.progressed = now;
+    }
+
+    /// Returns when keepalives, or the bytes of one piece, no longer suffice.
+    fn deadline(&self, cx: &Context) -> Time {
+        let limit = match self.scope.mode {
+            _ if self.trickles(cx) => cx.config.deadline,
+            RequestMode::Holder => cx.patient(cx.config.deadline * 2),
+            RequestMode::CachedOnly if matches!(self.stage, Stage::Requested { .. }) => {
+                cx.config.deadline.min(REPLICA_DEADLINE) + cx.timing.message_slack(cx.now)
+            }
+            RequestMode::CachedOnly => cx.patient(cx.config.deadline.min(REPLICA_DEADLINE)),
+            RequestMode::Home | RequestMode::NoReferral => cx.patient(Rule::Promises.limit(cx.config.deadline)),
+        };
+        self.times.progressed + limit
     }
 
     pub(crate) fn check(&mut self, cx: &Context, limits: &Limits) -> Timeout {
-        let (now, sent, waits) = (cx.now, self.timing.sent, self.receiving().is_none());
-        let silent_at = self.timing.heard + limits.silence;
+        let (now, sent, waits) = (cx.now, self.times.sent, self.receiving().is_none());
+        let silent_at = self.times.heard.max(limits.peer_heard) + limits.silence;
         if now >= silent_at {
             return Timeout::Silent;
         }
-        let within = |deadlines: u32| waits && now < sent + cx.config.deadline * deadlines;
+        let within = |deadlines: u32| waits && now < sent + cx.patient(cx.config.deadline * deadlines);
         // At every check, so that a whole deadline is left when the keeper begins to send.
         if limits.unranged && within(UNRANGED_PATIENCE) {
-            self.renew_deadline(cx);
+            self.renew_deadline(now);
         }
         // Another source would only wait for the same registry. One peer's report prevents the hedge, not the deadline.
         let trouble = if within(EXTENSIONS) { limits.registry } else { Trouble::None };
-        if now >= self.timing.deadline && trouble != Trouble::Confirmed {
+        let deadline = self.deadline(cx);
+        if now >= deadline && trouble != Trouble::Confirmed {
             return Timeout::Deadline { unproductive: self.scope.is_to_home() || !waits };
         }
-        let mut next = silent_at.min(self.timing.deadline.max(now + SOON));
-        let (mut unanswered, mut stalled) = (false, false);
+        // The limits shrink when delays are forgotten.
+        let mut next = silent_at.min(deadline.max(now + SOON)).min(now + STALL / 4);
+        let mut unanswered = false;
         if let Stage::Requested { hedged: hedged @ false } = &mut self.stage
             && !self.speculative
         {
-            if now >= sent + limits.hedge {
+            let hedge_at = sent + cx.timing.hedge(&cx.config, now);
+            if now >= hedge_at {
                 (*hedged, unanswered) = (true, true);
             } else {
-                next = next.min(sent + limits.hedge);
+                next = next.min(hedge_at);
             }
         }
-        if now < sent + STALL {
-            next = next.min(sent + STALL);
-        } else if trouble != Trouble::None || (limits.unranged && waits) {
-            next = next.min(now + STALL / 4);
-        } else if waits {
-            stalled = !std::mem::replace(&mut self.timing.stalled, true);
-        }
-        Timeout::NotYet { next, unanswered, stalled, slow: self.sample_rate(now) }
+        let stalled =
+            self.is_stalled(cx) && trouble == Trouble::None && !std::mem::replace(&mut self.times.stalled, true);
+        Timeout::NotYet { next, unanswered, stalled, slow: self.sample_rate(cx) }
     }
 
     /// Returns the piece if it arrives too slowly.
-    fn sample_rate(&mut self, now: Time) -> Option<u32> {
+    fn sample_rate(&mut self, cx: &Context) -> Option<u32> {
+        let now = cx.now;
         let Stage::Receiving { piece, bytes, sampled_at, sampled_bytes } = &mut self.stage else { return None };
         let took = now.since(*sampled_at);
-        if self.timing.slow || took < SLOW_INTERVAL {
+        if self.times.slow.is_some() || took < SLOW_INTERVAL + cx.timing.message_slack(now) {
             return None;
         }
-        self.timing.slow = u128::from(bytes.saturating_sub(*sampled_bytes)) * 1_000_000 < SLOW_RATE * took.as_micros();
+        let piece_time = took.saturating_mul(PIECE as u32) / bytes.saturating_sub(*sampled_bytes).max(1);
+        self.times.slow = Some(piece_time).filter(|time| *time > SLOW_PIECE);
         (*sampled_at, *sampled_bytes) = (now, *bytes);
-        self.timing.slow.then_some(*piece)
+        self.times.slow.map(|_| *piece)
     }
 }
 
@@ -217,9 +255,9 @@ impl OutgoingRequest {
 pub(crate) struct OutgoingRequests(BTreeMap<OutgoingId, OutgoingRequest>);
 
 impl OutgoingRequests {
-    pub(crate) fn insert(&mut self, cx: &mut Context, request: OutgoingRequest, hedge: Duration) -> OutgoingId {
+    pub(crate) fn insert(&mut self, cx: &mut Context, request: OutgoingRequest) -> OutgoingId {
         let id = OutgoingId(cx.next_id());
-        cx.set_timer(request.timing.deadline.min(cx.now + hedge), Timer::Outgoing(id));
+        cx.set_timer(request.deadline(cx).min(cx.now + cx.timing.hedge(&cx.config, cx.now)), Timer::Outgoing(id));
         self.0.insert(id, request);
         id
     }
@@ -260,27 +298,31 @@ impl OutgoingRequests {
             Urgency::Demand => cx.config.node_window,
             Urgency::Prefetch => cx.config.prefetch_window,
         };
-        let stalled = self.0.values().filter(|request| request.is_stalled(cx.now)).count();
+        let stalled = self.0.values().filter(|request| request.is_stalled(cx)).count();
         let requests = self.0.values().filter(|request| request.readers >= Some(urgency)).count();
         requests + reads.for_readers(urgency) < window + stalled
     }
 
-    /// Counts the pieces of a blob that take no room in its window: stalled ones, or those that home nodes are reading, so that
-    /// readers in order do not wait for the registry group by group.
+    /// Counts the pieces of a blob that take no room in its window, because they do not load the link: stalled ones, those behind
+    /// another at a home node, and those that home nodes are reading, so that readers in order do not wait for the registry group by group.
     pub(crate) fn window_credit(&self, cx: &Context, object: Object) -> usize {
-        let (mut stalled, mut at_homes) = (0, 0);
+        let (mut stalled, mut behind, mut at_homes) = (0, 0, 0);
         for request in self.0.values().filter(|request| request.scope.object == object) {
             let pieces = request.mask.len() as usize;
-            stalled += pieces * usize::from(request.is_stalled(cx.now));
-            at_homes += pieces * usize::from(matches!(request.stage, Stage::Waiting) && request.scope.is_to_home());
+            if request.is_stalled(cx) {
+                stalled += pieces;
+            } else if request.scope.is_to_home() {
+                behind += pieces - 1;
+                at_homes += usize::from(matches!(request.stage, Stage::Waiting));
+            }
         }
-        stalled.max(at_homes.min(cx.config.window))
+        stalled + behind + at_homes.min(1)
     }
 
     pub(crate) fn compensate_stall(&mut self, stall: Duration) {
-        for OutgoingRequest { timing, stage, .. } in self.0.values_mut() {
+        for OutgoingRequest { times, stage, .. } in self.0.values_mut() {
             let sample = if let Stage::Receiving { sampled_at, .. } = stage { Some(sampled_at) } else { None };
-            for time in [&mut timing.sent, &mut timing.heard, &mut timing.deadline].into_iter().chain(sample) {
+            for time in [&mut times.sent, &mut times.heard, &mut times.progressed].into_iter().chain(sample) {
                 *time = *time + stall;
             }
         }

@@ -38,6 +38,8 @@ struct Health {
     /// It sent only keepalives, or hardly any bytes.
     unproductive: Penalty,
     quarantined_until: Time,
+    /// Its last byte on any connection.
+    heard: Time,
     last_break: Option<Time>,
     /// When its upload queue is probably empty.
     idle_at: Time,
@@ -48,8 +50,6 @@ struct Health {
 #[derive(Debug, Default)]
 pub(crate) struct PeerHealth {
     peers: BTreeMap<Peer, Health>,
-    /// Smoothed time to the first frame of a response.
-    latency: Duration,
     piece_time: Option<Duration>,
 }
 
@@ -68,6 +68,11 @@ impl PeerHealth {
         self.peers.get(peer).is_none_or(|health| until(health) <= now)
     }
 
+    /// The same, including peers that are only unproductive.
+    pub(crate) fn is_reachable(&self, peer: &Peer, now: Time) -> bool {
+        self.peers.get(peer).is_none_or(|health| health.unreachable.until.max(health.quarantined_until) <= now)
+    }
+
     pub(crate) fn mark_unreachable(&mut self, peer: Peer, until: Time) {
         self.of(peer).unreachable.until = until;
     }
@@ -78,11 +83,22 @@ impl PeerHealth {
         }
     }
 
-    /// A message from a peer does not always end its penalty: the link may work in one direction only.
+    /// A peer has responded.
+    pub(crate) fn responded(&mut self, peer: Peer, now: Time) {
+        let health = self.of(peer);
+        (health.unreachable.until, health.heard) = (Time::default(), now);
+    }
+
+    /// A request or report of a peer does not always end its penalty: the link may work in one direction only.
     pub(crate) fn contacted_by(&mut self, peer: &Peer, now: Time) {
         if let Some(health) = self.peers.get_mut(peer) {
             health.unreachable.pardon(OFTEN, now);
+            health.heard = now;
         }
+    }
+
+    pub(crate) fn last_heard(&self, peer: &Peer) -> Time {
+        self.peers.get(peer).map_or(Time::default(), |health| health.heard)
     }
 
     /// Returns whether its connections break too often.
@@ -118,14 +134,14 @@ impl PeerHealth {
         self.peers.get(peer).is_some_and(|health| health.quarantined_until > now)
     }
 
-    /// The time that a peer needs to upload a piece, estimated from this node's own uploads.
+    /// The time that a peer needs to upload a piece, estimated from this node's own transfers.
     pub(crate) fn piece_time(&self) -> Duration {
         self.piece_time.unwrap_or(FIRST_PIECE_TIME)
     }
 
     pub(crate) fn sample_piece_time(&mut self, took: Duration) {
         let took = took.clamp(Duration::from_micros(100), Duration::from_secs(1));
-        self.piece_time = Some((self.piece_time() * 7 + took) / 8);
+        self.piece_time = Some(self.piece_time.map_or(took, |old| (old * 7 + took) / 8));
     }
 
     /// As the peer reports it.
@@ -159,13 +175,8 @@ impl PeerHealth {
         u32::try_from(queued).unwrap_or(u32::MAX).saturating_add(health.requested)
     }
 
-    pub(crate) fn sample_latency(&mut self, took: Duration) {
-        self.latency = if self.latency.is_zero() { took } else { (self.latency * 7 + took) / 8 };
-    }
-
-    /// Returns how long a first frame may take before a second source is asked.
-    pub(crate) fn hedge(&self, least: Duration) -> Duration {
-        least.max(self.latency * 3)
+    pub(crate) fn compensate_stall(&mut self, stall: Duration, now: Time) {
+        self.peers.values_mut().for_each(|health| health.heard = now.min(health.heard + stall));
     }
 
     pub(super) fn tidy(&mut self, now: Time, member: impl Fn(&Peer) -> bool) {
@@ -234,14 +245,5 @@ mod tests {
         health.tidy(now, |_| false);
         assert!(!health.usable(&peer, now) && health.quarantined(&peer, now));
         assert!(health.usable(&peer, end));
-    }
-
-    #[test]
-    fn slow_answers_put_hedging_off() {
-        let mut health = PeerHealth::default();
-        let least = Duration::from_millis(30);
-        assert_eq!(health.hedge(least), least);
-        (0..50).for_each(|_| health.sample_latency(Duration::from_millis(40)));
-        assert!(health.hedge(least) > Duration::from_millis(110));
     }
 }

@@ -88,6 +88,12 @@ impl Scheduler {
         }
         self.give_back(id, at, Backoff::Busy(now));
         self.downloads.update(at, |download| download.mandate = Some(Mandate::LeaseFrom(scope.peer)));
+        // A peer that was asked beside the home node may be waiting for this lease.
+        for source in self.downloads.get(at).map(|download| download.sources().to_vec()).unwrap_or_default() {
+            if self.requests.of(source).is_some() && !self.is_receiving(source, at.piece) {
+                self.drop_source(source, at);
+            }
+        }
         // The lease of a private blob says nothing about other readers, and those wait for its acknowledgement.
         let mut delay = Duration::ZERO;
         if self.seems_public(at.object) {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::leasing::lessor_depth;
 use crate::access::Access;
 use crate::catalog::BlobSize;
-use crate::download::{Accepts, Download, Provenance, ReadStage, Received, RegistryRead, Source};
+use crate::download::{Accepts, Download, Mandate, Provenance, ReadCause, ReadStage, Received, RegistryRead, Source};
 use crate::grid::{GROUP, Object};
 use crate::place::Place;
 use crate::port::{Command, Credential, Failure, ReadEnd, ReadRequest, RegistryReadId, Upstream, Verdict};
@@ -26,7 +26,7 @@ pub const LONGEST_READ: u32 = 8;
 impl Scheduler {
     /// Reads a piece, and the following ones that need the same.
     pub(super) fn read(&mut self, at: Place, origin: Origin, credential: Credential) {
-        let Some(first) = self.downloads.get(at) else { return };
+        let Some((cause, first)) = self.read_cause(at).zip(self.downloads.get(at)) else { return };
         let (object, now, config) = (at.object, self.cx.now, &self.cx.config);
         let is_side_request = |source: &Source| {
             self.requests
@@ -34,16 +34,22 @@ impl Scheduler {
                 .is_some_and(|request| request.scope.mode == RequestMode::CachedOnly || request.speculative)
         };
         let kind = |download: &Download| {
-            (download.accepts() == Accepts::RegistryOnly, download.lease_from(), download.next_upstream(config))
+            let is_exclusive = download.accepts() == Accepts::RegistryOnly;
+            (is_exclusive, download.lease_from(), download.next_upstream(config), download.urgency())
         };
         let joins = |download: &Download| {
             (download.needs_source() || download.sources().iter().all(is_side_request))
                 && download.received.bytes == 0
                 && kind(download) == kind(first)
         };
+        // A peer may hold one piece of a group and not the others.
+        let joins = |piece: &u32| {
+            let at = object.at(*piece);
+            let is_held = || self.directory.holders(at).any(|peer| self.usable(peer));
+            self.downloads.is(at, joins) && !(matches!(cause, ReadCause::Home | ReadCause::Takeover) && is_held())
+        };
         let last = if self.has_peers() { (at.group() + 1) * GROUP } else { at.piece + LONGEST_READ };
-        let pieces =
-            at.piece..(at.piece + 1..last).find(|piece| !self.downloads.is(object.at(*piece), joins)).unwrap_or(last);
+        let pieces = at.piece..(at.piece + 1..last).find(|piece| !joins(piece)).unwrap_or(last);
         let upstream = first.next_upstream(config);
         let fresh = Received { bytes: 0, from: Provenance::of(upstream, config) };
         let resumed = match first.received {
@@ -68,7 +74,10 @@ impl Scheduler {
             ReadRequest { reading, upstream, object, size, origin, credential, pieces, offset, all, authorizes };
         self.cx.emit(Command::Read(request.clone()));
         let (stage, urgency) = (ReadStage::Requested, first.urgency());
-        let read = RegistryRead { request, stage, provenance: resumed.from, urgency, for_readers, started: now };
+        let read = RegistryRead { request, stage, provenance: resumed.from, urgency, for_readers, started: now, cause };
+        if urgency == Urgency::Prefetch && upstream == Upstream::Registry {
+            self.registries.prefetch.charge(&self.cx, read.request.pieces.len() as u32);
+        }
         for other in read.places() {
             self.downloads.assign(other, Source::Upstream(reading));
             self.downloads.update(other, |download| {
@@ -80,6 +89,21 @@ impl Scheduler {
             });
         }
         self.reads.insert(reading, read);
+    }
+
+    fn read_cause(&mut self, at: Place) -> Option<ReadCause> {
+        let (is_home, download) = (self.is_first_home(at), self.downloads.get(at)?);
+        let speculates = |source: &Source| self.requests.of(*source).is_some_and(|request| request.speculative);
+        Some(match download.mandate {
+            _ if download.accepts() != Accepts::AnyPeer => ReadCause::Proof,
+            _ if self.is_alone(at.object) || self.peers.epoch() == 0 => ReadCause::Alone,
+            _ if is_home || self.catalog.get(at.object).registry.spooled_until > self.cx.now => ReadCause::Home,
+            Some(Mandate::LeaseFrom(_)) => ReadCause::Lease,
+            Some(Mandate::Fallback) => ReadCause::Fallback,
+            Some(Mandate::Relayed) => ReadCause::Relay,
+            None if download.sources().iter().any(speculates) => ReadCause::Lease,
+            None => ReadCause::Takeover,
+        })
     }
 
     /// Returns how many home nodes may be prefetching a blob.
@@ -114,10 +138,16 @@ impl Scheduler {
         let Some(read) = self.reads.get_mut(id).filter(|read| read.request.pieces.contains(&piece)) else { return };
         let (at, from, are_first) = (read.request.object.at(piece), read.provenance, read.receiving() != Some(piece));
         read.stage = ReadStage::Receiving(piece);
+        if are_first && read.request.upstream == Upstream::Registry {
+            *self.registry_pieces.entry(read.cause).or_default() += 1;
+        }
         let Some(download) = self.downloads.get_mut(at) else { return };
+        let more = (!are_first).then(|| got.saturating_sub(download.received.bytes));
         (download.progress.last, download.received) = (self.cx.now, Received { bytes: got, from });
+        let others = if are_first { download.sources().to_vec() } else { Vec::new() };
+        self.sample_throughput(more);
         if are_first && from.is_trusted() {
-            for source in download.sources().to_vec() {
+            for source in others {
                 if source != Source::Upstream(id) {
                     self.drop_source(source, at);
                 }

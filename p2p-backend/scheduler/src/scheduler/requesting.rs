@@ -11,12 +11,16 @@ use crate::download::{
 };
 use crate::grid::{Mask, Object, Pieces};
 use crate::place::{Place, Scope};
-use crate::port::{Command, End, Incident, OutgoingId};
+use crate::port::{Command, End, Event, Incident, OutgoingId};
 use crate::protocol::{Frame, HaveMap, Holder, Other, PieceRequest, RequestMode, Size};
 use crate::registries::Trouble;
 use crate::rules::Rule;
 use crate::scheduler::Scheduler;
+use crate::time::Time;
 use crate::view::Peer;
+
+/// A holder is asked for as many pieces as arrive within this time. They come one after the other, while other holders may be idle.
+const RUN_TIME: Duration = Duration::from_millis(50);
 
 impl Scheduler {
     /// Requests a piece, and those of its group that need the same source.
@@ -47,17 +51,16 @@ impl Scheduler {
         };
         let mut state = OutgoingRequest::new(&self.cx, scope, &request, batch().any(Download::has_readers));
         state.speculative = speculative;
-        let hedge = self.peers.health.hedge(self.cx.config.hedge);
-        let outgoing = self.requests.insert(&mut self.cx, state, hedge);
+        let outgoing = self.requests.insert(&mut self.cx, state);
         for at in scope.places(mask) {
             self.downloads.assign(at, Source::Peer(outgoing));
             // Beside a search for replicas the registry's bytes are resumed.
-            if let Some(download) = self.downloads.get_mut(at)
-                && !is_probe
-                && download.received.from != Provenance::Peers
-            {
-                download.received = Received::default();
-            }
+            self.downloads.update(at, |download| {
+                download.attempts.searched |= is_probe;
+                if !is_probe && download.received.from != Provenance::Peers {
+                    download.received = Received::default();
+                }
+            });
         }
         self.peers.health.requested(peer, mask.len());
         self.cx.emit(Command::Request { outgoing, to: peer, request });
@@ -66,17 +69,19 @@ impl Scheduler {
     fn batch(&self, at: Place, first: &Download, scope: Scope) -> Mask {
         let (config, load) = (&self.cx.config, self.peers.health.load(&scope.peer, self.cx.now));
         let holder = self.directory.neighbours(at.object).get(&scope.peer);
+        let run = self.cx.timing.fitting(RUN_TIME, 1, config.run as usize) as u32;
         self.downloads.in_group(at.object, scope.group).fold(at.mask(), |mask, (other, download)| {
             let suits = match scope.mode {
                 RequestMode::Home | RequestMode::CachedOnly => !download.refuses_referrals(),
                 RequestMode::NoReferral => download.refuses_referrals(),
                 RequestMode::Holder => {
                     holder.is_some_and(|holder| holder.have.has(other.piece))
-                        && mask.len() < config.run.min(config.backlog.saturating_sub(load))
+                        && mask.len() < run.min(config.backlog.saturating_sub(load))
                 }
             };
             let joins = suits
-                && download.needs_source()
+                && (download.needs_source() || (scope.mode == RequestMode::CachedOnly && self.is_searching(download)))
+                && download.urgency() == first.urgency()
                 && download.wants_hedge() == first.wants_hedge()
                 && download.accepts() != Accepts::RegistryOnly
                 && download.lease_from().is_none()
@@ -86,15 +91,29 @@ impl Scheduler {
         })
     }
 
+    /// Whether a download's only sources are requests for replicas.
+    pub(super) fn is_searching(&self, download: &Download) -> bool {
+        let is_probe = |request: &OutgoingRequest| request.scope.mode == RequestMode::CachedOnly;
+        download.sources().iter().all(|source| self.requests.of(*source).is_some_and(is_probe))
+    }
+
     /// Notes a sign of life on a request, and returns it unless it has ended.
     pub(super) fn heard(&mut self, id: OutgoingId) -> Option<&OutgoingRequest> {
         let request = self.requests.get_mut(id)?;
-        if let Some(latency) = request.heard(self.cx.now) {
-            self.peers.health.sample_latency(latency);
-        }
-        self.peers.health.mark_reachable(&request.scope.peer);
+        request.heard(&mut self.cx, self.peers.health.last_heard(&request.scope.peer));
+        self.peers.health.responded(request.scope.peer, self.cx.now);
         self.peers.unconfirmed.met(&request.scope.peer);
         Some(request)
+    }
+
+    /// Tells of a sign of life before a response: the peer has accepted the request's connection, or answered a step of its handshake.
+    pub fn connecting(&mut self, now: Time, outgoing: OutgoingId) -> Vec<Command> {
+        self.advance(now);
+        if let Some(request) = self.requests.get_mut(outgoing) {
+            request.connecting(&mut self.cx, self.peers.health.last_heard(&request.scope.peer));
+            self.peers.health.responded(request.scope.peer, self.cx.now);
+        }
+        self.step(now, Event::Tick)
     }
 
     pub(super) fn introduced(&mut self, id: OutgoingId, peer: Peer) {
@@ -167,8 +186,11 @@ impl Scheduler {
         if download.accepts() != Accepts::RegistryOnly && download.mandate != Some(Mandate::Fallback) {
             self.drop_unstarted_read(at);
         }
-        // A second source would wait for the same failing registry.
-        if depth.is_some() && self.registries.trouble(self.catalog.origin(at.object), now) != Trouble::None {
+        // The hedge for a late first frame is over, and a second source would wait for the same failing registry.
+        let has_trouble = self.registries.trouble(self.catalog.origin(at.object), now) != Trouble::None;
+        if (depth.is_some() && has_trouble)
+            || self.requests.get(id).is_some_and(|request| !request.is_stalled(&self.cx))
+        {
             self.downloads.set_hedge(at, false);
         }
     }
@@ -196,10 +218,11 @@ impl Scheduler {
             self.give_back(id, at, Backoff::Busy(now + RETRY / 4));
             if scope.mode == RequestMode::Holder {
                 self.downloads.holder_busy(at, self.peers.health.piece_time(), now);
-            } else if let Some(download) = self.downloads.get_mut(at).filter(|_| scope.is_to_home()) {
-                download.attempts.home_busy += 1;
-                download.progress.postpone_within(self.cx.config.deadline, now);
             }
+            self.downloads.update(at, |download| {
+                download.attempts.home_busy += u32::from(scope.is_to_home());
+                download.progress.postpone_within(self.cx.patient(self.cx.config.deadline), now);
+            });
         }
     }
 
@@ -241,25 +264,33 @@ impl Scheduler {
     pub(super) fn peer_bytes(&mut self, id: OutgoingId, piece: u32, got: u32) {
         self.heard(id);
         let Some(request) = self.requests.get_mut(id).filter(|request| request.expects(piece)) else { return };
-        let (at, are_first) = (request.scope.object.at(piece), request.received(&self.cx, piece, got));
+        let (at, more) = (request.scope.object.at(piece), request.received(piece, got, self.cx.now));
+        // A peer must not buy time by being slow.
+        let is_outlier = request.trickles(&self.cx) && !self.cx.timing.pieces(1).is_zero();
+        for at in request.scope.places(request.mask()) {
+            self.downloads.update(at, |download| download.progress.last = self.cx.now);
+        }
+        if !is_outlier {
+            self.sample_throughput(more);
+        }
         let Some(download) = self.downloads.get_mut(at) else { return };
         let before = if download.received.from == Provenance::Peers { download.received.bytes } else { 0 };
         download.received = Received { bytes: before.max(got), from: Provenance::Peers };
-        download.progress.last = self.cx.now;
         download.set_depth_if_unknown(1);
-        if are_first {
+        if more.is_none() {
             for source in download.sources().to_vec() {
                 if !self.is_receiving(source, piece) {
                     self.drop_source(source, at);
                 }
             }
+            self.downloads.set_hedge(at, false);
         }
     }
 
     /// A piece has passed its checks.
     pub(super) fn delivered(&mut self, id: OutgoingId, scope: Scope, at: Place) {
         if let Some(request) = self.requests.get_mut(id) {
-            request.renew_deadline(&self.cx);
+            request.renew_deadline(self.cx.now);
         }
         if scope.mode != RequestMode::CachedOnly {
             self.checks.run_deferred(&mut self.cx, at.object, true);
@@ -290,9 +321,12 @@ impl Scheduler {
     pub(super) fn check_request(&mut self, id: OutgoingId) {
         let Some(request) = self.requests.get(id) else { return };
         let (scope, mask, now) = (request.scope, request.mask(), self.cx.now);
+        // Peers that wait here in place of the home node have seen the same silence already.
+        let is_confirmation = scope.is_to_home() && scope.places(mask).any(|at| self.stands_in(at));
+        let timeout = self.cx.config.peer_timeout * if is_confirmation { 1 } else { 2 };
         let limits = Limits {
-            hedge: self.peers.health.hedge(self.cx.config.hedge),
-            silence: Rule::Silence.limit(self.downloads.rate.peer_timeout(self.cx.config.peer_timeout)),
+            silence: Rule::Silence.limit(timeout + self.cx.timing.message_slack(now)),
+            peer_heard: self.peers.health.last_heard(&scope.peer),
             registry: self.registries.trouble(self.catalog.origin(scope.object), now),
             unranged: self.is_slow_to_come(scope.object),
         };
@@ -308,10 +342,7 @@ impl Scheduler {
                 if unanswered {
                     self.cx.emit(Command::Count(Incident::Hedge));
                 }
-                // A holder may itself wait without success, and a stand-in's peers have already given up on this home node.
-                let doubted =
-                    stalled && (scope.mode == RequestMode::Holder || scope.places(mask).any(|at| self.stands_in(at)));
-                for at in scope.places(mask).filter(|at| unanswered || doubted || slow == Some(at.piece)) {
+                for at in scope.places(mask).filter(|at| unanswered || stalled || slow == Some(at.piece)) {
                     self.downloads.set_hedge(at, true);
                     self.downloads.wake(at.object);
                 }
@@ -324,6 +355,7 @@ impl Scheduler {
     fn mark_unreachable(&mut self, peer: Peer) {
         let now = self.cx.now;
         self.peers.health.mark_unreachable(peer, now + self.cx.config.peer_retry_after);
+        self.directory.revoke_leases(&peer);
         for invented in self.peers.unconfirmed.missed(&peer, now) {
             self.directory.forget(&invented);
             self.cancel_where(Backoff::Failed(now + RETRY), |request| {
@@ -335,9 +367,8 @@ impl Scheduler {
     fn mark_unproductive(&mut self, peer: Peer) {
         let now = self.cx.now;
         self.peers.health.mark_unproductive(peer, now + self.cx.config.deadline * 2);
-        self.cancel_where(Backoff::Failed(now + RETRY), |request| {
-            request.scope.peer == peer && request.is_stalled(now)
-        });
+        let stalled = self.requests.matching(|request| request.scope.peer == peer && request.is_stalled(&self.cx));
+        stalled.into_iter().for_each(|id| self.cancel(id, Backoff::Failed(now + RETRY)));
     }
 
     /// Takes a piece off a request; returns the peer if it was expected there.
@@ -357,7 +388,7 @@ impl Scheduler {
     }
 
     pub(super) fn drop_from_request(&mut self, id: OutgoingId, at: Place) {
-        let was_slow = self.requests.get(id).is_some_and(OutgoingRequest::is_slow);
+        let was_slow = self.requests.get(id).is_some_and(|request| request.trickles(&self.cx));
         if let Some(peer) = self.settle(id, at).filter(|_| self.requests.get(id).is_none()) {
             self.cx.emit(Command::Cancel { outgoing: id });
             // Another source was faster, so this node's link was not the limit.

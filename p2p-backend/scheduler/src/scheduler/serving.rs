@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use super::leasing::lessor_depth;
 use crate::context::Timer;
-use crate::download::Download;
 use crate::grid::{Mask, Object, PIECE, Pieces};
 use crate::place::{Place, Scope};
 use crate::port::{Command, Incident, IncomingId, Order};
@@ -112,10 +111,14 @@ impl Scheduler {
     }
 
     fn answer_as_holder(&mut self, id: IncomingId, mask: Mask, missing: Mask) {
-        let Some(&IncomingRequest { scope, below, .. }) = self.uploads.get(id) else { return };
+        let Some(&IncomingRequest { scope, below, urgency, .. }) = self.uploads.get(id) else { return };
         let (mut busy, mut gone) = (Mask::NONE, Mask::NONE);
         for at in scope.places(mask) {
             let is_cached = !missing.has(at.piece);
+            // Demand must not wait behind this node's prefetch.
+            if scope.mode == RequestMode::Holder && self.downloads.is(at, |download| download.urgency() < urgency) {
+                self.begin(at, urgency, Order::InOrder);
+            }
             // The peer's picture of this node is old, so twice the backlog at which it would not ask is accepted.
             if is_cached
                 && (scope.mode == RequestMode::CachedOnly
@@ -174,10 +177,10 @@ impl Scheduler {
             scope.places(missing).filter(|at| leased.has(at.piece) || self.has_most_waiters(*at)).collect();
         let eager = if is_busy { eager.or(cached) } else { eager };
         let Some(group) = self.directory.group(scope.object, scope.group) else { return Mask::NONE };
-        let load = |peer: &Peer| (*peer != scope.peer && self.usable(peer)).then(|| self.peers.health.load(peer, now));
+        let load = |peer: &Peer| self.may_refer(peer, scope).then(|| self.peers.health.load(peer, now));
         let referrals = [
-            group.refer(missing.without(eager), start, true, load, now),
-            group.refer(eager, start, below < u8::MAX, load, now),
+            group.refer(missing.without(eager), start, true, load, &self.cx),
+            group.refer(eager, start, below < u8::MAX, load, &self.cx),
         ];
         referrals.into_iter().fold(Mask::NONE, |referred, (mask, holders)| {
             let Some(first) = holders.first() else { return referred };
@@ -199,14 +202,17 @@ impl Scheduler {
         let start = self.random_peer();
         let Some(group) = self.directory.group(scope.object, scope.group) else { return Mask::NONE };
         let idle = |peer: &Peer| {
-            Some(self.peers.health.load(peer, now))
-                .filter(|load| *peer != scope.peer && *load < most && self.usable(peer))
+            Some(self.peers.health.load(peer, now)).filter(|load| *load < most && self.may_refer(peer, scope))
         };
-        let (mask, holders) = group.refer(cached, start, true, idle, now);
+        let (mask, holders) = group.refer(cached, start, true, idle, &self.cx);
         let Some(first) = holders.first() else { return Mask::NONE };
         self.peers.health.add_backlog(first.peer, first.have.and(mask).len(), now);
         self.cx.answer(id, Frame::Busy { mask, holders });
         mask
+    }
+
+    fn may_refer(&self, holder: &Peer, scope: Scope) -> bool {
+        *holder != scope.peer && self.usable(holder) && self.peers.may_name(holder, &scope.peer)
     }
 
     fn random_peer(&mut self) -> Peer {
@@ -259,6 +265,13 @@ impl Scheduler {
         if sending_since.is_some_and(|since| now.since(since) >= LONGEST_UPLOAD) {
             return self.abort(id);
         }
+        // No frame fits into a piece, so one that the registry holds up is kept alive on another connection.
+        let quiet_since = now - self.cx.config.keepalive_interval;
+        let is_held_up =
+            |at| self.reads.is_streaming(at) && self.downloads.is(at, |download| download.progress.last <= quiet_since);
+        if sending_since.is_some() && scope.places(queued).any(is_held_up) {
+            self.report(scope.peer, []);
+        }
         let mut next = now + self.cx.config.keepalive_interval;
         if sending_since.is_none() && (is_first || now >= due) {
             let mut by_depth = BTreeMap::<u8, Mask>::new();
@@ -289,20 +302,20 @@ impl Scheduler {
     }
 
     pub(super) fn start_uploads(&mut self) {
-        self.uploads.free_slots(&self.cx);
+        self.uploads.free_slots(&self.cx, self.peers.health.piece_time());
         while let Some(upload) =
             self.uploads.start_next(&mut self.cx, |at| self.catalog.has(at) || self.reads.is_streaming(at))
         {
             let (incoming, Place { object, piece }) = (upload.incoming, upload.at);
             let offset = self.uploads.get(incoming).map_or(0, |request| request.offset);
             self.declare_public(incoming);
-            let map = Frame::Map(self.have_map(object));
+            let map = Frame::Map(self.have_map(object, &upload.to));
             self.cx.emit(Command::Send { incoming, object, piece, offset, map });
         }
     }
 
-    pub(super) fn have_map(&mut self, object: Object) -> HaveMap {
-        let (blob, others) = (self.catalog.get(object), self.directory.idlest(&mut self.cx, &self.peers, object));
+    pub(super) fn have_map(&mut self, object: Object, to: &Peer) -> HaveMap {
+        let (blob, others) = (self.catalog.get(object), self.directory.idlest(&mut self.cx, &self.peers, object, to));
         let Some(have) = blob.advertised().cloned() else { return HaveMap::default() };
         let size = blob.size.undoubted().map(|bytes| Size { bytes, sure: blob.size.claim().is_none() });
         HaveMap { have, coming: self.downloads.coming(object), backlog: self.uploads.backlog(), others, size }
@@ -329,7 +342,8 @@ impl Scheduler {
     pub(super) fn end_incoming(&mut self, id: IncomingId) {
         for at in self.uploads.remove(&mut self.cx, id) {
             self.downloads.update(at, |download| download.for_peers = false);
-            if self.downloads.is(at, Download::is_unwanted) {
+            // The bytes of a read are on their way, and the peer may only be asking again with a higher urgency.
+            if self.downloads.is(at, |download| download.is_unwanted() && download.read().is_none()) {
                 self.abandon(at);
             }
         }

@@ -21,8 +21,12 @@ use crate::view::{Homes, Peer};
 
 /// A node requests no more than it can receive within this time.
 const WINDOW_TIME: Duration = Duration::from_millis(150);
+/// With fewer requests the link is idle whenever a source is busy. Prefetch has half, which leaves room for demand.
+const LEAST_WINDOW: usize = 4;
 /// Peers that a home node asks for a replica.
 const REPLICA_CANDIDATES: usize = 4;
+/// The same for a node that reads in place of the home node, to which no holder has reported.
+const TAKEOVER_CANDIDATES: usize = 32;
 /// Busy replies after which a node that peers take for the home node acts as one.
 const BUSY_UNTIL_STAND_IN: u32 = 2;
 /// Busy replies after which, given half a deadline, the next home node is asked.
@@ -37,6 +41,8 @@ enum Plan {
     Request(Peer, RequestMode),
     /// These peers are asked for replicas meanwhile.
     Read(Origin, Credential, Vec<Peer>),
+    /// These peers are asked for replicas first.
+    Search(Vec<Peer>),
     /// The home node is asked meanwhile whether the piece has other readers.
     ReadSpeculatively(Origin, Credential, Peer),
     Wait(Time),
@@ -54,14 +60,22 @@ impl Scheduler {
     /// Gives sources to the downloads of a blob, as far as the windows allow.
     pub(super) fn schedule(&mut self, object: Object) {
         let now = self.cx.now;
-        let window = self.downloads.rate.window(self.cx.config.window, WINDOW_TIME)
-            + self.requests.window_credit(&self.cx, object);
+        let mut is_full = None;
         for at in self.downloads.in_need(object, now).into_iter().map(|piece| object.at(piece)) {
             let Some(download) = self.downloads.get(at).filter(|download| download.needs_source()) else { continue };
             let (urgency, hedges) = (download.urgency(), download.wants_hedge());
             let is_owed = download.is_owed();
-            if !hedges && !is_owed && self.downloads.fetching(object, urgency) >= window && self.has_peers() {
-                self.downloads.update(at, |download| download.wait_for_window(2 * self.cx.config.deadline, now));
+            // The reader waits for this piece, while those that it needs later fill the window.
+            let skips_window = hedges || is_owed || self.downloads.is_next(at);
+            if is_full != Some(urgency) && !skips_window && self.has_peers() {
+                let least = if urgency == Urgency::Demand { LEAST_WINDOW } else { LEAST_WINDOW / 2 };
+                let credit = self.requests.window_credit(&self.cx, object) + self.reads.queued(object);
+                let window = self.cx.timing.fitting(WINDOW_TIME, least, self.cx.config.window) + credit;
+                is_full = (self.downloads.fetching(object, urgency) >= window).then_some(urgency);
+            }
+            if !skips_window && is_full == Some(urgency) {
+                let long = self.cx.patient(2 * self.cx.config.deadline);
+                self.downloads.update(at, |download| download.wait_for_window(long, now));
             } else if !is_owed && !self.requests.has_room(&self.cx, &self.peers, &self.reads, urgency) {
                 return self.downloads.starve(object, urgency);
             } else if let Some(plan) = self.plan(at) {
@@ -80,6 +94,9 @@ impl Scheduler {
                     self.read(at, origin, credential);
                 }
             }
+            Plan::Search(candidates) => {
+                candidates.iter().for_each(|peer| self.request(at, *peer, RequestMode::CachedOnly, false));
+            }
             Plan::ReadSpeculatively(origin, credential, home) => {
                 self.request(at, home, RequestMode::Home, true);
                 self.read(at, origin, credential);
@@ -92,10 +109,16 @@ impl Scheduler {
         }
     }
 
-    /// None if the download has ended.
+    /// None if the download has ended, or keeps its one source.
     fn plan(&mut self, at: Place) -> Option<Plan> {
         let (now, object) = (self.cx.now, at.object);
+        if self.downloads.is(at, Download::is_unwanted) {
+            self.abandon(at);
+        }
         self.downloads.get_mut(at)?.start(now);
+        if self.uploads.waiters(at).next().is_none() {
+            self.downloads.update(at, Download::release_depth);
+        }
         let download = self.downloads.get(at)?;
         let is_relayed = download.mandate == Some(Mandate::Relayed);
         let asks_mirror =
@@ -110,9 +133,12 @@ impl Scheduler {
             Urgency::Prefetch => PREFETCH_PATIENCE,
             Urgency::Demand => 1,
         };
-        let is_overdue = download.progress.is_overdue(self.cx.config.registry_fallback_after * patience, now);
-        if must_read || is_overdue {
-            let plan = self.plan_read(at, Vec::new())?;
+        let hedges = download.wants_hedge();
+        // A request has timeouts of its own.
+        let is_overdue = !hedges && download.progress.is_overdue(self.fallback_after() * patience, now);
+        // One read at a time: lateness is no evidence, and all nodes may be late together.
+        if must_read || (is_overdue && self.reads.fallbacks() == 0) {
+            let plan = if must_read { self.plan_read(at, Vec::new()) } else { self.plan_takeover(at) }?;
             if is_overdue && self.has_peers() && matches!(plan, Plan::Read(..)) && !self.is_first_home(at) {
                 self.cx.emit(Command::Count(Incident::RegistryFallback));
                 self.downloads.get_mut(at)?.mandate.get_or_insert(Mandate::Fallback);
@@ -132,6 +158,9 @@ impl Scheduler {
         {
             return Some(Plan::Request(holder, RequestMode::Holder));
         }
+        if hedges && !is_relayed && !asks_mirror {
+            return self.plan_hedge(at);
+        }
         if asks_mirror || is_relayed {
             let candidates = if is_relayed { self.replica_candidates(at) } else { Vec::new() };
             return self.plan_read(at, candidates);
@@ -144,10 +173,54 @@ impl Scheduler {
             HomeLookup::NotBefore(until) => Some(Plan::Wait(until)),
             HomeLookup::ThisNode if accepts != Accepts::AnyPeer => self.plan_read(at, Vec::new()),
             HomeLookup::ThisNode => self.holder_available_at(at).map(Plan::Wait).or_else(|| {
-                let candidates = if passes_lease { Vec::new() } else { self.replica_candidates(at) };
-                self.plan_read(at, candidates)
+                if passes_lease {
+                    self.plan_read(at, Vec::new())
+                } else if self.is_first_home(at) {
+                    let candidates = self.replica_candidates(at);
+                    self.plan_read(at, candidates)
+                } else {
+                    self.plan_takeover(at)
+                }
             }),
         }
+    }
+
+    /// Returns how long a download may be without progress.
+    fn fallback_after(&self) -> Duration {
+        self.cx.config.registry_fallback_after + self.cx.timing.message_slack(self.cx.now)
+    }
+
+    /// No holder is left to hedge with. Nothing here reads a piece that a slow peer has read already.
+    fn plan_hedge(&mut self, at: Place) -> Option<Plan> {
+        let (is_home, homes) = (self.is_first_home(at), self.homes(at.object, at.group()));
+        let download = self.downloads.get(at)?;
+        if is_home && self.is_searching(download) {
+            return self.plan_read(at, Vec::new());
+        }
+        // A holder may itself wait without success, and the home node knows others.
+        let first = self.requests.of(*download.sources().first()?)?;
+        let home = self.peers.first_usable(&homes.zone, self.cx.now)?;
+        let is_doubted = first.scope.mode == RequestMode::Holder && (first.is_stalled(&self.cx) || first.is_slow());
+        (is_doubted && self.is_untried(download, &home)).then_some(Plan::Request(home, RequestMode::NoReferral))
+    }
+
+    /// This node reads in place of the home node, but only what no peer has.
+    fn plan_takeover(&mut self, at: Place) -> Option<Plan> {
+        let (homes, download) = (self.homes(at.object, at.group()), self.downloads.get(at)?);
+        let mut candidates = Vec::new();
+        if !download.attempts.searched && self.has_peers() {
+            let neighbours = self.directory.neighbours(at.object).iter().map(|(peer, _)| *peer);
+            for peer in self.directory.holders(at).copied().chain(homes.all).chain(neighbours) {
+                let waits = self.uploads.waiters(at).any(|(_, request)| request.scope.peer == peer);
+                // A busy or slow peer sends a replica all the same.
+                let suits = peer != self.peers.me && self.peers.health.is_reachable(&peer, self.cx.now);
+                if !waits && suits && !candidates.contains(&peer) {
+                    candidates.push(peer);
+                }
+            }
+            candidates.truncate(TAKEOVER_CANDIDATES);
+        }
+        if candidates.is_empty() { self.plan_read(at, candidates) } else { Some(Plan::Search(candidates)) }
     }
 
     fn plan_home_request(&mut self, at: Place, home: Peer) -> Option<Plan> {
@@ -234,16 +307,19 @@ impl Scheduler {
 
     /// Returns the least loaded holder, if one is idle enough; ties are broken at random.
     fn best_holder(&mut self, at: Place) -> Option<Peer> {
+        let crosses_zones = self.is_zone_home(at);
         let download = self.downloads.get(at)?;
+        let is_near = |peer: &Peer| self.peers.view().are_near(&self.peers.me, peer);
         let mut best: Option<(u32, u32, Peer)> = None;
         let neighbours = self.directory.neighbours(at.object).iter();
-        let waits = download.mandate != Some(Mandate::Relayed);
+        let waits = download.mandate != Some(Mandate::Relayed) && !download.wants_hedge();
         for (peer, other) in
             neighbours.filter(|(_, other)| other.have.has(at.piece) || (waits && other.coming.has(at.piece)))
         {
             let load = self.peers.health.load(peer, self.cx.now);
             let cost = load.saturating_add(if other.have.has(at.piece) { 0 } else { WAITING_COST });
             if load < self.cx.config.backlog
+                && (crosses_zones || is_near(peer))
                 && best.is_none_or(|best| cost <= best.0)
                 && self.may_request(download, peer)
             {
@@ -253,7 +329,8 @@ impl Scheduler {
         if let Some((.., peer)) = best {
             return Some(peer);
         }
-        let listed = *self.directory.listed_holders(at).find(|peer| self.may_request(download, peer))?;
+        let suits = |peer: &&Peer| self.may_request(download, peer) && (crosses_zones || is_near(peer));
+        let listed = *self.directory.listed_holders(at).find(suits)?;
         self.directory.neighbours_mut(at.object).entry(&self.cx, listed).have.insert(at.piece);
         Some(listed)
     }
@@ -276,7 +353,10 @@ impl Scheduler {
         let (now, is_unranged) = (self.cx.now, self.is_unranged(at.object));
         let keeper = is_unranged.then(|| self.keeper(at.object)).flatten();
         // Peers take this node for the home node, and its own has nothing for it: their view is as good as this one.
-        let stands_in = self.downloads.get(at)?.attempts.home_busy >= BUSY_UNTIL_STAND_IN && self.stands_in(at);
+        let download = self.downloads.get(at)?;
+        let stands_in = download.attempts.home_busy >= BUSY_UNTIL_STAND_IN
+            && download.progress.elapsed(now) >= self.cx.timing.message_slack(now)
+            && self.stands_in(at);
         if stands_in || (is_unranged && keeper.is_none()) {
             return Some(HomeLookup::ThisNode);
         }
@@ -296,7 +376,7 @@ impl Scheduler {
         let (now, me) = (self.cx.now, self.peers.me);
         // A busy home node remains the home node, because the next one would read the registry again. But not for ever.
         let skips_busy = download.attempts.home_busy >= BUSY_UNTIL_NEXT_HOME
-            && download.progress.elapsed(now) >= self.cx.config.deadline / 2;
+            && download.progress.elapsed(now) >= self.cx.patient(self.cx.config.deadline / 2);
         let above =
             [&homes.zone, &homes.all].into_iter().flat_map(|ranks| ranks.iter().take_while(|peer| **peer != me));
         for peer in above.filter(|peer| self.usable(peer)) {
@@ -316,7 +396,13 @@ impl Scheduler {
         above.find(|peer| self.is_untried(download, peer)).map_or(HomeLookup::ThisNode, HomeLookup::Peer)
     }
 
-    fn is_first_home(&mut self, at: Place) -> bool {
+    /// Whether this node brings a piece into its zone.
+    fn is_zone_home(&mut self, at: Place) -> bool {
+        let homes = self.homes(at.object, at.group());
+        self.peers.first_usable(&homes.zone, self.cx.now).is_none()
+    }
+
+    pub(super) fn is_first_home(&mut self, at: Place) -> bool {
         self.homes(at.object, at.group()).all.first() == Some(&self.peers.me)
     }
 
@@ -350,16 +436,13 @@ impl Scheduler {
         found
     }
 
-    /// Hedges a download without progress, which then falls back to the registry.
+    /// Wakes a download without progress, which then falls back to the registry.
     pub(super) fn check_progress(&mut self, at: Place) {
         let Some(download) = self.downloads.get(at) else { return };
-        let (now, limit) = (self.cx.now, self.cx.config.registry_fallback_after);
+        let (now, limit) = (self.cx.now, self.fallback_after());
         let deadline = download.progress.deadline(limit, now);
         if now < deadline {
             return self.cx.set_timer(deadline, Timer::Download(at));
-        }
-        if download.read().is_none() && !self.is_slow_to_come(at.object) {
-            self.downloads.set_hedge(at, true);
         }
         self.downloads.wake(at.object);
         self.cx.set_timer(now + limit, Timer::Download(at));

@@ -18,6 +18,10 @@ const MOST_PER_PEER: usize = 2;
 /// Queued pieces of one peer that count into the backlog: a peer that requests everything must not drive the others away.
 const COUNTED_PER_PEER: usize = 4;
 
+/// An upload that takes this time, and that of so many pieces, is stuck: its receiver has vanished or hardly reads.
+const STUCK: Duration = Duration::from_millis(500);
+const STUCK_PIECES: u32 = 16;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Upload {
     pub(crate) incoming: IncomingId,
@@ -32,6 +36,8 @@ pub(super) struct UploadQueue {
     running: BTreeMap<IncomingId, (Upload, Time)>,
     /// The running uploads that occupy a slot, the oldest first, with start time and `finished` at that time.
     slots: VecDeque<(IncomingId, Time, u64)>,
+    /// The receivers of stuck uploads. Their pieces do not load the link.
+    stuck: BTreeSet<Peer>,
     finished: u64,
     last_finish: Time,
     /// The round that is being served, and the last one in which each peer has a piece.
@@ -50,16 +56,23 @@ impl UploadQueue {
     fn may_start(&self, next: &Upload, config: &Config) -> bool {
         let running = || self.running.values().map(|(upload, _)| upload);
         !self.running.contains_key(&next.incoming)
-            && running().filter(|other| other.at == next.at).count() < config.uploads_per_piece
+            && self.moving().filter(|other| other.at == next.at).count() < config.uploads_per_piece
             && running().filter(|other| other.to == next.to).count() < MOST_PER_PEER
+    }
+
+    fn moving(&self) -> impl Iterator<Item = &Upload> {
+        self.running.values().map(|(upload, _)| upload).filter(|upload| !self.stuck.contains(&upload.to))
     }
 
     /// Frees the slots of ended and of slow uploads. A receiver is slow only if others got through meanwhile: otherwise this node's
     /// link is, and more uploads would make all of them look silent.
-    pub(super) fn free_slots(&mut self, cx: &Context) {
+    pub(super) fn free_slots(&mut self, cx: &Context, piece_time: Duration) {
+        let is_stuck = |started: Time| cx.now.since(started) >= STUCK + piece_time * STUCK_PIECES;
+        self.stuck =
+            self.running.values().filter(|(_, started)| is_stuck(*started)).map(|(upload, _)| upload.to).collect();
         while let Some(&(incoming, started, finished)) = self.slots.front() {
             let overtaken = self.finished - finished >= 2 * self.running.len() as u64;
-            let has_room = overtaken || self.running.len() < 2 * cx.config.uploads;
+            let has_room = overtaken || self.moving().count() < 2 * cx.config.uploads;
             let is_slow = cx.now.since(started) >= cx.config.slow_upload && has_room;
             if self.started(incoming) == Some(started) && !is_slow {
                 break;
@@ -121,15 +134,16 @@ impl UploadQueue {
 
     pub(super) fn queued_by_peer(&self) -> BTreeMap<Peer, usize> {
         let mut pieces = BTreeMap::new();
-        self.queued.iter().for_each(|(.., upload)| *pieces.entry(upload.to).or_default() += 1);
+        let queued = self.queued.iter().filter(|(.., upload)| !self.stuck.contains(&upload.to));
+        queued.for_each(|(.., upload)| *pieces.entry(upload.to).or_default() += 1);
         pieces
     }
 
     pub(super) fn backlog(&self) -> u8 {
         let queued = match self.queued.len() {
-            few @ ..=COUNTED_PER_PEER => few,
+            few @ ..=COUNTED_PER_PEER if self.stuck.is_empty() => few,
             _ => self.queued_by_peer().values().map(|pieces| COUNTED_PER_PEER.min(*pieces)).sum(),
         };
-        saturate(queued + self.running.len())
+        saturate(queued + self.moving().count())
     }
 }

@@ -30,9 +30,9 @@ fn a_peer_supplies_a_missing_size_without_granting_access() {
     assert_eq!((told(&commands), grants(&commands)), (vec![1_500_000], vec![]));
     assert_eq!(scheduler.undoubted_size(&object), Some(1_500_000));
     // It is passed on as a size from a peer.
-    assert_eq!(scheduler.have_map(object).size, Some(Size { bytes: 1_500_000, sure: false }));
+    assert_eq!(scheduler.have_map(object, &ME).size, Some(Size { bytes: 1_500_000, sure: false }));
     scheduler.step(at(100_003), Event::Sized { object, size: 1_500_000 });
-    assert_eq!(scheduler.have_map(object).size, Some(Size { bytes: 1_500_000, sure: true }));
+    assert_eq!(scheduler.have_map(object, &ME).size, Some(Size { bytes: 1_500_000, sure: true }));
 }
 
 #[test]

@@ -27,7 +27,7 @@ fn a_piece_is_attested_only_if_all_its_bytes_are_from_trusted_upstreams() {
             let commands = scheduler.step(at(4), Event::ReadPiece { reading, piece, sum: [1; 32] });
             assert!(commands.iter().any(|command| matches!(command, Command::Keep { .. })));
             assert_eq!(commands.iter().any(|command| matches!(command, Command::Attest { .. })), attested);
-            assert_eq!(scheduler.have_map(THING).have.has(piece), attested);
+            assert_eq!(scheduler.have_map(THING, &ME).have.has(piece), attested);
         }
     }
 }

@@ -1,0 +1,142 @@
+//! How long a node waits for its peers. The configured times are lower bounds, which grow with what the node measures: how late its
+//! timers and its peers' messages are, and how long a piece takes on its link.
+
+use std::time::Duration;
+
+use crate::config::Config;
+use crate::grid::PIECE;
+use crate::time::Time;
+
+/// A longer delay is an outage, and says nothing about the next message.
+const LONGEST_DELAY: Duration = Duration::from_secs(1);
+/// The longest recent delay is forgotten at this rate.
+const HALF_LIFE: Duration = Duration::from_secs(2);
+/// A piece at 4 Mbit/s; a slower transfer must not make this node wait for ever.
+const LONGEST_PIECE_TIME: Duration = Duration::from_secs(2);
+/// Assumed for deadlines until something was received: 40 Mbit/s.
+const UNKNOWN_PIECE_TIME: Duration = Duration::from_millis(200);
+/// Pieces that may pass a link before the one that is waited for: those in a few upload queues, one behind the other.
+const PIECES_AHEAD: u32 = 32;
+/// Fewer bytes may be a burst out of a buffer.
+const LEAST_SAMPLE: u64 = PIECE / 4;
+
+#[derive(Debug, Default)]
+pub(crate) struct Timing {
+    /// The longest recent delay, as it was at `peak_at`.
+    peak: Duration,
+    peak_at: Time,
+    /// Smoothed time to the first frame of a response.
+    latency: Duration,
+    /// Smoothed time in which a piece's worth of bytes arrives, from all sources together.
+    piece_time: Option<Duration>,
+    /// The bytes and the time of the next sample of that.
+    sample: (u64, Duration),
+    received_at: Time,
+}
+
+impl Timing {
+    /// A timer or a message that was due came so late.
+    pub(crate) fn sample_delay(&mut self, late: Duration, now: Time) {
+        (self.peak, self.peak_at) = (self.delay(now).max(late.min(LONGEST_DELAY)), now);
+    }
+
+    pub(crate) fn sample_latency(&mut self, took: Duration) {
+        self.latency = if self.latency.is_zero() { took } else { (self.latency * 7 + took) / 8 };
+    }
+
+    /// Bytes have arrived: so many more of a piece, or its first ones, before which the link may have been idle. Returns a new sample of
+    /// the piece time.
+    pub(crate) fn received(&mut self, more: Option<u32>, now: Time) -> Option<Duration> {
+        let gap = now.since(std::mem::replace(&mut self.received_at, now)).min(LONGEST_DELAY);
+        self.sample = (self.sample.0 + u64::from(more?), self.sample.1 + gap);
+        let took = self.sampled(PIECE)?;
+        (self.piece_time, self.sample) =
+            (Some(self.piece_time.map_or(took, |old| (old * 3 + took) / 4)), <_>::default());
+        Some(took)
+    }
+
+    fn sampled(&self, least: u64) -> Option<Duration> {
+        let (bytes, took) = self.sample;
+        (bytes >= least).then(|| took.mul_f64(PIECE as f64 / bytes as f64).min(LONGEST_PIECE_TIME))
+    }
+
+    fn delay(&self, now: Time) -> Duration {
+        // Halved in steps, with a straight line between them.
+        let (age, half_life) = (now.since(self.peak_at).as_micros(), HALF_LIFE.as_micros());
+        let step = self.peak.as_micros() >> (age / half_life).min(64);
+        Duration::from_micros((step - step * (age % half_life) / (2 * half_life)) as u64)
+    }
+
+    fn piece_time(&self) -> Option<Duration> {
+        self.piece_time.or_else(|| self.sampled(LEAST_SAMPLE))
+    }
+
+    /// Returns the time of so many pieces, or zero if nothing was received yet.
+    pub(crate) fn pieces(&self, count: u32) -> Duration {
+        self.piece_time().unwrap_or_default() * count
+    }
+
+    /// Returns how many pieces arrive within `time`, from `least` to `most`.
+    pub(crate) fn fitting(&self, time: Duration, least: usize, most: usize) -> usize {
+        let fit = time.as_micros() / self.pieces(1).as_micros().max(1);
+        usize::try_from(fit).unwrap_or(usize::MAX).clamp(least.min(most), most)
+    }
+
+    /// Returns how long a first frame may take before another holder is asked.
+    pub(crate) fn hedge(&self, config: &Config, now: Time) -> Duration {
+        config.hedge.max(self.latency * 3).max(self.delay(now) * 2)
+    }
+
+    /// Returns what is added to a timeout for a message.
+    pub(crate) fn message_slack(&self, now: Time) -> Duration {
+        self.delay(now) * 4 + self.pieces(2)
+    }
+
+    /// Returns what is added to a timeout for a piece.
+    pub(crate) fn piece_slack(&self, now: Time) -> Duration {
+        self.delay(now) * 4 + self.piece_time().unwrap_or(UNKNOWN_PIECE_TIME) * PIECES_AHEAD
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MS: Duration = Duration::from_millis(1);
+
+    #[test]
+    fn a_delay_lengthens_timeouts_at_once_and_is_forgotten() {
+        let (mut timing, now) = (Timing::default(), Time(1_000_000));
+        timing.sample_delay(MS * 200, now);
+        timing.sample_delay(MS, now);
+        assert_eq!(timing.message_slack(now), MS * 800);
+        assert_eq!(timing.message_slack(now + HALF_LIFE), MS * 400);
+        assert_eq!(timing.message_slack(now + HALF_LIFE * 100), Duration::ZERO);
+        timing.sample_delay(Duration::from_secs(60), now);
+        assert_eq!(timing.message_slack(now), LONGEST_DELAY * 4);
+    }
+
+    #[test]
+    fn idle_time_does_not_count_into_the_piece_time() {
+        let (mut timing, mut now) = (Timing::default(), Time(0));
+        assert_eq!(timing.fitting(MS * 150, 2, 6), 6, "nothing is known yet");
+        for _ in 0..4 {
+            now = now + Duration::from_secs(5);
+            timing.received(None, now);
+            for _ in 0..16 {
+                now = now + MS * 20;
+                timing.received(Some(64 << 10), now);
+            }
+        }
+        assert_eq!(timing.pieces(1), MS * 320);
+        assert_eq!(timing.fitting(MS * 150, 2, 6), 2);
+    }
+
+    #[test]
+    fn slow_answers_put_hedging_off() {
+        let (mut timing, config) = (Timing::default(), Config::default());
+        assert_eq!(timing.hedge(&config, Time(0)), config.hedge);
+        timing.sample_latency(MS * 40);
+        assert_eq!(timing.hedge(&config, Time(0)), MS * 120);
+    }
+}
