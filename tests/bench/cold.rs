@@ -134,7 +134,7 @@ impl Rival {
 }
 
 /// Runs the command with the mount below its root, as in a container; returns the seconds to its end.
-fn answer(root: &Path, workload: &Workload) -> Result<f64> {
+pub(crate) fn answer(root: &Path, workload: &Workload) -> Result<f64> {
     let script = "set -e; lower=$(realpath \"$0\"); mount -t tmpfs none /mnt; cd /mnt; mkdir upper work root
         mount -t overlay -o \"lowerdir=$lower,upperdir=upper,workdir=work\" none root; mkdir -p root/dev root/proc
         mount --rbind /dev root/dev; mount -t proc proc root/proc; exec chroot root \"$@\"";

@@ -1,9 +1,9 @@
 //! `make bench`: what a user waits for and pays, as ratios of things measured side by side in one run.
 //!
-//! Eight parts, each in turn for all that is compared, so that a busy machine is busy for everybody:
+//! Nine parts, each in turn for all that is compared, so that a busy machine is busy for everybody:
 //! [`starts`] over a link of 200 Mbit/s and 20 ms, what of them is reading ([`cold`]), [`warm`] walks and reads beside containerd's overlayfs,
-//! [`conversion`], the [`swarm`], a [`reboot`], the death of nydusd ([`failover`]), and the [`limits`] that are promised. `ROUNDS` says how often (5),
-//! `ONLY=starts,cold,warm,conversion,swarm,reboot,failover,limits` picks parts, `IMAGE` names an image of a
+//! [`conversion`], the [`swarm`] and its [`crowds`], a [`reboot`], the death of nydusd ([`failover`]), and the [`limits`] that are promised. `ROUNDS` says how often (5),
+//! `ONLY=starts,cold,warm,conversion,swarm,crowds,reboot,failover,limits` picks parts, `IMAGE` names an image of a
 //! registry to take the place of our own (with `SHORT` and `LONG`, what its `/bin/sh` runs; an empty one is left out), and `OTHER_NYDUSIFY` and
 //! `OTHER_NYDUS_IMAGE` a second `nydusify` and `nydus-image` to convert with in turn, `OTHER_NYDUSD` a second `nydusd` for `cold` and, with
 //! `OTHER_SNAPSHOTTER`, for `starts`. The last start of `cold` is written to the file `TRACE` for ui.perfetto.dev.
@@ -14,6 +14,7 @@
 mod bed;
 mod cold;
 mod conversion;
+mod crowds;
 mod failover;
 mod host;
 mod idle;
@@ -62,7 +63,8 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     if !met(CONTAINERD) || !met(&[Need::Program("mmdebstrap")]) {
         bail!("run `make bench` as root on Debian 12: it installs what it needs");
     }
-    const PARTS: [&str; 8] = ["starts", "cold", "warm", "conversion", "swarm", "reboot", "failover", "limits"];
+    const PARTS: [&str; 9] =
+        ["starts", "cold", "warm", "conversion", "swarm", "crowds", "reboot", "failover", "limits"];
     let parts = std::env::var("ONLY").unwrap_or_else(|_| PARTS.join(","));
     let parts: Vec<&str> = parts.split(',').collect();
     if let Some(unknown) = parts.iter().find(|part| !PARTS.contains(part)) {
@@ -71,6 +73,9 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     // These need no image, whose making takes a minute.
     if parts.contains(&"swarm") {
         swarm::run(bed::rounds()?).await?;
+    }
+    if parts.contains(&"crowds") {
+        crowds::run(bed::rounds()?, &interrupted).await?;
     }
     if parts.contains(&"reboot") {
         reboot::run(bed::rounds()?).await?;
@@ -82,7 +87,7 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
         limits::run(bed::rounds()?).await?;
     }
     let parts: Vec<&str> =
-        parts.into_iter().filter(|part| !["swarm", "reboot", "failover", "limits"].contains(part)).collect();
+        parts.into_iter().filter(|part| !["swarm", "crowds", "reboot", "failover", "limits"].contains(part)).collect();
     if parts.is_empty() {
         return Ok(());
     }

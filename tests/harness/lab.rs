@@ -114,6 +114,58 @@ impl Lab {
         run(self.command(node, "tc").args(["qdisc", "replace", "dev", "eth0"]).args(limit)).map(drop)
     }
 
+    /// Makes the nodes' entries for each other permanent. All namespaces share one neighbor table, which by default has room for
+    /// 1,024 others: those of 32 nodes.
+    pub fn pin_neighbors(&self) -> Result<()> {
+        let mac = |node: usize| format!("02:00:00:00:{:02x}:{node:02x}", self.subnet);
+        (0..self.nodes).try_for_each(|node| {
+            let others = (0..self.nodes).filter(|other| *other != node);
+            let pins =
+                others.map(|other| format!("neigh replace {} lladdr {} dev eth0", self.address(other), mac(other)));
+            batch(
+                &["-n", &self.namespace(node)],
+                std::iter::once(format!("link set eth0 address {}", mac(node))).chain(pins),
+            )
+        })
+    }
+
+    /// Takes nodes off the bridge at once: their peers get neither an answer nor a reset.
+    pub fn unplug(&self, nodes: &[usize]) -> Result<()> {
+        self.set_links(nodes, "nomaster")
+    }
+
+    /// Undoes [`Lab::unplug`].
+    pub fn plug(&self, nodes: &[usize]) -> Result<()> {
+        self.set_links(nodes, &format!("master {}", self.bridge()))
+    }
+
+    /// Moves nodes to a second bridge, which one link, the trunk, joins to the first.
+    pub fn move_behind_trunk(&self, nodes: &[usize]) -> Result<()> {
+        let (name, bridge) = (&self.name, self.bridge());
+        let commands = [
+            format!("link add {name}-far up type bridge"),
+            format!("link add {name}-t0 up master {bridge} type veth peer name {name}-t1"),
+            format!("link set {name}-t1 up master {name}-far"),
+        ];
+        batch(&[], commands)?;
+        self.set_links(nodes, &format!("master {name}-far"))
+    }
+
+    /// Returns the bytes that have crossed the trunk, in both directions.
+    pub fn trunk_bytes(&self) -> Result<u64> {
+        let count = |direction: &str| {
+            let path = format!("/sys/class/net/{}-t0/statistics/{direction}_bytes", self.name);
+            anyhow::Ok(
+                std::fs::read_to_string(&path).with_context(|| format!("reading {path}"))?.trim().parse::<u64>()?,
+            )
+        };
+        Ok(count("rx")? + count("tx")?)
+    }
+
+    fn set_links(&self, nodes: &[usize], setting: &str) -> Result<()> {
+        batch(&[], nodes.iter().map(|node| format!("link set {} {setting}", self.host_end(*node))))
+    }
+
     /// Cuts a node off from others: what either sends the other goes nowhere.
     pub fn cut(&self, node: usize, others: impl IntoIterator<Item = usize>) -> Result<()> {
         self.routes("add", node, others)
@@ -141,7 +193,9 @@ impl Lab {
             let _ = ip(&["link", "del", &self.host_end(node)]);
             let _ = ip(&["netns", "del", &self.namespace(node)]);
         }
-        let _ = ip(&["link", "del", &self.bridge()]);
+        for link in [self.bridge(), format!("{}-far", self.name), format!("{}-t0", self.name)] {
+            let _ = ip(&["link", "del", &link]);
+        }
     }
 }
 
@@ -154,4 +208,11 @@ impl Drop for Lab {
 fn ip(words: &[&str]) -> Result<()> {
     let mut command = Command::new(program("ip").context("ip is not installed")?);
     run(command.args(words)).map(drop)
+}
+
+/// Runs many commands in one `ip`.
+fn batch(options: &[&str], commands: impl IntoIterator<Item = String>) -> Result<()> {
+    let file = tempfile::NamedTempFile::new()?;
+    std::fs::write(&file, commands.into_iter().map(|command| command + "\n").collect::<String>())?;
+    ip(&[options, &["-batch", &file.path().to_string_lossy()]].concat())
 }

@@ -8,11 +8,13 @@
 
 pub mod authority;
 pub mod bed;
+pub mod blobs;
 pub mod cache;
 pub mod cluster;
 pub mod containerd;
 pub mod converted;
 pub mod cri;
+pub mod crowd;
 pub mod debian;
 pub mod estargz;
 pub mod fixture;

@@ -178,6 +178,11 @@ pub fn shoal(name: &str) -> Result<PathBuf> {
     found.with_context(|| format!("`{name}` is not built; run `cargo build --workspace --bins` first"))
 }
 
+/// Returns the folder of this workspace's binaries.
+pub fn programs() -> Result<PathBuf> {
+    Ok(shoal("nydus-p2p")?.parent().context("a program lies in a folder")?.to_owned())
+}
+
 /// Returns the name of cargo's folder for the profile that the binaries were built with: `debug`, `release`, `demo`.
 pub fn profile() -> Result<String> {
     let program = shoal("nydusd")?;

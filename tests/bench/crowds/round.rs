@@ -1,0 +1,212 @@
+//! One measurement of a row.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result};
+use nydus_tests::blobs::Sent;
+use nydus_tests::crowd::{Blob, Crowd, PIECE, Timing, at_once};
+use nydus_tests::fuse::Mounted;
+use serde_json::{Value, json};
+
+use super::row::Kind;
+use crate::bed::Workload;
+use crate::cold;
+
+/// Reads that outlast their readers belong to the round: it ends when the registry has sent nothing for this long.
+const QUIET: Duration = Duration::from_millis(500);
+
+/// The result of a round.
+#[derive(Debug, Default)]
+pub(super) struct Round {
+    /// As a multiple of what is needed, without what was lost with killed nodes.
+    pub(super) egress: f64,
+    /// Of each reader.
+    pub(super) seconds: Vec<f64>,
+    /// Further figures of the row's kind.
+    pub(super) figures: Vec<(&'static str, f64)>,
+    /// Pieces read from the registry, by cause.
+    pub(super) causes: BTreeMap<String, u64>,
+    /// Scheduler incidents, by event.
+    pub(super) incidents: BTreeMap<String, u64>,
+}
+
+impl Round {
+    /// Measures a row other than [`Kind::Lazy`] with new blobs.
+    pub(super) fn of_blob(crowd: &mut Crowd, kind: Kind, seed: u64, size: usize) -> Result<Self> {
+        let (nodes, blob) = (crowd.nodes(), crowd.publish(2 * seed, size));
+        let round = match kind {
+            Kind::Busy => beside_load(|| read(crowd, &nodes, &blob))?.0,
+            Kind::Kill | Kind::Vanish => {
+                let victims: Vec<usize> = nodes.iter().copied().skip(2).step_by(3).collect();
+                read_and_kill(crowd, &nodes, &victims, kind == Kind::Vanish, &blob)?
+            }
+            Kind::Stall => {
+                let (holder, reader) = (nodes.len() - 1, nodes.len() - 2);
+                let control = crowd.publish(2 * seed + 1, size);
+                read(crowd, &[holder], &control)?;
+                let undisturbed = read(crowd, &[reader], &control)?.0.seconds[0];
+                crowd.forget(&control)?;
+                crowd.read(holder, &blob, &AtomicUsize::new(0))?;
+                let mut round = read_and_kill(crowd, &[reader], &[holder], true, &blob)?;
+                round.figures.push(("s more than undisturbed (limit 1)", round.seconds[0] - undisturbed));
+                round
+            }
+            Kind::Zones => {
+                let before = crowd.lab.trunk_bytes()?;
+                let (mut round, sent) = read(crowd, &nodes, &blob)?;
+                // The registry is on the first zone's side of the trunk.
+                let far = sent_to(crowd, &super::second_zone(nodes.len()), &sent);
+                let crossed = (crowd.lab.trunk_bytes()? - before) as f64 - total(far) as f64;
+                round.figures.push(("x between zones", crossed / size as f64));
+                round
+            }
+            Kind::Plain | Kind::Mixed | Kind::Lazy => read(crowd, &nodes, &blob)?.0,
+        };
+        crowd.forget(&blob)?;
+        Ok(round)
+    }
+
+    /// Measures cold starts of an image whose blobs are in the registry: on one node, and then on all.
+    pub(super) fn of_starts(crowd: &mut Crowd, bootstrap: &Path, workload: &Workload) -> Result<Self> {
+        crowd.empty()?;
+        let (alone, needed) = start(crowd, &[0], bootstrap, workload)?;
+        crowd.empty()?;
+        let (mut round, sent) = start(crowd, &crowd.nodes(), bootstrap, workload)?;
+        round.egress = sent as f64 / needed as f64;
+        round.figures = vec![("MB for one node", needed as f64 / 1e6), ("s for one node", alone.seconds[0])];
+        Ok(round)
+    }
+
+    /// Runs `work`, which returns the readers' seconds; returns what `nodes` counted and what the registry sent meanwhile.
+    fn counting(crowd: &Crowd, nodes: &[usize], work: impl FnOnce() -> Result<Vec<f64>>) -> Result<(Self, Vec<Sent>)> {
+        const NAMES: [&str; 2] = ["nydus_p2p_registry_pieces_total", "nydus_p2p_swarm_decisions_total"];
+        let before = NAMES.map(|name| crowd.counters(nodes, name));
+        let seconds = work()?;
+        let mut sent = crowd.registry.take_sent();
+        loop {
+            std::thread::sleep(QUIET);
+            let more = crowd.registry.take_sent();
+            if more.is_empty() {
+                break;
+            }
+            sent.extend(more);
+        }
+        let mut round = Self { seconds, ..Self::default() };
+        for ((name, before), counts) in NAMES.into_iter().zip(before).zip([&mut round.causes, &mut round.incidents]) {
+            let before = before?;
+            *counts = crowd.counters(nodes, name)?;
+            counts.iter_mut().for_each(|(label, count)| *count -= before.get(label).unwrap_or(&0));
+        }
+        Ok((round, sent))
+    }
+}
+
+fn total<'s>(sent: impl IntoIterator<Item = &'s Sent>) -> usize {
+    sent.into_iter().map(|sent| sent.length).sum()
+}
+
+fn sent_to<'s>(crowd: &Crowd, nodes: &[usize], sent: &'s [Sent]) -> Vec<&'s Sent> {
+    sent.iter().filter(|sent| nodes.iter().any(|node| sent.to == crowd.lab.address(*node))).collect()
+}
+
+fn seconds(timings: &[Timing]) -> Vec<f64> {
+    timings.iter().map(|timing| timing.total.as_secs_f64()).collect()
+}
+
+fn read(crowd: &Crowd, readers: &[usize], blob: &Blob) -> Result<(Round, Vec<Sent>)> {
+    let progress = AtomicUsize::new(0);
+    let work = || Ok(seconds(&at_once(readers, |node| crowd.read(node, blob, &progress))?));
+    let (round, sent) = Round::counting(crowd, &crowd.nodes(), work)?;
+    Ok((Round { egress: total(&sent) as f64 / blob.bytes.len() as f64, ..round }, sent))
+}
+
+/// Kills `victims` when `readers` have a quarter of the blob on average, and starts them again afterwards.
+fn read_and_kill(crowd: &mut Crowd, readers: &[usize], victims: &[usize], unplug: bool, blob: &Blob) -> Result<Round> {
+    let mut mirrors = victims.iter().map(|node| crowd.take(*node)).collect::<Result<Vec<_>>>()?;
+    let survivors: Vec<usize> = crowd.nodes().into_iter().filter(|node| !victims.contains(node)).collect();
+    let (size, progress) = (blob.bytes.len(), AtomicUsize::new(0));
+    let (mut unsaved, mut pause) = (Vec::new(), Duration::ZERO);
+    let shared = &*crowd;
+    let read = |node| match shared.read(node, blob, &progress) {
+        _ if victims.contains(&node) => Ok(None),
+        result => result.map(Some),
+    };
+    let (mut round, sent) = Round::counting(shared, &survivors, || {
+        std::thread::scope(|scope| {
+            let reading = scope.spawn(|| at_once(readers, read));
+            while progress.load(Ordering::Relaxed) < readers.len() * size / 4 && !reading.is_finished() {
+                std::thread::sleep(Duration::from_millis(2));
+            }
+            if unplug {
+                shared.lab.unplug(victims)?;
+            }
+            // All at the same moment: `crash` waits for each.
+            for mirror in &mirrors {
+                nix::sys::signal::kill(mirror.pid(), nix::sys::signal::SIGKILL)?;
+            }
+            let is_saved = |piece| survivors.iter().any(|node| shared.has_stored(*node, blob, piece));
+            unsaved = (0..size.div_ceil(PIECE)).filter(|piece| !is_saved(*piece)).collect();
+            let timings: Vec<_> = reading.join().expect("a reader does not panic")?.into_iter().flatten().collect();
+            pause = timings.iter().map(|timing| timing.longest_pause).max().unwrap_or_default();
+            Ok(seconds(&timings))
+        })
+    })?;
+    // Of a piece that no survivor had, what victims got from the registry is lost, if it was indeed read again.
+    let to_victims = sent_to(crowd, victims, &sent);
+    let lost = |piece: usize| {
+        let within = |sent: &&Sent| sent.offset / PIECE == piece;
+        let again = total(sent.iter().filter(within)).saturating_sub(PIECE);
+        total(to_victims.iter().copied().filter(within)).min(again).min(PIECE)
+    };
+    let lost: usize = unsaved.into_iter().map(lost).sum();
+    round.egress = (total(&sent) - lost) as f64 / size as f64;
+    round.figures =
+        vec![("x lost with the killed", lost as f64 / size as f64), ("s longest pause", pause.as_secs_f64())];
+    mirrors.iter_mut().try_for_each(nydus_tests::process::Process::crash)?;
+    crowd.lab.plug(victims)?;
+    crowd.revive()?;
+    Ok(round)
+}
+
+/// Mounts the image on each of `nodes` with the packaged configuration and runs the workload; also returns the egress in bytes.
+fn start(crowd: &Crowd, nodes: &[usize], bootstrap: &Path, workload: &Workload) -> Result<(Round, usize)> {
+    let mut config: Value = serde_json::from_str(include_str!("../../../config/nydusd-config.json"))?;
+    let (backend, host) = (&mut config["device"]["backend"]["config"], &crowd.registry.host);
+    backend["mirrors"][0]["headers"]["X-Dragonfly-Registry"] = json!(format!("http://{host}"));
+    (backend["scheme"], backend["host"], backend["repo"]) = (json!("http"), json!(host), json!("image"));
+    let start = |node: usize| {
+        let (dir, mut config, begin) = (crowd.dir(node), config.clone(), Instant::now());
+        config["device"]["cache"]["config"]["work_dir"] = json!(dir.join("cache"));
+        let nydusd = crowd.lab.command(node, crowd.members[node].programs.join("nydusd"));
+        let mounted = Mounted::launch(nydusd, bootstrap, &config, &dir)?;
+        cold::answer(&mounted.path, workload).with_context(|| format!("on node {node}"))?;
+        Ok((begin.elapsed().as_secs_f64(), mounted))
+    };
+    // They stay until their prefetch is over.
+    let mut mounts = Vec::new();
+    let (round, sent) = Round::counting(crowd, &crowd.nodes(), || {
+        let seconds;
+        (seconds, mounts) = at_once(nodes, start)?.into_iter().unzip();
+        Ok(seconds)
+    })?;
+    Ok((round, total(&sent)))
+}
+
+/// Runs `work` beside four threads that never sleep.
+fn beside_load<T>(work: impl FnOnce() -> T) -> T {
+    let done = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        for _ in 0..4 {
+            scope.spawn(|| {
+                // No `spin_loop`: a hypervisor takes the processor from a guest that pauses.
+                while !std::hint::black_box(&done).load(Ordering::Relaxed) {}
+            });
+        }
+        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
+        done.store(true, Ordering::Relaxed);
+        result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
+}
