@@ -5,6 +5,7 @@ mod archives;
 mod campaign;
 mod containerd;
 mod corpora;
+mod crowd;
 mod estargz;
 mod faults;
 mod fixtures;
