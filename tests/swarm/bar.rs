@@ -16,16 +16,24 @@ pub struct Bar {
     pub stall: f64,
     /// Seconds until the slowest has what it waits for, where other things are only prefetched.
     pub urgent: f64,
+    /// Bytes between zones as a multiple of the requested bytes.
+    pub crossings: f64,
 }
 
 /// The limits without faults.
-pub const CROWD: Bar = Bar { egress: 1.01, seconds: 2.2, messages: 3.0, stall: 1.0, urgent: f64::MAX };
+pub const CROWD: Bar =
+    Bar { egress: 1.01, seconds: 2.2, messages: 3.0, stall: 1.0, urgent: f64::MAX, crossings: f64::MAX };
 
 impl Bar {
     /// Returns what a scenario may cost.
     pub fn of(scenario: &Scenario) -> Self {
         let few = scenario.nodes < 100;
         match scenario.name.as_str() {
+            // Zones under eight nodes are pooled, and each part of one over 256 fetches for itself.
+            "zones" if scenario.nodes >= 24 => {
+                Self { crossings: 1.25 * 2.0 * (scenario.nodes / 3).div_ceil(256) as f64, ..CROWD }
+            }
+            name if name.starts_with("bench") => Self::of_bench(scenario),
             "kill" | "kill homes" | "kill homes early" => Self { egress: 1.10, ..CROWD },
             // The reads of stalled nodes are repeated. A stall lasts a second; some nodes stall twice.
             "naps" => Self { egress: 1.30, seconds: 2.6, stall: 1.5, ..CROWD },
@@ -35,7 +43,7 @@ impl Bar {
             // The slow node itself needs 17 s for 100 MiB, and is the home of some of it.
             "slow nodes" => Self { egress: 1.10, seconds: 20.0, messages: 5.0, stall: 6.0, ..CROWD },
             // A third of a second for each round trip.
-            "busy machines" => Self { egress: 1.05, seconds: 30.0, messages: 6.0, stall: 8.0, ..CROWD },
+            "long distances" => Self { egress: 1.05, seconds: 30.0, messages: 6.0, stall: 8.0, ..CROWD },
             "slow registry" => Self { seconds: 5.0, stall: 1.5, ..CROWD },
             "429" => Self { egress: 1.02, seconds: 5.5, messages: 4.0, stall: 3.5, ..CROWD },
             // The outage lasts two seconds, and bytes in flight are lost.
@@ -52,9 +60,14 @@ impl Bar {
             // Homes take turns, and no reader waits.
             "prefetch" => Self { seconds: 4.0, messages: 3.5, ..CROWD },
             // All of it needs 3.2 s, the demand reads a third of that.
-            "demand beside prefetch" => {
-                Self { egress: 1.10, seconds: 8.0, messages: 8.0, stall: 2.0, urgent: if few { 3.0 } else { 4.0 } }
-            }
+            "demand beside prefetch" => Self {
+                egress: 1.10,
+                seconds: 8.0,
+                messages: 8.0,
+                stall: 2.0,
+                urgent: if few { 3.0 } else { 4.0 },
+                ..CROWD
+            },
             // A third of the nodes dies, of ten nearly all, and each takes 2 s for what it reads.
             "weak links" => Self { egress: 1.25, seconds: 9.0, messages: 22.0, stall: 5.0, ..CROWD },
             _ => match scenario.lie {
@@ -73,6 +86,20 @@ impl Bar {
         }
     }
 
+    /// Egress has the limits of the real benchmark. Times are limited in multiples of what links or processors need at least.
+    fn of_bench(scenario: &Scenario) -> Self {
+        let busy = scenario.host.map_or(0, |host| host.busy);
+        let egress = match (busy, scenario.faults.is_empty() && scenario.nodes <= 32) {
+            (0, true) => 1.05,
+            (0, false) => 1.10,
+            _ => 1.15,
+        };
+        let link = f64::from(scenario.pieces << 20) / scenario.rate as f64;
+        let seconds = (4.0 * link).max(0.13 * (scenario.nodes + 2 * busy) as f64);
+        let crossings = if scenario.nodes >= 16 { 1.25 } else { f64::MAX };
+        Self { egress, seconds, messages: 12.0, stall: seconds / 2.0, crossings, ..CROWD }
+    }
+
     /// Describes the limits that a run exceeded.
     pub fn over(&self, outcome: &Outcome) -> Vec<String> {
         [
@@ -81,6 +108,7 @@ impl Bar {
             ("messages per piece", outcome.messages_per_piece(), self.messages),
             ("s without a byte", outcome.longest_stall as f64 / 1e6, self.stall),
             ("s until the slowest had what it waited for", outcome.urgent as f64 / 1e6, self.urgent),
+            ("times the bytes between zones", outcome.crossings(), self.crossings),
         ]
         .into_iter()
         .filter(|(_, was, most)| was > most)

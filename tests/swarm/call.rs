@@ -2,6 +2,7 @@
 
 use nydus_scheduler::grid::Mask;
 use nydus_scheduler::port::OutgoingId;
+use nydus_scheduler::protocol::PieceRequest;
 
 /// A request that is open.
 #[derive(Debug)]
@@ -18,10 +19,10 @@ pub struct Call {
     pub group: u32,
     /// Pieces that were promised and have not come.
     pub promised: Mask,
-    /// The flow that is on it.
-    pub flow: Option<usize>,
+    /// The request, until it has arrived.
+    pub request: Option<Box<PieceRequest>>,
     /// The requester has stopped listening.
     pub left: bool,
-    /// The response is complete.
+    /// The serving node has written, or queued, the end of the response.
     pub closed: bool,
 }

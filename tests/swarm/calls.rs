@@ -2,15 +2,25 @@
 
 use nydus_scheduler::grid::Mask;
 use nydus_scheduler::port::{End, IncomingId, OutgoingId};
-use nydus_scheduler::protocol::{Frame, Holder, PieceRequest, RequestMode};
+use nydus_scheduler::protocol::{Frame, Holder, PieceRequest, Report, RequestMode};
 use nydus_scheduler::wire::Message;
 use nydus_scheduler::{Event, Peer};
 
 use crate::call::Call;
-use crate::event::Happening;
+use crate::event::{Happening, Job};
+use crate::host::Cost;
 use crate::liar::{Lie, silent};
 use crate::node::peer;
+use crate::stream::{Packet, Part, Source, Stream};
 use crate::world::{World, number_of, object_number};
+
+/// The flights before a request on a new connection: two each for TCP, TLS and the proof of the cluster key.
+const HANDSHAKE: u8 = 6;
+/// The kernel answers the first of them.
+const SYN: u8 = HANDSHAKE;
+/// The daemon's limits, in microseconds.
+const CONNECT_TIMEOUT: u64 = 3_000_000;
+pub(crate) const WRITE_TIMEOUT: u64 = 10_000_000;
 
 impl World<'_> {
     pub(crate) fn call(&mut self, from: usize, outgoing: OutgoingId, to: Peer, request: PieceRequest) {
@@ -29,60 +39,71 @@ impl World<'_> {
             }
             // The peer is invented, or the driver has no address for it.
             let event = Event::Ended { outgoing, end: End::Refused };
-            self.plan(self.now + self.scenario.half, Happening::Event(from, Box::new(event)));
+            self.tell(self.now + self.scenario.half, from, event);
             return;
         };
         self.next += 1;
-        let id = self.next;
+        let (id, object, group) = (self.next, object_number(&request.object), request.group);
         let call = Call {
             from,
             to,
             outgoing,
-            object: object_number(&request.object),
-            group: request.group,
+            object,
+            group,
             promised: Mask::NONE,
-            flow: None,
+            request: Some(Box::new(if self.scenario.encode { recode(&request) } else { request })),
             left: false,
             closed: false,
         };
         self.calls.insert(id, call);
         self.by_exchange.insert((from, outgoing.0), id);
-        let idle = self.nodes[from].idle.entry(to).or_default();
-        let connect = if *idle > 0 {
-            *idle -= 1;
-            0
-        } else {
-            // Two round trips and a millisecond of work.
-            4 * self.scenario.half + 1000
-        };
-        let (bytes, request) =
-            if self.scenario.encode { (request.encode(), None) } else { (Vec::new(), Some(Box::new(request))) };
-        self.plan(self.now + connect + self.scenario.half, Happening::PieceRequest { call: id, bytes, request });
+        // A flooding node does not use the daemon's pool.
+        if self.nodes[from].lie == Some(Lie::Floods) || self.nodes[from].pools.entry(to).or_default().admit(id) {
+            self.connect(id);
+        }
     }
 
-    pub(crate) fn ask_arrives(&mut self, id: u64, bytes: &[u8], request: Option<Box<PieceRequest>>) {
+    fn connect(&mut self, id: u64) {
         let Some(call) = self.calls.get(&id) else { return };
-        let (from, to) = (call.from, call.to);
+        let is_open = self.nodes[call.from].pools.entry(call.to).or_default().take(self.now);
+        self.fly(id, if is_open { 0 } else { HANDSHAKE });
+    }
+
+    /// Sends a packet after which `left` more come before the response; the requester sends the even ones.
+    fn fly(&mut self, id: u64, left: u8) {
+        let Some(call) = self.calls.get(&id) else { return };
+        let (from, to) = if left.is_multiple_of(2) { (call.from, call.to) } else { (call.to, call.from) };
+        self.plan(self.now + self.delay(Some(from), Some(to)), Happening::Flight { call: id, left });
+    }
+
+    pub(crate) fn flight_arrives(&mut self, id: u64, left: u8) {
+        let Some(&Call { from, to, .. }) = self.calls.get(&id) else { return };
         if !self.reaches(from, to) {
             // A dead process refuses; a dead host, or one behind a cut, is silent.
-            if self.nodes[to].side == self.nodes[from].side && !self.nodes[to].silent {
-                self.end_call(id, End::Refused);
+            let refuses = self.nodes[to].side == self.nodes[from].side && !self.nodes[to].silent;
+            if refuses || left > 0 {
+                let after = if refuses { self.delay(None, Some(from)) } else { CONNECT_TIMEOUT };
+                self.plan(self.now + after, Happening::Work(from, Job::Closed { call: id, end: End::Refused }));
             }
-            return;
+        } else if left == SYN {
+            self.fly(id, left - 1);
+        } else {
+            self.work(if left.is_multiple_of(2) { to } else { from }, Job::Flight { call: id, left });
         }
+    }
+
+    pub(crate) fn answer_flight(&mut self, id: u64, left: u8) {
+        if left > 0 {
+            self.charge(Cost::Handshake);
+            return self.fly(id, left - 1);
+        }
+        let Some(call) = self.calls.get_mut(&id) else { return };
+        let Some(request) = call.request.take().map(|request| *request) else { return };
+        let (from, to) = (call.from, call.to);
+        self.streams.insert(id, Box::new(Stream::new(Source::Peer(to), from, call.object, self.scenario.segment)));
         self.nodes[to].asked += 1;
         // A request carries the sender's address.
         self.nodes[to].met.insert(from);
-        let request = match request {
-            Some(request) => *request,
-            None => match PieceRequest::decode(bytes) {
-                Ok(request) => request,
-                Err(error) => {
-                    self.outcome.wrong(format!("an ask cannot be read: {error}"));
-                    return;
-                }
-            },
-        };
         let lie = self.nodes[to].lie;
         match lie {
             Some(lie) if self.lies(lie, id, to, &request) => {}
@@ -136,7 +157,7 @@ impl World<'_> {
 
     pub(crate) fn say(&mut self, id: u64, frame: Frame) {
         let frame = if self.scenario.encode { recode(&frame) } else { frame };
-        self.plan(self.now + self.scenario.half, Happening::Frame { call: id, frame: Box::new(frame) });
+        self.queue(id, Part::Small(Packet::Frame(Box::new(frame))));
     }
 
     pub(crate) fn frame_arrives(&mut self, id: u64, frame: Frame) {
@@ -178,47 +199,77 @@ impl World<'_> {
         }
     }
 
-    /// The response is complete, or the connection is lost.
+    /// Ends a response after what is queued.
     pub(crate) fn end_call(&mut self, id: u64, end: End) {
-        if let Some(call) = self.calls.get_mut(&id)
-            && !call.closed
-        {
-            call.closed = true;
-            self.plan(self.now + self.scenario.half, Happening::Closed { call: id, end });
+        if self.calls.get_mut(&id).is_some_and(|call| !std::mem::replace(&mut call.closed, true)) {
+            self.queue(id, Part::Small(Packet::End(end)));
         }
     }
 
+    /// Ends a response after what is written.
+    pub(crate) fn abort_call(&mut self, id: u64) {
+        self.streams.entry(id).and_modify(|stream| stream.parts.clear());
+        self.end_call(id, End::Broken);
+    }
+
+    /// The requester learns that a call has ended.
     pub(crate) fn closed(&mut self, id: u64, end: End) {
-        let Some(call) = self.calls.remove(&id) else { return };
-        self.by_exchange.remove(&(call.from, call.outgoing.0));
-        if call.left {
-            return;
-        }
+        self.streams.remove(&id);
+        let Some(Call { from, to, outgoing, left: false, .. }) = self.calls.remove(&id) else { return };
         if end == End::Finished {
-            *self.nodes[call.from].idle.entry(call.to).or_default() += 1;
+            self.nodes[from].pools.entry(to).or_default().put(self.now);
         }
-        let cut = self.nodes[call.from].side != self.nodes[call.to].side;
-        if self.nodes[call.from].alive && !cut {
-            self.step(call.from, Event::Ended { outgoing: call.outgoing, end });
+        self.release(from, to, outgoing);
+        self.step(from, Event::Ended { outgoing, end });
+    }
+
+    fn release(&mut self, from: usize, to: usize, outgoing: OutgoingId) {
+        let id = self.by_exchange.remove(&(from, outgoing.0)).filter(|_| self.nodes[from].lie != Some(Lie::Floods));
+        if let Some(next) = id.and_then(|id| self.nodes[from].pools.entry(to).or_default().release(id)) {
+            self.connect(next);
         }
     }
 
+    /// The requester cancels a call, which closes its connection.
     pub(crate) fn leave(&mut self, from: usize, outgoing: OutgoingId) {
         let Some(id) = self.by_exchange.get(&(from, outgoing.0)).copied() else { return };
         let Some(call) = self.calls.get_mut(&id) else { return };
         call.left = true;
-        let closed = call.closed;
-        self.stop_call_flow(id);
-        if !closed {
-            self.plan(self.now + self.scenario.half, Happening::Hung { call: id });
+        let to = call.to;
+        if call.request.is_some() {
+            self.calls.remove(&id);
+        } else if self.reaches(from, to) {
+            self.plan(self.now + self.delay(Some(from), Some(to)), Happening::Work(to, Job::Hung { call: id }));
         }
+        self.release(from, to, outgoing);
     }
 
     pub(crate) fn hung(&mut self, id: u64) {
-        let Some(call) = self.calls.remove(&id) else { return };
-        self.by_exchange.remove(&(call.from, call.outgoing.0));
-        if self.reaches(call.from, call.to) && !call.closed && self.nodes[call.to].lie.is_none_or(|lie| !silent(lie)) {
-            self.step(call.to, Event::Disconnected { incoming: IncomingId(id) });
+        self.streams.remove(&id);
+        let Some(call) = self.calls.get_mut(&id) else { return };
+        let (to, was_open) = (call.to, call.request.is_none() && !std::mem::replace(&mut call.closed, true));
+        // Otherwise the requester has yet to give up.
+        if call.left {
+            self.calls.remove(&id);
+        }
+        if was_open && self.nodes[to].lie.is_none_or(|lie| !silent(lie)) {
+            self.step(to, Event::Disconnected { incoming: IncomingId(id) });
+        }
+    }
+
+    pub(crate) fn report(&mut self, from: usize, to: Peer, report: Report) {
+        self.outcome.messages += 1;
+        *self.outcome.kinds.entry("report").or_default() += 1;
+        let Some(to) = number_of(&to, self.nodes.len()).filter(|to| self.reaches(from, *to)) else { return };
+        let (there, back) = (self.delay(Some(from), Some(to)), self.delay(Some(to), Some(from)));
+        let pool = self.nodes[from].pools.entry(to).or_default();
+        let begin = self.now.max(pool.reported);
+        let arrives = begin + there + if pool.take(begin) { 0 } else { u64::from(HANDSHAKE / 2) * (there + back) };
+        pool.reported = arrives + back;
+        pool.put(arrives + back);
+        if self.nodes[to].lie.is_none_or(|lie| !silent(lie)) {
+            let report = if self.scenario.encode { recode(&report) } else { report };
+            self.tell(arrives, to, Event::Reported { from: peer(from), report });
         }
     }
 }

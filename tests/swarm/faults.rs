@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 
 use nydus_scheduler::Event;
 use nydus_scheduler::grid::{GROUP, PIECE};
-use nydus_scheduler::port::{End, IncomingId, ReadEnd, RegistryReadId};
+use nydus_scheduler::port::{End, ReadEnd, RegistryReadId};
 
 use crate::call::Call;
-use crate::event::Happening;
+use crate::calls::WRITE_TIMEOUT;
+use crate::event::{Happening, Job};
 use crate::node::{Node, number, peer};
 use crate::registry::Mood;
 use crate::scenario::Fault;
@@ -80,7 +81,7 @@ impl World<'_> {
 
     fn evict(&mut self, number: usize) {
         for name in 0..self.scenario.objects {
-            self.step(number, Event::Evict { object: object(name) });
+            self.tell(self.now, number, Event::Evict { object: object(name) });
         }
     }
 
@@ -117,52 +118,38 @@ impl World<'_> {
                 .map(|(id, _)| *id)
                 .collect();
             for id in hurt {
-                self.stop_call_flow(id);
-                let call = &self.calls[&id];
-                if call.from == number {
-                    // Its connections are reset, or go silent until the other side times out.
-                    let (to, closed) = (call.to, call.closed);
-                    self.calls.remove(&id);
-                    if !closed && self.nodes[to].alive {
-                        self.plan(
-                            self.now + if silent { 200_000 } else { self.scenario.half },
-                            Happening::Event(to, Box::new(Event::Disconnected { incoming: IncomingId(id) })),
-                        );
-                    }
-                } else if !silent {
-                    self.end_call(id, End::Broken);
+                let Call { from, to, .. } = self.calls[&id];
+                if from == number {
+                    self.calls.entry(id).and_modify(|call| call.left = true);
+                    let after = if silent { WRITE_TIMEOUT } else { self.scenario.half };
+                    self.plan(self.now + after, Happening::Work(to, Job::Hung { call: id }));
+                } else if self.streams.remove(&id).is_some() && !silent {
+                    let reset = Job::Closed { call: id, end: End::Broken };
+                    self.plan(self.now + self.delay(None, Some(from)), Happening::Work(from, reset));
                 }
             }
-            for flow in
-                std::mem::take(&mut self.nodes[number].readings).into_values().filter(|flow| *flow != usize::MAX)
-            {
-                self.flows[flow].dead = true;
+            for stream in std::mem::take(&mut self.nodes[number].readings).into_values() {
+                self.streams.remove(&stream);
             }
         }
     }
 
     /// Calls across a partition go silent; the serving node notices later.
     pub(crate) fn break_cut(&mut self) {
-        let across = |world: &Self, call: &Call| world.nodes[call.from].side != world.nodes[call.to].side;
-        let hurt: Vec<u64> = self.calls.iter().filter(|(_, call)| across(self, call)).map(|(id, _)| *id).collect();
-        for id in hurt {
-            self.stop_call_flow(id);
-            let to = self.calls[&id].to;
-            self.plan(
-                self.now + 1_000_000,
-                Happening::Event(to, Box::new(Event::Disconnected { incoming: IncomingId(id) })),
-            );
+        let across = |call: &Call| self.nodes[call.from].side != self.nodes[call.to].side;
+        let hurt: Vec<_> =
+            self.calls.iter().filter(|(_, call)| across(call)).map(|(id, call)| (*id, call.to)).collect();
+        for (call, to) in hurt {
+            self.plan(self.now + WRITE_TIMEOUT, Happening::Work(to, Job::Hung { call }));
         }
     }
 
     pub(crate) fn break_readings(&mut self) {
         for number in 0..self.nodes.len() {
-            for (reading, flow) in std::mem::take(&mut self.nodes[number].readings) {
-                if flow != usize::MAX {
-                    self.flows[flow].dead = true;
-                    let event = Event::ReadEnded { reading: RegistryReadId(reading), end: ReadEnd::Failed };
-                    self.plan(self.now + self.scenario.half, Happening::Event(number, Box::new(event)));
-                }
+            for (reading, stream) in std::mem::take(&mut self.nodes[number].readings) {
+                self.streams.remove(&stream);
+                let event = Event::ReadEnded { reading: RegistryReadId(reading), end: ReadEnd::Failed };
+                self.tell(self.now + self.scenario.half, number, event);
             }
         }
     }

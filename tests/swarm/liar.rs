@@ -5,7 +5,7 @@ use nydus_scheduler::port::{End, OutgoingId};
 use nydus_scheduler::protocol::{Frame, HaveMap, Holder, MOST_HOLDERS, Other, PieceRequest, RequestMode, Urgency};
 use nydus_scheduler::{Event, Peer};
 
-use crate::event::Happening;
+use crate::event::{Happening, Job};
 use crate::node::peer;
 use crate::world::{ORIGIN, World, object};
 
@@ -54,6 +54,7 @@ pub const ALL: [Lie; 11] = [
 impl World<'_> {
     /// A liar's response to a piece request, which may be honest.
     pub(crate) fn lies(&mut self, lie: Lie, id: u64, liar: usize, request: &PieceRequest) -> bool {
+        let Some((asker, outgoing)) = self.calls.get(&id).map(|call| (call.from, call.outgoing)) else { return true };
         let mask = request.mask;
         let everything = || Frame::Map(HaveMap { have: Pieces::from(0..self.scenario.pieces), ..HaveMap::default() });
         match lie {
@@ -74,11 +75,8 @@ impl World<'_> {
             }
             Lie::MadeUp => {
                 let names: Vec<Peer> = (0..4 * MOST_HOLDERS).map(|_| made_up(&mut self.rng)).collect();
-                let Some((asker, outgoing)) = self.calls.get(&id).map(|call| (call.from, call.outgoing)) else {
-                    return true;
-                };
                 for peer in &names {
-                    self.step(asker, Event::Introduced { outgoing, peer: *peer });
+                    self.tell(self.now, asker, Event::Introduced { outgoing, peer: *peer });
                 }
                 let holder = |peer: &Peer| Holder { peer: *peer, have: Mask::ALL, coming: Mask::NONE, backlog: 0 };
                 let have = Pieces::from(0..self.scenario.pieces);
@@ -99,7 +97,7 @@ impl World<'_> {
                     let frame = Frame::Pending { mask, depth: Some(0), retry_after: 0 };
                     self.plan(
                         self.now + self.scenario.half + turn * 100_000,
-                        Happening::Frame { call: id, frame: Box::new(frame) },
+                        Happening::Work(asker, Job::Frame { call: id, frame: Box::new(frame) }),
                     );
                 }
             }
@@ -107,7 +105,7 @@ impl World<'_> {
                 if let Some(piece) = mask.pieces(request.group).next() {
                     for turn in 0..100_u32 {
                         let at = self.now + self.scenario.half + u64::from(turn) * 200_000;
-                        self.plan(at, Happening::Drip { call: id, piece, got: (turn + 1) * 100 });
+                        self.plan(at, Happening::Work(asker, Job::Drip { call: id, piece, got: (turn + 1) * 100 }));
                     }
                 }
             }

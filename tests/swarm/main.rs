@@ -1,4 +1,4 @@
-//! `shoal-swarm`: runs a scenario, or prints the tables of docs/P2P-PROTOCOL.md.
+//! `shoal-swarm`: runs a scenario, or prints the tables of docs/SIMULATOR.md.
 #![expect(clippy::print_stdout, reason = "it is a program that prints tables")]
 
 use std::path::{Path, PathBuf};
@@ -19,12 +19,12 @@ struct Options {
     /// Prints the messages by kind.
     #[arg(long)]
     kinds: bool,
+    /// Prints every event and command of the schedulers.
+    #[arg(long)]
+    trace: bool,
     /// Seeds.
     #[arg(long, default_value_t = 3)]
     seeds: u64,
-    /// Readers read in order.
-    #[arg(long)]
-    stream: bool,
     /// Runs every scenario whose name contains this.
     #[arg(long)]
     scenario: Option<String>,
@@ -50,6 +50,7 @@ fn main() -> ExitCode {
             .into_iter()
             // That is much work for many nodes, and has to be asked for.
             .chain((!name.is_empty() || options.nodes <= 10).then(|| Scenario::many_objects(options.nodes)))
+            .chain(Scenario::benches(options.nodes).into_iter().filter(|_| !name.is_empty()))
             .filter(|scenario| scenario.name.contains(name.as_str()))
             .collect();
     }
@@ -57,12 +58,11 @@ fn main() -> ExitCode {
     for mut scenario in scenarios {
         scenario.rate = options.rate.unwrap_or(scenario.rate);
         scenario.segment = options.segment.unwrap_or(scenario.segment);
-        if options.stream {
-            scenario.order = nydus_scheduler::port::Order::InOrder;
-        }
+        scenario.trace = options.trace;
         for seed in options.first..options.first + options.seeds {
             let begin = std::time::Instant::now();
             let outcome = scenario.run(seed);
+            outcome.trace.iter().for_each(|line| println!("{line}"));
             println!(
                 "{:20} seed {seed}: egress {:.3} (least {:.3}) slowest {:.2} s median {:.2} last {:.2} stall {:.2} msgs {:.2} busiest {} reqs {} ({} sent away) given {} {:?} in {:.1?}",
                 scenario.name,
@@ -82,6 +82,9 @@ fn main() -> ExitCode {
             );
             if options.kinds {
                 println!("  {:?}", outcome.kinds);
+            }
+            if scenario.zones > 1 {
+                println!("  {:.2} times the bytes went between zones", outcome.crossings());
             }
             if scenario.urgent > 0 {
                 println!("  what was waited for was there after {:.2} s", outcome.urgent as f64 / 1e6);

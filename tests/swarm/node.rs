@@ -2,10 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use nydus_scheduler::grid::PIECE;
 use nydus_scheduler::protocol::{PieceAttestation, Sum};
 use nydus_scheduler::{Peer, Scheduler};
 
 use crate::liar::Lie;
+use crate::pool::Pool;
+use crate::reader::BlobReader;
 
 /// The corruption of a piece; zero is intact.
 pub type Taint = u8;
@@ -48,12 +51,12 @@ pub struct Node {
     pub disk: BTreeMap<(u32, u32), Stored>,
     /// Pieces that are coming from the registry, and how much of each is there.
     pub coming: BTreeMap<(u32, u32), u64>,
-    /// Flows that wait for bytes that are coming.
-    pub blocked: BTreeMap<(u32, u32), Vec<usize>>,
+    /// Streams that wait for bytes that are coming.
+    pub blocked: BTreeMap<(u32, u32), BTreeSet<u64>>,
     /// What arrived and was neither kept nor rejected yet, by request and piece.
     pub arrived: BTreeMap<(u64, u32), Stored>,
-    /// Flows from the registry, by request.
-    pub readings: BTreeMap<u64, usize>,
+    /// Streams from the registry, by request.
+    pub readings: BTreeMap<u64, u64>,
     /// Whether it lives.
     pub alive: bool,
     /// A dead host is silent, a dead process refuses.
@@ -76,20 +79,18 @@ pub struct Node {
     pub done: Option<u64>,
     /// When its reader last got something.
     pub progress: u64,
-    /// What its reader still wants.
-    pub missing: BTreeSet<(u32, u32)>,
+    /// Its unfinished readers, by object.
+    pub readers: BTreeMap<u32, BlobReader>,
     /// Whether the registry accepts its reader's token.
     pub right: bool,
-    /// Whether the reader may have bytes yet, by want.
-    pub granted: BTreeSet<u64>,
     /// When a tick is planned.
     pub tick: u64,
     /// Piece requests received.
     pub asked: u64,
     /// When objects were deleted here.
     pub unlinked: BTreeMap<u32, u64>,
-    /// Connections without a request on them, by peer.
-    pub idle: BTreeMap<usize, u32>,
+    /// Its connections, by peer.
+    pub pools: BTreeMap<usize, Pool>,
 }
 
 impl Node {
@@ -113,13 +114,20 @@ impl Node {
             began: None,
             done: None,
             progress: 0,
-            missing: BTreeSet::new(),
+            readers: BTreeMap::new(),
             right: true,
-            granted: BTreeSet::new(),
             tick: u64::MAX,
             asked: 0,
             unlinked: BTreeMap::new(),
-            idle: BTreeMap::new(),
+            pools: BTreeMap::new(),
+        }
+    }
+
+    /// Returns how many bytes of a piece it can send, and the piece if it is complete.
+    pub(crate) fn offers(&self, key: (u32, u32)) -> (u64, Option<Stored>) {
+        match self.disk.get(&key) {
+            Some(stored) => (PIECE, Some(*stored)),
+            None => (self.coming.get(&key).copied().unwrap_or(0), None),
         }
     }
 }

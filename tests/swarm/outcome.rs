@@ -35,6 +35,8 @@ pub struct Outcome {
     pub busiest: u64,
     /// Bytes sent by the top uploader.
     pub most_given: u64,
+    /// Bytes of pieces that went from one zone to another.
+    pub between_zones: u64,
     /// What the nodes counted.
     pub events: BTreeMap<Incident, u64>,
     /// Microseconds between the bytes of a reader that a fault added at most: the longest time without any progress.
@@ -45,6 +47,8 @@ pub struct Outcome {
     pub wrongs: Vec<String>,
     /// A hash of all events; equal for equal seeds.
     pub fingerprint: u64,
+    /// The schedulers' events and commands, if the scenario asks for them.
+    pub trace: Vec<String>,
     /// Events that were simulated.
     pub steps: u64,
 }
@@ -58,6 +62,11 @@ impl Outcome {
     /// The least that was possible of [`Self::egress_ratio`].
     pub fn least_egress(&self) -> f64 {
         (self.wanted + self.again) as f64 / self.wanted.max(1) as f64
+    }
+
+    /// Bytes between zones in multiples of what was wanted.
+    pub fn crossings(&self) -> f64 {
+        self.between_zones as f64 / self.wanted.max(1) as f64
     }
 
     /// Control messages per piece and node.

@@ -1,20 +1,41 @@
-//! Simulated readers: requests, delivery and completion.
+//! Simulated readers. Like the daemon's, each takes the pieces of a blob in order, and wants only a few ahead of the next.
 
-use nydus_scheduler::grid::{PIECE, Pieces};
-use nydus_scheduler::port::{Caller, OutgoingId, Reader, ReaderId};
+use std::ops::Range;
+
+use nydus_scheduler::grid::{GROUP, PIECE, Pieces};
+use nydus_scheduler::port::{Caller, Order, OutgoingId, Reader, ReaderId};
 use nydus_scheduler::protocol::Urgency;
-use nydus_scheduler::{Event, Object};
+use nydus_scheduler::{Event, LONGEST_READ, Object};
 
-use crate::event::Happening;
+use crate::event::{Happening, Job};
 use crate::liar::{Lie, silent};
 use crate::node::sum;
 use crate::world::{ORIGIN, World, object, object_number};
 
+/// Pieces that are wanted at once; the next ones are wanted when half of them are left.
+const WINDOW: u32 = LONGEST_READ;
+
+/// The reader of one blob.
+#[derive(Debug, Default)]
+pub struct BlobReader {
+    /// The piece that it waits for.
+    pub(crate) next: u32,
+    /// Its caller is authorized.
+    granted: bool,
+    /// Its readers in the scheduler.
+    wants: Vec<(ReaderId, Range<u32>)>,
+    /// Pieces that came for them, and stay in memory.
+    received: Pieces,
+}
+
+impl BlobReader {
+    fn wants(&self, piece: u32) -> bool {
+        self.wants.iter().any(|(_, pieces)| pieces.contains(&piece))
+    }
+}
+
 impl World<'_> {
     pub(crate) fn begin_reader(&mut self, number: usize) {
-        if !self.nodes[number].alive {
-            return;
-        }
         let now = self.now;
         let scenario = self.scenario;
         self.nodes[number].began = Some(now);
@@ -27,34 +48,48 @@ impl World<'_> {
         }
         if self.nodes[number].lie == Some(Lie::Floods) {
             self.flood(number);
-            self.plan(now + 100_000, Happening::Begin(number));
+            self.plan(now + 100_000, Happening::Work(number, Job::Begin));
             return;
         }
         if self.nodes[number].lie.is_some_and(silent) {
             return;
         }
+        self.nodes[number].readers = (0..scenario.objects).map(|name| (name, BlobReader::default())).collect();
+        // Until its caller is authorized, a reader wants only the first group.
+        (0..scenario.objects).for_each(|name| self.want(number, name, 0..GROUP.min(scenario.pieces)));
+    }
+
+    fn want(&mut self, number: usize, name: u32, pieces: Range<u32>) {
+        let scenario = self.scenario;
+        let Some(reader) = self.nodes[number].readers.get_mut(&name) else { return };
+        let want = ReaderId(u64::from(name) << 32 | u64::from(pieces.start));
+        reader.wants.push((want, pieces.clone()));
         let caller: Caller = scenario.tokens.then(|| [u8::try_from(number % 251).unwrap_or(0) + 1; 32]);
-        for name in 0..scenario.objects {
-            self.nodes[number].missing.extend((0..scenario.pieces).map(|piece| (name, piece)));
+        let reader = Reader { caller, authorized: reader.granted, verifies: scenario.verify, ..Reader::default() };
+        // The disk may have some of the first group.
+        pieces.clone().for_each(|piece| self.receive(number, name, piece));
+        let want = Event::Want {
+            want,
+            object: object(name),
+            size: Some(u64::from(scenario.pieces) * PIECE),
+            origin: ORIGIN.into(),
+            pieces,
+            urgency: if scenario.is_urgent(name) { Urgency::Demand } else { scenario.urgency },
+            order: Order::InOrder,
+            reader,
+        };
+        self.step(number, want);
+    }
+
+    pub(crate) fn granted(&mut self, number: usize, want: ReaderId) {
+        if !self.nodes[number].right {
+            self.outcome.wrong(format!("node {number} gives its reader what that has no right to"));
         }
-        for name in 0..scenario.objects {
-            let want = Event::Want {
-                want: ReaderId(u64::from(name)),
-                object: object(name),
-                size: Some(u64::from(scenario.pieces) * PIECE),
-                origin: ORIGIN.into(),
-                pieces: 0..scenario.pieces,
-                urgency: if scenario.is_urgent(name) { Urgency::Demand } else { scenario.urgency },
-                order: scenario.order,
-                reader: Reader { caller, verifies: scenario.verify, ..Reader::default() },
-            };
-            self.step(number, want);
+        let name = (want.0 >> 32) as u32;
+        if self.nodes[number].readers.get_mut(&name).is_some_and(|reader| !std::mem::replace(&mut reader.granted, true))
+        {
+            self.plan(self.now, Happening::Work(number, Job::Advance(name)));
         }
-        let held: Vec<(u32, u32)> = self.nodes[number].disk.keys().copied().collect();
-        for key in held {
-            self.nodes[number].missing.remove(&key);
-        }
-        self.look_at_reader(number);
     }
 
     pub(crate) fn keep(&mut self, number: usize, from: Option<OutgoingId>, object: u32, piece: u32) {
@@ -70,31 +105,83 @@ impl World<'_> {
             }
             node.disk.insert((object, piece), arrived);
         }
-        let stored = node.disk[&(object, piece)];
         self.outcome.pieces += 1;
         if node.full {
             // It is passed on from memory for a while.
-            let event = Event::Lost { object: crate::world::object(object), piece };
-            self.plan(now + 500_000, Happening::Event(number, Box::new(event)));
+            self.tell(now + 500_000, number, Event::Lost { object: crate::world::object(object), piece });
         }
+        self.unblock(number, (object, piece));
+        if self.nodes[number].readers.get(&object).is_some_and(|reader| reader.wants(piece)) {
+            self.receive(number, object, piece);
+            self.plan(now, Happening::Work(number, Job::Advance(object)));
+        }
+    }
+
+    /// Hands a piece to the reader, if it is on the disk.
+    fn receive(&mut self, number: usize, name: u32, piece: u32) {
         let node = &mut self.nodes[number];
-        if node.missing.contains(&(object, piece)) {
-            self.outcome.longest_stall = self.outcome.longest_stall.max(now - node.progress);
-            node.progress = now;
-            if stored.taint > 0 && self.scenario.verify && node.lie.is_none() {
-                // The reader rejects it on a digest mismatch; a liar's reader accepts its own node's corruption.
-                let event =
-                    Event::Corrupt { object: crate::world::object(object), pieces: Pieces::from(piece..piece + 1) };
-                self.plan(now, Happening::Event(number, Box::new(event)));
-                return;
+        let Some((stored, reader)) = node.disk.get(&(name, piece)).zip(node.readers.get_mut(&name)) else { return };
+        // The reader rejects it on a digest mismatch; a liar's reader accepts its own node's corruption.
+        if stored.taint > 0 && self.scenario.verify && node.lie.is_none() {
+            self.tell(
+                self.now,
+                number,
+                Event::Corrupt { object: object(name), pieces: Pieces::from(piece..piece + 1) },
+            );
+        } else {
+            reader.received.extend(&Pieces::from(piece..piece + 1));
+        }
+    }
+
+    /// A reader takes the pieces that are next, and wants further ones.
+    pub(crate) fn advance(&mut self, number: usize, name: u32) {
+        let (now, scenario) = (self.now, self.scenario);
+        loop {
+            let node = &mut self.nodes[number];
+            let Some(reader) = node.readers.get_mut(&name).filter(|reader| reader.granted) else { return };
+            while reader.received.has(reader.next) {
+                reader.next += 1;
+                self.outcome.longest_stall = self.outcome.longest_stall.max(now - node.progress);
+                node.progress = now;
             }
-            node.missing.remove(&(object, piece));
-            let (scenario, began) = (self.scenario, node.began.unwrap_or(now));
-            if scenario.is_urgent(object) && !node.missing.iter().any(|(object, _)| scenario.is_urgent(*object)) {
-                self.outcome.urgent = self.outcome.urgent.max(now - began);
+            let (next, received) = (reader.next, &reader.received);
+            let done: Vec<_> =
+                reader.wants.extract_if(.., |(_, wanted)| wanted.clone().all(|p| received.has(p))).collect();
+            let is_new = |piece: &u32| !reader.received.has(*piece) && !reader.wants(*piece);
+            let start = (next..scenario.pieces.min(next + WINDOW / 2 + 1)).find(is_new);
+            // A run ends before the next piece that is there already.
+            let run = start.map(|start| {
+                let is_absent = |piece: &u32| is_new(piece) && !node.disk.contains_key(&(name, *piece));
+                start..start + (start..scenario.pieces.min(start + WINDOW)).take_while(is_absent).count() as u32
+            });
+            done.into_iter().for_each(|(want, _)| self.step(number, Event::Unwant { want }));
+            match run {
+                Some(run) if run.is_empty() => self.take_cached(number, name, run.start),
+                Some(run) => self.want(number, name, run),
+                None if next == scenario.pieces => return self.end_blob(number, name),
+                None => return,
             }
         }
-        self.look_at_reader(number);
+    }
+
+    /// A piece came for peers before the reader wanted it; if it is corrupt, the reader wants it anew.
+    fn take_cached(&mut self, number: usize, name: u32, piece: u32) {
+        if self.nodes[number].disk[&(name, piece)].taint > 0 {
+            self.want(number, name, piece..piece + 1);
+        } else {
+            self.receive(number, name, piece);
+        }
+    }
+
+    fn end_blob(&mut self, number: usize, name: u32) {
+        let (node, scenario) = (&mut self.nodes[number], self.scenario);
+        node.readers.remove(&name);
+        if scenario.is_urgent(name) {
+            self.outcome.urgent = self.outcome.urgent.max(self.now - node.began.unwrap_or(self.now));
+        }
+        if node.readers.is_empty() {
+            self.finish_reader(number);
+        }
     }
 
     /// All pieces are there: the disk compares them with the digest.
@@ -106,32 +193,20 @@ impl World<'_> {
         } else {
             Event::Verified { object }
         };
-        self.plan(self.now + 1000, Happening::Event(number, Box::new(event)));
-    }
-
-    /// Whether a node's reader has what it wanted.
-    pub(crate) fn look_at_reader(&mut self, number: usize) {
-        let node = &self.nodes[number];
-        let wants = u64::from(self.scenario.objects);
-        if node.began.is_some() && node.done.is_none() && node.missing.is_empty() && node.granted.len() as u64 == wants
-        {
-            self.finish_reader(number);
-        }
+        self.tell(self.now + 1000, number, event);
     }
 
     pub(crate) fn finish_reader(&mut self, number: usize) {
-        let now = self.now;
         let node = &mut self.nodes[number];
         if node.done.is_some() || node.began.is_none() {
             return;
         }
-        let node = &mut self.nodes[number];
-        node.done = Some(now);
+        node.done = Some(self.now);
         if node.lie.is_none() {
             self.unfinished -= 1;
         }
-        for object in 0..self.scenario.objects {
-            self.plan(now, Happening::Event(number, Box::new(Event::Unwant { want: ReaderId(u64::from(object)) })));
+        for (want, _) in std::mem::take(&mut node.readers).into_values().flat_map(|reader| reader.wants) {
+            self.tell(self.now, number, Event::Unwant { want });
         }
     }
 }

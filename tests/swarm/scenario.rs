@@ -1,14 +1,12 @@
 //! Scenarios: nodes, start times and faults.
 
-use std::time::Duration;
-
-use nydus_scheduler::port::Order;
 use nydus_scheduler::protocol::Urgency;
 use nydus_scheduler::{Config, Zone};
 
 use crate::Outcome;
+use crate::host::Host;
 use crate::liar::Lie;
-use crate::net::GIGABIT;
+use crate::net::{GIGABIT, MEGABIT};
 use crate::registry::Mood;
 use crate::world::World;
 
@@ -73,8 +71,8 @@ pub struct Scenario {
     pub urgency: Urgency,
     /// Of the objects, so many, the last ones, are waited for in any case.
     pub urgent: u32,
-    /// In which order.
-    pub order: Order,
+    /// The machine that all nodes share; without one, processing takes no time.
+    pub host: Option<Host>,
     /// Bytes per second of each card.
     pub rate: u64,
     /// Nodes that are not like the others, in the ways that follow.
@@ -111,6 +109,8 @@ pub struct Scenario {
     pub loss: f64,
     /// Messages are really encoded and decoded.
     pub encode: bool,
+    /// Events and commands of the schedulers are recorded.
+    pub trace: bool,
     /// When the clock starts: members that are settled were there at zero.
     pub epoch: u64,
     /// The time at which unfinished nodes count as stranded.
@@ -136,7 +136,7 @@ impl Scenario {
             pieces: 100,
             urgency: Urgency::Demand,
             urgent: 0,
-            order: Order::Any,
+            host: None,
             rate: GIGABIT,
             odd: 0,
             slow: None,
@@ -155,10 +155,40 @@ impl Scenario {
             segment: if nodes > 2000 { 1 << 20 } else { 64 << 10 },
             loss: 0.0,
             encode: nodes <= 1000,
+            trace: false,
             epoch,
             limit: epoch + 60 * SECOND,
             config: Config::default(),
         }
+    }
+
+    /// Returns a row of the benchmark of real processes: 32 MiB, read at once by nodes that share two cores with `busy` other
+    /// processes, and a registry beside them.
+    pub fn bench(nodes: usize, megabits: u64, busy: usize) -> Self {
+        let crowd = Self::crowd(nodes);
+        Self {
+            name: format!("bench {megabits} Mbit/s, {}", if busy > 0 { "busy" } else { "idle" }),
+            spread: 10_000,
+            pieces: 32,
+            host: Some(Host { cores: 2, busy }),
+            rate: megabits * MEGABIT,
+            half: 20,
+            registry_latency: 500,
+            verify: false,
+            segment: if megabits < 1000 { 16 << 10 } else { 64 << 10 },
+            limit: crowd.epoch + 120 * SECOND,
+            ..crowd
+        }
+    }
+
+    /// Returns the benchmark's rows for so many nodes.
+    pub fn benches(nodes: usize) -> Vec<Self> {
+        let rows = |busy| [25, 100, 1000].map(|megabits| Self::bench(nodes, megabits, busy));
+        let variant = |name: &str| Self { name: format!("bench 100 Mbit/s, {name}"), ..Self::bench(nodes, 100, 0) };
+        let kill = Fault::Kill { nodes: nodes / 3, homes: false };
+        let variants =
+            [Self { faults: vec![(3 * SECOND / 2, kill)], ..variant("kill") }, Self { zones: 2, ..variant("zones") }];
+        [0, 4].into_iter().flat_map(rows).chain(variants).collect()
     }
 
     /// Returns every scenario for so many nodes, the plain crowd first.
@@ -168,10 +198,9 @@ impl Scenario {
         let liar = |lie: Lie| Self { lie: Some(lie), odd: some(20), ..crowd(&format!("lie: {lie:?}")) };
         let mut all = vec![
             crowd("crowd"),
-            Self { order: Order::InOrder, ..crowd("stream") },
             Self { spread: 0, ..crowd("same instant") },
             // The first one reads alone for a while, from a registry that answers nearly as soon as homes do.
-            Self { order: Order::InOrder, spread: 20 * SECOND, registry_latency: 1000, ..crowd("one by one") },
+            Self { spread: 20 * SECOND, registry_latency: 1000, ..crowd("one by one") },
             Self { loss: 0.01, ..crowd("loss") },
             Self { zones: 3, ..crowd("zones") },
             Self { urgency: Urgency::Prefetch, ..crowd("prefetch") },
@@ -199,22 +228,8 @@ impl Scenario {
             },
             // All were started just before, and look for copies of what they are the home of.
             Self { epoch: 10 * SECOND, ..crowd("new cluster") },
-            // The same on overloaded machines, with settings tuned for them.
-            Self {
-                epoch: 10 * SECOND,
-                half: 150_000,
-                pieces: 32,
-                order: Order::InOrder,
-                spread: SECOND / 5,
-                config: Config {
-                    hedge: Duration::from_secs(1),
-                    peer_timeout: Duration::from_secs(5),
-                    lease: Duration::from_secs(5),
-                    registry_fallback_after: Duration::from_secs(20),
-                    ..Config::default()
-                },
-                ..crowd("busy machines")
-            },
+            // The same with a third of a second for each round trip.
+            Self { epoch: 10 * SECOND, half: 150_000, pieces: 32, spread: SECOND / 5, ..crowd("long distances") },
             Self {
                 settled: (nodes / 10).clamp(1, 10),
                 storm: 5 * SECOND,

@@ -6,23 +6,22 @@ use std::sync::Arc;
 
 use nydus_rafs::Digest;
 use nydus_scheduler::grid::PIECE;
-use nydus_scheduler::port::{End, ReadRequest, Verdict};
+use nydus_scheduler::port::{End, Verdict};
 use nydus_scheduler::protocol::Summary;
 use nydus_scheduler::{Command, Event, Member, Object, Peer, Time, View};
 
 use crate::call::Call;
 use crate::calls::recode;
-use crate::event::{Happening, Planned};
-use crate::liar::silent;
-use crate::net::{Flow, Line};
+use crate::event::{Happening, Job, Planned};
+use crate::host::{Cores, Cost};
+use crate::net::Line;
 use crate::node::{Node, number, peer};
 use crate::outcome::Outcome;
 use crate::registry::{Mood, Registry};
 use crate::scenario::Scenario;
 use crate::standstill::Standstill;
+use crate::stream::Stream;
 
-/// Segments between progress reports.
-pub(crate) const TELL: u64 = 4;
 /// The origin of all objects.
 pub(crate) const ORIGIN: &str = "registry.example/team/image";
 
@@ -37,8 +36,9 @@ pub struct World<'s> {
     pub(crate) up: Vec<Line>,
     pub(crate) down: Vec<Line>,
     pub(crate) registry: Registry,
-    pub(crate) flows: Vec<Flow>,
-    pub(crate) spare_flows: Vec<usize>,
+    /// None if each node has a machine of its own.
+    pub(crate) cores: Option<Cores>,
+    pub(crate) streams: BTreeMap<u64, Box<Stream>>,
     pub(crate) calls: BTreeMap<u64, Call>,
     /// The requests on which a node is promised a piece of an object; some of them are over.
     pub(crate) promises: BTreeMap<(u32, u32, usize), Vec<u64>>,
@@ -75,7 +75,7 @@ impl<'s> World<'s> {
             }
             world.now = at;
             world.outcome.steps += 1;
-            let what = || world.tell(&event);
+            let what = || world.describe(&event);
             if let Some(circle) = standstill.note(at, scenario.nodes, what) {
                 world.outcome.wrong(circle);
                 break;
@@ -86,12 +86,12 @@ impl<'s> World<'s> {
     }
 
     /// Describes an event for diagnostics.
-    fn tell(&self, event: &Happening) -> String {
+    fn describe(&self, event: &Happening) -> String {
         match event {
-            Happening::Tick(number) => {
+            Happening::Alarm(number) => {
                 format!("node {number} wakes for {}", self.nodes[*number].scheduler.alarm().unwrap_or_default())
             }
-            Happening::Event(number, event) => format!("node {number} is told {:.60}", format!("{event:?}")),
+            Happening::Work(number, Job::Event(event)) => format!("node {number} is told {:.60}", format!("{event:?}")),
             other => format!("{:.60}", format!("{other:?}")),
         }
     }
@@ -117,8 +117,8 @@ impl<'s> World<'s> {
             down: (0..nodes.len()).map(line).collect(),
             nodes,
             registry: Registry::new(scenario.registry_rate, scenario.registry_latency),
-            flows: Vec::new(),
-            spare_flows: Vec::new(),
+            cores: scenario.host.map(|host| Cores::new(host, scenario.nodes)),
+            streams: BTreeMap::new(),
             calls: BTreeMap::new(),
             promises: BTreeMap::new(),
             by_exchange: BTreeMap::new(),
@@ -153,7 +153,7 @@ impl<'s> World<'s> {
         for number in 0..scenario.nodes {
             let within = if scenario.spread > 0 { self.rng.u64(..scenario.spread) } else { 0 };
             let join = self.joins(number);
-            self.plan(scenario.epoch + join + within, Happening::Begin(number));
+            self.plan(scenario.epoch + join + within, Happening::Work(number, Job::Begin));
             self.unfinished += usize::from(self.nodes[number].lie.is_none());
         }
         for (at, _) in scenario.faults.iter().enumerate() {
@@ -173,6 +173,11 @@ impl<'s> World<'s> {
     pub(crate) fn plan(&mut self, at: u64, event: Happening) {
         self.turn += 1;
         self.events.push(Reverse(Planned(at.max(self.now), self.turn, event)));
+    }
+
+    /// Plans an event for a node's scheduler.
+    pub(crate) fn tell(&mut self, at: u64, node: usize, event: Event) {
+        self.plan(at, Happening::Work(node, Job::Event(Box::new(event))));
     }
 
     /// Updates every node's view. In a partition, each side has its own.
@@ -210,7 +215,7 @@ impl<'s> World<'s> {
             let view = views[&(self.nodes[number].side, number % splits)].clone();
             if all || self.nodes[number].began.is_some() || number < scenario.settled {
                 self.nodes[number].viewed = self.now;
-                self.step(number, Event::View(view));
+                self.tell(self.now, number, Event::View(view));
             }
         }
     }
@@ -226,27 +231,33 @@ impl<'s> World<'s> {
         self.nodes[from].alive && self.nodes[to].alive && self.nodes[from].side == self.nodes[to].side
     }
 
+    /// Feeds a node's scheduler; only its jobs do.
     pub(crate) fn step(&mut self, number: usize, event: Event) {
+        self.charge(Cost::Step);
+        if !matches!(event, Event::View(_)) {
+            self.trace(number, "<-", &event);
+        }
         let node = &mut self.nodes[number];
-        if !node.alive {
-            return;
-        }
-        if node.asleep > self.now {
-            // Delivered when the node resumes.
-            let at = node.asleep;
-            self.plan(at, Happening::Event(number, Box::new(event)));
-            return;
-        }
         let commands = node.scheduler.step(Time(self.now), event);
         if let Some(wake) = node.scheduler.wake()
             && wake.0 < node.tick
         {
             node.tick = wake.0.max(self.now);
             let at = node.tick;
-            self.plan(at, Happening::Tick(number));
+            self.plan(at, Happening::Alarm(number));
         }
         for command in commands {
+            self.trace(number, "->", &command);
             self.carry_out(number, command);
+        }
+    }
+
+    /// Records a line in which peers have their numbers.
+    fn trace(&mut self, number: usize, direction: &str, what: &impl std::fmt::Debug) {
+        if self.scenario.trace {
+            let line = format!("{} us: node {number} {direction} {what:?}", self.now);
+            let name = |line: String, node| line.replace(&format!("{:?}", peer(node)), &format!("node {node}"));
+            self.outcome.trace.push((0..self.nodes.len()).fold(line, name));
         }
     }
 
@@ -261,9 +272,6 @@ impl<'s> World<'s> {
             Command::Drop { object, pieces } => {
                 for piece in pieces.iter() {
                     self.nodes[number].disk.remove(&(object_number(&object), piece));
-                    if self.nodes[number].done.is_none() && self.nodes[number].began.is_some() {
-                        self.nodes[number].missing.insert((object_number(&object), piece));
-                    }
                 }
             }
             Command::Attest { .. } | Command::Trust { .. } | Command::PeerSize { .. } | Command::Drained => {}
@@ -271,21 +279,10 @@ impl<'s> World<'s> {
             Command::Send { incoming, object, piece, offset, map } => {
                 self.send(number, incoming, object_number(&object), piece, u64::from(offset), map);
             }
-            Command::Abort { incoming } => {
-                self.stop_call_flow(incoming.0);
-                self.end_call(incoming.0, End::Broken);
-            }
+            Command::Abort { incoming } => self.abort_call(incoming.0),
             Command::Close { incoming } => self.end_call(incoming.0, End::Finished),
-            Command::Read(ReadRequest { reading, object, pieces, offset, credential, .. }) => {
-                self.read(number, reading, object_number(&object), pieces, u64::from(offset), credential);
-            }
-            Command::StopRead { reading } => {
-                if let Some(flow) = self.nodes[number].readings.remove(&reading.0) {
-                    self.flows[flow].dead = true;
-                } else {
-                    self.nodes[number].readings.insert(reading.0, usize::MAX);
-                }
-            }
+            Command::Read(request) => self.read(number, request),
+            Command::StopRead { reading } => self.stop_read(number, reading.0),
             Command::Check { access } => {
                 let may = self.nodes[number].right;
                 let verdict = match self.registry.mood {
@@ -294,16 +291,9 @@ impl<'s> World<'s> {
                     _ if !may => Verdict::Denied,
                     _ => Verdict::Granted,
                 };
-                let event = Event::Checked { access, verdict };
-                self.plan(self.now + self.registry.latency, Happening::Event(number, Box::new(event)));
+                self.tell(self.now + self.registry_round_trip(number), number, Event::Checked { access, verdict });
             }
-            Command::Grant { want } => {
-                self.nodes[number].granted.insert(want.0);
-                if !self.nodes[number].right {
-                    self.outcome.wrong(format!("node {number} gives its reader what that has no right to"));
-                }
-                self.look_at_reader(number);
-            }
+            Command::Grant { want } => self.granted(number, want),
             Command::Fail { want, why, pieces } => {
                 if self.nodes[number].right {
                     let now = self.now;
@@ -312,18 +302,7 @@ impl<'s> World<'s> {
                 }
                 self.finish_reader(number);
             }
-            Command::Report { to, report } => {
-                self.outcome.messages += 1;
-                *self.outcome.kinds.entry("report").or_default() += 1;
-                let to = number_of(&to, self.nodes.len());
-                let report = if self.scenario.encode { recode(&report) } else { report };
-                if let Some(to) = to.filter(|to| self.reaches(number, *to)) {
-                    self.plan(
-                        self.now + self.scenario.half,
-                        Happening::Report { from: number, to, report: Box::new(report) },
-                    );
-                }
-            }
+            Command::Report { to, report } => self.report(number, to, report),
             Command::Gossip { summary } => self.gossip(number, summary),
             Command::Unlink { object } => {
                 let object = object_number(&object);
@@ -349,7 +328,7 @@ impl<'s> World<'s> {
             if to != from && self.reaches(from, to) {
                 let event = Event::Summarized { from: peer(from), summary: summary.clone() };
                 let delay = self.rng.u64(100_000..1_000_000);
-                self.plan(self.now + delay, Happening::Event(to, Box::new(event)));
+                self.tell(self.now + delay, to, event);
             }
         }
     }
@@ -359,45 +338,47 @@ impl<'s> World<'s> {
         *print = (*print ^ self.now).wrapping_mul(0x0000_0100_0000_01b3).rotate_left(7);
         match event {
             // An earlier one may have taken its place since it was planned.
-            Happening::Tick(number) if self.nodes[number].tick == self.now => {
+            Happening::Alarm(number) if self.nodes[number].tick == self.now => {
                 self.nodes[number].tick = u64::MAX;
-                self.step(number, Event::Tick);
+                self.work(number, Job::Event(Box::new(Event::Tick)));
             }
-            Happening::Tick(_) => {}
-            Happening::Event(number, event) => {
+            Happening::Alarm(_) => {}
+            Happening::Work(number, job) => self.work(number, job),
+            Happening::Run { process, until } => self.run_process(process, until),
+            Happening::Flight { call, left } => self.flight_arrives(call, left),
+            Happening::Open(stream) => self.write(stream),
+            Happening::Reached(segment) => self.reached(segment),
+            Happening::Landed(segment) => self.landed(segment),
+            Happening::Acknowledged(segment) => self.acknowledged(segment),
+            Happening::Fault(at) => self.fault(at),
+        }
+    }
+
+    pub(crate) fn run_job(&mut self, number: usize, job: Job) {
+        match job {
+            Job::Event(event) => {
                 if let Event::Lost { object, piece } = &*event {
                     if self.is_being_sent(number, object_number(object), *piece) {
                         // An upload holds the piece until it is sent.
-                        self.plan(self.now + 10_000, Happening::Event(number, event));
-                        return;
+                        return self.tell(self.now + 10_000, number, *event);
                     }
                     self.nodes[number].disk.remove(&(object_number(object), *piece));
                 }
                 self.step(number, *event);
             }
-            Happening::PieceRequest { call, bytes, request } => self.ask_arrives(call, &bytes, request),
-            Happening::Frame { call, frame } => self.frame_arrives(call, *frame),
-            Happening::Closed { call, end } => self.closed(call, end),
-            Happening::Hung { call } => self.hung(call),
-            Happening::Report { from, to, report } => {
-                if self.reaches(from, to) && self.nodes[to].lie.is_none_or(|lie| !silent(lie)) {
-                    self.step(to, Event::Reported { from: peer(from), report: *report });
+            Job::Begin => self.begin_reader(number),
+            Job::Advance(object) => self.advance(number, object),
+            Job::Flight { call, left } => self.answer_flight(call, left),
+            Job::Write(stream) => self.write(stream),
+            Job::Read(stream) => self.read_stream(stream),
+            Job::Closed { call, end } => self.closed(call, end),
+            Job::Hung { call } => self.hung(call),
+            Job::Frame { call, frame } => self.frame_arrives(call, *frame),
+            Job::Drip { call, piece, got } => {
+                if let Some(outgoing) = self.calls.get(&call).filter(|call| !call.left).map(|call| call.outgoing) {
+                    self.step(number, Event::Bytes { outgoing, piece, got });
                 }
             }
-            Happening::Open { node, reading, object, pieces, offset } => {
-                self.open(node, reading, object, pieces, offset);
-            }
-            Happening::Left(flow) => self.left(flow),
-            Happening::Reached(flow, bytes) => self.reached(flow, bytes),
-            Happening::Landed(flow, bytes) => self.landed(flow, bytes),
-            Happening::Drip { call, piece, got } => {
-                if let Some(call) = self.calls.get(&call).filter(|call| !call.left) {
-                    let (from, outgoing) = (call.from, call.outgoing);
-                    self.step(from, Event::Bytes { outgoing, piece, got });
-                }
-            }
-            Happening::Begin(number) => self.begin_reader(number),
-            Happening::Fault(at) => self.fault(at),
         }
     }
 
@@ -414,11 +395,9 @@ impl<'s> World<'s> {
                     self.outcome.last = self.outcome.last.max(done - scenario.epoch);
                 }
                 _ => {
-                    let missing: Vec<_> = node.missing.iter().take(4).collect();
-                    let what = format!("node {number} is stranded, {} pieces missing: {missing:?}", node.missing.len());
-                    let fetch =
-                        node.missing.first().and_then(|(name, piece)| node.scheduler.explain(&object(*name), *piece));
-                    self.outcome.wrong(format!("{what}; {fetch:?}"));
+                    let next = node.readers.first_key_value().map(|(name, reader)| (*name, reader.next));
+                    let fetch = next.and_then(|(name, piece)| node.scheduler.explain(&object(name), piece));
+                    self.outcome.wrong(format!("node {number} is stranded at (object, piece) {next:?}; {fetch:?}"));
                 }
             }
         }

@@ -1,0 +1,78 @@
+//! Reads of the registry.
+
+use std::time::Duration;
+
+use nydus_scheduler::Event;
+use nydus_scheduler::grid::PIECE;
+use nydus_scheduler::port::{Credential, End, ReadEnd, ReadRequest, RegistryReadId};
+use nydus_scheduler::protocol::PieceAttestation;
+
+use crate::event::Happening;
+use crate::host::Cost;
+use crate::liar::Lie;
+use crate::node::{Stored, peer, sum};
+use crate::registry::Mood;
+use crate::stream::{Packet, Part, Source, Stream};
+use crate::world::{World, object_number};
+
+impl World<'_> {
+    /// Returns how long the registry takes to answer a node without a body.
+    pub(crate) fn registry_round_trip(&self, node: usize) -> u64 {
+        self.delay(Some(node), None) + self.registry.latency + self.delay(None, Some(node))
+    }
+
+    pub(crate) fn read(&mut self, node: usize, request: ReadRequest) {
+        let ReadRequest { reading, object, pieces, offset, credential, .. } = request;
+        let (object, first, offset) = (object_number(&object), pieces.start, u64::from(offset));
+        self.registry.requests += 1;
+        let there = self.nodes[node].coming.get(&(object, first)).copied().unwrap_or(0);
+        if offset > there {
+            self.outcome.wrong(format!("node {node} goes on with piece {first} at {offset}, and has {there} of it"));
+        }
+        let end = match (self.registry.mood, credential) {
+            (Mood::Down, _) => Some(ReadEnd::Failed),
+            (Mood::Strict, Credential::Own) => Some(ReadEnd::Denied),
+            (Mood::Strict, Credential::Caller(_)) if !self.nodes[node].right => Some(ReadEnd::Denied),
+            _ if self.registry.too_many(self.now) => Some(ReadEnd::RateLimited(Duration::from_secs(1))),
+            _ => None,
+        };
+        if let Some(end) = end {
+            return self.tell(self.now + self.registry_round_trip(node), node, Event::ReadEnded { reading, end });
+        }
+        let mut stream = Stream::new(Source::Registry(reading.0), node, object, self.scenario.segment);
+        let pieces = pieces.map(|piece| Part::Piece { piece, offset: if piece == first { offset } else { 0 } });
+        stream.parts.extend(pieces.chain([Part::Small(Packet::End(End::Finished))]));
+        self.next += 1;
+        self.streams.insert(self.next, Box::new(stream));
+        self.nodes[node].readings.insert(reading.0, self.next);
+        self.plan(self.now + self.delay(Some(node), None) + self.registry.latency, Happening::Open(self.next));
+    }
+
+    pub(crate) fn stop_read(&mut self, node: usize, reading: u64) {
+        if let Some(stream) = self.nodes[node].readings.remove(&reading) {
+            self.streams.remove(&stream);
+        }
+    }
+
+    pub(crate) fn registry_bytes(&mut self, node: usize, reading: u64, key: (u32, u32), got: u64, reports: bool) {
+        let (reading, piece) = (RegistryReadId(reading), key.1);
+        self.nodes[node].coming.insert(key, got);
+        if reports {
+            self.step(node, Event::ReadBytes { reading, piece, got: u32::try_from(got).unwrap_or(u32::MAX) });
+        }
+        if got == PIECE {
+            let taint = u8::from(self.nodes[node].lie == Some(Lie::FalseAttestation));
+            let attestation = PieceAttestation { by: peer(node), sum: sum(taint) };
+            self.nodes[node].disk.insert(key, Stored { taint, attestation });
+            self.nodes[node].coming.remove(&key);
+            self.charge(Cost::Signature);
+            self.step(node, Event::ReadPiece { reading, piece, sum: sum(taint) });
+        }
+        self.unblock(node, key);
+    }
+
+    pub(crate) fn read_ends(&mut self, node: usize, reading: u64) {
+        self.stop_read(node, reading);
+        self.step(node, Event::ReadEnded { reading: RegistryReadId(reading), end: ReadEnd::Finished });
+    }
+}

@@ -1,0 +1,238 @@
+//! Moves the bytes of [`Stream`]s: from nodes and the registry, over the links, to the schedulers.
+
+use nydus_scheduler::Event;
+use nydus_scheduler::grid::{Mask, PIECE};
+use nydus_scheduler::port::IncomingId;
+use nydus_scheduler::protocol::{Frame, PieceAttestation};
+
+use crate::event::{Happening, Job, Segment};
+use crate::host::Cost;
+use crate::liar::Lie;
+use crate::node::{Stored, peer, sum};
+use crate::stream::{Packet, Part, Source, Stream};
+use crate::world::World;
+
+/// Bytes that a task reads or writes before the process turns to the next.
+const BATCH: u64 = 256 << 10;
+/// Bytes between the driver's reports of progress.
+const PROGRESS: u64 = 64 << 10;
+
+impl World<'_> {
+    /// Returns how long a small packet takes at the moment; none stands for the registry.
+    pub(crate) fn delay(&self, from: Option<usize>, to: Option<usize>) -> u64 {
+        let up = from.map_or(0, |from| self.up[from].delay(self.now));
+        up + self.scenario.half + to.map_or(0, |to| self.down[to].delay(self.now))
+    }
+
+    pub(crate) fn send(&mut self, from: usize, incoming: IncomingId, object: u32, piece: u32, offset: u64, map: Frame) {
+        let node = &self.nodes[from];
+        let unproved = match node.disk.get(&(object, piece)) {
+            Some(stored) => sum(stored.taint) != stored.attestation.sum,
+            None => !node.coming.contains_key(&(object, piece)),
+        };
+        if unproved && !node.full {
+            self.outcome.wrong(format!("node {from} sends on piece {piece}, which is not here or was not checked"));
+        }
+        self.say(incoming.0, map);
+        self.queue(incoming.0, Part::Piece { piece, offset });
+    }
+
+    /// Appends a part to a response.
+    pub(crate) fn queue(&mut self, id: u64, part: Part) {
+        let Some(stream) = self.streams.get_mut(&id) else { return };
+        stream.parts.push_back(part);
+        if !stream.writing {
+            self.write(id);
+        }
+    }
+
+    /// Whether a node has yet to write a part of a piece to any peer.
+    pub(crate) fn is_being_sent(&self, from: usize, object: u32, piece: u32) -> bool {
+        let is_piece = |part: &Part| matches!(part, Part::Piece { piece: other, .. } if *other == piece);
+        let sends = |stream: &Stream| (stream.from(), stream.object) == (Some(from), object);
+        self.streams.values().any(|stream| sends(stream) && stream.parts.iter().any(is_piece))
+    }
+
+    /// Resumes the uploads that wait for more bytes of a piece.
+    pub(crate) fn unblock(&mut self, node: usize, key: (u32, u32)) {
+        for id in self.nodes[node].blocked.remove(&key).unwrap_or_default() {
+            self.resume_writing(id);
+        }
+    }
+
+    fn resume_writing(&mut self, id: u64) {
+        let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.writing && !stream.parts.is_empty())
+        else {
+            return;
+        };
+        stream.writing = true;
+        match stream.from() {
+            Some(from) => self.work(from, Job::Write(id)),
+            None => self.write(id),
+        }
+    }
+
+    /// Writes a batch, as far as the bytes are there and the buffer has room.
+    pub(crate) fn write(&mut self, id: u64) {
+        let Some(stream) = self.streams.get_mut(&id) else { return };
+        stream.writing = false;
+        let (from, object, mut written, mut sent) = (stream.from(), stream.object, 0, Vec::new());
+        while written < BATCH
+            && let Some(part) = stream.parts.pop_front()
+        {
+            let (piece, offset) = match part {
+                Part::Small(packet) => {
+                    stream.write(packet);
+                    continue;
+                }
+                Part::Piece { piece, offset } => (piece, offset),
+            };
+            let (there, stored) = from.map_or((PIECE, None), |from| self.nodes[from].offers((object, piece)));
+            let end = there.min(offset + self.scenario.segment);
+            if end <= offset || !stream.has_room() {
+                if let Some(from) = from.filter(|_| end <= offset) {
+                    self.nodes[from].blocked.entry((object, piece)).or_default().insert(id);
+                }
+                stream.parts.push_front(part);
+                break;
+            }
+            stream.write(Packet::Segment { piece, length: end - offset, end, stored });
+            written += end - offset;
+            if end < PIECE {
+                stream.parts.push_front(Part::Piece { piece, offset: end });
+            } else {
+                sent.push(piece);
+            }
+        }
+        self.transmit(id);
+        if let Some(from) = from {
+            self.charge(Cost::Send(written));
+            for piece in sent {
+                self.tell(self.now, from, Event::Sent { incoming: IncomingId(id), piece });
+            }
+        }
+        if written >= BATCH {
+            self.resume_writing(id);
+        }
+    }
+
+    /// Puts what the window allows on the sender's line.
+    fn transmit(&mut self, id: u64) {
+        while let Some(stream) = self.streams.get_mut(&id)
+            && let Some((sequence, length)) = stream.transmit()
+        {
+            let (from, to) = (stream.from(), stream.to);
+            let mut segment = Segment { stream: id, to, sequence, length, congested: false };
+            if length == 0 {
+                self.plan(self.now + self.delay(from, Some(to)), Happening::Landed(segment));
+                continue;
+            }
+            if from.is_some_and(|from| self.scenario.zone(from) != self.scenario.zone(to)) {
+                self.outcome.between_zones += length;
+            }
+            let line = match from {
+                Some(from) => &mut self.up[from],
+                None => {
+                    self.outcome.egress += length;
+                    &mut self.registry.line
+                }
+            };
+            segment.congested = line.is_full(self.now);
+            let through = line.carry(self.now, length);
+            let lost = self.scenario.loss > 0.0 && self.rng.f64() < self.scenario.loss;
+            // A lost segment comes a round trip and a bit later.
+            let delay = if lost { 3 * self.scenario.half + 1000 } else { self.scenario.half };
+            self.plan(through + delay, Happening::Reached(segment));
+        }
+    }
+
+    /// Queues a segment on the receiver's line, even if its connection was closed meanwhile.
+    pub(crate) fn reached(&mut self, mut segment: Segment) {
+        let line = &mut self.down[segment.to];
+        segment.congested |= line.is_full(self.now);
+        match line.carry(self.now, segment.length) {
+            at if at == self.now => self.landed(segment),
+            at => self.plan(at, Happening::Landed(segment)),
+        }
+    }
+
+    pub(crate) fn landed(&mut self, segment: Segment) {
+        let Segment { stream: id, to, sequence, length, .. } = segment;
+        let Some(from) = self.streams.get(&id).map(|stream| stream.from()) else { return };
+        if !self.reaches(from.unwrap_or(to), to) {
+            return;
+        }
+        if length > 0 {
+            self.plan(self.now + self.delay(Some(to), from), Happening::Acknowledged(segment));
+        }
+        self.streams.entry(id).and_modify(|stream| stream.arrive(sequence));
+        self.resume_reading(id);
+    }
+
+    pub(crate) fn acknowledged(&mut self, Segment { stream: id, sequence, length, congested, .. }: Segment) {
+        let Some(stream) = self.streams.get_mut(&id) else { return };
+        let had_room = stream.has_room();
+        stream.acknowledge(sequence, length, congested);
+        self.transmit(id);
+        if !had_room {
+            self.resume_writing(id);
+        }
+    }
+
+    fn resume_reading(&mut self, id: u64) {
+        if let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.reading && stream.is_readable()) {
+            stream.reading = true;
+            let to = stream.to;
+            self.work(to, Job::Read(id));
+        }
+    }
+
+    /// Passes a batch of what has arrived to the scheduler.
+    pub(crate) fn read_stream(&mut self, id: u64) {
+        let mut read = 0;
+        while read < BATCH
+            && let Some(stream) = self.streams.get_mut(&id)
+            && let Some(packet) = stream.read()
+        {
+            read += packet.length();
+            let (source, to, object) = (stream.source, stream.to, stream.object);
+            match (packet, source) {
+                (Packet::Frame(frame), _) => self.frame_arrives(id, *frame),
+                (Packet::End(end), Source::Peer(_)) => self.closed(id, end),
+                (Packet::End(_), Source::Registry(reading)) => self.read_ends(to, reading),
+                (Packet::Segment { piece, end, stored, .. }, _) => {
+                    let reports = stream.told.is_none_or(|told| end >= told + PROGRESS);
+                    stream.told = if reports { Some(end) } else { stream.told }.filter(|_| end < PIECE);
+                    match source {
+                        Source::Peer(_) => self.peer_bytes(id, piece, end, reports, stored),
+                        Source::Registry(reading) => self.registry_bytes(to, reading, (object, piece), end, reports),
+                    }
+                }
+            }
+        }
+        self.charge(Cost::Receive(read));
+        self.streams.entry(id).and_modify(|stream| stream.reading = false);
+        self.resume_reading(id);
+    }
+
+    fn peer_bytes(&mut self, id: u64, piece: u32, got: u64, reports: bool, stored: Option<Stored>) {
+        let Some(call) = self.calls.get(&id).filter(|call| !call.left) else { return };
+        let (from, to, outgoing) = (call.to, call.from, call.outgoing);
+        if reports {
+            self.step(to, Event::Bytes { outgoing, piece, got: u32::try_from(got).unwrap_or(u32::MAX) });
+        }
+        let Some(call) = self.calls.get_mut(&id).filter(|call| got == PIECE && !call.left) else { return };
+        call.promised = call.promised.without(Mask::of(piece));
+        let mut stored =
+            stored.unwrap_or(Stored { taint: 0, attestation: PieceAttestation { by: peer(from), sum: sum(0) } });
+        if self.nodes[from].lie == Some(Lie::WrongBytes) {
+            stored.taint = 2;
+        }
+        self.nodes[to].arrived.insert((outgoing.0, piece), stored);
+        self.charge(Cost::Signature);
+        self.step(
+            to,
+            Event::Arrived { outgoing, piece, sum: sum(stored.taint), attestation: Some(stored.attestation) },
+        );
+    }
+}
