@@ -116,11 +116,18 @@ fn seconds(timings: &[Timing]) -> Vec<f64> {
     timings.iter().map(|timing| timing.total.as_secs_f64()).collect()
 }
 
+fn longest_pause(timings: &[Timing]) -> (&'static str, f64) {
+    ("s longest pause", timings.iter().map(|timing| timing.longest_pause).max().unwrap_or_default().as_secs_f64())
+}
+
 fn read(crowd: &Crowd, readers: &[usize], blob: &Blob) -> Result<(Round, Vec<Sent>)> {
-    let progress = AtomicUsize::new(0);
-    let work = || Ok(seconds(&at_once(readers, |node| crowd.read(node, blob, &progress))?));
-    let (round, sent) = Round::counting(crowd, &crowd.nodes(), work)?;
-    Ok((Round { egress: total(&sent) as f64 / blob.bytes.len() as f64, ..round }, sent))
+    let (progress, mut timings) = (AtomicUsize::new(0), Vec::new());
+    let (round, sent) = Round::counting(crowd, &crowd.nodes(), || {
+        timings = at_once(readers, |node| crowd.read(node, blob, &progress))?;
+        Ok(seconds(&timings))
+    })?;
+    let egress = total(&sent) as f64 / blob.bytes.len() as f64;
+    Ok((Round { egress, figures: vec![longest_pause(&timings)], ..round }, sent))
 }
 
 /// Kills `victims` when `readers` have a quarter of the blob on average, and starts them again afterwards.
@@ -128,7 +135,7 @@ fn read_and_kill(crowd: &mut Crowd, readers: &[usize], victims: &[usize], unplug
     let mut mirrors = victims.iter().map(|node| crowd.take(*node)).collect::<Result<Vec<_>>>()?;
     let survivors: Vec<usize> = crowd.nodes().into_iter().filter(|node| !victims.contains(node)).collect();
     let (size, progress) = (blob.bytes.len(), AtomicUsize::new(0));
-    let (mut unsaved, mut pause) = (Vec::new(), Duration::ZERO);
+    let (mut unsaved, mut timings) = (Vec::new(), Vec::new());
     let shared = &*crowd;
     let read = |node| match shared.read(node, blob, &progress) {
         _ if victims.contains(&node) => Ok(None),
@@ -149,8 +156,7 @@ fn read_and_kill(crowd: &mut Crowd, readers: &[usize], victims: &[usize], unplug
             }
             let is_saved = |piece| survivors.iter().any(|node| shared.has_stored(*node, blob, piece));
             unsaved = (0..size.div_ceil(PIECE)).filter(|piece| !is_saved(*piece)).collect();
-            let timings: Vec<_> = reading.join().expect("a reader does not panic")?.into_iter().flatten().collect();
-            pause = timings.iter().map(|timing| timing.longest_pause).max().unwrap_or_default();
+            timings = reading.join().expect("a reader does not panic")?.into_iter().flatten().collect();
             Ok(seconds(&timings))
         })
     })?;
@@ -163,8 +169,7 @@ fn read_and_kill(crowd: &mut Crowd, readers: &[usize], victims: &[usize], unplug
     };
     let lost: usize = unsaved.into_iter().map(lost).sum();
     round.egress = (total(&sent) - lost) as f64 / size as f64;
-    round.figures =
-        vec![("x lost with the killed", lost as f64 / size as f64), ("s longest pause", pause.as_secs_f64())];
+    round.figures = vec![("x lost with the killed", lost as f64 / size as f64), longest_pause(&timings)];
     mirrors.iter_mut().try_for_each(nydus_tests::process::Process::crash)?;
     crowd.lab.plug(victims)?;
     crowd.revive()?;
