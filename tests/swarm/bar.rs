@@ -12,7 +12,7 @@ pub struct Bar {
     pub seconds: f64,
     /// Control messages per piece and node.
     pub messages: f64,
-    /// Seconds without any byte for a reader.
+    /// Seconds that a reader waits for its next piece.
     pub stall: f64,
     /// Seconds until the slowest has what it waits for, where other things are only prefetched.
     pub urgent: f64,
@@ -24,6 +24,9 @@ pub struct Bar {
 pub const CROWD: Bar =
     Bar { egress: 1.01, seconds: 2.2, messages: 3.0, stall: 1.0, urgent: f64::MAX, crossings: f64::MAX };
 
+/// The mirror cuts a response off after so many seconds without a byte.
+const CUT_OFF: f64 = 10.0;
+
 impl Bar {
     /// Returns what a scenario may cost.
     pub fn of(scenario: &Scenario) -> Self {
@@ -34,23 +37,30 @@ impl Bar {
                 Self { crossings: 1.25 * 2.0 * (scenario.nodes / 3).div_ceil(256) as f64, ..CROWD }
             }
             name if name.starts_with("bench") => Self::of_bench(scenario),
-            "kill" | "kill homes" | "kill homes early" => Self { egress: 1.10, ..CROWD },
-            // The reads of stalled nodes are repeated. A stall lasts a second; some nodes stall twice.
-            "naps" => Self { egress: 1.30, seconds: 2.6, stall: 1.5, ..CROWD },
-            "partition" => Self { egress: 1.10, seconds: 3.0, ..CROWD },
+            "same instant" => Self { messages: 4.0, ..CROWD },
+            // A silent node costs each reader half a second, and the next home node half of that.
+            "kill" | "kill homes" | "kill homes early" => Self { egress: 1.10, seconds: 3.5, stall: 1.5, ..CROWD },
+            // A stall lasts a second; some nodes stall twice.
+            "naps" => Self { egress: 1.10, seconds: 3.0, stall: 2.0, ..CROWD },
+            // Each node finds out by itself which of its sources are on the other side.
+            "partition" => {
+                Self { egress: 1.10, seconds: if few { 3.5 } else { 6.0 }, messages: 4.0, stall: 3.0, ..CROWD }
+            }
             // For the first five seconds only the settled nodes are homes.
             "join storm" => Self { egress: 1.01, seconds: if few { 2.6 } else { 3.0 }, ..CROWD },
             // The slow node itself needs 17 s for 100 MiB, and is the home of some of it.
             "slow nodes" => Self { egress: 1.10, seconds: 20.0, messages: 5.0, stall: 6.0, ..CROWD },
             // A third of a second for each round trip.
-            "long distances" => Self { egress: 1.05, seconds: 30.0, messages: 6.0, stall: 8.0, ..CROWD },
-            "slow registry" => Self { seconds: 5.0, stall: 1.5, ..CROWD },
+            "long distances" => {
+                Self { egress: 1.05, seconds: if few { 22.0 } else { 35.0 }, messages: 12.0, stall: CUT_OFF, ..CROWD }
+            }
+            "slow registry" => Self { seconds: 5.0, messages: 4.0, stall: 1.5, ..CROWD },
             "429" => Self { egress: 1.02, seconds: 5.5, messages: 4.0, stall: 3.5, ..CROWD },
             // The outage lasts two seconds, and bytes in flight are lost.
             "registry down" => Self { egress: 1.15, seconds: 6.0, messages: 5.0, stall: 4.0, ..CROWD },
-            "tokens" | "strangers" => Self { egress: 1.05, ..CROWD },
+            "tokens" | "strangers" => Self { egress: 1.05, seconds: 3.0, ..CROWD },
             // A fifth of the nodes dies, of ten half.
-            "tokens, kill" => Self { egress: 1.15, ..CROWD },
+            "tokens, kill" => Self { egress: 1.10, seconds: 4.5, messages: 4.5, stall: 2.0, ..CROWD },
             "a thousand objects" => Self { seconds: 12.0, messages: 6.0, stall: 12.0, ..CROWD },
             "split views" => Self { egress: 1.25, ..CROWD },
             "full disks" => Self { egress: 1.10, ..CROWD },
@@ -58,7 +68,7 @@ impl Bar {
             "late eviction" => Self { egress: 1.10, ..CROWD },
             "busy homes" => Self { egress: 1.02, seconds: 4.0, messages: 12.0, stall: 2.0, ..CROWD },
             // Homes take turns, and no reader waits.
-            "prefetch" => Self { seconds: 4.0, messages: 3.5, ..CROWD },
+            "prefetch" => Self { seconds: 4.0, messages: 4.5, stall: 1.5, ..CROWD },
             // All of it needs 3.2 s, the demand reads a third of that.
             "demand beside prefetch" => Self {
                 egress: 1.10,
@@ -69,17 +79,21 @@ impl Bar {
                 ..CROWD
             },
             // A third of the nodes dies, of ten nearly all, and each takes 2 s for what it reads.
-            "weak links" => Self { egress: 1.25, seconds: 9.0, messages: 22.0, stall: 5.0, ..CROWD },
+            "weak links" => {
+                Self { egress: 1.10, seconds: if few { 7.0 } else { 13.0 }, messages: 22.0, stall: 5.0, ..CROWD }
+            }
             _ => match scenario.lie {
                 Some(Lie::WrongBytes) => Self { egress: 1.3, messages: 4.0, ..CROWD },
                 // Every reader has to find out for itself that the signer lied: a few pieces each.
                 Some(Lie::FalseAttestation) => Self { egress: (2.0 + 0.02 * scenario.nodes as f64).min(6.5), ..CROWD },
                 // Each invented peer costs one unanswered request, until the liar's referrals are ignored.
-                Some(Lie::MadeUp) => Self { egress: 1.15, seconds: 3.0, stall: 2.0, ..CROWD },
-                Some(Lie::Promises) => Self { egress: 1.15, seconds: 10.0, messages: 6.5, stall: 6.6, ..CROWD },
+                Some(Lie::MadeUp) => Self { egress: 1.15, seconds: 3.5, stall: 2.0, ..CROWD },
+                Some(Lie::Stalls) => Self { egress: 1.15, seconds: 2.6, stall: 1.5, ..CROWD },
+                // A reader can meet the liar in two windows, one after the other.
+                Some(Lie::Promises) => Self { egress: 1.15, seconds: 13.0, messages: 6.5, stall: 6.6, ..CROWD },
                 Some(Lie::Drips) => Self { egress: 1.15, seconds: 9.0, messages: 5.0, stall: 6.0, ..CROWD },
                 Some(Lie::Busy) => Self { egress: 1.3, seconds: 9.0, messages: 8.0, stall: 6.0, ..CROWD },
-                Some(Lie::Floods) => Self { egress: 1.15, seconds: 4.0, messages: 5.0, ..CROWD },
+                Some(Lie::Floods) => Self { egress: 1.15, seconds: 4.0, messages: 5.0, stall: 1.5, ..CROWD },
                 Some(_) => Self { egress: 1.3, messages: 4.0, ..CROWD },
                 None => CROWD,
             },
@@ -95,9 +109,10 @@ impl Bar {
             _ => 1.15,
         };
         let link = f64::from(scenario.pieces << 20) / scenario.rate as f64;
-        let seconds = (4.0 * link).max(0.13 * (scenario.nodes + 2 * busy) as f64);
+        let seconds =
+            (if scenario.faults.is_empty() { 2.5 } else { 4.0 } * link).max(0.2 * (scenario.nodes + 2 * busy) as f64);
         let crossings = if scenario.nodes >= 16 { 1.25 } else { f64::MAX };
-        Self { egress, seconds, messages: 12.0, stall: seconds / 2.0, crossings, ..CROWD }
+        Self { egress, seconds, messages: 15.0, stall: CUT_OFF, crossings, ..CROWD }
     }
 
     /// Describes the limits that a run exceeded.

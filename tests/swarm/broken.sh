@@ -35,7 +35,7 @@ rule busy 100 3 "busy homes"
 rule depth 100 10 "weak links"
 rule budget 10 5 "demand beside prefetch"
 rule introductions 10 3 "lie: MadeUp"
-rule company 10 3 "stream"
+rule company 10 3 crowd
 rule offset 20 5 "registry down"
 
 if ((${#unproved[@]})); then

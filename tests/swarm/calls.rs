@@ -82,8 +82,9 @@ impl World<'_> {
             // A dead process refuses; a dead host, or one behind a cut, is silent.
             let refuses = self.nodes[to].side == self.nodes[from].side && !self.nodes[to].silent;
             if refuses || left > 0 {
-                let after = if refuses { self.delay(None, Some(from)) } else { CONNECT_TIMEOUT };
-                self.plan(self.now + after, Happening::Work(from, Job::Closed { call: id, end: End::Refused }));
+                let (after, end) =
+                    if refuses { (self.delay(None, Some(from)), End::Refused) } else { (CONNECT_TIMEOUT, End::Broken) };
+                self.plan(self.now + after, Happening::Work(from, Job::Closed { call: id, end }));
             }
         } else if left == SYN {
             self.fly(id, left - 1);
@@ -95,6 +96,9 @@ impl World<'_> {
     pub(crate) fn answer_flight(&mut self, id: u64, left: u8) {
         if left > 0 {
             self.charge(Cost::Handshake);
+            if let Some(&Call { from, outgoing, .. }) = self.calls.get(&id).filter(|_| !left.is_multiple_of(2)) {
+                self.connecting(from, outgoing);
+            }
             return self.fly(id, left - 1);
         }
         let Some(call) = self.calls.get_mut(&id) else { return };

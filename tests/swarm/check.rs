@@ -27,6 +27,8 @@ impl World<'_> {
     fn waits(&self, id: u64, object: u32, piece: u32) -> Option<usize> {
         let call = self.calls.get(&id)?;
         let open = !call.left && !call.closed && call.promised.has(piece) && self.reaches(call.from, call.to);
+        // A node may give up one piece of a request without a word to its peer.
+        let open = open && self.nodes[call.from].scheduler.expects(call.outgoing, piece);
         let asked = &self.nodes[call.to];
         let has = asked.disk.contains_key(&(object, piece)) || asked.coming.contains_key(&(object, piece));
         (open && !has && asked.lie.is_none()).then_some(call.to)

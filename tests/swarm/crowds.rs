@@ -111,6 +111,29 @@ fn whatever_goes_wrong_among_a_hundred_nobody_is_stranded_or_fooled() {
     whatever_goes_wrong(100, 1);
 }
 
+fn on_shared_processors(nodes: usize, seeds: u64) {
+    for scenario in Scenario::benches(nodes) {
+        holds(&scenario, seeds, Bar::of(&scenario));
+    }
+}
+
+#[test]
+fn slow_links_and_busy_processors_cost_no_egress() {
+    on_shared_processors(8, seeds(1, 5));
+}
+
+#[test]
+#[ignore = "takes minutes: make test-all"]
+fn slow_links_and_busy_processors_cost_thirty_two_nodes_no_egress() {
+    on_shared_processors(32, 3);
+}
+
+#[test]
+fn a_piece_crosses_between_two_zones_once() {
+    let scenario = Scenario { zones: 2, ..Scenario::bench(16, 1000, 0) };
+    holds(&scenario, seeds(1, 5), Bar::of(&scenario));
+}
+
 #[test]
 fn a_thousand_objects_are_fetched_side_by_side() {
     holds(&Scenario::many_objects(4), seeds(1, 2), Bar { seconds: 12.0, messages: 6.0, stall: 12.0, ..CROWD });

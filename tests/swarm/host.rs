@@ -33,14 +33,14 @@ pub(crate) enum Cost {
 }
 
 impl Cost {
-    /// Fitted to optimized builds on the machine of docs/PERFORMANCE.md, the kernel's time included.
+    /// The costs of bytes are fitted to the time of eight real nodes at 1 Gbit/s on two cores; the others are estimates.
     fn microseconds(self) -> u64 {
         match self {
             Self::Step => 15,
             Self::Handshake => 250,
             Self::Signature => 100,
-            Self::Send(bytes) => (bytes * 1000) >> 20,
-            Self::Receive(bytes) => (bytes * 3000) >> 20,
+            Self::Send(bytes) => (bytes * 1500) >> 20,
+            Self::Receive(bytes) => (bytes * 5000) >> 20,
         }
     }
 }

@@ -64,7 +64,7 @@ fn main() -> ExitCode {
             let outcome = scenario.run(seed);
             outcome.trace.iter().for_each(|line| println!("{line}"));
             println!(
-                "{:20} seed {seed}: egress {:.3} (least {:.3}) slowest {:.2} s median {:.2} last {:.2} stall {:.2} msgs {:.2} busiest {} reqs {} ({} sent away) given {} {:?} in {:.1?}",
+                "{:20} seed {seed}: egress {:.3} (least {:.3}) slowest {:.2} s median {:.2} last {:.2} stall {:.2} msgs {:.2} busiest {} reqs {} ({} sent away) given {} {:?} {:?} in {:.1?}",
                 scenario.name,
                 outcome.egress_ratio(),
                 outcome.least_egress(),
@@ -77,6 +77,7 @@ fn main() -> ExitCode {
                 outcome.requests,
                 outcome.refused,
                 outcome.most_given >> 20,
+                outcome.causes,
                 outcome.events,
                 begin.elapsed()
             );

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use nydus_scheduler::ReadCause;
 use nydus_scheduler::port::Incident;
 
 /// The figures of a run, and what was wrong with it.
@@ -37,6 +38,8 @@ pub struct Outcome {
     pub most_given: u64,
     /// Bytes of pieces that went from one zone to another.
     pub between_zones: u64,
+    /// Pieces that the registry began to send, by cause.
+    pub causes: BTreeMap<ReadCause, u64>,
     /// What the nodes counted.
     pub events: BTreeMap<Incident, u64>,
     /// Microseconds between the bytes of a reader that a fault added at most: the longest time without any progress.

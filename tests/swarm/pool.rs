@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 /// Piece requests at once; further ones wait.
-const PER_PEER: usize = 4;
+const PER_PEER: usize = 8;
 /// Microseconds after which an idle connection is not used again.
 const IDLE_TIMEOUT: u64 = 8_000_000;
 

@@ -1,4 +1,5 @@
-//! Simulated readers. Like the daemon's, each takes the pieces of a blob in order, and wants only a few ahead of the next.
+//! Simulated readers. Like the daemon's, each takes the pieces of a blob in order, holds the next few in memory, and has
+//! further ones fetched into the cache.
 
 use std::ops::Range;
 
@@ -14,6 +15,8 @@ use crate::world::{ORIGIN, World, object, object_number};
 
 /// Pieces that are wanted at once; the next ones are wanted when half of them are left.
 const WINDOW: u32 = LONGEST_READ;
+/// Pieces that are fetched into the cache ahead of the next, a group at a time.
+const READ_AHEAD: u32 = 32;
 
 /// The reader of one blob.
 #[derive(Debug, Default)]
@@ -24,7 +27,10 @@ pub struct BlobReader {
     granted: bool,
     /// Its readers in the scheduler.
     wants: Vec<(ReaderId, Range<u32>)>,
-    /// Pieces that came for them, and stay in memory.
+    /// Those for the cache, each with the end of its pieces; and the first piece that they do not cover yet.
+    ahead: Vec<(ReaderId, u32)>,
+    ahead_end: u32,
+    /// Pieces that it has read, or holds in memory.
     received: Pieces,
 }
 
@@ -59,15 +65,42 @@ impl World<'_> {
         (0..scenario.objects).for_each(|name| self.want(number, name, 0..GROUP.min(scenario.pieces)));
     }
 
+    /// Subscribes to pieces.
     fn want(&mut self, number: usize, name: u32, pieces: Range<u32>) {
-        let scenario = self.scenario;
-        let Some(reader) = self.nodes[number].readers.get_mut(&name) else { return };
-        let want = ReaderId(u64::from(name) << 32 | u64::from(pieces.start));
-        reader.wants.push((want, pieces.clone()));
-        let caller: Caller = scenario.tokens.then(|| [u8::try_from(number % 251).unwrap_or(0) + 1; 32]);
-        let reader = Reader { caller, authorized: reader.granted, verifies: scenario.verify, ..Reader::default() };
+        let want = self.reader_id(name);
+        self.nodes[number].readers.entry(name).and_modify(|reader| reader.wants.push((want, pieces.clone())));
         // The disk may have some of the first group.
         pieces.clone().for_each(|piece| self.receive(number, name, piece));
+        self.add_reader(number, name, want, pieces);
+    }
+
+    fn read_ahead(&mut self, number: usize, name: u32) {
+        let want = self.reader_id(name);
+        let node = &mut self.nodes[number];
+        // On a full disk the pieces would be fetched twice.
+        let Some(reader) = node.readers.get_mut(&name).filter(|_| !node.full) else { return };
+        let (next, end) = (reader.next, self.scenario.pieces.min((reader.next + READ_AHEAD) / GROUP * GROUP));
+        let mut new = std::mem::replace(&mut reader.ahead_end, end).max(next + 1)..end;
+        let Some(start) = new.find(|piece| !reader.wants(*piece) && !node.disk.contains_key(&(name, *piece))) else {
+            return;
+        };
+        let passed: Vec<_> = reader.ahead.extract_if(.., |(_, end)| *end <= next).collect();
+        reader.ahead.push((want, end));
+        passed.into_iter().for_each(|(want, _)| self.step(number, Event::Unwant { want }));
+        self.add_reader(number, name, want, start..end);
+    }
+
+    /// Returns a new ID, whose upper half names the object.
+    fn reader_id(&mut self, name: u32) -> ReaderId {
+        self.next += 1;
+        ReaderId(u64::from(name) << 32 | self.next)
+    }
+
+    fn add_reader(&mut self, number: usize, name: u32, want: ReaderId, pieces: Range<u32>) {
+        let scenario = self.scenario;
+        let Some(authorized) = self.nodes[number].readers.get(&name).map(|reader| reader.granted) else { return };
+        let caller: Caller = scenario.tokens.then(|| [u8::try_from(number % 251).unwrap_or(0) + 1; 32]);
+        let reader = Reader { caller, authorized, verifies: scenario.verify, ..Reader::default() };
         let want = Event::Want {
             want,
             object: object(name),
@@ -159,12 +192,12 @@ impl World<'_> {
                 Some(run) if run.is_empty() => self.take_cached(number, name, run.start),
                 Some(run) => self.want(number, name, run),
                 None if next == scenario.pieces => return self.end_blob(number, name),
-                None => return,
+                None => return self.read_ahead(number, name),
             }
         }
     }
 
-    /// A piece came for peers before the reader wanted it; if it is corrupt, the reader wants it anew.
+    /// A piece came before the reader wanted it; if it is corrupt, the reader wants it anew.
     fn take_cached(&mut self, number: usize, name: u32, piece: u32) {
         if self.nodes[number].disk[&(name, piece)].taint > 0 {
             self.want(number, name, piece..piece + 1);
@@ -175,13 +208,14 @@ impl World<'_> {
 
     fn end_blob(&mut self, number: usize, name: u32) {
         let (node, scenario) = (&mut self.nodes[number], self.scenario);
-        node.readers.remove(&name);
+        let ahead = node.readers.remove(&name).into_iter().flat_map(|reader| reader.ahead);
         if scenario.is_urgent(name) {
             self.outcome.urgent = self.outcome.urgent.max(self.now - node.began.unwrap_or(self.now));
         }
         if node.readers.is_empty() {
             self.finish_reader(number);
         }
+        ahead.for_each(|(want, _)| self.step(number, Event::Unwant { want }));
     }
 
     /// All pieces are there: the disk compares them with the digest.
@@ -205,8 +239,10 @@ impl World<'_> {
         if node.lie.is_none() {
             self.unfinished -= 1;
         }
-        for (want, _) in std::mem::take(&mut node.readers).into_values().flat_map(|reader| reader.wants) {
-            self.tell(self.now, number, Event::Unwant { want });
+        for BlobReader { wants, ahead, .. } in std::mem::take(&mut node.readers).into_values() {
+            for want in wants.into_iter().map(|(want, _)| want).chain(ahead.into_iter().map(|(want, _)| want)) {
+                self.tell(self.now, number, Event::Unwant { want });
+            }
         }
     }
 }

@@ -152,7 +152,7 @@ impl Scenario {
             views: 1,
             zones: 1,
             faults: Vec::new(),
-            segment: if nodes > 2000 { 1 << 20 } else { 64 << 10 },
+            segment: if nodes > 2000 { 256 << 10 } else { 64 << 10 },
             loss: 0.0,
             encode: nodes <= 1000,
             trace: false,

@@ -14,8 +14,8 @@ use nydus_scheduler::protocol::Frame;
 
 use crate::node::Stored;
 
-/// Bytes that a sender accepts beyond the acknowledged ones: the daemon's queue of 1 MiB, and a socket's buffer.
-const SEND_BUFFER: u64 = 3 << 19;
+/// Bytes that a sender accepts beyond the transmitted ones: what the HTTP server holds, and the unsent bytes of a socket.
+const SEND_BUFFER: u64 = 384 << 10;
 /// Ten packets.
 const INITIAL_WINDOW: u64 = 16 << 10;
 /// About what BBR keeps in flight on a local network.
@@ -67,15 +67,16 @@ pub(crate) struct Stream {
     /// The sending or the receiving process has a job queued for it.
     pub(crate) writing: bool,
     pub(crate) reading: bool,
-    /// The offset in the current piece at which progress was last reported.
+    /// The offset in the current piece at which progress was last reported, and when.
     pub(crate) told: Option<u64>,
+    pub(crate) told_at: u64,
     /// Written and not yet read, each with whether it has arrived.
     packets: VecDeque<(Packet, bool)>,
     /// The sequence numbers of the first of them, and of the first that was not transmitted.
     first: u64,
     next: u64,
-    /// Bytes that are not acknowledged: all that were written, and those that were transmitted.
-    buffered: u64,
+    /// Bytes that are written and not transmitted, and transmitted and not acknowledged.
+    unsent: u64,
     in_flight: u64,
     window: u64,
     segment: u64,
@@ -93,10 +94,11 @@ impl Stream {
             writing: false,
             reading: false,
             told: None,
+            told_at: 0,
             packets: VecDeque::new(),
             first: 0,
             next: 0,
-            buffered: 0,
+            unsent: 0,
             in_flight: 0,
             window: INITIAL_WINDOW,
             segment,
@@ -110,11 +112,11 @@ impl Stream {
     }
 
     pub(crate) fn has_room(&self) -> bool {
-        self.buffered < SEND_BUFFER
+        self.unsent < SEND_BUFFER
     }
 
     pub(crate) fn write(&mut self, packet: Packet) {
-        self.buffered += packet.length();
+        self.unsent += packet.length();
         self.packets.push_back((packet, false));
     }
 
@@ -124,6 +126,7 @@ impl Stream {
         if length > 0 && self.in_flight >= self.window {
             return None;
         }
+        self.unsent -= length;
         self.in_flight += length;
         self.next += 1;
         Some((self.next - 1, length))
@@ -148,7 +151,6 @@ impl Stream {
     /// Slow start until the first congestion, then additive increase and multiplicative decrease.
     pub(crate) fn acknowledge(&mut self, sequence: u64, length: u64, congested: bool) {
         self.in_flight -= length;
-        self.buffered -= length;
         if !congested {
             let increase = if self.reduced_at.is_some() { length * self.segment / self.window / 4 } else { length };
             self.window = (self.window + increase).min(LARGEST_WINDOW.max(2 * self.segment));

@@ -14,8 +14,9 @@ use crate::world::World;
 
 /// Bytes that a task reads or writes before the process turns to the next.
 const BATCH: u64 = 256 << 10;
-/// Bytes between the driver's reports of progress.
+/// The driver reports progress after so many bytes, and of a peer also after so many microseconds.
 const PROGRESS: u64 = 64 << 10;
+const PROGRESS_TIME: u64 = 50_000;
 
 impl World<'_> {
     /// Returns how long a small packet takes at the moment; none stands for the registry.
@@ -111,7 +112,7 @@ impl World<'_> {
                 self.tell(self.now, from, Event::Sent { incoming: IncomingId(id), piece });
             }
         }
-        if written >= BATCH {
+        if written > 0 {
             self.resume_writing(id);
         }
     }
@@ -201,8 +202,12 @@ impl World<'_> {
                 (Packet::End(end), Source::Peer(_)) => self.closed(id, end),
                 (Packet::End(_), Source::Registry(reading)) => self.read_ends(to, reading),
                 (Packet::Segment { piece, end, stored, .. }, _) => {
-                    let reports = stream.told.is_none_or(|told| end >= told + PROGRESS);
-                    stream.told = if reports { Some(end) } else { stream.told }.filter(|_| end < PIECE);
+                    let is_due = stream.from().is_some() && self.now >= stream.told_at + PROGRESS_TIME;
+                    let reports = is_due || stream.told.is_none_or(|told| end >= told + PROGRESS);
+                    if reports {
+                        (stream.told, stream.told_at) = (Some(end), self.now);
+                    }
+                    stream.told.take_if(|_| end == PIECE);
                     match source {
                         Source::Peer(_) => self.peer_bytes(id, piece, end, reports, stored),
                         Source::Registry(reading) => self.registry_bytes(to, reading, (object, piece), end, reports),

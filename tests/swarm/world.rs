@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use nydus_rafs::Digest;
 use nydus_scheduler::grid::PIECE;
-use nydus_scheduler::port::{End, Verdict};
+use nydus_scheduler::port::{End, OutgoingId, Verdict};
 use nydus_scheduler::protocol::Summary;
 use nydus_scheduler::{Command, Event, Member, Object, Peer, Time, View};
 
@@ -237,8 +237,19 @@ impl<'s> World<'s> {
         if !matches!(event, Event::View(_)) {
             self.trace(number, "<-", &event);
         }
+        let commands = self.nodes[number].scheduler.step(Time(self.now), event);
+        self.obey(number, commands);
+    }
+
+    /// Tells a node's scheduler that a peer has answered a step of a handshake.
+    pub(crate) fn connecting(&mut self, number: usize, outgoing: OutgoingId) {
+        self.trace(number, "<- connecting", &outgoing);
+        let commands = self.nodes[number].scheduler.connecting(Time(self.now), outgoing);
+        self.obey(number, commands);
+    }
+
+    fn obey(&mut self, number: usize, commands: Vec<Command>) {
         let node = &mut self.nodes[number];
-        let commands = node.scheduler.step(Time(self.now), event);
         if let Some(wake) = node.scheduler.wake()
             && wake.0 < node.tick
         {
@@ -386,6 +397,9 @@ impl<'s> World<'s> {
         let scenario = self.scenario;
         let mut times = Vec::new();
         for (number, node) in self.nodes.iter().enumerate() {
+            for (cause, pieces) in node.scheduler.registry_pieces() {
+                *self.outcome.causes.entry(cause).or_default() += pieces;
+            }
             if !node.alive || node.lie.is_some() {
                 continue;
             }
