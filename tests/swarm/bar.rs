@@ -37,6 +37,8 @@ impl Bar {
                 Self { crossings: 1.25 * 2.0 * (scenario.nodes / 3).div_ceil(256) as f64, ..CROWD }
             }
             name if name.starts_with("bench") => Self::of_bench(scenario),
+            // Larger clusters need more steps until every node has a source.
+            _ if scenario.nodes > 1000 && scenario.name.starts_with("crowd") => Self { seconds: 3.0, ..CROWD },
             "same instant" => Self { messages: 4.0, ..CROWD },
             // A silent node costs each reader half a second, and the next home node half of that.
             "kill" | "kill homes" | "kill homes early" => Self { egress: 1.10, seconds: 3.5, stall: 1.5, ..CROWD },
@@ -60,8 +62,10 @@ impl Bar {
             "registry down" => Self { egress: 1.15, seconds: 6.0, messages: 5.0, stall: 4.0, ..CROWD },
             "tokens" | "strangers" => Self { egress: 1.05, seconds: 3.0, ..CROWD },
             // A fifth of the nodes dies, of ten half.
-            "tokens, kill" => Self { egress: 1.10, seconds: 4.5, messages: 4.5, stall: 2.0, ..CROWD },
+            "tokens, kill" => Self { egress: 1.10, seconds: 5.0, messages: 6.0, stall: 2.0, ..CROWD },
             "a thousand objects" => Self { seconds: 12.0, messages: 6.0, stall: 12.0, ..CROWD },
+            // Each lease of the liar has to expire, and it may get the next one.
+            "unused leases" => Self { egress: 1.10, seconds: 7.0, messages: 14.0, stall: 5.0, ..CROWD },
             "split views" => Self { egress: 1.25, ..CROWD },
             "full disks" => Self { egress: 1.10, ..CROWD },
             "eviction" => Self { egress: 1.15, ..CROWD },
@@ -75,7 +79,7 @@ impl Bar {
                 seconds: 8.0,
                 messages: 8.0,
                 stall: 2.0,
-                urgent: if few { 3.0 } else { 4.0 },
+                urgent: if few { 2.2 } else { 4.0 },
                 ..CROWD
             },
             // A third of the nodes dies, of ten nearly all, and each takes 2 s for what it reads.

@@ -11,32 +11,39 @@ export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-target/broken}
 cargo build -q --release --locked -p nydus-swarm --features nydus-scheduler/rule-switches
 unproved=()
 
-# rule NAME NODES SEEDS SCENARIO
+# rule NAME NODES SEEDS SCENARIO FAILURE: the failure must occur without the rule, and not with it.
 rule() {
-    local name=$1 nodes=$2 seeds=$3 scenario=$4 log
+    local name=$1 nodes=$2 seeds=$3 scenario=$4 failure=$5 found
     [[ -z $only || $name == "$only" ]] || return 0
-    if log=$(SHOAL_BROKEN=$name timeout 300 "$CARGO_TARGET_DIR/release/shoal-swarm" \
-        --nodes "$nodes" --seeds "$seeds" --scenario "$scenario" 2>&1); then
+    failures() {
+        SHOAL_BROKEN=$1 timeout 300 "$CARGO_TARGET_DIR/release/shoal-swarm" --nodes "$nodes" --seeds "$seeds" \
+            --scenario "$scenario" | sed -n "s/^ *\(WRONG: .*$failure.*\)/\1/p" || true
+    }
+    found=$(failures "$name")
+    if [[ -z $found ]]; then
         echo "GREEN  $name ($scenario, $nodes nodes, $seeds seeds)"
         unproved+=("$name")
+    elif [[ -n $(failures "") ]]; then
+        echo "ALWAYS $name ($scenario, $nodes nodes): it fails with the rule, too"
+        unproved+=("$name")
     else
-        echo "red    $name ($scenario, $nodes nodes): $(grep -m1 -o 'WRONG: .*' <<<"$log" || echo 'it did not end')"
+        echo "red    $name ($scenario, $nodes nodes): ${found%%$'\n'*}"
     fi
 }
 
-rule hash 10 3 "lie: WrongBytes"
-rule grant 10 3 strangers
-rule silence 10 3 "lie: Stalls"
-rule promises 10 5 "lie: Promises"
-rule lease 20 20 "tokens, kill"
-rule withdraw 20 10 "late eviction"
-rule evidence 20 10 "lie: FalseAttestation"
-rule busy 100 3 "busy homes"
-rule depth 100 10 "weak links"
-rule budget 10 5 "demand beside prefetch"
-rule introductions 10 3 "lie: MadeUp"
-rule company 10 3 crowd
-rule offset 20 5 "registry down"
+rule hash 10 3 "lie: WrongBytes" "hash does not match"
+rule grant 10 3 strangers "no right"
+rule silence 10 3 "lie: Stalls" "until the slowest"
+rule promises 10 5 "lie: Promises" "until the slowest"
+rule lease 10 5 "unused leases" "until the slowest"
+rule withdraw 60 5 "late eviction" "deleted it"
+rule evidence 20 10 "lie: FalseAttestation" quarantine
+rule busy 100 1 "busy homes" "from the registry"
+rule depth 30 8 "tokens, kill" circle
+rule budget 10 5 "demand beside prefetch" "what it waited for"
+rule introductions 10 3 "lie: MadeUp" stranded
+rule company 10 3 crowd "from the registry"
+rule offset 20 5 "registry down" "goes on with"
 
 if ((${#unproved[@]})); then
     printf 'nothing proves: %s\n' "${unproved[@]}"

@@ -28,7 +28,7 @@ pub enum Lie {
     Promises,
     /// It sends very slowly.
     Drips,
-    /// It floods all peers with requests.
+    /// It floods all peers with requests, and ignores the leases that it gets.
     Floods,
     /// It sends malformed messages.
     HugeFrames,
@@ -130,7 +130,7 @@ impl World<'_> {
                 mode: RequestMode::NoReferral,
                 below: u8::MAX,
                 urgency: Urgency::Demand,
-                can_read: false,
+                can_read: self.scenario.tokens,
                 unauthorized: false,
                 have: Pieces::new(),
                 backlog: 0,

@@ -285,6 +285,13 @@ impl Scenario {
             },
         ];
         all.extend(crate::liar::ALL.map(liar));
+        all.push(Self {
+            name: "unused leases".to_owned(),
+            mood: Mood::Strict,
+            tokens: true,
+            odd: 1,
+            ..liar(Lie::Floods)
+        });
         all
     }
 
