@@ -226,14 +226,14 @@ impl Blob {
         Ok(true)
     }
 
-    /// Verifies the digest if the blob is complete and unverified; blocks for about 1 s per GB.
-    pub(crate) fn prove(&self) -> Verdict {
+    /// Verifies the digest if the blob is complete and unverified; blocks for about 1 s per GB, or until `stopped`.
+    pub(crate) fn prove_until(&self, stopped: impl Fn() -> bool) -> Verdict {
         let Some(proving) = self.begin_proof() else { return Verdict::NotNow };
         let mut hash = Sha256::default();
         let mut broken = false;
         for piece in 0..self.pieces() {
             // Through `read`, so that disk corruption is not blamed on the piece's source.
-            match self.read(piece, self.extent(piece)) {
+            match self.read(piece, self.extent(piece)).filter(|_| !stopped()) {
                 Some(bytes) => hash.update(&bytes),
                 None => {
                     broken = true;
@@ -260,6 +260,11 @@ impl Blob {
             self.registry_only.store(true, Ordering::Relaxed);
         }
         Verdict::Mismatch(sources)
+    }
+
+    #[cfg(test)]
+    pub(crate) fn prove(&self) -> Verdict {
+        self.prove_until(|| false)
     }
 
     /// Removes its files and releases its quota. The store calls this for unpinned blobs only.

@@ -114,7 +114,8 @@ impl Driver {
 
     fn verify_now(&self, pin: &Pin) {
         let (object, digest, size) = (Object(pin.digest()), format!("sha256:{}", pin.digest()), pin.size());
-        match pin.prove() {
+        // An interrupted check is repeated when the blob is next read.
+        match pin.prove_until(|| self.stop.is_cancelled()) {
             Verdict::NotNow => {}
             Verdict::Proved(sources) => {
                 self.advertise(pin);

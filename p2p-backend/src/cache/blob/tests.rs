@@ -164,6 +164,9 @@ fn pieces_and_their_proof_survive_the_process() {
 
     bed.fill(0..1, PieceSource::Registry);
     bed.fill(3..4, PieceSource::Mirror(0));
+    let read = std::cell::Cell::new(0);
+    assert_eq!(bed.blob.prove_until(|| read.replace(read.get() + 1) == 1), Verdict::NotNow);
+    assert_eq!(read.get(), 2, "a stop ends the check at the next piece");
     assert!(bed.blob.wants_proof());
     let sources = vec![(PieceSource::Registry, 3 * PIECE), (PieceSource::Mirror(0), 100)];
     assert_eq!(bed.blob.prove(), Verdict::Proved(sources));
