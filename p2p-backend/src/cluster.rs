@@ -4,8 +4,10 @@
 //! cluster [`key`]. `joining` joins the cluster, `members` keeps the member list, `server` passes requests to a
 //! [`PeerHandler`], [`Node::request`] sends them over a connection `pool`, and `gossip` broadcasts.
 
+mod address;
 mod attestation;
 mod config;
+mod contact;
 #[doc(hidden)]
 pub mod crowd;
 mod discovery;
@@ -23,6 +25,7 @@ mod members;
 pub mod peer;
 mod peer_cache;
 mod pool;
+mod problems;
 mod proof;
 mod records;
 mod sealed;
@@ -30,7 +33,7 @@ mod server;
 mod timers;
 mod tls;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -53,20 +56,20 @@ pub use pool::Answer;
 pub use records::{Record, RecordError, Records};
 pub use server::{BrokenOff, Parts, PeerHandler};
 
+use address::Addressing;
 use discovery::Discovery;
 use gossip::Gossip;
 use identity::{Identity, IdentityError};
-use joining::Joining;
+use joining::{History, Joining};
 use key::{ClusterKeys, KeyError};
 use link::Linker;
-use log_throttle::LogThrottle;
 use mdns::Mdns;
 use member::{Member, Standing};
 use members::{Members, Start};
-use nydus_registry::http::Reach;
 use peer::Peer;
 use peer_cache::PeerCache;
 use pool::Pool;
+use problems::Problems;
 use sealed::{Opener, Sealer};
 use server::Server;
 use tls::Tls;
@@ -131,6 +134,7 @@ pub struct Node {
     pool: Arc<Pool>,
     members: Members,
     gossip: Gossip,
+    problems: Problems,
     started: Instant,
     quit: CancellationToken,
     joining: JoinHandle<()>,
@@ -162,7 +166,8 @@ impl Bound {
         let address = listener.local_addr().map_err(failed("TCP"))?;
         let socket = UdpSocket::bind(address).await.map_err(failed("UDP"))?;
         let address = config.gossip_listen;
-        let bound = gossip::Bound::bind(&identity, &config.zone, config.gossip_members, address).await;
+        let dual_stack = address.is_ipv6() || config.listen.is_ipv6();
+        let bound = gossip::Bound::bind(&identity, &config.zone, config.gossip_members, address, dual_stack).await;
         let gossip = bound.map_err(|source| NodeError::Gossip { address, source })?;
         let tls = if config.tls { Some(Tls::new(&identity)?) } else { None };
         Ok(Self { config, identity: Arc::new(identity), peer_cache, keys, tls, listener, socket, gossip })
@@ -189,8 +194,9 @@ impl Bound {
             tracing::warn!(%error, "could not start mDNS discovery; see swarm.mdns, and list members in swarm.seeds");
             None
         });
-        if address.ip().is_unspecified() {
-            address.set_ip(own_address());
+        let addressing = Addressing::of(config.listen, config.advertise);
+        if addressing != Addressing::Fixed {
+            address.set_ip(addressing.guess());
         }
         let mut me = Member::new(identity.peer(), address, &config.zone, identity.boot(), identity.generation());
         me.gossip = gossip.port;
@@ -199,20 +205,21 @@ impl Bound {
         let members = Members::start(Start { me, socket, sealer, opener, capacity: config.most_members });
         let linker = Linker { identity: identity.clone(), keys, tls };
         let pool = Pool::new(linker.clone());
+        let receiver = handler.clone();
+        let gossip = gossip.start(members.clone(), move |from, text| receiver.gossiped(from, text));
+        let problems = Problems::default();
         let joining = Joining {
-            me: identity.peer(),
+            identity: identity.clone(),
             discovery: Discovery::new(config.seeds, mdns),
             peer_cache,
             pool: pool.clone(),
             members: members.clone(),
-            advertised: config.advertise.is_some() || !config.listen.ip().is_unspecified(),
-            failure_log: Mutex::default(),
-            dial_back_log: LogThrottle::default(),
-            no_seed_log: LogThrottle::default(),
+            gossip: gossip.clone(),
+            addressing,
+            problems: problems.clone(),
             rng: rand::make_rng(),
+            history: History::default(),
         };
-        let receiver = handler.clone();
-        let gossip = gossip.start(identity.peer(), members.watch(), move |from, text| receiver.gossiped(from, text));
         let quit = CancellationToken::new();
         let server = Arc::new(Server {
             linker,
@@ -225,7 +232,7 @@ impl Bound {
         let serving = tokio::spawn(server.run(listener, quit.clone()));
         let joining = tokio::spawn(joining.run());
         let (started, serving) = (Instant::now(), Mutex::new(Some(serving)));
-        Ok(Node { identity, pool, members, gossip, started, quit, joining, serving })
+        Ok(Node { identity, pool, members, gossip, problems, started, quit, joining, serving })
     }
 }
 
@@ -283,6 +290,23 @@ impl Node {
         self.gossip.publish(audience, text);
     }
 
+    /// Returns how many ready members a broadcast reaches, including this node.
+    #[cfg(feature = "mirror")]
+    pub(crate) fn gossip_reach(&self) -> usize {
+        let linked = self.gossip.linked();
+        // A member with an open port is a neighbour of others; one without is known to be reached only if it is ours.
+        let reached = |member: &&Member| {
+            let other = member.peer() != self.identity.peer() && member.standing == Standing::Ready;
+            other && !linked.is_empty() && (member.gossip != 0 || linked.contains(&member.peer()))
+        };
+        1 + self.table().iter().filter(reached).count()
+    }
+
+    /// Returns what keeps this node from working as a member, each with its fix.
+    pub fn problems(&self) -> Vec<String> {
+        self.problems.list()
+    }
+
     /// Drops pooled connections to former members.
     pub fn forget(&self, table: &Table) {
         self.pool.forget(|peer| table.binary_search_by_key(peer, Member::peer).is_ok());
@@ -307,23 +331,6 @@ impl Node {
             serving.abort();
         }
     }
-}
-
-/// Returns the source address of the default route, else an interface address, else loopback.
-fn own_address() -> IpAddr {
-    // Connecting a UDP socket only consults the routing table; nothing is sent.
-    let route = || {
-        let socket = std::net::UdpSocket::bind(("0.0.0.0", 0))?;
-        socket.connect(("192.0.2.1", 9))?;
-        socket.local_addr()
-    };
-    if let Ok(address) = route() {
-        return address.ip();
-    }
-    let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
-    let mut addresses = interfaces.iter().map(if_addrs::Interface::ip);
-    let reachable = |ip: &IpAddr| !ip.is_loopback() && Reach::NotLinkLocal.covers(*ip);
-    addresses.find(reachable).unwrap_or(IpAddr::from([127, 0, 0, 1]))
 }
 
 #[cfg(test)]

@@ -93,10 +93,9 @@ fn run() -> anyhow::Result<()> {
         writeln!(std::io::stdout(), "the configuration is good")?;
         return Ok(());
     }
-    let filter = tracing_subscriber::EnvFilter::try_new(&config.log_level)?;
     let colors = std::io::IsTerminal::is_terminal(&std::io::stderr());
     tracing_subscriber::fmt()
-        .with_env_filter(filter.add_directive("libp2p_swarm=warn".parse()?))
+        .with_env_filter(tracing_subscriber::EnvFilter::try_new(config.log_filter())?)
         .with_writer(move || OneLine::with_colors(std::io::stderr(), colors))
         .with_ansi(colors)
         .init();

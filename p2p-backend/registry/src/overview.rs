@@ -29,6 +29,26 @@ pub struct Status {
     pub quarantines: u64,
 }
 
+/// `/swarm/status` in full.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Diagnosis {
+    /// The node's state and traffic.
+    #[serde(flatten)]
+    pub status: Status,
+    /// What keeps it from working as a member, each with its fix.
+    #[serde(default)]
+    pub problems: Vec<String>,
+}
+
+/// The answer to `/swarm/forget/…` on the control socket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Delivery {
+    /// Nodes that gossip reaches from this one, itself included.
+    pub reachable: u64,
+    /// Nodes in its member list.
+    pub members: u64,
+}
+
 /// One of `/swarm/peers`: a member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {

@@ -47,6 +47,11 @@ pub fn write(path: &Path, bytes: impl AsRef<[u8]>) -> io::Result<()> {
     options().write(true).create(true).truncate(true).open(path)?.write_all(bytes.as_ref())
 }
 
+/// Whether an error means that the disk, or the user's quota on it, is full.
+pub fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
 /// Removes the permissions of group and others from a regular file or directory, if it exists.
 ///
 /// Links and devices are left alone: a log may be `/dev/stderr`, and a link may lead to a shared directory. A failure is logged and

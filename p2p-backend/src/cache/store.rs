@@ -54,40 +54,53 @@ pub(crate) struct Store {
     metrics: Arc<Metrics>,
     /// The subscriber to evictions.
     evicted: OnceLock<mpsc::UnboundedSender<Digest>>,
-    _lock: Flock<File>,
+    data_dir: PathBuf,
+    /// None while the disk has no room for the directory or the lock file; nothing is cached until then.
+    lock: Mutex<Option<Flock<File>>>,
 }
 
 impl Store {
     /// Opens or creates `data_dir`, and loads the existing blobs. Blocks.
     pub(crate) fn open(data_dir: &Path, quota: u64, metrics: Arc<Metrics>) -> Result<Arc<Self>, StoreError> {
-        let dir = data_dir.join("blobs");
-        let failed = |path: &Path| {
-            let path = path.to_owned();
-            move |source| StoreError::Io { path, source }
-        };
-        private::own_dir(&dir).map_err(failed(&dir))?;
         for name in STATE_FILES {
             private::tighten(&data_dir.join(name));
         }
-        let path = data_dir.join("lock");
-        let lock = private::options().write(true).create(true).truncate(false).open(&path).map_err(failed(&path))?;
-        let lock = Flock::lock(lock, FlockArg::LockExclusiveNonblock).map_err(|(_, errno)| match errno {
-            nix::errno::Errno::EWOULDBLOCK => StoreError::Taken { path: data_dir.to_owned() },
-            _ => StoreError::Io { path, source: errno.into() },
-        })?;
         let store = Self {
-            dir,
+            dir: data_dir.join("blobs"),
             quota,
             usage: Arc::default(),
             blobs: Mutex::default(),
             clock: AtomicU64::new(1),
             metrics,
             evicted: OnceLock::new(),
-            _lock: lock,
+            data_dir: data_dir.to_owned(),
+            lock: Mutex::default(),
         };
-        store.take_in().map_err(failed(&store.dir))?;
+        match store.lock_dir() {
+            Ok(()) => store.take_in().map_err(failed(&store.dir))?,
+            Err(StoreError::Io { path, source }) if private::is_full(&source) => {
+                tracing::warn!(path = %path.display(), error = %source, "disk full: serving reads without the cache until there is room; free some space");
+            }
+            Err(error) => return Err(error),
+        }
         store.report();
         Ok(Arc::new(store))
+    }
+
+    /// Creates and locks the directory, unless that is done. Blocks.
+    fn lock_dir(&self) -> Result<(), StoreError> {
+        let mut lock = self.lock.lock().unwrap_or_else(PoisonError::into_inner);
+        if lock.is_some() {
+            return Ok(());
+        }
+        private::own_dir(&self.dir).map_err(failed(&self.dir))?;
+        let path = self.data_dir.join("lock");
+        let file = private::options().write(true).create(true).truncate(false).open(&path).map_err(failed(&path))?;
+        *lock = Some(Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, errno)| match errno {
+            nix::errno::Errno::EWOULDBLOCK => StoreError::Taken { path: self.data_dir.clone() },
+            _ => StoreError::Io { path, source: errno.into() },
+        })?);
+        Ok(())
     }
 
     fn take_in(&self) -> io::Result<()> {
@@ -230,6 +243,7 @@ impl Store {
 
     /// Evicts until `bytes` fit, and reserves them; blocks. None if they do not fit and must not be cached.
     pub(crate) fn make_room(&self, bytes: u64) -> Option<QuotaReservation> {
+        self.lock_dir().inspect_err(|error| tracing::debug!(%error, "the cache is not open yet")).ok()?;
         // Reserve first, so that concurrent callers cannot both take the last free space.
         let room = QuotaReservation::new(self.usage.clone(), bytes);
         self.evict_to(self.quota).then_some(room)
@@ -269,6 +283,11 @@ impl Store {
         self.metrics.blobs.set(i64::try_from(self.blobs().len()).unwrap_or(i64::MAX));
         self.metrics.disk_usage.set(i64::try_from(self.usage()).unwrap_or(i64::MAX));
     }
+}
+
+fn failed(path: &Path) -> impl FnOnce(io::Error) -> StoreError {
+    let path = path.to_owned();
+    move |source| StoreError::Io { path, source }
 }
 
 fn remove(path: &Path) {

@@ -11,6 +11,7 @@ use std::time::Duration;
 use hickory_resolver::TokioResolver;
 use hickory_resolver::proto::rr::RData;
 
+use super::address::canonical;
 use super::mdns::Mdns;
 
 /// Addresses tried per round.
@@ -28,7 +29,7 @@ pub(super) const PORT: u16 = 4011;
 pub(super) struct Discovery {
     /// `host[:port]`, each one member or a name with many, and names of SRV records.
     seeds: Vec<String>,
-    /// Present if a seed is an SRV name.
+    /// For SRV names. Made anew after a failure: the DNS configuration may come with the network.
     resolver: Option<TokioResolver>,
     /// Present if `swarm.mdns` is on.
     mdns: Option<Mdns>,
@@ -37,8 +38,7 @@ pub(super) struct Discovery {
 impl Discovery {
     /// Uses the system's DNS configuration to resolve `seeds`.
     pub(super) fn new(seeds: Vec<String>, mdns: Option<Mdns>) -> Self {
-        let resolver = if seeds.iter().any(|seed| is_service(seed)) { system_resolver() } else { None };
-        Self { seeds, resolver, mdns }
+        Self { seeds, resolver: None, mdns }
     }
 
     /// Waits until mDNS finds a new peer; never returns without mDNS.
@@ -49,19 +49,34 @@ impl Discovery {
         }
     }
 
-    /// Resolves the seeds and adds the addresses found by mDNS.
-    pub(super) async fn addresses(&self) -> Vec<SocketAddr> {
-        let mut all: BTreeSet<SocketAddr> = self.mdns.iter().flat_map(Mdns::addresses).collect();
-        for seed in &self.seeds {
-            match tokio::time::timeout(DNS_TIMEOUT, self.look_up(seed)).await {
-                Ok(Ok(found)) => all.extend(found),
-                Ok(Err(error)) => tracing::debug!(seed, %error, "DNS lookup failed for an entry of swarm.seeds"),
-                Err(_) => {
-                    tracing::debug!(seed, limit = ?DNS_TIMEOUT, "DNS lookup timed out for an entry of swarm.seeds");
-                }
+    /// Returns the addresses of the seeds and those found by mDNS, and a message for each seed that does not resolve.
+    pub(super) async fn addresses(&mut self) -> (Vec<SocketAddr>, Vec<String>) {
+        let mut failures = Vec::new();
+        if self.resolver.is_none() && self.seeds.iter().any(|seed| is_service(seed)) {
+            match TokioResolver::builder_tokio().and_then(|builder| builder.build()) {
+                Ok(resolver) => self.resolver = Some(resolver),
+                Err(error) => failures
+                    .push(format!("SRV records in swarm.seeds cannot be looked up: {error}; check /etc/resolv.conf")),
             }
         }
-        all.into_iter().collect()
+        let mut all: BTreeSet<SocketAddr> = self.mdns.iter().flat_map(Mdns::addresses).collect();
+        let lookups = self.seeds.iter().map(|seed| tokio::time::timeout(DNS_TIMEOUT, self.look_up(seed)));
+        for (seed, found) in self.seeds.iter().zip(futures::future::join_all(lookups).await) {
+            let reason = match found {
+                Ok(Ok(found)) if found.is_empty() => "no address".to_owned(),
+                Ok(Ok(found)) => {
+                    all.extend(found.into_iter().map(canonical));
+                    continue;
+                }
+                Ok(Err(error)) => error.to_string(),
+                Err(_) => format!("no answer within {DNS_TIMEOUT:?}"),
+            };
+            failures.push(format!("seed `{seed}` does not resolve: {reason}; check swarm.seeds and DNS"));
+        }
+        if !failures.is_empty() {
+            self.resolver = None;
+        }
+        (all.into_iter().collect(), failures)
     }
 
     async fn look_up(&self, seed: &str) -> io::Result<Vec<SocketAddr>> {
@@ -92,16 +107,6 @@ impl Discovery {
 /// Whether a seed names SRV records, as `_service._protocol.domain` does.
 fn is_service(seed: &str) -> bool {
     seed.starts_with('_')
-}
-
-fn system_resolver() -> Option<TokioResolver> {
-    match TokioResolver::builder_tokio().and_then(|builder| builder.build()) {
-        Ok(resolver) => Some(resolver),
-        Err(error) => {
-            tracing::warn!(%error, "SRV records in swarm.seeds cannot be looked up; check /etc/resolv.conf");
-            None
-        }
-    }
 }
 
 /// Appends the default port if the seed has none.
@@ -142,7 +147,9 @@ mod tests {
     #[tokio::test]
     async fn a_name_without_an_address_does_not_hide_the_others() {
         let seeds = vec!["no.such.name.invalid".into(), "127.0.0.1:7".into()];
-        assert_eq!(Discovery::new(seeds, None).addresses().await, [SocketAddr::from(([127, 0, 0, 1], 7))]);
+        let (found, failures) = Discovery::new(seeds, None).addresses().await;
+        assert_eq!(found, [SocketAddr::from(([127, 0, 0, 1], 7))]);
+        assert!(matches!(&failures[..], [only] if only.contains("`no.such.name.invalid` does not resolve")));
     }
 
     async fn serve_names(records: Vec<Record>) -> SocketAddr {
@@ -172,7 +179,7 @@ mod tests {
         let config = ResolverConfig::from_parts(None, Vec::new(), vec![server]);
         let resolver = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default()).build().unwrap();
         let seeds = vec![service.into(), "_other._tcp.nodes.example".into()];
-        let found = Discovery { seeds, resolver: Some(resolver), mdns: None }.addresses().await;
+        let (found, _) = Discovery { seeds, resolver: Some(resolver), mdns: None }.addresses().await;
         assert_eq!(found, [SocketAddr::from(([10, 0, 0, 1], 5000)), SocketAddr::from(([10, 0, 0, 2], 5001))]);
     }
 }

@@ -1,15 +1,16 @@
 //! Broadcasts between members, over gossipsub.
 //!
 //! Cache summaries and tombstones use a separate mesh, so that bulk transfers never delay them. Noise authenticates the
-//! remote peer, and only peers in the member list, which the cluster key guards, are admitted. Each node dials the
-//! peers at distances 1, 2, 4, … in id order, so the mesh stays connected while every node reaches its successor.
+//! remote peer, and only peers in the member list, which the cluster key guards, are admitted. Each node dials four
+//! peers at growing distances in id order and hangs up on former ones, so it has about eight connections in a cluster of
+//! any size. The mesh stays connected while every node reaches its successor.
 //!
 //! In a large cluster a node publishes to its zone only, which bounds the traffic per node. It subscribes to both
 //! topics, since nodes cross the size threshold at different times and operator commands are cluster-wide. Messages are
 //! signed, and forwarded only if the author is a member and within its rate limit.
 
-use std::collections::HashMap;
-use std::net::SocketAddr;
+use std::collections::{HashMap, VecDeque};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,7 +19,8 @@ use libp2p::allow_block_list::{self, AllowedPeers};
 use libp2p::gossipsub::{self, IdentTopic, MessageAcceptance, MessageAuthenticity, ValidationMode};
 use libp2p::identity::Keypair;
 use libp2p::multiaddr::{Multiaddr, Protocol};
-use libp2p::swarm::{DialError, NetworkBehaviour, SwarmEvent};
+use libp2p::swarm::dial_opts::DialOpts;
+use libp2p::swarm::{ConnectionId, DialError, NetworkBehaviour, SwarmEvent};
 use libp2p::{PeerId, SwarmBuilder, noise, tcp, yamux};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
@@ -27,11 +29,13 @@ use tokio_util::sync::CancellationToken;
 use super::identity::Identity;
 use super::log_throttle::LogThrottle;
 use super::member::{Member, Standing};
-use super::members::Table;
+use super::members::{Members, Table};
 use super::peer::{Peer, peer_id};
 
 /// Outgoing connections to peers that receive this node's summaries.
-const LINKS: usize = 8;
+const LINKS: usize = 4;
+/// How long the connection to a former neighbour stays, so that the mesh can move to the new one first.
+const LINGER: Duration = Duration::from_secs(3);
 /// How often missing connections are redialled.
 const REDIAL_INTERVAL: Duration = Duration::from_secs(2);
 /// Rate limit per author. Summaries are sent every 10 s by default and every 1 s at most, and may be delayed.
@@ -104,10 +108,22 @@ impl std::fmt::Debug for Bound {
 #[derive(Debug, Clone)]
 pub(super) struct Gossip {
     publish: mpsc::Sender<(Audience, Bytes)>,
+    port: u16,
+    linked: watch::Receiver<Vec<Peer>>,
     end: CancellationToken,
 }
 
 impl Gossip {
+    /// Returns the port of the listener.
+    pub(super) fn port(&self) -> u16 {
+        self.port
+    }
+
+    /// Returns the members with which this node has a connection.
+    pub(super) fn linked(&self) -> Vec<Peer> {
+        self.linked.borrow().clone()
+    }
+
     /// Queues a message; drops it if the queue is full.
     pub(super) fn publish(&self, audience: Audience, text: Bytes) {
         if self.publish.try_send((audience, text)).is_err() {
@@ -139,12 +155,14 @@ fn configuration() -> Result<gossipsub::Config, GossipError> {
 }
 
 impl Bound {
-    /// Opens the listener. With more than `large` members, the node publishes to its zone only.
+    /// Opens the listener. With more than `large` members, the node publishes to its zone only. With `dual_stack`, an
+    /// unspecified address stands for both families.
     pub(super) async fn bind(
         identity: &Identity,
         zone: &str,
         large: usize,
         listen: SocketAddr,
+        dual_stack: bool,
     ) -> Result<Self, GossipError> {
         let failed = |error: &dyn std::fmt::Display| GossipError(error.to_string());
         let pair = Keypair::ed25519_from_bytes(*identity.seed()).map_err(|error| failed(&error))?;
@@ -164,37 +182,44 @@ impl Bound {
             mesh.behaviour_mut().gossip.subscribe(topic).map_err(|error| failed(&error))?;
         }
         mesh.listen_on(address(listen)).map_err(|error| failed(&error))?;
-        loop {
+        let mut port = listen.port();
+        // Only a port that the OS chooses is waited for: the event needs an interface with an address.
+        while port == 0 {
             match mesh.select_next_some().await {
                 SwarmEvent::NewListenAddr { address, .. } => {
-                    let port = address.iter().find_map(|part| match part {
-                        Protocol::Tcp(port) => Some(port),
-                        _ => None,
-                    });
-                    return Ok(Self { mesh, topics, port: port.unwrap_or(listen.port()) });
+                    if let Some(Protocol::Tcp(chosen)) = address.iter().last() {
+                        port = chosen;
+                    }
                 }
                 SwarmEvent::ListenerError { error, .. } => return Err(failed(&error)),
                 SwarmEvent::ListenerClosed { reason: Err(error), .. } => return Err(failed(&error)),
                 _ => {}
             }
         }
+        // libp2p's IPv6 listeners accept no IPv4.
+        if dual_stack && listen.ip().is_unspecified() {
+            let other = if listen.is_ipv6() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+            mesh.listen_on(address(SocketAddr::new(other, port))).map_err(|error| failed(&error))?;
+        }
+        Ok(Self { mesh, topics, port })
     }
 
     /// Starts the gossip task, which passes members' messages to `on_message`.
-    pub(super) fn start(
-        self,
-        me: Peer,
-        table: watch::Receiver<Table>,
-        on_message: impl Fn(Peer, &[u8]) + Send + 'static,
-    ) -> Gossip {
+    pub(super) fn start(self, membership: Members, on_message: impl Fn(Peer, &[u8]) + Send + 'static) -> Gossip {
         let (publish, outbox) = mpsc::channel(16);
         let end = CancellationToken::new();
+        let (linked_sender, linked) = watch::channel(Vec::new());
         let task = Task {
             mesh: self.mesh,
             topics: self.topics,
-            me,
-            table,
+            me: membership.own().peer(),
+            table: membership.watch(),
+            membership,
+            former: VecDeque::new(),
             members: HashMap::new(),
+            synced: Table::default(),
+            dialled: HashMap::new(),
+            linked: linked_sender,
             last_message: HashMap::new(),
             rejected: HashMap::new(),
             rejection_log: LogThrottle::default(),
@@ -206,12 +231,12 @@ impl Bound {
                 () = ended.cancelled() => {}
             }
         });
-        Gossip { publish, end }
+        Gossip { publish, port: self.port, linked, end }
     }
 }
 
 fn address(at: SocketAddr) -> Multiaddr {
-    Multiaddr::from(at.ip()).with(Protocol::Tcp(at.port()))
+    Multiaddr::from(at.ip().to_canonical()).with(Protocol::Tcp(at.port()))
 }
 
 /// A non-member whose connections are rejected.
@@ -223,13 +248,27 @@ struct RejectedPeer {
     last: Instant,
 }
 
+/// A connection that this node has opened, or is opening.
+struct Dialled {
+    peer: PeerId,
+    /// When the peer was last seen to be a neighbour.
+    wanted: Instant,
+}
+
 struct Task {
     mesh: Mesh,
     topics: Topics,
     me: Peer,
     table: watch::Receiver<Table>,
+    membership: Members,
+    /// The latest members to leave the list. They have the key, whatever keeps them out.
+    former: VecDeque<PeerId>,
     /// The allow list.
     members: HashMap<PeerId, Peer>,
+    /// The member list that the allow list was made from.
+    synced: Table,
+    dialled: HashMap<ConnectionId, Dialled>,
+    linked: watch::Sender<Vec<Peer>>,
     /// Per author, for the rate limit.
     last_message: HashMap<PeerId, Instant>,
     rejected: HashMap<PeerId, RejectedPeer>,
@@ -254,39 +293,80 @@ impl Task {
                 },
                 changed = self.table.changed(), if changes => {
                     changes = changed.is_ok();
-                    self.sync_peers();
+                    self.sync_members();
+                    // A mass join changes the neighbours many times a second.
+                    if self.dialled.len() < LINKS {
+                        self.sync_links();
+                    }
                 }
-                _ = redial.tick() => self.sync_peers(),
+                _ = redial.tick() => {
+                    self.sync_members();
+                    self.sync_links();
+                }
                 event = self.mesh.select_next_some() => self.handle_event(event, &on_message),
             }
         }
     }
 
-    /// Syncs the allow list with the member list, and dials missing neighbours.
-    fn sync_peers(&mut self) {
+    /// Syncs the allow list with the member list.
+    fn sync_members(&mut self) {
         let table = self.table.borrow().clone();
-        let members: HashMap<PeerId, Peer> =
-            table.iter().filter_map(|member| Some((peer_id(member.peer())?, member.peer()))).collect();
-        let allowed = &mut self.mesh.behaviour_mut().allowed;
-        for gone in self.members.keys().filter(|id| !members.contains_key(id)) {
-            allowed.disallow_peer(*gone);
-        }
-        for new in members.keys().filter(|id| !self.members.contains_key(id)) {
-            allowed.allow_peer(*new);
-        }
-        self.members = members;
-        self.last_message.retain(|_, at| at.elapsed() < MIN_INTERVAL);
-        for member in neighbours(&table, &self.me, self.topics.large) {
-            let Some(id) = peer_id(member.peer()) else { continue };
-            if self.mesh.is_connected(&id) {
-                continue;
+        let before = std::mem::replace(&mut self.synced, table.clone());
+        let address = |table: &Table, peer: &Peer| {
+            table.binary_search_by_key(peer, Member::peer).ok().map(|at| table[at].address)
+        };
+        // A connection from or to an address that is gone looks open for many minutes.
+        let moved = |peer: &Peer| address(&before, peer) != address(&table, peer);
+        let own_moved = moved(&self.me);
+        self.members.retain(|id, peer| {
+            let stays = address(&table, peer).is_some();
+            if !stays {
+                self.mesh.behaviour_mut().allowed.disallow_peer(*id);
+                self.former.push_front(*id);
+                self.former.truncate(MAX_REJECTED);
+            } else if (own_moved || moved(peer)) && self.mesh.is_connected(id) {
+                let _ = self.mesh.disconnect_peer_id(*id);
             }
+            stays
+        });
+        for peer in table.iter().map(Member::peer).filter(|peer| address(&before, peer).is_none()) {
+            if let Some(id) = peer_id(peer) {
+                self.mesh.behaviour_mut().allowed.allow_peer(id);
+                self.members.insert(id, peer);
+            }
+        }
+        self.last_message.retain(|_, at| at.elapsed() < MIN_INTERVAL);
+    }
+
+    /// Dials missing neighbours, and hangs up on former ones.
+    fn sync_links(&mut self) {
+        let (table, now) = (self.synced.clone(), Instant::now());
+        for member in neighbours(&table, &self.me, self.topics.large) {
+            let Some(peer) = peer_id(member.peer()) else { continue };
+            self.dialled.values_mut().filter(|link| link.peer == peer).for_each(|link| link.wanted = now);
             let at = SocketAddr::new(member.address.ip(), member.gossip);
-            match self.mesh.dial(address(at).with(Protocol::P2p(id))) {
-                Ok(()) | Err(DialError::DialPeerConditionFalse(_)) => {}
+            // From the listener's port, two nodes that dial each other at once would share one TCP connection.
+            let dial = DialOpts::peer_id(peer).addresses(vec![address(at)]).allocate_new_port().build();
+            let connection = dial.connection_id();
+            match self.mesh.dial(dial) {
+                Ok(()) => {
+                    self.dialled.insert(connection, Dialled { peer, wanted: now });
+                    // The neighbour admits only members, and may not have heard of this one yet.
+                    self.membership.try_announce(member.clone());
+                }
+                // Connected, or dialling.
+                Err(DialError::DialPeerConditionFalse(_)) => {}
                 Err(error) => tracing::debug!(%error, %at, "gossip dial failed"),
             }
         }
+        for (connection, _) in self.dialled.iter().filter(|(_, link)| now - link.wanted >= LINGER) {
+            self.mesh.close_connection(*connection);
+        }
+    }
+
+    fn publish_links(&self) {
+        let linked = self.mesh.connected_peers().filter_map(|id| self.members.get(id).copied());
+        self.linked.send_replace(linked.collect());
     }
 
     /// Records a rejection; true if the peer has been retrying for longer than a join takes.
@@ -295,7 +375,7 @@ impl Task {
         let members = &self.members;
         // A pause resets the record: the peer may be a member that restarted.
         self.rejected.retain(|id, peer| now - peer.last < REJECTED_TTL && !members.contains_key(id));
-        if members.contains_key(&id) || self.rejected.len() >= MAX_REJECTED {
+        if members.contains_key(&id) || self.former.contains(&id) || self.rejected.len() >= MAX_REJECTED {
             return false;
         }
         let peer = self.rejected.entry(id).or_insert(RejectedPeer { since: now, last: now });
@@ -339,26 +419,38 @@ impl Task {
                     tracing::debug!(from = %send_back_addr, %error, "incoming gossip connection failed");
                 }
             }
-            SwarmEvent::OutgoingConnectionError { peer_id, error, .. } => {
+            SwarmEvent::OutgoingConnectionError { connection_id, peer_id, error } => {
+                self.dialled.remove(&connection_id);
                 tracing::debug!(peer = ?peer_id, %error, "gossip peer unreachable; check that the port of swarm.gossip_listen is open");
+            }
+            SwarmEvent::ConnectionEstablished { .. } => self.publish_links(),
+            SwarmEvent::ConnectionClosed { connection_id, .. } => {
+                self.dialled.remove(&connection_id);
+                self.publish_links();
             }
             _ => {}
         }
     }
 }
 
-/// Returns the peers to dial: successors at distances 1, 2, 4, …. In a large cluster they come from the node's zone,
-/// plus one from another zone, which carries cluster-wide messages.
+/// Returns the peers to dial: successors at distances 1, b, b², b³ among b⁴ members. In a large cluster they come from
+/// the node's zone, plus one from another zone, which carries cluster-wide messages. A joining node dials none.
 fn neighbours<'t>(table: &'t Table, me: &Peer, large: usize) -> Vec<&'t Member> {
     let large = table.len() > large;
     let Ok(place) = table.binary_search_by_key(me, Member::peer) else { return Vec::new() };
     let me = &table[place];
-    let listens = |member: &&Member| member.gossip != 0 && member.standing != Standing::Leaving;
+    if me.standing == Standing::Joining {
+        return Vec::new();
+    }
+    let listens = |member: &&Member| member.gossip != 0 && member.standing == Standing::Ready;
     let concerns = |member: &&Member| !large || member.zone == me.zone;
     let all = table.iter().filter(|member| member.peer() == me.peer() || (listens(member) && concerns(member)));
     let all: Vec<&Member> = all.collect();
     let Some(own) = all.iter().position(|member| member.peer() == me.peer()) else { return Vec::new() };
-    let distances = (0..usize::BITS).map(|power| 1 << power).take_while(|distance| *distance < all.len());
+    // At least 2, which keeps the distances apart.
+    let base = (all.len() as f64).powf(1.0 / LINKS as f64).max(2.0);
+    let distances = std::iter::successors(Some(1.0), |distance| Some(distance * base));
+    let distances = distances.map(|distance| distance.round() as usize).take_while(|distance| *distance < all.len());
     let near = distances.map(|distance| all[(own + distance) % all.len()]);
     let behind = table[place..].iter().chain(&table[..place]).filter(listens);
     let beyond = behind.filter(|member| large && member.zone != me.zone).take(1);
@@ -380,6 +472,19 @@ mod tests {
         assert_eq!(topic("a", Audience::All, 2001), topic("b", Audience::Near, 2));
     }
 
+    #[test]
+    fn the_number_of_connections_does_not_grow_with_the_cluster() {
+        for table in [crowd(16, 1), crowd(100, 1), crowd(700, 1)] {
+            let mut links = HashMap::<Peer, usize>::new();
+            for member in table.iter() {
+                for other in neighbours(&table, &member.peer(), 2000) {
+                    [member, other].iter().for_each(|end| *links.entry(end.peer()).or_default() += 1);
+                }
+            }
+            assert!(links.len() == table.len() && links.values().all(|count| *count == 8));
+        }
+    }
+
     /// Whether a link from one member to another one counts.
     type Counts = fn(&Member, &Member) -> bool;
 
@@ -388,8 +493,8 @@ mod tests {
         let member = |number: u32| {
             let peer = Peer(*blake3::hash(&number.to_le_bytes()).as_bytes());
             let zone = format!("z{}", number % zones);
-            let mut member = Member::new(peer, (std::net::Ipv4Addr::from(number + 1), 1).into(), &zone, 1, 1);
-            member.gossip = 2;
+            let mut member = Member::new(peer, (Ipv4Addr::from(number + 1), 1).into(), &zone, 1, 1);
+            (member.gossip, member.standing) = (2, Standing::Ready);
             member
         };
         let mut all: Vec<Member> = (0..members).map(member).collect();
@@ -403,8 +508,8 @@ mod tests {
         let any = |_: &Member, _: &Member| true;
         let cases = [
             (crowd(100, 3), any as Counts, 100, 8),
-            (crowd(3000, 3), own as Counts, 1000, 16),
-            (crowd(3000, 3), any as Counts, 3000, 20),
+            (crowd(3000, 3), own as Counts, 1000, 20),
+            (crowd(3000, 3), any as Counts, 3000, 24),
         ];
         for (table, counts, reach, hops) in cases {
             let near = |peer: &Peer| {

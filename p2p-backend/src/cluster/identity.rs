@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!     DATA_DIR/identity     secret = "<64 hex digits>"    the key's seed; for the owner only
-//!                           boot = 7                      rises with every start
+//!                           boot = 7                      rises with every start, and past what members know
 //!                           cache = "<16 hex digits>"     the id of the cache that the claims were about
 //!                           generation = 2                rises when the cache is another one
 //!     DATA_DIR/blobs/id     <16 hex digits>               the cache's own id: gone with it
@@ -11,10 +11,13 @@
 //! The peer id is libp2p's id of the key. Peers' records of what a node holds apply to one generation, so a wiped disk
 //! invalidates them. Two nodes with one key (a cloned disk) are detected by their peers and by each other; `boot`
 //! cannot order them, and both report the conflict.
+//!
+//! On a full disk the identity lives in memory until it can be saved.
 
 use std::io::{self, Write as _};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use nydus_registry::{input, private, text};
@@ -56,7 +59,7 @@ pub enum IdentityError {
     Random,
 }
 
-#[derive(Deserialize, Serialize)]
+#[derive(Clone, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 struct IdentityFile {
     secret: String,
@@ -65,13 +68,24 @@ struct IdentityFile {
     generation: u64,
 }
 
+/// Where an identity is saved.
+struct Storage {
+    data_dir: PathBuf,
+    /// With the boot that was last saved.
+    file: IdentityFile,
+    /// Whether `blobs/id` is yet to be written.
+    new_cache: bool,
+}
+
 /// The identity of a running node.
 pub struct Identity {
     seed: [u8; 32],
     pair: Ed25519KeyPair,
     peer: Peer,
-    boot: u32,
+    boot: AtomicU32,
     generation: u64,
+    /// None for an identity without a file.
+    storage: Mutex<Option<Storage>>,
     /// Nonces of the handshakes in progress, to detect a connection to this same process.
     nonces: Mutex<Vec<Nonce>>,
 }
@@ -104,23 +118,51 @@ impl Identity {
         let cache = data_dir.join("blobs/id");
         let id = match input::read_text(&cache, input::MAX_CONFIG) {
             Ok(id) => id.trim().to_owned(),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let id = hex::encode(random::<8>()?);
-                private::own_dir(&data_dir.join("blobs")).map_err(failed(&cache))?;
-                private::write(&cache, &id).map_err(failed(&cache))?;
-                id
-            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
             Err(error) => return Err(failed(&cache)(error)),
         };
+        let new_cache = id.is_empty();
+        let id = if new_cache { hex::encode(random::<8>()?) } else { id };
         if id != stored.cache {
             stored.generation += 1;
             stored.cache = id;
         }
-        stored.boot = stored.boot.wrapping_add(1);
-        write(&path, &stored).map_err(failed(&path))?;
-        let mut identity = Self::from_seed(seed);
-        (identity.boot, identity.generation) = (stored.boot, stored.generation);
+        let identity = Self {
+            boot: stored.boot.wrapping_add(1).into(),
+            generation: stored.generation,
+            storage: Mutex::new(Some(Storage { data_dir: data_dir.to_owned(), file: stored, new_cache })),
+            ..Self::from_seed(seed)
+        };
+        match identity.save() {
+            Err(IdentityError::Io { path, source }) if private::is_full(&source) => {
+                tracing::warn!(path = %path.display(), error = %source, "disk full: the node identity is saved when there is room; free some space");
+            }
+            saved => saved?,
+        }
         Ok(identity)
+    }
+
+    /// Writes the files that are out of date. Blocks.
+    pub(super) fn save(&self) -> Result<(), IdentityError> {
+        let mut storage = self.storage.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(Storage { data_dir, file, new_cache }) = &mut *storage else { return Ok(()) };
+        if *new_cache {
+            let path = data_dir.join("blobs/id");
+            private::own_dir(&data_dir.join("blobs")).map_err(failed(&path))?;
+            private::write(&path, &file.cache).map_err(failed(&path))?;
+            *new_cache = false;
+        }
+        let (path, current) = (data_dir.join("identity"), IdentityFile { boot: self.boot(), ..file.clone() });
+        if current.boot != file.boot {
+            write(&path, &current).map_err(failed(&path))?;
+            *file = current;
+        }
+        Ok(())
+    }
+
+    /// Raises the boot counter; [`Identity::save`] makes that last.
+    pub(super) fn raise_boot(&self, boot: u32) {
+        self.boot.fetch_max(boot, Ordering::Relaxed);
     }
 
     /// Checks that [`Identity::take_up`] can read the existing file; changes nothing. Blocks.
@@ -132,7 +174,7 @@ impl Identity {
     pub fn from_seed(seed: [u8; 32]) -> Self {
         let pair = Ed25519KeyPair::from_seed_unchecked(&seed).expect("every 32 bytes are a seed");
         let peer = Peer(pair.public_key().as_ref().try_into().expect("Ed25519 keys have 32 bytes"));
-        Self { seed, pair, peer, boot: 1, generation: 1, nonces: Mutex::default() }
+        Self { seed, pair, peer, boot: 1.into(), generation: 1, storage: Mutex::default(), nonces: Mutex::default() }
     }
 
     /// Returns the peer id.
@@ -142,7 +184,7 @@ impl Identity {
 
     /// Returns the boot counter.
     pub fn boot(&self) -> u32 {
-        self.boot
+        self.boot.load(Ordering::Relaxed)
     }
 
     /// Returns the cache generation.

@@ -1,198 +1,417 @@
 //! Joining the cluster, and healing partitions.
 //!
 //! A node asks a peer from [`discovery`](super::discovery) for the member list, its own observed address, and a
-//! dial-back to the address it will advertise. Only then is it ready to serve. Discovery keeps running: a seed or
-//! former member that is missing from the list is either new or across a partition.
+//! dial-back to the address it will advertise. It is ready to serve once a member has also answered over UDP. It goes
+//! through these steps again whenever the answers stop, as they do when its address changes. The first node of a cluster
+//! has no peer to ask, so it asks the first one that joins through it.
+//!
+//! Discovery keeps running: a seed or former member that is missing from the list is either new or across a partition.
 
+use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use http::StatusCode;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
+use rand::seq::SliceRandom as _;
 
+use super::address::{Addressing, canonical, source_towards};
 use super::discovery::{Discovery, MAX_CANDIDATES};
+use super::gossip::Gossip;
+use super::identity::Identity;
 use super::link::LinkError;
-use super::log_throttle::LogThrottle;
-use super::member::Standing;
-use super::members::{MAX_LIST_BYTES, Members};
+use super::member::{Member, Standing};
+use super::members::{MAX_LIST_BYTES, Members, read_list};
 use super::peer::Peer;
 use super::peer_cache::PeerCache;
 use super::pool::{Pool, RequestError};
+use super::problems::{Problems, Subject};
 use super::proof::ProofError;
-use super::server::{FailureLog, MEMBERS, REACH};
+use super::server::{FailureLog, MEMBERS, REACH, REACH_GOSSIP};
 
 /// Time between discovery rounds.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(30);
-/// Initial backoff after a failed round; doubles up to [`DISCOVERY_INTERVAL`].
+/// Backoff after a failed round: the first, and the longest.
 const RETRY: Duration = Duration::from_millis(500);
+const MAX_RETRY: Duration = Duration::from_secs(8);
+/// How often, and at what interval, a node announces itself before it concludes that UDP does not get through.
+const ANNOUNCEMENTS: usize = 10;
+const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(250);
+/// Timeout for one request, which may include the peer's dial-back.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Former members tried per round.
-const MAX_FORMER_MEMBERS: usize = 3;
+/// Current members, and former ones, tried per round.
+const SAMPLE: usize = 3;
 
 /// The join and discovery loop.
 pub(super) struct Joining {
-    pub(super) me: Peer,
+    pub(super) identity: Arc<Identity>,
     pub(super) discovery: Discovery,
     pub(super) peer_cache: PeerCache,
     pub(super) pool: Arc<Pool>,
     pub(super) members: Members,
-    /// Whether the configuration fixes the advertised address.
-    pub(super) advertised: bool,
-    pub(super) failure_log: Mutex<FailureLog>,
-    pub(super) dial_back_log: LogThrottle,
-    pub(super) no_seed_log: LogThrottle,
+    pub(super) gossip: Gossip,
+    pub(super) addressing: Addressing,
+    pub(super) problems: Problems,
     pub(super) rng: StdRng,
+    pub(super) history: History,
 }
 
-/// The result of joining through one address.
-enum JoinOutcome {
-    Joined,
-    /// No usable member at that address.
-    NoPeer,
-    /// The peer could not reach this node.
-    DialBackFailed,
-    /// Another node has this node's peer id.
-    DuplicateId,
+/// What earlier rounds found.
+#[derive(Default)]
+pub(super) struct History {
+    failure_log: FailureLog,
+    /// Consecutive rounds in which a member could not reach this node. One alone may be due to that member's restart.
+    unreachable: u32,
+    /// Likewise for the gossip port.
+    gossip_unreachable: u32,
+    /// Where a member last reached the gossip port.
+    gossip_confirmed: Option<SocketAddr>,
+    boot_from_clock: bool,
+}
+
+/// Why joining through one address failed.
+#[derive(Debug, thiserror::Error)]
+enum JoinError {
+    #[error("{0}")]
+    NoPeer(String),
+    #[error("the address belongs to this node")]
+    Ourselves,
+    #[error("{}", ProofError::SamePeer(*.0))]
+    DuplicateId(Peer),
+    #[error(
+        "dial-back failed: a member cannot reach us at {address}, so this node serves no peers: {by} reports: {reason}; open the port of swarm.listen for TCP and UDP, or set swarm.advertise to an address that others reach"
+    )]
+    DialBack { address: SocketAddr, by: SocketAddr, reason: String },
+    #[error(
+        "no answer over UDP from {peer}, although TCP works, so this node serves no peers; open the port of swarm.listen ({address}) for UDP on both nodes"
+    )]
+    NoUdp { address: SocketAddr, peer: SocketAddr },
 }
 
 impl Joining {
     /// Runs discovery rounds until dropped.
     pub(super) async fn run(mut self) {
-        let mut wait = RETRY;
+        let (mut contact, mut backoff) = (self.members.watch_contact(), RETRY);
         loop {
-            let settled = self.discover().await;
-            wait = if settled { DISCOVERY_INTERVAL } else { (wait * 2).min(DISCOVERY_INTERVAL) };
+            contact.mark_unchanged();
+            let settled = self.discover().await && self.check_gossip().await;
+            self.save_identity().await;
+            backoff = if settled { RETRY } else { (backoff * 2).min(MAX_RETRY) };
+            let wait = if settled { DISCOVERY_INTERVAL } else { backoff };
             // Jitter.
             let part = self.rng.random_range(0.5..1.0);
             tokio::select! {
                 () = tokio::time::sleep(wait.mul_f64(part)) => {}
                 // Rate-limited: any host on the link can trigger this.
                 () = self.discovery.changed() => tokio::time::sleep(RETRY).await,
+                Ok(()) = contact.changed() => tokio::time::sleep(ANNOUNCE_INTERVAL).await,
             }
         }
     }
 
-    /// Contacts some discovered addresses that are not in the member list; false if a retry is needed.
+    /// Whether this node is a member whose address and boot counter are known to work.
+    fn is_confirmed(&self) -> bool {
+        let (own, contact) = (self.members.own(), self.members.contact());
+        own.standing == Standing::Ready && contact.answered && contact.highest_boot <= own.boot
+    }
+
+    /// Contacts some addresses until one is a member; false if a retry is needed.
     async fn discover(&mut self) -> bool {
-        let table = self.members.table();
-        let own = table.iter().find(|member| member.peer() == self.me).cloned();
-        let ready = own.as_ref().is_some_and(|own| own.standing == Standing::Ready);
-        let others = table.iter().filter(|member| member.peer() != self.me);
-        let current: Vec<SocketAddr> = others.map(|member| member.address).collect();
-        self.peer_cache.note(&current).await;
-        let mut named = self.discovery.addresses().await;
-        named.retain(|address| own.as_ref().is_none_or(|own| own.address != *address));
-        let count = named.len();
-        if ready {
-            named.retain(|address| table.iter().all(|member| member.address != *address));
-        }
-        // Each node starts at a different seed, to spread the load.
-        if !named.is_empty() {
-            let first = usize::from(self.me.0[0]) % named.len();
-            named.rotate_left(first);
-        }
-        named.truncate(MAX_CANDIDATES);
-        let gone = self.peer_cache.addresses().into_iter().filter(|address| !current.contains(address));
-        let new: Vec<SocketAddr> = gone.filter(|address| !named.contains(address)).collect();
-        // Vary the selection between rounds.
-        let skip = if new.is_empty() { 0 } else { self.rng.random_range(0..new.len()) };
-        named.extend(new.iter().cycle().skip(skip).take(new.len().min(MAX_FORMER_MEMBERS)));
-        let mut joined = false;
-        for address in named {
+        let (mut candidates, mut tried) = (self.candidates().await, Vec::new());
+        let (mut absent, mut unreachable) = (Vec::new(), None);
+        while tried.len() <= MAX_CANDIDATES + 2 * SAMPLE {
+            let mut next =
+                self.members.contact().caller.into_iter().chain(std::iter::from_fn(|| candidates.pop_front()));
+            let Some(address) = next.find(|address| !tried.contains(address)) else { break };
+            tried.push(address);
             match self.join_via(address).await {
-                JoinOutcome::Joined => {
-                    joined = true;
-                    // One peer provides the whole list.
-                    break;
+                // One peer provides the whole list.
+                Ok(()) => break,
+                Err(JoinError::Ourselves) => {}
+                Err(JoinError::NoPeer(reason)) => absent.push((address, reason)),
+                Err(error @ JoinError::DuplicateId(_)) => {
+                    self.problems.set(Subject::Membership, &error.to_string());
+                    return false;
                 }
-                JoinOutcome::DuplicateId => return false,
-                JoinOutcome::DialBackFailed => return false,
-                JoinOutcome::NoPeer => {}
+                // The fault may be that peer's, so one more is tried.
+                Err(error) if unreachable.is_none() => unreachable = Some(error),
+                Err(_) => break,
             }
         }
-        if joined || ready {
-            let isolated = table.len() == 1 && !joined && count > 0;
-            return !isolated;
+        if self.is_confirmed() {
+            self.history.unreachable = 0;
+            self.problems.clear(Subject::Seeds);
+            self.problems.clear(Subject::Membership);
+            return true;
         }
-        // No peer answered: this is the first node.
-        if count > 0 && self.no_seed_log.now() {
-            tracing::info!(named = count, "no seed reachable yet; starting as a single-node cluster");
+        match unreachable {
+            Some(error) => self.note_unreachable(&error).await,
+            None => return self.stand_alone(&absent, tried.len()).await,
         }
-        self.members.change(Standing::Ready, None).await;
-        count == 0
+        false
     }
 
-    async fn join_via(&mut self, address: SocketAddr) -> JoinOutcome {
-        let (peer, list) = match self.request(address).await {
-            Ok(answer) => answer,
-            Err(error) => return self.failed(address, error),
-        };
-        let Ok((seen, list)) = postcard::take_from_bytes::<IpAddr>(&list) else { return JoinOutcome::NoPeer };
-        let Some(found) = self.members.apply(list).await else {
-            tracing::debug!(%address, "peer sent a malformed member list");
-            return JoinOutcome::NoPeer;
-        };
-        let own = self.members.table().iter().find(|member| member.peer() == self.me).cloned();
-        let Some(own) = own else { return JoinOutcome::NoPeer };
-        // Our id at another address may be from an earlier boot; it is a duplicate only if it answers.
-        for other in found.iter().filter(|other| other.peer() == self.me && other.address != own.address) {
-            if let Err(LinkError::Proof(error @ ProofError::SamePeer(_))) =
-                self.pool.linker().connect(other.address, None).await
+    /// Returns the addresses to try: seeds and former members, and current ones if this node needs their confirmation.
+    async fn candidates(&mut self) -> VecDeque<SocketAddr> {
+        let (own, table) = (self.members.own(), self.members.table());
+        let others = table.iter().filter(|member| member.peer() != own.peer());
+        let mut others: Vec<&Member> = others.collect();
+        self.peer_cache.note(&others.iter().map(|member| canonical(member.address)).collect::<Vec<_>>()).await;
+        others.shuffle(&mut self.rng);
+        others.sort_by_key(|member| member.standing != Standing::Ready);
+        let mut current: Vec<SocketAddr> = others.iter().map(|member| canonical(member.address)).collect();
+        let mut named = self.resolve_seeds(current.is_empty()).await;
+        let mut former = self.peer_cache.addresses();
+        former.retain(|address| !current.contains(address) && !named.contains(address));
+        named.retain(|address| *address != own.address);
+        if self.is_confirmed() {
+            named.retain(|address| !current.contains(address));
+            current.clear();
+        }
+        // The order varies between nodes and rounds, to spread the load.
+        named.shuffle(&mut self.rng);
+        former.shuffle(&mut self.rng);
+        // IPv4 first, so that the nodes of a dual-stack network choose the same family.
+        named.sort_by_cached_key(|address| (source_towards(address.ip()).is_none(), address.is_ipv6()));
+        let [named, current, former] = [(named, MAX_CANDIDATES), (current, SAMPLE), (former, SAMPLE)]
+            .map(|(addresses, most)| addresses.into_iter().take(most));
+        current.chain(named).chain(former).collect()
+    }
+
+    async fn resolve_seeds(&mut self, alone: bool) -> Vec<SocketAddr> {
+        let (mut addresses, mut failures) = self.discovery.addresses().await;
+        let foreign = addresses.iter().find(|address| !self.addressing.serves(address.ip())).copied();
+        addresses.retain(|address| self.addressing.serves(address.ip()));
+        if let Some(address) = foreign.filter(|_| addresses.is_empty()) {
+            failures.push(format!(
+                "seed {address} has an IPv6 address, but this node listens on IPv4 only; set swarm.listen to \"[::]:{}\"",
+                self.members.own().address.port()
+            ));
+        }
+        let text = failures.join(". ");
+        if failures.is_empty() {
+            self.problems.clear(Subject::Names);
+        } else if self.problems.set(Subject::Names, &text) {
+            // The name of a node that restarts may be missing for a moment.
+            if alone && addresses.is_empty() { tracing::warn!("{text}") } else { tracing::info!("{text}") }
+        }
+        addresses
+    }
+
+    /// No peer answered, so this is the first node. Returns false if there is a peer to wait for.
+    async fn stand_alone(&mut self, absent: &[(SocketAddr, String)], tried: usize) -> bool {
+        self.history.unreachable = 0;
+        self.problems.clear(Subject::Membership);
+        let own = self.members.own();
+        if let Some((address, reason)) = absent.first() {
+            let text = format!("no seed or former member reachable, such as {address}: {reason}");
+            if self.problems.set(Subject::Seeds, &text) && own.standing == Standing::Joining {
+                tracing::info!(named = absent.len(), "no seed reachable yet; starting as a single-node cluster");
+            }
+        } else {
+            self.problems.clear(Subject::Seeds);
+        }
+        // The network may have come up or changed since the last guess.
+        let guess = self.addressing != Addressing::Fixed && self.members.table().len() == 1;
+        let ip = if guess { self.addressing.guess() } else { own.address.ip() };
+        self.members.change(Standing::Ready, Some(SocketAddr::new(ip, own.address.port()))).await;
+        tried == 0 && self.problems.list().is_empty()
+    }
+
+    /// A peer answered, but cannot reach this node.
+    async fn note_unreachable(&mut self, error: &JoinError) {
+        self.problems.clear(Subject::Seeds);
+        self.history.unreachable += 1;
+        let restarted = self.identity.boot() > 1;
+        if matches!(error, JoinError::NoUdp { .. }) && restarted && !self.history.boot_from_clock {
+            // Members of the first release drop the packets of a restored disk without saying which boot they know.
+            // The clock is ahead of any count.
+            self.history.boot_from_clock = true;
+            let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+            self.raise_boot(u32::try_from(now).unwrap_or(0).max(self.identity.boot())).await;
+        }
+        // The first node of a cluster that hears a newcomer has an open port; the newcomer reports its own.
+        let others_ready = self.members.table().iter().filter(|member| member.standing == Standing::Ready).count() > 1;
+        let first = self.members.own().standing == Standing::Ready && !others_ready;
+        let peers_fault = matches!(error, JoinError::NoUdp { .. }) && first && self.members.contact().heard;
+        if self.history.unreachable < 2 || peers_fault {
+            return tracing::debug!("{error}");
+        }
+        self.members.change(Standing::Joining, None).await;
+        if self.problems.set(Subject::Membership, &error.to_string()) {
+            tracing::error!("{error}");
+        }
+    }
+
+    async fn join_via(&mut self, address: SocketAddr) -> Result<(), JoinError> {
+        let (peer, answer) =
+            self.request(address, MEMBERS, String::new()).await.map_err(|e| self.failed(address, &e))?;
+        let malformed = || JoinError::NoPeer("malformed member list".into());
+        let (seen, list) = postcard::take_from_bytes::<IpAddr>(&answer).map_err(|_| malformed())?;
+        let records = read_list(list).ok_or_else(malformed)?;
+        let confirmed = self.is_confirmed();
+        let known = self.members.table().binary_search_by_key(&peer, Member::peer).is_ok();
+        self.check_own_records(&records).await?;
+        let found = self.members.apply(list).await.ok_or_else(malformed)?;
+        let other = found.iter().find(|member| member.peer() == peer).ok_or_else(malformed)?;
+        if !(confirmed && known) {
+            let own = self.members.own();
+            let at = self.dial_back(address, self.addressing.offers(own.address, confirmed, seen)).await?;
+            self.members.change(own.standing, Some(at)).await;
+            if !self.await_answer(other).await {
+                return Err(JoinError::NoUdp { address: at, peer: other.address });
+            }
+            self.members.change(Standing::Ready, None).await;
+            if own.standing == Standing::Joining || at != own.address {
+                tracing::info!(address = %at, members = found.len(), through = %peer, "joined the cluster");
+            }
+        }
+        self.members.announce(other.clone()).await;
+        Ok(())
+    }
+
+    /// Compares this node with what a member's list says about its peer id.
+    async fn check_own_records(&mut self, records: &[foca::Member<Member>]) -> Result<(), JoinError> {
+        let own = self.members.own();
+        let mut highest = self.members.contact().highest_boot;
+        for record in records.iter().filter(|record| record.id().peer() == own.peer()) {
+            let other = record.id();
+            highest = highest.max(other.boot);
+            // Our id at another address may be from an earlier boot; it is a duplicate only if it answers.
+            if record.state() != foca::State::Down
+                && other.address != own.address
+                && let Err(error @ LinkError::Proof(ProofError::SamePeer(_))) =
+                    self.pool.linker().connect(other.address, None).await
             {
-                self.failure_log().record(other.address, &LinkError::Proof(error));
-                return JoinOutcome::DuplicateId;
+                return Err(self.failed(other.address, &error.into()));
             }
         }
-        let mut at = own.address;
-        if !self.advertised && !seen.is_loopback() {
-            at.set_ip(seen);
+        self.catch_up(highest).await;
+        Ok(())
+    }
+
+    /// Overtakes a boot that members know. They take this node's packets for replays until then.
+    async fn catch_up(&mut self, known: u32) {
+        if known > self.identity.boot() {
+            tracing::info!(known, "members know a later boot of this node, as after a restore; raising the counter");
+            self.raise_boot(known).await;
         }
-        if own.standing == Standing::Joining || at != own.address {
-            let reach = Bytes::from(at.to_string());
-            if let Err(error) = self.pool.send_unknown(address, REACH, reach).await {
-                if let RequestError::Status { text, .. } = &error
-                    && self.dial_back_log.now()
-                {
-                    tracing::error!(
-                        address = %at, by = %address,
-                        "dial-back failed: a member cannot reach us, so this node serves no peers: {text}; open the port of swarm.listen for TCP and UDP, or set swarm.advertise to an address that others reach"
+    }
+
+    async fn raise_boot(&mut self, above: u32) {
+        self.identity.raise_boot(above.saturating_add(1));
+        self.save_identity().await;
+        self.members.raise_boot(self.identity.boot()).await;
+    }
+
+    /// Saves the identity if its file is out of date.
+    async fn save_identity(&self) {
+        let identity = self.identity.clone();
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || identity.save()).await {
+            tracing::debug!(%error, "could not save the node identity; retrying later");
+        }
+    }
+
+    /// Returns the first of `offers` at which the member `by` reaches this node.
+    async fn dial_back(&mut self, by: SocketAddr, offers: Vec<SocketAddr>) -> Result<SocketAddr, JoinError> {
+        let mut failure = None;
+        for address in offers {
+            match self.request(by, REACH, address.to_string()).await {
+                Ok(_) => return Ok(address),
+                Err(RequestError::Status { text, .. }) => {
+                    failure.get_or_insert(JoinError::DialBack { address, by, reason: text });
+                }
+                Err(error) => return Err(self.failed(by, &error)),
+            }
+        }
+        Err(failure.unwrap_or(JoinError::Ourselves))
+    }
+
+    /// Announces this node to `peer`, and then to other members too, until one answers; false if none does.
+    async fn await_answer(&mut self, peer: &Member) -> bool {
+        let (me, mut contact) = (self.identity.peer(), self.members.watch_contact());
+        for attempt in 0..ANNOUNCEMENTS {
+            self.catch_up(self.members.contact().highest_boot).await;
+            let table = self.members.table();
+            // The list has the newer record if the peer has corrected its own address meanwhile.
+            let latest = table.iter().find(|member| member.peer() == peer.peer());
+            self.members.announce(latest.unwrap_or(peer).clone()).await;
+            let other = &table[self.rng.random_range(0..table.len())];
+            if attempt > 0 && other.peer() != me {
+                self.members.announce(other.clone()).await;
+            }
+            let answered = async { contact.wait_for(|contact| contact.answered).await.is_ok() };
+            if tokio::time::timeout(ANNOUNCE_INTERVAL, answered).await == Ok(true) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Has a member dial the gossip port, unless that is known to work; false if a retry is needed.
+    ///
+    /// While the port is closed, the member record names none, so that peers choose other neighbours.
+    async fn check_gossip(&mut self) -> bool {
+        let (own, table) = (self.members.own(), self.members.table());
+        let address = SocketAddr::new(own.address.ip(), self.gossip.port());
+        let mut others: Vec<&Member> =
+            table.iter().filter(|member| member.peer() != own.peer() && member.standing == Standing::Ready).collect();
+        others.shuffle(&mut self.rng);
+        let works = self.history.gossip_confirmed == Some(address) && !self.gossip.linked().is_empty();
+        let Some(by) = others.first().filter(|_| !works).map(|member| member.address) else { return true };
+        match self.request(by, REACH_GOSSIP, address.to_string()).await {
+            Ok(_) => {
+                (self.history.gossip_confirmed, self.history.gossip_unreachable) = (Some(address), 0);
+                self.members.set_gossip_port(address.port()).await;
+                if self.problems.clear(Subject::Gossip) {
+                    tracing::info!(%address, "gossip port reachable again");
+                }
+                true
+            }
+            Err(RequestError::Status { status: StatusCode::FAILED_DEPENDENCY, text }) => {
+                self.history.gossip_confirmed = None;
+                self.history.gossip_unreachable += 1;
+                if self.history.gossip_unreachable >= 2 {
+                    let text = format!(
+                        "gossip port unreachable: {by} cannot connect to {address}: {text}; `swarm forget` may miss this node: open the port of swarm.gossip_listen for TCP"
                     );
+                    self.members.set_gossip_port(0).await;
+                    if self.problems.set(Subject::Gossip, &text) {
+                        tracing::warn!("{text}");
+                    }
                 }
-                return JoinOutcome::DialBackFailed;
+                false
             }
-            self.members.change(Standing::Ready, Some(at)).await;
-            tracing::info!(address = %at, members = found.len(), through = %peer, "joined the cluster");
-        }
-        if let Some(other) = found.into_iter().find(|member| member.peer() == peer) {
-            self.members.announce(other).await;
-        }
-        JoinOutcome::Joined
-    }
-
-    async fn request(&self, address: SocketAddr) -> Result<(Peer, Bytes), RequestError> {
-        let (peer, mut answer) = self.pool.send_unknown(address, MEMBERS, Bytes::new()).await?;
-        Ok((peer, answer.whole(MAX_LIST_BYTES).await?))
-    }
-
-    fn failed(&mut self, address: SocketAddr, error: RequestError) -> JoinOutcome {
-        match &error {
-            RequestError::Link(link) => {
-                self.failure_log().record(address, link);
-                match link {
-                    LinkError::Proof(ProofError::SamePeer(_)) => JoinOutcome::DuplicateId,
-                    _ => JoinOutcome::NoPeer,
-                }
-            }
-            error => {
-                tracing::debug!(%address, %error, "member list request failed");
-                JoinOutcome::NoPeer
+            Err(error) => {
+                tracing::debug!(%by, %error, "gossip port not checked");
+                // Members of the first release do not know the request.
+                matches!(error, RequestError::Status { .. })
             }
         }
     }
 
-    fn failure_log(&self) -> std::sync::MutexGuard<'_, FailureLog> {
-        self.failure_log.lock().unwrap_or_else(PoisonError::into_inner)
+    async fn request(&self, to: SocketAddr, path: &'static str, body: String) -> Result<(Peer, Bytes), RequestError> {
+        let request = async {
+            let (peer, mut answer) = self.pool.send_unknown(to, path, body.into()).await?;
+            Ok((peer, answer.whole(MAX_LIST_BYTES).await?))
+        };
+        let timed_out = |_| Err(LinkError::Connect(std::io::ErrorKind::TimedOut.into()).into());
+        tokio::time::timeout(REQUEST_TIMEOUT, request).await.unwrap_or_else(timed_out)
+    }
+
+    fn failed(&mut self, address: SocketAddr, error: &RequestError) -> JoinError {
+        match error {
+            RequestError::Link(link) => self.history.failure_log.record(address, link),
+            error => tracing::debug!(%address, %error, "join request failed"),
+        }
+        match error {
+            RequestError::Link(LinkError::Proof(ProofError::SamePeer(peer))) => JoinError::DuplicateId(*peer),
+            RequestError::Link(LinkError::Proof(ProofError::Ourselves)) => JoinError::Ourselves,
+            error => JoinError::NoPeer(error.to_string()),
+        }
     }
 }

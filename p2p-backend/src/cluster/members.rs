@@ -4,6 +4,10 @@
 //! joining node first pulls the full list from one member ([`Members::apply`]), because SWIM dissemination cannot keep
 //! up with a mass join, and then announces itself.
 //!
+//! A changed list moves the home nodes, so a slow member must not be declared down. A node asks its suspects directly
+//! every second, reads the packets that wait before it acts on a timeout, and accuses no member while it has no
+//! [`Contact`] itself.
+//!
 //! A holder of the cluster key can invent any number of members, so `swarm.most_members` bounds the list. Live members
 //! are never evicted. Third-party reports may fill three quarters of it; the rest is reserved for peers that
 //! authenticate on a direct connection.
@@ -15,20 +19,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
-use foca::{AccumulatingRuntime, Codec as _, Foca, PeriodicParams, PostcardCodec, Timer};
+use foca::{AccumulatingRuntime, Codec as _, Foca, Message, PeriodicParams, PostcardCodec, Timer};
 use rand::rngs::StdRng;
 use tokio::net::UdpSocket;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, MissedTickBehavior};
 
+use super::address::canonical;
+use super::contact::{Contact, Silence};
 use super::log_throttle::LogThrottle;
 use super::member::{Member, Standing};
 use super::peer::Peer;
-use super::sealed::{Dropped, OVERHEAD, Opener, Sealer};
-use super::timers::Timers;
+use super::sealed::{Dropped, OVERHEAD, Opener, Sealer, decrypted};
+use super::timers::{Entry, Timers};
 
 /// Maximum packet size on the wire, to avoid fragmentation.
 const PACKET: usize = 1400;
+/// Packets read before a timer: about what a socket buffer holds.
+const BACKLOG: usize = 256;
 /// Maximum size of an encoded member list: about 20,000 members.
 pub(super) const MAX_LIST_BYTES: usize = 4 << 20;
 
@@ -49,7 +57,7 @@ enum Source {
 enum Command {
     Apply(Vec<foca::Member<Member>>, Source),
     Announce(Member),
-    Change(Standing, Option<SocketAddr>),
+    Change(Box<dyn FnOnce(&mut Member) + Send>, oneshot::Sender<()>),
     List(oneshot::Sender<Bytes>),
     Leave(oneshot::Sender<()>),
 }
@@ -57,8 +65,10 @@ enum Command {
 /// A handle to the task.
 #[derive(Debug, Clone)]
 pub(super) struct Members {
+    me: Peer,
     commands: mpsc::Sender<Command>,
     table: watch::Receiver<Table>,
+    contact: watch::Sender<Contact>,
 }
 
 /// The task's parameters.
@@ -78,6 +88,7 @@ impl Members {
         start.opener.register_own(&start.sealer);
         let (commands, receiver) = mpsc::channel(64);
         let (sender, table) = watch::channel(Table::new(vec![start.me.clone()]));
+        let (me, contact) = (start.me.peer(), watch::Sender::default());
         let foca = Foca::new(start.me, config(), rand::make_rng(), PostcardCodec);
         let task = Task {
             foca,
@@ -87,18 +98,42 @@ impl Members {
             capacity: start.capacity,
             timers: Timers::default(),
             table: sender,
+            contact: contact.clone(),
+            silence: Silence::default(),
+            last_sender: None,
+            corrected_boot: false,
             runtime: AccumulatingRuntime::new(),
             wrong_key: LogThrottle::default(),
             duplicate_id: LogThrottle::default(),
             full: LogThrottle::default(),
         };
         tokio::spawn(task.run(receiver));
-        Self { commands, table }
+        Self { me, commands, table, contact }
     }
 
     /// Returns the live members.
     pub(super) fn table(&self) -> Table {
         self.table.borrow().clone()
+    }
+
+    /// Returns this node's record.
+    pub(super) fn own(&self) -> Member {
+        let table = self.table.borrow();
+        table[table.binary_search_by_key(&self.me, Member::peer).expect("the list includes this node")].clone()
+    }
+
+    pub(super) fn contact(&self) -> Contact {
+        *self.contact.borrow()
+    }
+
+    pub(super) fn watch_contact(&self) -> watch::Receiver<Contact> {
+        self.contact.subscribe()
+    }
+
+    /// Notes a peer that joins through this node, and can tell it its address if no member has yet.
+    pub(super) fn note_caller(&self, address: SocketAddr) {
+        let caller = canonical(address);
+        self.contact.send_if_modified(|contact| !contact.answered && contact.caller.replace(caller) != Some(caller));
     }
 
     /// Subscribes to changes of the member list.
@@ -129,9 +164,32 @@ impl Members {
         let _ = self.commands.send(Command::Announce(to)).await;
     }
 
-    /// Updates this node's record.
+    /// Like [`Members::announce`], but gives up if the task is busy.
+    pub(super) fn try_announce(&self, to: Member) {
+        let _ = self.commands.try_send(Command::Announce(to));
+    }
+
+    /// Updates this node's standing and address.
     pub(super) async fn change(&self, standing: Standing, address: Option<SocketAddr>) {
-        let _ = self.commands.send(Command::Change(standing, address)).await;
+        self.edit(move |me| (me.standing, me.address) = (standing, address.unwrap_or(me.address))).await;
+    }
+
+    /// Updates the gossip port in this node's record; zero is none.
+    pub(super) async fn set_gossip_port(&self, port: u16) {
+        self.edit(move |me| me.gossip = port).await;
+    }
+
+    /// Continues as a later boot.
+    pub(super) async fn raise_boot(&self, boot: u32) {
+        self.edit(move |me| me.boot = boot).await;
+    }
+
+    /// Returns when the member list has the edited record.
+    async fn edit(&self, edit: impl FnOnce(&mut Member) + Send + 'static) {
+        let (answer, done) = oneshot::channel();
+        if self.commands.send(Command::Change(Box::new(edit), answer)).await.is_ok() {
+            let _ = done.await;
+        }
     }
 
     /// Returns the full encoded list, for a joining node.
@@ -191,6 +249,12 @@ struct Task {
     capacity: usize,
     timers: Timers,
     table: watch::Sender<Table>,
+    contact: watch::Sender<Contact>,
+    silence: Silence,
+    /// The sender of the latest packet of this tick.
+    last_sender: Option<Member>,
+    /// Whether a sender was told its boot in this tick; limits what replayed packets can cause.
+    corrected_boot: bool,
     runtime: AccumulatingRuntime<Member>,
     wrong_key: LogThrottle,
     duplicate_id: LogThrottle,
@@ -200,13 +264,19 @@ struct Task {
 impl Task {
     async fn run(mut self, mut commands: mpsc::Receiver<Command>) {
         let mut packet = vec![0; 64 << 10];
+        let mut ticks = tokio::time::interval(Duration::from_secs(1));
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                // Timers first: foca relies on their punctuality.
+                // Timers first: foca relies on their punctuality. The tick notes a stall before they act on it.
                 biased;
+                due = ticks.tick() => {
+                    self.receive_backlog(&mut packet);
+                    self.tick(due.elapsed());
+                }
                 timer = self.timers.next() => {
-                    let outcome = self.foca.handle_timer(timer, &mut self.runtime);
-                    log_error(outcome, "timer");
+                    self.receive_backlog(&mut packet);
+                    self.handle_timer(timer);
                 }
                 command = commands.recv() => match command {
                     None => return,
@@ -229,6 +299,87 @@ impl Task {
         }
     }
 
+    /// Handles the packets that wait in the socket: an answer is not late because this node was.
+    fn receive_backlog(&mut self, packet: &mut [u8]) {
+        for _ in 0..BACKLOG {
+            let Ok((length, from)) = self.socket.try_recv_from(packet) else { return };
+            self.receive(&mut packet[..length], from);
+        }
+    }
+
+    fn handle_timer(&mut self, entry: Entry) {
+        if let Some(member) = entry.suspect() {
+            // foca would tell even a member that has refuted the suspicion that it is down.
+            let suspected =
+                |known: &foca::Member<Member>| known.id() == member && known.state() == foca::State::Suspect;
+            if self.silence.has_lost_contact() || !self.foca.iter_members().any(suspected) {
+                return;
+            }
+            if let Some(patience) = self.silence.patience().filter(|_| !entry.postponed) {
+                return self.timers.set(Instant::now() + patience, Entry { postponed: true, ..entry });
+            }
+        }
+        let outcome = self.foca.handle_timer(entry.timer, &mut self.runtime);
+        log_error(outcome, "timer");
+    }
+
+    fn tick(&mut self, lag: Duration) {
+        self.corrected_boot = false;
+        self.silence.tick(lag, self.foca.iter_members().map(|member| u64::from(member.incarnation())).sum());
+        if self.silence.is_alone() && self.foca.identity().standing == Standing::Ready {
+            // Without a verdict on any member, which would spread when the contact returns.
+            tracing::debug!("no member answers; dropping the member list");
+            self.foca = Foca::new(self.foca.identity().later(), config(), rand::make_rng(), PostcardCodec);
+            self.timers = Timers::default();
+            self.publish();
+        }
+        let alone = self.foca.num_members() == 0;
+        let last_sender = self.last_sender.take().filter(|_| self.silence.is_uneasy());
+        for member in self.timers.suspects().into_iter().chain(last_sender) {
+            self.announce(member);
+        }
+        let (lost, heard) = (alone || self.silence.has_lost_contact(), self.silence.has_heard());
+        self.update_contact(|contact| (contact.answered, contact.heard) = (contact.answered && !lost, heard));
+        if alone {
+            self.silence.reset();
+        }
+    }
+
+    fn update_contact(&self, update: impl FnOnce(&mut Contact)) {
+        self.contact.send_if_modified(|contact| {
+            let before = *contact;
+            update(contact);
+            *contact != before
+        });
+    }
+
+    /// Sends a packet that a member answers whichever record of it this node has.
+    fn announce(&mut self, to: Member) {
+        let outcome = self.foca.announce(to, &mut self.runtime);
+        log_error(outcome, "announce");
+    }
+
+    fn change(&mut self, edit: impl FnOnce(&mut Member)) {
+        let before = self.foca.identity().clone();
+        let mut me = before.clone();
+        edit(&mut me);
+        if me == before {
+            return;
+        }
+        if me.boot != before.boot {
+            self.sealer.set_boot(me.boot);
+        }
+        if me.address != before.address {
+            self.silence.reset();
+            self.update_contact(|contact| contact.answered = false);
+        }
+        let outcome = self.foca.change_identity(me.later(), &mut self.runtime);
+        // After the change foca probes no member until it gets an update.
+        let outcome = outcome.and_then(|()| self.foca.apply_many(std::iter::empty(), false, &mut self.runtime));
+        log_error(outcome, "identity change");
+        self.publish();
+    }
+
     fn handle_command(&mut self, command: Command) {
         match command {
             Command::Apply(list, source) => {
@@ -238,17 +389,10 @@ impl Task {
                 let outcome = self.foca.apply_many(list.into_iter(), broadcast, &mut self.runtime);
                 log_error(outcome, "member list");
             }
-            Command::Announce(to) => {
-                let outcome = self.foca.announce(to, &mut self.runtime);
-                log_error(outcome, "announce");
-            }
-            Command::Change(standing, address) => {
-                let mut me = self.foca.identity().later();
-                me.standing = standing;
-                me.address = address.unwrap_or(me.address);
-                let outcome = self.foca.change_identity(me, &mut self.runtime);
-                log_error(outcome, "identity change");
-                self.publish();
+            Command::Announce(to) => self.announce(to),
+            Command::Change(edit, done) => {
+                self.change(edit);
+                let _ = done.send(());
             }
             Command::List(answer) => {
                 let me = foca::Member::alive(self.foca.identity().clone());
@@ -266,6 +410,18 @@ impl Task {
             Ok((_, text)) => {
                 let outcome = self.handle_payload(text);
                 log_error(outcome, "packet");
+                self.note_packet(text);
+            }
+            Err(Dropped::EarlierBoot { ahead }) if !self.corrected_boot => {
+                // To the address in the sealed record. If the packet is a replay, that node has this boot already.
+                if let Ok(foca::Header::<Member> { src: mut sender, .. }) =
+                    PostcardCodec.decode_header(decrypted(packet))
+                    && sender.is_valid()
+                {
+                    self.corrected_boot = true;
+                    sender.boot = ahead;
+                    self.announce(sender);
+                }
             }
             Err(Dropped::WrongKey(theirs)) if self.wrong_key.now() => {
                 tracing::warn!(
@@ -281,6 +437,32 @@ impl Task {
             }
             Err(dropped) => tracing::trace!(%from, %dropped, "membership packet dropped"),
         }
+    }
+
+    /// Notes what a packet's header says about this node and its sender.
+    fn note_packet(&mut self, text: &[u8]) {
+        let Ok(foca::Header::<Member> { src, dst, message, .. }) = PostcardCodec.decode_header(text) else { return };
+        let me = self.foca.identity();
+        if dst.peer() != me.peer() || !src.is_valid() {
+            return;
+        }
+        let answer = matches!(message, Message::Ack(_) | Message::ForwardedAck { .. } | Message::Feed);
+        let answer = answer && dst.boot == me.boot && dst.address == me.address;
+        let later_boot = if dst.boot > me.boot { dst.boot } else { 0 };
+        self.silence.note_packet();
+        if answer {
+            self.silence.reset();
+            if message == Message::Feed {
+                self.timers.acquit(src.peer());
+            }
+        }
+        self.last_sender = Some(src);
+        self.update_contact(|contact| {
+            (contact.heard, contact.highest_boot) = (true, contact.highest_boot.max(later_boot));
+            if answer {
+                (contact.answered, contact.caller) = (true, None);
+            }
+        });
     }
 
     /// Returns the remaining capacity for records from `source`.
@@ -349,7 +531,7 @@ impl Task {
         while let Some((to, text)) = self.runtime.to_send() {
             let packet = self.sealer.seal(&text);
             // SWIM tolerates packet loss, so a failed send is not retried.
-            if let Err(error) = self.socket.send_to(&packet, to.address).await {
+            if let Err(error) = self.socket.send_to(&packet, canonical(to.address)).await {
                 tracing::trace!(%error, to = %to.address, "membership packet send failed");
             }
         }
@@ -359,7 +541,7 @@ impl Task {
             if matches!(timer, Timer::RemoveDown(_)) && self.timers.len() > self.capacity / 4 {
                 after = Duration::ZERO;
             }
-            self.timers.set(now + after, timer);
+            self.timers.set(now + after, Entry { timer, postponed: false });
         }
         let mut changed = false;
         while let Some(notification) = self.runtime.to_notify() {
@@ -487,6 +669,75 @@ mod tests {
         assert_eq!(ann.table().len(), 2);
         let message = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();
         assert_eq!(message, "");
+    }
+
+    /// Starts members that know each other, and a socket in the place of one more.
+    async fn cluster_with_socket() -> (Vec<Members>, UdpSocket, Member) {
+        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let mute = Member::new(Identity::from_seed([9; 32]).peer(), socket.local_addr().unwrap(), "a", 1, 1);
+        let (nodes, records): (Vec<_>, Vec<_>) = [node(1, 7).await, node(2, 7).await].into_iter().unzip();
+        for node in &nodes {
+            node.apply(&write_list(records.iter().cloned().chain([mute.clone()]))).await.unwrap();
+            until(node, |table| table.len() == 3).await;
+        }
+        (nodes, socket, mute)
+    }
+
+    /// Lets time pass in steps, so that packets are delivered between them.
+    async fn pass(seconds: u64, mut between: impl FnMut()) {
+        for _ in 0..seconds * 20 {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+            between();
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_member_is_declared_down_and_later_after_a_stall() {
+        for (stall, present) in [(0, 2), (5, 3)] {
+            let (nodes, _socket, _) = cluster_with_socket().await;
+            tokio::time::advance(Duration::from_secs(stall)).await;
+            pass(25, || {}).await;
+            assert!(nodes.iter().all(|node| node.table().len() == present), "after a stall of {stall} s");
+            pass(30, || {}).await;
+            assert!(nodes.iter().all(|node| node.table().len() == 2));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_member_that_loses_every_probe_stays_while_it_answers_when_asked() {
+        let (nodes, socket, lossy) = cluster_with_socket().await;
+        let keys: ClusterKeys = ClusterKey::new([7; 32]).into();
+        let mut sealer = Sealer::new(&Identity::from_seed([9; 32]), &keys).unwrap();
+        let (mut opener, socket) = (Opener::new(lossy.peer(), keys), socket.into_std().unwrap());
+        let answer = || {
+            let mut packet = [0; PACKET];
+            while let Ok((length, from)) = socket.recv_from(&mut packet) {
+                let (_, text) = opener.open(&mut packet[..length]).unwrap();
+                let asked: foca::Header<Member> = PostcardCodec.decode_header(text).unwrap();
+                if asked.message == Message::Announce {
+                    let feed =
+                        foca::Header { src: lossy.clone(), dst: asked.src, src_incarnation: 0, message: Message::Feed };
+                    socket.send_to(&sealer.seal(&postcard::to_allocvec(&feed).unwrap()), from).unwrap();
+                }
+            }
+            assert!(nodes.iter().all(|node| node.table().len() == 3));
+        };
+        pass(60, answer).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_without_answers_declares_no_member_down() {
+        let (deaf, _) = node(1, 7).await;
+        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let other = Member::new(Peer([9; 32]), socket.local_addr().unwrap(), "a", 1, 1);
+        deaf.change(Standing::Ready, None).await;
+        deaf.apply(&write_list([other])).await.unwrap();
+        pass(20, || {}).await;
+        assert_eq!(
+            read_list(&deaf.list().await.unwrap()).unwrap().len(),
+            1,
+            "it is alone, and has no verdict to spread"
+        );
     }
 
     /// Returns forged members at an unreachable address.

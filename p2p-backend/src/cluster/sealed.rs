@@ -13,6 +13,9 @@
 //! A sender's key is the keyed BLAKE3 of peer, boot and salt, so no nonce is reused across restarts. A receiver tracks
 //! each sender's latest boot and last 128 numbers, and drops replays and packets of earlier boots. After its own
 //! restart it may accept an old packet once more, which is harmless because SWIM updates are versioned.
+//!
+//! A sender whose disk was restored counts from an earlier boot too. It is told the boot to overtake; its old packets
+//! stay refused.
 
 use std::collections::HashMap;
 
@@ -40,9 +43,12 @@ pub(super) enum Dropped {
     /// It was tampered with, or its sender does not know the key.
     #[error("packet authentication failed")]
     Forged,
-    /// A duplicate, or from an earlier boot of its sender.
+    /// A duplicate.
     #[error("replayed packet")]
     Replayed,
+    /// Authentic, but replayed or from a restored disk. `ahead` exceeds the packet's boot, and is at least the known one.
+    #[error("packet of an earlier boot")]
+    EarlierBoot { ahead: u32 },
     /// Another node has this node's peer id.
     #[error("duplicate peer id")]
     DuplicateId,
@@ -53,6 +59,7 @@ pub(super) enum Dropped {
 
 /// Encrypts outgoing packets.
 pub(super) struct Sealer {
+    cluster_key: ClusterKey,
     prefix: [u8; 49],
     key: LessSafeKey,
     number: u64,
@@ -72,7 +79,13 @@ impl Sealer {
         prefix[5..37].copy_from_slice(&identity.peer().0);
         prefix[37..41].copy_from_slice(&identity.boot().to_be_bytes());
         prefix[41..].copy_from_slice(&random::<8>()?);
-        Ok(Self { prefix, key: sender_key(key, &prefix), number: 0 })
+        Ok(Self { cluster_key: key.clone(), prefix, key: sender_key(key, &prefix), number: 0 })
+    }
+
+    /// Continues as a later boot.
+    pub(super) fn set_boot(&mut self, boot: u32) {
+        self.prefix[37..41].copy_from_slice(&boot.to_be_bytes());
+        self.key = sender_key(&self.cluster_key, &self.prefix);
     }
 
     /// Returns `text` as a packet.
@@ -88,6 +101,11 @@ impl Sealer {
         packet.append(&mut body);
         packet
     }
+}
+
+/// Returns the text of a packet that [`Opener::open`] has decrypted and dropped as [`Dropped::EarlierBoot`].
+pub(super) fn decrypted(packet: &[u8]) -> &[u8] {
+    &packet[HEADER..packet.len() + HEADER - OVERHEAD]
 }
 
 fn sender_key(key: &ClusterKey, prefix: &[u8]) -> LessSafeKey {
@@ -132,7 +150,7 @@ impl Sender {
 /// Authenticates and decrypts incoming packets.
 pub(super) struct Opener {
     me: Peer,
-    /// The prefix of this node's packets.
+    /// The prefix of this node's packets; their boot may rise.
     own: Option<[u8; 49]>,
     keys: ClusterKeys,
     senders: HashMap<Peer, Sender>,
@@ -159,7 +177,7 @@ impl Opener {
         if packet.len() < OVERHEAD || packet[0] != VERSION {
             return Err(Dropped::Foreign);
         }
-        if self.own.is_some_and(|own| packet.starts_with(&own)) {
+        if self.own.is_some_and(|own| packet[..37] == own[..37] && packet[41..49] == own[41..]) {
             return Err(Dropped::Own);
         }
         let (header, body) = packet.split_at_mut(HEADER);
@@ -182,9 +200,10 @@ impl Opener {
             }
             known => {
                 // The same boot and salt under the other cluster key counts as newer.
-                let earlier = known.as_ref().is_some_and(|sender| {
+                let later = known.as_ref().filter(|sender| {
                     sender.boot > boot || (sender.boot == boot && sender.prefix[41..49] != header[41..49])
                 });
+                let ahead = later.map(|sender| sender.boot.max(boot.saturating_add(1)));
                 if known.is_none() && self.senders.len() >= MOST_SENDERS {
                     return Err(Dropped::Replayed);
                 }
@@ -194,8 +213,8 @@ impl Opener {
                 if peer == self.me {
                     return Err(Dropped::DuplicateId);
                 }
-                if earlier {
-                    return Err(Dropped::Replayed);
+                if let Some(ahead) = ahead {
+                    return Err(Dropped::EarlierBoot { ahead });
                 }
                 let prefix = header[..49].try_into().expect("49 bytes");
                 self.senders.insert(peer, Sender { boot, prefix, key, highest: number, seen: 1 });
@@ -279,7 +298,16 @@ mod tests {
         let new = Identity::take_up(dir.path()).unwrap();
         let mut sealer = Sealer::new(&new, &keys(7)).unwrap();
         assert!(opener.open(&mut sealer.seal(b"z")).is_ok());
-        assert_eq!(opener.open(&mut later.clone()), Err(Dropped::Replayed));
+        assert_eq!(opener.open(&mut later.clone()), Err(Dropped::EarlierBoot { ahead: 2 }));
+        // A restored disk starts the same boot once more, and overtakes it.
+        let mut restored = Sealer::new(&new, &keys(7)).unwrap();
+        let refused = restored.seal(b"again");
+        assert_eq!(opener.open(&mut refused.clone()), Err(Dropped::EarlierBoot { ahead: 3 }));
+        restored.set_boot(4);
+        assert!(opener.open(&mut restored.seal(b"now")).is_ok());
+        for mut replayed in [first, later, refused, sealer.seal(b"z")] {
+            assert_eq!(opener.open(&mut replayed), Err(Dropped::EarlierBoot { ahead: 4 }));
+        }
     }
 
     proptest! {

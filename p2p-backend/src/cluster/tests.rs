@@ -211,3 +211,102 @@ async fn a_restarted_node_rejoins_with_a_higher_boot_counter() {
     first.until(ready(2)).await;
     assert_eq!(second.own().boot, 2);
 }
+
+impl Node {
+    /// Waits for a problem with this text.
+    async fn reports(&self, text: &str) {
+        eventually(|| self.problems().iter().any(|problem| problem.contains(text))).await;
+    }
+}
+
+async fn eventually(holds: impl Fn() -> bool) {
+    let begin = Instant::now();
+    while !holds() {
+        assert!(begin.elapsed() < Duration::from_secs(60), "not in time");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_restored_from_a_backup_is_a_member_again() {
+    // With one boot since the backup the node repeats that boot; with two it is behind.
+    for boots in [1, 2] {
+        let first = Fixture::new(7, &[]).start().await;
+        first.until(ready(1)).await;
+        let fixture = Fixture::new(7, &[&first]);
+        Identity::take_up(fixture.dir.path()).unwrap();
+        let path = fixture.dir.path().join("identity");
+        let backup = std::fs::read(&path).unwrap();
+        (1..boots).for_each(|_| drop(Identity::take_up(fixture.dir.path()).unwrap()));
+        let before = fixture.start().await;
+        first.until(ready(2)).await;
+        before.leave(soon()).await;
+        first.until(ready(1)).await;
+        std::fs::write(&path, backup).unwrap();
+        let restored = fixture.start().await;
+        first.until(ready(2)).await;
+        let boot = restored.own().boot;
+        assert!(boot > before.own().boot);
+        assert!(std::fs::read_to_string(&path).unwrap().contains(&format!("boot = {boot}\n")));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_without_udp_is_not_ready_and_says_so() {
+    let first = Fixture::new(7, &[]).start().await;
+    first.until(ready(1)).await;
+    // The advertised port forwards TCP only.
+    let forwarder = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut fixture = Fixture::new(7, &[&first]);
+    fixture.config.advertise = Some(forwarder.local_addr().unwrap());
+    let bound = Bound::bind(fixture.config.clone(), fixture.dir.path()).await.unwrap();
+    let behind = bound.address();
+    tokio::spawn(async move {
+        while let Ok((mut from, _)) = forwarder.accept().await {
+            let mut to = tokio::net::TcpStream::connect(behind).await.unwrap();
+            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut from, &mut to).await });
+        }
+    });
+    let deaf = bound.start(Arc::new(Echo::default())).unwrap();
+    deaf.reports("no answer over UDP").await;
+    assert_eq!(deaf.own().standing, Standing::Joining);
+    assert!(deaf.gossip.linked().is_empty());
+    assert_eq!((first.own().standing, first.problems()), (Standing::Ready, Vec::new()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_closed_gossip_port_is_named_and_peers_do_not_count_on_it() {
+    let closed = |seeds: &[&Node]| {
+        let mut fixture = Fixture::new(7, seeds);
+        // Peers dial the address of `listen`.
+        fixture.config.gossip_listen = SocketAddr::from(([127, 0, 0, 2], 0));
+        fixture
+    };
+    let first = closed(&[]).start().await;
+    first.until(ready(1)).await;
+    let second = closed(&[&first]).start().await;
+    second.reports("swarm.gossip_listen").await;
+    first.until(|table| table.iter().any(|member| member.peer() == second.identity.peer() && member.gossip == 0)).await;
+    assert_eq!(second.gossip_reach(), 1);
+    let open = Fixture::new(7, &[&first]).start().await;
+    eventually(|| open.gossip_reach() == 3).await;
+    assert_eq!(open.problems(), [""; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_seed_that_does_not_resolve_is_named() {
+    let mut fixture = Fixture::new(7, &[]);
+    fixture.config.seeds = vec!["seed.invalid".into()];
+    fixture.start().await.reports("seed `seed.invalid` does not resolve").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn connections_to_former_neighbours_are_closed() {
+    let mut nodes = vec![Fixture::new(7, &[]).start().await];
+    for count in 1..16 {
+        nodes[0].until(ready(count)).await;
+        nodes.push(Fixture::new(7, &[&nodes[0]]).start().await);
+    }
+    // At distances 1, 2, 4 and 8 in both directions, of which the last two coincide.
+    eventually(|| nodes.iter().all(|node| node.gossip_reach() == 16 && node.gossip.linked().len() == 7)).await;
+}

@@ -2,15 +2,16 @@
 //!
 //! | request | what it does |
 //! | --- | --- |
-//! | `POST /swarm/forget/sha256:…` | deletes a blob on all members, with a tombstone for 24 h |
+//! | `POST /swarm/forget/sha256:…` | deletes a blob on all members, with a tombstone for 24 h; returns how many it reaches |
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
-use axum::Router;
 use axum::extract::Path as Part;
 use axum::routing::post;
+use axum::{Json, Router};
 use http::StatusCode;
 use nydus_rafs::Digest;
 use nydus_registry::private;
@@ -20,10 +21,13 @@ use crate::transfer::Driver;
 
 /// The socket's name.
 const NAME: &str = "control.sock";
+/// How often it is tried to create the socket on a full disk.
+const RETRY: Duration = Duration::from_secs(2);
 
 /// The control socket; removed on drop.
 #[derive(Debug)]
 pub(crate) struct Control {
+    /// None while the disk has no room for it.
     listener: Option<UnixListener>,
     path: PathBuf,
 }
@@ -31,17 +35,15 @@ pub(crate) struct Control {
 impl Control {
     /// Listens in `data_dir`, which this daemon has locked.
     pub(crate) fn bind(data_dir: &Path) -> io::Result<Self> {
-        let (path, new) = (data_dir.join(NAME), data_dir.join("control.new"));
-        // Remove stale sockets of an earlier process.
-        for left in [&path, &new] {
-            match std::fs::remove_file(left) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                _ => {}
+        let path = data_dir.join(NAME);
+        let listener = match listen(&path) {
+            Err(error) if private::is_full(&error) => {
+                tracing::warn!(path = %path.display(), %error, "disk full: `swarm forget` works on this node when there is room; free some space");
+                None
             }
-        }
-        let listener = UnixListener::from_std(private::listen(&new)?)?;
-        std::fs::rename(&new, &path)?;
-        Ok(Self { listener: Some(listener), path })
+            listener => Some(listener?),
+        };
+        Ok(Self { listener, path })
     }
 
     /// Serves until dropped.
@@ -51,19 +53,38 @@ impl Control {
             async move {
                 let digest = digest.strip_prefix("sha256:").and_then(|hex| hex.parse::<Digest>().ok());
                 match digest {
-                    Some(digest) => {
-                        driver.forget(digest);
-                        (StatusCode::ACCEPTED, "")
-                    }
-                    None => (StatusCode::BAD_REQUEST, "give a digest: sha256: and 64 hex digits"),
+                    Some(digest) => Ok((StatusCode::ACCEPTED, Json(driver.forget(digest)))),
+                    None => Err((StatusCode::BAD_REQUEST, "give a digest: sha256: and 64 hex digits")),
                 }
             }
         };
-        let Some(listener) = self.listener.take() else { return };
+        let listener = loop {
+            if let Some(listener) = self.listener.take() {
+                break listener;
+            }
+            tokio::time::sleep(RETRY).await;
+            self.listener =
+                listen(&self.path).inspect_err(|error| tracing::debug!(%error, "no control socket yet")).ok();
+        };
         if let Err(error) = axum::serve(listener, Router::new().route("/swarm/forget/{digest}", post(forget))).await {
             tracing::error!(%error, "control socket failed");
         }
     }
+}
+
+fn listen(path: &Path) -> io::Result<UnixListener> {
+    path.parent().map_or(Ok(()), private::create_dir)?;
+    let new = path.with_extension("new");
+    // Remove stale sockets of an earlier process.
+    for left in [path, &new] {
+        match std::fs::remove_file(left) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+    }
+    let listener = UnixListener::from_std(private::listen(&new)?)?;
+    std::fs::rename(&new, path)?;
+    Ok(listener)
 }
 
 impl Drop for Control {

@@ -34,7 +34,7 @@ impl Health {
         let disk = match tokio::time::timeout(LIMIT, tokio::task::spawn_blocking(move || touch(&dir))).await {
             Ok(Ok(Ok(()))) => None,
             // A full disk is healthy: bytes are passed through uncached.
-            Ok(Ok(Err(error))) if error.kind() == std::io::ErrorKind::StorageFull => None,
+            Ok(Ok(Err(error))) if private::is_full(&error) => None,
             Ok(Ok(Err(error))) => Some(format!("{} cannot be written: {error}", self.data_dir.display())),
             Ok(Err(_)) | Err(_) => Some(format!("disk check of {} timed out", self.data_dir.display())),
         };
@@ -46,5 +46,7 @@ impl Health {
 }
 
 fn touch(dir: &Path) -> std::io::Result<()> {
+    // A disk that was full at the start may not have had room for the directory.
+    private::create_dir(dir)?;
     private::write(&dir.join("healthy"), "ok")
 }

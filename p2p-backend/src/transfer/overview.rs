@@ -3,7 +3,7 @@
 use super::{Driver, view};
 use crate::cluster::member::{Member, Standing};
 use crate::mirror::metrics::Of;
-use nydus_registry::overview::{Blob, Peer, Status};
+use nydus_registry::overview::{Blob, Diagnosis, Peer, Status};
 
 fn standing(member: &Member) -> String {
     match member.standing {
@@ -16,14 +16,14 @@ fn standing(member: &Member) -> String {
 
 impl Driver {
     /// Returns the node's status, or `None` before it has started.
-    pub(crate) fn status(&self) -> Option<Status> {
+    pub(crate) fn status(&self) -> Option<Diagnosis> {
         let (node, metrics) = (self.node()?, &self.metrics);
         let table = node.table();
         let own = view::find(&table, &node.identity().peer())?;
         let bytes = |source| metrics.bytes.get_or_create(&Of { source }).get();
         let (registry, peers) = (bytes("registry"), bytes("peer"));
         let taken = registry + peers;
-        Some(Status {
+        let status = Status {
             peer: own.peer().to_string(),
             address: own.address.to_string(),
             zone: own.zone.to_string(),
@@ -35,7 +35,8 @@ impl Driver {
             sent_bytes: metrics.to_peers.get(),
             egress_ratio: (taken > 0).then(|| registry as f64 / taken as f64),
             quarantines: metrics.quarantines.get(),
-        })
+        };
+        Some(Diagnosis { status, problems: node.problems() })
     }
 
     /// Lists the cluster members.

@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use nydus_rafs::Digest;
+use nydus_registry::overview::Delivery;
 use nydus_registry::{input, private};
 
 use super::Driver;
@@ -95,10 +96,12 @@ impl Tombstones {
 
 impl Driver {
     /// Deletes a blob on all nodes, with a tombstone of the maximum lifetime.
-    pub(crate) fn forget(&self, digest: Digest) {
+    pub(crate) fn forget(&self, digest: Digest) -> Delivery {
         tracing::warn!(digest = %format_args!("sha256:{digest}"), "tombstone set by the operator: all members delete the blob and do not cache it for 24 h");
         self.tombstones.own().insert(digest);
         self.add_tombstone(Object(digest), nydus_scheduler::TOMBSTONE_LIFETIME);
+        let (reachable, members) = self.node().map_or((1, 1), |node| (node.gossip_reach(), node.table().len()));
+        Delivery { reachable: reachable as u64, members: members as u64 }
     }
 
     /// Sets a tombstone.

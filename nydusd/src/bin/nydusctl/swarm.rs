@@ -11,7 +11,7 @@ use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::client::conn::http1::handshake;
 use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
-use nydus_registry::overview::{Blob, Peer, Status};
+use nydus_registry::overview::{Blob, Delivery, Diagnosis, Peer};
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
@@ -24,7 +24,7 @@ const MOST: usize = 64 << 20;
 /// What is to be done.
 #[derive(Debug, Subcommand)]
 pub(crate) enum What {
-    /// Show this node's peer ID, state and traffic
+    /// Show this node's peer ID, state, traffic and problems
     Status,
     /// List the nodes of the cluster
     Peers,
@@ -59,7 +59,7 @@ pub(crate) async fn run(address: &str, what: &What, raw: bool) -> anyhow::Result
     Ok(match what {
         What::Peers => peers(&read::<Vec<Peer>>(&text)?),
         What::Blobs => blobs(&read::<Vec<Blob>>(&text)?),
-        _ => status(read::<Option<Status>>(&text)?.as_ref()),
+        _ => status(read::<Option<Diagnosis>>(&text)?.as_ref()),
     })
 }
 
@@ -67,16 +67,27 @@ async fn forget(digest: &str, socket: &Path) -> anyhow::Result<String> {
     let path = format!("/swarm/forget/{digest}");
     let asking = async { ask(UnixStream::connect(socket).await?, Method::POST, &path, "nydus-p2p").await };
     let told = tokio::time::timeout(LIMIT, asking).await.unwrap_or_else(|_| bail!("timed out after {LIMIT:?}"));
-    told.with_context(|| {
+    let told = told.with_context(|| {
         format!(
             "cannot delete {digest} through {}; check that nydus-p2p runs with a [swarm] section, that this \
              is control.sock in its data_dir, and that you are its user",
             socket.display()
         )
     })?;
-    Ok(format!(
-        "deleting {digest} on all nodes: peers serve it for up to 10 s more, and do not cache it again for 24 h"
-    ))
+    // The first release of nydus-p2p does not count.
+    let delivery = if told.is_empty() { None } else { Some(read(&told)?) };
+    Ok(deleting(digest, delivery))
+}
+
+fn deleting(digest: &str, delivery: Option<Delivery>) -> String {
+    let nodes = delivery.map_or_else(|| "all".into(), |to| format!("{} of {}", to.reachable, to.members));
+    let mut out = format!(
+        "deleting {digest} on {nodes} nodes: peers serve it for up to 10 s more, and do not cache it again for 24 h"
+    );
+    if delivery.is_some_and(|to| to.reachable < to.members) {
+        out += "\ngossip may not reach the others: run `nydusctl swarm status` there, and repeat this command on them";
+    }
+    out
 }
 
 fn read<T: DeserializeOwned>(text: &[u8]) -> anyhow::Result<T> {
@@ -106,8 +117,8 @@ async fn ask(
     }
 }
 
-fn status(status: Option<&Status>) -> String {
-    let Some(status) = status else { return "The node is starting.".into() };
+fn status(diagnosis: Option<&Diagnosis>) -> String {
+    let Some(Diagnosis { status, problems }) = diagnosis else { return "The node is starting.".into() };
     let mut out = String::new();
     let _ = writeln!(out, "Peer:                   {}", status.peer);
     let _ = writeln!(out, "Address:                {}", status.address);
@@ -121,6 +132,9 @@ fn status(status: Option<&Status>) -> String {
     let ratio = status.egress_ratio.map_or_else(|| "-".into(), |ratio| format!("{ratio:.3}"));
     let _ = writeln!(out, "Registry's part:        {ratio}");
     let _ = write!(out, "Quarantines:            {}", status.quarantines);
+    for problem in problems {
+        let _ = write!(out, "\nProblem:                {problem}");
+    }
     out
 }
 
@@ -146,4 +160,26 @@ fn blobs(blobs: &[Blob]) -> String {
 
 fn megabytes(bytes: u64) -> String {
     format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_status_lists_problems_and_accepts_a_daemon_that_reports_none() {
+        let released = r#"{"peer":"p","address":"a","zone":"","standing":"joining","members":0,"stored_bytes":0,
+            "registry_bytes":0,"peer_bytes":0,"sent_bytes":0,"egress_ratio":null,"quarantines":0"#;
+        let printed = |rest: &str| status(Some(&read(format!("{released}{rest}").as_bytes()).unwrap()));
+        assert!(!printed("}").contains("Problem"));
+        assert!(printed(r#","problems":["no UDP"]}"#).ends_with("\nProblem:                no UDP"));
+    }
+
+    #[test]
+    fn forget_says_how_many_nodes_it_reaches() {
+        let printed = |reachable| deleting("d", Some(Delivery { reachable, members: 3 }));
+        assert!(printed(3).contains("on 3 of 3 nodes") && !printed(3).contains("others"));
+        assert!(printed(1).contains("on 1 of 3 nodes") && printed(1).contains("others"));
+        assert!(deleting("d", None).contains("on all nodes"));
+    }
 }

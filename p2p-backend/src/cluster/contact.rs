@@ -1,0 +1,83 @@
+//! Whether members answer this node's membership packets.
+//!
+//! A node without answers cannot tell who is down: the fault is more likely its own address, port or link. It accuses
+//! no member then, and waits longer while members are slow (after the local health of Lifeguard, Dadgar et al. 2018).
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+/// Seconds without an answer after which a node asks the member that it last heard from.
+const UNEASY: u32 = 2;
+/// After which it has lost contact.
+const LOST: u32 = 4;
+/// After which it is alone; as long as a failed probe and its suspicion take.
+const ALONE: u32 = 9;
+/// Seconds for which a sign of overload counts, and by which it extends a suspicion.
+const PATIENCE: u32 = 30;
+/// A tick that is later than this is a sign of overload.
+const LAG: Duration = Duration::from_millis(500);
+
+/// What membership packets have shown about this node.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Contact {
+    /// Whether a member has recently answered at the advertised address, which proves both directions.
+    pub(super) answered: bool,
+    /// Whether any packet of a member has arrived lately.
+    pub(super) heard: bool,
+    /// The highest boot counter at which a member has addressed this node.
+    pub(super) highest_boot: u32,
+    /// A peer that joined through this node while it had no answers.
+    pub(super) caller: Option<SocketAddr>,
+}
+
+/// Counts seconds in ticks, so that time in which this process is not scheduled does not count.
+#[derive(Debug, Default)]
+pub(super) struct Silence {
+    since_answer: u32,
+    /// None until the first packet.
+    since_packet: Option<u32>,
+    /// Ticks for which the cluster still counts as overloaded.
+    overloaded: u32,
+    incarnations: u64,
+}
+
+impl Silence {
+    /// `incarnations` is their sum over all members, which rises whenever one refutes a suspicion.
+    pub(super) fn tick(&mut self, lag: Duration, incarnations: u64) {
+        let refuted = incarnations > std::mem::replace(&mut self.incarnations, incarnations);
+        self.overloaded = if refuted || lag > LAG { PATIENCE } else { self.overloaded.saturating_sub(1) };
+        self.since_answer = self.since_answer.saturating_add(1);
+        self.since_packet = self.since_packet.map(|ticks| ticks.saturating_add(1));
+    }
+
+    /// Returns the time to add to a suspicion.
+    pub(super) fn patience(&self) -> Option<Duration> {
+        (self.overloaded > 0).then_some(Duration::from_secs(PATIENCE.into()))
+    }
+
+    pub(super) fn note_packet(&mut self) {
+        self.since_packet = Some(0);
+    }
+
+    /// Starts anew: after an answer, or when there is no member that could give one.
+    pub(super) fn reset(&mut self) {
+        self.since_answer = 0;
+    }
+
+    /// The limit spans the longest backoff of a peer that tries to join.
+    pub(super) fn has_heard(&self) -> bool {
+        self.since_packet.is_some_and(|ticks| ticks < 2 * ALONE)
+    }
+
+    pub(super) fn is_uneasy(&self) -> bool {
+        self.since_answer >= UNEASY
+    }
+
+    pub(super) fn has_lost_contact(&self) -> bool {
+        self.since_answer >= LOST
+    }
+
+    pub(super) fn is_alone(&self) -> bool {
+        self.since_answer >= ALONE && self.overloaded == 0
+    }
+}

@@ -1,0 +1,41 @@
+//! What keeps this node from working as a member, for the log and for `nydusctl swarm status`.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+/// What a problem is about; each has at most one at a time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Subject {
+    /// The names in `swarm.seeds`.
+    Names,
+    /// The connection to any other node.
+    Seeds,
+    /// This node's address and the ports of `swarm.listen`.
+    Membership,
+    /// The port of `swarm.gossip_listen`.
+    Gossip,
+}
+
+/// The current problems, each with its cause and fix.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Problems(Arc<Mutex<BTreeMap<Subject, String>>>);
+
+impl Problems {
+    fn current(&self) -> MutexGuard<'_, BTreeMap<Subject, String>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records a problem; true if its subject had none, so that it is worth a log line.
+    pub(super) fn set(&self, subject: Subject, text: &str) -> bool {
+        self.current().insert(subject, text.to_owned()).is_none()
+    }
+
+    /// Ends a problem; true if there was one.
+    pub(super) fn clear(&self, subject: Subject) -> bool {
+        self.current().remove(&subject).is_some()
+    }
+
+    pub(super) fn list(&self) -> Vec<String> {
+        self.current().values().cloned().collect()
+    }
+}

@@ -1,0 +1,175 @@
+//! Joining, with each node in a network namespace of its own and with the default ports.
+
+use std::io::{BufRead as _, BufReader};
+use std::os::unix::fs::PermissionsExt as _;
+use std::process::{Child, Command, Stdio};
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use nydus_backend::overview::{Delivery, Diagnosis, Peer};
+use serde::de::DeserializeOwned;
+use tempfile::TempDir;
+
+use crate::node::until;
+
+/// A machine: network and mount namespaces, which last as long as the process that holds them.
+struct Machine {
+    dir: TempDir,
+    holder: Child,
+    daemon: Option<Child>,
+}
+
+impl Machine {
+    fn new() -> Option<Self> {
+        let mut command = Command::new("unshare");
+        command.args(["--net", "--mount", "sh", "-c", "ip link set lo up && command -v curl && exec cat"]);
+        let mut holder = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        if BufReader::new(holder.stdout.as_mut().unwrap()).lines().next().is_none() {
+            holder.wait().unwrap();
+            assert!(std::env::var_os("CI").is_none(), "no namespaces, and in CI nothing may be skipped");
+            println!("skipped: needs network namespaces, ip and curl");
+            return None;
+        }
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("key"), hex::encode([7; 32])).unwrap();
+        std::fs::set_permissions(dir.path().join("key"), std::fs::Permissions::from_mode(0o600)).unwrap();
+        Some(Self { dir, holder, daemon: None })
+    }
+
+    /// Returns two machines with a cable between their `eth0`, which have no address yet.
+    fn pair() -> Option<[Self; 2]> {
+        let pair = [Self::new()?, Self::new()?];
+        pair[0].sh(&format!("ip link add eth0 type veth peer name eth0 netns {}", pair[1].holder.id()));
+        pair.iter().for_each(|machine| drop(machine.sh("ip link set eth0 up")));
+        Some(pair)
+    }
+
+    fn shell(&self, script: &str) -> Command {
+        let mut command = Command::new("nsenter");
+        command.args(["--net", "--mount", "--target", &self.holder.id().to_string(), "sh", "-ec"]);
+        command.arg(format!("cd {}; {script}", self.dir.path().display()));
+        command
+    }
+
+    fn sh(&self, script: &str) -> String {
+        let output = self.shell(script).output().unwrap();
+        assert!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    /// Starts nydus-p2p with these keys of `[swarm]`.
+    fn start(&mut self, keys: &str) {
+        let dir = self.dir.path().display();
+        let config = format!("data_dir = \"{dir}/disk/data\"\n[swarm]\ncluster_key_file = \"{dir}/key\"\n{keys}");
+        std::fs::write(self.dir.path().join("config"), config).unwrap();
+        let script = format!("exec {} --config config 2>>log", env!("CARGO_BIN_EXE_nydus-p2p"));
+        self.daemon = Some(self.shell(&script).spawn().unwrap());
+        until(self.dir.path(), || self.ask::<Diagnosis>("127.0.0.1:4002/swarm/status"));
+    }
+
+    fn stop(&mut self, signal: Signal) {
+        if let Some(mut daemon) = self.daemon.take() {
+            kill(Pid::from_raw(daemon.id() as i32), signal).unwrap();
+            daemon.wait().unwrap();
+        }
+    }
+
+    fn ask<T: DeserializeOwned>(&self, arguments: &str) -> Option<T> {
+        serde_json::from_str(&self.sh(&format!("curl -s --noproxy '*' {arguments} || true"))).ok()
+    }
+
+    fn log(&self) -> String {
+        std::fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()
+    }
+
+    /// Waits until the ready members are those at these addresses.
+    fn sees(&self, addresses: &[&str]) {
+        until(self.dir.path(), || {
+            let peers: Vec<Peer> = self.ask("127.0.0.1:4002/swarm/peers")?;
+            let ready = peers.iter().filter(|peer| peer.standing == "ready");
+            let mut found: Vec<&str> = ready.map(|peer| peer.address.trim_end_matches(":4011")).collect();
+            found.sort_unstable();
+            (found == addresses).then_some(())
+        });
+    }
+
+    /// Waits until `swarm forget` reaches so many nodes.
+    fn reaches(&self, nodes: u64) {
+        let request = format!("-X POST --unix-socket disk/data/control.sock x/swarm/forget/sha256:{}", "0".repeat(64));
+        until(self.dir.path(), || self.ask(&request).filter(|to: &Delivery| to.reachable == nodes));
+    }
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            println!("{}", self.log());
+        }
+        self.stop(Signal::SIGKILL);
+        // This closes its input, which ends it.
+        self.holder.wait().unwrap();
+    }
+}
+
+const SEED: &str = "seeds = [\"10.79.1.1\"]";
+const BOTH: [&str; 2] = ["10.79.1.1", "10.79.1.2"];
+
+fn connect(pair: &[Machine; 2]) {
+    pair.iter().zip(BOTH).for_each(|(machine, ip)| drop(machine.sh(&format!("ip address add {ip}/24 dev eth0"))));
+}
+
+#[test]
+fn a_seed_with_two_networks_learns_the_address_at_which_it_is_reached() {
+    let Some(mut pair) = Machine::pair() else { return };
+    connect(&pair);
+    pair[0].sh("ip link add out up type veth peer name far; ip address add 10.80.0.2/24 dev out");
+    pair[0].sh("ip link set far up; ip route add default via 10.80.0.1");
+    pair[0].start("");
+    pair[0].sees(&["10.80.0.2"]);
+    pair[1].start(SEED);
+    pair.iter().for_each(|machine| machine.sees(&BOTH));
+}
+
+#[test]
+fn nodes_that_start_before_the_network_join_and_follow_a_new_address_of_the_seed() {
+    let Some(mut pair) = Machine::pair() else { return };
+    for machine in &mut pair {
+        machine.start(SEED);
+        machine.sees(&["127.0.0.1"]);
+    }
+    connect(&pair);
+    pair.iter().for_each(|machine| machine.sees(&BOTH));
+    pair[0].sh("ip address flush dev eth0; ip address add 10.79.1.9/24 dev eth0");
+    pair.iter().for_each(|machine| machine.sees(&["10.79.1.2", "10.79.1.9"]));
+}
+
+#[test]
+fn nodes_that_listen_on_both_families_join_and_gossip_over_either() {
+    for (ips, prefix, members) in [(BOTH, "24", BOTH), (["fd00::1", "fd00::2"], "64 nodad", ["[fd00::1]", "[fd00::2]"])]
+    {
+        let Some(mut pair) = Machine::pair() else { return };
+        for (machine, ip) in pair.iter_mut().zip(ips) {
+            machine.sh(&format!("ip address add {ip}/{prefix} dev eth0"));
+            machine.start(&format!("listen = \"[::]:4011\"\ngossip_listen = \"[::]:4012\"\nseeds = [{:?}]", ips[0]));
+        }
+        pair.iter().for_each(|machine| machine.sees(&members));
+        pair[0].reaches(2);
+    }
+}
+
+#[test]
+fn a_node_starts_and_joins_on_a_full_disk() {
+    let Some(mut pair) = Machine::pair() else { return };
+    connect(&pair);
+    // One has no room for bytes, the other none for names.
+    pair[0].sh("mkdir disk; mount -t tmpfs -o size=4k none disk; echo > disk/ballast");
+    pair[1].sh("mkdir disk; mount -t tmpfs -o nr_inodes=16 none disk; touch $(seq -f disk/ballast%g 16) || true");
+    pair.iter_mut().for_each(|machine| machine.start(SEED));
+    for machine in &pair {
+        machine.sees(&BOTH);
+        assert!(machine.log().contains("disk full"));
+        assert_eq!(machine.sh("curl -s --noproxy '*' 127.0.0.1:4003/healthy"), "ok\n");
+    }
+    pair[1].sh("rm disk/ballast*");
+    pair[1].reaches(2);
+}
