@@ -6,6 +6,7 @@
 //! | `/swarm/1/report` | a `Report` | empty |
 //! | `/swarm/1/members` | empty | the requester's observed address, and the member list |
 //! | `/swarm/1/reach` | an address | empty, after a successful dial-back to that address |
+//! | `/swarm/1/reach-gossip` | an address | empty, if that address accepts a TCP connection |
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -58,6 +59,9 @@ pub(super) const MEMBER: &str = "swarm-member";
 pub(super) const REPORT: &str = "/swarm/1/report";
 pub(super) const MEMBERS: &str = "/swarm/1/members";
 pub(super) const REACH: &str = "/swarm/1/reach";
+pub(super) const REACH_GOSSIP: &str = "/swarm/1/reach-gossip";
+/// Timeout for the connection to a gossip port: allows for two lost SYNs.
+const GOSSIP_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Aborts a response mid-body, and closes its connection.
 #[derive(Debug, thiserror::Error)]
@@ -257,7 +261,7 @@ impl Server {
                 _ => status(StatusCode::SERVICE_UNAVAILABLE, "this node is leaving"),
             },
             // Boxed: this future is rare, and larger than all others together.
-            REACH => Box::pin(self.dial_back(from, &body)).await,
+            REACH | REACH_GOSSIP => Box::pin(self.dial_back(from, &path, &body)).await,
             _ => status(StatusCode::NOT_FOUND, "no such request in this version"),
         }
     }
@@ -274,16 +278,23 @@ impl Server {
     }
 
     /// Dials a member back at the address it will advertise.
-    async fn dial_back(&self, from: Peer, body: &[u8]) -> Response<Reply> {
+    async fn dial_back(&self, from: Peer, path: &str, body: &[u8]) -> Response<Reply> {
         let address = std::str::from_utf8(body).ok().and_then(|text| text.parse().ok());
         // Never dial an address that no member can have.
         let address = address.filter(|address: &SocketAddr| Reach::NotLinkLocal.covers(address.ip()));
         let Some(address) = address else {
             return status(StatusCode::BAD_REQUEST, "not an address");
         };
-        match self.linker.connect(address, Some(from)).await {
-            Ok(_) => status(StatusCode::OK, ""),
-            Err(error) => status(StatusCode::FAILED_DEPENDENCY, &error.to_string()),
+        let reached = if path == REACH {
+            let link = self.linker.connect(address, Some(from)).await;
+            link.map(|_| self.members.note_caller(address)).map_err(|error| error.to_string())
+        } else {
+            let stream = tokio::time::timeout(GOSSIP_TIMEOUT, TcpStream::connect(address)).await;
+            stream.unwrap_or_else(|elapsed| Err(elapsed.into())).map(drop).map_err(|error| error.to_string())
+        };
+        match reached {
+            Ok(()) => status(StatusCode::OK, ""),
+            Err(reason) => status(StatusCode::FAILED_DEPENDENCY, &reason),
         }
     }
 }
