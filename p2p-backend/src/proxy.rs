@@ -183,6 +183,7 @@ impl Proxy {
                 no_peer: parsed.no_peer,
                 verifies: parsed.verifies,
                 whole: kind == "blobs" && !parsed.head && !headers.contains_key(RANGE),
+                urgency: parsed.urgency,
             };
             let mark = parsed.mark.as_ref().map(|mark| self.keys.mark(mark.as_bytes()));
             ContentRequest { context: Arc::new(context), head: parsed.head, mark }

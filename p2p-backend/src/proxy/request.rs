@@ -7,9 +7,11 @@
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
 use nydus_rafs::Digest;
+use nydus_scheduler::protocol::Urgency;
 
 use crate::mirror::config::canonical;
 use nydus_registry::registry::MARK;
+use nydus_registry::registry::head::PRIORITY;
 
 /// Names the registry that a request is for.
 pub(crate) const REGISTRY: &str = "x-dragonfly-registry";
@@ -71,6 +73,7 @@ pub(crate) struct ParsedRequest {
     pub(crate) no_peer: bool,
     /// Whether the caller verifies data against its own digests.
     pub(crate) verifies: bool,
+    pub(crate) urgency: Urgency,
     /// Ids of the mirrors that it came through.
     pub(crate) hops: Vec<String>,
 }
@@ -164,6 +167,11 @@ impl RequestParser {
             mark: secret(&MARK),
             no_peer: headers.contains_key(NO_PEER),
             verifies: headers.contains_key(VERIFIES),
+            // Dragonfly takes 0 for no priority.
+            urgency: match headers.get(PRIORITY).map(HeaderValue::as_bytes) {
+                Some(b"1" | b"2" | b"3") => Urgency::Prefetch,
+                _ => Urgency::Demand,
+            },
             hops,
         })
     }

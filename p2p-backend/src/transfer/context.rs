@@ -3,6 +3,7 @@
 use http::HeaderValue;
 use nydus_rafs::Digest;
 use nydus_scheduler::Access;
+use nydus_scheduler::protocol::Urgency;
 
 use super::upstream::Call;
 
@@ -30,6 +31,7 @@ pub(crate) struct FetchContext {
     pub(crate) verifies: bool,
     /// The caller wants the whole blob, and waits longer for its first byte.
     pub(crate) whole: bool,
+    pub(crate) urgency: Urgency,
 }
 
 impl FetchContext {
@@ -38,7 +40,7 @@ impl FetchContext {
         let repo = access.origin.split_once('/').unwrap_or_default().1;
         let path = format!("/v2/{repo}/blobs/sha256:{}", access.object.0);
         let (key, authorization, hops, no_peer, verifies, whole) = Default::default();
-        Self { access, key, path, authorization, hops, no_peer, verifies, whole }
+        Self { access, key, path, authorization, hops, no_peer, verifies, whole, urgency: Urgency::Demand }
     }
 
     pub(crate) fn digest(&self) -> Digest {

@@ -11,6 +11,12 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
 /// With this header a mirror says that it reads the requested bytes before the rest of their pieces.
 pub const EXACT_RANGES: &str = "x-shoal-exact-ranges";
+/// Dragonfly's priority of a request to a mirror, from 1 to 6. Upstream's nydusd sends 3 for prefetch and 6 for a reader.
+#[doc(hidden)]
+pub const PRIORITY: &str = "x-dragonfly-priority";
+/// Makes a mirror fetch the range of a HEAD request as it would for GET, which raises a prefetch of the same bytes.
+#[doc(hidden)]
+pub const AWAITED: &str = "x-shoal-awaited";
 
 /// How to read a body so that exactly the wanted bytes come out.
 #[derive(Debug, PartialEq, Eq)]
