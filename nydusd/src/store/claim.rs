@@ -20,6 +20,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use nydus_registry::Priority;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -105,18 +106,27 @@ impl Slot {
 }
 
 /// How a reader tells a fetch made ahead of readers that it now waits.
-#[derive(Debug, Clone, Default)]
-pub(super) struct Raise(CancellationToken);
+#[derive(Debug, Clone)]
+pub(super) struct Raise {
+    awaited: CancellationToken,
+    priority: Priority,
+}
+
+impl Default for Raise {
+    fn default() -> Self {
+        Self::of(Priority::high())
+    }
+}
 
 impl Raise {
-    /// A reader waits.
-    pub(super) fn raise(&self) {
-        self.0.cancel();
+    /// For a fetch with this priority at a mirror.
+    pub(super) fn of(priority: Priority) -> Self {
+        Self { awaited: CancellationToken::new(), priority }
     }
 
     /// Returns when a reader waits.
     pub(super) async fn raised(&self) {
-        self.0.cancelled().await;
+        self.awaited.cancelled().await;
     }
 }
 
@@ -130,7 +140,13 @@ pub(super) struct Flight {
 impl Flight {
     /// Tells the fetch that a reader waits.
     pub(super) fn raise(&self) {
-        self.raise.raise();
+        self.raise.awaited.cancel();
+        self.hurry();
+    }
+
+    /// Raises only its priority at a mirror.
+    pub(super) fn hurry(&self) {
+        self.raise.priority.raise();
     }
 
     /// Returns the chunk's plain bytes, or `None` when the claim was given back.

@@ -16,7 +16,7 @@ use nydus_rafs::Chunk;
 use nydus_rafs::verified::{ChunkError, Decoder, Verified};
 use nydus_registry::http::Steps;
 use nydus_registry::registry::Progress;
-use nydus_registry::{Avoid, Served, Urgency};
+use nydus_registry::{Avoid, Priority, Served, Urgency};
 
 use super::arrivals::{Arrivals, Arrived};
 use super::blob::Blob;
@@ -118,7 +118,8 @@ impl Blob {
         group: Vec<usize>,
         grant: Option<Grant>,
     ) -> Result<(), ReadError> {
-        let raise = Raise::default();
+        let priority = priority_of(grant.as_ref());
+        let raise = Raise::of(priority.clone());
         let claims: Vec<Claim> = group
             .into_iter()
             .filter_map(|at| match bound.cache.claims().claim(&bound.layout, at, &raise) {
@@ -143,7 +144,8 @@ impl Blob {
             done = fetches => done.map(drop),
             // The claims go with the future, and the reader fetches as a reader.
             () = async { raise.raised().await; tokio::time::sleep(PATIENCE).await } => Ok(()),
-            () = tokio::time::sleep(deadline) => {
+            // Until then a mirror may queue it, and the route has limits of its own.
+            () = async { priority.raised().await; tokio::time::sleep(deadline).await } => {
                 Err(ReadError::Deadline { blob: self.id().clone(), plain: span, after: deadline })
             }
         }
@@ -158,10 +160,11 @@ impl Blob {
         grant: Option<&Grant>,
     ) -> Result<Got, ReadError> {
         let span = runs::span(claims.iter().map(|claim| claim.chunk().stored.clone()));
-        let at = positions(&claims);
+        let (at, priority) = (positions(&claims), &priority_of(grant));
         let (arrivals, mut early) = Arrivals::new(claims, span.start, self.store().verifies(), grant);
         let asking = async {
-            let served = self.ask(at, span.clone(), urgency, Avoid::Nothing, &|bytes| arrivals.progress(bytes)).await;
+            let served =
+                self.ask(at, span.clone(), urgency, priority, Avoid::Nothing, &|bytes| arrivals.progress(bytes)).await;
             (served, arrivals.rest())
         };
         let decoding = async {
@@ -187,8 +190,9 @@ impl Blob {
             let chunk = claim.chunk().clone();
             tracing::warn!(blob = %self.id(), chunk = chunk.index.0, stored = ?chunk.stored, source = %served.source, %error,
                 "chunk digest mismatch; refetching without mirrors");
-            let again =
-                self.ask(claim.at()..claim.at() + 1, chunk.stored.clone(), urgency, Avoid::Mirrors, &|_| {}).await?;
+            let again = self
+                .ask(claim.at()..claim.at() + 1, chunk.stored.clone(), urgency, priority, Avoid::Mirrors, &|_| {})
+                .await?;
             let (right, bad) = self.settle(bound, vec![claim], chunk.stored.start, again.bytes, urgency).await;
             got.extend(right);
             if let Some((_, source)) = bad.into_iter().next() {
@@ -212,11 +216,12 @@ impl Blob {
         at: Range<usize>,
         stored: Range<u64>,
         urgency: Urgency,
+        priority: &Priority,
         avoid: Avoid,
         progress: Progress<'_>,
     ) -> Result<Served, ReadError> {
         let (counters, began) = (self.counters(), Instant::now());
-        let asking = self.source().read(self.id(), stored.clone(), urgency, avoid, progress);
+        let asking = self.source().read(self.id(), stored.clone(), urgency, priority, avoid, progress);
         let answer = if TRACE.is_on() {
             let steps = Steps::default();
             let answer = steps.of(asking).await;
@@ -292,6 +297,10 @@ impl Blob {
             Urgency::Prefetch => compute(work).await.unwrap_or_default(),
         }
     }
+}
+
+fn priority_of(grant: Option<&Grant>) -> Priority {
+    grant.map_or_else(Priority::high, |grant| grant.priority.clone())
 }
 
 /// Returns the positions from the first to the last of some chunks.

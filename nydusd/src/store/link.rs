@@ -8,12 +8,15 @@
 //! | a reader waits | [`CONTENDED`] |
 //! | a reader has waited just now, or the request is for a start | twice what the link delivers in a round trip |
 //! | otherwise | [`OPEN`] |
+//!
+//! Only bulk prefetch has a low [`Priority`] at a mirror. It inherits a high one when its grant keeps a more urgent request waiting here.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use nydus_registry::Priority;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -50,10 +53,17 @@ pub(super) enum Purpose {
 #[derive(Debug, Default)]
 pub(super) struct Link(Mutex<State>);
 
+/// A place in the queue: purpose and ticket.
+type Place = (Purpose, u64);
+/// Its bytes, and where its grant goes.
+type Request = (u64, oneshot::Sender<Grant>);
+
 #[derive(Debug, Default)]
 struct State {
-    queue: BTreeMap<(Purpose, u64), (u64, oneshot::Sender<Grant>)>,
+    queue: BTreeMap<Place, Request>,
     tickets: u64,
+    /// Of the grants for bulk prefetch, by ticket.
+    bulk: BTreeMap<u64, Priority>,
     readers: usize,
     last_wait: Option<Instant>,
     requests: usize,
@@ -72,7 +82,9 @@ struct State {
 /// The right to have bytes on the way.
 #[derive(Debug)]
 pub(super) struct Grant {
+    pub(super) priority: Priority,
     link: Arc<Link>,
+    ticket: u64,
     bytes: u64,
     /// Changed under the link's lock.
     outstanding: AtomicU64,
@@ -118,9 +130,15 @@ impl Link {
         let mut state = self.state();
         change(&mut state);
         let mut admitted = Vec::new();
-        while let Some((bytes, sender)) = state.next() {
+        while let Some(((purpose, ticket), (bytes, sender))) = state.next() {
+            let priority = match purpose {
+                Purpose::Bulk => state.bulk.entry(ticket).or_insert_with(Priority::low).clone(),
+                _ => Priority::high(),
+            };
             let grant = Grant {
+                priority,
                 link: self.clone(),
+                ticket,
                 bytes,
                 outstanding: AtomicU64::new(bytes),
                 since: Instant::now(),
@@ -131,6 +149,9 @@ impl Link {
             state.granted += bytes;
             state.outstanding += bytes;
             admitted.push((sender, grant));
+        }
+        if state.queue.first_key_value().is_some_and(|((purpose, _), _)| *purpose < Purpose::Bulk) {
+            std::mem::take(&mut state.bulk).values().for_each(Priority::raise);
         }
         drop(state);
         // The grant of a request that was cancelled meanwhile is dropped, which takes the lock.
@@ -154,14 +175,14 @@ impl State {
     }
 
     /// Takes the first request off the queue if it fits.
-    fn next(&mut self) -> Option<(u64, oneshot::Sender<Grant>)> {
+    fn next(&mut self) -> Option<(Place, Request)> {
         while let Some(cancelled) = self.queue.first_entry().filter(|first| first.get().1.is_closed()) {
             cancelled.remove();
         }
         let ((purpose, _), (bytes, _)) = self.queue.first_key_value()?;
         let fits = self.outstanding == 0 || self.outstanding + bytes <= self.limit(*purpose);
         let has_room = self.requests < MOST_REQUESTS && self.granted < OPEN;
-        (fits && has_room).then(|| self.queue.pop_first()).flatten().map(|(_, request)| request)
+        (fits && has_room).then(|| self.queue.pop_first()).flatten()
     }
 }
 
@@ -191,6 +212,7 @@ impl Grant {
 impl Drop for Grant {
     fn drop(&mut self) {
         self.link.change(|state| {
+            state.bulk.remove(&self.ticket);
             state.requests -= 1;
             state.granted -= self.bytes;
             state.outstanding -= self.outstanding.load(Ordering::Relaxed);
@@ -247,6 +269,17 @@ mod tests {
         assert!((&mut bulk).now_or_never().is_none());
         assert!(startup.now_or_never().is_some());
         assert!(bulk.now_or_never().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn bulk_prefetch_has_low_priority_until_it_keeps_a_start_waiting() {
+        let link = Arc::<Link>::default();
+        let bulk = link.admit(Purpose::Bulk, QUARTER).await;
+        let startup = link.admit(Purpose::Startup, QUARTER).await;
+        assert!(link.admit(Purpose::Bulk, OPEN).now_or_never().is_none());
+        assert!(startup.priority.is_high() && !bulk.priority.is_high());
+        assert!(link.admit(Purpose::Startup, CONTENDED).now_or_never().is_none());
+        assert!(bulk.priority.is_high());
     }
 
     #[tokio::test(start_paused = true)]

@@ -90,7 +90,10 @@ impl Blob {
         for at in chunks.clone() {
             match bound.cache.claims().claim(&bound.layout, at, &Raise::default()) {
                 Look::Ready => {}
-                Look::Busy(flight) => drop(got.insert(at, flight.landed().await?)),
+                Look::Busy(flight) => {
+                    flight.hurry();
+                    got.insert(at, flight.landed().await?);
+                }
                 Look::Mine(_) => return None,
             }
         }

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use nydus_rafs::BlobId;
 use nydus_registry::registry::Progress;
-use nydus_registry::{Avoid, Route, Served, SourceError, Urgency};
+use nydus_registry::{Avoid, Priority, Route, Served, SourceError, Urgency};
 
 /// A place that serves blobs.
 #[derive(Debug, Clone)]
@@ -44,13 +44,14 @@ impl Source {
         blob: &BlobId,
         stored: Range<u64>,
         urgency: Urgency,
+        priority: &Priority,
         avoid: Avoid,
         progress: Progress<'_>,
     ) -> Result<Served, SourceError> {
         match self {
-            Self::Route(route) => route.read_with_progress(blob, stored, urgency, avoid, progress).await,
+            Self::Route(route) => route.read_with_priority(blob, stored, urgency, priority, avoid, progress).await,
             #[cfg(test)]
-            Self::Fake(fake) => fake.read(blob, stored, urgency, avoid, progress).await,
+            Self::Fake(fake) => fake.read(blob, stored, urgency, priority, avoid, progress).await,
         }
     }
 }

@@ -25,4 +25,4 @@ pub mod text;
 
 pub use config::Config;
 pub use credentials::Credential;
-pub use route::{Avoid, CredentialSource, Route, RouteOptions, Served, SourceError, Urgency, WholeBlob};
+pub use route::{Avoid, CredentialSource, Priority, Route, RouteOptions, Served, SourceError, Urgency, WholeBlob};

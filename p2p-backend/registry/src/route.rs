@@ -12,6 +12,7 @@
 mod alternatives;
 mod error;
 mod health;
+mod priority;
 mod renewal;
 mod rounds;
 mod source;
@@ -34,6 +35,7 @@ use tokio::time::{Instant, timeout_at};
 pub use alternatives::Alternative;
 use alternatives::Alternatives;
 pub use error::SourceError;
+pub use priority::Priority;
 pub use renewal::CredentialSource;
 use source::{Answer, Ask};
 use sources::Sources;
@@ -92,7 +94,7 @@ pub struct Served {
 pub struct RouteOptions {
     /// How long a read with [`Urgency::Demand`] may take.
     pub deadline: Duration,
-    /// How long a read with [`Urgency::Prefetch`] may take.
+    /// How long a read with [`Urgency::Prefetch`] may take, besides its wait at a mirror while its [`Priority`] is low.
     pub prefetch_deadline: Duration,
     /// After all sources have been down for this long, reads use a shorter deadline.
     pub outage: Duration,
@@ -267,6 +269,24 @@ impl Route {
         avoid: Avoid,
         progress: Progress<'_>,
     ) -> Result<Served, SourceError> {
+        self.read_with_priority(blob, stored, urgency, &urgency.into(), avoid, progress).await
+    }
+
+    /// As [`Route::read_with_progress`], with a priority at mirrors that may rise meanwhile. `urgency` decides how long and how often the
+    /// read is tried.
+    ///
+    /// # Errors
+    ///
+    /// As [`Route::read`].
+    pub async fn read_with_priority(
+        &self,
+        blob: &BlobId,
+        stored: Range<u64>,
+        urgency: Urgency,
+        priority: &Priority,
+        avoid: Avoid,
+        progress: Progress<'_>,
+    ) -> Result<Served, SourceError> {
         if stored.is_empty() {
             return Ok(Served {
                 bytes: Bytes::new(),
@@ -275,7 +295,7 @@ impl Route {
                 ignores_ranges: false,
             });
         }
-        let ask = Ask::Bytes { range: stored, urgency, avoid, progress };
+        let ask = Ask::Bytes { range: stored, priority: priority.clone(), avoid, progress };
         match self.ask_any(blob, &ask, urgency).await? {
             (Answer::Bytes(bytes, ignores_ranges), source, from_mirror) => {
                 Ok(Served { bytes, source, from_mirror, ignores_ranges })
@@ -350,6 +370,11 @@ impl Route {
         let bytes = local.inspect_err(|error| self.log(blob, error, urgency))?;
         self.0.options.counters.arrived(length, false);
         Ok((Answer::Bytes(bytes, false), self.place().into(), false))
+    }
+
+    fn asks_mirror(&self) -> bool {
+        let Backend::Registry(sources) = &self.0.backend else { return false };
+        sources.choose(Avoid::Nothing).first().is_some_and(|source| source.is_mirror())
     }
 
     fn budget(&self, urgency: Urgency) -> Duration {

@@ -4,6 +4,7 @@ mod auth;
 mod disk;
 mod manners;
 mod origin;
+mod priority;
 mod ranges;
 mod sparse;
 mod upstreams;

@@ -1,12 +1,13 @@
 //! Admits a request: by a fresh grant, else by the registry's answer, else during an outage by a stale grant.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use http::StatusCode;
 use nydus_scheduler::Authorization;
+use nydus_scheduler::protocol::Urgency;
 
 use super::failure::Failure;
 use super::{Proxy, lock};
@@ -20,8 +21,9 @@ use futures::future::{BoxFuture, FutureExt, Shared, WeakShared};
 const RECHECK: Duration = Duration::from_secs(5);
 
 type Check = BoxFuture<'static, Result<(u64, Held), Arc<UpstreamError>>>;
-/// Running checks by access, hops and `no_peer`: two mirrors that ask each other must not share one.
-pub(super) type Checks = HashMap<([u8; 32], Vec<String>, bool), WeakShared<Check>>;
+/// Running checks by access, hops, `no_peer` and urgency: two mirrors that ask each other must not share one, and a demand does not
+/// wait for the check of a prefetch to start its pieces.
+pub(super) type Checks = BTreeMap<([u8; 32], Vec<String>, bool, Urgency), WeakShared<Check>>;
 
 /// A request for a blob, or for a manifest by its digest.
 pub(super) struct ContentRequest {
@@ -126,7 +128,8 @@ impl Proxy {
     /// Callers share a check, so that only the first fetches pieces before the registry has answered.
     fn check(self: &Arc<Self>, content: &ContentRequest, first: Option<Range<u64>>) -> Shared<Check> {
         let (proxy, context, mark) = (self.clone(), content.context.clone(), content.mark);
-        let (mut checks, key) = (lock(&self.checks), (context.key, context.hops.clone(), context.no_peer));
+        let (mut checks, key) =
+            (lock(&self.checks), (context.key, context.hops.clone(), context.no_peer, context.urgency));
         if let Some(check) = checks.get(&key).and_then(WeakShared::upgrade) {
             return check;
         }

@@ -10,6 +10,7 @@ use futures::stream;
 use http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, IF_RANGE, RANGE};
 use http::{HeaderMap, HeaderValue, StatusCode};
 use nydus_rafs::Digest;
+use nydus_scheduler::protocol::Urgency;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::admission::ContentRequest;
@@ -21,7 +22,7 @@ use crate::transfer::blob_reader::BlobReader;
 use crate::transfer::context::FetchContext;
 use crate::transfer::readers::Held;
 use crate::transfer::upstream::UpstreamError;
-use nydus_registry::registry::head::EXACT_RANGES;
+use nydus_registry::registry::head::{AWAITED, EXACT_RANGES};
 
 impl Proxy {
     pub(super) async fn blob(
@@ -32,7 +33,8 @@ impl Proxy {
     ) -> Result<Response, Failure> {
         let begun = Instant::now();
         let asked = headers.get(RANGE).and_then(|range| range.to_str().ok());
-        let first = if content.head || headers.contains_key(IF_RANGE) { None } else { begins(asked) };
+        let fetches = !content.head || headers.contains_key(AWAITED);
+        let first = if fetches && !headers.contains_key(IF_RANGE) { begins(asked) } else { None };
         let (size, held) = self.admit(content, first).await?;
         let etag = format!("\"sha256:{}\"", content.context.digest());
         let mut answer = Response::new(Body::empty());
@@ -45,7 +47,10 @@ impl Proxy {
             told.insert(EXACT_RANGES, HeaderValue::from_static("1"));
         }
         if content.head {
-            // HEAD ignores Range.
+            if fetches && let Wanted::Part(range) = Wanted::of(asked, size) {
+                self.fetch(content, size, range, held, begun).await?;
+            }
+            // The answer to HEAD ignores Range.
             told.insert(CONTENT_LENGTH, size.into());
             return Ok(answer);
         }
@@ -63,6 +68,21 @@ impl Proxy {
         answer.headers_mut().insert(CONTENT_LENGTH, (range.end - range.start).into());
         *answer.body_mut() = self.body(content, size, range, held, begun, permit).await?;
         Ok(answer)
+    }
+
+    /// Fetches a range without sending it, for as long as headers may take. A prefetch of the same bytes is raised for good.
+    async fn fetch(
+        &self,
+        content: &ContentRequest,
+        size: u64,
+        range: Range<u64>,
+        held: Held,
+        begun: Instant,
+    ) -> Result<(), Failure> {
+        let pin = self.driver.store.pin(content.context.digest(), size).ok_or(Failure::Size)?;
+        let reader = BlobReader::new(self.driver.clone(), pin, content.context.clone(), range, held);
+        let fetched = tokio::time::timeout(self.headers_within.saturating_sub(begun.elapsed()), reader.skip()).await;
+        fetched.unwrap_or(Ok(())).map_err(Failure::Upstream)
     }
 
     async fn body(
@@ -96,7 +116,9 @@ impl Proxy {
             }
             Err(_) => None,
         };
-        let stall = if content.context.whole { self.driver.upstreams.whole_blob().max(self.stall) } else { self.stall };
+        // A prefetch may have to wait its turn.
+        let is_patient = content.context.whole || content.context.urgency == Urgency::Prefetch;
+        let stall = if is_patient { self.driver.upstreams.whole_blob().max(self.stall) } else { self.stall };
         let served = self.metrics.served.clone();
         let path = content.context.path.clone();
         let rest = stream::try_unfold((first, reader, permit), move |(first, mut reader, permit)| {
@@ -125,12 +147,12 @@ impl Proxy {
     }
 
     /// Fetches the rest of a blob in the background, once at a time.
-    fn fill(self: &Arc<Self>, pin: &Pin, context: &Arc<FetchContext>) {
+    fn fill(self: &Arc<Self>, pin: &Pin, context: &FetchContext) {
         if !lock(&self.inflight).insert(pin.digest()) {
             return;
         }
         let duty = Filled { server: self.clone(), digest: pin.digest() };
-        let (pin, context) = (pin.clone(), context.clone());
+        let (pin, context) = (pin.clone(), Arc::new(FetchContext { urgency: Urgency::Prefetch, ..context.clone() }));
         self.driver.spawn(async move {
             let server = duty.server.clone();
             if let Ok(_permit) = server.fills.acquire().await {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use nydus_scheduler::LONGEST_READ;
 use nydus_scheduler::grid::PIECE;
+use nydus_scheduler::protocol::Urgency;
 
 use super::Driver;
 use super::context::FetchContext;
@@ -122,6 +123,22 @@ impl BlobReader {
         Ok(None)
     }
 
+    /// Fetches the rest without reading it.
+    pub(crate) async fn skip(mut self) -> Result<(), Arc<UpstreamError>> {
+        while self.at < self.end {
+            let piece = self.at / PIECE;
+            self.look_ahead(piece).await?;
+            let extent = self.pin.extent(piece);
+            self.at = extent.end.min(self.end);
+            if let Some(subscription) = self.held.get_mut(&piece)
+                && let Step::End(End::Failed(error)) = subscription.after(self.at - 1 - extent.start).await
+            {
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
     /// Counts a failed attempt, after which the piece is looked up again.
     fn retry(&mut self) -> Result<(), Arc<UpstreamError>> {
         self.looked = None;
@@ -148,6 +165,9 @@ impl BlobReader {
                 return Ok(false);
             }
             self.want_rest(piece)?;
+            if self.context.urgency == Urgency::Demand {
+                self.driver.raise(&self.pin, 0..self.pin.pieces());
+            }
             changed.await;
         }
     }
@@ -224,6 +244,7 @@ impl BlobReader {
                     if next > piece {
                         break;
                     }
+                    self.driver.raise(&self.pin, next..next + 1);
                     subscription.finished().await;
                 }
                 Look::Inflight(subscription) => {
@@ -241,6 +262,9 @@ impl BlobReader {
                     }
                 }
             }
+        }
+        if self.context.urgency == Urgency::Demand && !self.held.is_empty() {
+            self.driver.raise(&self.pin, piece..end);
         }
         for (number, subscription) in &self.held {
             subscription.piece.demand(urgent_part(&self.context, &(self.at..self.end), self.pin.extent(*number)));

@@ -33,6 +33,8 @@ pub(super) struct LocalReader {
     pub(super) is_early: bool,
     /// Present until it is authorized or refused.
     pub(super) verdict: Option<oneshot::Sender<Result<(), Arc<UpstreamError>>>>,
+    /// The readers of the scheduler that want pieces of this prefetch as demand. They end with it.
+    raises: Vec<(ReaderId, Range<u32>)>,
     /// The registry's last error for its blob.
     error: Option<Arc<UpstreamError>>,
 }
@@ -41,11 +43,34 @@ impl LocalReader {
     pub(super) fn new(context: &Arc<FetchContext>, pieces: Range<u64>, first: Option<Range<u64>>) -> Self {
         let pieces = narrow(pieces.start).unwrap_or(MOST_PIECES)..narrow(pieces.end).unwrap_or(MOST_PIECES);
         let group = FetchGroup::new(context.key, context.no_peer);
-        Self { context: context.clone(), pieces, group, first, is_early: false, verdict: None, error: None }
+        Self {
+            context: context.clone(),
+            pieces,
+            group,
+            first,
+            is_early: false,
+            verdict: None,
+            raises: Vec::new(),
+            error: None,
+        }
     }
 
     pub(super) fn wants(&self, object: Object, piece: u32) -> bool {
         self.context.access.object == object && self.pieces.contains(&piece)
+    }
+
+    fn want(&self, want: ReaderId, pieces: Range<u32>, urgency: Urgency, pin: Option<&Pin>) -> Event {
+        let Access { caller, object, origin } = self.context.access.clone();
+        let reader = Reader {
+            caller,
+            authorized: self.verdict.is_none(),
+            verifies: self.context.verifies,
+            no_peer: self.context.no_peer,
+            no_mirror: pin.is_some_and(|pin| pin.registry_only.load(Ordering::Relaxed)),
+            relayed: self.context.is_relayed_by_cluster(),
+        };
+        let size = pin.map(|pin| pin.size());
+        Event::Want { want, object, size, origin, pieces, urgency, order: Order::InOrder, reader }
     }
 
     fn decide(&mut self, verdict: Result<(), Arc<UpstreamError>>) {
@@ -58,19 +83,10 @@ impl DriverState {
     /// Returns the reader's id, and the event that tells the scheduler of it.
     pub(super) fn add_reader(&mut self, local: LocalReader, pin: Option<&Pin>) -> (ReaderId, Event) {
         self.next += 1;
-        let (want, context, pieces) = (ReaderId(self.next), &local.context, local.pieces.clone());
-        let Access { caller, object, origin } = context.access.clone();
-        let reader = Reader {
-            caller,
-            authorized: local.verdict.is_none(),
-            verifies: context.verifies,
-            no_peer: context.no_peer,
-            no_mirror: pin.is_some_and(|pin| pin.registry_only.load(Ordering::Relaxed)),
-            relayed: context.is_relayed_by_cluster(),
-        };
-        self.readers.insert(want, local);
-        let (size, urgency, order) = (pin.map(|pin| pin.size()), Urgency::Demand, Order::InOrder);
-        (want, Event::Want { want, object, size, origin, pieces, urgency, order, reader })
+        let id = ReaderId(self.next);
+        let event = local.want(id, local.pieces.clone(), local.context.urgency, pin);
+        self.readers.insert(id, local);
+        (id, event)
     }
 
     pub(super) fn grant(&mut self, id: ReaderId) {
@@ -149,6 +165,33 @@ impl Driver {
         (within.start..).zip(subscriptions).collect()
     }
 
+    /// Tells the scheduler that a caller waits for those of these pieces that are being prefetched.
+    pub(super) fn raise(&self, pin: &Pin, pieces: Range<u64>) {
+        let (mut state, object, mut wants) = (self.state(), Object(pin.digest()), Vec::new());
+        let DriverState { readers, scheduler, next, .. } = &mut *state;
+        let prefetches = readers.values_mut().filter(|reader| {
+            reader.context.urgency == Urgency::Prefetch && reader.context.access.object == object && !reader.is_early
+        });
+        for reader in prefetches {
+            // A want for a piece that has arrived or failed would fetch it again.
+            let is_due = |piece: &u32| {
+                pieces.contains(&u64::from(*piece))
+                    && scheduler.piece_state(&object, *piece).is_some()
+                    && !reader.raises.iter().any(|(_, raised)| raised.contains(piece))
+            };
+            let due: Vec<u32> = reader.pieces.clone().filter(is_due).collect();
+            for run in due.chunk_by(|piece, following| piece + 1 == *following) {
+                *next += 1;
+                let (id, run) = (ReaderId(*next), run[0]..run[0] + run.len() as u32);
+                wants.push(reader.want(id, run.clone(), Urgency::Demand, Some(pin)));
+                reader.raises.push((id, run));
+            }
+        }
+        if !wants.is_empty() {
+            self.feed_all(&mut state, wants);
+        }
+    }
+
     /// Ends a reader once each of these pieces of its group has ended or lost its subscribers.
     pub(super) fn unwant_when_left(self: &Arc<Self>, id: ReaderId, pieces: Vec<Arc<InflightPiece>>) {
         let own = self.clone();
@@ -161,7 +204,9 @@ impl Driver {
     }
 
     pub(super) fn unwant(&self, state: &mut DriverState, id: ReaderId) {
-        self.feed_all(state, [Event::Unwant { want: id }]);
+        let raises = state.readers.get_mut(&id).map(|reader| std::mem::take(&mut reader.raises)).unwrap_or_default();
+        let wants = raises.into_iter().map(|(raise, _)| raise).chain([id]);
+        self.feed_all(state, wants.map(|want| Event::Unwant { want }));
         state.readers.remove(&id);
         state.release(Owner::Reader(id));
     }

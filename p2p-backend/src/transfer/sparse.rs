@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use nydus_scheduler::grid::PIECE;
 use nydus_scheduler::port::ReadEnd;
+use nydus_scheduler::protocol::Urgency;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -55,7 +56,9 @@ impl Driver {
         extent: Range<u64>,
     ) -> Option<Range<u64>> {
         let part = urgent_part(context, wanted, extent.clone());
-        let may_wait = !context.no_peer && (context.verifies || !self.wants_proof());
+        // An incomplete piece would occupy one of the few reads of prefetch until its backfill.
+        let is_demand = context.urgency == Urgency::Demand;
+        let may_wait = is_demand && !context.no_peer && (context.verifies || !self.wants_proof());
         (part != extent && !part.is_empty() && may_wait && self.reads_ranges()).then_some(part)
     }
 }

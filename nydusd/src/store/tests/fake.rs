@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use nydus_rafs::BlobId;
 use nydus_registry::registry::Progress;
-use nydus_registry::{Avoid, Served, SourceError, Urgency};
+use nydus_registry::{Avoid, Priority, Served, SourceError, Urgency};
 use tokio::sync::Semaphore;
 
 /// What goes wrong with one request.
@@ -47,6 +47,8 @@ pub(crate) struct Fake {
     /// Faults of the next requests, in order; then none.
     pub(crate) faults: Mutex<Vec<Fault>>,
     pub(crate) requests: Mutex<Vec<Request>>,
+    /// Of each request.
+    pub(crate) priorities: Mutex<Vec<Priority>>,
     /// Requests pass one by one when a test says so.
     pub(crate) gate: Option<Semaphore>,
     /// Every answer had to pass over all that comes before it.
@@ -61,9 +63,11 @@ impl Fake {
         blob: &BlobId,
         stored: Range<u64>,
         urgency: Urgency,
+        priority: &Priority,
         avoid: Avoid,
         progress: Progress<'_>,
     ) -> Result<Served, SourceError> {
+        self.priorities.lock().unwrap().push(priority.clone());
         self.requests.lock().unwrap().push(Request { stored: stored.clone(), urgency, avoid });
         self.under_way.fetch_add(1, Ordering::SeqCst);
         if let Some(gate) = &self.gate {

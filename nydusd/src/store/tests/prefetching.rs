@@ -1,6 +1,7 @@
 //! What is fetched before it is asked for.
 
-use nydus_registry::Urgency;
+use futures::FutureExt;
+use nydus_registry::{Priority, Urgency};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
@@ -80,6 +81,20 @@ fn a_reader_joins_a_prefetch_and_is_not_kept_by_one_that_hangs() {
         assert_eq!(lab.requests(), if hang { 2 } else { 1 });
         lab.runtime().block_on(ahead).unwrap().unwrap();
     }
+}
+
+#[test]
+fn a_reader_raises_the_prefetch_that_it_joins_at_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let fake = Fake { gate: Some(Semaphore::new(0)), ..Fake::default() };
+    let (lab, sample) = (Lab::new(dir.path(), exact(), fake), large());
+    let (blob, _runtime) = (lab.open(&sample), lab.runtime().enter());
+    let mut prefetches = [0, 5].map(|at| Box::pin(blob.fill(sample.chunks[at].plain.clone(), Urgency::Prefetch)));
+    prefetches.iter_mut().for_each(|prefetch| assert!(prefetch.now_or_never().is_none()));
+    let are_high = || lab.fake.priorities.lock().unwrap().iter().map(Priority::is_high).collect::<Vec<_>>();
+    assert_eq!(are_high(), [false, false]);
+    assert!(blob.read(&mut [0; 10], 0).now_or_never().is_none());
+    assert_eq!(are_high(), [true, false]);
 }
 
 #[test]

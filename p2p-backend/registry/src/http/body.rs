@@ -13,7 +13,7 @@ use super::lanes::Lane;
 /// A body that may not stall.
 pub struct Body {
     pub(super) host: String,
-    pub(super) stall: Duration,
+    pub(crate) stall: Duration,
     pub(super) response: Response,
     /// Where it comes from, if that is known.
     pub(super) lane: Option<Lane>,

@@ -122,6 +122,11 @@ impl BlobStream {
         &self.url
     }
 
+    /// Replaces the stall limit.
+    pub(crate) fn allow_pause(&mut self, limit: Duration) {
+        self.body.stall = limit;
+    }
+
     /// Returns the next bytes, or `None` after exactly as many as were asked for. Safe to cancel.
     ///
     /// # Errors
@@ -253,6 +258,18 @@ impl Client {
             return Err(RegistryError::Form { url, reason: "with a web page where a blob was asked for".to_owned() });
         }
         Ok(head::length(response.headers()))
+    }
+
+    /// Sends HEAD with the request's range, and follows no redirect.
+    pub(crate) async fn head_range(
+        &self,
+        repository: &str,
+        digest: &str,
+        request: &BlobRequest,
+    ) -> Result<(), RegistryError> {
+        let call = self.blob_call(Method::HEAD, repository, digest, request).await?;
+        let response = self.call(&call).await?;
+        self.expect(&call.method, response, &[StatusCode::OK]).await.map(drop)
     }
 
     /// Opens a blob or a part of it. The stream yields exactly what was asked for, or fails.

@@ -220,6 +220,10 @@ impl Route {
                 return Err(failure.expect("an attempt was started, and none has succeeded"));
             }
             let stalled = async {
+                // A request that a mirror has queued is not stalled.
+                if let Some((_, priority)) = ask.deferrable().filter(|_| self.asks_mirror()) {
+                    priority.raised().await;
+                }
                 loop {
                     tokio::time::sleep(STALL.min(budget / 4)).await;
                     // A trickle may not use up all the time.

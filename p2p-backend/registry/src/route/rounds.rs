@@ -1,13 +1,15 @@
 //! The retry loop of a read: which source is asked next, how long it pauses, and when it gives up.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use nydus_rafs::BlobId;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::error::Elapsed;
+use tokio::time::{Instant, timeout};
 
 use super::health::Weight;
-use super::source::Ask;
+use super::source::{Answer, Ask, Source};
 use super::sources::Sources;
 use super::{Reply, Route, SourceError, Urgency, error};
 use crate::http::HttpError;
@@ -48,7 +50,7 @@ impl Route {
         blob: &BlobId,
         ask: &Ask<'_>,
         urgency: Urgency,
-        deadline: Instant,
+        mut deadline: Instant,
     ) -> Result<Reply, Failure> {
         let mut last: Option<RegistryError> = None;
         let mut backoff = BACKOFF.0;
@@ -62,9 +64,10 @@ impl Route {
             for (index, source) in chosen.into_iter().enumerate() {
                 let now = Instant::now();
                 // Another source is left, so this one may not use up all the time with a trickle.
-                let limit =
-                    if index + 1 < count { now + deadline.saturating_duration_since(now) / 2 } else { deadline };
-                let outcome = timeout_at(limit, source.ask(&sources.repository, blob, ask)).await;
+                let is_last = index + 1 == count;
+                let limit = deadline.saturating_duration_since(now) / if is_last { 1 } else { 2 };
+                let (outcome, queued) = attempt(&source, &sources.repository, blob, ask, limit).await;
+                deadline += queued;
                 self.0.options.counters.attempt(ask.length(), now.elapsed(), matches!(outcome, Ok(Ok(_))));
                 let error = match outcome {
                     Ok(Ok(answer)) => {
@@ -80,7 +83,7 @@ impl Route {
                             HttpError::Silent { host: source.name().to_string(), proxy: None, limit: now.elapsed() }
                                 .into(),
                         ));
-                        if limit >= deadline {
+                        if is_last || limit.is_zero() {
                             return Err(Failure::Deadline(last));
                         }
                         continue;
@@ -126,6 +129,34 @@ impl Route {
         }
         unreachable!("the rounds end by a return")
     }
+}
+
+/// Asks one source, for `limit` at most. Also returns the time that did not count, because a mirror was free to queue the request.
+async fn attempt(
+    source: &Source,
+    repository: &str,
+    blob: &BlobId,
+    ask: &Ask<'_>,
+    limit: Duration,
+) -> (Result<Result<Answer, RegistryError>, Elapsed>, Duration) {
+    let (began, mut asking) = (Instant::now(), pin!(source.ask(repository, blob, ask)));
+    let Some((range, priority)) = ask.deferrable().filter(|_| source.is_mirror()) else {
+        return (timeout(limit, asking).await, Duration::ZERO);
+    };
+    tokio::select! {
+        biased;
+        answer = &mut asking => return (Ok(answer), began.elapsed()),
+        () = priority.raised() => {}
+    }
+    let queued = began.elapsed();
+    let raised = async {
+        tokio::select! {
+            biased;
+            answer = &mut asking => answer,
+            () = Box::pin(source.raise(repository, blob, range.clone())) => asking.await,
+        }
+    };
+    (timeout(limit, raised).await, queued)
 }
 
 /// What to do after a source's error.

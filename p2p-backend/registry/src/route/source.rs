@@ -13,8 +13,10 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::health::{Health, Pause, Weight};
-use super::{Avoid, Failure, Judgement, Urgency};
+use super::priority::LONGEST_TURN;
+use super::{Avoid, Failure, Judgement, Priority, Urgency};
 use crate::http::{HttpError, Step, step};
+use crate::registry::head::{AWAITED, PRIORITY};
 use crate::registry::{BlobRequest, BlobStream, Client, Progress, RegistryError, lock};
 
 /// A registry that says 429 without saying how long to wait.
@@ -27,7 +29,7 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 pub(super) enum Ask<'p> {
     Bytes {
         range: Range<u64>,
-        urgency: Urgency,
+        priority: Priority,
         avoid: Avoid,
         progress: Progress<'p>,
     },
@@ -46,11 +48,19 @@ impl Ask<'_> {
         }
     }
 
+    /// Returns the bytes and their priority, while a mirror may queue them.
+    pub(super) fn deferrable(&self) -> Option<(&Range<u64>, &Priority)> {
+        match self {
+            Self::Bytes { range, priority, .. } if !priority.is_high() => Some((range, priority)),
+            _ => None,
+        }
+    }
+
     /// Returns the same request with another observer of its bytes.
     pub(super) fn with_progress<'p>(&self, progress: Progress<'p>) -> Ask<'p> {
         match *self {
-            Self::Bytes { ref range, urgency, avoid, .. } => {
-                Ask::Bytes { range: range.clone(), urgency, avoid, progress }
+            Self::Bytes { ref range, ref priority, avoid, .. } => {
+                Ask::Bytes { range: range.clone(), priority: priority.clone(), avoid, progress }
             }
             Self::Size => Ask::Size,
             Self::Whole { urgency } => Ask::Whole { urgency },
@@ -136,17 +146,31 @@ impl Source {
                 }
                 self.client.blob(repository, &digest, &request).await.map(Box::new).map(Answer::Whole)
             }
-            Ask::Bytes { range, urgency, avoid, progress } => {
+            Ask::Bytes { range, priority, avoid, progress } => {
                 let mut request = BlobRequest::range(range.clone());
+                let urgency = if priority.is_high() { Urgency::Demand } else { Urgency::Prefetch };
                 if self.is_mirror() {
-                    request.headers = hints(*urgency, *avoid);
+                    request.headers = hints(urgency, *avoid);
                 }
-                let stream = self.client.blob(repository, &digest, &request).await?;
+                let mut stream = self.client.blob(repository, &digest, &request).await?;
+                if self.is_mirror() && urgency == Urgency::Prefetch {
+                    stream.allow_pause(LONGEST_TURN);
+                }
                 self.exact_ranges.store(stream.exact_ranges, Ordering::Relaxed);
                 let ignores_ranges = stream.ignores_ranges();
                 let bytes = step(Step::Transfer, stream.read_with_progress(range.end - range.start, *progress)).await?;
                 Ok(Answer::Bytes(bytes, ignores_ranges))
             }
+        }
+    }
+
+    /// Tells a mirror that a reader waits for bytes that were requested with low priority. The request for them goes on: a new one
+    /// would lose what is on its way.
+    pub(super) async fn raise(&self, repository: &str, blob: &BlobId, range: Range<u64>) {
+        let mut request = BlobRequest { headers: hints(Urgency::Demand, Avoid::Nothing), ..BlobRequest::range(range) };
+        request.headers.insert(AWAITED, HeaderValue::from_static("1"));
+        if let Err(error) = self.client.head_range(repository, &format!("sha256:{blob}"), &request).await {
+            tracing::debug!(source = %self.name, %blob, %error, "could not raise the priority of a prefetch");
         }
     }
 
@@ -279,7 +303,7 @@ fn hints(urgency: Urgency, avoid: Avoid) -> HeaderMap {
         Urgency::Prefetch => "3",
         Urgency::Demand => "6",
     };
-    map.insert("x-dragonfly-priority", HeaderValue::from_static(priority));
+    map.insert(PRIORITY, HeaderValue::from_static(priority));
     match avoid {
         Avoid::Nothing => {
             map.insert("x-dragonfly-use-p2p", HeaderValue::from_static("true"));

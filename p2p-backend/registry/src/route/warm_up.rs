@@ -4,7 +4,7 @@ use futures::future::join_all;
 use nydus_rafs::BlobId;
 
 use super::source::Ask;
-use super::{Avoid, Backend, Route, Urgency};
+use super::{Avoid, Backend, Priority, Route};
 
 /// Blobs whose redirect targets are obtained, each over a connection of its own.
 const MOST_BLOBS: usize = 8;
@@ -20,7 +20,7 @@ impl Route {
             (Ask::Size, &blobs[..blobs.len().min(1)])
         } else {
             // Redirect targets are signed for GET.
-            let ask = Ask::Bytes { range: 0..1, urgency: Urgency::Prefetch, avoid: Avoid::Nothing, progress: &|_| {} };
+            let ask = Ask::Bytes { range: 0..1, priority: Priority::high(), avoid: Avoid::Nothing, progress: &|_| {} };
             (ask, &blobs[blobs.len().saturating_sub(MOST_BLOBS)..])
         };
         let answers = join_all(blobs.iter().map(|(blob, _)| source.ask(&sources.repository, blob, &ask))).await;

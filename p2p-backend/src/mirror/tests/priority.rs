@@ -1,0 +1,101 @@
+//! Demand before prefetch.
+
+use nydus_registry::{Avoid, Priority, Route, RouteOptions, Urgency};
+
+use super::*;
+
+/// A mirror whose registry stalls all the reads that prefetch may have at once, and a further blob.
+struct Bed {
+    node: Node,
+    origin: Arc<Origin>,
+    content: Vec<u8>,
+    path: String,
+    _running: Vec<reqwest::Response>,
+    _dir: tempfile::TempDir,
+}
+
+impl Bed {
+    async fn start(more: &str) -> Self {
+        let (dir, origin, content) = (tempfile::tempdir().unwrap(), Origin::start().await, noise(3 * MIB, 90));
+        let path = origin.blob("a", &content);
+        let node = Node::start(dir.path(), &origin, more).await;
+        assert_eq!(tell(node.request(Method::HEAD, &path)).await.0, 200);
+        origin.set(Mode::Gated);
+        let mut running = Vec::new();
+        for seed in 0..nydus_scheduler::Config::default().prefetch_reads {
+            let path = origin.blob("a", &noise(MIB / 4, seed as u64));
+            running.push(prefetch(&node, &path, "bytes=0-199999").send().await.unwrap());
+        }
+        // Only new bodies flow.
+        origin.set(Mode::Plain);
+        Self { node, origin, content, path, _running: running, _dir: dir }
+    }
+
+    /// Returns the first bytes that the registry was asked for of the further blob.
+    fn reads(&self) -> Vec<u64> {
+        let seen = self.origin.seen().into_iter().filter(|seen| seen.path == self.path);
+        seen.filter_map(|seen| Some(seen.range?.0)).collect()
+    }
+
+    /// Waits for the answer's headers, which come without a byte.
+    async fn queue(&self, range: &str) -> reqwest::Response {
+        let answer = prefetch(&self.node, &self.path, range).send().await.unwrap();
+        assert_eq!((answer.status().as_u16(), self.reads()), (206, vec![]), "it is beyond the budget");
+        answer
+    }
+}
+
+fn prefetch(node: &Node, path: &str, range: &str) -> reqwest::RequestBuilder {
+    node.get(path).header("Range", range).header("X-Dragonfly-Priority", "3").header("X-Shoal-Verifies", "1")
+}
+
+/// The stalled reads stay, and headers come soon.
+const STAYS: &str = "[timeouts]\nheaders = \"1s\"\nstall = \"600s\"";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn prefetch_waits_its_turn_until_a_demand_joins_it() {
+    let bed = Bed::start(STAYS).await;
+    let queued = bed.queue("bytes=1048576-1048585").await;
+    assert_eq!(bed.node.part(&bed.path, "bytes=1048600-1048609").await.2, bed.content[MIB + 24..MIB + 34]);
+    assert_eq!(queued.bytes().await.unwrap(), bed.content[MIB..MIB + 10]);
+    assert_eq!(bed.reads(), [MIB as u64]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_route_waits_for_a_queued_prefetch_beyond_its_limits_and_raises_it() {
+    let bed = Bed::start(STAYS).await;
+    let config = serde_json::json!({"type": "registry", "config": {
+        "scheme": "http", "host": bed.origin.name(), "repo": "a", "mirrors": [{"host": format!("http://{}", bed.node.at)}],
+    }});
+    let mut options = RouteOptions { prefetch_deadline: Duration::from_secs(3600), ..RouteOptions::default() };
+    options.mirror_limits.stall = Duration::from_millis(500);
+    let route = Route::open(&serde_json::from_value(config).unwrap(), options).unwrap();
+    let (blob, priority) = (bed.path.rsplit(':').next().unwrap().parse().unwrap(), Priority::low());
+    let range = 1_000_000..1_100_000;
+    let read = route.read_with_priority(&blob, range, Urgency::Prefetch, &priority, Avoid::Nothing, &|_| {});
+    let (served, ()) = tokio::join!(read, async {
+        // Headers, and then twice the route's stall limit.
+        for _ in 0..2 {
+            bed.queue("bytes=3000000-3000009").await;
+        }
+        priority.raise();
+    });
+    let served = served.unwrap();
+    assert!(served.from_mirror && served.bytes == bed.content[1_000_000..1_100_000]);
+    assert_eq!((bed.reads(), route.counters().snapshot().errors), (vec![0], 0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_prefetch_is_not_cut_when_a_demand_is() {
+    let (dir, origin, content) = (tempfile::tempdir().unwrap(), Origin::start().await, noise(2 * MIB, 91));
+    let path = origin.blob("a", &content);
+    let limits = "[timeouts]\nheaders = \"300ms\"\nfirst_byte_registry = \"60s\"\nstall = \"500ms\"";
+    let node = Node::start(dir.path(), &origin, limits).await;
+    while tell(node.request(Method::HEAD, &path)).await.0 != 200 {}
+    origin.set(Mode::Slow);
+    let waiting = prefetch(&node, &path, "bytes=0-9").send().await.unwrap();
+    let demand = node.get(&path).header("Range", "bytes=1048576-1048585").send().await.unwrap();
+    assert!(demand.bytes().await.is_err());
+    origin.open_gate();
+    assert_eq!(waiting.bytes().await.unwrap(), content[..10]);
+}
