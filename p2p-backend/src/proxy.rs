@@ -9,6 +9,7 @@ mod manifest;
 mod manifest_cache;
 pub(crate) mod range;
 pub(crate) mod request;
+mod tags;
 mod tunnel;
 
 use std::collections::{HashMap, HashSet};
@@ -38,6 +39,7 @@ use crate::transfer::context::FetchContext;
 use crate::transfer::upstream::Call;
 use admission::{Checks, ContentRequest};
 use challenged::Challenged;
+use tags::Tags;
 
 /// Maximum number of concurrent requests.
 const MOST_REQUESTS: usize = 1024;
@@ -52,6 +54,7 @@ pub(crate) struct Proxy {
     metrics: Arc<Metrics>,
     keys: AuthKeys,
     manifests: Mutex<Manifests>,
+    tags: Mutex<Tags>,
     checks: Mutex<Checks>,
     /// Registries that did not answer their last request, and when.
     silent: Mutex<HashMap<String, Instant>>,
@@ -83,6 +86,7 @@ impl Proxy {
             driver,
             keys,
             manifests: Mutex::default(),
+            tags: Mutex::default(),
             checks: Mutex::default(),
             silent: Mutex::default(),
             challenged: Mutex::default(),
@@ -214,11 +218,8 @@ impl Proxy {
         let mut answer = Response::new(Body::empty());
         *answer.status_mut() = upstream.status;
         let version = HeaderName::from_static("docker-distribution-api-version");
-        for name in [CONTENT_TYPE, CONTENT_LENGTH, CONTENT_DIGEST, ETAG, LINK, WARNING, version] {
-            for value in upstream.headers.get_all(&name) {
-                answer.headers_mut().append(&name, value.clone());
-            }
-        }
+        let names = [CONTENT_TYPE, CONTENT_LENGTH, CONTENT_DIGEST, ETAG, LINK, WARNING, version];
+        copy_headers(&upstream.headers, names, &mut answer);
         if !parsed.head {
             let rest = stream::try_unfold((self.driver.clone(), upstream, permit), async |mut state| {
                 let next = state.0.upstreams.next(&mut state.1).await;
@@ -243,6 +244,18 @@ fn namespace(uri: &Uri) -> Option<HeaderValue> {
 /// Returns a GET on behalf of a caller, still without its target.
 fn relayed(parsed: &ParsedRequest) -> Call<'_> {
     Call { authorization: parsed.authorization.as_ref(), hops: &parsed.hops, ..Call::default() }
+}
+
+fn copy_headers(upstream: &HeaderMap, names: impl IntoIterator<Item = HeaderName>, answer: &mut Response) {
+    for name in names {
+        for value in upstream.get_all(&name) {
+            answer.headers_mut().append(&name, value.clone());
+        }
+    }
+}
+
+fn etag(digest: &Digest) -> HeaderValue {
+    text(&format!("\"sha256:{digest}\""))
 }
 
 fn text(text: &str) -> HeaderValue {

@@ -7,6 +7,7 @@ mod origin;
 mod priority;
 mod ranges;
 mod sparse;
+mod tags;
 mod upstreams;
 
 use std::path::Path;

@@ -1,24 +1,45 @@
 //! Serves manifests: by digest from memory, by tag as the registry currently resolves it.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use axum::response::Response;
 use bytes::BytesMut;
 use http::header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE, ETAG, WARNING};
-use http::{HeaderMap, HeaderValue, Method};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use nydus_rafs::{Algorithm, Digest};
 use nydus_scheduler::port::{Caller, Upstream};
-use nydus_scheduler::{Access, Object};
+use nydus_scheduler::{Access, Authorization, Object};
 
 use super::admission::ContentRequest;
-use super::{CONTENT_DIGEST, Proxy, lock, relayed, text};
+use super::tags::{Descriptor, Resolution, TagKey, accepts};
+use super::{CONTENT_DIGEST, Proxy, copy_headers, etag, lock, relayed, text};
 use crate::proxy::failure::Failure;
 use crate::proxy::manifest_cache::{LARGEST, Manifest};
 use crate::proxy::request::ParsedRequest;
 use crate::transfer::upstream::{Call, UpstreamError};
-use nydus_registry::registry::head::is_page;
+use nydus_registry::registry::head::{is_page, length};
+
+/// Marks the answer about a tag that bridges an outage, with its age in milliseconds: a mirror that asks may have a newer one.
+const STALE: HeaderName = HeaderName::from_static("x-shoal-stale");
+
+/// A caller's request for a tag.
+struct TagRequest<'r> {
+    call: Call<'r>,
+    head: bool,
+    key: TagKey,
+    /// The hash of its `Accept`.
+    accept: [u8; 32],
+    /// Granted when the caller has resolved the tag. Its object is a hash with the caller in it, so that no public grant stands in.
+    access: Access,
+}
+
+impl TagRequest<'_> {
+    fn access_to(&self, digest: Digest) -> Access {
+        Access { object: Object(digest), ..self.access.clone() }
+    }
+}
 
 impl Proxy {
     pub(super) async fn manifest(
@@ -29,7 +50,7 @@ impl Proxy {
         let kept = lock(&self.manifests).get(&content.context.digest());
         if let Some(manifest) = kept.filter(|_| !content.context.no_peer) {
             self.admit(content, None).await?;
-            return Ok(tell(&manifest, content.head, &[]));
+            return Ok(tell(&manifest, content.head, &HeaderMap::new()));
         }
         let accept = accepted(headers);
         let call = Call { accept: accept.as_ref(), ..content.context.call() };
@@ -38,10 +59,10 @@ impl Proxy {
         {
             return Ok(relay(&answer));
         }
-        let (manifest, warnings) = self.fetch_manifest(&call, Some(&content.context.digest())).await?;
+        let (manifest, answer) = self.fetch_manifest(&call, Some(&content.context.digest())).await?;
         let size = manifest.body.len() as u64;
         self.driver.auth_cache(|cache, now| cache.grant(&content.context.access, Some(size), now));
-        Ok(tell(&manifest, content.head, &warnings))
+        Ok(tell(&manifest, content.head, &answer))
     }
 
     pub(super) async fn tag(
@@ -55,58 +76,103 @@ impl Proxy {
     ) -> Result<Response, Failure> {
         let path = format!("/v2/{repo}/manifests/{tag}");
         let accept = accepted(headers);
-        let key = |parts: &[&[u8]]| {
-            let mut key = blake3::Hasher::new();
-            for part in parts {
-                key.update(&(part.len() as u64).to_le_bytes()).update(part);
-            }
-            *key.finalize().as_bytes()
+        let key = hash(&[registry.as_bytes(), path.as_bytes()]);
+        let object = Object(Digest(hash(&[&key, &caller.unwrap_or_default()])));
+        let request = TagRequest {
+            call: Call { registry, repo, path: &path, accept: accept.as_ref(), ..relayed(parsed) },
+            head: parsed.head,
+            key,
+            accept: hash(&[accept.as_ref().map_or(&[], HeaderValue::as_bytes)]),
+            access: Access { caller, object, origin: format!("{registry}/{repo}").into() },
         };
-        let place = key(&[registry.as_bytes(), path.as_bytes()]);
-        let accepts = accept.as_ref().map_or(&[][..], HeaderValue::as_bytes);
-        let key = key(&[&caller.unwrap_or_default(), registry.as_bytes(), path.as_bytes(), accepts]);
-        let call = Call { registry, repo, path: &path, accept: accept.as_ref(), ..relayed(parsed) };
-        // Registries rate-limit GET of a manifest but not HEAD, so a cached manifest is not downloaded again.
-        let known = lock(&self.manifests).was_asked(place);
-        let looked = if parsed.head || known { self.look(&call).await } else { Ok(None) };
-        if let Ok(Some(answer)) = &looked {
-            if let Some(manifest) = digest_of(answer).and_then(|digest| lock(&self.manifests).get(&digest)) {
-                self.name(&caller, (registry, repo), key, &manifest);
-                return Ok(tell(&manifest, parsed.head, &warnings(answer)));
-            }
-            if parsed.head {
-                return Ok(relay(answer));
-            }
-        }
-        let fetched = match looked {
-            Err(error) if parsed.head => Err(error),
-            _ => self.fetch_manifest(&call, None).await,
+        let asked = Instant::now();
+        let error = match self.resolve(&request).await {
+            Ok(answer) => return Ok(answer),
+            Err(error) => error,
         };
-        match fetched {
-            Ok((manifest, warnings)) => {
-                self.name(&caller, (registry, repo), key, &manifest);
-                Ok(tell(&manifest, parsed.head, &warnings))
+        if let UpstreamError::Refused { status, .. } = error {
+            // Some registries answer 404 to callers without access, which says nothing of the tag.
+            if matches!(status, StatusCode::NOT_FOUND | StatusCode::GONE) && self.is_granted(&request.access) {
+                lock(&self.tags).note(key, Resolution { descriptor: None, accept: request.accept, asked });
             }
-            Err(error) if error.is_refusal() => {
-                lock(&self.manifests).forget(&key);
-                Err(error.into())
-            }
-            Err(error) => match lock(&self.manifests).last(&key, Instant::now()) {
-                Some(manifest) => {
-                    tracing::warn!(%error, path, digest = %manifest.digest, "could not resolve the tag at the registry; serving its cached digest");
-                    Ok(tell(&manifest, parsed.head, &[]))
-                }
-                None => Err(error.into()),
-            },
+            self.driver.auth_cache(|cache, _| cache.revoke(&request.access));
+        } else if let Some((digest, answer)) = self.last_answer(&request) {
+            tracing::warn!(%error, path, %digest, "could not resolve the tag at the registry; serving its cached digest");
+            return Ok(answer);
         }
+        Err(error.into())
     }
 
-    /// Records the digest of a tag for a caller, and grants the caller access to it.
-    fn name(&self, caller: &Caller, (registry, repo): (&str, &str), key: [u8; 32], manifest: &Manifest) {
-        let access =
-            Access { caller: *caller, object: Object(manifest.digest), origin: format!("{registry}/{repo}").into() };
-        self.driver.auth_cache(|cache, now| cache.grant(&access, Some(manifest.body.len() as u64), now));
-        lock(&self.manifests).name(key, manifest.digest, Instant::now());
+    async fn resolve(&self, request: &TagRequest<'_>) -> Result<Response, UpstreamError> {
+        // Registries rate-limit GET of a manifest but not HEAD, so a cached manifest is not downloaded again.
+        if request.head || lock(&self.tags).get(&request.key).is_some() {
+            let asked = Instant::now();
+            match self.look(&request.call).await {
+                Ok(Some(answer)) => {
+                    let kept = digest_of(&answer).and_then(|digest| lock(&self.manifests).get(&digest));
+                    let descriptor = kept.as_ref().map(describe).or_else(|| descriptor_of(&answer));
+                    self.note_answer(request, descriptor, &answer, asked)?;
+                    match kept {
+                        Some(manifest) => return Ok(tell(&manifest, request.head, &answer)),
+                        None if request.head => return Ok(relay(&answer)),
+                        None => {}
+                    }
+                }
+                Err(error) if request.head => return Err(error),
+                Ok(None) | Err(_) => {}
+            }
+        }
+        let asked = Instant::now();
+        let (manifest, answer) = self.fetch_manifest(&request.call, None).await?;
+        self.note_answer(request, Some(describe(&manifest)), &answer, asked)?;
+        Ok(tell(&manifest, request.head, &answer))
+    }
+
+    /// Records an upstream's answer, and grants the caller the tag and its manifest. Fails for a mirror's fallback that is outdated.
+    fn note_answer(
+        &self,
+        request: &TagRequest<'_>,
+        descriptor: Option<Descriptor>,
+        answer: &HeaderMap,
+        asked: Instant,
+    ) -> Result<(), UpstreamError> {
+        let age = answer.get(STALE).and_then(|age| age.to_str().ok()?.parse().ok()).map(Duration::from_millis);
+        let asked = asked.checked_sub(age.unwrap_or_default());
+        let resolution =
+            asked.map(|asked| Resolution { descriptor: descriptor.clone(), accept: request.accept, asked });
+        if !resolution.is_some_and(|resolution| lock(&self.tags).note(request.key, resolution)) && age.is_some() {
+            let reason = "unreachable, and a mirror has only an outdated digest of the tag".into();
+            return Err(UpstreamError::Invalid { by: request.call.registry.into(), reason });
+        }
+        self.driver.auth_cache(|cache, now| {
+            cache.grant(&request.access, None, now);
+            if let Some(Descriptor { digest, size, .. }) = descriptor {
+                cache.grant(&request.access_to(digest), size, now);
+            }
+        });
+        Ok(())
+    }
+
+    /// Answers with the newest digest of a tag, if the caller has grants for both and accepts its type.
+    fn last_answer(&self, request: &TagRequest<'_>) -> Option<(Digest, Response)> {
+        let Resolution { descriptor, accept, asked } = lock(&self.tags).get(&request.key)?.clone();
+        let descriptor = descriptor.filter(|descriptor| {
+            (accept == request.accept || accepts(request.call.accept, &descriptor.media_type))
+                && self.is_granted(&request.access)
+                && self.is_granted(&request.access_to(descriptor.digest))
+        })?;
+        let age = u64::try_from(asked.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let stale = HeaderMap::from_iter([(STALE, age.into())]);
+        let answer = match lock(&self.manifests).get(&descriptor.digest) {
+            Some(manifest) => tell(&manifest, request.head, &stale),
+            None if request.head && descriptor.size.is_some() => respond(&descriptor, Body::empty(), &stale),
+            None => return None,
+        };
+        Some((descriptor.digest, answer))
+    }
+
+    fn is_granted(&self, access: &Access) -> bool {
+        self.driver.auth_cache(|cache, now| cache.lookup(access, now)) != Authorization::Unknown
     }
 
     /// Requests the headers of a manifest; returns `None` if no upstream answers HEAD.
@@ -127,8 +193,8 @@ impl Proxy {
         }
     }
 
-    /// Fetches a manifest from the first upstream that has it, and caches it. Also returns the upstream's warnings.
-    async fn fetch_manifest(&self, call: &Call<'_>, digest: Option<&Digest>) -> Result<Warned, UpstreamError> {
+    /// Fetches a manifest from the first upstream that has it, and caches it. Also returns the upstream's headers.
+    async fn fetch_manifest(&self, call: &Call<'_>, digest: Option<&Digest>) -> Result<Fetched, UpstreamError> {
         for via in self.driver.upstreams.mirrors(true) {
             match self.manifest_via(via, call, digest).await {
                 Ok(manifest) => return Ok(manifest),
@@ -145,7 +211,7 @@ impl Proxy {
         via: Upstream,
         call: &Call<'_>,
         digest: Option<&Digest>,
-    ) -> Result<Warned, UpstreamError> {
+    ) -> Result<Fetched, UpstreamError> {
         let upstream = &self.driver.upstreams;
         let mut answer = upstream.send(via, call).await?;
         let invalid = |reason: &str| UpstreamError::Invalid {
@@ -174,15 +240,18 @@ impl Proxy {
         };
         let manifest = Manifest { digest: found, media_type, body: body.freeze() };
         lock(&self.manifests).keep(manifest.clone());
-        Ok((manifest, warnings(&answer.headers)))
+        Ok((manifest, answer.headers))
     }
 }
 
-/// A manifest and the registry's warnings.
-type Warned = (Manifest, Vec<HeaderValue>);
+type Fetched = (Manifest, HeaderMap);
 
-fn warnings(headers: &HeaderMap) -> Vec<HeaderValue> {
-    headers.get_all(WARNING).iter().cloned().collect()
+fn hash(parts: &[&[u8]]) -> [u8; 32] {
+    let mut hash = blake3::Hasher::new();
+    for part in parts {
+        hash.update(&(part.len() as u64).to_le_bytes()).update(part);
+    }
+    hash.finalize().into()
 }
 
 /// Joins the Accept headers: some clients send one per media type.
@@ -195,27 +264,37 @@ fn digest_of(headers: &HeaderMap) -> Option<Digest> {
     headers.get(CONTENT_DIGEST)?.to_str().ok()?.strip_prefix("sha256:")?.parse().ok()
 }
 
+fn descriptor_of(headers: &HeaderMap) -> Option<Descriptor> {
+    // Some registries report an unknown length as zero.
+    let size = length(headers).filter(|size| *size > 0);
+    Some(Descriptor { digest: digest_of(headers)?, media_type: headers.get(CONTENT_TYPE)?.clone(), size })
+}
+
+fn describe(manifest: &Manifest) -> Descriptor {
+    let size = Some(manifest.body.len() as u64);
+    Descriptor { digest: manifest.digest, media_type: manifest.media_type.clone(), size }
+}
+
 /// Relays the headers of a HEAD response.
-fn relay(headers: &HeaderMap) -> Response {
+fn relay(upstream: &HeaderMap) -> Response {
     let mut answer = Response::new(Body::empty());
-    for name in [CONTENT_TYPE, CONTENT_LENGTH, CONTENT_DIGEST, ETAG, WARNING] {
-        for value in headers.get_all(&name) {
-            answer.headers_mut().append(&name, value.clone());
-        }
-    }
+    copy_headers(upstream, [CONTENT_TYPE, CONTENT_LENGTH, CONTENT_DIGEST, ETAG, WARNING, STALE], &mut answer);
+    // The same as once the manifest is cached.
+    answer.headers_mut().extend(digest_of(upstream).map(|digest| (ETAG, etag(&digest))));
     answer
 }
 
-fn tell(manifest: &Manifest, head: bool, warnings: &[HeaderValue]) -> Response {
-    let body = if head { Body::empty() } else { Body::from(manifest.body.clone()) };
+fn tell(manifest: &Manifest, head: bool, upstream: &HeaderMap) -> Response {
+    respond(&describe(manifest), if head { Body::empty() } else { Body::from(manifest.body.clone()) }, upstream)
+}
+
+fn respond(descriptor: &Descriptor, body: Body, upstream: &HeaderMap) -> Response {
     let mut answer = Response::new(body);
     let headers = answer.headers_mut();
-    headers.insert(CONTENT_TYPE, manifest.media_type.clone());
-    headers.insert(CONTENT_LENGTH, manifest.body.len().into());
-    headers.insert(CONTENT_DIGEST, text(&format!("sha256:{}", manifest.digest)));
-    headers.insert(ETAG, text(&format!("\"sha256:{}\"", manifest.digest)));
-    for warning in warnings {
-        headers.append(WARNING, warning.clone());
-    }
+    headers.insert(CONTENT_TYPE, descriptor.media_type.clone());
+    headers.extend(descriptor.size.map(|size| (CONTENT_LENGTH, size.into())));
+    headers.insert(CONTENT_DIGEST, text(&format!("sha256:{}", descriptor.digest)));
+    headers.insert(ETAG, etag(&descriptor.digest));
+    copy_headers(upstream, [WARNING, STALE], &mut answer);
     answer
 }
