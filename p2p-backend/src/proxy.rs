@@ -3,6 +3,7 @@
 mod admission;
 mod blob;
 mod challenged;
+mod conditional;
 mod failure;
 pub(crate) mod listener;
 mod manifest;
@@ -44,6 +45,8 @@ use tags::Tags;
 /// Maximum number of concurrent requests.
 const MOST_REQUESTS: usize = 1024;
 const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
+/// Without it a client of the referrers API filters the list again.
+const FILTERS_APPLIED: HeaderName = HeaderName::from_static("oci-filters-applied");
 const NAMESPACE: HeaderName = HeaderName::from_static("oci-namespace");
 
 /// State shared by the request handlers.
@@ -138,7 +141,10 @@ impl Proxy {
                     Target::Other { .. } => "other",
                 };
                 let outcome = match self.requests.clone().try_acquire_owned() {
-                    Ok(permit) => self.carry_out(&parsed, &request.headers, permit).await,
+                    Ok(permit) => {
+                        let answer = self.carry_out(&parsed, &request.headers, permit).await;
+                        answer.and_then(|answer| conditional::apply(&request.headers, answer))
+                    }
                     Err(_) => Err(Failure::Overloaded),
                 };
                 self.watch_for_tokens(&parsed, outcome.as_ref().err());
@@ -186,7 +192,9 @@ impl Proxy {
                 hops: parsed.hops.clone(),
                 no_peer: parsed.no_peer,
                 verifies: parsed.verifies,
-                whole: kind == "blobs" && !parsed.head && !headers.contains_key(RANGE),
+                whole: kind == "blobs"
+                    && !parsed.head
+                    && range::is_all(headers.get(RANGE).and_then(|range| range.to_str().ok())),
                 urgency: parsed.urgency,
             };
             let mark = parsed.mark.as_ref().map(|mark| self.keys.mark(mark.as_bytes()));
@@ -218,7 +226,7 @@ impl Proxy {
         let mut answer = Response::new(Body::empty());
         *answer.status_mut() = upstream.status;
         let version = HeaderName::from_static("docker-distribution-api-version");
-        let names = [CONTENT_TYPE, CONTENT_LENGTH, CONTENT_DIGEST, ETAG, LINK, WARNING, version];
+        let names = [CONTENT_TYPE, CONTENT_LENGTH, CONTENT_DIGEST, ETAG, LINK, WARNING, FILTERS_APPLIED, version];
         copy_headers(&upstream.headers, names, &mut answer);
         if !parsed.head {
             let rest = stream::try_unfold((self.driver.clone(), upstream, permit), async |mut state| {

@@ -14,7 +14,8 @@ use nydus_scheduler::protocol::Urgency;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::admission::ContentRequest;
-use super::{CONTENT_DIGEST, Proxy, lock, text};
+use super::conditional::Precondition;
+use super::{CONTENT_DIGEST, Proxy, etag, lock, text};
 use crate::cache::store::Pin;
 use crate::proxy::failure::Failure;
 use crate::proxy::range::{Wanted, begins};
@@ -33,20 +34,22 @@ impl Proxy {
     ) -> Result<Response, Failure> {
         let begun = Instant::now();
         let asked = headers.get(RANGE).and_then(|range| range.to_str().ok());
-        let fetches = !content.head || headers.contains_key(AWAITED);
+        let etag = etag(&content.context.digest());
+        // Otherwise the answer is replaced, and needs only its headers.
+        let holds = Precondition::of(headers, Some(&etag)) == Precondition::Holds;
+        let fetches = holds && (!content.head || headers.contains_key(AWAITED));
         let first = if fetches && !headers.contains_key(IF_RANGE) { begins(asked) } else { None };
         let (size, held) = self.admit(content, first).await?;
-        let etag = format!("\"sha256:{}\"", content.context.digest());
         let mut answer = Response::new(Body::empty());
         let told = answer.headers_mut();
         told.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
         told.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
         told.insert(CONTENT_DIGEST, text(&format!("sha256:{}", content.context.digest())));
-        told.insert(ETAG, text(&etag));
+        told.insert(ETAG, etag.clone());
         if content.context.verifies && self.driver.reads_ranges() {
             told.insert(EXACT_RANGES, HeaderValue::from_static("1"));
         }
-        if content.head {
+        if content.head || !holds {
             if fetches && let Wanted::Part(range) = Wanted::of(asked, size) {
                 self.fetch(content, size, range, held, begun).await?;
             }
@@ -54,7 +57,7 @@ impl Proxy {
             told.insert(CONTENT_LENGTH, size.into());
             return Ok(answer);
         }
-        let same = headers.get(IF_RANGE).is_none_or(|tag| tag.as_bytes() == etag.as_bytes());
+        let same = headers.get(IF_RANGE).is_none_or(|tag| tag == etag);
         let range = match Wanted::of(asked.filter(|_| same), size) {
             Wanted::Whole => 0..size,
             Wanted::Part(range) => {

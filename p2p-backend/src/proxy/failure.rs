@@ -28,6 +28,8 @@ pub(crate) enum Failure {
         /// Of the blob.
         size: u64,
     },
+    #[error("the content does not match If-Match")]
+    Precondition,
     /// Two sources disagree about the size of a blob that is being read.
     #[error("sources disagree about the size of the blob; try again")]
     Size,
@@ -69,6 +71,7 @@ impl Failure {
         match self {
             Self::Request(refused) => refused.status(),
             Self::Range { .. } => StatusCode::RANGE_NOT_SATISFIABLE,
+            Self::Precondition => StatusCode::PRECONDITION_FAILED,
             Self::Unchecked(_) | Self::Size | Self::Overloaded => StatusCode::SERVICE_UNAVAILABLE,
             Self::Upstream(error) => match &**error {
                 UpstreamError::Refused { status, .. } if matches!(status.as_u16(), 401 | 403 | 404 | 410) => *status,
@@ -88,6 +91,7 @@ impl Failure {
             (403, _) => "DENIED",
             (404 | 410, _) => about.unknown(),
             (405, _) | (_, Self::Request(Refused::Registry(_))) => "UNSUPPORTED",
+            (412, _) => "PRECONDITION_FAILED",
             (416, _) => "RANGE_INVALID",
             (429, _) => "TOOMANYREQUESTS",
             _ => "UNAVAILABLE",
@@ -129,6 +133,7 @@ impl Failure {
                     headers.insert(http::header::CONTENT_RANGE, value);
                 }
             }
+            Self::Precondition => ours = false,
             Self::Request(_) | Self::Unchecked(_) | Self::Size | Self::Overloaded => {}
         }
         if ours {

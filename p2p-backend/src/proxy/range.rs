@@ -57,6 +57,11 @@ pub(crate) fn begins(header: Option<&str>) -> Option<Range<u64>> {
     }
 }
 
+/// Whether a request wants a body of any size whole. containerd's parallel fetch begins with `bytes=0-`.
+pub(crate) fn is_all(header: Option<&str>) -> bool {
+    begins(header) == Some(0..ENDLESS)
+}
+
 enum Number {
     Absent,
     Is(u64),

@@ -43,12 +43,48 @@ async fn who_wants_a_whole_blob_waits_for_its_first_byte() {
     origin.set(Mode::Slow);
     let limits = "[timeouts]\nheaders = \"200ms\"\nfirst_byte_registry = \"300ms\"\nstall = \"300ms\"";
     let node = Node::start(dir.path(), &origin, limits).await;
-    let (whole, _) = tokio::join!(node.whole(&path), async {
+    let other = origin.blob("b", &content[1..]);
+    let (whole, open_ended, _) = tokio::join!(node.whole(&path), node.part(&other, "bytes=0-"), async {
         // Who reads a part has a deadline of its own, and goes elsewhere.
-        while node.part(&path, "bytes=0-9").await.0 != 503 {}
+        for _ in 0..2 {
+            while node.part(&path, "bytes=0-9").await.0 != 503 {}
+        }
         origin.open_gate();
     });
     assert!(whole == content);
+    assert!(open_ended.0 == 206 && open_ended.2 == content[1..], "{}", open_ended.0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn conditions_are_obeyed_after_authorization_and_before_any_byte_is_fetched() {
+    let (dir, origin) = (tempfile::tempdir().unwrap(), Origin::start().await);
+    let (blob, manifest) = (origin.blob("a", b"{}"), origin.manifest("a", "latest", "{}"));
+    let referrers = origin.referrers("a", &origin::sha256(b"{}"));
+    let node = Node::start(dir.path(), &origin, "").await;
+    let (same, other) = (format!("\"{}\"", origin::sha256(b"{}")), "\"other\"");
+    for path in [&*blob, "/v2/a/manifests/latest", &manifest, &referrers] {
+        for method in [Method::HEAD, Method::GET] {
+            let ask = |name: &str, tag: &str| tell(node.request(method.clone(), path).header(name, tag));
+            let (status, headers, body) = ask("If-None-Match", &same).await;
+            assert_eq!((status, body.len()), (304, 0), "{method} {path}");
+            assert_eq!(headers["docker-content-digest"], same.trim_matches('"'));
+            assert_eq!(ask("If-Match", other).await.0, 412, "{method} {path}");
+            assert!(path != blob || origin.gets().is_empty());
+            assert_eq!((ask("If-None-Match", other).await.0, ask("If-Match", &same).await.0), (200, 200));
+        }
+    }
+    assert_eq!(tell(node.get(&blob).header("Range", "bytes=9-").header("If-None-Match", &same)).await.0, 304);
+    origin.only("b", "Bearer b");
+    assert_eq!(tell(node.get(&origin.blob("b", b"{}")).header("If-None-Match", &same)).await.0, 401);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn referrers_say_which_filters_the_registry_has_applied() {
+    let (dir, origin) = (tempfile::tempdir().unwrap(), Origin::start().await);
+    let path = origin.referrers("a", &origin::sha256(b"subject"));
+    let node = Node::start(dir.path(), &origin, "").await;
+    let (status, headers, _) = tell(node.get(&format!("{path}?artifactType=x"))).await;
+    assert_eq!((status, headers["oci-filters-applied"].to_str().unwrap()), (200, "artifactType"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

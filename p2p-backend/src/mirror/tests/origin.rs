@@ -136,6 +136,14 @@ impl Origin {
         path
     }
 
+    /// Lists no referrers for a digest; returns the path.
+    pub(super) fn referrers(&self, repo: &str, digest: &str) -> String {
+        let thing = ("application/vnd.oci.image.index.v1+json".to_owned(), Bytes::from_static(b"{}"));
+        let path = format!("/v2/{repo}/referrers/{digest}");
+        self.things.lock().unwrap().insert(path.clone(), thing);
+        path
+    }
+
     pub(super) fn only(&self, repo: &str, authorization: &str) {
         self.tokens.lock().unwrap().insert(repo.into(), authorization.into());
     }
@@ -242,6 +250,9 @@ impl Origin {
         answer.headers_mut().insert(CONTENT_TYPE, kind.parse().unwrap());
         if mode == Mode::Encoded && blob {
             answer.headers_mut().insert("content-encoding", HeaderValue::from_static("gzip"));
+        }
+        if path.contains("/referrers/") {
+            answer.headers_mut().insert("oci-filters-applied", HeaderValue::from_static("artifactType"));
         }
         if !blob {
             answer.headers_mut().insert("docker-content-digest", sha256(&bytes).parse().unwrap());

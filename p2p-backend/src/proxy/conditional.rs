@@ -1,0 +1,96 @@
+//! `If-Match` and `If-None-Match` (RFC 9110, section 13).
+
+use axum::body::Body;
+use axum::response::Response;
+use http::header::{ETAG, IF_MATCH, IF_NONE_MATCH, WARNING};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+
+use super::failure::Failure;
+use super::{CONTENT_DIGEST, copy_headers};
+
+/// What the conditions of a request say of a representation that exists.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Precondition {
+    Holds,
+    NotModified,
+    Failed,
+}
+
+impl Precondition {
+    pub(super) fn of(request: &HeaderMap, etag: Option<&HeaderValue>) -> Self {
+        let current = etag.and_then(|etag| etag.to_str().ok()).map(entity_tag);
+        let lists = |name: HeaderName, is_strong: bool| {
+            let mut tags = request.get_all(name).iter().filter_map(|line| line.to_str().ok()).flat_map(members);
+            tags.any(|tag| {
+                let (is_weak, opaque) = entity_tag(tag);
+                tag == "*" || current.is_some_and(|own| own.1 == opaque && !(is_strong && (is_weak || own.0)))
+            })
+        };
+        if request.contains_key(IF_MATCH) && !lists(IF_MATCH, true) {
+            Self::Failed
+        } else if lists(IF_NONE_MATCH, false) {
+            Self::NotModified
+        } else {
+            Self::Holds
+        }
+    }
+}
+
+/// Replaces a successful answer if the conditions of its request say so. Without an `ETag`, its digest stands for it.
+pub(super) fn apply(request: &HeaderMap, answer: Response) -> Result<Response, Failure> {
+    let headers = answer.headers();
+    match Precondition::of(request, headers.get(ETAG).or(headers.get(CONTENT_DIGEST))) {
+        Precondition::Holds => Ok(answer),
+        Precondition::Failed => Err(Failure::Precondition),
+        Precondition::NotModified => {
+            let mut unmodified = Response::new(Body::empty());
+            *unmodified.status_mut() = StatusCode::NOT_MODIFIED;
+            copy_headers(headers, [ETAG, CONTENT_DIGEST, WARNING], &mut unmodified);
+            Ok(unmodified)
+        }
+    }
+}
+
+/// Splits a list at the commas outside of quotes.
+fn members(list: &str) -> impl Iterator<Item = &str> {
+    let mut is_quoted = false;
+    let separates = move |sign| {
+        is_quoted ^= sign == '"';
+        sign == ',' && !is_quoted
+    };
+    list.split(separates).map(str::trim)
+}
+
+/// Returns whether a tag is weak, and its text. Docker's clients send digests without quotes.
+fn entity_tag(tag: &str) -> (bool, &str) {
+    (tag.starts_with("W/"), tag.strip_prefix("W/").unwrap_or(tag).trim_matches('"'))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Precondition::{Failed, Holds, NotModified};
+    use super::*;
+
+    #[test]
+    fn if_match_compares_strongly_and_first() {
+        for (if_match, if_none_match, etag, expected) in [
+            (None, None, Some(r#""a""#), Holds),
+            (Some(r#""b", "a""#), None, Some(r#""a""#), Holds),
+            (Some("*"), None, None, Holds),
+            (Some(r#""a""#), None, None, Failed),
+            (Some(r#"W/"a""#), None, Some(r#""a""#), Failed),
+            (Some(r#""a""#), None, Some(r#"W/"a""#), Failed),
+            (Some(r#""b""#), Some(r#""a""#), Some(r#""a""#), Failed),
+            (Some(r#""a""#), Some(r#""b",W/"a""#), Some(r#""a""#), NotModified),
+            (None, Some("a"), Some(r#""a""#), NotModified),
+            (None, Some("*"), None, NotModified),
+            (None, Some(r#""b,a""#), Some(r#""a""#), Holds),
+            (None, Some(r#""b,a""#), Some(r#""b,a""#), NotModified),
+        ] {
+            let headers = [(IF_MATCH, if_match), (IF_NONE_MATCH, if_none_match)].into_iter();
+            let request = headers.filter_map(|(name, value)| Some((name, HeaderValue::from_static(value?)))).collect();
+            let etag = etag.map(HeaderValue::from_static);
+            assert_eq!(Precondition::of(&request, etag.as_ref()), expected, "{request:?} {etag:?}");
+        }
+    }
+}
