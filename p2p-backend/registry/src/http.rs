@@ -15,18 +15,19 @@
 
 mod authorities;
 mod body;
+mod environment;
 mod error;
 mod lanes;
 mod names;
 mod pools;
 mod steps;
+mod tunnel;
 
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper_util::client::proxy::matcher::Matcher;
 use reqwest::{Method, Request, Response, Url};
 use rustls::{ClientConfig, RootCertStore};
 
@@ -36,7 +37,10 @@ pub use names::Reach;
 pub use pools::Pools;
 pub(crate) use steps::step;
 pub use steps::{Step, Steps};
+#[doc(hidden)]
+pub use tunnel::Stream;
 
+use environment::Environment;
 use error::{distrust, innermost, is_unacknowledged, no_connection};
 use lanes::{Kind, Lane, Lanes};
 use names::Names;
@@ -91,7 +95,7 @@ pub struct Tls {
 /// Which proxy requests go through.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub enum Proxy {
-    /// What `HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY` and `NO_PROXY` say; loopback addresses are reached directly
+    /// What `HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY` and `NO_PROXY` say, read as by Go; loopback addresses are reached directly
     /// whatever they say.
     #[default]
     Environment,
@@ -129,8 +133,7 @@ struct Inner {
     options: HttpOptions,
     tls: ClientConfig,
     lanes: Arc<Lanes>,
-    /// The environment's proxies, to name the one that stands in the way.
-    proxies: Matcher,
+    environment: Environment,
 }
 
 impl fmt::Debug for Http {
@@ -150,8 +153,8 @@ impl Http {
         }
         let tls = authorities::config(authorities).map_err(|error| HttpError::Client(error.to_string()))?;
         let proxied = matches!(options.proxy, Proxy::Url(_));
-        let proxies = Matcher::from_env();
-        let http = Self(Arc::new(Inner { options, tls, lanes: Arc::default(), proxies }));
+        let environment = Environment::of_process();
+        let http = Self(Arc::new(Inner { options, tls, lanes: Arc::default(), environment }));
         // Now, because what is wrong with the options must be found when they are given.
         http.lane(Kind::of(proxied))?;
         Ok(http)
@@ -190,7 +193,7 @@ impl Http {
         }
         let kind = Kind::of(match self.0.options.proxy {
             Proxy::Direct => false,
-            Proxy::Environment => !is_loopback(&url) && self.proxy_of_environment(&url).is_some(),
+            Proxy::Environment => self.0.environment.proxy_for(&url).is_some(),
             Proxy::Url(_) => true,
         });
         let again = match *request.method() {
@@ -257,15 +260,9 @@ impl Http {
     fn proxy_for(&self, url: &Url, kind: Kind) -> Option<String> {
         match &self.0.options.proxy {
             Proxy::Url(proxy) => Url::parse(proxy).ok().map(|proxy| authority(&proxy)),
-            Proxy::Environment if kind.is_proxied() => self.proxy_of_environment(url),
+            Proxy::Environment if kind.is_proxied() => self.0.environment.proxy_for(url).map(authority),
             Proxy::Environment | Proxy::Direct => None,
         }
-    }
-
-    fn proxy_of_environment(&self, url: &Url) -> Option<String> {
-        let proxy = self.0.proxies.intercept(&url.as_str().parse().ok()?)?;
-        let port = proxy.uri().port().map(|port| format!(":{port}")).unwrap_or_default();
-        Some(format!("{}{port}", proxy.uri().host()?))
     }
 
     fn lane(&self, kind: Kind) -> Result<Lane, HttpError> {
@@ -299,7 +296,10 @@ impl Http {
         builder = match proxy {
             _ if !kind.is_proxied() => builder.no_proxy(),
             Proxy::Direct => builder.no_proxy(),
-            Proxy::Environment => builder,
+            Proxy::Environment => {
+                let environment = self.0.environment.clone();
+                builder.proxy(reqwest::Proxy::custom(move |url| environment.proxy_for(url).cloned()))
+            }
             Proxy::Url(url) => builder.proxy(reqwest::Proxy::all(url).map_err(refuse)?),
         };
         if kind == kind.fresh() {
@@ -328,7 +328,7 @@ pub(crate) fn loggable(url: &Url) -> String {
 pub(crate) fn is_loopback(url: &Url) -> bool {
     match url.host() {
         Some(url::Host::Ipv4(address)) => address.is_loopback(),
-        Some(url::Host::Ipv6(address)) => address.is_loopback(),
+        Some(url::Host::Ipv6(address)) => address.to_canonical().is_loopback(),
         Some(url::Host::Domain(name)) => name == "localhost" || name.ends_with(".localhost"),
         None => false,
     }

@@ -146,11 +146,7 @@ impl RequestParser {
         if registry.is_none() && target != Target::Ping {
             return Err(Refused::NoRegistry);
         }
-        let hops: Vec<String> = headers
-            .get(HOPS)
-            .and_then(|hops| hops.to_str().ok())
-            .map(|hops| hops.split(',').map(|hop| hop.trim().to_owned()).filter(|hop| !hop.is_empty()).collect())
-            .unwrap_or_default();
+        let hops = hops(headers);
         if hops.len() >= MAX_HOPS || hops.contains(&self.id) {
             return Err(Refused::Loop);
         }
@@ -174,11 +170,6 @@ impl RequestParser {
             },
             hops,
         })
-    }
-
-    /// Tells whether a registry of this name is configured.
-    pub(crate) fn knows(&self, name: &str) -> bool {
-        self.registries.contains(&canonical(name))
     }
 
     /// Determines the target registry. The host of a proxy-style absolute URI takes precedence.
@@ -205,6 +196,12 @@ impl RequestParser {
         let name = canonical(host.split('/').next().unwrap_or_default());
         if self.registries.contains(&name) { Ok(Some(name)) } else { Err(Refused::Registry(named)) }
     }
+}
+
+/// Returns the ids of the mirrors that a request came through.
+pub(super) fn hops(headers: &HeaderMap) -> Vec<String> {
+    let list = headers.get(HOPS).and_then(|hops| hops.to_str().ok()).unwrap_or_default();
+    list.split(',').map(|hop| hop.trim().to_owned()).filter(|hop| !hop.is_empty()).collect()
 }
 
 fn target(path: &str, query: Option<&str>) -> Option<Target> {

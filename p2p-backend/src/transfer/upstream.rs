@@ -10,7 +10,7 @@ mod link;
 mod probe;
 mod spool;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,12 +21,12 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use nydus_registry::input;
 use nydus_scheduler::port::Upstream;
 
-use crate::mirror::config::{Account, Config, Further};
+use crate::mirror::config::{Account, Config, Further, canonical};
 use crate::mirror::metrics::{Metrics, Of};
 use crate::proxy::request::{HOPS, REGISTRY};
 use link::Link;
 use nydus_registry::credentials::Credential;
-use nydus_registry::http::{Body, Pools, Proxy, Reach, Timeouts, Tls, authority};
+use nydus_registry::http::{Body, Http, Pools, Proxy, Reach, Timeouts, Tls, authority};
 use nydus_registry::registry::head::{length, no_blob};
 use nydus_registry::registry::{Access, Client, ClientOptions, RegistryError, Scheme, Traffic, Who};
 use spool::{Spool, Spools};
@@ -116,8 +116,8 @@ pub(crate) struct Upstreams {
     metrics: Arc<Metrics>,
     /// Request counts for mirrors and for registries.
     traffic: [Arc<Traffic>; 2],
-    /// Hosts and ports of the registries.
-    places: BTreeSet<(String, u16)>,
+    /// The names of the registries by host and port.
+    places: BTreeMap<(String, u16), String>,
     spools: Spools,
     whole_blob: Duration,
 }
@@ -155,7 +155,7 @@ impl Upstreams {
             let client = client(&name, &mirror.url, options)?;
             mirrors.push(Link::new(name, client, mirror.trusted, false));
         }
-        let (mut registries, mut schemes, mut places) = (BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
+        let (mut registries, mut schemes, mut places) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         for registry in &config.registries {
             let Some(url) = &registry.url else { continue };
             let name = registry.name.clone();
@@ -177,8 +177,9 @@ impl Upstreams {
             };
             let link = Link::new(name.clone(), client(&name, url, options)?, true, registry.lend.is_some());
             schemes.insert(name.clone(), if url.scheme() == "https" { "https" } else { "http" });
+            let place = url.host_str().map(str::to_owned).zip(url.port_or_known_default());
+            places.extend(place.map(|place| (place, name.clone())));
             registries.insert(name, link);
-            places.extend(url.host_str().map(str::to_owned).zip(url.port_or_known_default()));
         }
         let mirror_probe = times.first_byte_mirror.min(times.headers / 2);
         let spools = Spools::new(config.data_dir.join("blobs"));
@@ -200,9 +201,12 @@ impl Upstreams {
         !self.mirrors.is_empty()
     }
 
-    /// Whether this address belongs to a configured registry.
-    pub(crate) fn is_at(&self, host: &str, port: u16) -> bool {
-        self.places.contains(&(host.to_ascii_lowercase(), port))
+    /// Returns the client of the configured registry that has the host and port of `url` as its name or address.
+    pub(crate) fn client_at(&self, url: &url::Url) -> Option<&Http> {
+        let (host, port) = (url.host_str()?, url.port_or_known_default()?);
+        let names = [authority(url), format!("{host}:{port}")].map(|name| canonical(&name));
+        let mut names = names.iter().chain(self.places.get(&(host.to_owned(), port)));
+        names.find_map(|name| Some(self.registries.get(name)?.client.http()))
     }
 
     /// Returns how long the first byte of a whole blob may take.

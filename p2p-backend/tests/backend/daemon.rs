@@ -33,7 +33,11 @@ pub(crate) struct Daemon {
 
 impl Daemon {
     pub(crate) fn start(config: &Path) -> Self {
-        let mut child = program().arg("--config").arg(config).stderr(Stdio::piped()).spawn().unwrap();
+        Self::start_as(program(), config)
+    }
+
+    pub(crate) fn start_as(mut program: Command, config: &Path) -> Self {
+        let mut child = program.arg("--config").arg(config).stderr(Stdio::piped()).spawn().unwrap();
         let mut log = BufReader::new(child.stderr.take().unwrap());
         let mut line = String::new();
         log.read_line(&mut line).unwrap();

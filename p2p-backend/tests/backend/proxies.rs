@@ -5,11 +5,12 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
 use nydus_backend::http::Tls;
 use nydus_backend::registry::{Client, ClientOptions, RegistryError, Scheme};
-use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::authority::Authority;
 use crate::child;
+use crate::daemon::{self, Daemon};
 use crate::server::{Reply, Server, digest, patient, sample};
 
 async fn read(host: &str, options: ClientOptions) -> Result<bytes::Bytes, RegistryError> {
@@ -103,6 +104,10 @@ async fn a_registry_behind_a_tunnel_is_read_and_a_proxy_that_does_not_open_one_i
     let told = ask(&format!("http://me:secret@{strict}"), "example.org,.test").await;
     assert!(told.contains("failed:") && !told.contains("through the proxy") && tunnels.load(SeqCst) == 1, "{told}");
 
+    // A leading dot exempts only the names under it.
+    let told = ask(&format!("http://me:secret@{strict}"), ".registry.test").await;
+    assert!(told.contains("came:") && tunnels.load(SeqCst) == 2, "{told}");
+
     let dead = Server::nobody().await.to_string();
     let mut failures = vec![(strict, "authorization required"), (dead, "refused")];
     for (manner, reason) in [(Manner::Refuses, "unsuccessful"), (Manner::Dies, ""), (Manner::Silent, "")] {
@@ -131,4 +136,30 @@ async fn the_environments_proxy_is_not_used_for_loopback() {
     // And it is used for everybody else.
     let error = read("registry.invalid", plain()).await.unwrap_err().to_string();
     assert!(error.contains("refused"), "{error}");
+}
+
+#[tokio::test]
+async fn the_mirror_s_tunnels_go_through_the_proxy_unless_they_are_exempt() {
+    let inner = Server::start(|_| Reply::new(200).body("hello")).await;
+    let (strict, tunnels) = proxy(Manner::Strict, inner.host()).await;
+    let (proxy, own) = (format!("http://me:secret@{strict}"), Server::nobody().await.to_string());
+    // `.test` is resolved by nobody, so only the proxy leads there.
+    for (proxy, exempt, is_proxied) in
+        [(&proxy, "registry.test:5000", true), (&proxy, "registry.test:443", false), (&own, "", false)]
+    {
+        let dir = tempfile::tempdir().unwrap();
+        let mut program = daemon::program();
+        program.env_clear().env("HTTPS_PROXY", proxy).env("NO_PROXY", exempt);
+        program.args((*proxy == own).then_some(["--listen", &own]).into_iter().flatten());
+        let mirror = Daemon::start_as(program, &daemon::config(dir.path(), "registry.test"));
+        let mut stream = TcpStream::connect(&mirror.address).await.unwrap();
+        stream.write_all(b"CONNECT registry.test:443 HTTP/1.1\r\nHost: registry.test\r\n\r\n").await.unwrap();
+        let mut answer = vec![0; 12];
+        stream.read_exact(&mut answer).await.unwrap();
+        let is_open = answer.ends_with(b"200");
+        stream.write_all(b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await.unwrap();
+        while !answer.ends_with(b"hello") && stream.read_buf(&mut answer).await.is_ok_and(|bytes| bytes > 0) {}
+        mirror.end(nix::sys::signal::Signal::SIGKILL);
+        assert_eq!((is_open, answer.ends_with(b"hello"), tunnels.load(SeqCst)), (is_proxied, is_proxied, 1));
+    }
 }
