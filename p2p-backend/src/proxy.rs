@@ -12,6 +12,7 @@ pub(crate) mod range;
 pub(crate) mod request;
 mod tags;
 mod tunnel;
+mod unread;
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

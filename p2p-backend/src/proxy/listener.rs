@@ -14,7 +14,12 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, Sleep, sleep};
 
-/// Closes connections that accept no byte for `stall`.
+use super::unread::unread;
+
+/// How often within the stall time it is checked whether the caller of a blocked connection has read.
+const CHECKS: u32 = 10;
+
+/// Closes connections whose caller reads no byte for `stall`.
 #[derive(Debug)]
 pub(crate) struct StallListener {
     pub(crate) listener: TcpListener,
@@ -31,7 +36,7 @@ impl Listener for StallListener {
         if let Err(error) = stream.set_nodelay(true) {
             tracing::debug!(%error, %from, "could not set TCP_NODELAY");
         }
-        (Connection { stream, stall: self.stall, full: Box::pin(sleep(self.stall)), is_full: false }, from)
+        (Connection { stream, stall: self.stall, check: Box::pin(sleep(self.stall)), blocked: None }, from)
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -44,25 +49,43 @@ impl Listener for StallListener {
 pub(crate) struct Connection {
     stream: TcpStream,
     stall: Duration,
-    /// Fires when the send buffer has been full for `stall`.
-    full: Pin<Box<Sleep>>,
-    is_full: bool,
+    check: Pin<Box<Sleep>>,
+    /// Present while the send buffer is full.
+    blocked: Option<Blocked>,
+}
+
+#[derive(Debug)]
+struct Blocked {
+    /// The bytes that the caller had not read at the last check, if the kernel tells.
+    unread: Option<u64>,
+    /// When that number last changed.
+    since: Instant,
 }
 
 impl Connection {
-    /// Returns the result of a write, or a timeout if it has been blocked for too long.
+    /// Returns the result of a write, or a timeout if it is blocked and the caller has not read for too long.
     fn moved<T>(&mut self, wrote: Poll<io::Result<T>>, context: &mut Context<'_>) -> Poll<io::Result<T>> {
         if wrote.is_ready() {
-            self.is_full = false;
+            self.blocked = None;
             return wrote;
         }
-        if !self.is_full {
-            self.is_full = true;
-            self.full.as_mut().reset(Instant::now() + self.stall);
+        let blocked = self.blocked.get_or_insert_with(|| {
+            self.check.as_mut().reset(Instant::now() + self.stall / CHECKS);
+            Blocked { unread: None, since: Instant::now() }
+        });
+        loop {
+            ready!(self.check.as_mut().poll(context));
+            let unread = unread(self.stream.local_addr()?, self.stream.peer_addr()?)
+                .inspect_err(|error| tracing::debug!(%error, "sock_diag failed; a slow caller may count as stalled"))
+                .ok();
+            if unread.is_some() && unread != blocked.unread {
+                *blocked = Blocked { unread, since: Instant::now() };
+            } else if blocked.since.elapsed() >= self.stall {
+                tracing::debug!(stall = ?self.stall, "caller stalled, closing the connection");
+                return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+            }
+            self.check.as_mut().reset(Instant::now() + self.stall / CHECKS);
         }
-        ready!(self.full.as_mut().poll(context));
-        tracing::debug!(stall = ?self.stall, "caller stalled, closing the connection");
-        Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
 }
 
@@ -104,7 +127,32 @@ impl AsyncWrite for Connection {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Read as _;
+
+    use tokio::io::AsyncWriteExt as _;
+
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_caller_is_cut_off_only_once_it_stops_reading() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut caller = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let stall = crate::mirror::config::Timeouts::default().stall;
+        let (mut connection, _) = StallListener { listener, stall }.accept().await;
+        let writing = tokio::spawn(async move {
+            loop {
+                if let Err(error) = connection.write_all(&[0; 1 << 16]).await {
+                    return error.kind();
+                }
+            }
+        });
+        for _ in 0..20 {
+            sleep(stall / 2).await;
+            caller.read_exact(&mut [0]).unwrap();
+        }
+        assert!(!writing.is_finished());
+        assert_eq!(writing.await.unwrap(), io::ErrorKind::TimedOut);
+    }
 
     #[tokio::test]
     async fn small_parts_of_answers_are_sent_at_once() {

@@ -1,0 +1,93 @@
+//! How much of what was written to a TCP connection its other end has not read, from the kernel's `sock_diag(7)`.
+//!
+//! Writability does not tell: it takes a third of a send buffer of some MiB, and a receiver opens its window in steps of up to a
+//! sixteenth of its own buffer.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsRawFd as _;
+
+use nix::libc;
+use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, socket};
+
+/// From `linux/sock_diag.h` and `net/tcp_states.h`.
+const SOCK_DIAG_BY_FAMILY: u16 = 20;
+const TCP_LISTEN: u8 = 10;
+/// The sizes of `nlmsghdr` and `inet_diag_req_v2`.
+const HEADER: usize = 16;
+const REQUEST: usize = 56;
+/// Offsets in `inet_diag_msg`.
+const STATE: usize = 1;
+const RECEIVE_QUEUE: usize = 56;
+const SEND_QUEUE: usize = 60;
+
+/// Returns the bytes in the send queue at `local`, and in the receive queue at `remote` if that is in this network namespace.
+pub(super) fn unread(local: SocketAddr, remote: SocketAddr) -> io::Result<u64> {
+    let unsent = queue(local, remote, SEND_QUEUE)?.ok_or(io::ErrorKind::NotFound)?;
+    Ok(u64::from(unsent) + u64::from(queue(remote, local, RECEIVE_QUEUE)?.unwrap_or(0)))
+}
+
+/// Returns the length of one queue of the socket at `own` that is connected to `other`, if there is such a socket. Does not block.
+fn queue(own: SocketAddr, other: SocketAddr, offset: usize) -> io::Result<Option<u32>> {
+    let netlink =
+        socket(AddressFamily::Netlink, SockType::Datagram, SockFlag::SOCK_CLOEXEC, SockProtocol::NetlinkSockDiag)?;
+    send(netlink.as_raw_fd(), &request(own, other), MsgFlags::MSG_DONTWAIT)?;
+    // The kernel has answered when `send` returns. Attributes beyond the buffer are cut off.
+    let mut answer = [0; 256];
+    let length = recv(netlink.as_raw_fd(), &mut answer, MsgFlags::MSG_DONTWAIT)?;
+    let (header, body) = answer[..length].split_at_checked(HEADER).ok_or(io::ErrorKind::InvalidData)?;
+    // The other answer is an error. Without a connection the kernel may find a listener on the port.
+    let is_found = header[4..6] == SOCK_DIAG_BY_FAMILY.to_ne_bytes() && body.get(STATE) != Some(&TCP_LISTEN);
+    Ok(body.get(offset..).and_then(<[u8]>::first_chunk).filter(|_| is_found).map(|bytes| u32::from_ne_bytes(*bytes)))
+}
+
+fn request(own: SocketAddr, other: SocketAddr) -> Vec<u8> {
+    let address = |address: SocketAddr| match address.ip().to_canonical() {
+        IpAddr::V4(address) => [&address.octets()[..], &[0; 12]].concat(),
+        IpAddr::V6(address) => address.octets().to_vec(),
+    };
+    let family = if own.ip().to_canonical().is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
+    let interface = if let SocketAddr::V6(own) = own { own.scope_id() } else { 0 };
+    let (sequence_and_port, all_states, no_cookie) = ([0; 8], [0xff; 4], [0xff; 8]);
+    [
+        &((HEADER + REQUEST) as u32).to_ne_bytes()[..],
+        &SOCK_DIAG_BY_FAMILY.to_ne_bytes(),
+        &(libc::NLM_F_REQUEST as u16).to_ne_bytes(),
+        &sequence_and_port,
+        &[family as u8, libc::IPPROTO_TCP as u8, 0, 0],
+        &all_states,
+        &own.port().to_be_bytes(),
+        &other.port().to_be_bytes(),
+        &address(own),
+        &address(other),
+        &interface.to_ne_bytes(),
+        &no_cookie,
+    ]
+    .concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read as _, Write as _};
+    use std::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    #[test]
+    fn every_byte_that_a_local_caller_reads_is_seen_in_either_family() {
+        for (listen, connect) in [("127.0.0.1", "127.0.0.1"), ("::1", "::1"), ("::ffff:127.0.0.1", "127.0.0.1")] {
+            // A machine may have no IPv6.
+            let Ok(listener) = TcpListener::bind((listen, 0)) else { continue };
+            let mut caller = TcpStream::connect((connect, listener.local_addr().unwrap().port())).unwrap();
+            let (mut stream, remote) = listener.accept().unwrap();
+            stream.write_all(&[0; 1000]).unwrap();
+            caller.read_exact(&mut [0]).unwrap();
+            // Until they are acknowledged, bytes are in both queues.
+            let mut seen = (0..6000).map(|_| {
+                std::thread::sleep(std::time::Duration::from_millis(10));
+                unread(stream.local_addr().unwrap(), remote).unwrap()
+            });
+            assert!(seen.any(|unread| unread == 999), "{listen}");
+        }
+    }
+}
