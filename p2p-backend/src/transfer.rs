@@ -10,6 +10,7 @@ pub(crate) mod context;
 mod inflight;
 mod overview;
 mod peer_requests;
+mod piece_budget;
 pub(crate) mod rate_limit;
 pub(crate) mod readers;
 mod registry_reads;
@@ -87,6 +88,7 @@ struct DriverState {
     next: u64,
     inflight: InflightPieces,
     readers: BTreeMap<ReaderId, LocalReader>,
+    piece_budget: piece_budget::PieceBudget,
     peer_requests: HashMap<OutgoingId, peer_requests::PeerRequest>,
     uploads: HashMap<IncomingId, uploads::ResponseWriter>,
     reads: HashMap<RegistryReadId, registry_reads::Read>,
@@ -118,6 +120,7 @@ impl Driver {
             next,
             inflight,
             readers,
+            piece_budget: Default::default(),
             peer_requests,
             uploads,
             reads,

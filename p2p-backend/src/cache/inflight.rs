@@ -96,6 +96,10 @@ impl InflightPiece {
         self.flow().end.is_some()
     }
 
+    pub(crate) fn is_stored(&self) -> bool {
+        matches!(self.flow().end, Some(End::Stored))
+    }
+
     /// Adds bytes that have not come before.
     pub(crate) fn insert(&self, at: u64, bytes: Bytes) {
         let mut flow = self.flow();
@@ -168,9 +172,15 @@ impl InflightPiece {
 
     pub(crate) fn end(&self, end: End) {
         let mut flow = self.flow();
-        if matches!(end, End::Stored) {
+        match end {
             // Slow readers continue from the disk.
-            flow.segments = Vec::new();
+            End::Stored => flow.segments = Vec::new(),
+            // Each segment would hold a buffer of its connection for as long as a slow reader needs.
+            End::Unstored if flow.segments.len() > 1 && flow.got == self.length => {
+                let parts: Vec<&[u8]> = flow.segments.iter().map(|(_, bytes)| &bytes[..]).collect();
+                flow.segments = vec![(0, parts.concat().into())];
+            }
+            End::Unstored | End::Abandoned | End::Failed(_) => {}
         }
         flow.end = Some(end);
         drop(flow);

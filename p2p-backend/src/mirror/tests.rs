@@ -6,6 +6,7 @@ mod manners;
 mod origin;
 mod priority;
 mod ranges;
+mod slow_readers;
 mod sparse;
 mod tags;
 mod upstreams;

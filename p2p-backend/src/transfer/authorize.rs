@@ -125,6 +125,7 @@ impl Driver {
         }
         let inflight = held.iter().map(|(_, subscription)| subscription.piece.clone());
         early.claimed = inflight.filter(|piece| Arc::ptr_eq(&piece.group, &group)).collect();
+        self.state().piece_budget.add(context, early.claimed.iter());
         Ok(Some((size, held)))
     }
 
@@ -145,6 +146,7 @@ impl Driver {
             true if end > MOST_PIECES.into() => start + 1,
             true => (start + 1).next_multiple_of(GROUP.into()),
         });
+        let end = end.min(start + self.state().room_ahead(context).max(1));
         let is_absent = |piece: &u64| pin.is_none_or(|pin| matches!(pin.look(*piece), Look::Absent));
         let Some(start) = (start..end).find(is_absent) else { return (0..0, None) };
         let extent = pin.map_or(start * PIECE..(start + 1) * PIECE, |pin| pin.extent(start));

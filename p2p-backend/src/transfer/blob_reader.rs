@@ -8,12 +8,12 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use nydus_scheduler::LONGEST_READ;
 use nydus_scheduler::grid::PIECE;
 use nydus_scheduler::protocol::Urgency;
 
 use super::Driver;
 use super::context::FetchContext;
+use super::piece_budget::WINDOW;
 use super::readers::Held;
 use super::sparse::urgent_part;
 use super::upstream::UpstreamError;
@@ -22,8 +22,6 @@ use crate::cache::pieces::Look;
 use crate::cache::store::Pin;
 use crate::mirror::metrics::Of;
 
-/// Pieces that are fetched ahead of the caller.
-const WINDOW: u64 = LONGEST_READ as u64;
 /// Bytes of one read from the disk.
 const READ: u64 = 256 << 10;
 /// Attempts per piece before the read fails.
@@ -256,7 +254,11 @@ impl BlobReader {
                 // Read-ahead is far enough; wait to batch more pieces into one request.
                 Look::Absent if next > piece + WINDOW / 2 => break,
                 Look::Absent => {
-                    for (number, subscription) in self.launch(next) {
+                    let room = self.driver.state().room_ahead(&self.context);
+                    if room == 0 && next > piece {
+                        break;
+                    }
+                    for (number, subscription) in self.launch(next, room.max(1)) {
                         self.refetched = self.refetched.max(number + 1);
                         self.held.insert(number, subscription);
                     }
@@ -273,8 +275,8 @@ impl BlobReader {
         Ok(())
     }
 
-    /// Starts to fetch an absent piece, with the following ones that are wanted whole.
-    fn launch(&self, piece: u64) -> Held {
+    /// Starts to fetch an absent piece, with the following ones that are wanted whole, `most` in all.
+    fn launch(&self, piece: u64, most: u64) -> Held {
         let part = |piece| self.driver.sparse_part(&self.context, &(self.at..self.end), self.pin.extent(piece));
         if let Some(first) = part(piece) {
             return self.driver.launch(&self.pin, &self.context, piece..piece + 1, Some(first));
@@ -282,7 +284,7 @@ impl BlobReader {
         let last = (self.end - 1) / PIECE;
         let end = if last > piece && part(last).is_some() { last } else { last + 1 };
         // A blob that needs a digest check is requested whole.
-        let until = if self.needs_proof && self.whole { end } else { (piece + WINDOW).min(end) };
+        let until = if self.needs_proof && self.whole { end } else { (piece + most).min(end) };
         self.driver.launch(&self.pin, &self.context, piece..until, None)
     }
 

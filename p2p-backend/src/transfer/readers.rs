@@ -15,7 +15,7 @@ use super::inflight::Owner;
 use super::upstream::UpstreamError;
 use super::{Driver, DriverState, narrow};
 use crate::cache::inflight::{End, FetchGroup, InflightPiece, PieceSubscription, Step};
-use crate::cache::pieces::Look;
+use crate::cache::pieces::{Claim, Look};
 use crate::cache::store::Pin;
 use std::sync::atomic::Ordering;
 
@@ -154,6 +154,7 @@ impl Driver {
         reader.pieces.end = reader.pieces.start + claims.len() as u32;
         let (pieces, object) = (reader.pieces.clone(), context.access.object);
         let (id, event) = state.add_reader(reader, Some(pin));
+        state.piece_budget.add(context, claims.iter().map(Claim::inflight));
         // Before the commands: the task that is spawned last runs first.
         self.unwant_when_left(id, claims.iter().map(|claim| claim.inflight().clone()).collect());
         for (piece, claim) in pieces.clone().zip(claims) {
