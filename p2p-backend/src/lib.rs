@@ -2,7 +2,7 @@
 //!
 //! `mirror` starts and stops the four components: `proxy` answers registry requests, `cache` holds the pieces, `transfer` fetches
 //! them as the scheduler decides, and `cluster` connects the nodes.
-#![forbid(unsafe_code)]
+#![deny(unsafe_code)]
 
 #[cfg(feature = "mirror")]
 mod cache;

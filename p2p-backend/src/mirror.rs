@@ -5,6 +5,7 @@
 pub mod config;
 mod control;
 mod health;
+mod heap;
 mod log_filter;
 pub(crate) mod metrics;
 
@@ -181,6 +182,7 @@ impl Mirror {
             bound.start(driver.clone()).map_err(failed).ok()
         });
         driver.start(node).await;
+        driver.spawn(heap::trim_periodically());
         let control = control.map(|socket| tokio::spawn(socket.run(driver.clone())));
         let [mirror, healthy, numbers] = self.listeners;
         let (server, measured) = (self.server.clone(), driver.clone());

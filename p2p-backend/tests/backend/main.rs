@@ -15,6 +15,7 @@ mod daemon;
 mod deadlines;
 mod documents;
 mod hostile;
+mod memory;
 mod multiplexed;
 mod names;
 mod node;
