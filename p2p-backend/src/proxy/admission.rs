@@ -60,7 +60,8 @@ impl Proxy {
             count("unknown_but_known_before");
             return Ok((size, Held::new()));
         }
-        match (self.check_in_time(content, first).await, stale) {
+        let is_patient = context.whole && stale.is_none();
+        match (self.check_in_time(content, first, is_patient).await, stale) {
             (Ok(granted), _) => {
                 count("granted");
                 Ok(granted)
@@ -93,14 +94,15 @@ impl Proxy {
         }
     }
 
-    /// Takes no longer than a caller waits for headers, unless it wants the whole blob.
+    /// Takes no longer than a caller waits for headers, unless it is patient: it wants the whole blob, and has no grant to fall back on.
     async fn check_in_time(
         self: &Arc<Self>,
         content: &ContentRequest,
         first: Option<Range<u64>>,
+        is_patient: bool,
     ) -> <Check as Future>::Output {
         let (begun, limit, check) = (Instant::now(), self.headers_within, self.check(content, first.clone()));
-        if !content.context.whole {
+        if !is_patient {
             let silent = |_| UpstreamError::Silent { by: content.context.registry().to_owned(), limit };
             return tokio::time::timeout(limit, check).await.map_err(silent)?;
         }
