@@ -3,13 +3,16 @@
 mod admission;
 mod blob;
 mod challenged;
+mod conditional;
 mod failure;
 pub(crate) mod listener;
 mod manifest;
 mod manifest_cache;
 pub(crate) mod range;
 pub(crate) mod request;
+mod tags;
 mod tunnel;
+mod unread;
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -38,10 +41,13 @@ use crate::transfer::context::FetchContext;
 use crate::transfer::upstream::Call;
 use admission::{Checks, ContentRequest};
 use challenged::Challenged;
+use tags::Tags;
 
 /// Maximum number of concurrent requests.
 const MOST_REQUESTS: usize = 1024;
 const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
+/// Without it a client of the referrers API filters the list again.
+const FILTERS_APPLIED: HeaderName = HeaderName::from_static("oci-filters-applied");
 const NAMESPACE: HeaderName = HeaderName::from_static("oci-namespace");
 
 /// State shared by the request handlers.
@@ -52,6 +58,7 @@ pub(crate) struct Proxy {
     metrics: Arc<Metrics>,
     keys: AuthKeys,
     manifests: Mutex<Manifests>,
+    tags: Mutex<Tags>,
     checks: Mutex<Checks>,
     /// Registries that did not answer their last request, and when.
     silent: Mutex<HashMap<String, Instant>>,
@@ -83,6 +90,7 @@ impl Proxy {
             driver,
             keys,
             manifests: Mutex::default(),
+            tags: Mutex::default(),
             checks: Mutex::default(),
             silent: Mutex::default(),
             challenged: Mutex::default(),
@@ -134,7 +142,10 @@ impl Proxy {
                     Target::Other { .. } => "other",
                 };
                 let outcome = match self.requests.clone().try_acquire_owned() {
-                    Ok(permit) => self.carry_out(&parsed, &request.headers, permit).await,
+                    Ok(permit) => {
+                        let answer = self.carry_out(&parsed, &request.headers, permit).await;
+                        answer.and_then(|answer| conditional::apply(&request.headers, answer))
+                    }
                     Err(_) => Err(Failure::Overloaded),
                 };
                 self.watch_for_tokens(&parsed, outcome.as_ref().err());
@@ -182,7 +193,10 @@ impl Proxy {
                 hops: parsed.hops.clone(),
                 no_peer: parsed.no_peer,
                 verifies: parsed.verifies,
-                whole: kind == "blobs" && !parsed.head && !headers.contains_key(RANGE),
+                whole: kind == "blobs"
+                    && !parsed.head
+                    && range::is_all(headers.get(RANGE).and_then(|range| range.to_str().ok())),
+                urgency: parsed.urgency,
             };
             let mark = parsed.mark.as_ref().map(|mark| self.keys.mark(mark.as_bytes()));
             ContentRequest { context: Arc::new(context), head: parsed.head, mark }
@@ -213,11 +227,8 @@ impl Proxy {
         let mut answer = Response::new(Body::empty());
         *answer.status_mut() = upstream.status;
         let version = HeaderName::from_static("docker-distribution-api-version");
-        for name in [CONTENT_TYPE, CONTENT_LENGTH, CONTENT_DIGEST, ETAG, LINK, WARNING, version] {
-            for value in upstream.headers.get_all(&name) {
-                answer.headers_mut().append(&name, value.clone());
-            }
-        }
+        let names = [CONTENT_TYPE, CONTENT_LENGTH, CONTENT_DIGEST, ETAG, LINK, WARNING, FILTERS_APPLIED, version];
+        copy_headers(&upstream.headers, names, &mut answer);
         if !parsed.head {
             let rest = stream::try_unfold((self.driver.clone(), upstream, permit), async |mut state| {
                 let next = state.0.upstreams.next(&mut state.1).await;
@@ -242,6 +253,18 @@ fn namespace(uri: &Uri) -> Option<HeaderValue> {
 /// Returns a GET on behalf of a caller, still without its target.
 fn relayed(parsed: &ParsedRequest) -> Call<'_> {
     Call { authorization: parsed.authorization.as_ref(), hops: &parsed.hops, ..Call::default() }
+}
+
+fn copy_headers(upstream: &HeaderMap, names: impl IntoIterator<Item = HeaderName>, answer: &mut Response) {
+    for name in names {
+        for value in upstream.get_all(&name) {
+            answer.headers_mut().append(&name, value.clone());
+        }
+    }
+}
+
+fn etag(digest: &Digest) -> HeaderValue {
+    text(&format!("\"sha256:{digest}\""))
 }
 
 fn text(text: &str) -> HeaderValue {

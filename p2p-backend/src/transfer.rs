@@ -10,6 +10,7 @@ pub(crate) mod context;
 mod inflight;
 mod overview;
 mod peer_requests;
+mod piece_budget;
 pub(crate) mod rate_limit;
 mod read_ahead;
 pub(crate) mod readers;
@@ -88,6 +89,7 @@ struct DriverState {
     next: u64,
     inflight: InflightPieces,
     readers: BTreeMap<ReaderId, LocalReader>,
+    piece_budget: piece_budget::PieceBudget,
     peer_requests: HashMap<OutgoingId, peer_requests::PeerRequest>,
     uploads: HashMap<IncomingId, uploads::ResponseWriter>,
     reads: HashMap<RegistryReadId, registry_reads::Read>,
@@ -119,6 +121,7 @@ impl Driver {
             next,
             inflight,
             readers,
+            piece_budget: Default::default(),
             peer_requests,
             uploads,
             reads,

@@ -4,8 +4,11 @@ mod auth;
 mod disk;
 mod manners;
 mod origin;
+mod priority;
 mod ranges;
+mod slow_readers;
 mod sparse;
+mod tags;
 mod upstreams;
 
 use std::path::Path;

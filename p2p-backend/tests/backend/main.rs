@@ -16,6 +16,7 @@ mod deadlines;
 mod documents;
 mod hostile;
 mod joining;
+mod memory;
 mod multiplexed;
 mod names;
 mod node;
