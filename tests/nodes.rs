@@ -16,8 +16,8 @@ use nydus_tests::tree::{self, Table};
 use nydus_tests::{image, smoke};
 use serde_json::json;
 
-/// The program is not optimised, and the machine has as many cores as a phone: members are slower than they should be.
-const KEYS: &str = "hedge = \"4s\"\nsilence = \"5s\"\nlease = \"5s\"\nalone = \"20s\"\ndead = \"2s\"\nsummary = \"1s\"";
+/// Both only shorten the waits between the test's scenes.
+const KEYS: &str = "dead = \"2s\"\nsummary = \"1s\"";
 
 /// An image as it was pushed, and as it was converted.
 struct Image {

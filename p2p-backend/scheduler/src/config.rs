@@ -1,4 +1,4 @@
-//! The scheduler's settings. docs/P2P-PROTOCOL.md gives the reasons for the defaults.
+//! The scheduler's settings. Timeouts are lower bounds, which `timing` lengthens. docs/P2P-PROTOCOL.md gives the reasons for the defaults.
 
 use std::time::Duration;
 
@@ -37,9 +37,9 @@ pub struct Config {
     pub queue: usize,
     /// An older upload is slow.
     pub slow_upload: Duration,
-    /// The least time without a response after which a second source is asked.
+    /// The least time without a response after which a second holder is asked.
     pub hedge: Duration,
-    /// A peer that is silent for so long is unreachable.
+    /// A peer that is silent for twice as long is unreachable; for so long if other peers have given up on it.
     pub peer_timeout: Duration,
     /// Of keepalives to waiting peers, and of lease renewals.
     pub keepalive_interval: Duration,
@@ -55,7 +55,7 @@ pub struct Config {
     pub no_view: Duration,
     /// For a home node that sends only keepalives; a holder gets twice as long.
     pub deadline: Duration,
-    /// A lease expires so long after its last renewal.
+    /// A lease expires twice as long after its last renewal.
     pub lease: Duration,
     /// How long an unreachable peer is not asked.
     pub peer_retry_after: Duration,

@@ -129,6 +129,8 @@ pub(super) struct FailureLog {
     proof: LogThrottle,
     duplicate_id: LogThrottle,
     tls: LogThrottle,
+    handshakes: LogThrottle,
+    per_address: LogThrottle,
     limit: LogThrottle,
 }
 
@@ -136,6 +138,8 @@ impl FailureLog {
     pub(super) fn record(&mut self, with: SocketAddr, error: &LinkError) {
         match error {
             _ if error.is_disconnect() => tracing::debug!(%with, "peer disconnected: {error}"),
+            // A busy node or a full link; a wrong `swarm.tls` fails at once.
+            LinkError::Tls(_) if error.is_timeout() => tracing::debug!(%with, "peer handshake timed out"),
             LinkError::Proof(ProofError::SamePeer(_)) if self.duplicate_id.now() => {
                 tracing::error!(%with, "peer connection failed: {error}");
             }
@@ -166,7 +170,7 @@ impl Server {
                 }
             };
             let Ok(waiting) = pending.clone().try_acquire_owned() else {
-                if self.failure_log().limit.now() {
+                if self.failure_log().handshakes.now() {
                     tracing::warn!(%from, "limit of {HANDSHAKES} unauthenticated connections reached, refusing more; check which hosts connect to swarm.listen");
                 }
                 continue;
@@ -191,7 +195,7 @@ impl Server {
         quit: CancellationToken,
     ) {
         let Some(handshake) = ConnectionSlot::acquire(&self.handshakes, from.ip(), PER_ADDRESS) else {
-            if self.failure_log().limit.now() {
+            if self.failure_log().per_address.now() {
                 tracing::warn!(%from, "limit of {PER_ADDRESS} unauthenticated connections per address reached, refusing more");
             }
             return;

@@ -45,7 +45,7 @@ impl Node {
              log_level = \"info,nydus_backend=debug,nydus_backend::mirror::driver::answering=trace\"\n\
              [[registry]]\nname = \"{registry}\"\nurl = \"http://{registry}\"\n\
              [swarm]\nlisten = \"127.0.0.1:0\"\ngossip_listen = \"127.0.0.1:0\"\ncluster_key_file = \"{dir}/key\"\nseeds = [{seeds}]\n\
-             hedge = \"2s\"\nsilence = \"6s\"\nlease = \"6s\"\nalone = \"10s\"\n{keys}\n",
+             {keys}\n",
             dir = node.dir.path().display(),
             seeds = seeds.join(", "),
         );

@@ -14,6 +14,7 @@ use crate::{Member, View, Zone, protocol};
 mod access;
 mod cluster;
 mod hostile;
+mod patience;
 mod sizes;
 mod sole;
 mod stalls;

@@ -1,0 +1,155 @@
+//! Slow peers are waited for, and the registry is read only for pieces that no peer has.
+
+use super::*;
+
+const START: u64 = 100_000;
+
+fn settled(peers: u8) -> Scheduler {
+    let mut scheduler = new_scheduler(Config::default());
+    scheduler.step(at(10_000), view(&(1..=peers).map(other).collect::<Vec<_>>()));
+    until(&mut scheduler, at(START));
+    scheduler
+}
+
+/// Returns the first piece of a group in which this node has that rank, and the group's home nodes.
+fn ranked(scheduler: &Scheduler, rank: usize) -> (u32, Vec<Peer>) {
+    let mut groups = (0..25).map(|group| (group * GROUP, scheduler.peers.view().homes(&ME, &THING, group).all));
+    groups.find(|(_, homes)| homes[rank] == ME).expect("one of so many groups")
+}
+
+/// Returns a scheduler that has asked the home node for a piece, and is the next in rank.
+fn asking() -> (Scheduler, OutgoingId, Peer, u32) {
+    let mut scheduler = settled(3);
+    let (piece, homes) = ranked(&scheduler, 1);
+    let (outgoing, to, _) =
+        asks(&scheduler.step(at(START), want(1, piece..piece + 1, Urgency::Demand, None))).remove(0);
+    assert_eq!(to, homes[0]);
+    (scheduler, outgoing, to, piece)
+}
+
+fn is_quiet(commands: &[Command]) -> bool {
+    asks(commands).is_empty() && reads(commands).is_empty()
+}
+
+#[test]
+fn a_late_home_node_is_not_hedged_with_the_registry() {
+    let (mut scheduler, ..) = asking();
+    let commands = until(&mut scheduler, at(START + 450));
+    assert!(is_quiet(&commands), "{commands:?}");
+}
+
+#[test]
+fn any_message_of_a_peer_counts_as_life() {
+    let (mut scheduler, _, home, _) = asking();
+    for now in (START..START + 2500).step_by(400) {
+        assert!(is_quiet(&until(&mut scheduler, at(now))));
+        scheduler.step(at(now), Event::Reported { from: home, report: Report::default() });
+    }
+    assert!(scheduler.usable(&home));
+}
+
+#[test]
+fn a_slow_handshake_lengthens_the_timeout() {
+    let (mut scheduler, outgoing, home, _) = asking();
+    until(&mut scheduler, at(START + 400));
+    scheduler.connecting(at(START + 400), outgoing);
+    assert!(is_quiet(&until(&mut scheduler, at(START + 1800))));
+    until(&mut scheduler, at(START + 3000));
+    assert!(!scheduler.usable(&home));
+}
+
+#[test]
+fn a_takeover_reads_only_after_all_peers_lack_the_piece() {
+    let (mut scheduler, outgoing, _, piece) = asking();
+    let commands = scheduler.step(at(START + 1), Event::Ended { outgoing, end: End::Refused });
+    let probes = asks(&commands);
+    assert!(reads(&commands).is_empty() && probes.len() == 2, "{commands:?}");
+    let mut commands = Vec::new();
+    for (outgoing, _, request) in probes {
+        assert!(request.mode == RequestMode::CachedOnly && reads(&commands).is_empty());
+        commands = until(&mut scheduler, at(START + 100));
+        commands.extend(
+            scheduler.step(at(START + 100), Event::Framed { outgoing, frame: Frame::Gone { mask: request.mask } }),
+        );
+    }
+    scheduler.step(at(START + 110), Event::ReadBytes { reading: reading(&commands), piece, got: 1 });
+    assert_eq!(scheduler.registry_pieces().collect::<Vec<_>>(), [(ReadCause::Takeover, 1)]);
+}
+
+/// Returns a home node that has begun to read a group for peer 1.
+fn reading_for_peer(urgency: Urgency) -> (Scheduler, port::RegistryReadId, u32) {
+    let mut scheduler = settled(3);
+    let (piece, _) = ranked(&scheduler, 0);
+    let request = request(THING, HERE, piece / GROUP, RequestMode::Home, urgency);
+    let reading = reading(&scheduler.step(at(START), asked(other(1), 1, request)));
+    (scheduler, reading, piece)
+}
+
+#[test]
+fn an_upload_that_the_registry_holds_up_is_kept_alive() {
+    let (mut scheduler, reading, piece) = reading_for_peer(Urgency::Demand);
+    scheduler.step(at(START + 1), Event::ReadBytes { reading, piece, got: 1000 });
+    let commands = until(&mut scheduler, at(START + 1000));
+    let reports = commands.iter().filter(|command| matches!(command, Command::Report { to, .. } if *to == other(1)));
+    assert!(reports.count() >= 8, "{commands:?}");
+}
+
+#[test]
+fn a_raised_request_does_not_restart_the_read() {
+    let (mut scheduler, _, piece) = reading_for_peer(Urgency::Prefetch);
+    let mut commands = scheduler.step(at(START + 1), Event::Disconnected { incoming: IncomingId(1) });
+    let again = request(THING, HERE, piece / GROUP, RequestMode::Home, Urgency::Demand);
+    commands.extend(scheduler.step(at(START + 2), asked(other(1), 2, again)));
+    assert!(is_quiet(&commands) && !commands.iter().any(|command| matches!(command, Command::StopRead { .. })));
+}
+
+#[test]
+fn prefetch_rate_counts_every_piece_of_a_read() {
+    let mut scheduler = new_scheduler(Config { prefetch_rate: PIECE, ..Config::default() });
+    scheduler.step(at(START), view(&[]));
+    let mut commands = scheduler.step(at(START), want(1, 0..100, Urgency::Prefetch, None));
+    commands.extend(until(&mut scheduler, at(START + 3000)));
+    assert_eq!(reads(&commands).iter().map(|(.., pieces, _)| pieces.len()).sum::<usize>(), LONGEST_READ as usize);
+    let raised = scheduler.step(at(START + 3000), want(2, 50..51, Urgency::Demand, None));
+    assert_eq!(
+        reads(&raised).into_iter().map(|(.., pieces, _)| (pieces.start, pieces.end)).collect::<Vec<_>>(),
+        [(50, 51)]
+    );
+}
+
+#[test]
+fn a_holder_in_another_zone_is_left_to_the_zone_home() {
+    let mut scheduler = new_scheduler(Config::default());
+    let member =
+        |number: u8| Member { peer: other(number), zone: Zone(u32::from(number / 12)), since: Time(0), home: true };
+    scheduler.step(at(START), Event::View(Arc::new(View::new((0..24).map(member).collect(), at(START)))));
+    let far = other(20);
+    let holds_all =
+        PieceRequest { have: (0..100).into(), ..request(THING, HERE, 0, RequestMode::Holder, Urgency::Demand) };
+    scheduler.step(at(START), want(1, 0..0, Urgency::Demand, None));
+    scheduler.step(at(START), asked(far, 1, holds_all));
+    let mut crossed = 0;
+    for group in 0..25 {
+        let (number, piece) = (u64::from(group) + 2, group * GROUP);
+        let (_, to, _) =
+            asks(&scheduler.step(at(START), want(number, piece..piece + 1, Urgency::Demand, None))).remove(0);
+        assert_eq!(to == far, scheduler.homes(THING, group).zone[0] == ME, "group {group}");
+        crossed += u32::from(to == far);
+        scheduler.step(at(START), Event::Unwant { want: ReaderId(number) });
+    }
+    assert!(crossed > 0);
+}
+
+#[test]
+fn uploads_to_vanished_peers_do_not_make_a_node_busy() {
+    let mut scheduler = settled(8);
+    let pieces = (0..8).map(|piece| (piece, protocol::PieceAttestation { by: ME, sum: [0; 32] })).collect();
+    scheduler.step(at(START), Event::Restored { object: THING, size: Some(8 * PIECE), pieces, sealed: true });
+    let group = |group| request(THING, HERE, group, RequestMode::Holder, Urgency::Demand);
+    for peer in 1..=3 {
+        scheduler.step(at(START), asked(other(peer), peer.into(), group(0)));
+    }
+    until(&mut scheduler, at(START + 1000));
+    let commands = scheduler.step(at(START + 1000), asked(other(4), 4, group(0)));
+    assert!(matches!(commands[..], [Command::Send { incoming: IncomingId(4), .. }]), "{commands:?}");
+}
