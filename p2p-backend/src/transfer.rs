@@ -10,7 +10,9 @@ pub(crate) mod context;
 mod inflight;
 mod overview;
 mod peer_requests;
+mod piece_budget;
 pub(crate) mod rate_limit;
+mod read_ahead;
 pub(crate) mod readers;
 mod registry_reads;
 mod sparse;
@@ -87,6 +89,7 @@ struct DriverState {
     next: u64,
     inflight: InflightPieces,
     readers: BTreeMap<ReaderId, LocalReader>,
+    piece_budget: piece_budget::PieceBudget,
     peer_requests: HashMap<OutgoingId, peer_requests::PeerRequest>,
     uploads: HashMap<IncomingId, uploads::ResponseWriter>,
     reads: HashMap<RegistryReadId, registry_reads::Read>,
@@ -118,6 +121,7 @@ impl Driver {
             next,
             inflight,
             readers,
+            piece_budget: Default::default(),
             peer_requests,
             uploads,
             reads,
@@ -212,6 +216,12 @@ impl Driver {
         }
     }
 
+    fn connecting(self: &Arc<Self>, outgoing: OutgoingId) {
+        let state = &mut *self.state();
+        state.scheduler.connecting(self.now(), outgoing).into_iter().for_each(|command| self.carry_out(state, command));
+        self.feed_all(state, []);
+    }
+
     async fn run_timers(self: Arc<Self>) {
         loop {
             let alarm = {
@@ -290,6 +300,10 @@ impl Driver {
     pub(crate) fn update_metrics(&self) {
         self.store.report();
         self.upstreams.report();
+        self.state()
+            .scheduler
+            .registry_pieces()
+            .for_each(|(cause, total)| self.metrics.set_registry_pieces(cause, total));
         self.metrics.incomplete.set(self.backfill.pending() as i64);
     }
 

@@ -7,9 +7,11 @@
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
 use nydus_rafs::Digest;
+use nydus_scheduler::protocol::Urgency;
 
 use crate::mirror::config::canonical;
 use nydus_registry::registry::MARK;
+use nydus_registry::registry::head::PRIORITY;
 
 /// Names the registry that a request is for.
 pub(crate) const REGISTRY: &str = "x-dragonfly-registry";
@@ -71,6 +73,7 @@ pub(crate) struct ParsedRequest {
     pub(crate) no_peer: bool,
     /// Whether the caller verifies data against its own digests.
     pub(crate) verifies: bool,
+    pub(crate) urgency: Urgency,
     /// Ids of the mirrors that it came through.
     pub(crate) hops: Vec<String>,
 }
@@ -143,11 +146,7 @@ impl RequestParser {
         if registry.is_none() && target != Target::Ping {
             return Err(Refused::NoRegistry);
         }
-        let hops: Vec<String> = headers
-            .get(HOPS)
-            .and_then(|hops| hops.to_str().ok())
-            .map(|hops| hops.split(',').map(|hop| hop.trim().to_owned()).filter(|hop| !hop.is_empty()).collect())
-            .unwrap_or_default();
+        let hops = hops(headers);
         if hops.len() >= MAX_HOPS || hops.contains(&self.id) {
             return Err(Refused::Loop);
         }
@@ -164,13 +163,13 @@ impl RequestParser {
             mark: secret(&MARK),
             no_peer: headers.contains_key(NO_PEER),
             verifies: headers.contains_key(VERIFIES),
+            // Dragonfly takes 0 for no priority.
+            urgency: match headers.get(PRIORITY).map(HeaderValue::as_bytes) {
+                Some(b"1" | b"2" | b"3") => Urgency::Prefetch,
+                _ => Urgency::Demand,
+            },
             hops,
         })
-    }
-
-    /// Tells whether a registry of this name is configured.
-    pub(crate) fn knows(&self, name: &str) -> bool {
-        self.registries.contains(&canonical(name))
     }
 
     /// Determines the target registry. The host of a proxy-style absolute URI takes precedence.
@@ -197,6 +196,12 @@ impl RequestParser {
         let name = canonical(host.split('/').next().unwrap_or_default());
         if self.registries.contains(&name) { Ok(Some(name)) } else { Err(Refused::Registry(named)) }
     }
+}
+
+/// Returns the ids of the mirrors that a request came through.
+pub(super) fn hops(headers: &HeaderMap) -> Vec<String> {
+    let list = headers.get(HOPS).and_then(|hops| hops.to_str().ok()).unwrap_or_default();
+    list.split(',').map(|hop| hop.trim().to_owned()).filter(|hop| !hop.is_empty()).collect()
 }
 
 fn target(path: &str, query: Option<&str>) -> Option<Target> {

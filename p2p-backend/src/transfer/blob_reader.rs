@@ -8,11 +8,13 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use nydus_scheduler::LONGEST_READ;
 use nydus_scheduler::grid::PIECE;
+use nydus_scheduler::protocol::Urgency;
 
 use super::Driver;
 use super::context::FetchContext;
+use super::piece_budget::WINDOW;
+use super::read_ahead::ReadAhead;
 use super::readers::Held;
 use super::sparse::urgent_part;
 use super::upstream::UpstreamError;
@@ -21,8 +23,6 @@ use crate::cache::pieces::Look;
 use crate::cache::store::Pin;
 use crate::mirror::metrics::Of;
 
-/// Pieces that are fetched ahead of the caller.
-const WINDOW: u64 = LONGEST_READ as u64;
 /// Bytes of one read from the disk.
 const READ: u64 = 256 << 10;
 /// Attempts per piece before the read fails.
@@ -36,6 +36,7 @@ pub(crate) struct BlobReader {
     at: u64,
     end: u64,
     held: BTreeMap<u64, PieceSubscription>,
+    far: ReadAhead,
     /// The piece at which read-ahead last ran.
     looked: Option<u64>,
     /// Pieces below it were dropped already for a caller that wants the registry's own bytes.
@@ -64,7 +65,8 @@ impl BlobReader {
         let refetched = held.keys().last().map_or(pieces.start, |last| last + 1);
         let needs_proof = driver.wants_proof() && !context.verifies;
         let whole = at == 0 && end == pin.size();
-        Self { driver, pin, context, at, end, held, looked: None, refetched, tries: 0, needs_proof, whole }
+        let far = ReadAhead::new(&driver, &pin, &context, end);
+        Self { driver, pin, context, at, end, held, far, looked: None, refetched, tries: 0, needs_proof, whole }
     }
 
     /// Returns how many bytes are still to come.
@@ -122,6 +124,22 @@ impl BlobReader {
         Ok(None)
     }
 
+    /// Fetches the rest without reading it.
+    pub(crate) async fn skip(mut self) -> Result<(), Arc<UpstreamError>> {
+        while self.at < self.end {
+            let piece = self.at / PIECE;
+            self.look_ahead(piece).await?;
+            let extent = self.pin.extent(piece);
+            self.at = extent.end.min(self.end);
+            if let Some(subscription) = self.held.get_mut(&piece)
+                && let Step::End(End::Failed(error)) = subscription.after(self.at - 1 - extent.start).await
+            {
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
     /// Counts a failed attempt, after which the piece is looked up again.
     fn retry(&mut self) -> Result<(), Arc<UpstreamError>> {
         self.looked = None;
@@ -148,6 +166,9 @@ impl BlobReader {
                 return Ok(false);
             }
             self.want_rest(piece)?;
+            if self.context.urgency == Urgency::Demand {
+                self.driver.raise(&self.pin, 0..self.pin.pieces());
+            }
             changed.await;
         }
     }
@@ -224,6 +245,7 @@ impl BlobReader {
                     if next > piece {
                         break;
                     }
+                    self.driver.raise(&self.pin, next..next + 1);
                     subscription.finished().await;
                 }
                 Look::Inflight(subscription) => {
@@ -235,22 +257,30 @@ impl BlobReader {
                 // Read-ahead is far enough; wait to batch more pieces into one request.
                 Look::Absent if next > piece + WINDOW / 2 => break,
                 Look::Absent => {
-                    for (number, subscription) in self.launch(next) {
+                    let room = self.driver.state().room_ahead(&self.context);
+                    if room == 0 && next > piece {
+                        break;
+                    }
+                    for (number, subscription) in self.launch(next, room.max(1)) {
                         self.refetched = self.refetched.max(number + 1);
                         self.held.insert(number, subscription);
                     }
                 }
             }
         }
+        if self.context.urgency == Urgency::Demand && !self.held.is_empty() {
+            self.driver.raise(&self.pin, piece..end);
+        }
         for (number, subscription) in &self.held {
             subscription.piece.demand(urgent_part(&self.context, &(self.at..self.end), self.pin.extent(*number)));
         }
+        self.far.advance(&self.pin, &self.context, piece);
         self.looked = Some(piece);
         Ok(())
     }
 
-    /// Starts to fetch an absent piece, with the following ones that are wanted whole.
-    fn launch(&self, piece: u64) -> Held {
+    /// Starts to fetch an absent piece, with the following ones that are wanted whole, `most` in all.
+    fn launch(&self, piece: u64, most: u64) -> Held {
         let part = |piece| self.driver.sparse_part(&self.context, &(self.at..self.end), self.pin.extent(piece));
         if let Some(first) = part(piece) {
             return self.driver.launch(&self.pin, &self.context, piece..piece + 1, Some(first));
@@ -258,7 +288,7 @@ impl BlobReader {
         let last = (self.end - 1) / PIECE;
         let end = if last > piece && part(last).is_some() { last } else { last + 1 };
         // A blob that needs a digest check is requested whole.
-        let until = if self.needs_proof && self.whole { end } else { (piece + WINDOW).min(end) };
+        let until = if self.needs_proof && self.whole { end } else { (piece + most).min(end) };
         self.driver.launch(&self.pin, &self.context, piece..until, None)
     }
 

@@ -15,6 +15,8 @@ mod daemon;
 mod deadlines;
 mod documents;
 mod hostile;
+mod joining;
+mod memory;
 mod multiplexed;
 mod names;
 mod node;
