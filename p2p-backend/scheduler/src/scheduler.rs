@@ -139,6 +139,11 @@ impl Scheduler {
         download.sources().iter().map(state).chain(leased).chain([idle]).max()
     }
 
+    /// Whether a piece is still expected on a request, for diagnostics.
+    pub fn expects(&self, outgoing: OutgoingId, piece: u32) -> bool {
+        self.requests.get(outgoing).is_some_and(|request| request.expects(piece))
+    }
+
     /// Describes a download in full, for diagnostics.
     pub fn explain(&self, object: &Object, piece: u32) -> Option<String> {
         let (state, download) = self.piece_state(object, piece).zip(self.downloads.get(object.at(piece)))?;
