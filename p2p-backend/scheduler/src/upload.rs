@@ -150,10 +150,16 @@ impl Uploads {
         self.waiters.get(&at).into_iter().flatten().filter_map(|id| Some((*id, self.get(*id)?)))
     }
 
-    /// Whether no further peer should wait for a piece; several requests of one peer count once.
+    /// Whether no further peer should wait for a piece; several requests of one peer count once. The waiters of a piece that is
+    /// streamed from the registry are in the queue already.
     pub(crate) fn has_most_waiters(&self, at: Place, view: &View, config: &Config) -> bool {
         let most = (FEW_WAITERS + view.members().len() / MEMBERS_PER_WAITER).min(config.waiters_per_piece);
-        self.waiters(at).map(|(_, request)| request.scope.peer).collect::<BTreeSet<_>>().len() >= most
+        let waits = |request: &&IncomingRequest| {
+            request.scope.object == at.object
+                && request.scope.group == at.group()
+                && request.waiting.or(request.queued).has(at.piece)
+        };
+        self.requests.values().filter(waits).map(|request| request.scope.peer).collect::<BTreeSet<_>>().len() >= most
     }
 
     pub(crate) fn enqueue(&mut self, incoming: IncomingId, at: Place) {

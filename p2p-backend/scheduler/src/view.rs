@@ -53,8 +53,6 @@ pub struct View {
     duties: Vec<Duty>,
     homes: usize,
     has_zones: bool,
-    /// Zones that were small, and since when they are large enough to leave the pool.
-    pooled: BTreeMap<Zone, Option<Time>>,
 }
 
 /// A member's role in this view.
@@ -65,12 +63,8 @@ struct Duty {
     home: bool,
 }
 
-/// Zones with fewer homes pool into one.
+/// Zones with fewer homes pool into one. Only the current size counts: nodes that joined at different times must agree.
 const SMALL_ZONE: usize = 8;
-/// A zone leaves the pool after having this many homes for [`STAYS_LARGE`]. Without the hysteresis, small changes in
-/// size would move all its groups.
-const LEAVES_POOL: usize = 12;
-const STAYS_LARGE: Duration = Duration::from_secs(60);
 /// Zones with more homes are split.
 const LARGE_ZONE: usize = 256;
 /// Clusters with fewer settled members use all that are ready.
@@ -101,12 +95,8 @@ impl View {
         for member in &members {
             *sizes.entry(member.zone).or_default() += usize::from(is_home(member));
         }
-        let pooled: BTreeMap<Zone, Option<Time>> = sizes
-            .iter()
-            .filter_map(|(zone, size)| self.pools(*zone, *size, now).map(|large_since| (*zone, large_since)))
-            .collect();
         let pool = |member: &Member| match sizes.get(&member.zone).copied().unwrap_or(0) {
-            _ if pooled.contains_key(&member.zone) => u64::MAX,
+            ..SMALL_ZONE => u64::MAX,
             size => {
                 let parts = size.div_ceil(LARGE_ZONE).max(1) as u64;
                 (u64::from(member.zone.0) << 16) | ((seed(&member.peer.0) >> 7) % parts)
@@ -114,22 +104,7 @@ impl View {
         };
         let duties = members.iter().map(|member| Duty { pool: pool(member), home: is_home(member) }).collect();
         let homes = members.iter().filter(|member| is_home(member)).count();
-        Self { members, weights, duties, homes, has_zones: sizes.len() > 1, pooled }
-    }
-
-    /// None if the zone is outside the pool; otherwise since when it has been large enough to leave, if it is.
-    fn pools(&self, zone: Zone, size: usize, now: Time) -> Option<Option<Time>> {
-        let first = self.members.len() <= 1;
-        let own = !first && !self.pooled.contains_key(&zone) && self.members.iter().any(|member| member.zone == zone);
-        if own || first {
-            // A new node has no history, and goes by the current size.
-            return (size < SMALL_ZONE).then_some(None);
-        }
-        if size < LEAVES_POOL {
-            return Some(None);
-        }
-        let since = self.pooled.get(&zone).copied().flatten().unwrap_or(now);
-        (now.since(since) < STAYS_LARGE).then_some(Some(since))
+        Self { members, weights, duties, homes, has_zones: sizes.len() > 1 }
     }
 
     /// Returns the members, by peer.
@@ -159,10 +134,9 @@ impl View {
         self.members.binary_search_by_key(peer, |member| member.peer).ok()
     }
 
-    /// Returns when the view next changes because a member or zone settles.
+    /// Returns when the view next changes because a member settles.
     pub fn settles(&self, now: Time) -> Option<Time> {
-        let leave = self.pooled.values().flatten().map(|since| *since + STAYS_LARGE);
-        self.members.iter().map(|member| member.since + Self::SETTLE).chain(leave).filter(|at| *at > now).min()
+        self.members.iter().map(|member| member.since + Self::SETTLE).filter(|at| *at > now).min()
     }
 
     /// Returns a group's ranked home nodes among a subset of the members.
@@ -321,35 +295,15 @@ mod tests {
     }
 
     #[test]
-    fn a_zone_leaves_the_pool_late_and_enters_it_early() {
+    fn small_zones_are_pooled_whatever_their_history() {
         let members = |zone: u32, numbers: std::ops::Range<u64>| {
             numbers.map(move |number| Member { zone: Zone(zone), ..member(u64::from(zone) * 1000 + number) })
         };
-        let of = |size: u64| members(1, 0..20).chain(members(2, 0..size)).collect::<Vec<_>>();
-        let one = peer(2000);
-        let pooled = |view: &View| view.homes(&one, &THING, 0).zone.len() > 1 && view.pooled.contains_key(&Zone(2));
-        let mut now = 100;
-        let mut view = View::new(of(6), at(now));
-        for (size, later, in_pool) in [
-            (8, 1, true),
-            (11, 100, true),
-            (12, 1, true),
-            (12, 59, true),
-            (11, 1, true),
-            (12, 5, true),
-            (12, 61, false),
-            (9, 1, false),
-            (8, 1, false),
-            (7, 1, true),
-            (8, 1, true),
-        ] {
-            now += later;
-            view = view.next(of(size), at(now));
-            assert_eq!(pooled(&view), in_pool, "{size} members at {now} s");
+        let mut view = View::default();
+        for (size, is_pooled) in [(6, true), (8, false), (12, false), (7, true), (9, false)] {
+            view = view.next(members(1, 0..3).chain(members(2, 0..size)).collect(), at(100));
+            assert_eq!(view.are_near(&peer(1000), &peer(2000)), is_pooled, "{size} members");
         }
-        let large = View::new(of(6), at(0)).next(of(12), at(1000));
-        assert_eq!(large.settles(at(1000)), Some(at(1060)), "the driver is told when to look again");
-        assert!(!pooled(&View::new(of(9), at(100))), "a new node goes by the current size");
     }
 
     #[test]

@@ -72,7 +72,7 @@ struct Times {
     heard: Time,
     /// Since when it has had nothing better than keepalives, or the bytes of one piece.
     progressed: Time,
-    /// Each of the two is reported once.
+    /// It is reported once.
     stalled: bool,
     /// The time that a piece would take at its rate.
     slow: Option<Duration>,
@@ -184,13 +184,14 @@ impl OutgoingRequest {
     }
 
     pub(crate) fn renew_deadline(&mut self, now: Time) {
-        self.times.progressed = now;
+        (self.times.progressed, self.times.slow) = (now, None);
     }
 
     /// Returns when keepalives, or the bytes of one piece, no longer suffice.
     fn deadline(&self, cx: &Context) -> Time {
         let limit = match self.scope.mode {
-            _ if self.trickles(cx) => cx.config.deadline,
+            // A stand-in waits as long again.
+            _ if self.trickles(cx) => cx.config.deadline / 2,
             RequestMode::Holder => cx.patient(cx.config.deadline * 2),
             RequestMode::CachedOnly if matches!(self.stage, Stage::Requested { .. }) => {
                 cx.config.deadline.min(REPLICA_DEADLINE) + cx.timing.message_slack(cx.now)
@@ -236,18 +237,18 @@ impl OutgoingRequest {
         Timeout::NotYet { next, unanswered, stalled, slow: self.sample_rate(cx) }
     }
 
-    /// Returns the piece if it arrives too slowly.
+    /// Returns the piece if it has begun to arrive too slowly.
     fn sample_rate(&mut self, cx: &Context) -> Option<u32> {
         let now = cx.now;
         let Stage::Receiving { piece, bytes, sampled_at, sampled_bytes } = &mut self.stage else { return None };
         let took = now.since(*sampled_at);
-        if self.times.slow.is_some() || took < SLOW_INTERVAL + cx.timing.message_slack(now) {
+        if took < SLOW_INTERVAL + cx.timing.message_slack(now) {
             return None;
         }
         let piece_time = took.saturating_mul(PIECE as u32) / bytes.saturating_sub(*sampled_bytes).max(1);
-        self.times.slow = Some(piece_time).filter(|time| *time > SLOW_PIECE);
+        let before = std::mem::replace(&mut self.times.slow, Some(piece_time).filter(|time| *time > SLOW_PIECE));
         (*sampled_at, *sampled_bytes) = (now, *bytes);
-        self.times.slow.map(|_| *piece)
+        (before.is_none() && self.times.slow.is_some()).then_some(*piece)
     }
 }
 
