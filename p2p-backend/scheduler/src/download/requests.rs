@@ -70,6 +70,8 @@ pub(crate) struct OutgoingRequest {
 struct Times {
     sent: Time,
     heard: Time,
+    /// The first bytes of its current piece.
+    began: Time,
     /// Since when it has had nothing better than keepalives, or the bytes of one piece.
     progressed: Time,
     /// It is reported once.
@@ -117,7 +119,7 @@ impl OutgoingRequest {
             stage: Stage::Requested { hedged: false },
             readers: for_readers.then_some(request.urgency),
             urgency: request.urgency,
-            times: Times { sent: cx.now, heard: cx.now, progressed: cx.now, stalled: false, slow: None },
+            times: Times { sent: cx.now, heard: cx.now, began: cx.now, progressed: cx.now, stalled: false, slow: None },
         }
     }
 
@@ -178,7 +180,7 @@ impl OutgoingRequest {
         self.stage = Stage::Receiving { piece, bytes: got, sampled_at: now, sampled_bytes: got };
         // Once per piece, or a peer could begin pieces in turn for ever.
         if !self.begun.has(piece) {
-            (self.begun, self.times.progressed) = (self.begun.or(Mask::of(piece)), now);
+            (self.begun, self.times.began, self.times.progressed) = (self.begun.or(Mask::of(piece)), now, now);
         }
         None
     }
@@ -279,6 +281,15 @@ impl OutgoingRequests {
         self.0.iter().filter(|(_, request)| test(request)).map(|(id, _)| *id).collect()
     }
 
+    /// A peer says that its registry holds up a piece that it streams. Another node would read no faster.
+    pub(crate) fn held_up(&mut self, cx: &Context, peer: Peer) {
+        let earliest = cx.now - cx.patient(cx.config.deadline * EXTENSIONS * 2);
+        let streams = |request: &&mut OutgoingRequest| request.scope.peer == peer && request.receiving().is_some();
+        for request in self.0.values_mut().filter(streams).filter(|request| request.times.began > earliest) {
+            request.renew_deadline(cx.now);
+        }
+    }
+
     /// Takes a piece off a request, which ends with its last one. Returns the peer if the piece was expected.
     pub(crate) fn settle(&mut self, id: OutgoingId, piece: u32) -> Option<Peer> {
         let request = self.0.get_mut(&id).filter(|request| request.expects(piece))?;
@@ -323,7 +334,9 @@ impl OutgoingRequests {
     pub(crate) fn compensate_stall(&mut self, stall: Duration) {
         for OutgoingRequest { times, stage, .. } in self.0.values_mut() {
             let sample = if let Stage::Receiving { sampled_at, .. } = stage { Some(sampled_at) } else { None };
-            for time in [&mut times.sent, &mut times.heard, &mut times.progressed].into_iter().chain(sample) {
+            for time in
+                [&mut times.sent, &mut times.heard, &mut times.began, &mut times.progressed].into_iter().chain(sample)
+            {
                 *time = *time + stall;
             }
         }

@@ -109,6 +109,9 @@ impl Scheduler {
         }
         self.peers.health.contacted_by(&from, now);
         self.peers.health.set_backlog(from, report.backlog, now);
+        if report.updates.is_empty() {
+            self.requests.held_up(&self.cx, from);
+        }
         for update @ &HolderUpdate { object, group, have, .. } in &report.updates {
             let exists = !self.catalog.get(object).size.excludes(group.saturating_mul(GROUP));
             if exists

@@ -21,6 +21,8 @@ use crate::view::Peer;
 
 /// A holder is asked for as many pieces as arrive within this time. They come one after the other, while other holders may be idle.
 const RUN_TIME: Duration = Duration::from_millis(50);
+/// Piece times for which the next piece of a reader waits behind other waiting peers.
+const CHAIN_PIECES: u32 = 3;
 
 impl Scheduler {
     /// Requests a piece, and those of its group that need the same source.
@@ -186,11 +188,17 @@ impl Scheduler {
         if download.accepts() != Accepts::RegistryOnly && download.mandate != Some(Mandate::Fallback) {
             self.drop_unstarted_read(at);
         }
-        // The hedge for a late first frame is over, and a second source would wait for the same failing registry.
-        let has_trouble = self.registries.trouble(self.catalog.origin(at.object), now) != Trouble::None;
-        if (depth.is_some() && has_trouble)
-            || self.requests.get(id).is_some_and(|request| !request.is_stalled(&self.cx))
-        {
+        // The hedge for a late first frame is over, and a second source would wait for the same failing registry. But the piece that
+        // a reader waits for does not stay at the end of a long chain if a holder turns up.
+        let has_trouble =
+            depth.is_some() && self.registries.trouble(self.catalog.origin(at.object), now) != Trouble::None;
+        let patience = self.cx.timing.pieces(CHAIN_PIECES).max(self.cx.config.peer_timeout);
+        let is_late =
+            self.downloads.is(at, |download| download.progress.elapsed(now) > patience) && self.downloads.is_next(at);
+        if is_late && depth > Some(0) && !has_trouble {
+            self.downloads.set_hedge(at, true);
+            self.downloads.wake(at.object);
+        } else if has_trouble || self.requests.get(id).is_some_and(|request| !request.is_stalled(&self.cx)) {
             self.downloads.set_hedge(at, false);
         }
     }

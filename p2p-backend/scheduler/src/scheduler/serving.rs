@@ -15,6 +15,8 @@ use crate::view::Peer;
 
 /// The latest first keepalive; before the peer hedges.
 const FIRST_KEEPALIVE: Duration = Duration::from_millis(20);
+/// A registry that sends nothing for so long within a piece has paused.
+const HELD_UP: Duration = Duration::from_millis(500);
 /// A receiver of less than 17 KiB/s is cut off.
 const LONGEST_UPLOAD: Duration = Duration::from_secs(60);
 
@@ -266,9 +268,7 @@ impl Scheduler {
             return self.abort(id);
         }
         // No frame fits into a piece, so one that the registry holds up is kept alive on another connection.
-        let quiet_since = now - self.cx.config.keepalive_interval;
-        let is_held_up =
-            |at| self.reads.is_streaming(at) && self.downloads.is(at, |download| download.progress.last <= quiet_since);
+        let is_held_up = |at| self.is_held_up(at, self.cx.config.keepalive_interval);
         if sending_since.is_some() && scope.places(queued).any(is_held_up) {
             self.report(scope.peer, []);
         }
@@ -286,7 +286,9 @@ impl Scheduler {
                 }
             }
             let backoff = self.registries.backoff(self.catalog.origin(scope.object), now).unwrap_or(now).since(now);
-            let retry_after = u32::try_from(backoff.as_millis()).unwrap_or(u32::MAX);
+            // A registry that has paused is in trouble too, and peers that hear so from several home nodes wait longer.
+            let has_paused = scope.places(Mask::ALL).any(|at| self.is_held_up(at, HELD_UP));
+            let retry_after = u32::try_from(backoff.as_millis()).unwrap_or(u32::MAX).max(has_paused.into());
             for (depth, mask) in by_depth {
                 self.cx.answer(id, Frame::Pending { mask, depth: Some(depth), retry_after });
             }
@@ -299,6 +301,12 @@ impl Scheduler {
         if self.uploads.get(id).is_some() {
             self.cx.set_timer(next, Timer::Incoming(id));
         }
+    }
+
+    /// Whether the registry has sent no byte of a begun piece for so long.
+    fn is_held_up(&self, at: Place, time: Duration) -> bool {
+        self.downloads.is(at, |download| self.cx.now.since(download.progress.last) >= time)
+            && self.reads.is_streaming(at)
     }
 
     pub(super) fn start_uploads(&mut self) {

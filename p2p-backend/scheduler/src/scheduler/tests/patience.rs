@@ -49,6 +49,22 @@ fn any_message_of_a_peer_counts_as_life() {
 }
 
 #[test]
+fn a_home_node_whose_registry_pauses_within_a_piece_is_waited_for() {
+    let (mut scheduler, outgoing, home, piece) = asking();
+    scheduler.step(at(START + 1), Event::Bytes { outgoing, piece, got: 1000 });
+    let mut wait = |seconds: std::ops::Range<u64>| {
+        (seconds.start * 10..seconds.end * 10).all(|tenth| {
+            let now = at(START + 100 + tenth * 100);
+            let mut commands = until(&mut scheduler, now);
+            commands.extend(scheduler.step(now, Event::Reported { from: home, report: Report::default() }));
+            is_quiet(&commands)
+        })
+    };
+    assert!(wait(0..15), "longer than the home node waits itself");
+    assert!(!wait(15..40), "not for ever");
+}
+
+#[test]
 fn a_slow_handshake_lengthens_the_timeout() {
     let (mut scheduler, outgoing, home, _) = asking();
     until(&mut scheduler, at(START + 400));
