@@ -213,7 +213,9 @@ impl Scheduler {
             for peer in self.directory.holders(at).copied().chain(homes.all).chain(neighbours) {
                 let waits = self.uploads.waiters(at).any(|(_, request)| request.scope.peer == peer);
                 // A busy or slow peer sends a replica all the same.
-                let suits = peer != self.peers.me && self.peers.health.is_reachable(&peer, self.cx.now);
+                let has_failed =
+                    matches!(download.attempts.backoff(&peer), Some(Backoff::Failed(until)) if until > self.cx.now);
+                let suits = peer != self.peers.me && !has_failed && self.peers.health.is_reachable(&peer, self.cx.now);
                 if !waits && suits && !candidates.contains(&peer) {
                     candidates.push(peer);
                 }

@@ -137,9 +137,9 @@ fn prefetch_rate_counts_every_piece_of_a_read() {
 fn a_holder_in_another_zone_is_left_to_the_zone_home() {
     let mut scheduler = new_scheduler(Config::default());
     let member =
-        |number: u8| Member { peer: other(number), zone: Zone(u32::from(number / 12)), since: Time(0), home: true };
-    scheduler.step(at(START), Event::View(Arc::new(View::new((0..24).map(member).collect(), at(START)))));
-    let far = other(20);
+        |number: u8| Member { peer: other(number), zone: Zone(u32::from(number % 2)), since: Time(0), home: true };
+    scheduler.step(at(START), Event::View(Arc::new(View::new((0..16).map(member).collect(), at(START)))));
+    let far = other(14);
     let holds_all =
         PieceRequest { have: (0..100).into(), ..request(THING, HERE, 0, RequestMode::Holder, Urgency::Demand) };
     scheduler.step(at(START), want(1, 0..0, Urgency::Demand, None));
