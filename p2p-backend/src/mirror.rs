@@ -158,8 +158,11 @@ impl Mirror {
             listen("health_listen", config.health_listen).await?,
             listen("metrics_listen", config.metrics_listen).await?,
         ];
-        let health =
-            Health { listen: listeners[0].local_addr().unwrap_or(config.listen), data_dir: config.data_dir.clone() };
+        let health = Health {
+            listen: listeners[0].local_addr().unwrap_or(config.listen),
+            data_dir: config.data_dir.clone(),
+            creates_dir: !config.data_dir.exists(),
+        };
         let config::Timeouts { drain, stall, .. } = config.timeouts;
         Ok(Self { server, health, listeners, driver, keys, drain, stall, auth_file, swarm })
     }

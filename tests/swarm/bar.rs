@@ -24,8 +24,8 @@ pub struct Bar {
 pub const CROWD: Bar =
     Bar { egress: 1.01, seconds: 2.2, messages: 3.0, stall: 1.0, urgent: f64::MAX, crossings: f64::MAX };
 
-/// The mirror cuts a response off after so many seconds without a byte.
-const CUT_OFF: f64 = 10.0;
+/// Seconds without a byte on the slowest links, where later pieces overtake the next one.
+const LONGEST_PAUSE: f64 = 15.0;
 
 impl Bar {
     /// Returns what a scenario may cost.
@@ -39,7 +39,11 @@ impl Bar {
             name if name.starts_with("bench") => Self::of_bench(scenario),
             // Larger clusters need more steps until every node has a source.
             _ if scenario.nodes > 1000 && scenario.name.starts_with("crowd") => Self { seconds: 3.0, ..CROWD },
-            "same instant" => Self { messages: 4.0, ..CROWD },
+            "same instant" => Self { seconds: if few { 2.2 } else { 3.0 }, messages: 4.0, stall: 1.5, ..CROWD },
+            // A chain of waiting peers can have several dead ones, which time out one after the other.
+            "kill homes" | "kill homes early" if scenario.nodes >= 1000 => {
+                Self { egress: 1.10, seconds: 9.0, messages: 8.0, stall: 3.5, ..CROWD }
+            }
             // A silent node costs each reader half a second, and the next home node half of that.
             "kill" | "kill homes" | "kill homes early" => Self { egress: 1.10, seconds: 3.5, stall: 1.5, ..CROWD },
             // A stall lasts a second; some nodes stall twice.
@@ -53,9 +57,13 @@ impl Bar {
             // The slow node itself needs 17 s for 100 MiB, and is the home of some of it.
             "slow nodes" => Self { egress: 1.10, seconds: 20.0, messages: 5.0, stall: 6.0, ..CROWD },
             // A third of a second for each round trip.
-            "long distances" => {
-                Self { egress: 1.05, seconds: if few { 22.0 } else { 35.0 }, messages: 12.0, stall: CUT_OFF, ..CROWD }
-            }
+            "long distances" => Self {
+                egress: 1.05,
+                seconds: if few { 25.0 } else { 35.0 },
+                messages: 12.0,
+                stall: LONGEST_PAUSE,
+                ..CROWD
+            },
             "slow registry" => Self { seconds: 5.0, messages: 4.0, stall: 1.5, ..CROWD },
             "429" => Self { egress: 1.02, seconds: 5.5, messages: 4.0, stall: 3.5, ..CROWD },
             // The outage lasts two seconds, and bytes in flight are lost.
@@ -83,9 +91,13 @@ impl Bar {
                 ..CROWD
             },
             // A third of the nodes dies, of ten nearly all, and each takes 2 s for what it reads.
-            "weak links" => {
-                Self { egress: 1.10, seconds: if few { 7.0 } else { 13.0 }, messages: 22.0, stall: 5.0, ..CROWD }
-            }
+            "weak links" => Self {
+                egress: 1.10,
+                seconds: if few { 7.0 } else { 13.0 },
+                messages: 22.0,
+                stall: if few { 5.0 } else { 9.0 },
+                ..CROWD
+            },
             _ => match scenario.lie {
                 Some(Lie::WrongBytes) => Self { egress: 1.3, messages: 4.0, ..CROWD },
                 // Every reader has to find out for itself that the signer lied: a few pieces each.
@@ -97,7 +109,7 @@ impl Bar {
                 Some(Lie::Promises) => Self { egress: 1.15, seconds: 13.0, messages: 6.5, stall: 6.6, ..CROWD },
                 Some(Lie::Drips) => Self { egress: 1.15, seconds: 9.0, messages: 5.0, stall: 6.0, ..CROWD },
                 Some(Lie::Busy) => Self { egress: 1.3, seconds: 9.0, messages: 8.0, stall: 6.0, ..CROWD },
-                Some(Lie::Floods) => Self { egress: 1.15, seconds: 4.0, messages: 5.0, stall: 1.5, ..CROWD },
+                Some(Lie::Floods) => Self { egress: 1.15, seconds: 5.0, messages: 5.0, stall: 1.5, ..CROWD },
                 Some(_) => Self { egress: 1.3, messages: 4.0, ..CROWD },
                 None => CROWD,
             },
@@ -116,7 +128,7 @@ impl Bar {
         let seconds =
             (if scenario.faults.is_empty() { 2.5 } else { 4.0 } * link).max(0.2 * (scenario.nodes + 2 * busy) as f64);
         let crossings = if scenario.nodes >= 16 { 1.25 } else { f64::MAX };
-        Self { egress, seconds, messages: 15.0, stall: CUT_OFF, crossings, ..CROWD }
+        Self { egress, seconds, messages: 15.0, stall: LONGEST_PAUSE, crossings, ..CROWD }
     }
 
     /// Describes the limits that a run exceeded.

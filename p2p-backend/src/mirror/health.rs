@@ -16,6 +16,8 @@ pub(crate) struct Health {
     pub(crate) listen: SocketAddr,
     /// Where it keeps its files.
     pub(crate) data_dir: PathBuf,
+    /// A disk that was full at the start had no room for the directory. One that vanishes later is a failure.
+    pub(crate) creates_dir: bool,
 }
 
 impl Health {
@@ -30,8 +32,8 @@ impl Health {
             Ok(Err(error)) => Some(format!("listener {to} unreachable: {error}")),
             Err(_) => Some(format!("listener {to} unreachable: connect timed out")),
         };
-        let dir = self.data_dir.clone();
-        let disk = match tokio::time::timeout(LIMIT, tokio::task::spawn_blocking(move || touch(&dir))).await {
+        let (dir, creates) = (self.data_dir.clone(), self.creates_dir);
+        let disk = match tokio::time::timeout(LIMIT, tokio::task::spawn_blocking(move || touch(&dir, creates))).await {
             Ok(Ok(Ok(()))) => None,
             // A full disk is healthy: bytes are passed through uncached.
             Ok(Ok(Err(error))) if private::is_full(&error) => None,
@@ -45,8 +47,9 @@ impl Health {
     }
 }
 
-fn touch(dir: &Path) -> std::io::Result<()> {
-    // A disk that was full at the start may not have had room for the directory.
-    private::create_dir(dir)?;
+fn touch(dir: &Path, creates: bool) -> std::io::Result<()> {
+    if creates {
+        private::create_dir(dir)?;
+    }
     private::write(&dir.join("healthy"), "ok")
 }

@@ -119,8 +119,9 @@ impl Proxy {
             }
             Err(_) => None,
         };
-        // A prefetch may have to wait its turn.
-        let is_patient = content.context.whole || content.context.urgency == Urgency::Prefetch;
+        // A prefetch may have to wait its turn, and a long range in a crowd gets its pieces out of order.
+        let is_patient =
+            content.context.whole || reader.reads_far_ahead() || content.context.urgency == Urgency::Prefetch;
         let stall = if is_patient { self.driver.upstreams.whole_blob().max(self.stall) } else { self.stall };
         let served = self.metrics.served.clone();
         let path = content.context.path.clone();

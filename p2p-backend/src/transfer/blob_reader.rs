@@ -69,6 +69,11 @@ impl BlobReader {
         Self { driver, pin, context, at, end, held, far, looked: None, refetched, tries: 0, needs_proof, whole }
     }
 
+    /// Whether later pieces may use the link while the next one is late.
+    pub(crate) fn reads_far_ahead(&self) -> bool {
+        self.far.is_on() && self.left() > WINDOW * PIECE
+    }
+
     /// Returns how many bytes are still to come.
     pub(crate) fn left(&self) -> u64 {
         self.end - self.at

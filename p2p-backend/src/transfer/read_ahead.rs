@@ -47,6 +47,10 @@ impl ReadAhead {
         Self { driver: driver.clone(), readers: VecDeque::new(), next: 0, end, uncached: driver.metrics.uncached.get() }
     }
 
+    pub(super) fn is_on(&self) -> bool {
+        self.end > 0
+    }
+
     /// The caller has reached this piece.
     pub(super) fn advance(&mut self, pin: &Pin, context: &Arc<FetchContext>, piece: u64) {
         let until = self.end.min((piece + DISTANCE) / STEP * STEP);
