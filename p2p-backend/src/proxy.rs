@@ -8,6 +8,7 @@ mod failure;
 pub(crate) mod listener;
 mod manifest;
 mod manifest_cache;
+mod outage;
 pub(crate) mod range;
 pub(crate) mod request;
 mod tags;
@@ -41,6 +42,7 @@ use crate::transfer::context::FetchContext;
 use crate::transfer::upstream::Call;
 use admission::{Checks, ContentRequest};
 use challenged::Challenged;
+use outage::Repositories;
 use tags::Tags;
 
 /// Maximum number of concurrent requests.
@@ -59,6 +61,7 @@ pub(crate) struct Proxy {
     keys: AuthKeys,
     manifests: Mutex<Manifests>,
     tags: Mutex<Tags>,
+    repositories: Mutex<Repositories>,
     checks: Mutex<Checks>,
     /// Registries that did not answer their last request, and when.
     silent: Mutex<HashMap<String, Instant>>,
@@ -91,6 +94,7 @@ impl Proxy {
             keys,
             manifests: Mutex::default(),
             tags: Mutex::default(),
+            repositories: Mutex::default(),
             checks: Mutex::default(),
             silent: Mutex::default(),
             challenged: Mutex::default(),
@@ -144,6 +148,7 @@ impl Proxy {
                 let outcome = match self.requests.clone().try_acquire_owned() {
                     Ok(permit) => {
                         let answer = self.carry_out(&parsed, &request.headers, permit).await;
+                        let answer = answer.map_err(|failure| self.challenge_in_outage(&parsed, failure));
                         answer.and_then(|answer| conditional::apply(&request.headers, answer))
                     }
                     Err(_) => Err(Failure::Overloaded),

@@ -10,6 +10,7 @@ use nydus_scheduler::Authorization;
 use nydus_scheduler::protocol::Urgency;
 
 use super::failure::Failure;
+use super::outage::ANYBODY;
 use super::{Proxy, lock};
 use crate::mirror::metrics::Checked;
 use crate::transfer::context::FetchContext;
@@ -43,12 +44,18 @@ impl Proxy {
         let ContentRequest { context, mark, .. } = content;
         let count = |result| self.metrics.checks.get_or_create(&Checked { result }).inc();
         let known = self.driver.auth_cache(|cache, now| match cache.lookup(&context.access, now) {
-            Authorization::Unknown => cache.lookup(&context.access.by(*mark), now),
+            Authorization::Unknown => match cache.lookup(&context.access.by(ANYBODY), now) {
+                Authorization::Fresh(size) | Authorization::Stale(size) => {
+                    Authorization::Stale(size).max(cache.lookup(&context.access.by(*mark), now))
+                }
+                Authorization::Unknown => cache.lookup(&context.access.by(*mark), now),
+            },
             known => known,
         });
         let stale = match known {
             Authorization::Fresh(Some(size)) => {
                 count("remembered");
+                self.probe_content(context, size);
                 return Ok((size, Held::new()));
             }
             Authorization::Fresh(size) | Authorization::Stale(size) => {
@@ -64,6 +71,7 @@ impl Proxy {
         match (self.check_in_time(content, first, is_patient).await, stale) {
             (Ok(granted), _) => {
                 count("granted");
+                self.probe_content(context, granted.0);
                 Ok(granted)
             }
             (Err(error), _) if error.is_refusal() => {

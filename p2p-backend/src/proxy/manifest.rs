@@ -13,12 +13,13 @@ use nydus_scheduler::port::{Caller, Upstream};
 use nydus_scheduler::{Access, Authorization, Object};
 
 use super::admission::ContentRequest;
+use super::outage::{ANYBODY, is_bearer};
 use super::tags::{Descriptor, Resolution, TagKey, accepts};
 use super::{CONTENT_DIGEST, Proxy, copy_headers, etag, lock, relayed, text};
 use crate::proxy::failure::Failure;
 use crate::proxy::manifest_cache::{LARGEST, Manifest};
 use crate::proxy::request::ParsedRequest;
-use crate::transfer::upstream::{Call, UpstreamError};
+use crate::transfer::upstream::{Anonymous, Call, UpstreamError};
 use nydus_registry::registry::head::{is_page, length};
 
 /// Marks the answer about a tag that bridges an outage, with its age in milliseconds: a mirror that asks may have a newer one.
@@ -35,7 +36,15 @@ struct TagRequest<'r> {
     access: Access,
 }
 
-impl TagRequest<'_> {
+impl<'r> TagRequest<'r> {
+    fn new(call: Call<'r>, head: bool, caller: Caller) -> Self {
+        let key = hash(&[call.registry.as_bytes(), call.path.as_bytes()]);
+        let accept = hash(&[call.accept.map_or(&[], HeaderValue::as_bytes)]);
+        let object = Object(Digest(hash(&[&key, &caller.unwrap_or_default()])));
+        let access = Access { caller, object, origin: format!("{}/{}", call.registry, call.repo).into() };
+        Self { call, head, key, accept, access }
+    }
+
     fn access_to(&self, digest: Digest) -> Access {
         Access { object: Object(digest), ..self.access.clone() }
     }
@@ -62,11 +71,12 @@ impl Proxy {
         let (manifest, answer) = self.fetch_manifest(&call, Some(&content.context.digest())).await?;
         let size = manifest.body.len() as u64;
         self.driver.auth_cache(|cache, now| cache.grant(&content.context.access, Some(size), now));
+        self.probe_content(&content.context, size);
         Ok(tell(&manifest, content.head, &answer))
     }
 
     pub(super) async fn tag(
-        &self,
+        self: &Arc<Self>,
         parsed: &ParsedRequest,
         registry: &str,
         repo: &str,
@@ -76,31 +86,57 @@ impl Proxy {
     ) -> Result<Response, Failure> {
         let path = format!("/v2/{repo}/manifests/{tag}");
         let accept = accepted(headers);
-        let key = hash(&[registry.as_bytes(), path.as_bytes()]);
-        let object = Object(Digest(hash(&[&key, &caller.unwrap_or_default()])));
-        let request = TagRequest {
-            call: Call { registry, repo, path: &path, accept: accept.as_ref(), ..relayed(parsed) },
-            head: parsed.head,
-            key,
-            accept: hash(&[accept.as_ref().map_or(&[], HeaderValue::as_bytes)]),
-            access: Access { caller, object, origin: format!("{registry}/{repo}").into() },
-        };
+        let call = Call { registry, repo, path: &path, accept: accept.as_ref(), ..relayed(parsed) };
+        let request = TagRequest::new(call, parsed.head, caller);
+        let anybody = TagRequest::new(request.call.clone(), parsed.head, ANYBODY);
         let asked = Instant::now();
         let error = match self.resolve(&request).await {
-            Ok(answer) => return Ok(answer),
+            Ok(answer) => {
+                if let Some(digest) = digest_of(answer.headers())
+                    && !(self.is_fresh(&anybody.access) && self.is_fresh(&anybody.access_to(digest)))
+                {
+                    self.probe_tag(&request);
+                }
+                return Ok(answer);
+            }
             Err(error) => error,
         };
         if let UpstreamError::Refused { status, .. } = error {
             // Some registries answer 404 to callers without access, which says nothing of the tag.
             if matches!(status, StatusCode::NOT_FOUND | StatusCode::GONE) && self.is_granted(&request.access) {
-                lock(&self.tags).note(key, Resolution { descriptor: None, accept: request.accept, asked });
+                lock(&self.tags).note(request.key, Resolution { descriptor: None, accept: request.accept, asked });
             }
             self.driver.auth_cache(|cache, _| cache.revoke(&request.access));
-        } else if let Some((digest, answer)) = self.last_answer(&request) {
+            // The tag may be gone or private by now.
+            if self.is_granted(&anybody.access) {
+                self.probe_tag(&request);
+            }
+        } else if let Some((digest, answer)) = self.last_answer(&request).or_else(|| self.last_answer(&anybody)) {
             tracing::warn!(%error, path, %digest, "could not resolve the tag at the registry; serving its cached digest");
             return Ok(answer);
         }
         Err(error.into())
+    }
+
+    /// Finds out whether an anonymous token may resolve a tag that a caller with a token has asked for.
+    fn probe_tag(self: &Arc<Self>, request: &TagRequest<'_>) {
+        if !is_bearer(request.call.authorization) {
+            return;
+        }
+        let [registry, repo, path] = [request.call.registry, request.call.repo, request.call.path].map(str::to_owned);
+        let (proxy, accept) = (self.clone(), request.call.accept.cloned());
+        self.probe(TagRequest::new(request.call.clone(), true, ANYBODY).access, true, async move {
+            let call =
+                Call { registry: &registry, repo: &repo, path: &path, accept: accept.as_ref(), ..Call::default() };
+            let (request, asked) = (TagRequest::new(call, true, ANYBODY), Instant::now());
+            let answer = proxy.driver.upstreams.head_anonymously(&request.call).await;
+            let Anonymous::Granted(headers) = &answer else { return answer };
+            let kept = digest_of(headers).and_then(|digest| lock(&proxy.manifests).get(&digest));
+            let Some(descriptor) = kept.as_ref().map(describe).or_else(|| descriptor_of(headers)) else {
+                return Anonymous::Refused;
+            };
+            proxy.note_answer(&request, Some(descriptor), headers, asked).map_or(Anonymous::Unknown, |()| answer)
+        });
     }
 
     async fn resolve(&self, request: &TagRequest<'_>) -> Result<Response, UpstreamError> {

@@ -33,6 +33,7 @@ use spool::{Spool, Spools};
 
 pub use error::PrepareError;
 pub(crate) use error::{Said, UpstreamError};
+pub(crate) use probe::Anonymous;
 
 fn label(via: Upstream) -> Of {
     Of { source: if via == Upstream::Registry { "registry" } else { "mirror" } }

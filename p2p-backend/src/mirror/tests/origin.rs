@@ -69,7 +69,7 @@ pub(super) struct Origin {
     pub(super) address: SocketAddr,
     things: Mutex<HashMap<String, (String, Bytes)>>,
     /// Who may read which repository; a repository that is not here is for all.
-    tokens: Mutex<HashMap<String, String>>,
+    tokens: Mutex<HashMap<String, Vec<String>>>,
     seen: Mutex<Vec<Seen>>,
     mode: Mutex<Mode>,
     challenge: Mutex<HeaderValue>,
@@ -145,7 +145,11 @@ impl Origin {
     }
 
     pub(super) fn only(&self, repo: &str, authorization: &str) {
-        self.tokens.lock().unwrap().insert(repo.into(), authorization.into());
+        self.tokens.lock().unwrap().insert(repo.into(), vec![authorization.into()]);
+    }
+
+    pub(super) fn also(&self, repo: &str, authorization: &str) {
+        self.tokens.lock().unwrap().entry(repo.into()).or_default().push(authorization.into());
     }
 
     pub(super) fn set(&self, mode: Mode) {
@@ -230,7 +234,7 @@ impl Origin {
             .strip_prefix("/v2/")
             .and_then(|rest| Some(rest.split_once("/blobs/").or(rest.split_once("/manifests/"))?.0));
         let token = repo.and_then(|repo| self.tokens.lock().unwrap().get(repo).cloned());
-        if token.is_some() && token != authorization {
+        if token.is_some_and(|all| authorization.is_none_or(|shown| !all.contains(&shown))) {
             *answer.status_mut() = http::StatusCode::UNAUTHORIZED;
             answer.headers_mut().insert("www-authenticate", self.challenge.lock().unwrap().clone());
             return answer;

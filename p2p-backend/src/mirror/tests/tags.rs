@@ -97,3 +97,81 @@ async fn the_fallback_of_a_mirror_does_not_replace_a_newer_answer() {
     assert_eq!(pull(&mirror, None).await.unwrap(), "old");
     assert_eq!(pull(&node, None).await, Err(502));
 }
+
+/// Makes the registry name a token service whose anonymous token is `anonymous`. Returns the challenge.
+async fn token_service(origin: &Origin) -> String {
+    let service = Router::new().fallback(|| async { "{\"token\":\"anonymous\"}" });
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let challenge = format!("Bearer realm=\"http://{}/t\",service=\"s\"", listener.local_addr().unwrap());
+    tokio::spawn(async move { axum::serve(listener, service).await });
+    origin.challenge(&challenge);
+    challenge
+}
+
+/// Waits until the registry has seen so many requests with the anonymous token.
+async fn probed(origin: &Origin, count: usize) {
+    let is_probe = |seen: &&origin::Seen| seen.authorization.as_deref() == Some("Bearer anonymous");
+    let seen = async {
+        while origin.seen().iter().filter(is_probe).count() < count {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), seen).await.expect("the mirror asks with an anonymous token");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_outage_repeats_the_challenge_and_opens_a_private_image_to_no_new_token() {
+    let (_dir, origin, node) = start("").await;
+    let (challenge, layer) = (token_service(&origin).await, origin.blob("a", b"layer"));
+    origin.only("a", "Bearer ann");
+    assert_eq!(pull(&node, None).await, Err(401));
+    assert_eq!(pull(&node, Some("ann")).await.unwrap(), "old");
+    assert_eq!(tell(node.get(&layer).bearer_auth("ann")).await.0, 200);
+    probed(&origin, 1).await;
+    let manifest = format!("/v2/a/manifests/{}", origin::sha256(b"old"));
+    for outage in [429, 503] {
+        origin.set(Mode::Status(outage));
+        for path in [TAG, &manifest] {
+            let (status, headers, _) = tell(node.get(path)).await;
+            assert_eq!((status, headers["www-authenticate"].to_str().unwrap()), (401, &*challenge));
+        }
+        for path in [TAG, &manifest, &layer] {
+            assert_eq!(tell(node.get(path).bearer_auth("ann")).await.0, 200);
+            for token in ["new", "anonymous"] {
+                assert!([429, 502, 503].contains(&tell(node.get(path).bearer_auth(token)).await.0));
+            }
+        }
+        assert_ne!(tell(node.get("/v2/b/manifests/latest")).await.0, 401, "another repository");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_an_anonymous_token_may_read_survives_an_outage_for_every_caller() {
+    let (_dir, origin, node) = start("").await;
+    token_service(&origin).await;
+    let [layer, last, private] = ["layer", "last", "private"].map(|bytes| origin.blob("a", bytes.as_bytes()));
+    origin.only("a", "Bearer ann");
+    origin.also("a", "Bearer anonymous");
+    assert_eq!(pull(&node, None).await, Err(401));
+    assert_eq!(tell(node.request(Method::HEAD, TAG).bearer_auth("ann").header("Accept", KIND)).await.0, 200);
+    probed(&origin, 1).await;
+    // Probes run in turn, so the earlier ones are recorded when the registry sees the next.
+    for (count, path) in [(2, &layer), (3, &last)] {
+        assert_eq!(tell(node.get(path).bearer_auth("ann")).await.0, 200);
+        probed(&origin, count).await;
+    }
+    assert_eq!(pull(&node, Some("ann")).await.unwrap(), "old");
+    assert_eq!(tell(node.get(&layer)).await.0, 401, "while the registry answers, it decides");
+    origin.only("a", "Bearer ann");
+    assert_eq!(tell(node.get(&private).bearer_auth("ann")).await.0, 200);
+    probed(&origin, 4).await;
+    for outage in [429, 503] {
+        origin.set(Mode::Status(outage));
+        for token in [None, Some("new")] {
+            assert_eq!(pull(&node, token).await.unwrap(), "old");
+            let get = |path| tell(token.into_iter().fold(node.get(path), reqwest::RequestBuilder::bearer_auth));
+            assert_eq!(get(&layer).await.2, b"layer");
+            assert_eq!(get(&private).await.0, outage);
+        }
+    }
+}

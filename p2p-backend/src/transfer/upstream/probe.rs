@@ -1,11 +1,11 @@
 //! Checks a caller's access and the content's size at an upstream, with as few bytes as possible.
 
-use http::{Method, StatusCode};
+use http::{HeaderMap, Method, StatusCode};
 use nydus_scheduler::port::Upstream;
 
 use super::{Call, UpstreamError, Upstreams};
 use nydus_registry::registry::head::{content_range, is_page, length};
-use nydus_registry::registry::is_redirect;
+use nydus_registry::registry::{RegistryError, Who, is_redirect};
 
 /// The digest of the empty blob, for which some registries send no length.
 const EMPTY: &str = "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
@@ -20,7 +20,45 @@ enum HeadResult {
     Inconclusive,
 }
 
+/// The registry's answer to a caller without an account.
+pub(crate) enum Anonymous {
+    Granted(HeaderMap),
+    Refused,
+    /// The registry or its token service failed.
+    Unknown,
+}
+
 impl Upstreams {
+    /// Sends HEAD to the registry as a caller without an account would: with an anonymous token. A refusal is no error here.
+    pub(crate) async fn head_anonymously(&self, call: &Call<'_>) -> Anonymous {
+        let Some(link) = self.registries.get(call.registry).filter(|link| !link.lends) else {
+            return Anonymous::Refused;
+        };
+        let head = Call { method: Method::HEAD, authorization: None, whole: false, ..call.clone() };
+        let answer = async {
+            let mut request = self.request(Upstream::Registry, link, &head).await?;
+            request.who = Who::Ours;
+            if !call.is_blob() {
+                return self.follow(link, &request).await;
+            }
+            // Only authorized callers are redirected, to a target that is signed for GET.
+            let answer = link.client.call(&request).await?;
+            if answer.status().is_success() || is_redirect(answer.status()) {
+                return Ok(answer);
+            }
+            Err::<_, RegistryError>(link.client.refusal(&Method::HEAD, answer).await)
+        };
+        match answer.await {
+            Ok(answer) if is_redirect(answer.status()) => Anonymous::Granted(HeaderMap::new()),
+            Ok(answer) if is_page(answer.headers()) => Anonymous::Refused,
+            Ok(answer) => Anonymous::Granted(answer.headers().clone()),
+            Err(error) => {
+                tracing::debug!(%error, path = call.path, "not readable with an anonymous token");
+                if error.is_transient() { Anonymous::Unknown } else { Anonymous::Refused }
+            }
+        }
+    }
+
     /// Returns the size of a blob or manifest if the caller may read it.
     pub(crate) async fn probe(&self, call: &Call<'_>, no_mirror: bool) -> Result<u64, UpstreamError> {
         for via in self.mirrors(true).filter(|_| !no_mirror) {

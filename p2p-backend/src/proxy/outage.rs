@@ -1,0 +1,172 @@
+//! What a caller needs to begin a pull during an outage: the repository's challenge, and grants for what anonymous tokens may read.
+//!
+//! containerd begins each pull without Authorization and then brings a new token, which has no grant. A token does not tell whether
+//! it is anonymous, so the mirror gets one itself and repeats with HEAD, in the background, what callers were allowed to read.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use http::{HeaderValue, StatusCode};
+use nydus_registry::registry::head::length;
+use nydus_scheduler::port::Caller;
+use nydus_scheduler::{Access, Authorization};
+
+use super::failure::Failure;
+use super::request::{ParsedRequest, Target};
+use super::{Proxy, lock};
+use crate::transfer::context::FetchContext;
+use crate::transfer::upstream::{Anonymous, UpstreamError};
+
+/// Holds the grants of anonymous tokens; no hash of a token or mark equals it. They count only during an outage: unlike a public
+/// grant, they do not mean that the registry can be read without a token.
+pub(super) const ANYBODY: Caller = Some([0xff; 32]);
+/// Beyond so many repositories, the one with the oldest challenge is dropped.
+const MOST_REPOSITORIES: usize = 4096;
+/// Maximum number of waiting probes per repository.
+const MOST_PROBES: usize = 256;
+/// How long a repository is not probed after a refusal.
+const AFTER_REFUSAL: Duration = Duration::from_secs(300);
+/// The same after any other failure.
+const AFTER_FAILURE: Duration = Duration::from_secs(1);
+
+/// The repositories that have challenged a request for a manifest, by origin.
+#[derive(Debug, Default)]
+pub(super) struct Repositories(HashMap<String, Repository>);
+
+#[derive(Debug)]
+struct Repository {
+    challenges: Vec<HeaderValue>,
+    challenged: Instant,
+    /// None until a tag was resolved with a token.
+    probes: Option<Probes>,
+}
+
+#[derive(Debug, Default)]
+struct Probes {
+    waiting: BTreeSet<Access>,
+    paused_until: Option<Instant>,
+    /// Held by the running probe. True if the last probe of a tag succeeded; nothing else is probed otherwise.
+    turn: Arc<tokio::sync::Mutex<bool>>,
+}
+
+impl Repositories {
+    fn note(&mut self, origin: String, challenges: &[HeaderValue]) {
+        let probes = self.0.remove(&origin).and_then(|known| known.probes);
+        self.0.insert(origin, Repository { challenges: challenges.to_vec(), challenged: Instant::now(), probes });
+        if self.0.len() > MOST_REPOSITORIES
+            && let Some(oldest) = self.0.iter().min_by_key(|(_, known)| known.challenged).map(|(key, _)| key.clone())
+        {
+            self.0.remove(&oldest);
+        }
+    }
+
+    fn probes(&mut self, access: &Access) -> Option<&mut Probes> {
+        self.0.get_mut(&*access.origin)?.probes.as_mut()
+    }
+}
+
+impl Probes {
+    fn is_paused(&self) -> bool {
+        self.paused_until.is_some_and(|until| Instant::now() < until)
+    }
+}
+
+pub(super) fn is_bearer(authorization: Option<&HeaderValue>) -> bool {
+    let scheme = authorization.and_then(|value| value.as_bytes().get(..7));
+    scheme.is_some_and(|scheme| scheme.eq_ignore_ascii_case(b"bearer "))
+}
+
+impl Proxy {
+    /// Remembers the challenge to a request for a manifest without Authorization, and repeats it in place of an outage's error.
+    pub(super) fn challenge_in_outage(&self, parsed: &ParsedRequest, failure: Failure) -> Failure {
+        let (Some(registry), None, Target::Tag { repo, .. } | Target::Manifest { repo, .. }) =
+            (&parsed.registry, &parsed.authorization, &parsed.target)
+        else {
+            return failure;
+        };
+        let (Failure::Upstream(error) | Failure::Unchecked(error)) = &failure else { return failure };
+        let (origin, mut repositories) = (format!("{registry}/{repo}"), lock(&self.repositories));
+        match &**error {
+            UpstreamError::Refused { status: StatusCode::UNAUTHORIZED, challenges, .. } if !challenges.is_empty() => {
+                repositories.note(origin, challenges);
+            }
+            UpstreamError::Busy { .. }
+            | UpstreamError::Broken { .. }
+            | UpstreamError::Unreachable { .. }
+            | UpstreamError::Silent { .. } => {
+                if let Some(known) = repositories.0.get(&origin) {
+                    let (by, status, challenges) =
+                        (registry.clone(), StatusCode::UNAUTHORIZED, known.challenges.clone());
+                    let body = Bytes::from(format!("its last challenge, repeated because {error}"));
+                    return UpstreamError::Refused { by, status, challenges, body }.into();
+                }
+            }
+            _ => {}
+        }
+        failure
+    }
+
+    pub(super) fn is_fresh(&self, access: &Access) -> bool {
+        matches!(self.driver.auth_cache(|cache, now| cache.lookup(access, now)), Authorization::Fresh(_))
+    }
+
+    /// Finds out whether an anonymous token may read a blob or manifest that a caller's token may read.
+    pub(super) fn probe_content(self: &Arc<Self>, context: &Arc<FetchContext>, size: u64) {
+        let access = context.access.by(ANYBODY);
+        let is_probed = is_bearer(context.authorization.as_ref()) && lock(&self.repositories).probes(&access).is_some();
+        if !is_probed || self.is_fresh(&access) {
+            return;
+        }
+        let (proxy, context) = (self.clone(), context.clone());
+        self.probe(access.clone(), false, async move {
+            let answer = proxy.driver.upstreams.head_anonymously(&context.call()).await;
+            if let Anonymous::Granted(headers) = &answer {
+                // The size of a blob may be a peer's claim.
+                let size = Some(size).filter(|_| context.path.contains("/manifests/") || length(headers) == Some(size));
+                proxy.driver.auth_cache(|cache, now| cache.grant(&access, size, now));
+            }
+            answer
+        });
+    }
+
+    /// Runs the probe of an access in the background, after the earlier ones of its repository.
+    pub(super) fn probe(
+        self: &Arc<Self>,
+        access: Access,
+        is_tag: bool,
+        probe: impl Future<Output = Anonymous> + Send + 'static,
+    ) {
+        let turn = {
+            let mut repositories = lock(&self.repositories);
+            let Some(repository) = repositories.0.get_mut(&*access.origin) else { return };
+            let probes = repository.probes.get_or_insert_default();
+            if probes.is_paused() || probes.waiting.len() >= MOST_PROBES || !probes.waiting.insert(access.clone()) {
+                return;
+            }
+            probes.turn.clone()
+        };
+        let proxy = self.clone();
+        self.driver.spawn(async move {
+            let mut is_open = turn.lock().await;
+            let is_due = lock(&proxy.repositories).probes(&access).is_some_and(|probes| !probes.is_paused());
+            let mut pause = None;
+            if is_due && (is_tag || *is_open) {
+                match Box::pin(probe).await {
+                    Anonymous::Granted(_) => *is_open = true,
+                    Anonymous::Refused => {
+                        *is_open &= !is_tag;
+                        proxy.driver.auth_cache(|cache, _| cache.revoke(&access));
+                        pause = Some(AFTER_REFUSAL);
+                    }
+                    Anonymous::Unknown => pause = Some(AFTER_FAILURE),
+                }
+            }
+            if let Some(probes) = lock(&proxy.repositories).probes(&access) {
+                probes.waiting.remove(&access);
+                probes.paused_until = pause.map(|pause| Instant::now() + pause).or(probes.paused_until);
+            }
+        });
+    }
+}
