@@ -1,7 +1,8 @@
 //! The size of a blob, and how far it is trusted.
 //!
 //! The registry states it, or the digest of the whole proves it. Until then a peer's claim is used: one that comes with the notice that the
-//! blob is public, or, if the registry states no size and could only be read in full to learn it, one that comes with pieces.
+//! blob is public, or, if the registry states no size and could only be read in full to learn it, or this node only passes
+//! pieces on, one that comes with pieces.
 
 use crate::grid::PIECE;
 use crate::view::Peer;

@@ -180,9 +180,12 @@ impl Scheduler {
     }
 
     pub(super) fn use_size_hint(&mut self, object: Object) {
+        // A home node that only passes pieces on may have no access to the registry, and cannot cache them without a size.
+        let only_relays = self.readers.of(object, |_| true).is_empty();
         let blob = self.catalog.entry(object);
-        let needed =
-            self.cx.config.trust == Trust::Members && blob.registry.states_no_size && blob.size.known().is_none();
+        let needed = self.cx.config.trust == Trust::Members
+            && (blob.registry.states_no_size || only_relays)
+            && blob.size.known().is_none();
         if let Some(claim) = blob.size_hint.take_if(|_| needed) {
             self.accept_size(object, claim);
         }

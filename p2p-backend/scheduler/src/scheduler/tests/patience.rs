@@ -169,3 +169,16 @@ fn uploads_to_vanished_peers_do_not_make_a_node_busy() {
     let commands = scheduler.step(at(START + 1000), asked(other(4), 4, group(0)));
     assert!(matches!(commands[..], [Command::Send { incoming: IncomingId(4), .. }]), "{commands:?}");
 }
+
+#[test]
+fn a_home_node_that_only_relays_takes_the_size_from_the_holder() {
+    let mut scheduler = settled(3);
+    let group = ranked(&scheduler, 0).0 / GROUP;
+    let update = HolderUpdate { object: THING, group, have: Mask::ALL, reading: Mask::NONE, all: false };
+    scheduler.step(at(START), Event::Reported { from: other(2), report: Report { backlog: 0, updates: vec![update] } });
+    let request = request(THING, HERE, group, RequestMode::NoReferral, Urgency::Demand);
+    let (outgoing, ..) = asks(&scheduler.step(at(START), asked(other(1), 1, request))).remove(0);
+    let map = HaveMap { size: Some(Size { bytes: 100 * PIECE, sure: true }), ..HaveMap::default() };
+    scheduler.step(at(START + 1), Event::Framed { outgoing, frame: Frame::Map(map) });
+    assert_eq!(scheduler.known_size(&THING), Some(100 * PIECE));
+}
