@@ -33,7 +33,6 @@ pub mod moments;
 pub mod moody;
 mod multiplex;
 mod names;
-pub mod needs;
 pub mod nerdctl;
 pub mod node;
 pub mod oddity;
@@ -52,4 +51,4 @@ pub mod stack;
 mod tls;
 pub mod tree;
 
-pub use nydus_test_disk as disk;
+pub use nydus_test_support::{disk, needs};

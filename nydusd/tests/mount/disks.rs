@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::signal::Signal;
-use nydus_test_disk::Disk;
+use nydus_test_support::disk::Disk;
 
 use super::BUILT;
 use super::daemon::{Daemon, Place, can_mount, has};

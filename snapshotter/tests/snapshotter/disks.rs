@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use crate::bed::{Bed, labels, localfs_template, may_mount, mounted};
 use containerd_snapshots::api::snapshots::v1::{Info, Kind};
-use nydus_test_disk::Disk;
+use nydus_test_support::disk::Disk;
 use tonic::{Code, Status};
 
 /// Where Debian puts the library that tells programs another time.

@@ -1,11 +1,12 @@
-//! What a test needs of the machine.
+//! Requirements of tests.
 //!
-//! A test that needs more than a compiler says so in its first line. Where the machine lacks it, the test
-//! prints why and ends; with `CI` set that is a failure, because a skipped proof is no proof.
+//! A test that needs more than a compiler checks that in its first line. If a requirement is missing, the test prints it and
+//! returns; with `CI` set, the test fails.
 
+use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
-/// Something a machine may lack.
+/// A requirement that a machine may not meet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Need {
     /// The effective user is root and may mount.
@@ -29,16 +30,21 @@ pub const CONTAINERD: &[Need] = &[
     Need::Program("busybox"),
 ];
 
-/// Returns whether all `needs` are met; prints the first that is not.
+/// Returns whether all `needs` are met, and otherwise calls [`skip`].
+pub fn met(needs: &[Need]) -> bool {
+    let missing = needs.iter().find(|need| !need.is_met());
+    missing.inspect(|need| skip(format_args!("{need:?}"))).is_none()
+}
+
+/// Reports that the calling test is skipped for lack of `need`.
 ///
 /// # Panics
 ///
-/// Where one is not met and `CI` is set.
-pub fn met(needs: &[Need]) -> bool {
-    let Some(lacking) = needs.iter().find(|need| !need.is_met()) else { return true };
-    assert!(std::env::var_os("CI").is_none(), "this test needs {lacking:?}, and in CI nothing may be skipped");
-    println!("skipped: needs {lacking:?}");
-    false
+/// If `CI` is set.
+#[expect(clippy::print_stdout, reason = "the test runner shows it with the test")]
+pub fn skip(need: impl Display) {
+    assert!(std::env::var_os("CI").is_none(), "this test needs {need}, and in CI nothing may be skipped");
+    println!("skipped: needs {need}");
 }
 
 impl Need {
@@ -53,7 +59,7 @@ impl Need {
     }
 }
 
-/// Finds a program on `PATH` or in the system's own folders.
+/// Finds a program on `PATH` or in the sbin directories.
 pub fn program(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let system = ["/usr/local/sbin", "/usr/sbin", "/sbin"].map(PathBuf::from);

@@ -1,0 +1,4 @@
+//! Test support for all crates of the workspace.
+
+pub mod disk;
+pub mod needs;
