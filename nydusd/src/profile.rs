@@ -24,30 +24,30 @@ use tempfile::NamedTempFile;
 /// Runs that are remembered.
 const RUNS: usize = 3;
 /// Chunks of one run: 64 KiB.
-pub(crate) const MOST_CHUNKS: usize = 8192;
+pub(crate) const MAX_CHUNKS: usize = 8192;
 /// Bytes of all profiles; the oldest go first.
 const CAPACITY: u64 = 16 << 20;
 /// Bytes of one file at most.
-const MOST: u64 = 24 + RUNS as u64 * (4 + 8 * MOST_CHUNKS as u64);
+const MAX_FILE_SIZE: u64 = 24 + RUNS as u64 * (4 + 8 * MAX_CHUNKS as u64);
 
 const MAGIC: &[u8; 8] = b"shoalprf";
 const VERSION: u32 = 1;
 
 /// The first bytes of a chunk's digest.
-pub(crate) type Name = [u8; 8];
+pub(crate) type ChunkKey = [u8; 8];
 
 /// Returns the name of a chunk with this digest.
-pub(crate) fn name(digest: &Digest) -> Name {
-    let mut name = Name::default();
+pub(crate) fn name(digest: &Digest) -> ChunkKey {
+    let mut name = ChunkKey::default();
     name.copy_from_slice(&digest.0[..8]);
     name
 }
 
 /// The chunks that one start read, in the order in which it did.
-pub(crate) type Run = Vec<Name>;
+pub(crate) type Run = Vec<ChunkKey>;
 
 /// When each chunk is wanted: the lowest first.
-pub(crate) type Ranks = HashMap<Name, usize>;
+pub(crate) type Ranks = HashMap<ChunkKey, usize>;
 
 /// The profiles in one cache directory.
 #[derive(Debug, Clone)]
@@ -79,7 +79,7 @@ impl Profiles {
     }
 
     fn read(&self, repository: &str) -> Vec<Run> {
-        let bytes = input::read(&self.path(repository), MOST).unwrap_or_default();
+        let bytes = input::read(&self.path(repository), MAX_FILE_SIZE).unwrap_or_default();
         decode(&bytes).unwrap_or_default()
     }
 
@@ -91,7 +91,7 @@ impl Profiles {
         let _alone = ADDING.lock().unwrap_or_else(PoisonError::into_inner);
         let mut runs = self.read(repository);
         let known = |known: &Run| {
-            let known: HashSet<&Name> = known.iter().collect();
+            let known: HashSet<&ChunkKey> = known.iter().collect();
             run.iter().all(|name| known.contains(name))
         };
         if runs.iter().any(known) {
@@ -134,7 +134,7 @@ fn encode(runs: &[Run]) -> Vec<u8> {
     bytes.extend(VERSION.to_le_bytes());
     bytes.extend(number(runs.len()));
     for run in runs {
-        let run = &run[..run.len().min(MOST_CHUNKS)];
+        let run = &run[..run.len().min(MAX_CHUNKS)];
         bytes.extend(number(run.len()));
         bytes.extend(run.iter().flatten());
     }
@@ -144,11 +144,11 @@ fn encode(runs: &[Run]) -> Vec<u8> {
 
 /// Returns `None` for whatever this version did not write.
 fn decode(bytes: &[u8]) -> Option<Vec<Run>> {
-    let (told, sum) = bytes.split_last_chunk::<4>()?;
-    if crc32c::crc32c(told) != u32::from_le_bytes(*sum) {
+    let (body, sum) = bytes.split_last_chunk::<4>()?;
+    if crc32c::crc32c(body) != u32::from_le_bytes(*sum) {
         return None;
     }
-    let mut rest = told.strip_prefix(MAGIC)?;
+    let mut rest = body.strip_prefix(MAGIC)?;
     let mut number = || -> Option<(u32, &[u8])> {
         let (number, after) = rest.split_first_chunk::<4>()?;
         rest = after;
@@ -238,7 +238,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn runs_come_back_as_they_were(runs in proptest::collection::vec(proptest::collection::vec(any::<Name>(), 0..50), 0..4)) {
+        fn runs_come_back_as_they_were(runs in proptest::collection::vec(proptest::collection::vec(any::<ChunkKey>(), 0..50), 0..4)) {
             prop_assert_eq!(decode(&encode(&runs)), Some(runs));
         }
     }

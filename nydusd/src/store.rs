@@ -58,20 +58,20 @@ pub use error::{ReadError, StoreError};
 pub use prefetch::{Hint, PrefetchOptions, prefetch};
 pub use usage::Usage;
 
-use bound::Bound;
-use cache::Cache;
+use bound::CachedBlob;
+use cache::BlobCache;
 use cache_file::CacheFile;
-pub(crate) use first_reads::FirstReads;
+pub(crate) use first_reads::Recorder;
 use forecast::Forecast;
 pub(crate) use hits::prefetch_metrics;
-use link::Link;
+use link::FetchQueue;
 pub(crate) use related::{RelatedFetcher, Relation};
-use shelf::Shelf;
+use shelf::MemoryFallback;
 use source::Source;
 pub(crate) use startup::stream_startup;
 
 /// How long a process that had a blob open may take to die.
-const PATIENCE: Duration = Duration::from_millis(500);
+const LOCK_WAIT: Duration = Duration::from_millis(500);
 
 /// How an image's blobs are read; the default is what a configuration without a word about it means.
 #[derive(Debug, Clone)]
@@ -98,7 +98,7 @@ pub struct Store {
     inner: Arc<Inner>,
     options: Options,
     counters: Arc<Counters>,
-    reads: Arc<FirstReads>,
+    reads: Arc<Recorder>,
     forecast: Arc<Forecast>,
 }
 
@@ -112,12 +112,12 @@ struct Inner {
     /// Whether chunks are checked against their digests.
     verify: bool,
     runtime: Handle,
-    caches: Mutex<HashMap<BlobId, Vec<Weak<Cache>>>>,
-    shelf: Arc<Shelf>,
+    caches: Mutex<HashMap<BlobId, Vec<Weak<BlobCache>>>>,
+    shelf: Arc<MemoryFallback>,
     /// By registry: a silent one must not hold up the images of others.
-    links: Mutex<HashMap<String, Arc<Link>>>,
+    links: Mutex<HashMap<String, Arc<FetchQueue>>>,
     /// How long to wait for a locked cache file. Zero once another process was seen to use the directory.
-    patience: Mutex<Duration>,
+    lock_wait: Mutex<Duration>,
 }
 
 /// How a chunk table is fetched.
@@ -192,7 +192,7 @@ impl Store {
             caches: Mutex::default(),
             shelf: Arc::default(),
             links: Mutex::default(),
-            patience: Mutex::new(PATIENCE),
+            lock_wait: Mutex::new(LOCK_WAIT),
         };
         Self {
             inner: Arc::new(inner),
@@ -229,7 +229,7 @@ impl Store {
     }
 
     /// Returns where the image's first reads are noted.
-    pub(crate) fn first_reads(&self) -> &Arc<FirstReads> {
+    pub(crate) fn first_reads(&self) -> &Arc<Recorder> {
         &self.reads
     }
 
@@ -245,19 +245,19 @@ impl Store {
     }
 
     fn blob_from(&self, info: &BlobInfo, table: Table, source: Source) -> Result<Arc<Blob>, StoreError> {
-        let (table, bound) = match table {
+        let (table, cached) = match table {
             // The layout has the chunks now; a second copy would only take memory.
             Table::Known(known) => (Table::Known(ChunkTable::default()), Some(self.inner.bind(info, &known)?)),
             lazy @ Table::Lazy(_) => (lazy, None),
         };
-        Ok(Blob::new(info, table, bound, source, self))
+        Ok(Blob::new(info, table, cached, source, self))
     }
 
     /// Brings the cache to the disk, so that the next process need not check it. Blocks for as long as that takes.
     pub fn close(&self) {
-        let living: Vec<Arc<Cache>> = self.inner.caches().values().flatten().filter_map(Weak::upgrade).collect();
+        let living: Vec<Arc<BlobCache>> = self.inner.caches().values().flatten().filter_map(Weak::upgrade).collect();
         for cache in living {
-            cache.leave();
+            cache.close();
         }
     }
 }
@@ -281,18 +281,18 @@ impl Inner {
         &self.runtime
     }
 
-    fn link(&self, source: &Source) -> Arc<Link> {
+    fn link(&self, source: &Source) -> Arc<FetchQueue> {
         let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
         links.retain(|_, link| Arc::strong_count(link) > 1);
         links.entry(source.host()).or_default().clone()
     }
 
-    fn caches(&self) -> std::sync::MutexGuard<'_, HashMap<BlobId, Vec<Weak<Cache>>>> {
+    fn caches(&self) -> std::sync::MutexGuard<'_, HashMap<BlobId, Vec<Weak<BlobCache>>>> {
         self.caches.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Finds or makes the cache that an image with this chunk table shares.
-    fn bind(&self, info: &BlobInfo, table: &ChunkTable) -> Result<Bound, StoreError> {
+    fn bind(&self, info: &BlobInfo, table: &ChunkTable) -> Result<CachedBlob, StoreError> {
         let chunks = layout::checked(table).map_err(|why| StoreError::Table { blob: info.id.clone(), why })?;
         let mut caches = self.caches();
         caches.retain(|_, same| {
@@ -302,7 +302,7 @@ impl Inner {
         let same = caches.entry(info.id.clone()).or_default();
         for cache in same.iter().filter_map(Weak::upgrade) {
             if let Ok(layout) = cache.adopt(&chunks) {
-                return Ok(Bound { cache, layout });
+                return Ok(CachedBlob { cache, layout });
             }
         }
         if !same.is_empty() {
@@ -311,13 +311,13 @@ impl Inner {
         }
         let size = chunks.last().map_or(0, |chunk| chunk.plain.end).max(info.plain_size);
         // In vain only once: where daemons share a directory, mounts are not to wait for each other.
-        let mut patience = self.patience.lock().unwrap_or_else(PoisonError::into_inner);
-        let wait = if same.is_empty() { *patience } else { Duration::ZERO };
+        let mut lock_wait = self.lock_wait.lock().unwrap_or_else(PoisonError::into_inner);
+        let wait = if same.is_empty() { *lock_wait } else { Duration::ZERO };
         let opened = if self.keeps { CacheFile::open(&self.dir, &info.id, size, wait) } else { Ok(None) };
         let file = match opened {
             Ok(Some(file)) => {
                 if same.is_empty() && !file.is_first() {
-                    *patience = Duration::ZERO;
+                    *lock_wait = Duration::ZERO;
                     tracing::info!(blob = %info.id, path = %file.path().display(),
                         "cache file locked by another process; using a separate cache file");
                 }
@@ -334,18 +334,18 @@ impl Inner {
             }
         };
         let kept = file.is_some();
-        let fresh = |file| Arc::new(Cache::new(info.id.clone(), file, self.shelf.clone(), self.verify));
+        let fresh = |file| Arc::new(BlobCache::new(info.id.clone(), file, self.shelf.clone(), self.verify));
         let cache = fresh(file);
         if let Ok(layout) = cache.adopt(&chunks) {
             if kept {
                 same.push(Arc::downgrade(&cache));
             }
-            return Ok(Bound { cache, layout });
+            return Ok(CachedBlob { cache, layout });
         }
         // Its map can be neither read nor changed; without a file nothing stands in the way.
         let cache = fresh(None);
         match cache.adopt(&chunks) {
-            Ok(layout) => Ok(Bound { cache, layout }),
+            Ok(layout) => Ok(CachedBlob { cache, layout }),
             Err(_) => Err(StoreError::Table { blob: info.id.clone(), why: "it is inconsistent".into() }),
         }
     }

@@ -22,7 +22,7 @@ pub(crate) static TRACE: Trace = Trace::new();
 
 /// What is done for chunks. Where several things are done for one reader at once, it waits for the first of them here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum Doing {
+pub(crate) enum Activity {
     /// Decompressing and comparing with the digest.
     Decoding,
     /// Writing to the cache file.
@@ -37,7 +37,7 @@ pub(crate) enum Doing {
     FirstByte,
 }
 
-impl Doing {
+impl Activity {
     const ALL: [Self; 6] = [Self::Decoding, Self::Disk, Self::Transfer, Self::Token, Self::Connection, Self::FirstByte];
 
     fn name(self) -> &'static str {
@@ -52,7 +52,7 @@ impl Doing {
     }
 }
 
-impl From<Step> for Doing {
+impl From<Step> for Activity {
     fn from(step: Step) -> Self {
         match step {
             Step::Token => Self::Token,
@@ -77,7 +77,7 @@ struct Log {
     began: Option<Instant>,
     waits: Vec<Span>,
     /// With whether a reader had asked for it, not the read-ahead.
-    work: Vec<(Doing, bool, Span)>,
+    work: Vec<(Activity, bool, Span)>,
     /// What came when the log was full.
     lost: u64,
 }
@@ -129,9 +129,9 @@ impl Trace {
     }
 
     /// Something was done for chunks.
-    pub(crate) fn did(
+    pub(crate) fn record_work(
         &self,
-        doing: Doing,
+        activity: Activity,
         demanded: bool,
         blob: &BlobId,
         chunks: Range<usize>,
@@ -139,7 +139,7 @@ impl Trace {
     ) {
         if self.is_on() {
             let span = Span { blob: blob.clone(), chunks, from, to };
-            self.note(|log| log.work.push((doing, demanded, span)));
+            self.note(|log| log.work.push((activity, demanded, span)));
         }
     }
 
@@ -163,18 +163,18 @@ impl Trace {
         let mut waits: Vec<&Span> = log.waits.iter().collect();
         waits.sort_by_key(|span| span.from);
         waits.iter().for_each(|span| event("read", "reader", span));
-        let mut work: Vec<&(Doing, bool, Span)> = log.work.iter().collect();
+        let mut work: Vec<&(Activity, bool, Span)> = log.work.iter().collect();
         work.sort_by_key(|(_, _, span)| span.from);
-        for (doing, demanded, span) in &work {
-            event(doing.name(), if *demanded { "for readers" } else { "ahead of readers" }, span);
+        for (activity, demanded, span) in &work {
+            event(activity.name(), if *demanded { "for readers" } else { "ahead of readers" }, span);
         }
-        let mut sums: BTreeMap<&str, f64> = Doing::ALL.iter().map(|doing| (doing.name(), 0.0)).collect();
+        let mut sums: BTreeMap<&str, f64> = Activity::ALL.iter().map(|activity| (activity.name(), 0.0)).collect();
         let by_chunk = by_chunk(&log.work);
         let mut all = Duration::ZERO;
         for wait in &waits {
             all += wait.to - wait.from;
-            for (what, time) in apart(wait, &by_chunk) {
-                *sums.entry(what.map_or("queue", Doing::name)).or_default() += time.as_secs_f64() * 1e3;
+            for (what, time) in break_down(wait, &by_chunk) {
+                *sums.entry(what.map_or("queue", Activity::name)).or_default() += time.as_secs_f64() * 1e3;
             }
         }
         json!({
@@ -184,26 +184,26 @@ impl Trace {
     }
 }
 
-type ByChunk<'l> = HashMap<(&'l BlobId, usize), Vec<(Doing, &'l Span)>>;
+type ByChunk<'l> = HashMap<(&'l BlobId, usize), Vec<(Activity, &'l Span)>>;
 
-fn by_chunk(work: &[(Doing, bool, Span)]) -> ByChunk<'_> {
+fn by_chunk(work: &[(Activity, bool, Span)]) -> ByChunk<'_> {
     let mut by_chunk = ByChunk::new();
-    for (doing, _, span) in work {
+    for (activity, _, span) in work {
         for at in span.chunks.clone() {
-            by_chunk.entry((&span.blob, at)).or_default().push((*doing, span));
+            by_chunk.entry((&span.blob, at)).or_default().push((*activity, span));
         }
     }
     by_chunk
 }
 
 /// Tells a wait apart: for what, and how long. `None` is time in which nothing was done for its chunks.
-fn apart(wait: &Span, by_chunk: &ByChunk<'_>) -> Vec<(Option<Doing>, Duration)> {
-    let work: Vec<(Doing, Instant, Instant)> = wait
+fn break_down(wait: &Span, by_chunk: &ByChunk<'_>) -> Vec<(Option<Activity>, Duration)> {
+    let work: Vec<(Activity, Instant, Instant)> = wait
         .chunks
         .clone()
         .filter_map(|at| by_chunk.get(&(&wait.blob, at)))
         .flatten()
-        .map(|(doing, span)| (*doing, span.from.max(wait.from), span.to.min(wait.to)))
+        .map(|(activity, span)| (*activity, span.from.max(wait.from), span.to.min(wait.to)))
         .filter(|(_, from, to)| from < to)
         .collect();
     let mut times: Vec<Instant> = work.iter().flat_map(|(_, from, to)| [*from, *to]).collect();
@@ -212,7 +212,7 @@ fn apart(wait: &Span, by_chunk: &ByChunk<'_>) -> Vec<(Option<Doing>, Duration)> 
     times.dedup();
     let slices = times.windows(2).map(|slice| {
         let during = work.iter().filter(|(_, from, to)| *from <= slice[0] && *to >= slice[1]);
-        (during.map(|(doing, ..)| *doing).min(), slice[1] - slice[0])
+        (during.map(|(activity, ..)| *activity).min(), slice[1] - slice[0])
     });
     slices.collect()
 }
@@ -244,16 +244,16 @@ mod tests {
         let blob: BlobId = "ab".repeat(32).parse().unwrap();
         let began = Instant::now();
         let at = |millis| began + Duration::from_millis(millis);
-        trace.did(Doing::Disk, true, &blob, 0..1, (at(0), at(1)));
+        trace.record_work(Activity::Disk, true, &blob, 0..1, (at(0), at(1)));
         assert_eq!(trace.report()["otherData"]["reads"], 0, "no recording had begun");
 
         trace.record(true);
         // Asked for ahead of the reader, with a neighbour; the reader came at 10 ms.
-        trace.did(Doing::FirstByte, false, &blob, 4..8, (at(0), at(20)));
-        trace.did(Doing::Connection, false, &blob, 4..8, (at(0), at(15)));
-        trace.did(Doing::Transfer, false, &blob, 4..8, (at(20), at(50)));
-        trace.did(Doing::Decoding, false, &blob, 5..6, (at(60), at(70)));
-        trace.did(Doing::Decoding, false, &blob, 9..10, (at(50), at(60)));
+        trace.record_work(Activity::FirstByte, false, &blob, 4..8, (at(0), at(20)));
+        trace.record_work(Activity::Connection, false, &blob, 4..8, (at(0), at(15)));
+        trace.record_work(Activity::Transfer, false, &blob, 4..8, (at(20), at(50)));
+        trace.record_work(Activity::Decoding, false, &blob, 5..6, (at(60), at(70)));
+        trace.record_work(Activity::Decoding, false, &blob, 9..10, (at(50), at(60)));
         let span = Span { blob: blob.clone(), chunks: 5..6, from: at(10), to: at(75) };
         trace.note(|log| log.waits.push(span));
         trace.record(false);

@@ -7,7 +7,7 @@
 use nydus_rafs::{Bootstrap, FormatError, Ino, Kind};
 
 /// Most inodes that are looked at: some 30 ms. Images of more are taken to have attributes.
-const MOST: usize = 100_000;
+const MAX_INODES: usize = 100_000;
 
 /// Returns whether any inode may have extended attributes; damage counts as yes.
 pub(super) fn any(bootstrap: &Bootstrap<Vec<u8>>) -> bool {
@@ -15,7 +15,7 @@ pub(super) fn any(bootstrap: &Bootstrap<Vec<u8>>) -> bool {
 }
 
 fn search(bootstrap: &Bootstrap<Vec<u8>>) -> Result<bool, FormatError> {
-    let mut left = MOST;
+    let mut left = MAX_INODES;
     let mut directories = vec![bootstrap.root()];
     let has = |ino: Ino| bootstrap.xattrs(ino).map(|found| !found.is_empty());
     if has(bootstrap.root())? {

@@ -29,7 +29,7 @@ use crate::store::{Hint, ReadError, RelatedFetcher, Relation};
 use index::{Index, Package};
 
 /// Files of one mount that are followed. More indicate a copy of the tree, for which read-ahead in blob order is faster.
-const MOST_FILES: usize = 4096;
+const MAX_FILES: usize = 4096;
 /// Stored bytes that are fetched for one mount.
 const BUDGET: u64 = 128 << 20;
 /// The index is dropped after so long without work.
@@ -41,7 +41,7 @@ const PACKAGE: u64 = 12 << 20;
 const SIBLINGS: u64 = 24 << 20;
 const MODULE: u64 = 1 << 20;
 /// Parts of an ELF file that are read to find what it needs.
-const MOST_PARTS: usize = 8;
+const MAX_PARTS: usize = 8;
 
 const ACCOUNTS: [&str; 2] = ["/etc/passwd", "/etc/group"];
 /// What most starts read, besides the C library. They arrive while the runtime sets the container up.
@@ -57,7 +57,7 @@ const BASICS: [&str; 7] = [
 
 /// Begins to follow the readers of a newly mounted image, from their first miss that nothing foresaw.
 pub(super) fn start(instance: &Arc<Instance>, runtime: &Handle) {
-    let (sender, mut begun) = mpsc::channel(MOST_FILES);
+    let (sender, mut begun) = mpsc::channel(MAX_FILES);
     if !instance.prepares_starts() || instance.spec.config.rafs.batch_size == 0 || instance.begun.set(sender).is_err() {
         return;
     }
@@ -66,7 +66,7 @@ pub(super) fn start(instance: &Arc<Instance>, runtime: &Handle) {
         store.forecast().proves_incomplete().await;
         let (mut seen, mut budget) = (Seen::default(), BUDGET);
         while budget > 0
-            && seen.files.len() < MOST_FILES
+            && seen.files.len() < MAX_FILES
             && let Some(first) = begun.recv().await
             && let Some(instance) = instance.upgrade()
         {
@@ -121,14 +121,14 @@ impl Image {
 
 /// Finds the regular files at `paths` and directly in them.
 fn files(instance: &Instance, paths: &[&str]) -> Result<Vec<Ino>, FormatError> {
-    const MOST_ENTRIES: usize = 16;
+    const MAX_ENTRIES: usize = 16;
     let mut files = Vec::new();
     for path in paths {
         let Some(found) = list::resolve(instance, path)? else { continue };
         match instance.bootstrap.attr(found)?.kind {
             Kind::Regular => files.push(found),
             Kind::Directory => {
-                for entry in instance.bootstrap.entries(found, 0)?.take(MOST_ENTRIES) {
+                for entry in instance.bootstrap.entries(found, 0)?.take(MAX_ENTRIES) {
                     let entry = entry?;
                     files.extend((entry.kind == Kind::Regular).then_some(entry.ino));
                 }
@@ -152,7 +152,7 @@ impl Follower<'_> {
     /// Follows readers until they are idle or a limit is reached.
     async fn run(&self, first: Ino, begun: &mut mpsc::Receiver<Ino>, seen: &mut Seen) {
         let (mut steps, mut next) = (FuturesUnordered::new(), Ok(vec![first]));
-        while self.fetcher.budget() > 0 && seen.files.len() < MOST_FILES {
+        while self.fetcher.budget() > 0 && seen.files.len() < MAX_FILES {
             let followed =
                 next.and_then(|files| files.into_iter().try_for_each(|file| self.follow(file, seen, &steps)));
             if let Err(error) = followed {
@@ -233,7 +233,7 @@ impl Follower<'_> {
     async fn libraries(&self, file: Ino, size: u64) -> Result<Vec<Ino>, FollowError> {
         let mut parts = HashMap::new();
         // The parser cannot wait, so it starts over with each part that it lacked.
-        for _ in 0..MOST_PARTS {
+        for _ in 0..MAX_PARTS {
             let mut lacked = None;
             let needs = elf::needs(&mut |range| {
                 lacked = Some(range.clone()).filter(|range| !parts.contains_key(range));
@@ -253,7 +253,7 @@ impl Follower<'_> {
     /// Fetches the first `bytes` of a package's modules.
     async fn modules(&self, package: Package, mut bytes: u64, relation: Relation) -> Result<Vec<Ino>, FollowError> {
         let mut hints = Vec::new();
-        for module in self.image.index.modules(package).take(MOST_FILES) {
+        for module in self.image.index.modules(package).take(MAX_FILES) {
             let size = self.instance.bootstrap.attr(module)?.size;
             if size <= MODULE {
                 let Some(left) = bytes.checked_sub(size) else { break };

@@ -15,11 +15,11 @@ const STREAMS: usize = 8;
 
 /// Chunks that one window has at most, however small they are: each miss looks at all of them, and with files of ten bytes
 /// a request's worth would be a hundred thousand.
-pub(super) const MOST_CHUNKS: usize = 2048;
+pub(super) const MAX_CHUNKS: usize = 2048;
 
 /// The readers followed.
 #[derive(Debug)]
-pub(super) struct Ahead {
+pub(super) struct Windows {
     /// Most recently seen first.
     streams: Vec<Stream>,
     /// Chunks in a window.
@@ -47,7 +47,7 @@ pub(super) struct Window {
     pub(super) mark: bool,
 }
 
-impl Ahead {
+impl Windows {
     pub(super) fn new(chunks: u32, bytes: u64) -> Self {
         Self { streams: Vec::new(), chunks: chunks as usize, bytes, jumps: 0 }
     }
@@ -90,7 +90,7 @@ impl Ahead {
         while let Some(size) = stored(until) {
             bytes += size;
             let count = until - from;
-            let wanted = bytes <= self.bytes && count < MOST_CHUNKS || sequential && count < self.chunks;
+            let wanted = bytes <= self.bytes && count < MAX_CHUNKS || sequential && count < self.chunks;
             if !wanted {
                 break;
             }
@@ -114,9 +114,9 @@ mod tests {
     #[test]
     fn a_first_miss_brings_neighbours_within_one_request_only() {
         let small = |at: usize| (at < 1000).then_some(MIB / 10);
-        assert_eq!(Ahead::new(8, MIB).after(5..6, small), Some(Window { chunks: 6..16, mark: true }));
-        assert_eq!(Ahead::new(8, MIB).after(5..6, |_| Some(MIB + 1)), None);
-        assert_eq!(Ahead::new(8, 0).after(5..6, large), None);
+        assert_eq!(Windows::new(8, MIB).after(5..6, small), Some(Window { chunks: 6..16, mark: true }));
+        assert_eq!(Windows::new(8, MIB).after(5..6, |_| Some(MIB + 1)), None);
+        assert_eq!(Windows::new(8, 0).after(5..6, large), None);
     }
 
     #[test]
@@ -126,13 +126,13 @@ mod tests {
             looked.set(looked.get() + 1);
             Some(10)
         };
-        assert_eq!(Ahead::new(8, MIB).after(5..6, tiny).unwrap().chunks, 6..6 + MOST_CHUNKS);
-        assert_eq!(looked.get(), MOST_CHUNKS + 1);
+        assert_eq!(Windows::new(8, MIB).after(5..6, tiny).unwrap().chunks, 6..6 + MAX_CHUNKS);
+        assert_eq!(looked.get(), MAX_CHUNKS + 1);
     }
 
     #[test]
     fn a_reader_that_goes_on_gets_a_window() {
-        let mut ahead = Ahead::new(8, 0);
+        let mut ahead = Windows::new(8, 0);
         assert_eq!(ahead.after(5..6, large), None);
         assert_eq!(ahead.after(6..7, large).unwrap().chunks, 7..15);
         // At the mark, chunk 7, the next window begins where the last ended.
@@ -141,7 +141,7 @@ mod tests {
 
     #[test]
     fn readers_in_different_places_are_not_taken_for_one() {
-        let mut ahead = Ahead::new(8, 0);
+        let mut ahead = Windows::new(8, 0);
         assert_eq!(ahead.after(5..6, large), None);
         assert_eq!(ahead.after(500..501, large), None);
         assert_eq!(ahead.after(100..101, large), None);
@@ -151,7 +151,7 @@ mod tests {
 
     #[test]
     fn a_reader_that_keeps_jumping_gets_no_large_neighbours_until_it_reads_in_order() {
-        let mut ahead = Ahead::new(8, MIB);
+        let mut ahead = Windows::new(8, MIB);
         let windows = (0..20).filter_map(|jump| ahead.after(jump * 10..jump * 10 + 1, large));
         assert_eq!(windows.count(), STREAMS);
         assert_eq!(ahead.after(300..301, |_| Some(MIB / 4)).unwrap().chunks, 301..305);
@@ -161,7 +161,7 @@ mod tests {
 
     #[test]
     fn nothing_is_fetched_beyond_the_end() {
-        let mut ahead = Ahead::new(8, 4 * MIB);
+        let mut ahead = Windows::new(8, 4 * MIB);
         assert_eq!(ahead.after(998..999, large).unwrap().chunks, 999..1000);
         assert_eq!(ahead.after(999..1000, large), None);
     }

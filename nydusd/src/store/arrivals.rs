@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 
 use super::claim::Claim;
-use super::link::Grant;
+use super::link::Permit;
 use super::runs;
 
 /// Chunks with their stored bytes, which begin at `start` of the blob.
@@ -18,33 +18,33 @@ pub(super) struct Arrived {
 }
 
 /// Follows the answer to one request.
-pub(super) struct Arrivals<'g> {
+pub(super) struct ChunkStream<'g> {
     start: u64,
     verify: bool,
-    grant: Option<&'g Grant>,
+    permit: Option<&'g Permit>,
     /// The claims that were not handed on, in the order of their bytes, and the most bytes that an attempt has brought.
     pending: Mutex<(VecDeque<Claim>, u64)>,
     early: mpsc::UnboundedSender<Arrived>,
 }
 
-impl<'g> Arrivals<'g> {
+impl<'g> ChunkStream<'g> {
     /// Follows an answer that begins at `start`. The channel holds at most the bytes of that answer.
     pub(super) fn new(
         claims: Vec<Claim>,
         start: u64,
         verify: bool,
-        grant: Option<&'g Grant>,
+        permit: Option<&'g Permit>,
     ) -> (Self, mpsc::UnboundedReceiver<Arrived>) {
         let (early, receiver) = mpsc::unbounded_channel();
-        (Self { start, verify, grant, pending: Mutex::new((claims.into(), 0)), early }, receiver)
+        (Self { start, verify, permit, pending: Mutex::new((claims.into(), 0)), early }, receiver)
     }
 
     /// Takes note of all bytes that have arrived so far.
     pub(super) fn progress(&self, bytes: &[u8]) {
         let (pending, most) = &mut *self.pending.lock().unwrap_or_else(PoisonError::into_inner);
         let length = bytes.len() as u64;
-        if let Some(grant) = self.grant {
-            grant.arrived(length.saturating_sub(*most));
+        if let Some(permit) = self.permit {
+            permit.arrived(length.saturating_sub(*most));
         }
         *most = length.max(*most);
         // The attempt may still fail: only a digest tells that its first bytes are right.

@@ -18,15 +18,15 @@ use nydus_rafs::{BlobId, BlobInfo, Digest};
 use nydus_registry::Urgency;
 use tokio::sync::OnceCell;
 
-use super::ahead::Ahead;
-use super::bound::Bound;
-use super::claim::{Event, State};
+use super::ahead::Windows;
+use super::bound::CachedBlob;
+use super::claim::{ChunkState, Event};
 use super::counters::Counters;
 use super::error::ReadError;
-use super::fill::Got;
-use super::link::{Link, Purpose};
+use super::fill::ChunkBytes;
+use super::link::{FetchPriority, FetchQueue};
 use super::source::Source;
-use super::{FirstReads, Forecast, Inner, Options, Store, Table, cache_file};
+use super::{Forecast, Inner, Options, Recorder, Store, Table, cache_file};
 use crate::trace::TRACE;
 
 /// How often a read begins again when the cache file fails under it; the second time it is served from memory.
@@ -54,21 +54,27 @@ pub struct Blob {
     store: Arc<Inner>,
     options: Options,
     counters: Arc<Counters>,
-    reads: Arc<FirstReads>,
+    reads: Arc<Recorder>,
     forecast: Arc<Forecast>,
-    link: Arc<Link>,
+    link: Arc<FetchQueue>,
     source: Source,
     table: Table,
-    bound: OnceCell<Bound>,
-    ahead: Mutex<Ahead>,
+    cached: OnceCell<CachedBlob>,
+    ahead: Mutex<Windows>,
     /// All of it is being fetched, because parts cost as much as the whole.
     whole: AtomicBool,
 }
 
 impl Blob {
-    pub(super) fn new(info: &BlobInfo, table: Table, bound: Option<Bound>, source: Source, store: &Store) -> Arc<Self> {
+    pub(super) fn new(
+        info: &BlobInfo,
+        table: Table,
+        cached: Option<CachedBlob>,
+        source: Source,
+        store: &Store,
+    ) -> Arc<Self> {
         let Store { inner, options, counters, reads, forecast } = store.clone();
-        let ahead = Mutex::new(Ahead::new(options.readahead, options.amplify));
+        let ahead = Mutex::new(Windows::new(options.readahead, options.amplify));
         Arc::new_cyclic(|me| Self {
             me: me.clone(),
             info: info.clone(),
@@ -81,7 +87,7 @@ impl Blob {
             reads,
             source,
             table,
-            bound: OnceCell::new_with(bound),
+            cached: OnceCell::new_with(cached),
             whole: AtomicBool::new(false),
         })
     }
@@ -109,7 +115,7 @@ impl Blob {
         &self.options
     }
 
-    pub(super) fn link(&self) -> &Arc<Link> {
+    pub(super) fn link(&self) -> &Arc<FetchQueue> {
         &self.link
     }
 
@@ -119,31 +125,33 @@ impl Blob {
 
     /// Returns whether `plain` can be read without asking anybody. Never blocks.
     pub fn ready(&self, plain: Range<u64>) -> bool {
-        self.bound.get().is_some_and(|bound| {
-            let ready = |at: usize| bound.layout.slot(at).state() == State::Ready;
-            bound.layout.covering(&plain).all(ready) && bound.layout.outside(&plain).is_none()
+        self.cached.get().is_some_and(|cached| {
+            let ready = |at: usize| cached.layout.slot(at).state() == ChunkState::Ready;
+            cached.layout.covering(&plain).all(ready) && cached.layout.outside(&plain).is_none()
         })
     }
 
     /// Returns whether `plain` is on this disk, verified or still to be checked. Never blocks.
     pub(crate) fn is_local(&self, plain: &Range<u64>) -> bool {
-        self.bound.get().is_some_and(|Bound { layout, .. }| {
-            layout.covering(plain).all(|at| matches!(layout.slot(at).state(), State::Ready | State::Unsure))
+        self.cached.get().is_some_and(|CachedBlob { layout, .. }| {
+            layout
+                .covering(plain)
+                .all(|at| matches!(layout.slot(at).state(), ChunkState::Ready | ChunkState::Unverified))
         })
     }
 
     /// Returns how many chunks the image has in this blob and how many of them are ready; `None` before the table
     /// is known.
     pub fn progress(&self) -> Option<(usize, usize)> {
-        let slots = self.bound.get()?.layout.slots();
-        Some((slots.len(), slots.iter().filter(|slot| slot.state() == State::Ready).count()))
+        let slots = self.cached.get()?.layout.slots();
+        Some((slots.len(), slots.iter().filter(|slot| slot.state() == ChunkState::Ready).count()))
     }
 
     /// Makes `plain` readable from [`Blob::file`]; returns at once if it already is.
     ///
     /// For threads outside the runtime: they wait here until the bytes came, failed, or the deadline passed.
     pub fn ensure(&self, plain: Range<u64>) -> Result<(), ReadError> {
-        if self.bound.get().is_some_and(|bound| bound.layout.ready(&plain)) {
+        if self.cached.get().is_some_and(|cached| cached.layout.ready(&plain)) {
             self.counters.reads.add(1);
             self.counters.whole_hits.add(1);
             return Ok(());
@@ -155,7 +163,7 @@ impl Blob {
     /// nobody.
     pub fn serve(&self, buf: &mut [u8], offset: u64) -> bool {
         let Ok(plain) = self.range(offset, buf.len()) else { return false };
-        let served = self.bound.get().is_some_and(|bound| bound.serve(buf, &plain));
+        let served = self.cached.get().is_some_and(|cached| cached.serve(buf, &plain));
         if served {
             self.counters.reads.add(1);
             self.counters.whole_hits.add(1);
@@ -175,26 +183,28 @@ impl Blob {
     pub async fn read(&self, buf: &mut [u8], offset: u64) -> Result<usize, ReadError> {
         let plain = self.range(offset, buf.len())?;
         let read = async {
-            let bound = self.bound(&plain).await?;
+            let cached = self.cached(&plain).await?;
             self.note_read(&plain);
-            let wanted = bound.layout.covering(&plain);
+            let wanted = cached.layout.covering(&plain);
             // Verified for this reader: whatever becomes of the file meanwhile.
-            let mut got = Got::new();
+            let mut fetched = ChunkBytes::new();
             for _ in 0..TRIES {
-                let losses = bound.cache.losses();
-                got.extend(self.demand(bound, wanted.clone()).await?);
-                match bound.copy(buf, &plain, wanted.clone(), &got) {
-                    Ok(()) if got.len() == wanted.len() => return Ok(()),
-                    Ok(()) if bound.believed(losses) => {
-                        let doubtful = bound.doubtful(buf, &plain, wanted.clone(), &got);
-                        if doubtful.is_empty() {
+                let invalidations = cached.cache.invalidations();
+                fetched.extend(self.demand(cached, wanted.clone()).await?);
+                match cached.copy(buf, &plain, wanted.clone(), &fetched) {
+                    Ok(()) if fetched.len() == wanted.len() => return Ok(()),
+                    Ok(()) if cached.is_valid(invalidations) => {
+                        let zeroed_chunks = cached.zeroed_chunks(buf, &plain, wanted.clone(), &fetched);
+                        if zeroed_chunks.is_empty() {
                             return Ok(());
                         }
                         let zeros = io::Error::other("a cached chunk was zeroed");
-                        doubtful.into_iter().for_each(|at| bound.cache.unreadable(bound.layout.slot(at), &zeros));
+                        zeroed_chunks
+                            .into_iter()
+                            .for_each(|at| cached.cache.mark_unreadable(cached.layout.slot(at), &zeros));
                     }
                     Ok(()) => {}
-                    Err((at, error)) => bound.cache.unreadable(bound.layout.slot(at), &error),
+                    Err((at, error)) => cached.cache.mark_unreadable(cached.layout.slot(at), &error),
                 }
             }
             Err(ReadError::Uncached { blob: self.id().clone(), plain: plain.clone() })
@@ -206,15 +216,15 @@ impl Blob {
     /// left to them.
     pub async fn fill(&self, plain: Range<u64>, urgency: Urgency) -> Result<(), ReadError> {
         if urgency == Urgency::Prefetch {
-            let bound = self.bound(&plain).await?;
-            let wanted = bound.layout.covering(&plain);
-            return self.ahead(bound, wanted, self.options.amplify, Purpose::Bulk).await;
+            let cached = self.cached(&plain).await?;
+            let wanted = cached.layout.covering(&plain);
+            return self.ahead(cached, wanted, self.options.amplify, FetchPriority::Bulk).await;
         }
         let read = async {
-            let bound = self.bound(&plain).await?;
-            let wanted = bound.layout.covering(&plain);
-            self.demand(bound, wanted.clone()).await?;
-            match wanted.into_iter().all(|at| bound.layout.slot(at).state() == State::Ready) {
+            let cached = self.cached(&plain).await?;
+            let wanted = cached.layout.covering(&plain);
+            self.demand(cached, wanted.clone()).await?;
+            match wanted.into_iter().all(|at| cached.layout.slot(at).state() == ChunkState::Ready) {
                 true => Ok(()),
                 false => Err(ReadError::Uncached { blob: self.id().clone(), plain: plain.clone() }),
             }
@@ -225,12 +235,12 @@ impl Blob {
     /// Returns the cache file: the blob's plain address space, sparse. `None` while its chunk table is still to
     /// be fetched, and where the cache directory does not take it.
     pub fn file(&self) -> Option<BorrowedFd<'_>> {
-        Some(self.bound.get()?.cache.file()?.data().as_fd())
+        Some(self.cached.get()?.cache.file()?.data().as_fd())
     }
 
     /// Returns the names of its files in the cache directory.
     pub fn file_names(&self) -> Vec<String> {
-        let path = self.bound.get().and_then(|bound| bound.cache.file()).map(|file| file.path().to_owned());
+        let path = self.cached.get().and_then(|cached| cached.cache.file()).map(|file| file.path().to_owned());
         let path = path.unwrap_or_else(|| cache_file::data_path(self.store.dir(), self.id(), 0));
         let name = |path: &std::path::Path| path.file_name().map(|name| name.to_string_lossy().into_owned());
         [name(&path), name(&cache_file::map_path(&path))].into_iter().flatten().collect()
@@ -238,7 +248,7 @@ impl Blob {
 
     /// Records a read for metrics and for the profile of the start.
     fn note_read(&self, plain: &Range<u64>) {
-        let Some(Bound { layout, .. }) = self.bound.get() else { return };
+        let Some(CachedBlob { layout, .. }) = self.cached.get() else { return };
         let at = layout.covering(plain);
         layout.slots()[at.clone()].iter().for_each(|slot| slot.note(Event::Read));
         if self.reads.is_on() {
@@ -256,30 +266,30 @@ impl Blob {
     /// Returns the chunks that are neither cached nor being fetched, each with its digest; none without a cache file. What an
     /// earlier process left is not among them: it is checked when it is read.
     pub(crate) fn missing(&self) -> impl Iterator<Item = (usize, Digest)> {
-        let kept = self.bound.get().filter(|bound| bound.cache.file().is_some());
-        kept.into_iter().flat_map(|bound| {
-            let chunks = bound.layout.chunks().iter().enumerate();
+        let kept = self.cached.get().filter(|cached| cached.cache.file().is_some());
+        kept.into_iter().flat_map(|cached| {
+            let chunks = cached.layout.chunks().iter().enumerate();
             chunks
-                .filter(|(at, _)| bound.layout.slot(*at).state() == State::Absent)
+                .filter(|(at, _)| cached.layout.slot(*at).state() == ChunkState::Absent)
                 .filter_map(|(at, chunk)| Some((at, chunk.digest?)))
         })
     }
 
     /// Returns the stored bytes of the chunk at a position.
     pub(crate) fn stored_len(&self, at: usize) -> u64 {
-        self.bound.get().map_or(0, |bound| {
-            let stored = &bound.layout.chunk(at).stored;
+        self.cached.get().map_or(0, |cached| {
+            let stored = &cached.layout.chunk(at).stored;
             stored.end - stored.start
         })
     }
 
     /// Returns the image's chunks if they are known.
-    pub(super) fn bound_now(&self) -> Option<&Bound> {
-        self.bound.get()
+    pub(super) fn try_cached(&self) -> Option<&CachedBlob> {
+        self.cached.get()
     }
 
     /// Returns the image's chunks, which the first read may have to fetch, and checks that `plain` is among them.
-    pub(super) async fn bound(&self, plain: &Range<u64>) -> Result<&Bound, ReadError> {
+    pub(super) async fn cached(&self, plain: &Range<u64>) -> Result<&CachedBlob, ReadError> {
         let bind = async || {
             let fetched;
             let table = match &self.table {
@@ -291,17 +301,17 @@ impl Blob {
             };
             self.store.bind(&self.info, table).map_err(ReadError::Table)
         };
-        let bound = self.bound.get_or_try_init(bind).await?;
-        match bound.layout.outside(plain) {
+        let cached = self.cached.get_or_try_init(bind).await?;
+        match cached.layout.outside(plain) {
             Some(plain) => Err(ReadError::Outside { blob: self.id().clone(), plain }),
-            None => Ok(bound),
+            None => Ok(cached),
         }
     }
 
     /// Brings chunks for a reader, counts what the reader found, and looks ahead.
-    async fn demand(&self, bound: &Bound, wanted: Range<usize>) -> Result<Got, ReadError> {
-        let slots = &bound.layout.slots()[wanted.clone()];
-        let missed = slots.iter().filter(|slot| slot.state() != State::Ready).count();
+    async fn demand(&self, cached: &CachedBlob, wanted: Range<usize>) -> Result<ChunkBytes, ReadError> {
+        let slots = &cached.layout.slots()[wanted.clone()];
+        let missed = slots.iter().filter(|slot| slot.state() != ChunkState::Ready).count();
         let marked = slots.iter().filter(|slot| slot.unmark()).count() > 0;
         match missed {
             0 => self.counters.whole_hits.add(1),
@@ -309,56 +319,56 @@ impl Blob {
             _ => {}
         }
         if missed == 0 && !marked {
-            return Ok(Got::new());
+            return Ok(ChunkBytes::new());
         }
         let origin = self.ahead.lock().unwrap_or_else(PoisonError::into_inner).origin(&wanted);
-        let so_far = bound.span([origin, wanted.start].into_iter());
+        let so_far = cached.span([origin, wanted.start].into_iter());
         let so_far = so_far.end - so_far.start;
         let is_long = so_far >= LONG_READ;
-        let is_expected = self.forecast.missed(&bound.layout.chunks()[wanted.clone()]);
-        let mut purpose = if self.forecast.is_poor() { Purpose::OffForecast } else { Purpose::ReadAhead };
+        let is_expected = self.forecast.missed(&cached.layout.chunks()[wanted.clone()]);
+        let mut class = if self.forecast.is_poor() { FetchPriority::Unexpected } else { FetchPriority::ReadAhead };
         let mut reach = if is_long { u64::MAX } else { so_far.max(SHORT_REACH).max(self.options.amplify) };
         let follows_files = self.forecast.follows_files() && !is_long;
         if follows_files {
-            let rest = bound.rest_of_file(wanted.end - 1, reach);
+            let rest = cached.rest_of_file(wanted.end - 1, reach);
             reach = reach.min(rest.saturating_add(BEYOND_FILE)).max(so_far);
             if rest > 0 {
-                purpose = Purpose::OffForecast;
+                class = FetchPriority::Unexpected;
             }
         }
         let waiting = (missed > 0 && !is_long).then(|| self.link.wait());
         // The rest of a file is likely enough to share the reader's round trip. Mere neighbours must not compete with its bytes.
         if !is_expected && follows_files {
-            self.look_ahead(bound, wanted.clone(), reach, purpose);
+            self.look_ahead(cached, wanted.clone(), reach, class);
         }
-        let mut got = Ok(Got::new());
+        let mut fetched = Ok(ChunkBytes::new());
         if missed > 0 {
             let began = Instant::now();
-            got = self.obtain(bound, wanted.clone()).await;
+            fetched = self.fetch_missing(cached, wanted.clone()).await;
             TRACE.waited(self.id(), wanted.clone(), began);
         }
         drop(waiting);
-        if got.is_ok() && !is_expected && !follows_files {
-            self.look_ahead(bound, wanted, reach, purpose);
+        if fetched.is_ok() && !is_expected && !follows_files {
+            self.look_ahead(cached, wanted, reach, class);
         }
-        got
+        fetched
     }
 
     /// Fetches what follows `read`, at most `reach` stored bytes ahead of it.
-    fn look_ahead(&self, bound: &Bound, read: Range<usize>, reach: u64, purpose: Purpose) {
-        let end = bound.span(read.clone()).end.saturating_add(reach);
+    fn look_ahead(&self, cached: &CachedBlob, read: Range<usize>, reach: u64, class: FetchPriority) {
+        let end = cached.span(read.clone()).end.saturating_add(reach);
         let stored = |at: usize| {
-            let stored = &bound.layout.chunks().get(at)?.stored;
+            let stored = &cached.layout.chunks().get(at)?.stored;
             (stored.end <= end).then_some(stored.end - stored.start)
         };
         let window = self.ahead.lock().unwrap_or_else(PoisonError::into_inner).after(read, stored);
         let (Some(window), Some(me)) = (window, self.me.upgrade()) else { return };
         if window.mark {
-            bound.layout.slot(window.chunks.start).mark();
+            cached.layout.slot(window.chunks.start).mark();
         }
-        let bound = bound.clone();
+        let cached = cached.clone();
         self.store.runtime().spawn(async move {
-            if let Err(error) = me.ahead(&bound, window.chunks, me.options.amplify, purpose).await {
+            if let Err(error) = me.ahead(&cached, window.chunks, me.options.amplify, class).await {
                 // The reader who comes there asks again, and hears of it then.
                 tracing::debug!(blob = %me.id(), %error, "read-ahead failed");
             }
@@ -371,16 +381,16 @@ impl Blob {
 
     /// The source sends the blob from its first byte on, whatever part is asked for: has all of it fetched, once,
     /// in as few requests as memory allows.
-    pub(super) fn fetch_whole(&self, bound: &Bound) {
+    pub(super) fn fetch_whole(&self, cached: &CachedBlob) {
         let Some(me) = self.me.upgrade() else { return };
         if self.whole.swap(true, Ordering::Relaxed) {
             return;
         }
         tracing::warn!(blob = %self.id(), "source ignores range requests; fetching the whole blob");
-        let bound = bound.clone();
+        let cached = cached.clone();
         self.store.runtime().spawn(async move {
-            for group in bound.missing_groups(0..bound.layout.chunks().len(), WHOLE) {
-                if let Err(error) = me.request_ahead(&bound, group, None).await {
+            for group in cached.missing_groups(0..cached.layout.chunks().len(), WHOLE) {
+                if let Err(error) = me.request_ahead(&cached, group, None).await {
                     tracing::debug!(blob = %me.id(), %error, "cannot fetch the whole blob");
                     me.whole.store(false, Ordering::Relaxed);
                     return;
@@ -412,8 +422,8 @@ impl Blob {
 impl Drop for Blob {
     fn drop(&mut self) {
         // An image leaves: what it brought is made fast, beside whoever is dropping it.
-        if let Some(bound) = self.bound.take() {
-            self.store.runtime().spawn_blocking(move || bound.cache.seal());
+        if let Some(cached) = self.cached.take() {
+            self.store.runtime().spawn_blocking(move || cached.cache.seal());
         }
     }
 }

@@ -6,24 +6,24 @@ use std::sync::Arc;
 
 use nydus_rafs::Chunk;
 
-use super::ahead::MOST_CHUNKS;
-use super::cache::Cache;
-use super::claim::State;
-use super::fill::{Got, left_behind};
+use super::ahead::MAX_CHUNKS;
+use super::cache::BlobCache;
+use super::claim::ChunkState;
+use super::fill::{ChunkBytes, read_verified};
 use super::layout::{self, Layout};
 use super::runs;
 
 /// The image's chunks and the cache that it shares.
 #[derive(Debug, Clone)]
-pub(super) struct Bound {
-    pub(super) cache: Arc<Cache>,
+pub(super) struct CachedBlob {
+    pub(super) cache: Arc<BlobCache>,
     pub(super) layout: Arc<Layout>,
 }
 
-impl Bound {
+impl CachedBlob {
     /// Returns whether the chunk at position `at` is ready or being fetched.
     pub(super) fn readable_or_claimed(&self, at: usize) -> bool {
-        matches!(self.layout.slot(at).state(), State::Ready | State::Claimed)
+        matches!(self.layout.slot(at).state(), ChunkState::Ready | ChunkState::Claimed)
     }
 
     /// Returns the stored bytes from the first to the last of the chunks at these positions.
@@ -37,7 +37,7 @@ impl Bound {
         let chunks = &self.layout.chunks()[at..];
         let distance = |chunk: &Chunk| chunk.stored.end.saturating_sub(chunks[0].stored.end);
         let is_full = |chunk: &Chunk| chunk.plain_len().is_power_of_two() && chunk.plain_len() >= layout::BLOCK;
-        let last = chunks.iter().take(MOST_CHUNKS).find(|chunk| !is_full(chunk) || distance(chunk) >= most);
+        let last = chunks.iter().take(MAX_CHUNKS).find(|chunk| !is_full(chunk) || distance(chunk) >= most);
         last.map_or(most, distance)
     }
 
@@ -49,41 +49,47 @@ impl Bound {
 
     /// Fills `buf` from the cache file if all of `plain` is there; returns whether it did.
     pub(super) fn serve(&self, buf: &mut [u8], plain: &Range<u64>) -> bool {
-        let losses = self.cache.losses();
+        let invalidations = self.cache.invalidations();
         self.layout.ready(plain)
-            && self.copy(buf, plain, self.layout.covering(plain), &Got::new()).is_ok()
-            && self.believed(losses)
-            && self.doubtful(buf, plain, self.layout.covering(plain), &Got::new()).is_empty()
+            && self.copy(buf, plain, self.layout.covering(plain), &ChunkBytes::new()).is_ok()
+            && self.is_valid(invalidations)
+            && self.zeroed_chunks(buf, plain, self.layout.covering(plain), &ChunkBytes::new()).is_empty()
     }
 
     /// Returns the chunks of which the cache file gave zeros that it should not have given. A device that fails need
     /// not say so: a loop device whose file was cut gives zeros where others give errors. So zeros are only believed
     /// of a chunk that matches its digest with them.
-    pub(super) fn doubtful(&self, buf: &mut [u8], plain: &Range<u64>, at: Range<usize>, got: &Got) -> Vec<usize> {
+    pub(super) fn zeroed_chunks(
+        &self,
+        buf: &mut [u8],
+        plain: &Range<u64>,
+        at: Range<usize>,
+        fetched: &ChunkBytes,
+    ) -> Vec<usize> {
         let zeros = |at: &usize| {
             let chunk = self.layout.chunk(*at);
             let (start, end) = (chunk.plain.start.max(plain.start), chunk.plain.end.min(plain.end));
-            !got.contains_key(at)
+            !fetched.contains_key(at)
                 && chunk.digest.is_some()
                 && has_empty_block(part(buf, plain, start..end), start)
-                && left_behind(&self.cache, chunk).is_none()
+                && read_verified(&self.cache, chunk).is_none()
         };
         at.filter(zeros).collect()
     }
 
-    /// Returns whether what was read from the cache file since it had seen `losses` is what we wrote there.
-    pub(super) fn believed(&self, losses: u64) -> bool {
-        self.cache.intact() && self.cache.losses() == losses
+    /// Returns whether what was read from the cache file since it had seen `invalidations` is what we wrote there.
+    pub(super) fn is_valid(&self, invalidations: u64) -> bool {
+        self.cache.is_intact() && self.cache.invalidations() == invalidations
     }
 
-    /// Fills `buf` with `plain` from `got` and from the cache file; the error names the chunk that could not be read.
+    /// Fills `buf` with `plain` from `fetched` and from the cache file; the error names the chunk that could not be read.
     /// Bytes in no chunk are zeros, whatever the file holds there.
     pub(super) fn copy(
         &self,
         buf: &mut [u8],
         plain: &Range<u64>,
         at: Range<usize>,
-        got: &Got,
+        fetched: &ChunkBytes,
     ) -> Result<(), (usize, io::Error)> {
         let mut done = plain.start;
         let mut at = at.peekable();
@@ -92,13 +98,13 @@ impl Bound {
             let chunk = self.layout.chunk(first);
             let (start, mut end) = (chunk.plain.start.max(plain.start), chunk.plain.end.min(plain.end));
             part(buf, plain, done..start).fill(0);
-            if let Some(bytes) = got.get(&first) {
+            if let Some(bytes) = fetched.get(&first) {
                 let from = place(start - chunk.plain.start);
                 let into = part(buf, plain, start..end);
                 into.copy_from_slice(&bytes[from..from + into.len()]);
             } else {
                 while let Some(next) =
-                    at.next_if(|&next| self.layout.chunk(next).plain.start == end && !got.contains_key(&next))
+                    at.next_if(|&next| self.layout.chunk(next).plain.start == end && !fetched.contains_key(&next))
                 {
                     end = self.layout.chunk(next).plain.end.min(plain.end);
                 }

@@ -11,53 +11,53 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 use bytes::Bytes;
 use nydus_rafs::{BlobId, Chunk};
 
-use super::cache_file::{CacheFile, TOUCHED, Written};
-use super::claim::{Claim, Claims, Slot, State};
+use super::cache_file::{CacheFile, MODIFIED, Written};
+use super::claim::{ChunkState, Claim, Claims, Slot};
 use super::layout::{Layout, same_bytes};
+use super::memory::MemoryFallback;
 use super::ready::overlapping;
-use super::shelf::Shelf;
 
 /// The cache file of a blob, the chunks of its images, and who fetches them.
 #[derive(Debug)]
-pub(super) struct Cache {
+pub(super) struct BlobCache {
     blob: BlobId,
     /// `None`: the directory does not take the blob; what is fetched is served and not kept.
     file: Option<CacheFile>,
     claims: Arc<Claims>,
     layouts: Mutex<Vec<Weak<Layout>>>,
-    shelf: Arc<Shelf>,
+    memory: Arc<MemoryFallback>,
     verify: bool,
     /// Shared by those who write and commit a chunk, exclusive to who says that all is lost: a chunk written before
     /// the loss is not committed after it.
-    keeping: RwLock<()>,
+    commit_lock: RwLock<()>,
     /// How often all was lost. A reader that sees it change does not believe what it read.
-    losses: AtomicU64,
+    invalidations: AtomicU64,
 }
 
 /// The image contradicts another about this blob.
 #[derive(Debug)]
-pub(super) struct Disagreement;
+pub(super) struct Conflict;
 
 /// What became of verified bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kept {
+pub(super) enum Stored {
     /// They are in the cache file.
-    InFile,
+    File,
     /// They are in memory for a while.
-    OnShelf,
+    Memory,
 }
 
-impl Cache {
-    pub(super) fn new(blob: BlobId, file: Option<CacheFile>, shelf: Arc<Shelf>, verify: bool) -> Self {
+impl BlobCache {
+    pub(super) fn new(blob: BlobId, file: Option<CacheFile>, memory: Arc<MemoryFallback>, verify: bool) -> Self {
         Self {
             blob,
             file,
             claims: Arc::default(),
             layouts: Mutex::default(),
-            shelf,
+            memory,
             verify,
-            keeping: RwLock::default(),
-            losses: AtomicU64::new(0),
+            commit_lock: RwLock::default(),
+            invalidations: AtomicU64::new(0),
         }
     }
 
@@ -70,84 +70,85 @@ impl Cache {
     }
 
     /// Returns the layout of an image with these chunks (in order, without overlaps).
-    pub(super) fn adopt(&self, chunks: &[Chunk]) -> Result<Arc<Layout>, Disagreement> {
+    pub(super) fn adopt(&self, chunks: &[Chunk]) -> Result<Arc<Layout>, Conflict> {
         let mut layouts = self.layouts.lock().unwrap_or_else(PoisonError::into_inner);
         layouts.retain(|layout| layout.strong_count() > 0);
-        let living: Vec<Arc<Layout>> = layouts.iter().filter_map(Weak::upgrade).collect();
-        if let Some(same) = living.iter().find(|layout| layout.chunks() == chunks) {
+        let open: Vec<Arc<Layout>> = layouts.iter().filter_map(Weak::upgrade).collect();
+        if let Some(same) = open.iter().find(|layout| layout.chunks() == chunks) {
             return Ok(same.clone());
         }
         let mut slots: Vec<Option<Arc<Slot>>> = vec![None; chunks.len()];
-        for layout in &living {
+        for layout in &open {
             share(layout, chunks, &mut slots)?;
         }
-        self.recall(chunks, &mut slots)?;
-        let slots = slots.into_iter().map(|slot| slot.unwrap_or_else(|| Arc::new(Slot::new(State::Absent)))).collect();
+        self.load_states(chunks, &mut slots)?;
+        let slots =
+            slots.into_iter().map(|slot| slot.unwrap_or_else(|| Arc::new(Slot::new(ChunkState::Absent)))).collect();
         let layout = Arc::new(Layout::new(chunks.to_vec(), slots));
         layouts.push(Arc::downgrade(&layout));
         Ok(layout)
     }
 
     /// Gives chunks that no living image has the state that the map knows.
-    fn recall(&self, chunks: &[Chunk], slots: &mut [Option<Arc<Slot>>]) -> Result<(), Disagreement> {
+    fn load_states(&self, chunks: &[Chunk], slots: &mut [Option<Arc<Slot>>]) -> Result<(), Conflict> {
         let Some(map) = self.file().and_then(CacheFile::map) else { return Ok(()) };
         let known = map.known().map_err(|error| {
             tracing::warn!(blob = %self.blob, %error, "cannot read chunk map");
-            Disagreement
+            Conflict
         })?;
-        let mut in_the_way = Vec::new();
+        let mut conflicting = Vec::new();
         for (chunk, slot) in chunks.iter().zip(slots).filter(|(_, slot)| slot.is_none()) {
             match known.get(&chunk.plain.start) {
-                Some(one) if one.is(chunk) => *slot = Some(Arc::new(Slot::new(self.belief(one, chunk)))),
-                _ => in_the_way.extend(overlapping(&known, &chunk.plain)),
+                Some(one) if one.is(chunk) => *slot = Some(Arc::new(Slot::new(self.initial_state(one, chunk)))),
+                _ => conflicting.extend(overlapping(&known, &chunk.plain)),
             }
         }
-        in_the_way.sort_unstable();
-        in_the_way.dedup();
-        map.erase(in_the_way.iter().filter_map(|start| known.get(start))).map_err(|error| {
+        conflicting.sort_unstable();
+        conflicting.dedup();
+        map.erase(conflicting.iter().filter_map(|start| known.get(start))).map_err(|error| {
             tracing::warn!(blob = %self.blob, %error, "cannot write chunk map");
-            Disagreement
+            Conflict
         })
     }
 
-    fn belief(&self, known: &super::ready::Known, chunk: &Chunk) -> State {
+    fn initial_state(&self, known: &super::ready::Record, chunk: &Chunk) -> ChunkState {
         let checkable = chunk.digest.is_some();
         match (known.sure, known.verified || !self.verify, checkable) {
-            (true, true, _) | (true, false, false) => State::Ready,
-            (_, _, true) => State::Unsure,
-            (false, _, false) => State::Absent,
+            (true, true, _) | (true, false, false) => ChunkState::Ready,
+            (_, _, true) => ChunkState::Unverified,
+            (false, _, false) => ChunkState::Absent,
         }
     }
 
     /// Puts a chunk's verified bytes where they can be read again, and settles the claim.
-    pub(super) fn keep(&self, claim: Claim, bytes: &Bytes, verified: bool) -> Kept {
+    pub(super) fn insert(&self, claim: Claim, bytes: &Bytes, verified: bool) -> Stored {
         claim.publish(bytes.clone());
         for _ in 0..2 {
-            let keeping = self.keeping.read().unwrap_or_else(PoisonError::into_inner);
+            let commit_lock = self.commit_lock.read().unwrap_or_else(PoisonError::into_inner);
             let Some(file) = &self.file else { break };
             match file.write(claim.chunk(), bytes, verified) {
                 Ok(Written::Yes) => {
                     claim.commit();
-                    return Kept::InFile;
+                    return Stored::File;
                 }
-                Ok(Written::Touched) => {
-                    drop(keeping);
-                    self.forget(TOUCHED);
+                Ok(Written::Modified) => {
+                    drop(commit_lock);
+                    self.invalidate(MODIFIED);
                 }
                 Err(error) => {
-                    self.shelf.complain(&self.blob, &error);
+                    self.memory.warn_throttled(&self.blob, &error);
                     break;
                 }
             }
         }
-        self.shelf.put(self.key(claim.chunk()), bytes.clone());
+        self.memory.put(self.key(claim.chunk()), bytes.clone());
         drop(claim);
-        Kept::OnShelf
+        Stored::Memory
     }
 
     /// Returns the bytes of a chunk that the cache file did not take, if they are still at hand.
-    pub(super) fn shelved(&self, chunk: &Chunk) -> Option<Bytes> {
-        self.shelf.get(self.key(chunk))
+    pub(super) fn in_memory(&self, chunk: &Chunk) -> Option<Bytes> {
+        self.memory.get(self.key(chunk))
     }
 
     fn key(&self, chunk: &Chunk) -> (usize, u64) {
@@ -155,15 +156,16 @@ impl Cache {
     }
 
     /// Believes nothing that the cache file holds until it was checked.
-    pub(super) fn forget(&self, why: &'static str) {
+    pub(super) fn invalidate(&self, why: &'static str) {
         tracing::warn!(blob = %self.blob, why, "cache file invalidated; its chunks are verified again on next use");
-        let _alone = self.keeping.write().unwrap_or_else(PoisonError::into_inner);
+        let _exclusive = self.commit_lock.write().unwrap_or_else(PoisonError::into_inner);
         let layouts = self.layouts.lock().unwrap_or_else(PoisonError::into_inner);
-        self.losses.fetch_add(1, Ordering::SeqCst);
+        self.invalidations.fetch_add(1, Ordering::SeqCst);
         for layout in layouts.iter().filter_map(Weak::upgrade) {
             for (chunk, slot) in layout.chunks().iter().zip(layout.slots()) {
                 // What has no digest cannot be checked.
-                self.claims.lost(slot, if chunk.digest.is_some() { State::Unsure } else { State::Absent });
+                self.claims
+                    .mark_lost(slot, if chunk.digest.is_some() { ChunkState::Unverified } else { ChunkState::Absent });
             }
         }
         // Last: as long as the file is short, a reader that still believes in it gets an error and not zeros.
@@ -175,26 +177,26 @@ impl Cache {
     }
 
     /// Returns how often all was lost.
-    pub(super) fn losses(&self) -> u64 {
-        self.losses.load(Ordering::SeqCst)
+    pub(super) fn invalidations(&self) -> u64 {
+        self.invalidations.load(Ordering::SeqCst)
     }
 
     /// Returns whether nobody else changed the cache file since its bytes were believed; if somebody did, nothing in it is
     /// believed any more.
-    pub(super) fn intact(&self) -> bool {
-        let intact = self.file.as_ref().is_none_or(CacheFile::intact);
-        if !intact {
-            self.forget(TOUCHED);
+    pub(super) fn is_intact(&self) -> bool {
+        let is_intact = self.file.as_ref().is_none_or(CacheFile::is_intact);
+        if !is_intact {
+            self.invalidate(MODIFIED);
         }
-        intact
+        is_intact
     }
 
-    /// Records that the cache file holds what was left in it, and settles the claim. `losses` is their number before the
+    /// Records that the cache file holds what was left in it, and settles the claim. `invalidations` is their number before the
     /// file was read.
-    pub(super) fn confirm(&self, claim: Claim, bytes: Bytes, losses: u64) {
+    pub(super) fn confirm(&self, claim: Claim, bytes: Bytes, invalidations: u64) {
         claim.publish(bytes);
-        let _keeping = self.keeping.read().unwrap_or_else(PoisonError::into_inner);
-        if self.losses() != losses {
+        let _shared = self.commit_lock.read().unwrap_or_else(PoisonError::into_inner);
+        if self.invalidations() != invalidations {
             return;
         }
         if let Some(file) = &self.file {
@@ -204,18 +206,18 @@ impl Cache {
     }
 
     /// Looks at a chunk that could not be read although it was ready.
-    pub(super) fn unreadable(&self, slot: &Slot, error: &io::Error) {
+    pub(super) fn mark_unreadable(&self, slot: &Slot, error: &io::Error) {
         match &self.file {
-            Some(file) if !file.intact() => self.forget(TOUCHED),
+            Some(file) if !file.is_intact() => self.invalidate(MODIFIED),
             _ => {
-                self.shelf.complain(&self.blob, error);
-                self.claims.lost(slot, State::Absent);
+                self.memory.warn_throttled(&self.blob, error);
+                self.claims.mark_lost(slot, ChunkState::Absent);
             }
         }
     }
 
     /// Leaves the cache to the next process.
-    pub(super) fn leave(&self) {
+    pub(super) fn close(&self) {
         self.seal();
         if let Some(file) = &self.file {
             file.discard_copy();
@@ -228,20 +230,20 @@ impl Cache {
         if let Err(error) = file.seal() {
             tracing::warn!(blob = %self.blob, %error, "cannot sync cache file; its chunks are verified again on next use");
             // After a failed sync the kernel may drop pages that it could not write, and show what was there before.
-            self.forget("sync failed");
+            self.invalidate("sync failed");
         }
     }
 }
 
-impl Drop for Cache {
+impl Drop for BlobCache {
     fn drop(&mut self) {
         // The address names the cache on the shelf, and may be another's next.
-        self.shelf.forget(std::ptr::from_ref(self).addr());
+        self.memory.invalidate(std::ptr::from_ref(self).addr());
     }
 }
 
 /// Takes over the slots of chunks that `layout` means as well.
-fn share(layout: &Layout, chunks: &[Chunk], slots: &mut [Option<Arc<Slot>>]) -> Result<(), Disagreement> {
+fn share(layout: &Layout, chunks: &[Chunk], slots: &mut [Option<Arc<Slot>>]) -> Result<(), Conflict> {
     let mut at = 0;
     for (chunk, slot) in chunks.iter().zip(slots) {
         while at < layout.chunks().len() && layout.chunk(at).plain.end <= chunk.plain.start {
@@ -249,7 +251,7 @@ fn share(layout: &Layout, chunks: &[Chunk], slots: &mut [Option<Arc<Slot>>]) -> 
         }
         match layout.chunks().get(at) {
             Some(other) if same_bytes(other, chunk) => *slot = Some(layout.slot(at).clone()),
-            Some(other) if other.plain.start < chunk.plain.end => return Err(Disagreement),
+            Some(other) if other.plain.start < chunk.plain.end => return Err(Conflict),
             _ => {}
         }
     }

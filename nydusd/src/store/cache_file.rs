@@ -1,5 +1,5 @@
 //! The files of one blob in the cache directory: `<blob id>.blob.data` (its plain address space, sparse) and, beside it,
-//! the map of what was verified ([`ReadyMap`]).
+//! the map of what was verified ([`ChunkMap`]).
 //!
 //! *Sharing a directory.* Upstream starts one daemon per image and lets all of them use one directory, so a directory
 //! cannot belong to one process. A blob's files can: whoever holds the lock (flock) on the data file writes it. Whoever
@@ -28,12 +28,12 @@ use std::time::{Duration, Instant, SystemTime};
 use nydus_rafs::{Algorithm, BlobId, Chunk};
 use nydus_registry::private;
 
-use super::ready::ReadyMap;
+use super::ready::ChunkMap;
 
 /// Copies of one blob that a directory holds at most; whoever comes later works without a cache.
-pub(super) const COPIES: u32 = 16;
+pub(super) const MAX_COPIES: u32 = 16;
 /// What the log says of a file that is not as we left it.
-pub(super) const TOUCHED: &str = "another program changed it";
+pub(super) const MODIFIED: &str = "another program changed it";
 /// Names longer than this leave no room for what is appended to them.
 const MAX_NAME: usize = 200;
 
@@ -41,7 +41,7 @@ const MAX_NAME: usize = 200;
 #[derive(Debug)]
 pub(super) struct CacheFile {
     data: File,
-    map: Option<ReadyMap>,
+    map: Option<ChunkMap>,
     path: PathBuf,
     /// It is the one copy that bears the blob's plain name.
     first: bool,
@@ -49,7 +49,7 @@ pub(super) struct CacheFile {
     size: u64,
     plain_size: u64,
     /// The data file's modification time after the last change that we made.
-    ours: Mutex<SystemTime>,
+    mtime: Mutex<SystemTime>,
     /// Chunks were added since the last seal.
     unsealed: AtomicBool,
 }
@@ -60,7 +60,7 @@ pub(super) enum Written {
     /// It is there.
     Yes,
     /// The file was changed by somebody else: whatever was in it may be gone.
-    Touched,
+    Modified,
 }
 
 /// What the name of a data file says after the blob's.
@@ -125,12 +125,12 @@ pub(super) fn lock(path: &Path, create: bool) -> io::Result<Option<File>> {
 
 impl CacheFile {
     /// Opens the first copy that nobody holds, after waiting for so long for the very first. `None`: all are held.
-    pub(super) fn open(dir: &Path, blob: &BlobId, plain_size: u64, patience: Duration) -> io::Result<Option<Self>> {
+    pub(super) fn open(dir: &Path, blob: &BlobId, plain_size: u64, lock_wait: Duration) -> io::Result<Option<Self>> {
         let began = Instant::now();
-        for n in 0..COPIES {
+        for n in 0..MAX_COPIES {
             let path = data_path(dir, blob, n);
             let mut locked = lock(&path, true)?;
-            while locked.is_none() && n == 0 && began.elapsed() < patience {
+            while locked.is_none() && n == 0 && began.elapsed() < lock_wait {
                 std::thread::sleep(Duration::from_millis(5));
                 locked = lock(&path, true)?;
             }
@@ -139,7 +139,7 @@ impl CacheFile {
             private::tighten(&path);
             private::tighten(&map_path(&path));
             // Opened before the file grows: a seal on the shorter file is no seal on the longer one.
-            let map = match ReadyMap::open(&map_path(&path), blob, &data) {
+            let map = match ChunkMap::open(&map_path(&path), blob, &data) {
                 Ok(map) => Some(map),
                 Err(error) => {
                     tracing::warn!(blob = %blob, path = %map_path(&path).display(), %error,
@@ -153,8 +153,8 @@ impl CacheFile {
                 size = plain_size;
             }
             let unsealed = AtomicBool::new(false);
-            let ours = Mutex::new(data.metadata()?.modified()?);
-            return Ok(Some(Self { data, map, path, first: n == 0, size, plain_size, ours, unsealed }));
+            let mtime = Mutex::new(data.metadata()?.modified()?);
+            return Ok(Some(Self { data, map, path, first: n == 0, size, plain_size, mtime, unsealed }));
         }
         Ok(None)
     }
@@ -165,7 +165,7 @@ impl CacheFile {
     }
 
     /// Returns the map, if there is one.
-    pub(super) fn map(&self) -> Option<&ReadyMap> {
+    pub(super) fn map(&self) -> Option<&ChunkMap> {
         self.map.as_ref()
     }
 
@@ -182,18 +182,18 @@ impl CacheFile {
     /// Writes the plain bytes of a chunk and records it.
     pub(super) fn write(&self, chunk: &Chunk, bytes: &[u8], verified: bool) -> io::Result<Written> {
         // One writer at a time: so it is in the kernel as well.
-        let mut ours = self.ours();
+        let mut mtime = self.mtime();
         // Writing past a new end would make a hole of everything before: look on both sides of the write.
-        if self.touched(&ours)? {
-            return Ok(Written::Touched);
+        if self.is_modified(&mtime)? {
+            return Ok(Written::Modified);
         }
         let written = self.data.write_all_at(bytes, chunk.plain.start);
         let after = self.data.metadata()?;
-        *ours = after.modified()?;
-        drop(ours);
+        *mtime = after.modified()?;
+        drop(mtime);
         written?;
         if after.len() < self.size {
-            return Ok(Written::Touched);
+            return Ok(Written::Modified);
         }
         self.record(chunk, verified);
         Ok(Written::Yes)
@@ -210,22 +210,22 @@ impl CacheFile {
         }
     }
 
-    fn ours(&self) -> MutexGuard<'_, SystemTime> {
-        self.ours.lock().unwrap_or_else(PoisonError::into_inner)
+    fn mtime(&self) -> MutexGuard<'_, SystemTime> {
+        self.mtime.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns whether somebody else changed the data file since `ours`.
-    fn touched(&self, ours: &SystemTime) -> io::Result<bool> {
+    /// Returns whether somebody else changed the data file since `mtime`.
+    fn is_modified(&self, mtime: &SystemTime) -> io::Result<bool> {
         let now = self.data.metadata()?;
-        Ok(now.len() < self.size || now.modified()? != *ours)
+        Ok(now.len() < self.size || now.modified()? != *mtime)
     }
 
     /// Returns whether the data file is as we left it; if nobody can tell, it is not. Never waits: while one of us writes
     /// the answer is yes, for that one looks, too.
-    pub(super) fn intact(&self) -> bool {
-        match self.ours.try_lock() {
-            Ok(ours) => !self.touched(&ours).unwrap_or(true),
-            Err(Contended::Poisoned(ours)) => !self.touched(&ours.into_inner()).unwrap_or(true),
+    pub(super) fn is_intact(&self) -> bool {
+        match self.mtime.try_lock() {
+            Ok(mtime) => !self.is_modified(&mtime).unwrap_or(true),
+            Err(Contended::Poisoned(mtime)) => !self.is_modified(&mtime.into_inner()).unwrap_or(true),
             Err(Contended::WouldBlock) => true,
         }
     }
@@ -234,13 +234,13 @@ impl CacheFile {
     /// was in it.
     pub(super) fn restore(&self) -> io::Result<()> {
         if let Some(map) = &self.map {
-            map.distrust();
+            map.invalidate();
         }
-        let mut ours = self.ours();
+        let mut mtime = self.mtime();
         if self.data.metadata()?.len() < self.size {
             self.data.set_len(self.size)?;
         }
-        *ours = self.data.metadata()?.modified()?;
+        *mtime = self.data.metadata()?.modified()?;
         Ok(())
     }
 
@@ -281,13 +281,13 @@ impl CacheFile {
 
     /// Gives the data file a modification time, unless somebody else changed it.
     fn stamp(&self, time: SystemTime) -> io::Result<Metadata> {
-        let mut ours = self.ours();
-        if self.touched(&ours)? {
-            return Err(io::Error::other(TOUCHED));
+        let mut mtime = self.mtime();
+        if self.is_modified(&mtime)? {
+            return Err(io::Error::other(MODIFIED));
         }
         self.data.set_modified(time)?;
         let metadata = self.data.metadata()?;
-        *ours = metadata.modified()?;
+        *mtime = metadata.modified()?;
         Ok(metadata)
     }
 }

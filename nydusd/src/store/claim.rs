@@ -32,11 +32,11 @@ const MARK: u8 = 0x80;
 /// What is known of a chunk's bytes in the cache file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub(super) enum State {
+pub(super) enum ChunkState {
     /// Nothing that could be read.
     Absent = 0,
     /// Perhaps right; to be checked before use.
-    Unsure = 1,
+    Unverified = 1,
     /// Somebody is fetching or checking them.
     Claimed = 2,
     /// Verified and there.
@@ -59,22 +59,22 @@ pub(super) enum Event {
 pub(super) struct Slot(AtomicU8);
 
 impl Slot {
-    pub(super) fn new(state: State) -> Self {
+    pub(super) fn new(state: ChunkState) -> Self {
         Self(AtomicU8::new(state as u8))
     }
 
-    pub(super) fn state(&self) -> State {
+    pub(super) fn state(&self) -> ChunkState {
         match self.0.load(Ordering::Acquire) & STATE {
-            0 => State::Absent,
-            1 => State::Unsure,
-            2 => State::Claimed,
-            _ => State::Ready,
+            0 => ChunkState::Absent,
+            1 => ChunkState::Unverified,
+            2 => ChunkState::Claimed,
+            _ => ChunkState::Ready,
         }
     }
 
     /// Returns whether the chunk is ready and carries no mark.
-    pub(super) fn plainly_ready(&self) -> bool {
-        self.0.load(Ordering::Acquire) & (STATE | MARK) == State::Ready as u8
+    pub(super) fn is_ready_unmarked(&self) -> bool {
+        self.0.load(Ordering::Acquire) & (STATE | MARK) == ChunkState::Ready as u8
     }
 
     pub(super) fn note(&self, event: Event) {
@@ -99,7 +99,7 @@ impl Slot {
     }
 
     /// Changes the state and leaves the rest. Only under the lock of [`Claims`].
-    fn set(&self, state: State) {
+    fn set(&self, state: ChunkState) {
         let keep = |old: u8| Some(old & !STATE | state as u8);
         let _ = self.0.fetch_update(Ordering::AcqRel, Ordering::Acquire, keep);
     }
@@ -107,18 +107,18 @@ impl Slot {
 
 /// How a reader tells a fetch made ahead of readers that it now waits.
 #[derive(Debug, Clone)]
-pub(super) struct Raise {
+pub(super) struct DemandSignal {
     awaited: CancellationToken,
     priority: Priority,
 }
 
-impl Default for Raise {
+impl Default for DemandSignal {
     fn default() -> Self {
         Self::of(Priority::high())
     }
 }
 
-impl Raise {
+impl DemandSignal {
     /// For a fetch with this priority at a mirror.
     pub(super) fn of(priority: Priority) -> Self {
         Self { awaited: CancellationToken::new(), priority }
@@ -132,25 +132,25 @@ impl Raise {
 
 /// A fetch under way, as those see it who wait for it.
 #[derive(Debug, Clone)]
-pub(super) struct Flight {
+pub(super) struct InflightChunk {
     outcome: watch::Receiver<Option<Bytes>>,
-    raise: Raise,
+    raise: DemandSignal,
 }
 
-impl Flight {
+impl InflightChunk {
     /// Tells the fetch that a reader waits.
     pub(super) fn raise(&self) {
         self.raise.awaited.cancel();
-        self.hurry();
+        self.raise_priority();
     }
 
     /// Raises only its priority at a mirror.
-    pub(super) fn hurry(&self) {
+    pub(super) fn raise_priority(&self) {
         self.raise.priority.raise();
     }
 
     /// Returns the chunk's plain bytes, or `None` when the claim was given back.
-    pub(super) async fn landed(mut self) -> Option<Bytes> {
+    pub(super) async fn wait(mut self) -> Option<Bytes> {
         match self.outcome.wait_for(Option::is_some).await {
             Ok(bytes) => bytes.clone(),
             Err(_) => None,
@@ -162,57 +162,63 @@ impl Flight {
 #[derive(Debug, Default)]
 pub(super) struct Claims {
     /// By the start of the chunk's plain bytes.
-    flights: Mutex<HashMap<u64, Flight>>,
+    flights: Mutex<HashMap<u64, InflightChunk>>,
 }
 
 /// What came of asking for a claim.
 #[derive(Debug)]
-pub(super) enum Look {
+pub(super) enum ClaimResult {
     /// The chunk can be read.
     Ready,
     /// The caller is to fetch it.
-    Mine(Claim),
+    Claimed(Claim),
     /// Somebody else fetches it.
-    Busy(Flight),
+    Inflight(InflightChunk),
 }
 
 impl Claims {
-    fn lock(&self) -> MutexGuard<'_, HashMap<u64, Flight>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<u64, InflightChunk>> {
         // The map is changed by single inserts and removes, which a panic elsewhere cannot leave half done.
         self.flights.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Claims the chunk at position `at`, if it is free.
-    pub(super) fn claim(self: &Arc<Self>, layout: &Arc<Layout>, at: usize, raise: &Raise) -> Look {
+    pub(super) fn claim(self: &Arc<Self>, layout: &Arc<Layout>, at: usize, raise: &DemandSignal) -> ClaimResult {
         let slot = layout.slot(at);
-        if slot.state() == State::Ready {
-            return Look::Ready;
+        if slot.state() == ChunkState::Ready {
+            return ClaimResult::Ready;
         }
         let key = layout.chunk(at).plain.start;
         let mut flights = self.lock();
         let before = slot.state();
         match before {
-            State::Ready => Look::Ready,
-            State::Claimed => match flights.get(&key) {
-                Some(flight) => Look::Busy(flight.clone()),
+            ChunkState::Ready => ClaimResult::Ready,
+            ChunkState::Claimed => match flights.get(&key) {
+                Some(flight) => ClaimResult::Inflight(flight.clone()),
                 // State and flight change together under the lock, and claims keep their layout alive.
                 None => unreachable!("a claimed chunk has a flight"),
             },
-            State::Absent | State::Unsure => {
+            ChunkState::Absent | ChunkState::Unverified => {
                 let (sender, outcome) = watch::channel(None);
-                flights.insert(key, Flight { outcome, raise: raise.clone() });
-                slot.set(State::Claimed);
+                flights.insert(key, InflightChunk { outcome, raise: raise.clone() });
+                slot.set(ChunkState::Claimed);
                 drop(flights);
-                Look::Mine(Claim { claims: self.clone(), layout: layout.clone(), at, sender, otherwise: before })
+                ClaimResult::Claimed(Claim {
+                    claims: self.clone(),
+                    layout: layout.clone(),
+                    at,
+                    sender,
+                    final_state: before,
+                })
             }
         }
     }
 
     /// Says that the cache file does not hold what was believed ready, or perhaps not; `now` is what is known. A chunk
     /// claimed meanwhile is left alone.
-    pub(super) fn lost(&self, slot: &Slot, now: State) {
+    pub(super) fn mark_lost(&self, slot: &Slot, now: ChunkState) {
         let _flights = self.lock();
-        if slot.state() == State::Ready {
+        if slot.state() == ChunkState::Ready {
             slot.set(now);
         }
     }
@@ -226,7 +232,7 @@ pub(super) struct Claim {
     layout: Arc<Layout>,
     at: usize,
     sender: watch::Sender<Option<Bytes>>,
-    otherwise: State,
+    final_state: ChunkState,
 }
 
 impl Claim {
@@ -250,13 +256,13 @@ impl Claim {
     }
 
     /// Returns whether the cache file may hold the chunk already.
-    pub(super) fn unsure(&self) -> bool {
-        self.otherwise == State::Unsure
+    pub(super) fn is_unverified(&self) -> bool {
+        self.final_state == ChunkState::Unverified
     }
 
     /// Says that what the cache file holds is not the chunk.
-    pub(super) fn disprove(&mut self) {
-        self.otherwise = State::Absent;
+    pub(super) fn mark_absent(&mut self) {
+        self.final_state = ChunkState::Absent;
     }
 
     /// Answers those who wait, with verified bytes.
@@ -266,7 +272,7 @@ impl Claim {
 
     /// Says that the cache file holds the verified bytes.
     pub(super) fn commit(mut self) {
-        self.otherwise = State::Ready;
+        self.final_state = ChunkState::Ready;
     }
 }
 
@@ -274,7 +280,7 @@ impl Drop for Claim {
     fn drop(&mut self) {
         let mut flights = self.claims.lock();
         flights.remove(&self.chunk().plain.start);
-        self.layout.slot(self.at).set(self.otherwise);
+        self.layout.slot(self.at).set(self.final_state);
         // The sender goes after the lock: waiters wake to a chunk that is ready, or theirs to claim.
     }
 }
@@ -285,7 +291,7 @@ mod tests {
 
     use super::*;
 
-    fn layout(states: &[State]) -> Arc<Layout> {
+    fn layout(states: &[ChunkState]) -> Arc<Layout> {
         let chunk = |at: usize| Chunk {
             index: ChunkIndex(u32::try_from(at).unwrap()),
             plain: at as u64 * 4096..at as u64 * 4096 + 4096,
@@ -301,72 +307,78 @@ mod tests {
         Arc::new(Layout::new((0..states.len()).map(chunk).collect(), slots))
     }
 
-    fn mine(look: Look) -> Claim {
+    fn mine(look: ClaimResult) -> Claim {
         match look {
-            Look::Mine(claim) => claim,
+            ClaimResult::Claimed(claim) => claim,
             other => panic!("not mine: {other:?}"),
         }
     }
 
     #[tokio::test]
     async fn a_dropped_claim_gives_the_chunk_back_and_wakes_those_who_wait() {
-        let (claims, layout) = (Arc::new(Claims::default()), layout(&[State::Absent]));
-        let claim = mine(claims.claim(&layout, 0, &Raise::default()));
-        let Look::Busy(flight) = claims.claim(&layout, 0, &Raise::default()) else { panic!("claimed twice") };
-        let waiter = tokio::spawn(flight.landed());
+        let (claims, layout) = (Arc::new(Claims::default()), layout(&[ChunkState::Absent]));
+        let claim = mine(claims.claim(&layout, 0, &DemandSignal::default()));
+        let ClaimResult::Inflight(flight) = claims.claim(&layout, 0, &DemandSignal::default()) else {
+            panic!("claimed twice")
+        };
+        let waiter = tokio::spawn(flight.wait());
         drop(claim);
         assert_eq!(waiter.await.unwrap(), None);
-        assert_eq!(layout.slot(0).state(), State::Absent);
-        drop(mine(claims.claim(&layout, 0, &Raise::default())));
+        assert_eq!(layout.slot(0).state(), ChunkState::Absent);
+        drop(mine(claims.claim(&layout, 0, &DemandSignal::default())));
     }
 
     #[tokio::test]
     async fn a_panic_gives_the_chunk_back() {
-        let (claims, layout) = (Arc::new(Claims::default()), layout(&[State::Unsure]));
-        let claim = mine(claims.claim(&layout, 0, &Raise::default()));
+        let (claims, layout) = (Arc::new(Claims::default()), layout(&[ChunkState::Unverified]));
+        let claim = mine(claims.claim(&layout, 0, &DemandSignal::default()));
         let task = tokio::spawn(async move {
             let _held = claim;
             panic!("on purpose");
         });
         assert!(task.await.is_err());
-        assert_eq!(layout.slot(0).state(), State::Unsure);
+        assert_eq!(layout.slot(0).state(), ChunkState::Unverified);
     }
 
     #[tokio::test]
     async fn those_who_wait_are_answered_before_the_cache_file_has_the_bytes() {
-        let (claims, layout) = (Arc::new(Claims::default()), layout(&[State::Absent]));
-        let claim = mine(claims.claim(&layout, 0, &Raise::default()));
-        let Look::Busy(flight) = claims.claim(&layout, 0, &Raise::default()) else { panic!("claimed twice") };
+        let (claims, layout) = (Arc::new(Claims::default()), layout(&[ChunkState::Absent]));
+        let claim = mine(claims.claim(&layout, 0, &DemandSignal::default()));
+        let ClaimResult::Inflight(flight) = claims.claim(&layout, 0, &DemandSignal::default()) else {
+            panic!("claimed twice")
+        };
         claim.publish(Bytes::from_static(b"chunk"));
-        assert_eq!(flight.clone().landed().await.unwrap(), "chunk");
-        assert_eq!(layout.slot(0).state(), State::Claimed);
+        assert_eq!(flight.clone().wait().await.unwrap(), "chunk");
+        assert_eq!(layout.slot(0).state(), ChunkState::Claimed);
         claim.commit();
-        assert_eq!(flight.landed().await.unwrap(), "chunk");
-        assert!(matches!(claims.claim(&layout, 0, &Raise::default()), Look::Ready));
+        assert_eq!(flight.wait().await.unwrap(), "chunk");
+        assert!(matches!(claims.claim(&layout, 0, &DemandSignal::default()), ClaimResult::Ready));
     }
 
     #[tokio::test]
     async fn bytes_published_and_then_not_cached_still_answer() {
-        let (claims, layout) = (Arc::new(Claims::default()), layout(&[State::Absent]));
-        let claim = mine(claims.claim(&layout, 0, &Raise::default()));
-        let Look::Busy(flight) = claims.claim(&layout, 0, &Raise::default()) else { panic!("claimed twice") };
+        let (claims, layout) = (Arc::new(Claims::default()), layout(&[ChunkState::Absent]));
+        let claim = mine(claims.claim(&layout, 0, &DemandSignal::default()));
+        let ClaimResult::Inflight(flight) = claims.claim(&layout, 0, &DemandSignal::default()) else {
+            panic!("claimed twice")
+        };
         claim.publish(Bytes::from_static(b"chunk"));
         drop(claim);
-        assert_eq!(flight.landed().await.unwrap(), "chunk");
-        assert_eq!(layout.slot(0).state(), State::Absent);
+        assert_eq!(flight.wait().await.unwrap(), "chunk");
+        assert_eq!(layout.slot(0).state(), ChunkState::Absent);
     }
 
     #[test]
     fn a_mark_survives_changes_of_state_and_is_taken_once() {
-        let (claims, layout) = (Arc::new(Claims::default()), layout(&[State::Absent]));
+        let (claims, layout) = (Arc::new(Claims::default()), layout(&[ChunkState::Absent]));
         let slot = layout.slot(0);
-        let claim = mine(claims.claim(&layout, 0, &Raise::default()));
+        let claim = mine(claims.claim(&layout, 0, &DemandSignal::default()));
         slot.mark();
         claim.commit();
-        assert_eq!(slot.state(), State::Ready);
-        assert!(!slot.plainly_ready());
+        assert_eq!(slot.state(), ChunkState::Ready);
+        assert!(!slot.is_ready_unmarked());
         assert!(slot.unmark());
         assert!(!slot.unmark());
-        assert!(slot.plainly_ready());
+        assert!(slot.is_ready_unmarked());
     }
 }

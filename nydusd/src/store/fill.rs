@@ -18,94 +18,100 @@ use nydus_registry::http::Steps;
 use nydus_registry::registry::Progress;
 use nydus_registry::{Avoid, Priority, Served, Urgency};
 
-use super::arrivals::{Arrivals, Arrived};
+use super::arrivals::{Arrived, ChunkStream};
 use super::blob::Blob;
-use super::bound::Bound;
-use super::cache::{Cache, Kept};
-use super::claim::{Claim, Event, Flight, Look, Raise};
+use super::bound::CachedBlob;
+use super::cache::{BlobCache, Stored};
+use super::claim::{Claim, ClaimResult, DemandSignal, Event, InflightChunk};
 use super::counters::Counters;
 use super::error::ReadError;
-use super::link::{Grant, Purpose, SMALL_REQUEST};
+use super::link::{FetchPriority, Permit, SMALL_REQUEST};
 use super::runs;
-use crate::trace::{Doing, TRACE};
+use crate::trace::{Activity, TRACE};
 
 /// Requests under way for one reader or one window at once.
-const AT_ONCE: usize = 8;
+const MAX_CONCURRENT: usize = 8;
 /// How long a reader leaves a fetch that was begun ahead of it to itself before it fetches as a reader.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TAKEOVER_DELAY: Duration = Duration::from_secs(2);
 
 /// Plain bytes of chunks, by position.
-pub(super) type Got = HashMap<usize, Bytes>;
+pub(super) type ChunkBytes = HashMap<usize, Bytes>;
 
 impl Blob {
     /// Brings the chunks at positions `wanted` for a reader. Returns those that came just now; the others are ready.
-    pub(super) async fn obtain(&self, bound: &Bound, wanted: Range<usize>) -> Result<Got, ReadError> {
-        let mut got = Got::new();
+    pub(super) async fn fetch_missing(
+        &self,
+        cached: &CachedBlob,
+        wanted: Range<usize>,
+    ) -> Result<ChunkBytes, ReadError> {
+        let mut fetched = ChunkBytes::new();
         loop {
-            let raise = Raise::default();
+            let raise = DemandSignal::default();
             let (mut claims, mut flights) = (Vec::new(), Vec::new());
             for at in wanted.clone() {
-                if got.contains_key(&at) {
+                if fetched.contains_key(&at) {
                     continue;
                 }
-                match bound.cache.claims().claim(&bound.layout, at, &raise) {
-                    Look::Ready => {}
-                    Look::Mine(claim) => match bound.cache.shelved(claim.chunk()) {
+                match cached.cache.claims().claim(&cached.layout, at, &raise) {
+                    ClaimResult::Ready => {}
+                    ClaimResult::Claimed(claim) => match cached.cache.in_memory(claim.chunk()) {
                         // The disk may have recovered since: it is offered the chunk again.
                         Some(bytes) => {
                             let checked = self.store().verifies() && claim.chunk().digest.is_some();
-                            bound.cache.keep(claim, &bytes, checked);
-                            got.insert(at, bytes);
+                            cached.cache.insert(claim, &bytes, checked);
+                            fetched.insert(at, bytes);
                         }
                         None => claims.push(claim),
                     },
-                    Look::Busy(flight) => flights.push((at, flight)),
+                    ClaimResult::Inflight(flight) => flights.push((at, flight)),
                 }
             }
             if claims.is_empty() && flights.is_empty() {
-                return Ok(got);
+                return Ok(fetched);
             }
             if !flights.is_empty() {
                 self.counters().joined.add(1);
             }
             // Together: somebody may wait for our claims while we wait for theirs.
-            let (fetched, landed) =
-                futures::future::try_join(self.bring(bound, claims), async { Ok(landed(flights).await) }).await?;
-            got.extend(fetched);
-            got.extend(landed);
+            let (fetched, wait) = futures::future::try_join(self.fetch_claimed(cached, claims), async {
+                Ok(wait_for_all(flights).await)
+            })
+            .await?;
+            fetched.extend(fetched);
+            fetched.extend(wait);
         }
     }
 
     /// Fetches claimed chunks because a reader waits.
-    async fn bring(&self, bound: &Bound, claims: Vec<Claim>) -> Result<Got, ReadError> {
-        let (mut got, missing) = recheck(&bound.cache, self.counters(), claims);
+    async fn fetch_claimed(&self, cached: &CachedBlob, claims: Vec<Claim>) -> Result<ChunkBytes, ReadError> {
+        let (mut fetched, missing) = recheck(&cached.cache, self.counters(), claims);
         let groups = runs::group(missing, |claim| claim.chunk().stored.clone(), self.options().amplify);
-        let fetched: Vec<Got> = stream::iter(groups)
-            .map(|group| self.fetch(bound, group, Urgency::Demand, None))
-            .buffer_unordered(AT_ONCE)
+        let fetched: Vec<ChunkBytes> = stream::iter(groups)
+            .map(|group| self.fetch(cached, group, Urgency::Demand, None))
+            .buffer_unordered(MAX_CONCURRENT)
             .try_collect()
             .await?;
-        got.extend(fetched.into_iter().flatten());
-        Ok(got)
+        fetched.extend(fetched.into_iter().flatten());
+        Ok(fetched)
     }
 
     /// Brings the chunks at positions `wanted` ahead of readers, in requests of at most `max` stored bytes. Chunks that
     /// are being fetched are left out.
     pub(super) async fn ahead(
         &self,
-        bound: &Bound,
+        cached: &CachedBlob,
         wanted: Range<usize>,
         max: u64,
-        purpose: Purpose,
+        class: FetchPriority,
     ) -> Result<(), ReadError> {
         let max = if self.link().is_contended() { max.min(SMALL_REQUEST) } else { max };
-        stream::iter(bound.missing_groups(wanted, max))
+        stream::iter(cached.missing_groups(wanted, max))
             .map(|group| async move {
-                let span = bound.span(group.iter().copied());
-                let grant = self.link().admit(purpose, span.end - span.start).await;
-                self.request_ahead(bound, group, Some(grant)).await
+                let span = cached.span(group.iter().copied());
+                let permit = self.link().admit(class, span.end - span.start).await;
+                self.request_ahead(cached, group, Some(permit)).await
             })
-            .buffer_unordered(AT_ONCE)
+            .buffer_unordered(MAX_CONCURRENT)
             .try_collect()
             .await
     }
@@ -114,21 +120,21 @@ impl Blob {
     /// request that is queued.
     pub(super) async fn request_ahead(
         &self,
-        bound: &Bound,
+        cached: &CachedBlob,
         group: Vec<usize>,
-        grant: Option<Grant>,
+        permit: Option<Permit>,
     ) -> Result<(), ReadError> {
-        let priority = priority_of(grant.as_ref());
-        let raise = Raise::of(priority.clone());
+        let priority = priority_of(permit.as_ref());
+        let raise = DemandSignal::of(priority.clone());
         let claims: Vec<Claim> = group
             .into_iter()
-            .filter_map(|at| match bound.cache.claims().claim(&bound.layout, at, &raise) {
-                Look::Mine(claim) => Some(claim),
-                Look::Ready | Look::Busy(_) => None,
+            .filter_map(|at| match cached.cache.claims().claim(&cached.layout, at, &raise) {
+                ClaimResult::Claimed(claim) => Some(claim),
+                ClaimResult::Ready | ClaimResult::Inflight(_) => None,
             })
             .collect();
-        let (cache, counters) = (bound.cache.clone(), self.counters().clone());
-        let missing = if claims.iter().any(Claim::unsure) {
+        let (cache, counters) = (cached.cache.clone(), self.counters().clone());
+        let missing = if claims.iter().any(Claim::is_unverified) {
             compute(move || recheck(&cache, &counters, claims).1).await
         } else {
             Some(claims)
@@ -138,12 +144,12 @@ impl Blob {
         let deadline = self.options().deadline;
         // Readers may have taken chunks out of its middle while it was queued.
         let groups = runs::group(missing, |claim| claim.chunk().stored.clone(), u64::MAX);
-        let fetches = groups.into_iter().map(|group| self.fetch(bound, group, Urgency::Prefetch, grant.as_ref()));
+        let fetches = groups.into_iter().map(|group| self.fetch(cached, group, Urgency::Prefetch, permit.as_ref()));
         let fetches = futures::future::try_join_all(fetches);
         tokio::select! {
             done = fetches => done.map(drop),
             // The claims go with the future, and the reader fetches as a reader.
-            () = async { raise.raised().await; tokio::time::sleep(PATIENCE).await } => Ok(()),
+            () = async { raise.raised().await; tokio::time::sleep(TAKEOVER_DELAY).await } => Ok(()),
             // Until then a mirror may queue it, and the route has limits of its own.
             () = async { priority.raised().await; tokio::time::sleep(deadline).await } => {
                 Err(ReadError::Deadline { blob: self.id().clone(), plain: span, after: deadline })
@@ -154,47 +160,49 @@ impl Blob {
     /// Fetches one group of claimed chunks with one request.
     async fn fetch(
         &self,
-        bound: &Bound,
+        cached: &CachedBlob,
         claims: Vec<Claim>,
         urgency: Urgency,
-        grant: Option<&Grant>,
-    ) -> Result<Got, ReadError> {
+        permit: Option<&Permit>,
+    ) -> Result<ChunkBytes, ReadError> {
         let span = runs::span(claims.iter().map(|claim| claim.chunk().stored.clone()));
-        let (at, priority) = (positions(&claims), &priority_of(grant));
-        let (arrivals, mut early) = Arrivals::new(claims, span.start, self.store().verifies(), grant);
+        let (at, priority) = (positions(&claims), &priority_of(permit));
+        let (arrivals, mut early) = ChunkStream::new(claims, span.start, self.store().verifies(), permit);
         let asking = async {
-            let served =
-                self.ask(at, span.clone(), urgency, priority, Avoid::Nothing, &|bytes| arrivals.progress(bytes)).await;
+            let served = self
+                .request(at, span.clone(), urgency, priority, Avoid::Nothing, &|bytes| arrivals.progress(bytes))
+                .await;
             (served, arrivals.rest())
         };
         let decoding = async {
-            let (mut got, mut doubtful) = (Got::new(), Vec::new());
+            let (mut fetched, mut doubtful) = (ChunkBytes::new(), Vec::new());
             while let Some(Arrived { claims, start, stored }) = early.recv().await {
-                let (right, bad) = self.settle(bound, claims, start, stored, urgency).await;
-                got.extend(right);
+                let (right, bad) = self.decode_and_store(cached, claims, start, stored, urgency).await;
+                fetched.extend(right);
                 // They may be from an attempt that failed: the whole answer decides.
                 doubtful.extend(bad.into_iter().map(|(claim, _)| claim));
             }
-            (got, doubtful)
+            (fetched, doubtful)
         };
-        let ((served, rest), (mut got, mut claims)) = futures::future::join(asking, decoding).await;
+        let ((served, rest), (mut fetched, mut claims)) = futures::future::join(asking, decoding).await;
         let served = served?;
         claims.extend(rest);
         if served.ignores_ranges {
-            self.fetch_whole(bound);
+            self.fetch_whole(cached);
         }
-        let (right, bad) = self.settle(bound, claims, span.start, served.bytes, urgency).await;
-        got.extend(right);
+        let (right, bad) = self.decode_and_store(cached, claims, span.start, served.bytes, urgency).await;
+        fetched.extend(right);
         for (claim, error) in bad {
             self.counters().corrupt_chunks.add(1);
             let chunk = claim.chunk().clone();
             tracing::warn!(blob = %self.id(), chunk = chunk.index.0, stored = ?chunk.stored, source = %served.source, %error,
                 "chunk digest mismatch; refetching without mirrors");
             let again = self
-                .ask(claim.at()..claim.at() + 1, chunk.stored.clone(), urgency, priority, Avoid::Mirrors, &|_| {})
+                .request(claim.at()..claim.at() + 1, chunk.stored.clone(), urgency, priority, Avoid::Mirrors, &|_| {})
                 .await?;
-            let (right, bad) = self.settle(bound, vec![claim], chunk.stored.start, again.bytes, urgency).await;
-            got.extend(right);
+            let (right, bad) =
+                self.decode_and_store(cached, vec![claim], chunk.stored.start, again.bytes, urgency).await;
+            fetched.extend(right);
             if let Some((_, source)) = bad.into_iter().next() {
                 self.counters().corrupt_chunks.add(1);
                 tracing::error!(blob = %self.id(), chunk = chunk.index.0, stored = ?chunk.stored, plain = ?chunk.plain,
@@ -207,11 +215,11 @@ impl Blob {
                 });
             }
         }
-        Ok(got)
+        Ok(fetched)
     }
 
     /// Asks for stored bytes, which hold the chunks at positions `at`.
-    async fn ask(
+    async fn request(
         &self,
         at: Range<usize>,
         stored: Range<u64>,
@@ -226,7 +234,7 @@ impl Blob {
             let steps = Steps::default();
             let answer = steps.of(asking).await;
             for (step, from, to) in steps.take() {
-                TRACE.did(step.into(), urgency == Urgency::Demand, self.id(), at.clone(), (from, to));
+                TRACE.record_work(step.into(), urgency == Urgency::Demand, self.id(), at.clone(), (from, to));
             }
             answer
         } else {
@@ -253,18 +261,18 @@ impl Blob {
     }
 
     /// Turns the bytes of one request into chunks, on this thread for a reader, beside it for others.
-    async fn settle(
+    async fn decode_and_store(
         &self,
-        bound: &Bound,
+        cached: &CachedBlob,
         claims: Vec<Claim>,
         start: u64,
         stored: Bytes,
         urgency: Urgency,
-    ) -> (Got, Vec<(Claim, ChunkError)>) {
-        let (cache, verify) = (bound.cache.clone(), self.store().verifies());
+    ) -> (ChunkBytes, Vec<(Claim, ChunkError)>) {
+        let (cache, verify) = (cached.cache.clone(), self.store().verifies());
         let (counters, blob) = (self.counters().clone(), self.id().clone());
         let work = move || {
-            let (mut got, mut bad) = (Got::new(), Vec::new());
+            let (mut fetched, mut bad) = (ChunkBytes::new(), Vec::new());
             // Small files of an original layer share a piece of its gzip stream: it is inflated once for all of them.
             let mut decoder = Decoder::default();
             let (awaited, others): (Vec<_>, Vec<_>) = claims.into_iter().partition(Claim::is_awaited);
@@ -275,14 +283,14 @@ impl Blob {
                     Ok((bytes, verified)) => {
                         let (at, decoded) = (claim.at(), Instant::now());
                         claim.slot().note(if demanded { Event::Demanded } else { Event::Prefetched });
-                        match cache.keep(claim, &bytes, verified) {
-                            Kept::InFile => counters.chunks.add(1),
-                            Kept::OnShelf => counters.unwritten_chunks.add(1),
+                        match cache.insert(claim, &bytes, verified) {
+                            Stored::File => counters.chunks.add(1),
+                            Stored::Memory => counters.unwritten_chunks.add(1),
                         }
-                        TRACE.did(Doing::Decoding, demanded, &blob, at..at + 1, (began, decoded));
-                        TRACE.did(Doing::Disk, demanded, &blob, at..at + 1, (decoded, Instant::now()));
+                        TRACE.record_work(Activity::Decoding, demanded, &blob, at..at + 1, (began, decoded));
+                        TRACE.record_work(Activity::Disk, demanded, &blob, at..at + 1, (decoded, Instant::now()));
                         if demanded {
-                            got.insert(at, bytes);
+                            fetched.insert(at, bytes);
                         } else {
                             counters.prefetch_chunks.add(1);
                         }
@@ -290,7 +298,7 @@ impl Blob {
                     Err(error) => bad.push((claim, error)),
                 }
             }
-            (got, bad)
+            (fetched, bad)
         };
         match urgency {
             Urgency::Demand => work(),
@@ -299,8 +307,8 @@ impl Blob {
     }
 }
 
-fn priority_of(grant: Option<&Grant>) -> Priority {
-    grant.map_or_else(Priority::high, |grant| grant.priority.clone())
+fn priority_of(permit: Option<&Permit>) -> Priority {
+    permit.map_or_else(Priority::high, |permit| permit.priority.clone())
 }
 
 /// Returns the positions from the first to the last of some chunks.
@@ -310,17 +318,17 @@ fn positions(claims: &[Claim]) -> Range<usize> {
 }
 
 /// Waits for fetches of others; what they gave back is left out.
-async fn landed(flights: Vec<(usize, Flight)>) -> Got {
+async fn wait_for_all(flights: Vec<(usize, InflightChunk)>) -> ChunkBytes {
     for (_, flight) in &flights {
         flight.raise();
     }
-    let mut got = Got::new();
+    let mut fetched = ChunkBytes::new();
     for (at, flight) in flights {
-        if let Some(bytes) = flight.landed().await {
-            got.insert(at, bytes);
+        if let Some(bytes) = flight.wait().await {
+            fetched.insert(at, bytes);
         }
     }
-    got
+    fetched
 }
 
 /// Computes on a blocking thread; `None` when the runtime shuts down.
@@ -333,27 +341,27 @@ async fn compute<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -
 }
 
 /// Checks chunks that an earlier process left in the cache file. Returns those that are right, and claims on the others.
-fn recheck(cache: &Arc<Cache>, counters: &Counters, claims: Vec<Claim>) -> (Got, Vec<Claim>) {
-    let (mut got, mut missing) = (Got::new(), Vec::new());
+fn recheck(cache: &Arc<BlobCache>, counters: &Counters, claims: Vec<Claim>) -> (ChunkBytes, Vec<Claim>) {
+    let (mut fetched, mut missing) = (ChunkBytes::new(), Vec::new());
     for mut claim in claims {
-        if claim.unsure() {
+        if claim.is_unverified() {
             counters.checked_chunks.add(1);
-            let losses = cache.losses();
-            if let Some(bytes) = left_behind(cache, claim.chunk()) {
-                got.insert(claim.at(), bytes.clone());
-                cache.confirm(claim, bytes, losses);
+            let invalidations = cache.invalidations();
+            if let Some(bytes) = read_verified(cache, claim.chunk()) {
+                fetched.insert(claim.at(), bytes.clone());
+                cache.confirm(claim, bytes, invalidations);
                 continue;
             }
             counters.stale_chunks.add(1);
-            claim.disprove();
+            claim.mark_absent();
         }
         missing.push(claim);
     }
-    (got, missing)
+    (fetched, missing)
 }
 
 /// Returns the bytes of a chunk in the cache file if they match its digest.
-pub(super) fn left_behind(cache: &Cache, chunk: &Chunk) -> Option<Bytes> {
+pub(super) fn read_verified(cache: &BlobCache, chunk: &Chunk) -> Option<Bytes> {
     let mut bytes = vec![0; usize::try_from(chunk.plain_len()).ok()?];
     cache.file()?.read(&mut bytes, chunk.plain.start).ok()?;
     Some(Verified::check(chunk, bytes).ok()?.into_bytes().into())

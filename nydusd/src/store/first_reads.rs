@@ -13,18 +13,18 @@ use nydus_rafs::Chunk;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::profile::{self, MOST_CHUNKS, Name, Run};
+use crate::profile::{self, ChunkKey, MAX_CHUNKS, Run};
 
 /// A start is over after so long without a new chunk.
 const SILENCE: Duration = Duration::from_secs(5);
 /// And after so long whatever happens.
-const LONGEST: Duration = Duration::from_secs(60);
+const MAX_DURATION: Duration = Duration::from_secs(60);
 /// Stored bytes that a start needs at most.
-pub(super) const MOST_BYTES: u64 = 256 << 20;
+pub(super) const MAX_BYTES: u64 = 256 << 20;
 
 /// The chunks that were read, in order.
 #[derive(Debug, Default)]
-pub(crate) struct FirstReads {
+pub(crate) struct Recorder {
     on: AtomicBool,
     began: Notify,
     log: Mutex<Log>,
@@ -32,7 +32,7 @@ pub(crate) struct FirstReads {
 
 #[derive(Debug, Default)]
 struct Log {
-    seen: HashSet<Name>,
+    seen: HashSet<ChunkKey>,
     run: Run,
     bytes: u64,
     /// Those of the last chunk.
@@ -41,7 +41,7 @@ struct Log {
     times: Option<(Instant, Instant)>,
 }
 
-impl FirstReads {
+impl Recorder {
     fn log(&self) -> MutexGuard<'_, Log> {
         self.log.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -80,7 +80,7 @@ impl FirstReads {
         }
     }
 
-    /// Listens until the start is over, and returns what it read. If the future is dropped, [`FirstReads::end`] ends it.
+    /// Listens until the start is over, and returns what it read. If the future is dropped, [`Recorder::end`] ends it.
     pub(crate) async fn listen(&self) -> Run {
         self.on.store(true, Ordering::Relaxed);
         self.began.notified().await;
@@ -99,8 +99,8 @@ impl FirstReads {
 
 impl Log {
     fn over(&self, now: Instant) -> bool {
-        let late = |(first, last): (Instant, Instant)| now - last >= SILENCE || now - first >= LONGEST;
-        self.times.is_some_and(late) || self.run.len() >= MOST_CHUNKS || self.bytes >= MOST_BYTES
+        let late = |(first, last): (Instant, Instant)| now - last >= SILENCE || now - first >= MAX_DURATION;
+        self.times.is_some_and(late) || self.run.len() >= MAX_CHUNKS || self.bytes >= MAX_BYTES
     }
 }
 
@@ -126,7 +126,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_start_ends_with_a_silence_and_each_chunk_counts_once() {
-        let reads = FirstReads::default();
+        let reads = Recorder::default();
         let read = async |contents: &[u8], then: u64| {
             let chunks: Vec<Chunk> = contents.iter().map(|content| chunk(*content)).collect();
             reads.note(chunks.iter());

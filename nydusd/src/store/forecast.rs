@@ -7,7 +7,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use nydus_rafs::Chunk;
 use tokio_util::sync::CancellationToken;
 
-use crate::profile::{self, Name};
+use crate::profile::{self, ChunkKey};
 
 /// After so many misses that it did not expect, a forecast is worth less than read-ahead. A well predicted start of Python has
 /// half as many, and is slower if read-ahead goes first.
@@ -24,7 +24,7 @@ pub(crate) struct Forecast {
 #[derive(Debug, Default)]
 struct State {
     /// The number of the request that brings each chunk.
-    requests: HashMap<Name, usize>,
+    requests: HashMap<ChunkKey, usize>,
     /// The request whose chunk a reader has missed last.
     missed: Option<usize>,
     unexpected: usize,
@@ -36,7 +36,7 @@ impl Forecast {
     }
 
     /// Says which request brings which chunk; none at the end.
-    pub(super) fn expect(&self, requests: HashMap<Name, usize>) {
+    pub(super) fn expect(&self, requests: HashMap<ChunkKey, usize>) {
         *self.state() = State { requests, ..State::default() };
     }
 

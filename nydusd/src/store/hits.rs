@@ -11,10 +11,10 @@ use crate::api::types::PrefetchMetrics;
 /// Counts the chunks of an image's blobs. Images that share a chunk share what is known of it.
 pub(crate) fn prefetch_metrics(blobs: &[Arc<Blob>]) -> PrefetchMetrics {
     let mut sums = PrefetchMetrics::default();
-    for bound in blobs.iter().filter_map(|blob| blob.bound_now()) {
-        let (mut slots, mut pieces) = (bound.layout.slots().iter(), HashSet::new());
+    for cached in blobs.iter().filter_map(|blob| blob.try_cached()) {
+        let (mut slots, mut pieces) = (cached.layout.slots().iter(), HashSet::new());
         // The chunks of a batch have their stored bytes in common, and count as one.
-        for batch in bound.layout.chunks().chunk_by(|a, b| a.stored == b.stored) {
+        for batch in cached.layout.chunks().chunk_by(|a, b| a.stored == b.stored) {
             let (mut prefetched, mut demanded, mut read) = (false, false, false);
             for slot in slots.by_ref().take(batch.len()) {
                 prefetched |= slot.has(Event::Prefetched);

@@ -134,6 +134,6 @@ impl Layout {
     /// Returns whether all of `plain` can be read at once, and nobody asked to hear of it.
     pub(super) fn ready(&self, plain: &Range<u64>) -> bool {
         let at = self.covering(plain);
-        self.slots[at].iter().all(|slot| slot.plainly_ready()) && self.outside(plain).is_none()
+        self.slots[at].iter().all(|slot| slot.is_ready_unmarked()) && self.outside(plain).is_none()
     }
 }

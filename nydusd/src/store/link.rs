@@ -1,6 +1,6 @@
 //! How much of the link to a registry the requests ahead of readers may use, and in which order.
 //!
-//! Requests of readers never wait here. All others take a [`Grant`] for their bytes and give it back as these arrive. A request is sent
+//! Requests of readers never wait here. All others take a [`Permit`] for their bytes and give it back as these arrive. A request is sent
 //! only if all outstanding bytes then stay within the limit, or if there are none:
 //!
 //! | when | limit |
@@ -28,17 +28,17 @@ const OPEN: u64 = 16 << 20;
 /// Stored bytes of one request while readers compete: with several within the limit, the link does not idle for a round trip between them.
 pub(super) const SMALL_REQUEST: u64 = CONTENDED / 2;
 /// Over HTTP/1.1 each request needs a connection.
-pub(super) const MOST_REQUESTS: usize = 32;
+pub(super) const MAX_REQUESTS: usize = 32;
 /// A reader that has waited is likely to wait again within this time.
 const RECENTLY: Duration = Duration::from_millis(250);
 
 /// What a request is for; the first goes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Purpose {
+pub(super) enum FetchPriority {
     /// Files that a running program is about to read.
     Needed(Relation),
     /// Read-ahead for a start that goes another way than expected.
-    OffForecast,
+    Unexpected,
     /// Chunks that a start is expected to read.
     Startup,
     /// Files that a running program may read.
@@ -51,12 +51,12 @@ pub(super) enum Purpose {
 
 /// The link to one registry, shared by its images.
 #[derive(Debug, Default)]
-pub(super) struct Link(Mutex<State>);
+pub(super) struct FetchQueue(Mutex<State>);
 
 /// A place in the queue: purpose and ticket.
-type Place = (Purpose, u64);
+type Place = (FetchPriority, u64);
 /// Its bytes, and where its grant goes.
-type Request = (u64, oneshot::Sender<Grant>);
+type Request = (u64, oneshot::Sender<Permit>);
 
 #[derive(Debug, Default)]
 struct State {
@@ -81,9 +81,9 @@ struct State {
 
 /// The right to have bytes on the way.
 #[derive(Debug)]
-pub(super) struct Grant {
+pub(super) struct Permit {
     pub(super) priority: Priority,
-    link: Arc<Link>,
+    link: Arc<FetchQueue>,
     ticket: u64,
     bytes: u64,
     /// Changed under the link's lock.
@@ -97,9 +97,9 @@ pub(super) struct Grant {
 /// A reader that waits.
 #[derive(Debug)]
 #[must_use = "a reader waits as long as this lives"]
-pub(super) struct Waiting<'l>(&'l Arc<Link>);
+pub(super) struct Waiting<'l>(&'l Arc<FetchQueue>);
 
-impl Link {
+impl FetchQueue {
     fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -116,11 +116,11 @@ impl Link {
     }
 
     /// Waits until a request for so many bytes may be sent.
-    pub(super) async fn admit(self: &Arc<Self>, purpose: Purpose, bytes: u64) -> Grant {
+    pub(super) async fn admit(self: &Arc<Self>, class: FetchPriority, bytes: u64) -> Permit {
         let (sender, granted) = oneshot::channel();
         self.change(|state| {
             state.tickets += 1;
-            state.queue.insert((purpose, state.tickets), (bytes, sender));
+            state.queue.insert((class, state.tickets), (bytes, sender));
         });
         granted.await.expect("the queue keeps the sender for as long as the receiver lives")
     }
@@ -130,12 +130,12 @@ impl Link {
         let mut state = self.state();
         change(&mut state);
         let mut admitted = Vec::new();
-        while let Some(((purpose, ticket), (bytes, sender))) = state.next() {
-            let priority = match purpose {
-                Purpose::Bulk => state.bulk.entry(ticket).or_insert_with(Priority::low).clone(),
+        while let Some(((class, ticket), (bytes, sender))) = state.next() {
+            let priority = match class {
+                FetchPriority::Bulk => state.bulk.entry(ticket).or_insert_with(Priority::low).clone(),
                 _ => Priority::high(),
             };
-            let grant = Grant {
+            let permit = Permit {
                 priority,
                 link: self.clone(),
                 ticket,
@@ -148,14 +148,14 @@ impl Link {
             state.requests += 1;
             state.granted += bytes;
             state.outstanding += bytes;
-            admitted.push((sender, grant));
+            admitted.push((sender, permit));
         }
-        if state.queue.first_key_value().is_some_and(|((purpose, _), _)| *purpose < Purpose::Bulk) {
+        if state.queue.first_key_value().is_some_and(|((class, _), _)| *class < FetchPriority::Bulk) {
             std::mem::take(&mut state.bulk).values().for_each(Priority::raise);
         }
         drop(state);
         // The grant of a request that was cancelled meanwhile is dropped, which takes the lock.
-        admitted.into_iter().for_each(|(sender, grant)| drop(sender.send(grant)));
+        admitted.into_iter().for_each(|(sender, permit)| drop(sender.send(permit)));
     }
 }
 
@@ -164,10 +164,10 @@ impl State {
         self.readers > 0 || self.last_wait.is_some_and(|at| at.elapsed() < RECENTLY)
     }
 
-    fn limit(&self, purpose: Purpose) -> u64 {
+    fn limit(&self, class: FetchPriority) -> u64 {
         if self.readers > 0 {
             CONTENDED
-        } else if purpose < Purpose::ReadAhead || self.is_contended() {
+        } else if class < FetchPriority::ReadAhead || self.is_contended() {
             ((2.0 * self.rate * self.latency) as u64).clamp(CONTENDED, OPEN)
         } else {
             OPEN
@@ -179,14 +179,14 @@ impl State {
         while let Some(cancelled) = self.queue.first_entry().filter(|first| first.get().1.is_closed()) {
             cancelled.remove();
         }
-        let ((purpose, _), (bytes, _)) = self.queue.first_key_value()?;
-        let fits = self.outstanding == 0 || self.outstanding + bytes <= self.limit(*purpose);
-        let has_room = self.requests < MOST_REQUESTS && self.granted < OPEN;
+        let ((class, _), (bytes, _)) = self.queue.first_key_value()?;
+        let fits = self.outstanding == 0 || self.outstanding + bytes <= self.limit(*class);
+        let has_room = self.requests < MAX_REQUESTS && self.granted < OPEN;
         (fits && has_room).then(|| self.queue.pop_first()).flatten()
     }
 }
 
-impl Grant {
+impl Permit {
     /// Gives back bytes that have arrived.
     pub(super) fn arrived(&self, bytes: u64) {
         self.link.change(|state| {
@@ -209,7 +209,7 @@ impl Grant {
     }
 }
 
-impl Drop for Grant {
+impl Drop for Permit {
     fn drop(&mut self) {
         self.link.change(|state| {
             state.bulk.remove(&self.ticket);
@@ -237,33 +237,33 @@ mod tests {
 
     const QUARTER: u64 = CONTENDED / 4;
 
-    fn all_that_fit(link: &Arc<Link>, purpose: Purpose, bytes: u64) -> Vec<Grant> {
-        std::iter::from_fn(|| link.admit(purpose, bytes).now_or_never()).collect()
+    fn all_that_fit(link: &Arc<FetchQueue>, class: FetchPriority, bytes: u64) -> Vec<Permit> {
+        std::iter::from_fn(|| link.admit(class, bytes).now_or_never()).collect()
     }
 
     #[tokio::test(start_paused = true)]
     async fn one_mebibyte_is_on_the_way_while_a_reader_waits() {
-        let link = Arc::<Link>::default();
+        let link = Arc::<FetchQueue>::default();
         let reader = link.wait();
-        let grants = all_that_fit(&link, Purpose::Bulk, QUARTER);
+        let grants = all_that_fit(&link, FetchPriority::Bulk, QUARTER);
         assert_eq!(grants.len(), 4);
         grants[0].arrived(QUARTER / 2);
-        assert!(all_that_fit(&link, Purpose::Bulk, QUARTER).is_empty());
+        assert!(all_that_fit(&link, FetchPriority::Bulk, QUARTER).is_empty());
         grants[1].arrived(QUARTER / 2);
-        assert_eq!(all_that_fit(&link, Purpose::Bulk, QUARTER).len(), 1);
+        assert_eq!(all_that_fit(&link, FetchPriority::Bulk, QUARTER).len(), 1);
         drop((grants, reader));
-        assert_eq!(all_that_fit(&link, Purpose::Bulk, 3 * CONTENDED).len(), 1, "a larger chunk goes alone");
+        assert_eq!(all_that_fit(&link, FetchPriority::Bulk, 3 * CONTENDED).len(), 1, "a larger chunk goes alone");
         tokio::time::advance(RECENTLY).await;
-        assert_eq!(all_that_fit(&link, Purpose::Bulk, CONTENDED).len(), 16);
+        assert_eq!(all_that_fit(&link, FetchPriority::Bulk, CONTENDED).len(), 16);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_start_overtakes_prefetch() {
-        let link = Arc::<Link>::default();
+        let link = Arc::<FetchQueue>::default();
         let _reader = link.wait();
-        let first = link.admit(Purpose::Bulk, CONTENDED).await;
+        let first = link.admit(FetchPriority::Bulk, CONTENDED).await;
         let [mut bulk, mut startup] =
-            [Purpose::Bulk, Purpose::Startup].map(|purpose| Box::pin(link.admit(purpose, CONTENDED)));
+            [FetchPriority::Bulk, FetchPriority::Startup].map(|class| Box::pin(link.admit(class, CONTENDED)));
         assert!((&mut bulk).now_or_never().is_none() && (&mut startup).now_or_never().is_none());
         drop(first);
         assert!((&mut bulk).now_or_never().is_none());
@@ -273,38 +273,38 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn bulk_prefetch_has_low_priority_until_it_keeps_a_start_waiting() {
-        let link = Arc::<Link>::default();
-        let bulk = link.admit(Purpose::Bulk, QUARTER).await;
-        let startup = link.admit(Purpose::Startup, QUARTER).await;
-        assert!(link.admit(Purpose::Bulk, OPEN).now_or_never().is_none());
+        let link = Arc::<FetchQueue>::default();
+        let bulk = link.admit(FetchPriority::Bulk, QUARTER).await;
+        let startup = link.admit(FetchPriority::Startup, QUARTER).await;
+        assert!(link.admit(FetchPriority::Bulk, OPEN).now_or_never().is_none());
         assert!(startup.priority.is_high() && !bulk.priority.is_high());
-        assert!(link.admit(Purpose::Startup, CONTENDED).now_or_never().is_none());
+        assert!(link.admit(FetchPriority::Startup, CONTENDED).now_or_never().is_none());
         assert!(bulk.priority.is_high());
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_limit_of_a_start_doubles_with_the_first_round_trip() {
-        let link = Arc::<Link>::default();
-        let grants = all_that_fit(&link, Purpose::Startup, SMALL_REQUEST);
+        let link = Arc::<FetchQueue>::default();
+        let grants = all_that_fit(&link, FetchPriority::Startup, SMALL_REQUEST);
         tokio::time::advance(Duration::from_millis(125)).await;
-        grants.into_iter().for_each(|grant| grant.arrived(SMALL_REQUEST));
-        assert_eq!(all_that_fit(&link, Purpose::Startup, SMALL_REQUEST).len(), 4);
+        grants.into_iter().for_each(|permit| permit.arrived(SMALL_REQUEST));
+        assert_eq!(all_that_fit(&link, FetchPriority::Startup, SMALL_REQUEST).len(), 4);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_start_fills_a_long_fast_link_and_does_not_flood_a_slow_one() {
         for (transfer_millis, requests) in [(0, 32), (100, 2)] {
-            let link = Arc::<Link>::default();
+            let link = Arc::<FetchQueue>::default();
             for _ in 0..10 {
-                let grants = all_that_fit(&link, Purpose::Startup, SMALL_REQUEST);
+                let grants = all_that_fit(&link, FetchPriority::Startup, SMALL_REQUEST);
                 tokio::time::advance(Duration::from_millis(50)).await;
-                for grant in grants {
-                    grant.arrived(1);
+                for permit in grants {
+                    permit.arrived(1);
                     tokio::time::advance(Duration::from_millis(transfer_millis)).await;
-                    grant.arrived(SMALL_REQUEST);
+                    permit.arrived(SMALL_REQUEST);
                 }
             }
-            assert_eq!(all_that_fit(&link, Purpose::Startup, SMALL_REQUEST).len(), requests);
+            assert_eq!(all_that_fit(&link, FetchPriority::Startup, SMALL_REQUEST).len(), requests);
         }
     }
 }

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::blob::Blob;
 use super::error::ReadError;
-use super::link::Purpose;
+use super::link::FetchPriority;
 use super::runs;
 
 /// Requests below this cost more than they bring; smaller settings are raised, as upstream does.
@@ -47,21 +47,21 @@ pub struct PrefetchOptions {
 
 /// One request to be.
 #[derive(Debug)]
-pub(super) struct Request {
+pub(super) struct ChunkRequest {
     pub(super) blob: Arc<Blob>,
     pub(super) chunks: Range<usize>,
     pub(super) stored: u64,
 }
 
-impl Request {
+impl ChunkRequest {
     /// For the chunks from the first to the last of these positions, and the rest of the batches at either end.
     pub(super) fn of(blob: &Arc<Blob>, at: impl Iterator<Item = usize> + Clone) -> Option<Self> {
-        let (bound, first, last) = (blob.bound_now()?, at.clone().min()?, at.max()?);
-        let all = bound.layout.chunks();
+        let (cached, first, last) = (blob.try_cached()?, at.clone().min()?, at.max()?);
+        let all = cached.layout.chunks();
         let before = all[..first].iter().rev().take_while(|chunk| chunk.stored == all[first].stored).count();
         let after = all[last..].iter().take_while(|chunk| chunk.stored == all[last].stored).count();
         let chunks = first - before..last + after;
-        let span = bound.span(chunks.clone());
+        let span = cached.span(chunks.clone());
         Some(Self { blob: blob.clone(), chunks, stored: span.end - span.start })
     }
 }
@@ -69,7 +69,7 @@ impl Request {
 /// Fetches `hints` in their order, behind every reader, until done or until `stop` is cancelled.
 pub async fn prefetch(hints: Vec<Hint>, options: PrefetchOptions, stop: CancellationToken) {
     let merging = options.merging_size.clamp(MIN_MERGING, MAX_MERGING);
-    let pace = tokio::sync::Mutex::new(Pace::new(options.bandwidth_rate));
+    let pace = tokio::sync::Mutex::new(RateLimiter::new(options.bandwidth_rate));
     let failures = Failures::default();
     if let Some(hint) = hints.first() {
         hint.blob.counters().prefetch_began.mark_once();
@@ -77,16 +77,16 @@ pub async fn prefetch(hints: Vec<Hint>, options: PrefetchOptions, stop: Cancella
     let last = hints.last().map(|hint| hint.blob.clone());
     let work = stream::iter(hints).then(|hint| requests(hint, merging)).flat_map(stream::iter).for_each_concurrent(
         options.threads.max(1),
-        |Request { blob, chunks, stored }| {
+        |ChunkRequest { blob, chunks, stored }| {
             let (pace, failures) = (&pace, &failures);
             async move {
-                let Some(bound) = blob.bound_now() else { return };
-                if failures.are_too_many().await || chunks.clone().all(|at| bound.readable_or_claimed(at)) {
+                let Some(cached) = blob.try_cached() else { return };
+                if failures.are_too_many().await || chunks.clone().all(|at| cached.readable_or_claimed(at)) {
                     return;
                 }
-                let due = pace.lock().await.book(Instant::now(), stored);
+                let due = pace.lock().await.reserve(Instant::now(), stored);
                 tokio::time::sleep_until(due).await;
-                failures.note(&blob, blob.ahead(bound, chunks, merging, Purpose::Bulk).await).await;
+                failures.note(&blob, blob.ahead(cached, chunks, merging, FetchPriority::Bulk).await).await;
             }
         },
     );
@@ -125,34 +125,34 @@ impl Failures {
 }
 
 /// Cuts a hint into requests.
-async fn requests(hint: Hint, merging: u64) -> Vec<Request> {
+async fn requests(hint: Hint, merging: u64) -> Vec<ChunkRequest> {
     // Bytes outside of all chunks do not matter here: nothing is fetched for them.
-    let bound = match hint.blob.bound(&(0..0)).await {
-        Ok(bound) => bound,
+    let cached = match hint.blob.cached(&(0..0)).await {
+        Ok(cached) => cached,
         Err(error) => {
             tracing::debug!(blob = %hint.blob.id(), %error, "nothing to prefetch");
             return Vec::new();
         }
     };
-    let stored = |&at: &usize| bound.layout.chunk(at).stored.clone();
-    let groups = runs::group(bound.layout.covering(&hint.plain).collect(), stored, merging);
-    groups.into_iter().filter_map(|group| Request::of(&hint.blob, group.into_iter())).collect()
+    let stored = |&at: &usize| cached.layout.chunk(at).stored.clone();
+    let groups = runs::group(cached.layout.covering(&hint.plain).collect(), stored, merging);
+    groups.into_iter().filter_map(|group| ChunkRequest::of(&hint.blob, group.into_iter())).collect()
 }
 
 /// When the next request may go out.
 #[derive(Debug)]
-pub(super) struct Pace {
+pub(super) struct RateLimiter {
     rate: u64,
     free: Option<Instant>,
 }
 
-impl Pace {
+impl RateLimiter {
     pub(super) fn new(rate: u64) -> Self {
         Self { rate: if rate == 0 { 0 } else { rate.max(MIN_RATE) }, free: None }
     }
 
     /// Books `bytes`; returns when they may be asked for.
-    pub(super) fn book(&mut self, now: Instant, bytes: u64) -> Instant {
+    pub(super) fn reserve(&mut self, now: Instant, bytes: u64) -> Instant {
         if self.rate == 0 {
             return now;
         }
@@ -169,12 +169,12 @@ mod tests {
     #[test]
     fn requests_are_spread_over_time_and_unused_time_is_not_saved_up() {
         let now = Instant::now();
-        let mut pace = Pace::new(1);
-        assert_eq!(pace.book(now, MIN_RATE), now);
-        assert_eq!(pace.book(now, MIN_RATE), now + Duration::from_secs(1));
+        let mut pace = RateLimiter::new(1);
+        assert_eq!(pace.reserve(now, MIN_RATE), now);
+        assert_eq!(pace.reserve(now, MIN_RATE), now + Duration::from_secs(1));
         let late = now + Duration::from_secs(60);
-        assert_eq!(pace.book(late, MIN_RATE), late);
-        assert_eq!(pace.book(late, MIN_RATE), late + Duration::from_secs(1));
-        assert_eq!(Pace::new(0).book(now, u64::MAX), now);
+        assert_eq!(pace.reserve(late, MIN_RATE), late);
+        assert_eq!(pace.reserve(late, MIN_RATE), late + Duration::from_secs(1));
+        assert_eq!(RateLimiter::new(0).reserve(now, u64::MAX), now);
     }
 }

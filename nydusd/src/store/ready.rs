@@ -67,7 +67,7 @@ const BATCH: usize = 4096;
 
 /// The map of one cache file.
 #[derive(Debug)]
-pub(super) struct ReadyMap {
+pub(super) struct ChunkMap {
     file: File,
     blob: BlobId,
     /// Where the next record goes.
@@ -75,14 +75,14 @@ pub(super) struct ReadyMap {
     /// The session whose records are written now.
     session: AtomicU32,
     /// Records of sessions from this on are true.
-    believed: AtomicU32,
+    trusted_from: AtomicU32,
     /// One seal at a time.
     sealing: Mutex<()>,
 }
 
 /// A chunk that the map knows.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Known {
+pub(super) struct Record {
     /// Its plain bytes.
     pub(super) plain: Range<u64>,
     digest: Option<(Algorithm, Digest)>,
@@ -93,7 +93,7 @@ pub(super) struct Known {
     at: u64,
 }
 
-impl Known {
+impl Record {
     /// Returns whether this is what an image means by `chunk`.
     pub(super) fn is(&self, chunk: &Chunk) -> bool {
         self.plain == chunk.plain && self.digest == chunk.digest.map(|digest| (chunk.algorithm, digest))
@@ -188,7 +188,7 @@ fn encode(blob: &BlobId, chunk: &Chunk, verified: bool, session: u32) -> [u8; RE
 }
 
 /// Returns the chunk of a record and its session; `None` if it is no record of this blob.
-fn decode(blob: &BlobId, bytes: &[u8], at: u64) -> Option<(Known, u32)> {
+fn decode(blob: &BlobId, bytes: &[u8], at: u64) -> Option<(Record, u32)> {
     // Zeros are the commonest non-record: an erased one.
     if bytes[56..64] == [0; 8] || bytes[56..64] != checksum(blob, &bytes[..56]) {
         return None;
@@ -202,10 +202,10 @@ fn decode(blob: &BlobId, bytes: &[u8], at: u64) -> Option<(Known, u32)> {
         _ => return None,
     };
     let plain = start..start.checked_add(len)?;
-    Some((Known { plain, digest, verified: bytes[49] == 1, sure: false, at }, u32_at(bytes, 12)))
+    Some((Record { plain, digest, verified: bytes[49] == 1, sure: false, at }, u32_at(bytes, 12)))
 }
 
-impl ReadyMap {
+impl ChunkMap {
     /// Opens or makes the map at `path` for the data file `data`. Whatever lies there is judged, never trusted.
     pub(super) fn open(path: &Path, blob: &BlobId, data: &File) -> io::Result<Self> {
         let file = OpenOptions::new()
@@ -239,7 +239,7 @@ impl ReadyMap {
             blob: blob.clone(),
             end: AtomicU64::new(after(len)),
             session: AtomicU32::new(1),
-            believed: AtomicU32::new(1),
+            trusted_from: AtomicU32::new(1),
             sealing: Mutex::new(()),
         };
         let sealed = header.as_ref().map_or(0, |header| header.to);
@@ -256,13 +256,13 @@ impl ReadyMap {
             1
         });
         let metadata = data.metadata()?;
-        let believed = match header {
+        let trusted_from = match header {
             // Records after the seal would make the seal's interval one with a hole: all is checked once instead.
             Some(header) if newest == sealed && header.fits(&metadata) => header.from,
             _ => session,
         };
         map.session.store(session, Ordering::Relaxed);
-        map.believed.store(believed, Ordering::Relaxed);
+        map.trusted_from.store(trusted_from, Ordering::Relaxed);
         if records > SLACK {
             let live = map.known()?;
             if live.len() as u64 * 2 < records {
@@ -273,7 +273,7 @@ impl ReadyMap {
     }
 
     /// Writes the map anew with `live` records only. If that fails the long map serves.
-    fn compacted(self, path: &Path, live: &BTreeMap<u64, Known>) -> io::Result<Self> {
+    fn compacted(self, path: &Path, live: &BTreeMap<u64, Record>) -> io::Result<Self> {
         let mut new = path.as_os_str().to_owned();
         new.push(".new");
         let short = self.write_compacted(Path::new(&new), path, live);
@@ -286,7 +286,7 @@ impl ReadyMap {
         }
     }
 
-    fn write_compacted(&self, new: &Path, path: &Path, live: &BTreeMap<u64, Known>) -> io::Result<(File, u64)> {
+    fn write_compacted(&self, new: &Path, path: &Path, live: &BTreeMap<u64, Record>) -> io::Result<(File, u64)> {
         let mut bytes = vec![0; HEADER];
         self.file.read_exact_at(&mut bytes, 0)?;
         let mut record = [0; RECORD];
@@ -306,7 +306,7 @@ impl ReadyMap {
     }
 
     /// Calls `each` with every record in the order of writing.
-    fn scan(&self, mut each: impl FnMut(Known, u32)) -> io::Result<()> {
+    fn scan(&self, mut each: impl FnMut(Record, u32)) -> io::Result<()> {
         let end = self.end.load(Ordering::Acquire);
         let mut at = HEADER as u64;
         let mut buffer = vec![0; RECORD * BATCH];
@@ -326,9 +326,9 @@ impl ReadyMap {
     }
 
     /// Returns what the map knows, by first plain byte. Where records contradict each other the latest holds.
-    pub(super) fn known(&self) -> io::Result<BTreeMap<u64, Known>> {
-        let believed = self.believed.load(Ordering::Acquire);
-        let mut all: BTreeMap<u64, Known> = BTreeMap::new();
+    pub(super) fn known(&self) -> io::Result<BTreeMap<u64, Record>> {
+        let trusted_from = self.trusted_from.load(Ordering::Acquire);
+        let mut all: BTreeMap<u64, Record> = BTreeMap::new();
         self.scan(|known, session| {
             if known.plain.is_empty() {
                 return;
@@ -336,7 +336,7 @@ impl ReadyMap {
             for key in overlapping(&all, &known.plain) {
                 all.remove(&key);
             }
-            all.insert(known.plain.start, Known { sure: session >= believed, ..known });
+            all.insert(known.plain.start, Record { sure: session >= trusted_from, ..known });
         })?;
         Ok(all)
     }
@@ -350,7 +350,7 @@ impl ReadyMap {
     }
 
     /// Forgets records for good, because other bytes will take their place.
-    pub(super) fn erase<'k>(&self, known: impl Iterator<Item = &'k Known>) -> io::Result<()> {
+    pub(super) fn erase<'k>(&self, known: impl Iterator<Item = &'k Record>) -> io::Result<()> {
         let mut any = false;
         for known in known {
             self.file.write_all_at(&[0; RECORD], known.at)?;
@@ -360,9 +360,9 @@ impl ReadyMap {
     }
 
     /// Believes nothing that was written so far: the data file was changed under us.
-    pub(super) fn distrust(&self) {
+    pub(super) fn invalidate(&self) {
         let next = self.session.fetch_add(1, Ordering::SeqCst).wrapping_add(1);
-        self.believed.store(next, Ordering::Release);
+        self.trusted_from.store(next, Ordering::Release);
     }
 
     /// Brings the data to the disk and says so. Chunks may be added meanwhile; they are not covered.
@@ -375,7 +375,7 @@ impl ReadyMap {
     ) -> io::Result<()> {
         let _one = self.sealing.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         let to = self.session.fetch_add(1, Ordering::SeqCst);
-        let from = self.believed.load(Ordering::Acquire);
+        let from = self.trusted_from.load(Ordering::Acquire);
         data.sync_data()?;
         self.file.sync_data()?;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -395,7 +395,7 @@ impl ReadyMap {
 }
 
 /// Returns the keys in `all` whose bytes overlap `plain`.
-pub(super) fn overlapping(all: &BTreeMap<u64, Known>, plain: &Range<u64>) -> Vec<u64> {
+pub(super) fn overlapping(all: &BTreeMap<u64, Record>, plain: &Range<u64>) -> Vec<u64> {
     let before = all.range(..plain.start).next_back().filter(|(_, known)| known.plain.end > plain.start);
     before.into_iter().chain(all.range(plain.clone())).map(|(&key, _)| key).collect()
 }

@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use futures::stream::{FuturesUnordered, TryStreamExt};
 
 use super::blob::Blob;
-use super::claim::{Look, Raise, State};
-use super::fill::Got;
-use super::link::Purpose;
-use super::prefetch::Request;
+use super::claim::{ChunkState, ClaimResult, DemandSignal};
+use super::fill::ChunkBytes;
+use super::link::FetchPriority;
+use super::prefetch::ChunkRequest;
 use super::{Forecast, Hint, ReadError, Store, startup};
 
 /// Unneeded stored bytes between two chunks of one request.
@@ -51,27 +51,31 @@ impl RelatedFetcher {
     pub(crate) async fn fetch(&self, hints: &[Hint], relation: Relation) -> Result<(), ReadError> {
         self.forecast.follow_files(true);
         let is_needed = relation <= Relation::Code || self.forecast.is_poor();
-        let purpose = if is_needed { Purpose::Needed(relation) } else { Purpose::Likely(relation) };
+        let class = if is_needed { FetchPriority::Needed(relation) } else { FetchPriority::Likely(relation) };
         let mut wanted = Vec::new();
         for Hint { blob, plain } in hints {
-            let bound = blob.bound(&(0..0)).await?;
+            let cached = blob.cached(&(0..0)).await?;
             let is_wanted =
-                |at: &usize| bound.cache.file().is_some() && bound.layout.slot(*at).state() == State::Absent;
-            wanted.extend(bound.layout.covering(plain).filter(is_wanted).map(|at| (blob.clone(), at)));
+                |at: &usize| cached.cache.file().is_some() && cached.layout.slot(*at).state() == ChunkState::Absent;
+            wanted.extend(cached.layout.covering(plain).filter(is_wanted).map(|at| (blob.clone(), at)));
         }
-        let requests = startup::join(&wanted, GAP).into_iter().map(|request| self.send(request, purpose));
+        let requests = startup::join(&wanted, GAP).into_iter().map(|request| self.send(request, class));
         requests.collect::<FuturesUnordered<_>>().try_collect().await
     }
 
-    async fn send(&self, Request { blob, chunks, stored }: Request, purpose: Purpose) -> Result<(), ReadError> {
-        let grant = blob.link().admit(purpose, stored).await;
-        let Some(bound) = blob.bound_now().filter(|_| !blob.is_fetched_whole()) else { return Ok(()) };
-        let missing = bound.span(chunks.clone().filter(|&at| !bound.readable_or_claimed(at)));
+    async fn send(
+        &self,
+        ChunkRequest { blob, chunks, stored }: ChunkRequest,
+        class: FetchPriority,
+    ) -> Result<(), ReadError> {
+        let permit = blob.link().admit(class, stored).await;
+        let Some(cached) = blob.try_cached().filter(|_| !blob.is_fetched_whole()) else { return Ok(()) };
+        let missing = cached.span(chunks.clone().filter(|&at| !cached.readable_or_claimed(at)));
         if self.budget.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(missing.end - missing.start)).is_err() {
             self.budget.store(0, Relaxed);
             return Ok(());
         }
-        blob.request_ahead(bound, chunks.collect(), Some(grant)).await
+        blob.request_ahead(cached, chunks.collect(), Some(permit)).await
     }
 }
 
@@ -85,25 +89,25 @@ impl Blob {
     /// Returns bytes that are cached or on their way, without counting as a read. Only for hints: a cache file that another program
     /// has changed is not noticed.
     pub(crate) async fn peek(&self, plain: &Range<u64>) -> Option<Vec<u8>> {
-        let (bound, mut got) = (self.bound(plain).await.ok()?, Got::new());
-        let chunks = bound.layout.covering(plain);
+        let (cached, mut fetched) = (self.cached(plain).await.ok()?, ChunkBytes::new());
+        let chunks = cached.layout.covering(plain);
         for at in chunks.clone() {
-            match bound.cache.claims().claim(&bound.layout, at, &Raise::default()) {
-                Look::Ready => {}
-                Look::Busy(flight) => {
-                    flight.hurry();
-                    got.insert(at, flight.landed().await?);
+            match cached.cache.claims().claim(&cached.layout, at, &DemandSignal::default()) {
+                ClaimResult::Ready => {}
+                ClaimResult::Inflight(flight) => {
+                    flight.raise_priority();
+                    fetched.insert(at, flight.wait().await?);
                 }
-                Look::Mine(_) => return None,
+                ClaimResult::Claimed(_) => return None,
             }
         }
         let mut bytes = vec![0; usize::try_from(plain.end - plain.start).ok()?];
-        bound.copy(&mut bytes, plain, chunks, &got).ok().map(|()| bytes)
+        cached.copy(&mut bytes, plain, chunks, &fetched).ok().map(|()| bytes)
     }
 
     /// Returns the digest of the chunk that holds a plain byte, once the chunk table is known.
     pub(crate) fn digest_at(&self, plain: u64) -> Option<nydus_rafs::Digest> {
-        let layout = &self.bound_now()?.layout;
+        let layout = &self.try_cached()?.layout;
         layout.chunk(layout.covering(&(plain..plain.saturating_add(1))).next()?).digest
     }
 }

@@ -14,38 +14,38 @@ use nydus_rafs::BlobId;
 /// Bytes kept at most, for all blobs of a store.
 const CAPACITY: usize = 32 << 20;
 /// How often the log hears that a cache cannot be written.
-const SILENCE: Duration = Duration::from_secs(30);
+const WARN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Which cache, and the chunk's first plain byte.
 type Key = (usize, u64);
 
 /// The chunks, the oldest first.
 #[derive(Debug, Default)]
-pub(super) struct Shelf(Mutex<Kept>);
+pub(super) struct MemoryFallback(Mutex<Entries>);
 
 #[derive(Debug, Default)]
-struct Kept {
+struct Entries {
     chunks: VecDeque<(Key, Bytes)>,
     bytes: usize,
-    complained: Option<Instant>,
+    last_warning: Option<Instant>,
 }
 
-impl Shelf {
-    fn lock(&self) -> MutexGuard<'_, Kept> {
+impl MemoryFallback {
+    fn lock(&self) -> MutexGuard<'_, Entries> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn put(&self, key: Key, bytes: Bytes) {
-        let mut kept = self.lock();
-        if kept.chunks.iter().any(|(other, _)| *other == key) {
+        let mut entries = self.lock();
+        if entries.chunks.iter().any(|(other, _)| *other == key) {
             return;
         }
-        kept.bytes += bytes.len();
-        kept.chunks.push_back((key, bytes));
-        while kept.bytes > CAPACITY
-            && let Some((_, old)) = kept.chunks.pop_front()
+        entries.bytes += bytes.len();
+        entries.chunks.push_back((key, bytes));
+        while entries.bytes > CAPACITY
+            && let Some((_, old)) = entries.chunks.pop_front()
         {
-            kept.bytes -= old.len();
+            entries.bytes -= old.len();
         }
     }
 
@@ -54,19 +54,19 @@ impl Shelf {
         self.lock().chunks.iter().find(|(other, _)| *other == key).map(|(_, bytes)| bytes.clone())
     }
 
-    pub(super) fn forget(&self, cache: usize) {
-        let mut kept = self.lock();
-        kept.chunks.retain(|((other, _), _)| *other != cache);
-        kept.bytes = kept.chunks.iter().map(|(_, bytes)| bytes.len()).sum();
+    pub(super) fn invalidate(&self, cache: usize) {
+        let mut entries = self.lock();
+        entries.chunks.retain(|((other, _), _)| *other != cache);
+        entries.bytes = entries.chunks.iter().map(|(_, bytes)| bytes.len()).sum();
     }
 
     /// Says that a cache file cannot be written, now and then.
-    pub(super) fn complain(&self, blob: &BlobId, error: &io::Error) {
+    pub(super) fn warn_throttled(&self, blob: &BlobId, error: &io::Error) {
         let now = Instant::now();
-        let mut kept = self.lock();
-        if kept.complained.is_none_or(|last| now - last >= SILENCE) {
-            kept.complained = Some(now);
-            drop(kept);
+        let mut entries = self.lock();
+        if entries.last_warning.is_none_or(|last| now - last >= WARN_INTERVAL) {
+            entries.last_warning = Some(now);
+            drop(entries);
             tracing::warn!(%blob, %error, "cannot write cache file; serving reads without the cache: check the disk and its free space");
         }
     }

@@ -11,12 +11,12 @@ use futures::stream::{self, StreamExt};
 use tokio::time::Instant;
 
 use super::blob::Blob;
-use super::first_reads::MOST_BYTES;
+use super::first_reads::MAX_BYTES;
 use super::forecast::Forecast;
-use super::link::{Grant, MOST_REQUESTS, Purpose, SMALL_REQUEST};
-use super::prefetch::{Failures, Pace, Request};
+use super::link::{FetchPriority, MAX_REQUESTS, Permit, SMALL_REQUEST};
+use super::prefetch::{ChunkRequest, Failures, RateLimiter};
 use super::runs;
-use crate::profile::{self, Name};
+use crate::profile::{self, ChunkKey};
 
 /// Stored bytes of the first and of later windows, within which neighbours share requests: what is wanted first is not to wait for
 /// much else.
@@ -26,7 +26,7 @@ const WINDOW: (u64, u64) = (1 << 20, 16 << 20);
 const GAPS: [u64; 7] = [256, 192, 128, 96, 64, 48, 32];
 const OVERHEAD_PERCENT: u64 = 15;
 /// After so long no start waits for what it was prepared for.
-const LONGEST: Duration = Duration::from_secs(60);
+const MAX_DURATION: Duration = Duration::from_secs(60);
 /// Bytes of a piece of a mirror.
 pub(super) const PIECE: u64 = 1 << 20;
 /// What the first request for a piece counts at least where the mirror fetches all of it. A cluster needs several pieces on the way,
@@ -35,77 +35,77 @@ const WHOLE_PIECE_COST: u64 = PIECE / 4;
 
 /// Fetches chunks, given by blob and position, in this order, at `rate` bytes per second at most (0: no limit).
 pub(crate) async fn stream_startup(wanted: Vec<(Arc<Blob>, usize)>, forecast: &Forecast, rate: u64) {
-    let requests = plan(&wanted, MOST_BYTES);
+    let requests = plan(&wanted, MAX_BYTES);
     forecast.expect(names(&requests));
     let failures = &Failures::default();
     let requests = requests.into_iter().enumerate().collect();
-    let queue = Queue { requests, position: 0, pieces: HashSet::new(), pace: Pace::new(rate) };
+    let queue = Queue { requests, position: 0, pieces: HashSet::new(), pace: RateLimiter::new(rate) };
     let admitted = stream::unfold(queue, |mut queue| async move {
         if failures.are_too_many().await {
             return None;
         }
         queue.next(forecast).await.map(|next| (next, queue))
     });
-    let work = admitted.for_each_concurrent(MOST_REQUESTS, |(Request { blob, chunks, .. }, grant)| async move {
-        let Some(bound) = blob.bound_now() else { return };
-        let outcome = blob.request_ahead(bound, chunks.collect(), Some(grant)).await;
+    let work = admitted.for_each_concurrent(MAX_REQUESTS, |(ChunkRequest { blob, chunks, .. }, permit)| async move {
+        let Some(cached) = blob.try_cached() else { return };
+        let outcome = blob.request_ahead(cached, chunks.collect(), Some(permit)).await;
         failures.note(&blob, outcome).await;
     });
-    if tokio::time::timeout(LONGEST, work).await.is_err() {
-        tracing::debug!(after = ?LONGEST, "start-up prefetch timed out");
+    if tokio::time::timeout(MAX_DURATION, work).await.is_err() {
+        tracing::debug!(after = ?MAX_DURATION, "start-up prefetch timed out");
     }
     forecast.expect(HashMap::new());
 }
 
 /// The requests that are still to be sent.
 struct Queue {
-    requests: BTreeMap<usize, Request>,
+    requests: BTreeMap<usize, ChunkRequest>,
     position: usize,
     /// The mirror's pieces that were asked for, by the blob's address.
     pieces: HashSet<(usize, u64)>,
-    pace: Pace,
+    pace: RateLimiter,
 }
 
 impl Queue {
     /// Returns the next request when it may be sent.
-    async fn next(&mut self, forecast: &Forecast) -> Option<(Request, Grant)> {
+    async fn next(&mut self, forecast: &Forecast) -> Option<(ChunkRequest, Permit)> {
         loop {
             if let Some(missed) = forecast.take_missed().filter(|missed| self.requests.contains_key(missed)) {
                 self.position = missed;
             }
             self.position = *self.requests.range(self.position..).chain(&self.requests).next()?.0;
             let request = self.requests.remove(&self.position)?;
-            let (blob, bound) = (&request.blob, request.blob.bound_now()?);
-            let span = bound.span(request.chunks.clone().filter(|&at| !bound.readable_or_claimed(at)));
+            let (blob, cached) = (&request.blob, request.blob.try_cached()?);
+            let span = cached.span(request.chunks.clone().filter(|&at| !cached.readable_or_claimed(at)));
             if span.is_empty() {
                 continue;
             }
             let bytes = span.end - span.start;
-            let due = self.pace.book(Instant::now(), bytes);
+            let due = self.pace.reserve(Instant::now(), bytes);
             if due > Instant::now() {
                 tokio::time::sleep_until(due).await;
             }
             let is_new = self.pieces.insert((Arc::as_ptr(blob).addr(), span.start / PIECE));
             let cost = if is_new && blob.source().fetches_whole_pieces() { bytes.max(WHOLE_PIECE_COST) } else { bytes };
-            let grant = blob.link().admit(Purpose::Startup, cost).await;
-            return Some((request, grant));
+            let permit = blob.link().admit(FetchPriority::Startup, cost).await;
+            return Some((request, permit));
         }
     }
 }
 
 /// Returns the number of the first request that brings each chunk.
-fn names(requests: &[Request]) -> HashMap<Name, usize> {
+fn names(requests: &[ChunkRequest]) -> HashMap<ChunkKey, usize> {
     let mut names = HashMap::new();
-    for (number, Request { blob, chunks, .. }) in requests.iter().enumerate().rev() {
-        let chunks = blob.bound_now().map_or(&[][..], |bound| &bound.layout.chunks()[chunks.clone()]);
+    for (number, ChunkRequest { blob, chunks, .. }) in requests.iter().enumerate().rev() {
+        let chunks = blob.try_cached().map_or(&[][..], |cached| &cached.layout.chunks()[chunks.clone()]);
         names.extend(chunks.iter().filter_map(|chunk| Some((profile::name(chunk.digest.as_ref()?), number))));
     }
     names
 }
 
 /// Turns chunks into requests, the most urgent first, of `cap` stored bytes in all.
-pub(super) fn plan(wanted: &[(Arc<Blob>, usize)], cap: u64) -> Vec<Request> {
-    let bytes = |requests: &[Request]| requests.iter().map(|request| request.stored).sum::<u64>();
+pub(super) fn plan(wanted: &[(Arc<Blob>, usize)], cap: u64) -> Vec<ChunkRequest> {
+    let bytes = |requests: &[ChunkRequest]| requests.iter().map(|request| request.stored).sum::<u64>();
     let most = bytes(&join(wanted, 0)) / 100 * (100 + OVERHEAD_PERCENT);
     let requests = GAPS.iter().map(|gap| join(wanted, gap << 10)).find(|requests| bytes(requests) <= most);
     let (mut requests, mut total) = (requests.unwrap_or_else(|| join(wanted, runs::GAP)), 0);
@@ -117,7 +117,7 @@ pub(super) fn plan(wanted: &[(Arc<Blob>, usize)], cap: u64) -> Vec<Request> {
 }
 
 /// Joins neighbours that are wanted at about the same time.
-pub(super) fn join(wanted: &[(Arc<Blob>, usize)], gap: u64) -> Vec<Request> {
+pub(super) fn join(wanted: &[(Arc<Blob>, usize)], gap: u64) -> Vec<ChunkRequest> {
     let (mut requests, mut covered) = (Vec::new(), HashSet::new());
     let mut wanted = wanted.iter().enumerate().peekable();
     let mut size = WINDOW.0;
@@ -131,10 +131,10 @@ pub(super) fn join(wanted: &[(Arc<Blob>, usize)], gap: u64) -> Vec<Request> {
         }
         let mut window = Vec::new();
         for (blob, chunks) in blobs.into_values() {
-            let Some(bound) = blob.bound_now() else { continue };
-            for group in runs::group_over(chunks, |(_, at)| bound.layout.chunk(*at).stored.clone(), SMALL_REQUEST, gap)
+            let Some(cached) = blob.try_cached() else { continue };
+            for group in runs::group_over(chunks, |(_, at)| cached.layout.chunk(*at).stored.clone(), SMALL_REQUEST, gap)
             {
-                let Some(request) = Request::of(blob, group.iter().map(|(_, at)| *at)) else { continue };
+                let Some(request) = ChunkRequest::of(blob, group.iter().map(|(_, at)| *at)) else { continue };
                 covered.extend(request.chunks.clone().map(|at| (Arc::as_ptr(blob), at)));
                 window.push((group.iter().map(|(rank, _)| *rank).min(), request));
             }

@@ -24,14 +24,14 @@ use fake::Fake;
 
 /// A generator that needs no crate: xorshift.
 #[derive(Debug, Clone)]
-pub(super) struct Dice(u64);
+pub(super) struct Rng(u64);
 
-impl Dice {
+impl Rng {
     fn new(seed: u64) -> Self {
         Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
     }
 
-    fn roll(&mut self, sides: u64) -> u64 {
+    fn below(&mut self, sides: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;
@@ -51,12 +51,12 @@ pub(super) struct Sample {
 impl Sample {
     /// A blob of `sizes`, each chunk at the next block.
     fn new(seed: u64, sizes: &[usize]) -> Self {
-        let mut dice = Dice::new(seed);
+        let mut rng = Rng::new(seed);
         let (mut stored, mut plain, mut chunks) = (Vec::new(), Vec::new(), Vec::new());
         for (at, &size) in sizes.iter().enumerate() {
-            let tone = dice.roll(256) as u8;
-            let bytes: Vec<u8> = (0..size).map(|_| tone.wrapping_add(dice.roll(4) as u8) | 1).collect();
-            let compressor = [Compressor::None, Compressor::Lz4Block, Compressor::Zstd][dice.roll(3) as usize];
+            let tone = rng.below(256) as u8;
+            let bytes: Vec<u8> = (0..size).map(|_| tone.wrapping_add(rng.below(4) as u8) | 1).collect();
+            let compressor = [Compressor::None, Compressor::Lz4Block, Compressor::Zstd][rng.below(3) as usize];
             let (codec, packed) = codec::encode(compressor, &bytes);
             let algorithm = Algorithm::Blake3;
             plain.resize(plain.len().next_multiple_of(4096), 0);
@@ -120,7 +120,7 @@ impl Sample {
 
 /// A process of its own, as far as a store can tell.
 #[derive(Debug)]
-pub(super) struct Lab {
+pub(super) struct Fixture {
     store: Store,
     fake: Arc<Fake>,
     runtime: Option<Runtime>,
@@ -130,7 +130,7 @@ pub(super) fn exact() -> Options {
     Options { readahead: 0, amplify: 0, deadline: Duration::from_secs(20) }
 }
 
-impl Lab {
+impl Fixture {
     fn new(dir: &Path, options: Options, fake: Fake) -> Self {
         Self::over(Store::open, dir, options, fake)
     }

@@ -52,7 +52,7 @@ impl Store {
         }
         let name = cache_file::data_name(blob);
         let mut in_use = false;
-        for n in 0..cache_file::COPIES {
+        for n in 0..cache_file::MAX_COPIES {
             let path = cache_file::data_path(self.dir(), blob, n);
             let failed = |source| StoreError::Directory { dir: path.clone(), source };
             match cache_file::lock(&path, false) {

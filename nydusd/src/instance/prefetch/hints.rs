@@ -12,7 +12,7 @@ use crate::instance::Instance;
 use crate::store::Hint;
 
 /// Deepest directory that is followed: no path is longer than 4,096 bytes.
-const DEEPEST: usize = 2048;
+const MAX_DEPTH: usize = 2048;
 
 /// Lists the optimized blob, the files `named`, and whole blobs if the configuration asks for them.
 pub(super) fn of(instance: &Instance, named: &[Ino]) -> Result<Vec<Hint>, FormatError> {
@@ -38,7 +38,7 @@ struct Plan<'a> {
 
 impl Plan<'_> {
     fn add(&mut self, ino: Ino, depth: usize) -> Result<(), FormatError> {
-        if self.instance.stop.is_cancelled() || depth > DEEPEST || !self.seen.insert(ino) {
+        if self.instance.stop.is_cancelled() || depth > MAX_DEPTH || !self.seen.insert(ino) {
             return Ok(());
         }
         let bootstrap = &self.instance.bootstrap;

@@ -10,9 +10,9 @@ use crate::instance::Instance;
 use crate::profile::{self, Ranks};
 
 /// Files that count as a start.
-const MOST_FILES: usize = 20_000;
+const MAX_FILES: usize = 20_000;
 /// Bytes of all of them, uncompressed.
-const MOST_BYTES: u64 = 1 << 30;
+const MAX_BYTES: u64 = 1 << 30;
 /// Files of more bytes are not fetched from end to end.
 const LARGE: u64 = 16 << 20;
 /// Bytes at each end of these that come first: headers and relocations, and data.
@@ -52,7 +52,7 @@ pub(super) fn ranks(instance: &Instance, named: &[Ino]) -> Result<Ranks, FormatE
     let (mut files, mut seen) = (Vec::new(), HashSet::from([bootstrap.root()]));
     // The next one is the last.
     let mut todo: Vec<Ino> = named.iter().copied().rev().collect();
-    while let Some(ino) = todo.pop().filter(|_| files.len() < MOST_FILES && !instance.stop.is_cancelled()) {
+    while let Some(ino) = todo.pop().filter(|_| files.len() < MAX_FILES && !instance.stop.is_cancelled()) {
         let attr = bootstrap.attr(ino)?;
         match attr.kind {
             _ if !seen.insert(ino) => {}
@@ -76,7 +76,7 @@ pub(super) fn ranks(instance: &Instance, named: &[Ino]) -> Result<Ranks, FormatE
     let tables = Tables::of(instance)?;
     // Of a large program the middle is mostly code that a start does not run.
     let mut middles = Vec::new();
-    let mut left = MOST_BYTES;
+    let mut left = MAX_BYTES;
     for (ino, size) in files {
         left = match left.checked_sub(size) {
             Some(left) => left,

@@ -7,11 +7,11 @@ use std::path::Path;
 use nydus_rafs::{Bootstrap, FormatError, Ino, Kind};
 
 /// Directory entries that are indexed, breadth first.
-const MOST_ENTRIES: usize = 200_000;
+const MAX_ENTRIES: usize = 200_000;
 /// Directories that are searched for the modules of one package.
-const MOST_DIRECTORIES: usize = 2048;
+const MAX_DIRECTORIES: usize = 2048;
 /// Symbolic links from a library's name to its file.
-const MOST_LINKS: usize = 4;
+const MAX_LINKS: usize = 4;
 /// What a start rarely imports from.
 const UNIMPORTED: [&str; 6] = ["test", "tests", "__tests__", "doc", "docs", "examples"];
 /// What every dynamically linked program reads, wherever the image keeps it.
@@ -63,7 +63,7 @@ pub(super) struct Index {
 impl Index {
     /// Walks the tree. Blocks.
     pub(super) fn of(bootstrap: &Bootstrap<Vec<u8>>) -> Result<Self, FormatError> {
-        let (mut index, root, mut left) = (Self::default(), bootstrap.root(), MOST_ENTRIES);
+        let (mut index, root, mut left) = (Self::default(), bootstrap.root(), MAX_ENTRIES);
         let (mut todo, mut seen) = (VecDeque::from([(root, root)]), HashSet::from([root]));
         while let Some((directory, package)) = todo.pop_front() {
             for entry in bootstrap.entries(directory, 0)?.take(left) {
@@ -113,7 +113,7 @@ impl Index {
     /// Finds a library by its file name, preferably beside the library that needs it.
     pub(super) fn library(&self, name: &OsStr, needed_by: Option<Ino>) -> Option<Ino> {
         let names = std::iter::successors(Some(name), |name| self.links.get(*name).map(OsString::as_os_str));
-        let found = names.take(MOST_LINKS + 1).find_map(|name| self.libraries.get(name))?;
+        let found = names.take(MAX_LINKS + 1).find_map(|name| self.libraries.get(name))?;
         let directory = needed_by.and_then(|file| self.library_directories.get(&file));
         found.iter().find(|file| self.library_directories.get(file) == directory).or(found.first()).copied()
     }
@@ -138,10 +138,6 @@ impl Index {
             todo.extend(self.subdirectories.get(&next).into_iter().flatten());
             Some(next)
         });
-        directories
-            .take(MOST_DIRECTORIES)
-            .filter_map(move |next| self.modules.get(&(next, language)))
-            .flatten()
-            .copied()
+        directories.take(MAX_DIRECTORIES).filter_map(move |next| self.modules.get(&(next, language))).flatten().copied()
     }
 }

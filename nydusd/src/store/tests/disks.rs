@@ -47,8 +47,8 @@ fn large() -> Sample {
 #[test]
 fn a_full_disk_costs_requests_and_no_read() {
     let Some(disk) = Tmpfs::new("size=512k") else { return };
-    let (lab, sample) = (Lab::new(&disk.path(), exact(), Fake::default()), large());
-    let blob = lab.open(&sample);
+    let (fixture, sample) = (Fixture::new(&disk.path(), exact(), Fake::default()), large());
+    let blob = fixture.open(&sample);
     for _ in 0..2 {
         for at in (0..sample.len()).step_by(30_000) {
             sample.check(&blob, at..(at + 30_000).min(sample.len()));
@@ -56,32 +56,32 @@ fn a_full_disk_costs_requests_and_no_read() {
     }
     assert!(blob.counters().unwritten_chunks.get() > 0);
     // What the file did not take is kept at hand: pieces of a chunk do not fetch it again and again.
-    assert_eq!(lab.requests(), 20);
+    assert_eq!(fixture.requests(), 20);
     assert!(matches!(blob.ensure(0..sample.len()), Err(ReadError::Uncached { .. })));
     disk.remount("size=64m");
     blob.ensure(0..sample.len()).unwrap();
-    assert_eq!(lab.requests(), 20, "what is at hand is written without asking again");
-    lab.end(vec![blob]);
-    let lab = Lab::new(&disk.path(), exact(), Fake::default());
-    let blob = lab.open(&sample);
+    assert_eq!(fixture.requests(), 20, "what is at hand is written without asking again");
+    fixture.end(vec![blob]);
+    let fixture = Fixture::new(&disk.path(), exact(), Fake::default());
+    let blob = fixture.open(&sample);
     sample.check(&blob, 0..sample.len());
-    assert_eq!(lab.requests(), 0);
+    assert_eq!(fixture.requests(), 0);
 }
 
 #[test]
 fn a_disk_that_turns_read_only_costs_requests_and_no_read() {
     let Some(disk) = Tmpfs::new("size=64m") else { return };
-    let (lab, sample) = (Lab::new(&disk.path(), exact(), Fake::default()), large());
+    let (fixture, sample) = (Fixture::new(&disk.path(), exact(), Fake::default()), large());
     // Nothing is open for writing there, so that the kernel agrees to turn it over.
     disk.remount("ro");
-    let blob = lab.open(&sample);
+    let blob = fixture.open(&sample);
     assert!(blob.file().is_none());
     sample.check(&blob, 0..sample.len());
     sample.check(&blob, 0..1000);
-    assert_eq!(lab.requests(), 20);
+    assert_eq!(fixture.requests(), 20);
     disk.remount("rw");
     drop(blob);
-    let blob = lab.open(&sample);
+    let blob = fixture.open(&sample);
     blob.ensure(0..sample.len()).unwrap();
 }
 
@@ -89,8 +89,8 @@ fn a_disk_that_turns_read_only_costs_requests_and_no_read() {
 fn a_cache_file_cut_under_us_gives_no_wrong_byte_and_no_error() {
     for cut in [0, 1, 5000, 200_000] {
         let dir = tempfile::tempdir().unwrap();
-        let (lab, sample) = (Lab::new(dir.path(), exact(), Fake::default()), large());
-        let blob = lab.open(&sample);
+        let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), large());
+        let blob = fixture.open(&sample);
         sample.check(&blob, 0..sample.chunks[9].plain.end);
         let path = dir.path().join(&blob.file_names()[0]);
         let file = std::fs::OpenOptions::new().write(true).open(&path).unwrap();
@@ -102,10 +102,10 @@ fn a_cache_file_cut_under_us_gives_no_wrong_byte_and_no_error() {
         sample.check(&blob, sample.chunks[15].plain.clone());
         sample.check(&blob, 0..sample.len());
         assert_eq!(std::fs::metadata(&path).unwrap().len(), sample.len());
-        lab.end(vec![blob]);
-        let lab = Lab::new(dir.path(), exact(), Fake::default());
-        sample.check(&lab.open(&sample), 0..sample.len());
-        assert_eq!(lab.requests(), 0, "what came after the cut is kept");
+        fixture.end(vec![blob]);
+        let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+        sample.check(&fixture.open(&sample), 0..sample.len());
+        assert_eq!(fixture.requests(), 0, "what came after the cut is kept");
     }
 }
 
@@ -136,8 +136,8 @@ fn whatever_another_program_does_to_the_file_under_us_gives_no_wrong_byte_and_no
     for (what, damage, lost) in damages {
         for found_by_a_writer in [false, true] {
             let dir = tempfile::tempdir().unwrap();
-            let (lab, sample) = (Lab::new(dir.path(), exact(), Fake::default()), large());
-            let blob = lab.open(&sample);
+            let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), large());
+            let blob = fixture.open(&sample);
             let known = if found_by_a_writer { 0..sample.chunks[18].plain.end } else { 0..sample.len() };
             sample.check(&blob, known);
             let path = dir.path().join(&blob.file_names()[0]);
@@ -149,15 +149,15 @@ fn whatever_another_program_does_to_the_file_under_us_gives_no_wrong_byte_and_no
                 sample.check(&blob, at..(at + 70_000).min(sample.len()));
             }
             assert!(
-                lab.requests() <= 20 + lost,
+                fixture.requests() <= 20 + lost,
                 "{what}: {} requests: what was right was fetched again",
-                lab.requests()
+                fixture.requests()
             );
             // An orderly end does not vouch for what others wrote.
             damage(&std::fs::OpenOptions::new().write(true).open(&path).unwrap(), &sample);
-            lab.end(vec![blob]);
-            let lab = Lab::new(dir.path(), exact(), Fake::default());
-            sample.check(&lab.open(&sample), 0..sample.len());
+            fixture.end(vec![blob]);
+            let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+            sample.check(&fixture.open(&sample), 0..sample.len());
         }
     }
 }
@@ -165,8 +165,8 @@ fn whatever_another_program_does_to_the_file_under_us_gives_no_wrong_byte_and_no
 #[test]
 fn zeros_that_a_disk_gives_instead_of_an_error_are_not_served() {
     let dir = tempfile::tempdir().unwrap();
-    let (lab, sample) = (Lab::new(dir.path(), exact(), Fake::default()), large());
-    let blob = lab.open(&sample);
+    let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), large());
+    let blob = fixture.open(&sample);
     sample.check(&blob, 0..sample.len());
     let file = std::fs::OpenOptions::new().write(true).open(dir.path().join(&blob.file_names()[0])).unwrap();
     let time = file.metadata().unwrap().modified().unwrap();
@@ -176,7 +176,7 @@ fn zeros_that_a_disk_gives_instead_of_an_error_are_not_served() {
     for at in (0..sample.len()).step_by(4096) {
         sample.check(&blob, at..(at + 4096).min(sample.len()));
     }
-    assert_eq!(lab.requests(), 21);
+    assert_eq!(fixture.requests(), 21);
     // Many chunks of one read.
     let time = file.metadata().unwrap().modified().unwrap();
     file.write_all_at(&vec![0; sample.plain.len()], 0).unwrap();
@@ -189,10 +189,10 @@ fn a_directory_whose_disk_is_in_trouble_is_no_error_and_a_wrong_path_is() {
     let Some(disk) = Tmpfs::new("size=1m") else { return };
     disk.remount("ro");
     let sample = Sample::small();
-    let lab = Lab::new(&disk.path().join("missing"), exact(), Fake::default());
-    sample.check(&lab.open(&sample), 0..sample.len());
+    let fixture = Fixture::new(&disk.path().join("missing"), exact(), Fake::default());
+    sample.check(&fixture.open(&sample), 0..sample.len());
     let file = tempfile::NamedTempFile::new().unwrap();
-    let error = Store::open(file.path().join("below"), lab.runtime().handle().clone()).unwrap_err().to_string();
+    let error = Store::open(file.path().join("below"), fixture.runtime().handle().clone()).unwrap_err().to_string();
     assert!(error.contains("work_dir") && error.contains("below"), "{error}");
 }
 
@@ -202,8 +202,8 @@ fn things_that_are_not_files_do_not_stop_a_read() {
     for name in [format!("{}.blob.data", sample.info.id), format!("{}.chunk_map", sample.info.id)] {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join(name)).unwrap();
-        let lab = Lab::new(dir.path(), exact(), Fake::default());
-        sample.check(&lab.open(&sample), 0..sample.len());
+        let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+        sample.check(&fixture.open(&sample), 0..sample.len());
     }
 }
 
@@ -212,8 +212,8 @@ fn names_too_long_for_a_file_are_cached_all_the_same() {
     let dir = tempfile::tempdir().unwrap();
     let mut sample = Sample::small();
     sample.info.id = "x".repeat(255).parse().unwrap();
-    let lab = Lab::new(dir.path(), exact(), Fake::default());
-    let blob = lab.open(&sample);
+    let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+    let blob = fixture.open(&sample);
     blob.ensure(0..sample.len()).unwrap();
     sample.check(&blob, 0..sample.len());
 }
@@ -221,15 +221,15 @@ fn names_too_long_for_a_file_are_cached_all_the_same() {
 #[test]
 fn a_deleted_file_serves_those_who_have_it_open_and_the_next_image_gets_a_new_one() {
     let dir = tempfile::tempdir().unwrap();
-    let (lab, sample) = (Lab::new(dir.path(), exact(), Fake::default()), Sample::small());
-    let blob = lab.open(&sample);
+    let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
+    let blob = fixture.open(&sample);
     sample.check(&blob, 0..5000);
     for entry in std::fs::read_dir(dir.path()).unwrap() {
         std::fs::remove_file(entry.unwrap().path()).unwrap();
     }
     sample.check(&blob, 0..sample.len());
-    lab.end(vec![blob]);
-    let lab = Lab::new(dir.path(), exact(), Fake::default());
-    sample.check(&lab.open(&sample), 0..sample.len());
-    assert!(lab.requests() > 0);
+    fixture.end(vec![blob]);
+    let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+    sample.check(&fixture.open(&sample), 0..sample.len());
+    assert!(fixture.requests() > 0);
 }

@@ -54,7 +54,7 @@ pub(crate) struct Fake {
     /// Every answer had to pass over all that comes before it.
     pub(crate) ignores_ranges: bool,
     pub(crate) whole_pieces: bool,
-    pub(crate) under_way: AtomicU64,
+    pub(crate) inflight: AtomicU64,
 }
 
 impl Fake {
@@ -69,7 +69,7 @@ impl Fake {
     ) -> Result<Served, SourceError> {
         self.priorities.lock().unwrap().push(priority.clone());
         self.requests.lock().unwrap().push(Request { stored: stored.clone(), urgency, avoid });
-        self.under_way.fetch_add(1, Ordering::SeqCst);
+        self.inflight.fetch_add(1, Ordering::SeqCst);
         if let Some(gate) = &self.gate {
             gate.acquire().await.unwrap().forget();
         }

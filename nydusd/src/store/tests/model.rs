@@ -5,13 +5,13 @@ use super::*;
 use crate::store::ReadError;
 
 fn campaign(seed: u64, options: Options, dir: &Path) {
-    let mut dice = Dice::new(seed);
-    let sizes: Vec<usize> = (0..40).map(|_| 1 + dice.roll(30_000) as usize).collect();
+    let mut rng = Rng::new(seed);
+    let sizes: Vec<usize> = (0..40).map(|_| 1 + rng.below(30_000) as usize).collect();
     let sample = Sample::new(seed, &sizes);
-    let lab = Lab::new(dir, options, Fake::default());
+    let fixture = Fixture::new(dir, options, Fake::default());
     let mut faults: Vec<Fault> = Vec::new();
     for _ in 0..120 {
-        faults.push(match dice.roll(8) {
+        faults.push(match rng.below(8) {
             0 => Fault::Fail,
             1 => Fault::Wrong,
             2 => Fault::Short,
@@ -19,18 +19,19 @@ fn campaign(seed: u64, options: Options, dir: &Path) {
             _ => Fault::None,
         });
     }
-    *lab.fake.faults.lock().unwrap() = faults;
+    *fixture.fake.faults.lock().unwrap() = faults;
     // Two images that overlap, as strangers to each other.
-    let blobs = [lab.open(&sample), lab.try_open(&sample, ChunkTable::new(sample.chunks[10..].to_vec())).unwrap()];
+    let blobs =
+        [fixture.open(&sample), fixture.try_open(&sample, ChunkTable::new(sample.chunks[10..].to_vec())).unwrap()];
     let begin = [0, sample.chunks[10].plain.start];
     std::thread::scope(|scope| {
         for thread in 0..6 {
-            let (mut dice, blobs, sample) = (Dice::new(seed * 31 + thread), &blobs, &sample);
+            let (mut rng, blobs, sample) = (Rng::new(seed * 31 + thread), &blobs, &sample);
             scope.spawn(move || {
                 for _ in 0..60 {
-                    let which = dice.roll(2) as usize;
-                    let start = begin[which] + dice.roll(sample.len() - begin[which]);
-                    let end = (start + dice.roll(60_000)).min(sample.len());
+                    let which = rng.below(2) as usize;
+                    let start = begin[which] + rng.below(sample.len() - begin[which]);
+                    let end = (start + rng.below(60_000)).min(sample.len());
                     let mut buf = vec![0xee; (end - start) as usize];
                     match blobs[which].read_at(&mut buf, start) {
                         Ok(n) => assert!(n == buf.len() && buf == sample.plain(start..end), "wrong bytes"),
@@ -41,17 +42,17 @@ fn campaign(seed: u64, options: Options, dir: &Path) {
             });
         }
     });
-    lab.fake.faults.lock().unwrap().clear();
+    fixture.fake.faults.lock().unwrap().clear();
     sample.check(&blobs[0], 0..sample.len());
     sample.check(&blobs[1], begin[1]..sample.len());
     if seed.is_multiple_of(2) {
-        lab.end(blobs.into());
+        fixture.end(blobs.into());
     } else {
-        lab.kill(blobs.into());
+        fixture.kill(blobs.into());
     }
-    let lab = Lab::new(dir, exact(), Fake::default());
-    sample.check(&lab.open(&sample), 0..sample.len());
-    assert_eq!(lab.requests(), 0, "all was in the cache");
+    let fixture = Fixture::new(dir, exact(), Fake::default());
+    sample.check(&fixture.open(&sample), 0..sample.len());
+    assert_eq!(fixture.requests(), 0, "all was in the cache");
 }
 
 #[test]

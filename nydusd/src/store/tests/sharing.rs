@@ -23,9 +23,9 @@ fn contradicting(sample: &Sample) -> Sample {
 #[test]
 fn images_share_the_chunks_that_they_agree_on() {
     let dir = tempfile::tempdir().unwrap();
-    let (lab, sample) = (Lab::new(dir.path(), exact(), Fake::default()), Sample::small());
-    let first = lab.try_open(&sample, ChunkTable::new(sample.chunks[..5].to_vec())).unwrap();
-    let second = lab.try_open(&sample, ChunkTable::new(sample.chunks[3..].to_vec())).unwrap();
+    let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
+    let first = fixture.try_open(&sample, ChunkTable::new(sample.chunks[..5].to_vec())).unwrap();
+    let second = fixture.try_open(&sample, ChunkTable::new(sample.chunks[3..].to_vec())).unwrap();
     sample.check(&first, 0..sample.chunks[4].plain.end);
     assert!(second.ready(sample.chunks[3].plain.start..sample.chunks[4].plain.end));
     assert!(!second.ready(sample.chunks[5].plain.clone()));
@@ -33,17 +33,17 @@ fn images_share_the_chunks_that_they_agree_on() {
     // Through the map, after the first image has gone.
     drop(first);
     sample.check(&second, sample.chunks[3].plain.start..sample.len());
-    let requests = lab.requests();
-    sample.check(&lab.open(&sample), 0..sample.len());
-    assert_eq!(lab.requests(), requests);
+    let requests = fixture.requests();
+    sample.check(&fixture.open(&sample), 0..sample.len());
+    assert_eq!(fixture.requests(), requests);
 }
 
 #[test]
 fn an_image_that_contradicts_another_neither_poisons_nor_is_poisoned() {
     let dir = tempfile::tempdir().unwrap();
-    let (lab, sample) = (Lab::new(dir.path(), exact(), Fake::default()), Sample::small());
+    let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
     let other = contradicting(&sample);
-    let (one, two) = (lab.open(&sample), lab.open(&other));
+    let (one, two) = (fixture.open(&sample), fixture.open(&other));
     for _ in 0..2 {
         sample.check(&one, 0..sample.len());
         other.check(&two, 0..sample.len());
@@ -58,11 +58,11 @@ fn an_image_that_contradicts_one_that_has_gone_takes_its_place() {
         let sample = Sample::small();
         let other = contradicting(&sample);
         for image in [&sample, &other, &sample, &other] {
-            let lab = Lab::new(dir.path(), exact(), Fake::default());
-            let blob = lab.open(image);
+            let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+            let blob = fixture.open(image);
             assert!(!blob.ready(image.chunks[2].plain.clone()), "the other image's chunk is not this one's");
             image.check(&blob, 0..image.len());
-            if killed { lab.kill(vec![blob]) } else { lab.end(vec![blob]) }
+            if killed { fixture.kill(vec![blob]) } else { fixture.end(vec![blob]) }
         }
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2);
     }
@@ -71,12 +71,12 @@ fn an_image_that_contradicts_one_that_has_gone_takes_its_place() {
 #[test]
 fn in_one_process_too_the_map_does_not_speak_for_an_image_that_has_gone() {
     let dir = tempfile::tempdir().unwrap();
-    let (lab, sample) = (Lab::new(dir.path(), exact(), Fake::default()), Sample::small());
+    let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
     let other = contradicting(&sample);
     // Keeps the cache alive and says nothing about the chunk in question.
-    let bystander = lab.try_open(&sample, ChunkTable::new(sample.chunks[..1].to_vec())).unwrap();
+    let bystander = fixture.try_open(&sample, ChunkTable::new(sample.chunks[..1].to_vec())).unwrap();
     for image in [&sample, &other, &sample, &other] {
-        let blob = lab.open(image);
+        let blob = fixture.open(image);
         image.check(&blob, 0..image.len());
     }
     sample.check(&bystander, 0..4096);
@@ -86,14 +86,15 @@ fn in_one_process_too_the_map_does_not_speak_for_an_image_that_has_gone() {
 fn a_second_process_gets_a_copy_of_its_own_and_a_later_one_the_first() {
     let dir = tempfile::tempdir().unwrap();
     let sample = Sample::small();
-    let (a, b) = (Lab::new(dir.path(), exact(), Fake::default()), Lab::new(dir.path(), exact(), Fake::default()));
+    let (a, b) =
+        (Fixture::new(dir.path(), exact(), Fake::default()), Fixture::new(dir.path(), exact(), Fake::default()));
     let (one, two) = (a.open(&sample), b.open(&sample));
     sample.check(&one, 0..sample.len());
     sample.check(&two, 0..sample.len());
     assert!(two.file_names()[0].ends_with(".blob.data.1"), "{:?}", two.file_names());
     assert!(matches!(b.store.remove(&sample.info.id), Err(StoreError::InUse(_))));
     a.end(vec![one]);
-    let c = Lab::new(dir.path(), exact(), Fake::default());
+    let c = Fixture::new(dir.path(), exact(), Fake::default());
     let three = c.open(&sample);
     assert!(three.file_names()[0].ends_with(".blob.data"));
     sample.check(&three, 0..sample.len());
@@ -107,16 +108,16 @@ fn a_second_process_gets_a_copy_of_its_own_and_a_later_one_the_first() {
 fn a_process_that_takes_a_moment_to_die_is_waited_for() {
     let dir = tempfile::tempdir().unwrap();
     let sample = Sample::small();
-    let a = Lab::new(dir.path(), exact(), Fake::default());
+    let a = Fixture::new(dir.path(), exact(), Fake::default());
     let blob = a.open(&sample);
     sample.check(&blob, 0..sample.len());
     let dying = std::thread::spawn(move || {
         std::thread::sleep(Duration::from_millis(50));
         a.kill(vec![blob]);
     });
-    let b = Lab::new(dir.path(), exact(), Fake::default());
+    let b = Fixture::new(dir.path(), exact(), Fake::default());
     // A busy machine may take longer than the default.
-    *b.store.inner.patience.lock().unwrap() *= 120;
+    *b.store.inner.lock_wait.lock().unwrap() *= 120;
     sample.check(&b.open(&sample), 0..sample.len());
     assert_eq!(b.requests(), 0);
     dying.join().unwrap();
@@ -128,8 +129,8 @@ fn a_file_of_another_program_is_neither_believed_nor_shortened() {
     let sample = Sample::small();
     let path = dir.path().join(format!("{}.blob.data", sample.info.id));
     std::fs::write(&path, vec![0xaa; sample.plain.len() + 5000]).unwrap();
-    let lab = Lab::new(dir.path(), exact(), Fake::default());
-    let blob = lab.open(&sample);
+    let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+    let blob = fixture.open(&sample);
     sample.check(&blob, 0..sample.len());
     assert_eq!(std::fs::metadata(&path).unwrap().len(), sample.len() + 5000);
 }

@@ -19,27 +19,27 @@ fn gated() -> Fake {
 }
 
 /// Polls without a thread of its own, so that the future has done all that it can.
-fn advance(lab: &Lab, future: &mut (impl Future + Unpin)) {
-    let _runtime = lab.runtime().enter();
+fn advance(fixture: &Fixture, future: &mut (impl Future + Unpin)) {
+    let _runtime = fixture.runtime().enter();
     assert!((0..100).all(|_| (&mut *future).now_or_never().is_none()));
 }
 
 #[test]
 fn a_start_is_streamed_in_its_order_and_hits_and_unused_bytes_are_counted() {
     let dir = tempfile::tempdir().unwrap();
-    let (lab, sample) = (Lab::new(dir.path(), exact(), Fake::default()), large());
-    let blob = lab.open(&sample);
-    lab.runtime().block_on(stream_startup(chunks(&blob, [20, 3, 25, 2, 4]), lab.store.forecast(), 0));
+    let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), large());
+    let blob = fixture.open(&sample);
+    fixture.runtime().block_on(stream_startup(chunks(&blob, [20, 3, 25, 2, 4]), fixture.store.forecast(), 0));
     let span = |at: Range<usize>| sample.chunks[at.start].stored.start..sample.chunks[at.end - 1].stored.end;
-    assert_eq!(of(&lab, Urgency::Prefetch), [span(20..21), span(2..5), span(25..26)]);
+    assert_eq!(of(&fixture, Urgency::Prefetch), [span(20..21), span(2..5), span(25..26)]);
     let ready = |at: &usize| blob.ready(sample.chunks[*at].plain.clone());
     assert_eq!((0..30).filter(ready).collect::<Vec<_>>(), [2, 3, 4, 20, 25]);
 
     for at in [20, 25, 20, 9] {
-        assert!(lab.store.forecast().proves_incomplete().now_or_never().is_none());
+        assert!(fixture.store.forecast().proves_incomplete().now_or_never().is_none());
         sample.check(&blob, sample.chunks[at].plain.clone());
     }
-    assert!(lab.store.forecast().proves_incomplete().now_or_never().is_some());
+    assert!(fixture.store.forecast().proves_incomplete().now_or_never().is_some());
     let bytes = |at: &[usize]| at.iter().map(|at| blob.stored_len(*at)).sum::<u64>();
     let sums = prefetch_metrics(std::slice::from_ref(&blob));
     assert_eq!([sums.hit_chunks, sums.unused_chunks, sums.missed_chunks], [2, 3, 1]);
@@ -53,32 +53,32 @@ fn a_start_is_streamed_in_its_order_and_hits_and_unused_bytes_are_counted() {
 fn prefetch_has_one_mebibyte_on_the_way_while_a_reader_waits() {
     let dir = tempfile::tempdir().unwrap();
     let options = Options { amplify: 1 << 20, ..exact() };
-    let (lab, sample) = (Lab::new(dir.path(), options, gated()), large());
-    let blob = lab.open(&sample);
+    let (fixture, sample) = (Fixture::new(dir.path(), options, gated()), large());
+    let blob = fixture.open(&sample);
     let mut buf = [0; 10];
     let mut reader = Box::pin(blob.read(&mut buf, 0));
-    advance(&lab, &mut reader);
+    advance(&fixture, &mut reader);
     let mut all = Box::pin(blob.fill(0..sample.len(), Urgency::Prefetch));
-    advance(&lab, &mut all);
-    let asked = || of(&lab, Urgency::Prefetch).iter().map(|range| range.end - range.start).sum::<u64>();
+    advance(&fixture, &mut all);
+    let asked = || of(&fixture, Urgency::Prefetch).iter().map(|range| range.end - range.start).sum::<u64>();
     assert!((1..=1 << 20).contains(&asked()), "{}", asked());
-    lab.fake.gate.as_ref().unwrap().add_permits(100);
-    lab.runtime().block_on(all).unwrap();
+    fixture.fake.gate.as_ref().unwrap().add_permits(100);
+    fixture.runtime().block_on(all).unwrap();
     assert!(asked() > 1 << 20);
 }
 
 #[test]
 fn the_stream_continues_where_a_reader_has_overtaken_it_and_yields_when_it_is_wrong() {
     let dir = tempfile::tempdir().unwrap();
-    let (lab, sample) = (Lab::new(dir.path(), exact(), gated()), Sample::new(5, &[1 << 20; 13]));
-    let (blob, forecast) = (lab.open(&sample), lab.store.forecast());
+    let (fixture, sample) = (Fixture::new(dir.path(), exact(), gated()), Sample::new(5, &[1 << 20; 13]));
+    let (blob, forecast) = (fixture.open(&sample), fixture.store.forecast());
     let mut stream = Box::pin(stream_startup(chunks(&blob, 0..12), forecast, 0));
-    advance(&lab, &mut stream);
+    advance(&fixture, &mut stream);
     assert!(forecast.missed(&sample.chunks[10..11]) && !forecast.is_poor());
     assert!((0..32).all(|_| !forecast.missed(&sample.chunks[12..])) && forecast.is_poor());
-    lab.fake.gate.as_ref().unwrap().add_permits(100);
-    lab.runtime().block_on(stream);
-    let asked = of(&lab, Urgency::Prefetch);
+    fixture.fake.gate.as_ref().unwrap().add_permits(100);
+    fixture.runtime().block_on(stream);
+    let asked = of(&fixture, Urgency::Prefetch);
     let place = |at: usize| asked.iter().position(|range| range.contains(&sample.chunks[at].stored.start)).unwrap();
     assert!(place(0) < place(10) && place(11) < place(8), "{asked:?}");
 }
@@ -88,46 +88,48 @@ fn a_mirror_that_fetches_whole_pieces_is_asked_for_few_at_once() {
     let sample = Sample::new(5, &[[100, 900_000, 900_000, 900_000, 900_000]; 6].concat());
     for (whole_pieces, at_once) in [(true, 4), (false, 6)] {
         let dir = tempfile::tempdir().unwrap();
-        let lab = Lab::new(dir.path(), exact(), Fake { whole_pieces, ..gated() });
-        let wanted = chunks(&lab.open(&sample), (0..30).step_by(5));
-        advance(&lab, &mut Box::pin(stream_startup(wanted, lab.store.forecast(), 0)));
-        assert_eq!(lab.requests(), at_once);
+        let fixture = Fixture::new(dir.path(), exact(), Fake { whole_pieces, ..gated() });
+        let wanted = chunks(&fixture.open(&sample), (0..30).step_by(5));
+        advance(&fixture, &mut Box::pin(stream_startup(wanted, fixture.store.forecast(), 0)));
+        assert_eq!(fixture.requests(), at_once);
     }
 }
 
 #[test]
 fn a_chunk_is_served_before_the_rest_of_its_request_has_arrived() {
     let dir = tempfile::tempdir().unwrap();
-    let (lab, sample) = (Lab::new(dir.path(), Options { amplify: 1 << 20, ..exact() }, Fake::default()), large());
-    let blob = lab.open(&sample);
-    *lab.fake.faults.lock().unwrap() = vec![Fault::Stall];
+    let (fixture, sample) =
+        (Fixture::new(dir.path(), Options { amplify: 1 << 20, ..exact() }, Fake::default()), large());
+    let blob = fixture.open(&sample);
+    *fixture.fake.faults.lock().unwrap() = vec![Fault::Stall];
     let (ahead, plain) = (blob.clone(), 0..sample.chunks[4].plain.end);
-    lab.runtime().spawn(async move { ahead.fill(plain, Urgency::Prefetch).await });
+    fixture.runtime().spawn(async move { ahead.fill(plain, Urgency::Prefetch).await });
     eventually("the first chunks are there", || blob.ready(0..sample.chunks[3].plain.end));
     sample.check(&blob, sample.chunks[3].plain.clone());
     assert!(!blob.ready(sample.chunks[4].plain.clone()));
-    assert_eq!(lab.requests(), 1);
+    assert_eq!(fixture.requests(), 1);
 }
 
 #[test]
 fn bytes_of_an_attempt_that_failed_are_never_served_with_or_without_digests() {
     for has_digests in [true, false] {
         let dir = tempfile::tempdir().unwrap();
-        let (lab, mut sample) =
-            (Lab::new(dir.path(), Options { amplify: 4 << 20, ..exact() }, Fake::default()), large());
+        let (fixture, mut sample) =
+            (Fixture::new(dir.path(), Options { amplify: 4 << 20, ..exact() }, Fake::default()), large());
         sample.chunks.iter_mut().for_each(|chunk| chunk.digest = chunk.digest.filter(|_| has_digests));
-        let blob = lab.open(&sample);
-        *lab.fake.faults.lock().unwrap() = vec![Fault::WrongAttempt];
+        let blob = fixture.open(&sample);
+        *fixture.fake.faults.lock().unwrap() = vec![Fault::WrongAttempt];
         sample.check(&blob, 0..sample.len());
-        assert_eq!((lab.requests(), blob.counters().corrupt_chunks.get()), (1, 0));
+        assert_eq!((fixture.requests(), blob.counters().corrupt_chunks.get()), (1, 0));
     }
 }
 
 #[test]
 fn the_cap_of_a_profile_counts_the_gaps_between_its_chunks() {
     let dir = tempfile::tempdir().unwrap();
-    let (lab, sample) = (Lab::new(dir.path(), exact(), Fake::default()), Sample::new(3, &[[10, 16_000]; 200].concat()));
-    let blob = lab.open(&sample);
+    let (fixture, sample) =
+        (Fixture::new(dir.path(), exact(), Fake::default()), Sample::new(3, &[[10, 16_000]; 200].concat()));
+    let blob = fixture.open(&sample);
     let bytes = |cap| plan(&chunks(&blob, (0..400).step_by(2)), cap).iter().map(|request| request.stored).sum::<u64>();
     assert!(bytes(u64::MAX) > 1 << 20);
     assert!((1..=1 << 20).contains(&bytes(1 << 20)));
@@ -136,23 +138,23 @@ fn the_cap_of_a_profile_counts_the_gaps_between_its_chunks() {
 #[test]
 fn related_files_stay_within_their_budget_and_do_not_count_as_read() {
     let dir = tempfile::tempdir().unwrap();
-    let (lab, sample) = (Lab::new(dir.path(), exact(), Fake::default()), large());
-    let (blob, fetcher) = (lab.open(&sample), RelatedFetcher::new(&lab.store, 1 << 20));
+    let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), large());
+    let (blob, fetcher) = (fixture.open(&sample), RelatedFetcher::new(&fixture.store, 1 << 20));
     let all = [Hint { blob: blob.clone(), plain: 0..sample.len() }];
-    lab.runtime().block_on(fetcher.fetch(&all, Relation::Code)).unwrap();
-    let asked: u64 = of(&lab, Urgency::Prefetch).iter().map(|range| range.end - range.start).sum();
+    fixture.runtime().block_on(fetcher.fetch(&all, Relation::Code)).unwrap();
+    let asked: u64 = of(&fixture, Urgency::Prefetch).iter().map(|range| range.end - range.start).sum();
     assert!((1..=1 << 20).contains(&asked) && fetcher.budget() == 0, "{asked}");
-    assert_eq!(lab.runtime().block_on(blob.peek(&(5..50))).unwrap(), sample.plain(5..50));
-    assert_eq!(lab.runtime().block_on(blob.peek(&sample.chunks[29].plain)), None);
+    assert_eq!(fixture.runtime().block_on(blob.peek(&(5..50))).unwrap(), sample.plain(5..50));
+    assert_eq!(fixture.runtime().block_on(blob.peek(&sample.chunks[29].plain)), None);
     assert_eq!(prefetch_metrics(&[blob]).hit_chunks, 0);
 }
 
 #[test]
 fn a_file_ends_with_its_first_short_chunk() {
     let dir = tempfile::tempdir().unwrap();
-    let lab = Lab::new(dir.path(), exact(), Fake::default());
-    let blob = lab.open(&Sample::new(3, &[8192, 8192, 100, 8192, 512]));
-    let rest = |at, most| blob.bound_now().unwrap().rest_of_file(at, most);
+    let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+    let blob = fixture.open(&Sample::new(3, &[8192, 8192, 100, 8192, 512]));
+    let rest = |at, most| blob.try_cached().unwrap().rest_of_file(at, most);
     assert_eq!([0, 2, 4].map(|at| rest(at, u64::MAX)), [blob.stored_len(1) + blob.stored_len(2), 0, 0]);
     assert_eq!(rest(0, 1), blob.stored_len(1));
 }
