@@ -26,11 +26,15 @@ pub(crate) use recipe::Recipe;
 
 mod attributes;
 mod bootstrap;
+#[path = "prefetch/profile/files.rs"]
 mod learning;
 mod paths;
+#[path = "prefetch/stages.rs"]
 mod prefetch;
 mod recipe;
+#[path = "prefetch/related.rs"]
 mod related;
+#[path = "fetch/table.rs"]
 mod table;
 
 /// Why an image cannot be mounted. The texts begin as those of the program we replace do, for whoever looks for them.

@@ -22,6 +22,7 @@ pub mod instance;
 pub mod limits;
 pub mod log;
 pub mod metrics;
+#[path = "prefetch/profile.rs"]
 mod profile;
 pub mod store;
 mod sys;

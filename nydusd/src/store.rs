@@ -13,30 +13,54 @@
 //! The promise: bytes are read, from file or memory, only after they matched the digest that *this* image names; no
 //! failure is remembered; a read that a source can serve does not fail because of the cache.
 
+#[path = "prefetch/window.rs"]
 mod ahead;
+#[path = "fetch/stream.rs"]
 mod arrivals;
+#[path = "reader.rs"]
 mod blob;
+#[path = "cache/view.rs"]
 mod bound;
+#[path = "cache/blob.rs"]
 mod cache;
+#[path = "cache/file.rs"]
 mod cache_file;
+#[path = "cache/claim.rs"]
 mod claim;
+#[path = "fetch/counters.rs"]
 mod counters;
+#[path = "fetch/error.rs"]
 mod error;
+#[path = "fetch/transfer.rs"]
 mod fill;
+#[path = "prefetch/recorder.rs"]
 mod first_reads;
+#[path = "prefetch/forecast.rs"]
 mod forecast;
+#[path = "prefetch/metrics.rs"]
 mod hits;
+#[path = "cache/layout.rs"]
 mod layout;
+#[path = "fetch/queue.rs"]
 mod link;
+#[path = "prefetch/bulk.rs"]
 mod prefetch;
+#[path = "cache/chunk_map.rs"]
 mod ready;
+#[path = "prefetch/related/fetcher.rs"]
 mod related;
+#[path = "cache/ranges.rs"]
 mod runs;
+#[path = "cache/memory.rs"]
 mod shelf;
+#[path = "fetch/source.rs"]
 mod source;
+#[path = "prefetch/startup.rs"]
 mod startup;
 #[cfg(test)]
+#[path = "reader/tests.rs"]
 mod tests;
+#[path = "cache/usage.rs"]
 mod usage;
 
 use std::collections::HashMap;

@@ -1,12 +1,20 @@
 //! The store against a backend whose faults are known.
 
+#[path = "tests/basics.rs"]
 mod basics;
+#[path = "tests/disks.rs"]
 mod disks;
+#[path = "tests/fake.rs"]
 pub(super) mod fake;
+#[path = "tests/kills.rs"]
 mod kills;
+#[path = "tests/model.rs"]
 mod model;
+#[path = "tests/prefetching.rs"]
 mod prefetching;
+#[path = "tests/sharing.rs"]
 mod sharing;
+#[path = "tests/streaming.rs"]
 mod streaming;
 
 use std::ops::Range;

@@ -9,6 +9,7 @@
 //! | a module | its package |
 //! | modules of two packages in one directory | the other packages there |
 
+#[path = "related/index.rs"]
 mod index;
 
 use std::collections::{HashMap, HashSet};

@@ -5,7 +5,9 @@
 //! 3. The files that the mount names, or else the image's own table, which `nydusify convert` fills with what the first start will read.
 //! 4. What of these exceeds the limits of a start, and whole blobs where the configuration asks for them ([`hints`]).
 
+#[path = "bulk_list.rs"]
 mod hints;
+#[path = "file_list.rs"]
 pub(super) mod list;
 
 use std::sync::Arc;
