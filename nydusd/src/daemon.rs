@@ -25,7 +25,7 @@ use crate::fuse::namespace::{Changed, TreeError};
 use crate::fuse::{Namespace, Session};
 use crate::instance::{Instance, InstanceError};
 use crate::log::LevelControl;
-use crate::store::Store;
+use crate::reader::Store;
 
 mod mounts;
 mod reopen;

@@ -8,34 +8,27 @@ use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
 use nydus_rafs::blob::section::SectionError;
-use nydus_rafs::{BlobId, Bootstrap, FormatError, Ino};
+use nydus_rafs::{Bootstrap, FormatError, Ino};
 use nydus_registry::http::Pools;
 use nydus_registry::{Credential, CredentialSource, Route, RouteOptions, SourceError};
 use serde_json::value::RawValue;
 use tokio::runtime::Handle;
-use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{Config, ConfigError, Extensions, Prefetch};
+use crate::cache::CacheError;
+use crate::config::{Config, ConfigError, Extensions};
 use crate::events::EventLog;
+use crate::fetch::{Counters, Table};
 use crate::metrics::FsCounters;
-use crate::store::{Blob, Counters, Options, Store, StoreError};
+use crate::prefetch::Image;
+use crate::reader::{BlobReader, Options, Store};
 
-pub(crate) use learning::list as learned_files;
 pub(crate) use recipe::Recipe;
 
 mod attributes;
 mod bootstrap;
-#[path = "prefetch/profile/files.rs"]
-mod learning;
 mod paths;
-#[path = "prefetch/stages.rs"]
-mod prefetch;
 mod recipe;
-#[path = "prefetch/related.rs"]
-mod related;
-#[path = "fetch/table.rs"]
-mod table;
 
 /// Why an image cannot be mounted. The texts begin as those of the program we replace do, for whoever looks for them.
 #[derive(Debug, thiserror::Error)]
@@ -83,7 +76,7 @@ pub enum InstanceError {
     },
     /// The cache cannot be used.
     #[error("RAFS failed to handle request, Failed to configure device: {0}")]
-    Store(#[from] StoreError),
+    Store(#[from] CacheError),
     /// The backend cannot be used.
     #[error("RAFS failed to handle request, Failed to configure device: {0}")]
     Backend(Box<SourceError>),
@@ -110,8 +103,8 @@ pub struct Spec {
 pub struct Instance {
     spec: Spec,
     extensions: Extensions,
-    bootstrap: Bootstrap<Vec<u8>>,
-    blobs: Vec<Arc<Blob>>,
+    bootstrap: Arc<Bootstrap<Vec<u8>>>,
+    blobs: Vec<Arc<BlobReader>>,
     route: Route,
     store: Store,
     counters: FsCounters,
@@ -119,8 +112,6 @@ pub struct Instance {
     mounted_at: SystemTime,
     owner: (u32, u32),
     stop: CancellationToken,
-    /// The files that readers begin, for [`related`].
-    begun: OnceLock<mpsc::Sender<Ino>>,
     /// Found out when somebody asks.
     any_xattrs: OnceLock<bool>,
     /// Made for the first file handle.
@@ -157,13 +148,13 @@ impl Instance {
         for (index, info) in (0u16..).zip(bootstrap.blobs()) {
             let damaged = |source| InstanceError::Bootstrap { path: spec.source.clone(), source };
             let known = bootstrap.chunks(index).map_err(damaged)?;
-            let table = table::of(info, known, &spec.source, &store, &route);
+            let table = Table::of(info, known, &spec.source, &store.context.dir, &route);
             blobs.push(store.blob(info, table, route.clone())?);
         }
         let rafs = &spec.config.rafs;
         Ok(Self {
             counters: FsCounters::new(rafs.iostats_files, rafs.access_pattern, rafs.latest_read_files),
-            bootstrap,
+            bootstrap: Arc::new(bootstrap),
             blobs,
             route,
             store,
@@ -171,7 +162,6 @@ impl Instance {
             mounted_at: SystemTime::now(),
             owner: (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw()),
             stop: CancellationToken::new(),
-            begun: OnceLock::new(),
             any_xattrs: OnceLock::new(),
             paths: OnceLock::new(),
             recipe: OnceLock::new(),
@@ -195,10 +185,18 @@ impl Instance {
         self.extensions.small_inode_numbers
     }
 
-    /// Returns whether starts are learned and streamed. Local blobs are at hand anyway.
-    fn prepares_starts(&self) -> bool {
-        let wanted = self.extensions.startup_prefetch && self.spec.config.rafs.prefetch != Prefetch::REFUSED;
-        wanted && self.store.keeps() && self.route.kind() == "registry"
+    /// Returns the parts that prefetch works on.
+    pub(crate) fn image(&self) -> Image {
+        Image {
+            bootstrap: self.bootstrap.clone(),
+            blobs: self.blobs.iter().map(|blob| blob.fetcher.clone()).collect(),
+            route: self.route.clone(),
+            cache_dir: self.store.context.dir.path().map(Path::to_owned),
+            config: self.spec.config.rafs.prefetch,
+            startup_prefetch: self.extensions.startup_prefetch,
+            files: self.spec.prefetch_files.clone(),
+            stop: self.stop.clone(),
+        }
     }
 
     /// Says in the log what is mounted, in one line. Which mirrors are asked is said by the route when it is opened.
@@ -215,24 +213,13 @@ impl Instance {
     }
 
     /// Begins to learn what the start of a program in this image reads.
-    pub(crate) fn learn(&self, runtime: &Handle) {
-        learning::start(self, runtime);
+    pub(crate) fn record_profile(&self, runtime: &Handle) {
+        self.store.prefetcher.record(&self.image(), runtime);
     }
 
     /// Begins to fetch in the background what earlier starts have read, and what the configuration says.
     pub fn start_prefetch(self: &Arc<Self>, runtime: &Handle) {
-        if self.store.keeps() {
-            prefetch::start(self, runtime);
-            related::start(self, runtime);
-        }
-    }
-
-    /// Notes that a reader wants the first bytes of a file.
-    pub(crate) fn begin(&self, file: Ino) {
-        // Full or closed once the limits of a start are reached.
-        if let Some(room) = self.begun.get().and_then(|begun| begun.try_reserve().ok()) {
-            room.send(file);
-        }
+        self.store.prefetcher.start(self.image(), runtime);
     }
 
     /// Changes a value while mounted: `registry_auth`, the base64 of `user:password`. Other keys are named in the log.
@@ -297,12 +284,12 @@ impl Instance {
     }
 
     /// Returns the blob that extents call `index`.
-    pub fn blob(&self, index: u16) -> Option<&Arc<Blob>> {
+    pub fn blob(&self, index: u16) -> Option<&Arc<BlobReader>> {
         self.blobs.get(usize::from(index))
     }
 
     /// Returns the blobs.
-    pub fn blobs(&self) -> &[Arc<Blob>] {
+    pub fn blobs(&self) -> &[Arc<BlobReader>] {
         &self.blobs
     }
 
@@ -351,21 +338,5 @@ impl Instance {
 impl Drop for Instance {
     fn drop(&mut self) {
         self.stop.cancel();
-    }
-}
-
-/// Returns the blob id that a file name stands for: what is before its first dot.
-fn named_by(path: &Path) -> Option<BlobId> {
-    path.file_name()?.to_str()?.split('.').next()?.parse().ok()
-}
-
-/// Walking a large tree takes a while: not on a thread that serves others.
-async fn compute<T: Send + 'static>(instance: &Arc<Instance>, work: impl FnOnce(&Instance) -> T + Send + 'static) -> T {
-    let instance = instance.clone();
-    match tokio::task::spawn_blocking(move || work(&instance)).await {
-        Ok(done) => done,
-        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-        // The runtime shuts down, and drops this task next.
-        Err(_) => std::future::pending().await,
     }
 }

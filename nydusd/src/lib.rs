@@ -1,29 +1,32 @@
-//! Gives RAFS images to the kernel.
+//! Serves RAFS images to the kernel.
 //!
-//! A [`daemon::Daemon`] holds one FUSE mount ([`fuse`]) under which any number of images appear, each an
-//! [`instance::Instance`]: a bootstrap in memory, and blobs whose chunks come through the [`store`] from the cache
-//! directory or from where the configuration ([`config`]) says. A snapshotter talks to it over a unix socket ([`api`]).
+//! A [`daemon::Daemon`] has one FUSE mount ([`fuse`]) with any number of images below it. Each is an [`instance::Instance`]: a bootstrap
+//! in memory and a [`reader`] for each blob, which takes chunks from the [`cache`] or has them [`fetch`]ed from the backend in its
+//! [`config`]. A snapshotter controls the daemon through the [`api`] on a unix socket.
 #![deny(unsafe_code)]
 
 pub mod activation;
 pub mod api;
 pub mod backend_source;
 pub mod build;
+pub mod cache;
 pub mod cli;
 mod clock;
-
+mod compat;
 pub mod config;
 pub mod crashed;
 pub mod daemon;
 pub mod events;
 pub mod failover;
+pub mod fetch;
 pub mod fuse;
 pub mod instance;
 pub mod limits;
 pub mod log;
 pub mod metrics;
-#[path = "prefetch/profile.rs"]
-mod profile;
-pub mod store;
+mod prefetch;
+pub mod reader;
 mod sys;
 mod trace;
+
+pub use compat::*;

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context, bail};
+use nydus_registry::BackendKind;
 use nydus_registry::{input, text};
 use nydusd::api::server;
 use nydusd::backend_source::{BACKEND_SOURCE, BackendSource};
@@ -244,7 +245,7 @@ fn commanded(invocation: &Invocation) -> anyhow::Result<Option<(Spec, config::Ex
                 config::Template::load(path).with_context(|| format!("could not use {}", path.display()))?;
             // A pull secret that must not be in a file.
             if let Ok(auth) = std::env::var("IMAGE_PULL_AUTH")
-                && template.backend_kind() == "registry"
+                && template.backend_type() == Some(BackendKind::Registry)
             {
                 template.set_backend("auth", auth);
             }

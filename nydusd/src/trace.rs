@@ -121,7 +121,7 @@ impl Trace {
     }
 
     /// A reader waited for chunks from `from` to now.
-    pub(crate) fn waited(&self, blob: &BlobId, chunks: Range<usize>, from: Instant) {
+    pub(crate) fn record_wait(&self, blob: &BlobId, chunks: Range<usize>, from: Instant) {
         if self.is_on() {
             let span = Span { blob: blob.clone(), chunks, from, to: Instant::now() };
             self.note(|log| log.waits.push(span));

@@ -52,6 +52,7 @@ pub enum ChunkError {
 pub struct Verified<'c> {
     chunk: &'c Chunk,
     bytes: Vec<u8>,
+    is_checked: bool,
 }
 
 /// Decodes chunks out of the same stored bytes one after the other, and opens a batch or a piece of a gzip stream once for
@@ -84,7 +85,7 @@ impl Decoder {
         if chunk.crc32.is_some_and(|crc| crc != crc32c::crc32c(&bytes)) {
             return Err(ChunkError::Mismatch { chunk: chunk.index });
         }
-        Ok(Verified { chunk, bytes })
+        Ok(Verified { chunk, bytes, is_checked: false })
     }
 
     fn plain(&mut self, chunk: &Chunk, stored: &[u8]) -> Result<Vec<u8>, ChunkError> {
@@ -144,7 +145,7 @@ impl<'c> Verified<'c> {
         if bytes.len() as u64 != chunk.plain_len() || chunk.algorithm.digest(&bytes) != digest {
             return Err(ChunkError::Mismatch { chunk: chunk.index });
         }
-        Ok(Self { chunk, bytes })
+        Ok(Self { chunk, bytes, is_checked: true })
     }
 
     /// Decodes stored bytes without comparing digests.
@@ -163,6 +164,11 @@ impl<'c> Verified<'c> {
     /// Returns the plain bytes and forgets which chunk they are.
     pub fn into_bytes(self) -> Vec<u8> {
         self.bytes
+    }
+
+    /// Returns whether the bytes were compared with a digest, which [`Self::trusting`] skips.
+    pub fn is_checked(&self) -> bool {
+        self.is_checked
     }
 
     /// Returns the chunk.

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+pub use crate::prefetch::PrefetchMetrics;
+
 /// The state of a daemon as it reports it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
@@ -215,27 +217,6 @@ pub struct BackendMetrics {
     pub read_count_block_size_dist: [u64; 8],
     /// Requests by latency and size.
     pub read_latency_sizes_dist: [[u64; 8]; 8],
-}
-
-/// What became of the chunks that were fetched since an image was mounted. Bytes are stored bytes.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-#[non_exhaustive]
-pub struct PrefetchMetrics {
-    /// Chunks that prefetch or read-ahead brought, and that were read.
-    pub hit_chunks: u64,
-    /// Their bytes.
-    pub hit_bytes: u64,
-    /// Chunks that prefetch or read-ahead brought, and that were not read so far.
-    pub unused_chunks: u64,
-    /// Their bytes.
-    pub unused_bytes: u64,
-    /// Chunks that a reader had to request itself.
-    pub missed_chunks: u64,
-    /// Their bytes.
-    pub missed_bytes: u64,
-    /// The pieces of 1 MiB that hits and misses lie in: what a mirror fetches for them.
-    pub read_pieces: u64,
 }
 
 /// Counters of the cache of chunks.

@@ -9,13 +9,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 
 use bytes::Bytes;
-use nydus_rafs::{BlobId, Chunk};
+use nydus_rafs::{BlobId, Chunk, Verified};
 
-use super::cache_file::{CacheFile, MODIFIED, Written};
-use super::claim::{ChunkState, Claim, Claims, Slot};
+use super::chunk_map::{Record, overlapping};
+use super::claim::{Claim, Claims};
+use super::file::{CacheFile, MODIFIED, Written};
 use super::layout::{Layout, same_bytes};
 use super::memory::MemoryFallback;
-use super::ready::overlapping;
+use super::state::{ChunkState, Slot};
 
 /// The cache file of a blob, the chunks of its images, and who fetches them.
 #[derive(Debug)]
@@ -40,7 +41,7 @@ pub(super) struct Conflict;
 
 /// What became of verified bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Stored {
+pub(crate) enum Stored {
     /// They are in the cache file.
     File,
     /// They are in memory for a while.
@@ -111,22 +112,35 @@ impl BlobCache {
         })
     }
 
-    fn initial_state(&self, known: &super::ready::Record, chunk: &Chunk) -> ChunkState {
+    fn initial_state(&self, known: &Record, chunk: &Chunk) -> ChunkState {
         let checkable = chunk.digest.is_some();
-        match (known.sure, known.verified || !self.verify, checkable) {
+        match (known.is_trusted, known.verified || !self.verify, checkable) {
             (true, true, _) | (true, false, false) => ChunkState::Ready,
             (_, _, true) => ChunkState::Unverified,
             (false, _, false) => ChunkState::Absent,
         }
     }
 
-    /// Puts a chunk's verified bytes where they can be read again, and settles the claim.
-    pub(super) fn insert(&self, claim: Claim, bytes: &Bytes, verified: bool) -> Stored {
+    /// Publishes a chunk to its waiters and stores it.
+    pub(super) fn insert(&self, claim: Claim, verified: Verified<'_>) -> (Bytes, Stored) {
+        debug_assert!(std::ptr::eq(claim.chunk(), verified.chunk()));
+        let (checked, bytes) = (verified.is_checked(), Bytes::from(verified.into_bytes()));
+        let stored = self.store(claim, &bytes, checked);
+        (bytes, stored)
+    }
+
+    pub(super) fn restore(&self, claim: Claim) -> Result<Bytes, Claim> {
+        let Some((bytes, checked)) = self.memory.get(self.key(claim.chunk())) else { return Err(claim) };
+        self.store(claim, &bytes, checked);
+        Ok(bytes)
+    }
+
+    fn store(&self, claim: Claim, bytes: &Bytes, checked: bool) -> Stored {
         claim.publish(bytes.clone());
         for _ in 0..2 {
             let commit_lock = self.commit_lock.read().unwrap_or_else(PoisonError::into_inner);
             let Some(file) = &self.file else { break };
-            match file.write(claim.chunk(), bytes, verified) {
+            match file.write(claim.chunk(), bytes, checked) {
                 Ok(Written::Yes) => {
                     claim.commit();
                     return Stored::File;
@@ -141,14 +155,9 @@ impl BlobCache {
                 }
             }
         }
-        self.memory.put(self.key(claim.chunk()), bytes.clone());
+        self.memory.put(self.key(claim.chunk()), (bytes.clone(), checked));
         drop(claim);
         Stored::Memory
-    }
-
-    /// Returns the bytes of a chunk that the cache file did not take, if they are still at hand.
-    pub(super) fn in_memory(&self, chunk: &Chunk) -> Option<Bytes> {
-        self.memory.get(self.key(chunk))
     }
 
     fn key(&self, chunk: &Chunk) -> (usize, u64) {
@@ -191,18 +200,26 @@ impl BlobCache {
         is_intact
     }
 
-    /// Records that the cache file holds what was left in it, and settles the claim. `invalidations` is their number before the
-    /// file was read.
-    pub(super) fn confirm(&self, claim: Claim, bytes: Bytes, invalidations: u64) {
-        claim.publish(bytes);
+    pub(super) fn revalidate(&self, mut claim: Claim) -> Result<Bytes, Claim> {
+        let invalidations = self.invalidations();
+        let (Some(file), Some(bytes)) = (&self.file, self.read_verified(claim.chunk())) else {
+            claim.mark_absent();
+            return Err(claim);
+        };
+        claim.publish(bytes.clone());
         let _shared = self.commit_lock.read().unwrap_or_else(PoisonError::into_inner);
-        if self.invalidations() != invalidations {
-            return;
-        }
-        if let Some(file) = &self.file {
+        if self.invalidations() == invalidations {
             file.record(claim.chunk(), true);
+            claim.commit();
         }
-        claim.commit();
+        Ok(bytes)
+    }
+
+    /// Returns a chunk from the cache file if it matches its digest.
+    pub(super) fn read_verified(&self, chunk: &Chunk) -> Option<Bytes> {
+        let mut bytes = vec![0; usize::try_from(chunk.plain_len()).ok()?];
+        self.file()?.read(&mut bytes, chunk.plain.start).ok()?;
+        Some(Verified::check(chunk, bytes).ok()?.into_bytes().into())
     }
 
     /// Looks at a chunk that could not be read although it was ready.

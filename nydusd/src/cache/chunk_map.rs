@@ -89,7 +89,7 @@ pub(super) struct Record {
     /// Whether its bytes were checked when they came.
     pub(super) verified: bool,
     /// Whether its bytes are in the cache file for certain.
-    pub(super) sure: bool,
+    pub(super) is_trusted: bool,
     at: u64,
 }
 
@@ -202,7 +202,7 @@ fn decode(blob: &BlobId, bytes: &[u8], at: u64) -> Option<(Record, u32)> {
         _ => return None,
     };
     let plain = start..start.checked_add(len)?;
-    Some((Record { plain, digest, verified: bytes[49] == 1, sure: false, at }, u32_at(bytes, 12)))
+    Some((Record { plain, digest, verified: bytes[49] == 1, is_trusted: false, at }, u32_at(bytes, 12)))
 }
 
 impl ChunkMap {
@@ -336,7 +336,7 @@ impl ChunkMap {
             for key in overlapping(&all, &known.plain) {
                 all.remove(&key);
             }
-            all.insert(known.plain.start, Record { sure: session >= trusted_from, ..known });
+            all.insert(known.plain.start, Record { is_trusted: session >= trusted_from, ..known });
         })?;
         Ok(all)
     }

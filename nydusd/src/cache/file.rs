@@ -28,10 +28,10 @@ use std::time::{Duration, Instant, SystemTime};
 use nydus_rafs::{Algorithm, BlobId, Chunk};
 use nydus_registry::private;
 
-use super::ready::ChunkMap;
+use super::chunk_map::ChunkMap;
 
 /// Copies of one blob that a directory holds at most; whoever comes later works without a cache.
-pub(super) const MAX_COPIES: u32 = 16;
+const MAX_COPIES: u32 = 16;
 /// What the log says of a file that is not as we left it.
 pub(super) const MODIFIED: &str = "another program changed it";
 /// Names longer than this leave no room for what is appended to them.
@@ -66,19 +66,23 @@ pub(super) enum Written {
 /// What the name of a data file says after the blob's.
 const DATA: &str = ".blob.data";
 
-/// Returns the name of a blob's data file.
-pub(super) fn data_name(blob: &BlobId) -> String {
+/// Returns the part of a blob's file names before the extension.
+pub(super) fn stem(blob: &BlobId) -> String {
     let name = blob.as_str();
-    if name.len() <= MAX_NAME {
-        format!("{name}{DATA}")
-    } else {
-        format!("{}{DATA}", Algorithm::Blake3.digest(name.as_bytes()))
-    }
+    if name.len() <= MAX_NAME { name.to_owned() } else { Algorithm::Blake3.digest(name.as_bytes()).to_string() }
+}
+
+/// Returns whether `path` is a regular file with a name from [`data_path`].
+pub(super) fn is_data_file(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let is_copy = |suffix: &str| suffix.strip_prefix('.').is_some_and(|n| n.parse::<u32>().is_ok());
+    name.rsplit_once(DATA).is_some_and(|(_, suffix)| suffix.is_empty() || is_copy(suffix))
+        && path.symlink_metadata().is_ok_and(|metadata| metadata.is_file())
 }
 
 /// Returns the path of the `n`th copy of a blob's data file.
 pub(super) fn data_path(dir: &Path, blob: &BlobId, n: u32) -> PathBuf {
-    let name = data_name(blob);
+    let name = format!("{}{DATA}", stem(blob));
     dir.join(if n == 0 { name } else { format!("{name}.{n}") })
 }
 

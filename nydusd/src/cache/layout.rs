@@ -9,24 +9,24 @@ use std::sync::Arc;
 
 use nydus_rafs::{Chunk, ChunkTable};
 
-use super::claim::Slot;
+use super::state::Slot;
 
 /// The largest chunk believed, plain: twice what the format allows, for builders who round up.
 const MAX_PLAIN: u64 = 32 << 20;
 /// The largest chunk believed, stored; incompressible bytes grow a little.
 const MAX_STORED: u64 = 64 << 20;
 /// Files lie at multiples of this in the plain address space; what is between belongs to nobody and reads as zeros.
-pub(super) const BLOCK: u64 = 4096;
+pub(crate) const BLOCK: u64 = 4096;
 
 /// The chunks, in the order of their plain bytes, and their slots.
 #[derive(Debug)]
-pub(super) struct Layout {
+pub(crate) struct Layout {
     chunks: Box<[Chunk]>,
     slots: Box<[Arc<Slot>]>,
 }
 
 /// Puts a table in order: no overlaps, no doubles, no monsters. The text says what is wrong.
-pub(super) fn checked(table: &ChunkTable) -> Result<Vec<Chunk>, String> {
+pub(super) fn validate(table: &ChunkTable) -> Result<Vec<Chunk>, String> {
     let mut chunks: Vec<Chunk> = Vec::with_capacity(table.all().len());
     for chunk in table.all() {
         let (plain, stored) = (&chunk.plain, &chunk.stored);
@@ -74,34 +74,34 @@ pub(super) fn same_bytes(a: &Chunk, b: &Chunk) -> bool {
 }
 
 impl Layout {
-    /// Joins chunks from [`checked`] and their slots.
+    /// Joins chunks from [`validate`] and their slots.
     pub(super) fn new(chunks: Vec<Chunk>, slots: Vec<Arc<Slot>>) -> Self {
         debug_assert_eq!(chunks.len(), slots.len());
         Self { chunks: chunks.into(), slots: slots.into() }
     }
 
     /// Returns all chunks.
-    pub(super) fn chunks(&self) -> &[Chunk] {
+    pub(crate) fn chunks(&self) -> &[Chunk] {
         &self.chunks
     }
 
     /// Returns the chunk at position `at`.
-    pub(super) fn chunk(&self, at: usize) -> &Chunk {
+    pub(crate) fn chunk(&self, at: usize) -> &Chunk {
         &self.chunks[at]
     }
 
     /// Returns its slot.
-    pub(super) fn slot(&self, at: usize) -> &Arc<Slot> {
+    pub(crate) fn slot(&self, at: usize) -> &Arc<Slot> {
         &self.slots[at]
     }
 
     /// Returns all slots.
-    pub(super) fn slots(&self) -> &[Arc<Slot>] {
+    pub(crate) fn slots(&self) -> &[Arc<Slot>] {
         &self.slots
     }
 
     /// Returns the positions of the chunks that hold at least one byte of `plain`.
-    pub(super) fn covering(&self, plain: &Range<u64>) -> Range<usize> {
+    pub(crate) fn covering(&self, plain: &Range<u64>) -> Range<usize> {
         if plain.is_empty() {
             return 0..0;
         }
@@ -115,7 +115,7 @@ impl Layout {
     }
 
     /// Returns the first bytes of `plain` that are neither in a chunk nor between a chunk's end and its block's end.
-    pub(super) fn outside(&self, plain: &Range<u64>) -> Option<Range<u64>> {
+    pub(crate) fn outside(&self, plain: &Range<u64>) -> Option<Range<u64>> {
         let at = self.covering(plain);
         let padded = |end: u64| end.next_multiple_of(BLOCK);
         let mut known = match at.start.checked_sub(1) {
@@ -129,11 +129,5 @@ impl Layout {
             known = padded(chunk.plain.end);
         }
         (known < plain.end).then_some(known..plain.end)
-    }
-
-    /// Returns whether all of `plain` can be read at once, and nobody asked to hear of it.
-    pub(super) fn ready(&self, plain: &Range<u64>) -> bool {
-        let at = self.covering(plain);
-        self.slots[at].iter().all(|slot| slot.is_ready_unmarked()) && self.outside(plain).is_none()
     }
 }

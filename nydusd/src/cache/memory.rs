@@ -18,6 +18,8 @@ const WARN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Which cache, and the chunk's first plain byte.
 type Key = (usize, u64);
+/// Plain bytes, and whether they were compared with a digest.
+type Value = (Bytes, bool);
 
 /// The chunks, the oldest first.
 #[derive(Debug, Default)]
@@ -25,7 +27,7 @@ pub(super) struct MemoryFallback(Mutex<Entries>);
 
 #[derive(Debug, Default)]
 struct Entries {
-    chunks: VecDeque<(Key, Bytes)>,
+    chunks: VecDeque<(Key, Value)>,
     bytes: usize,
     last_warning: Option<Instant>,
 }
@@ -35,29 +37,29 @@ impl MemoryFallback {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn put(&self, key: Key, bytes: Bytes) {
+    pub(super) fn put(&self, key: Key, value: Value) {
         let mut entries = self.lock();
         if entries.chunks.iter().any(|(other, _)| *other == key) {
             return;
         }
-        entries.bytes += bytes.len();
-        entries.chunks.push_back((key, bytes));
+        entries.bytes += value.0.len();
+        entries.chunks.push_back((key, value));
         while entries.bytes > CAPACITY
-            && let Some((_, old)) = entries.chunks.pop_front()
+            && let Some((_, (old, _))) = entries.chunks.pop_front()
         {
             entries.bytes -= old.len();
         }
     }
 
-    pub(super) fn get(&self, key: Key) -> Option<Bytes> {
+    pub(super) fn get(&self, key: Key) -> Option<Value> {
         // A few dozen entries, and only where the disk is in trouble.
-        self.lock().chunks.iter().find(|(other, _)| *other == key).map(|(_, bytes)| bytes.clone())
+        self.lock().chunks.iter().find(|(other, _)| *other == key).map(|(_, value)| value.clone())
     }
 
     pub(super) fn invalidate(&self, cache: usize) {
         let mut entries = self.lock();
         entries.chunks.retain(|((other, _), _)| *other != cache);
-        entries.bytes = entries.chunks.iter().map(|(_, bytes)| bytes.len()).sum();
+        entries.bytes = entries.chunks.iter().map(|(_, (bytes, _))| bytes.len()).sum();
     }
 
     /// Says that a cache file cannot be written, now and then.

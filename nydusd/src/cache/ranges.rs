@@ -7,15 +7,20 @@
 use std::ops::Range;
 
 /// Stored bytes that nobody wants between two chunks of one request, at most.
-pub(super) const GAP: u64 = 16 << 10;
+pub(crate) const GAP: u64 = 16 << 10;
 
 /// Groups `items` by neighbourhood of their stored bytes. A group spans at most `max` bytes unless one item does.
-pub(super) fn group<T>(items: Vec<T>, stored: impl Fn(&T) -> Range<u64>, max: u64) -> Vec<Vec<T>> {
-    group_over(items, stored, max, GAP)
+pub(crate) fn group<T>(items: Vec<T>, stored: impl Fn(&T) -> Range<u64>, max: u64) -> Vec<Vec<T>> {
+    group_with_gap(items, stored, max, GAP)
 }
 
 /// The same with another gap.
-pub(super) fn group_over<T>(mut items: Vec<T>, stored: impl Fn(&T) -> Range<u64>, max: u64, gap: u64) -> Vec<Vec<T>> {
+pub(crate) fn group_with_gap<T>(
+    mut items: Vec<T>,
+    stored: impl Fn(&T) -> Range<u64>,
+    max: u64,
+    gap: u64,
+) -> Vec<Vec<T>> {
     items.sort_by_key(|item| stored(item).start);
     let mut groups: Vec<Vec<T>> = Vec::new();
     let mut span = 0..0;
@@ -39,12 +44,12 @@ pub(super) fn group_over<T>(mut items: Vec<T>, stored: impl Fn(&T) -> Range<u64>
 }
 
 /// Returns the stored bytes from the first to the last of `ranges`; empty for none.
-pub(super) fn span(ranges: impl Iterator<Item = Range<u64>>) -> Range<u64> {
+pub(crate) fn span(ranges: impl Iterator<Item = Range<u64>>) -> Range<u64> {
     ranges.reduce(|a, b| a.start.min(b.start)..a.end.max(b.end)).unwrap_or(0..0)
 }
 
 /// Returns the part `wanted` of bytes that begin at `start`; less if there is less.
-pub(super) fn slice<'b>(bytes: &'b [u8], start: u64, wanted: &Range<u64>) -> &'b [u8] {
+pub(crate) fn slice<'b>(bytes: &'b [u8], start: u64, wanted: &Range<u64>) -> &'b [u8] {
     let place = |at: u64| usize::try_from(at.saturating_sub(start)).unwrap_or(usize::MAX).min(bytes.len());
     &bytes[place(wanted.start)..place(wanted.end)]
 }

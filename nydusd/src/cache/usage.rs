@@ -1,78 +1,82 @@
-//! What the cache directory holds, and how a blob leaves it.
+//! Disk usage of a cache directory by blob, and the removal of blobs. Safe while daemons use the directory.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use nydus_rafs::BlobId;
 
-use super::{Store, StoreError, cache_file};
+use super::directory::CacheError;
+use super::file;
 
-/// What the cache directory holds of one blob.
+/// The cache files of one blob.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Usage {
-    /// The name of the blob as its files spell it.
+    /// The blob's id, as in the file names.
     pub blob: String,
-    /// Bytes that its files take on the disk.
+    /// Allocated bytes.
     pub bytes: u64,
     /// The files.
     pub files: Vec<PathBuf>,
 }
 
-impl Store {
-    /// Returns what is in the cache directory, blob by blob.
-    pub fn usage(&self) -> Result<Vec<Usage>, StoreError> {
-        let failed = |source| StoreError::Directory { dir: self.dir().to_owned(), source };
-        let mut all: BTreeMap<String, Usage> = BTreeMap::new();
-        for entry in std::fs::read_dir(self.dir()).map_err(failed)? {
-            let entry = entry.map_err(failed)?;
-            let name = entry.file_name();
-            let Some(name) = name.to_str() else { continue };
-            let Some((blob, _)) = name.split_once(".blob.").or_else(|| name.split_once(".chunk_map")) else { continue };
-            // Deleted since it was listed: it takes nothing.
-            let Ok(metadata) = entry.metadata() else { continue };
-            let usage = all.entry(blob.to_owned()).or_insert_with(|| Usage {
-                blob: blob.to_owned(),
-                bytes: 0,
-                files: Vec::new(),
-            });
-            usage.bytes += metadata.blocks() * 512;
-            usage.files.push(entry.path());
-        }
-        Ok(all.into_values().collect())
+/// Lists the blobs in a cache directory, including the files that upstream nydusd leaves there.
+pub fn usage(dir: &Path) -> Result<Vec<Usage>, CacheError> {
+    let failed = |source| CacheError::Directory { dir: dir.to_owned(), source };
+    let mut blobs: BTreeMap<String, Usage> = BTreeMap::new();
+    for entry in std::fs::read_dir(dir).map_err(failed)? {
+        let entry = entry.map_err(failed)?;
+        let name = entry.file_name();
+        // A file may have been deleted since it was listed.
+        let (Some(blob), Ok(metadata)) = (name.to_str().and_then(blob_of), entry.metadata()) else { continue };
+        let empty = || Usage { blob: blob.to_owned(), bytes: 0, files: Vec::new() };
+        let usage = blobs.entry(blob.to_owned()).or_insert_with(empty);
+        usage.bytes += metadata.blocks() * 512;
+        usage.files.push(entry.path());
     }
-
-    /// Deletes the files of a blob that nobody has open. Copies in use by other processes stay.
-    pub fn remove(&self, blob: &BlobId) -> Result<(), StoreError> {
-        let caches = self.inner.caches();
-        let open = caches.get(blob).is_some_and(|same| same.iter().any(|cache| cache.strong_count() > 0));
-        if open {
-            return Err(StoreError::InUse(blob.clone()));
-        }
-        let name = cache_file::data_name(blob);
-        let mut in_use = false;
-        for n in 0..cache_file::MAX_COPIES {
-            let path = cache_file::data_path(self.dir(), blob, n);
-            let failed = |source| StoreError::Directory { dir: path.clone(), source };
-            match cache_file::lock(&path, false) {
-                Ok(Some(_held)) => {
-                    gone(std::fs::remove_file(cache_file::map_path(&path))).map_err(failed)?;
-                    gone(std::fs::remove_file(&path)).map_err(failed)?;
-                }
-                Ok(None) => in_use = true,
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => return Err(failed(error)),
-            }
-        }
-        tracing::debug!(name, in_use, "removed from the cache");
-        if in_use { Err(StoreError::InUse(blob.clone())) } else { Ok(()) }
-    }
+    Ok(blobs.into_values().collect())
 }
 
-fn gone(removed: io::Result<()>) -> io::Result<()> {
-    match removed {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        other => other,
+/// Returns the blob id in a file name: a digest with any extension or none, or any id before the extensions of this cache.
+fn blob_of(name: &str) -> Option<&str> {
+    let digest = name.split('.').next().filter(|stem| is_digest(stem));
+    digest.or_else(|| Some(name.split_once(".blob.").or_else(|| name.split_once(".chunk_map"))?.0))
+}
+
+fn is_digest(id: &str) -> bool {
+    id.len() == 64 && id.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+}
+
+impl Usage {
+    /// Returns whether the blob is named by a digest, as all blobs of a registry are.
+    pub fn is_named_by_digest(&self) -> bool {
+        is_digest(&self.blob)
+    }
+
+    /// Returns whether these are the files of `blob`.
+    pub(crate) fn is_of(&self, blob: &BlobId) -> bool {
+        self.blob == file::stem(blob)
+    }
+
+    /// Deletes the files while holding the locks of all data files. Returns `false` and deletes nothing if a process has the blob open.
+    pub fn remove(&self) -> Result<bool, CacheError> {
+        let check = |path: &Path, result: io::Result<()>| match result {
+            Err(source) if source.kind() != io::ErrorKind::NotFound => {
+                Err(CacheError::Directory { dir: path.to_owned(), source })
+            }
+            _ => Ok(()),
+        };
+        let (data, others): (Vec<_>, Vec<_>) = self.files.iter().partition(|path| file::is_data_file(path));
+        let mut locks = Vec::new();
+        for path in &data {
+            match file::lock(path, false) {
+                Ok(None) => return Ok(false),
+                locked => check(path, locked.map(|lock| locks.push(lock)))?,
+            }
+        }
+        // Data files go last: once one is unlinked, a daemon can open the blob again and create a new chunk map.
+        others.into_iter().chain(data).try_for_each(|path| check(path, std::fs::remove_file(path)))?;
+        Ok(true)
     }
 }

@@ -5,6 +5,7 @@
 
 use std::path::Path;
 
+use nydus_registry::BackendKind;
 use serde_json::{Map, Value, json};
 
 use super::{Config, ConfigError, Dialect, Parsed, document, read, to_value};
@@ -51,7 +52,12 @@ impl Template {
         self.document.to_string()
     }
 
-    /// Returns the kind of the backend: `registry`, `localfs`, ...
+    /// Returns the type of the backend; `None` if it is not supported.
+    pub fn backend_type(&self) -> Option<BackendKind> {
+        BackendKind::parse(self.backend_kind()).ok()
+    }
+
+    /// Returns the type of the backend as written.
     pub fn backend_kind(&self) -> &str {
         let backend = match self.dialect {
             Dialect::V1 => &self.document["device"]["backend"],

@@ -12,7 +12,7 @@ use crate::backend_source::BackendSource;
 use crate::config::{self, CacheKind, Config, Extensions};
 use crate::fuse::namespace::{TreeError, components};
 use crate::instance::{Instance, InstanceError, Spec};
-use crate::store::Store;
+use crate::reader::Store;
 
 impl Daemon {
     /// Mounts what an API request describes. Blocks.
@@ -35,7 +35,7 @@ impl Daemon {
         let instance = self.open(spec, extensions)?;
         let changed = self.0.namespace.mount(instance.clone())?;
         instance.announce();
-        instance.learn(&self.0.runtime);
+        instance.record_profile(&self.0.runtime);
         instance.start_prefetch(&self.0.runtime);
         self.revoke(&changed);
         Ok(())
@@ -52,7 +52,7 @@ impl Daemon {
         let old = self.0.namespace.replace(instance.clone())?;
         old.stop();
         instance.announce();
-        instance.learn(&self.0.runtime);
+        instance.record_profile(&self.0.runtime);
         instance.start_prefetch(&self.0.runtime);
         Ok(())
     }

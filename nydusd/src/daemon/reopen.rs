@@ -18,7 +18,7 @@ use crate::config::Config;
 use crate::fuse::inodes::MountIndex;
 use crate::fuse::namespace::saved::Image;
 use crate::instance::{Instance, InstanceError};
-use crate::store::Store;
+use crate::reader::Store;
 
 /// First and longest pause between attempts.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));

@@ -18,7 +18,7 @@ impl Counter {
     }
 }
 
-/// The counters of one store, or of one image in it (see [`Store::image`](crate::store::Store::image)).
+/// The counters of one image.
 #[derive(Debug, Default)]
 pub struct Counters {
     /// Reads, of any result.

@@ -1,40 +1,13 @@
-//! In which ways the store fails.
-//!
-//! A [`StoreError`] stops a mount; a [`ReadError`] stops one read, and is forgotten: the next read of the same
-//! bytes asks the sources again.
+//! Errors of a read.
 
-use std::io;
 use std::ops::Range;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use nydus_rafs::verified::ChunkError;
 use nydus_rafs::{BlobId, ChunkIndex, FormatError};
 use nydus_registry::SourceError;
 
-/// Why a store or one of its blobs could not be opened.
-#[derive(Debug, thiserror::Error)]
-pub enum StoreError {
-    /// The cache directory cannot be used.
-    #[error("could not use {} as cache directory (work_dir): {source}", dir.display())]
-    Directory {
-        /// The directory.
-        dir: PathBuf,
-        /// What the system said.
-        source: io::Error,
-    },
-    /// The chunks that an image names in a blob contradict each other.
-    #[error("invalid chunk table of blob {blob}: {why}")]
-    Table {
-        /// The blob.
-        blob: BlobId,
-        /// What is wrong with it.
-        why: String,
-    },
-    /// The blob is open, here or in another process.
-    #[error("could not remove blob {0} from the cache: it is in use")]
-    InUse(BlobId),
-}
+use crate::cache::CacheError;
 
 /// Why bytes of a blob could not be read.
 #[derive(Debug, thiserror::Error)]
@@ -98,10 +71,8 @@ pub enum ReadError {
     },
     /// The chunk table of the blob was fetched and contradicts itself.
     #[error(transparent)]
-    Table(StoreError),
-    /// The bytes are verified and at hand, but the cache file does not take them: [`Blob::read_at`] serves them.
-    ///
-    /// [`Blob::read_at`]: crate::store::Blob::read_at
+    Table(CacheError),
+    /// The chunks were fetched, but the cache file cannot hold them.
     #[error("could not write plain bytes {plain:?} of blob {blob} to its cache file")]
     Uncached {
         /// The blob.

@@ -11,7 +11,7 @@
 //!
 //! Only bulk prefetch has a low [`Priority`] at a mirror. It inherits a high one when its grant keeps a more urgent request waiting here.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -20,47 +20,57 @@ use nydus_registry::Priority;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::related::Relation;
-
 const CONTENDED: u64 = 1 << 20;
 /// Also bounds the bytes that have arrived and are still to be decoded.
 const OPEN: u64 = 16 << 20;
 /// Stored bytes of one request while readers compete: with several within the limit, the link does not idle for a round trip between them.
-pub(super) const SMALL_REQUEST: u64 = CONTENDED / 2;
+pub(crate) const SMALL_REQUEST: u64 = CONTENDED / 2;
 /// Over HTTP/1.1 each request needs a connection.
-pub(super) const MAX_REQUESTS: usize = 32;
+pub(crate) const MAX_REQUESTS: usize = 32;
 /// A reader that has waited is likely to wait again within this time.
 const RECENTLY: Duration = Duration::from_millis(250);
 
 /// What a request is for; the first goes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum FetchPriority {
+pub(crate) enum FetchPriority {
     /// Files that a running program is about to read.
-    Needed(Relation),
+    Needed(u8),
     /// Read-ahead for a start that goes another way than expected.
     Unexpected,
     /// Chunks that a start is expected to read.
     Startup,
     /// Files that a running program may read.
-    Likely(Relation),
+    Likely(u8),
     /// Chunks after those that were read.
     ReadAhead,
     /// Files and blobs that are prefetched.
     Bulk,
 }
 
+/// One queue for each registry, so that an unresponsive one does not delay the images of others.
+#[derive(Debug, Default)]
+pub(crate) struct FetchQueues(Mutex<HashMap<String, Arc<FetchQueue>>>);
+
+impl FetchQueues {
+    pub(super) fn of(&self, host: String) -> Arc<FetchQueue> {
+        let mut queues = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        queues.retain(|_, queue| Arc::strong_count(queue) > 1);
+        queues.entry(host).or_default().clone()
+    }
+}
+
 /// The link to one registry, shared by its images.
 #[derive(Debug, Default)]
-pub(super) struct FetchQueue(Mutex<State>);
+pub(crate) struct FetchQueue(Mutex<State>);
 
 /// A place in the queue: purpose and ticket.
-type Place = (FetchPriority, u64);
+type QueueKey = (FetchPriority, u64);
 /// Its bytes, and where its grant goes.
 type Request = (u64, oneshot::Sender<Permit>);
 
 #[derive(Debug, Default)]
 struct State {
-    queue: BTreeMap<Place, Request>,
+    queue: BTreeMap<QueueKey, Request>,
     tickets: u64,
     /// Of the grants for bulk prefetch, by ticket.
     bulk: BTreeMap<u64, Priority>,
@@ -81,9 +91,9 @@ struct State {
 
 /// The right to have bytes on the way.
 #[derive(Debug)]
-pub(super) struct Permit {
+pub(crate) struct Permit {
     pub(super) priority: Priority,
-    link: Arc<FetchQueue>,
+    queue: Arc<FetchQueue>,
     ticket: u64,
     bytes: u64,
     /// Changed under the link's lock.
@@ -97,7 +107,7 @@ pub(super) struct Permit {
 /// A reader that waits.
 #[derive(Debug)]
 #[must_use = "a reader waits as long as this lives"]
-pub(super) struct Waiting<'l>(&'l Arc<FetchQueue>);
+pub(crate) struct Waiting<'l>(&'l Arc<FetchQueue>);
 
 impl FetchQueue {
     fn state(&self) -> MutexGuard<'_, State> {
@@ -105,7 +115,7 @@ impl FetchQueue {
     }
 
     /// Counts a reader until the value returned is dropped.
-    pub(super) fn wait(self: &Arc<Self>) -> Waiting<'_> {
+    pub(crate) fn wait(self: &Arc<Self>) -> Waiting<'_> {
         self.state().readers += 1;
         Waiting(self)
     }
@@ -116,7 +126,7 @@ impl FetchQueue {
     }
 
     /// Waits until a request for so many bytes may be sent.
-    pub(super) async fn admit(self: &Arc<Self>, class: FetchPriority, bytes: u64) -> Permit {
+    pub(crate) async fn admit(self: &Arc<Self>, class: FetchPriority, bytes: u64) -> Permit {
         let (sender, granted) = oneshot::channel();
         self.change(|state| {
             state.tickets += 1;
@@ -137,7 +147,7 @@ impl FetchQueue {
             };
             let permit = Permit {
                 priority,
-                link: self.clone(),
+                queue: self.clone(),
                 ticket,
                 bytes,
                 outstanding: AtomicU64::new(bytes),
@@ -175,7 +185,7 @@ impl State {
     }
 
     /// Takes the first request off the queue if it fits.
-    fn next(&mut self) -> Option<(Place, Request)> {
+    fn next(&mut self) -> Option<(QueueKey, Request)> {
         while let Some(cancelled) = self.queue.first_entry().filter(|first| first.get().1.is_closed()) {
             cancelled.remove();
         }
@@ -189,7 +199,7 @@ impl State {
 impl Permit {
     /// Gives back bytes that have arrived.
     pub(super) fn arrived(&self, bytes: u64) {
-        self.link.change(|state| {
+        self.queue.change(|state| {
             let (before, seconds) = (self.outstanding.load(Ordering::Relaxed), self.since.elapsed().as_secs_f64());
             let bytes = bytes.min(before);
             self.outstanding.store(before - bytes, Ordering::Relaxed);
@@ -211,7 +221,7 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        self.link.change(|state| {
+        self.queue.change(|state| {
             state.bulk.remove(&self.ticket);
             state.requests -= 1;
             state.granted -= self.bytes;
@@ -237,33 +247,33 @@ mod tests {
 
     const QUARTER: u64 = CONTENDED / 4;
 
-    fn all_that_fit(link: &Arc<FetchQueue>, class: FetchPriority, bytes: u64) -> Vec<Permit> {
-        std::iter::from_fn(|| link.admit(class, bytes).now_or_never()).collect()
+    fn admit_all(queue: &Arc<FetchQueue>, class: FetchPriority, bytes: u64) -> Vec<Permit> {
+        std::iter::from_fn(|| queue.admit(class, bytes).now_or_never()).collect()
     }
 
     #[tokio::test(start_paused = true)]
     async fn one_mebibyte_is_on_the_way_while_a_reader_waits() {
-        let link = Arc::<FetchQueue>::default();
-        let reader = link.wait();
-        let grants = all_that_fit(&link, FetchPriority::Bulk, QUARTER);
+        let queue = Arc::<FetchQueue>::default();
+        let reader = queue.wait();
+        let grants = admit_all(&queue, FetchPriority::Bulk, QUARTER);
         assert_eq!(grants.len(), 4);
         grants[0].arrived(QUARTER / 2);
-        assert!(all_that_fit(&link, FetchPriority::Bulk, QUARTER).is_empty());
+        assert!(admit_all(&queue, FetchPriority::Bulk, QUARTER).is_empty());
         grants[1].arrived(QUARTER / 2);
-        assert_eq!(all_that_fit(&link, FetchPriority::Bulk, QUARTER).len(), 1);
+        assert_eq!(admit_all(&queue, FetchPriority::Bulk, QUARTER).len(), 1);
         drop((grants, reader));
-        assert_eq!(all_that_fit(&link, FetchPriority::Bulk, 3 * CONTENDED).len(), 1, "a larger chunk goes alone");
+        assert_eq!(admit_all(&queue, FetchPriority::Bulk, 3 * CONTENDED).len(), 1, "a larger chunk goes alone");
         tokio::time::advance(RECENTLY).await;
-        assert_eq!(all_that_fit(&link, FetchPriority::Bulk, CONTENDED).len(), 16);
+        assert_eq!(admit_all(&queue, FetchPriority::Bulk, CONTENDED).len(), 16);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_start_overtakes_prefetch() {
-        let link = Arc::<FetchQueue>::default();
-        let _reader = link.wait();
-        let first = link.admit(FetchPriority::Bulk, CONTENDED).await;
+        let queue = Arc::<FetchQueue>::default();
+        let _reader = queue.wait();
+        let first = queue.admit(FetchPriority::Bulk, CONTENDED).await;
         let [mut bulk, mut startup] =
-            [FetchPriority::Bulk, FetchPriority::Startup].map(|class| Box::pin(link.admit(class, CONTENDED)));
+            [FetchPriority::Bulk, FetchPriority::Startup].map(|class| Box::pin(queue.admit(class, CONTENDED)));
         assert!((&mut bulk).now_or_never().is_none() && (&mut startup).now_or_never().is_none());
         drop(first);
         assert!((&mut bulk).now_or_never().is_none());
@@ -273,30 +283,30 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn bulk_prefetch_has_low_priority_until_it_keeps_a_start_waiting() {
-        let link = Arc::<FetchQueue>::default();
-        let bulk = link.admit(FetchPriority::Bulk, QUARTER).await;
-        let startup = link.admit(FetchPriority::Startup, QUARTER).await;
-        assert!(link.admit(FetchPriority::Bulk, OPEN).now_or_never().is_none());
+        let queue = Arc::<FetchQueue>::default();
+        let bulk = queue.admit(FetchPriority::Bulk, QUARTER).await;
+        let startup = queue.admit(FetchPriority::Startup, QUARTER).await;
+        assert!(queue.admit(FetchPriority::Bulk, OPEN).now_or_never().is_none());
         assert!(startup.priority.is_high() && !bulk.priority.is_high());
-        assert!(link.admit(FetchPriority::Startup, CONTENDED).now_or_never().is_none());
+        assert!(queue.admit(FetchPriority::Startup, CONTENDED).now_or_never().is_none());
         assert!(bulk.priority.is_high());
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_limit_of_a_start_doubles_with_the_first_round_trip() {
-        let link = Arc::<FetchQueue>::default();
-        let grants = all_that_fit(&link, FetchPriority::Startup, SMALL_REQUEST);
+        let queue = Arc::<FetchQueue>::default();
+        let grants = admit_all(&queue, FetchPriority::Startup, SMALL_REQUEST);
         tokio::time::advance(Duration::from_millis(125)).await;
         grants.into_iter().for_each(|permit| permit.arrived(SMALL_REQUEST));
-        assert_eq!(all_that_fit(&link, FetchPriority::Startup, SMALL_REQUEST).len(), 4);
+        assert_eq!(admit_all(&queue, FetchPriority::Startup, SMALL_REQUEST).len(), 4);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_start_fills_a_long_fast_link_and_does_not_flood_a_slow_one() {
         for (transfer_millis, requests) in [(0, 32), (100, 2)] {
-            let link = Arc::<FetchQueue>::default();
+            let queue = Arc::<FetchQueue>::default();
             for _ in 0..10 {
-                let grants = all_that_fit(&link, FetchPriority::Startup, SMALL_REQUEST);
+                let grants = admit_all(&queue, FetchPriority::Startup, SMALL_REQUEST);
                 tokio::time::advance(Duration::from_millis(50)).await;
                 for permit in grants {
                     permit.arrived(1);
@@ -304,7 +314,7 @@ mod tests {
                     permit.arrived(SMALL_REQUEST);
                 }
             }
-            assert_eq!(all_that_fit(&link, FetchPriority::Startup, SMALL_REQUEST).len(), requests);
+            assert_eq!(admit_all(&queue, FetchPriority::Startup, SMALL_REQUEST).len(), requests);
         }
     }
 }

@@ -1,57 +1,50 @@
-//! Where the store's bytes come from: a [`Route`], or in tests a backend whose faults are known.
+//! The interface to a backend.
 
+use std::fmt::Debug;
 use std::ops::Range;
 
+use futures::future::BoxFuture;
 use nydus_rafs::BlobId;
 use nydus_registry::registry::Progress;
 use nydus_registry::{Avoid, Priority, Route, Served, SourceError, Urgency};
 
-/// A place that serves blobs.
-#[derive(Debug, Clone)]
-pub(super) enum Source {
-    Route(Route),
-    #[cfg(test)]
-    Fake(std::sync::Arc<super::tests::fake::Fake>),
-}
+/// Serves the stored bytes of blobs.
+pub(crate) trait Source: Debug + Send + Sync {
+    /// Sources with the same host share a fetch queue.
+    fn host(&self) -> String;
 
-impl From<Route> for Source {
-    fn from(route: Route) -> Self {
-        Self::Route(route)
-    }
-}
+    /// Returns whether a mirror fetches a whole piece for any byte of it.
+    fn fetches_whole_pieces(&self) -> bool;
 
-impl Source {
-    /// Returns what all repositories of one registry have in common.
-    pub(super) fn host(&self) -> String {
-        match self {
-            Self::Route(route) => route.host().map_or_else(|| route.place(), str::to_owned),
-            #[cfg(test)]
-            Self::Fake(_) => String::new(),
-        }
-    }
-
-    pub(super) fn fetches_whole_pieces(&self) -> bool {
-        match self {
-            Self::Route(route) => route.fetches_whole_pieces(),
-            #[cfg(test)]
-            Self::Fake(fake) => fake.whole_pieces,
-        }
-    }
-
-    /// Returns the bytes `stored` of `blob`.
-    pub(super) async fn read(
-        &self,
-        blob: &BlobId,
+    fn read<'r>(
+        &'r self,
+        blob: &'r BlobId,
         stored: Range<u64>,
         urgency: Urgency,
-        priority: &Priority,
+        priority: &'r Priority,
         avoid: Avoid,
-        progress: Progress<'_>,
-    ) -> Result<Served, SourceError> {
-        match self {
-            Self::Route(route) => route.read_with_priority(blob, stored, urgency, priority, avoid, progress).await,
-            #[cfg(test)]
-            Self::Fake(fake) => fake.read(blob, stored, urgency, priority, avoid, progress).await,
-        }
+        progress: Progress<'r>,
+    ) -> BoxFuture<'r, Result<Served, SourceError>>;
+}
+
+impl Source for Route {
+    fn host(&self) -> String {
+        self.host().map_or_else(|| self.place(), str::to_owned)
+    }
+
+    fn fetches_whole_pieces(&self) -> bool {
+        self.fetches_whole_pieces()
+    }
+
+    fn read<'r>(
+        &'r self,
+        blob: &'r BlobId,
+        stored: Range<u64>,
+        urgency: Urgency,
+        priority: &'r Priority,
+        avoid: Avoid,
+        progress: Progress<'r>,
+    ) -> BoxFuture<'r, Result<Served, SourceError>> {
+        Box::pin(self.read_with_priority(blob, stored, urgency, priority, avoid, progress))
     }
 }

@@ -6,9 +6,8 @@ use std::sync::{Mutex, PoisonError};
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
-use super::claim::Claim;
-use super::link::Permit;
-use super::runs;
+use super::queue::Permit;
+use crate::cache::{Claim, ranges};
 
 /// Chunks with their stored bytes, which begin at `start` of the blob.
 pub(super) struct Arrived {
@@ -55,8 +54,8 @@ impl<'g> ChunkStream<'g> {
         // The last chunks are decoded from the whole answer, without a copy.
         if count > 0 && count < pending.len() {
             let claims: Vec<Claim> = pending.drain(..count).collect();
-            let span = runs::span(claims.iter().map(|claim| claim.chunk().stored.clone()));
-            let stored = Bytes::copy_from_slice(runs::slice(bytes, self.start, &span));
+            let span = ranges::span(claims.iter().map(|claim| claim.chunk().stored.clone()));
+            let stored = Bytes::copy_from_slice(ranges::slice(bytes, self.start, &span));
             // Without a receiver the fetch was cancelled, and the claims go back.
             drop(self.early.send(Arrived { claims, start: span.start, stored }));
         }

@@ -1,375 +1,187 @@
-//! The async half: from chunks that are missing to chunks that can be read.
+//! One request for claimed chunks.
 //!
-//! Claimed chunks are grouped into requests, decoded as they arrive, checked against their digests, given to waiting readers, written, and
-//! committed, in this order. A reader's own thread does the computing while it waits; what is fetched ahead of
-//! readers is computed on the runtime's blocking threads. What a source gave and did not match is asked for once more
-//! with the mirrors left out; then it is an error that names the blob and the chunk.
+//! Each chunk is decoded when its bytes have arrived, verified, handed to its waiters, written and committed, in this order. A chunk that
+//! fails verification is requested once more without mirrors; a second failure is an error that names the blob and the chunk.
 
-use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures::stream::{self, StreamExt, TryStreamExt};
-use nydus_rafs::Chunk;
-use nydus_rafs::verified::{ChunkError, Decoder, Verified};
+use nydus_rafs::BlobId;
+use nydus_rafs::verified::{ChunkError, Decoder};
 use nydus_registry::http::Steps;
 use nydus_registry::registry::Progress;
 use nydus_registry::{Avoid, Priority, Served, Urgency};
+use tokio::runtime::Handle;
 
-use super::arrivals::{Arrived, ChunkStream};
-use super::blob::Blob;
-use super::bound::CachedBlob;
-use super::cache::{BlobCache, Stored};
-use super::claim::{Claim, ClaimResult, DemandSignal, Event, InflightChunk};
 use super::counters::Counters;
 use super::error::ReadError;
-use super::link::{FetchPriority, Permit, SMALL_REQUEST};
-use super::runs;
+use super::queue::{FetchQueues, Permit};
+use super::source::Source;
+use super::stream::{Arrived, ChunkStream};
+use crate::cache::{CacheDir, CachedBlob, ChunkBytes, Claim, Event, Stored, ranges};
 use crate::trace::{Activity, TRACE};
 
-/// Requests under way for one reader or one window at once.
-const MAX_CONCURRENT: usize = 8;
-/// How long a reader leaves a fetch that was begun ahead of it to itself before it fetches as a reader.
-const TAKEOVER_DELAY: Duration = Duration::from_secs(2);
+/// Shared by the fetches of one image.
+#[derive(Debug, Clone)]
+pub(crate) struct FetchContext {
+    pub(crate) dir: Arc<CacheDir>,
+    pub(crate) queues: Arc<FetchQueues>,
+    pub(crate) runtime: Handle,
+    pub(crate) counters: Arc<Counters>,
+    pub(crate) deadline: Duration,
+    /// Stored bytes of a reader's request for adjacent chunks.
+    pub(crate) max_request: u64,
+}
 
-/// Plain bytes of chunks, by position.
-pub(super) type ChunkBytes = HashMap<usize, Bytes>;
+pub(super) struct Transfer<'t> {
+    pub(super) context: &'t FetchContext,
+    pub(super) source: &'t dyn Source,
+    pub(super) blob: &'t BlobId,
+    pub(super) cached: &'t CachedBlob,
+    pub(super) urgency: Urgency,
+    pub(super) priority: Priority,
+    pub(super) permit: Option<&'t Permit>,
+}
 
-impl Blob {
-    /// Brings the chunks at positions `wanted` for a reader. Returns those that came just now; the others are ready.
-    pub(super) async fn fetch_missing(
+/// The chunks that a reader gets from memory, and those that failed verification.
+type Decoded = (ChunkBytes, Vec<(Claim, ChunkError)>);
+
+impl Transfer<'_> {
+    /// Returns the chunks' bytes for a demand read, and nothing for a prefetch.
+    pub(super) async fn run(
         &self,
-        cached: &CachedBlob,
-        wanted: Range<usize>,
-    ) -> Result<ChunkBytes, ReadError> {
-        let mut fetched = ChunkBytes::new();
-        loop {
-            let raise = DemandSignal::default();
-            let (mut claims, mut flights) = (Vec::new(), Vec::new());
-            for at in wanted.clone() {
-                if fetched.contains_key(&at) {
-                    continue;
-                }
-                match cached.cache.claims().claim(&cached.layout, at, &raise) {
-                    ClaimResult::Ready => {}
-                    ClaimResult::Claimed(claim) => match cached.cache.in_memory(claim.chunk()) {
-                        // The disk may have recovered since: it is offered the chunk again.
-                        Some(bytes) => {
-                            let checked = self.store().verifies() && claim.chunk().digest.is_some();
-                            cached.cache.insert(claim, &bytes, checked);
-                            fetched.insert(at, bytes);
-                        }
-                        None => claims.push(claim),
-                    },
-                    ClaimResult::Inflight(flight) => flights.push((at, flight)),
-                }
-            }
-            if claims.is_empty() && flights.is_empty() {
-                return Ok(fetched);
-            }
-            if !flights.is_empty() {
-                self.counters().joined.add(1);
-            }
-            // Together: somebody may wait for our claims while we wait for theirs.
-            let (fetched, wait) = futures::future::try_join(self.fetch_claimed(cached, claims), async {
-                Ok(wait_for_all(flights).await)
-            })
-            .await?;
-            fetched.extend(fetched);
-            fetched.extend(wait);
-        }
-    }
-
-    /// Fetches claimed chunks because a reader waits.
-    async fn fetch_claimed(&self, cached: &CachedBlob, claims: Vec<Claim>) -> Result<ChunkBytes, ReadError> {
-        let (mut fetched, missing) = recheck(&cached.cache, self.counters(), claims);
-        let groups = runs::group(missing, |claim| claim.chunk().stored.clone(), self.options().amplify);
-        let fetched: Vec<ChunkBytes> = stream::iter(groups)
-            .map(|group| self.fetch(cached, group, Urgency::Demand, None))
-            .buffer_unordered(MAX_CONCURRENT)
-            .try_collect()
-            .await?;
-        fetched.extend(fetched.into_iter().flatten());
-        Ok(fetched)
-    }
-
-    /// Brings the chunks at positions `wanted` ahead of readers, in requests of at most `max` stored bytes. Chunks that
-    /// are being fetched are left out.
-    pub(super) async fn ahead(
-        &self,
-        cached: &CachedBlob,
-        wanted: Range<usize>,
-        max: u64,
-        class: FetchPriority,
-    ) -> Result<(), ReadError> {
-        let max = if self.link().is_contended() { max.min(SMALL_REQUEST) } else { max };
-        stream::iter(cached.missing_groups(wanted, max))
-            .map(|group| async move {
-                let span = cached.span(group.iter().copied());
-                let permit = self.link().admit(class, span.end - span.start).await;
-                self.request_ahead(cached, group, Some(permit)).await
-            })
-            .buffer_unordered(MAX_CONCURRENT)
-            .try_collect()
-            .await
-    }
-
-    /// Fetches those of some neighbouring chunks that are still missing. They are claimed only here: a reader never waits for a
-    /// request that is queued.
-    pub(super) async fn request_ahead(
-        &self,
-        cached: &CachedBlob,
-        group: Vec<usize>,
-        permit: Option<Permit>,
-    ) -> Result<(), ReadError> {
-        let priority = priority_of(permit.as_ref());
-        let raise = DemandSignal::of(priority.clone());
-        let claims: Vec<Claim> = group
-            .into_iter()
-            .filter_map(|at| match cached.cache.claims().claim(&cached.layout, at, &raise) {
-                ClaimResult::Claimed(claim) => Some(claim),
-                ClaimResult::Ready | ClaimResult::Inflight(_) => None,
-            })
-            .collect();
-        let (cache, counters) = (cached.cache.clone(), self.counters().clone());
-        let missing = if claims.iter().any(Claim::is_unverified) {
-            compute(move || recheck(&cache, &counters, claims).1).await
-        } else {
-            Some(claims)
-        };
-        let Some(missing) = missing.filter(|missing| !missing.is_empty()) else { return Ok(()) };
-        let span = runs::span(missing.iter().map(|claim| claim.chunk().stored.clone()));
-        let deadline = self.options().deadline;
-        // Readers may have taken chunks out of its middle while it was queued.
-        let groups = runs::group(missing, |claim| claim.chunk().stored.clone(), u64::MAX);
-        let fetches = groups.into_iter().map(|group| self.fetch(cached, group, Urgency::Prefetch, permit.as_ref()));
-        let fetches = futures::future::try_join_all(fetches);
-        tokio::select! {
-            done = fetches => done.map(drop),
-            // The claims go with the future, and the reader fetches as a reader.
-            () = async { raise.raised().await; tokio::time::sleep(TAKEOVER_DELAY).await } => Ok(()),
-            // Until then a mirror may queue it, and the route has limits of its own.
-            () = async { priority.raised().await; tokio::time::sleep(deadline).await } => {
-                Err(ReadError::Deadline { blob: self.id().clone(), plain: span, after: deadline })
-            }
-        }
-    }
-
-    /// Fetches one group of claimed chunks with one request.
-    async fn fetch(
-        &self,
-        cached: &CachedBlob,
         claims: Vec<Claim>,
-        urgency: Urgency,
-        permit: Option<&Permit>,
+        on_ignored_range: impl FnOnce(),
     ) -> Result<ChunkBytes, ReadError> {
-        let span = runs::span(claims.iter().map(|claim| claim.chunk().stored.clone()));
-        let (at, priority) = (positions(&claims), &priority_of(permit));
-        let (arrivals, mut early) = ChunkStream::new(claims, span.start, self.store().verifies(), permit);
-        let asking = async {
-            let served = self
-                .request(at, span.clone(), urgency, priority, Avoid::Nothing, &|bytes| arrivals.progress(bytes))
-                .await;
-            (served, arrivals.rest())
+        let positions = claims.iter().map(Claim::at);
+        let chunks = positions.clone().min().unwrap_or(0)..positions.clone().max().map_or(0, |last| last + 1);
+        let span = self.cached.span(positions);
+        let (stream, mut early) = ChunkStream::new(claims, span.start, self.context.dir.verifies(), self.permit);
+        let request = async {
+            let served = self.request(chunks, span.clone(), Avoid::Nothing, &|bytes| stream.progress(bytes)).await;
+            (served, stream.rest())
         };
-        let decoding = async {
-            let (mut fetched, mut doubtful) = (ChunkBytes::new(), Vec::new());
+        let decode = async {
+            let (mut fetched, mut retry) = (ChunkBytes::new(), Vec::new());
             while let Some(Arrived { claims, start, stored }) = early.recv().await {
-                let (right, bad) = self.decode_and_store(cached, claims, start, stored, urgency).await;
-                fetched.extend(right);
-                // They may be from an attempt that failed: the whole answer decides.
-                doubtful.extend(bad.into_iter().map(|(claim, _)| claim));
+                let (valid, invalid) = self.decode_and_store(claims, start, stored).await;
+                fetched.extend(valid);
+                // These bytes may stem from a failed attempt: the complete response decides.
+                retry.extend(invalid.into_iter().map(|(claim, _)| claim));
             }
-            (fetched, doubtful)
+            (fetched, retry)
         };
-        let ((served, rest), (mut fetched, mut claims)) = futures::future::join(asking, decoding).await;
+        let ((served, rest), (mut fetched, mut claims)) = futures::future::join(request, decode).await;
         let served = served?;
         claims.extend(rest);
         if served.ignores_ranges {
-            self.fetch_whole(cached);
+            on_ignored_range();
         }
-        let (right, bad) = self.decode_and_store(cached, claims, span.start, served.bytes, urgency).await;
-        fetched.extend(right);
-        for (claim, error) in bad {
-            self.counters().corrupt_chunks.add(1);
-            let chunk = claim.chunk().clone();
-            tracing::warn!(blob = %self.id(), chunk = chunk.index.0, stored = ?chunk.stored, source = %served.source, %error,
+        let (valid, invalid) = self.decode_and_store(claims, span.start, served.bytes).await;
+        fetched.extend(valid);
+        for (claim, error) in invalid {
+            tracing::warn!(blob = %self.blob, chunk = claim.chunk().index.0, stored = ?claim.chunk().stored, source = %served.source, %error,
                 "chunk digest mismatch; refetching without mirrors");
-            let again = self
-                .request(claim.at()..claim.at() + 1, chunk.stored.clone(), urgency, priority, Avoid::Mirrors, &|_| {})
-                .await?;
-            let (right, bad) =
-                self.decode_and_store(cached, vec![claim], chunk.stored.start, again.bytes, urgency).await;
-            fetched.extend(right);
-            if let Some((_, source)) = bad.into_iter().next() {
-                self.counters().corrupt_chunks.add(1);
-                tracing::error!(blob = %self.id(), chunk = chunk.index.0, stored = ?chunk.stored, plain = ?chunk.plain,
-                    source = %again.source, error = %source, "repeated chunk digest mismatch: the blob is corrupt, push the image again");
-                return Err(ReadError::Corrupt {
-                    blob: self.id().clone(),
-                    chunk: chunk.index,
-                    plain: chunk.plain,
-                    source,
-                });
-            }
+            fetched.extend(self.refetch(claim).await?);
         }
         Ok(fetched)
     }
 
-    /// Asks for stored bytes, which hold the chunks at positions `at`.
+    async fn refetch(&self, claim: Claim) -> Result<ChunkBytes, ReadError> {
+        self.context.counters.corrupt_chunks.add(1);
+        let (at, chunk) = (claim.at(), self.cached.layout.chunk(claim.at()));
+        let served = self.request(at..at + 1, chunk.stored.clone(), Avoid::Mirrors, &|_| {}).await?;
+        let (valid, mut invalid) = self.decode_and_store(vec![claim], chunk.stored.start, served.bytes).await;
+        let Some((_, source)) = invalid.pop() else { return Ok(valid) };
+        self.context.counters.corrupt_chunks.add(1);
+        tracing::error!(blob = %self.blob, chunk = chunk.index.0, stored = ?chunk.stored, plain = ?chunk.plain,
+            source = %served.source, error = %source, "repeated chunk digest mismatch: the blob is corrupt, push the image again");
+        Err(ReadError::Corrupt { blob: self.blob.clone(), chunk: chunk.index, plain: chunk.plain.clone(), source })
+    }
+
+    /// Reads `stored`, which contains `chunks`, from the source.
     async fn request(
         &self,
-        at: Range<usize>,
+        chunks: Range<usize>,
         stored: Range<u64>,
-        urgency: Urgency,
-        priority: &Priority,
         avoid: Avoid,
         progress: Progress<'_>,
     ) -> Result<Served, ReadError> {
-        let (counters, began) = (self.counters(), Instant::now());
-        let asking = self.source().read(self.id(), stored.clone(), urgency, priority, avoid, progress);
-        let answer = if TRACE.is_on() {
+        let (counters, began) = (&self.context.counters, Instant::now());
+        let read = self.source.read(self.blob, stored.clone(), self.urgency, &self.priority, avoid, progress);
+        let result = if TRACE.is_on() {
             let steps = Steps::default();
-            let answer = steps.of(asking).await;
+            let result = steps.of(read).await;
             for (step, from, to) in steps.take() {
-                TRACE.record_work(step.into(), urgency == Urgency::Demand, self.id(), at.clone(), (from, to));
+                TRACE.record_work(step.into(), self.urgency == Urgency::Demand, self.blob, chunks.clone(), (from, to));
             }
-            answer
+            result
         } else {
-            asking.await
+            read.await
         };
-        let (requests, bytes) = match urgency {
+        let (requests, bytes) = match self.urgency {
             Urgency::Demand => (&counters.demand_requests, &counters.demand_bytes),
             Urgency::Prefetch => (&counters.prefetch_requests, &counters.prefetch_bytes),
         };
         requests.add(1);
-        match answer {
-            Ok(served) => {
-                bytes.add(served.bytes.len() as u64);
-                if urgency == Urgency::Prefetch {
-                    counters.prefetch_millis.add(u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX));
-                }
-                Ok(served)
-            }
-            Err(last) => {
-                counters.failed_requests.add(1);
-                Err(ReadError::Unavailable { blob: self.id().clone(), stored, last: Box::new(last) })
-            }
+        let served = result.map_err(|last| {
+            counters.failed_requests.add(1);
+            ReadError::Unavailable { blob: self.blob.clone(), stored, last: Box::new(last) }
+        })?;
+        bytes.add(served.bytes.len() as u64);
+        if self.urgency == Urgency::Prefetch {
+            counters.prefetch_millis.add(u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX));
         }
+        Ok(served)
     }
 
-    /// Turns the bytes of one request into chunks, on this thread for a reader, beside it for others.
-    async fn decode_and_store(
-        &self,
-        cached: &CachedBlob,
-        claims: Vec<Claim>,
-        start: u64,
-        stored: Bytes,
-        urgency: Urgency,
-    ) -> (ChunkBytes, Vec<(Claim, ChunkError)>) {
-        let (cache, verify) = (cached.cache.clone(), self.store().verifies());
-        let (counters, blob) = (self.counters().clone(), self.id().clone());
+    /// `stored` begins at offset `start` of the blob. A reader decodes on its own thread, a prefetch on a blocking thread.
+    async fn decode_and_store(&self, claims: Vec<Claim>, start: u64, stored: Bytes) -> Decoded {
+        let (cached, counters, blob) = (self.cached.clone(), self.context.counters.clone(), self.blob.clone());
+        let (verify, is_demand) = (self.context.dir.verifies(), self.urgency == Urgency::Demand);
         let work = move || {
-            let (mut fetched, mut bad) = (ChunkBytes::new(), Vec::new());
-            // Small files of an original layer share a piece of its gzip stream: it is inflated once for all of them.
+            let (mut valid, mut invalid) = Decoded::default();
+            // Small files of an OCI layer share a segment of its gzip stream, which one decoder inflates once.
             let mut decoder = Decoder::default();
             let (awaited, others): (Vec<_>, Vec<_>) = claims.into_iter().partition(Claim::is_awaited);
-            let demanded = urgency == Urgency::Demand;
             for claim in awaited.into_iter().chain(others) {
-                let began = Instant::now();
-                match decode(&mut decoder, claim.chunk(), runs::slice(&stored, start, &claim.chunk().stored), verify) {
-                    Ok((bytes, verified)) => {
-                        let (at, decoded) = (claim.at(), Instant::now());
-                        claim.slot().note(if demanded { Event::Demanded } else { Event::Prefetched });
-                        match cache.insert(claim, &bytes, verified) {
-                            Stored::File => counters.chunks.add(1),
-                            Stored::Memory => counters.unwritten_chunks.add(1),
-                        }
-                        TRACE.record_work(Activity::Decoding, demanded, &blob, at..at + 1, (began, decoded));
-                        TRACE.record_work(Activity::Disk, demanded, &blob, at..at + 1, (decoded, Instant::now()));
-                        if demanded {
-                            fetched.insert(at, bytes);
-                        } else {
-                            counters.prefetch_chunks.add(1);
-                        }
+                let (at, began) = (claim.at(), Instant::now());
+                let chunk = cached.layout.chunk(at);
+                let decode = if verify && chunk.digest.is_some() { Decoder::decode } else { Decoder::trusting };
+                let verified = match decode(&mut decoder, chunk, ranges::slice(&stored, start, &chunk.stored)) {
+                    Ok(verified) => verified,
+                    Err(error) => {
+                        invalid.push((claim, error));
+                        continue;
                     }
-                    Err(error) => bad.push((claim, error)),
+                };
+                let decoded = Instant::now();
+                cached.layout.slot(at).note(if is_demand { Event::Demanded } else { Event::Prefetched });
+                let (bytes, place) = cached.insert(claim, verified);
+                match place {
+                    Stored::File => counters.chunks.add(1),
+                    Stored::Memory => counters.unwritten_chunks.add(1),
+                }
+                TRACE.record_work(Activity::Decoding, is_demand, &blob, at..at + 1, (began, decoded));
+                TRACE.record_work(Activity::Disk, is_demand, &blob, at..at + 1, (decoded, Instant::now()));
+                if is_demand {
+                    valid.insert(at, bytes);
+                } else {
+                    counters.prefetch_chunks.add(1);
                 }
             }
-            (fetched, bad)
+            (valid, invalid)
         };
-        match urgency {
-            Urgency::Demand => work(),
-            Urgency::Prefetch => compute(work).await.unwrap_or_default(),
-        }
+        if is_demand { work() } else { blocking(work).await.unwrap_or_default() }
     }
 }
 
-fn priority_of(permit: Option<&Permit>) -> Priority {
-    permit.map_or_else(Priority::high, |permit| permit.priority.clone())
-}
-
-/// Returns the positions from the first to the last of some chunks.
-fn positions(claims: &[Claim]) -> Range<usize> {
-    let at = claims.iter().map(Claim::at);
-    at.clone().min().unwrap_or(0)..at.max().map_or(0, |last| last + 1)
-}
-
-/// Waits for fetches of others; what they gave back is left out.
-async fn wait_for_all(flights: Vec<(usize, InflightChunk)>) -> ChunkBytes {
-    for (_, flight) in &flights {
-        flight.raise();
-    }
-    let mut fetched = ChunkBytes::new();
-    for (at, flight) in flights {
-        if let Some(bytes) = flight.wait().await {
-            fetched.insert(at, bytes);
-        }
-    }
-    fetched
-}
-
-/// Computes on a blocking thread; `None` when the runtime shuts down.
-async fn compute<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+/// Runs `work` on a blocking thread; `None` if the runtime shuts down.
+pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
     match tokio::task::spawn_blocking(work).await {
-        Ok(done) => Some(done),
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-        Err(_) => None,
+        done => done.ok(),
     }
-}
-
-/// Checks chunks that an earlier process left in the cache file. Returns those that are right, and claims on the others.
-fn recheck(cache: &Arc<BlobCache>, counters: &Counters, claims: Vec<Claim>) -> (ChunkBytes, Vec<Claim>) {
-    let (mut fetched, mut missing) = (ChunkBytes::new(), Vec::new());
-    for mut claim in claims {
-        if claim.is_unverified() {
-            counters.checked_chunks.add(1);
-            let invalidations = cache.invalidations();
-            if let Some(bytes) = read_verified(cache, claim.chunk()) {
-                fetched.insert(claim.at(), bytes.clone());
-                cache.confirm(claim, bytes, invalidations);
-                continue;
-            }
-            counters.stale_chunks.add(1);
-            claim.mark_absent();
-        }
-        missing.push(claim);
-    }
-    (fetched, missing)
-}
-
-/// Returns the bytes of a chunk in the cache file if they match its digest.
-pub(super) fn read_verified(cache: &BlobCache, chunk: &Chunk) -> Option<Bytes> {
-    let mut bytes = vec![0; usize::try_from(chunk.plain_len()).ok()?];
-    cache.file()?.read(&mut bytes, chunk.plain.start).ok()?;
-    Some(Verified::check(chunk, bytes).ok()?.into_bytes().into())
-}
-
-/// Decodes a chunk; says whether its digest was compared.
-fn decode(decoder: &mut Decoder, chunk: &Chunk, stored: &[u8], verify: bool) -> Result<(Bytes, bool), ChunkError> {
-    let check = verify && chunk.digest.is_some();
-    let verified = if check { decoder.decode(chunk, stored) } else { decoder.trusting(chunk, stored) };
-    verified.map(|verified| (verified.into_bytes().into(), check))
 }

@@ -5,7 +5,7 @@ use std::io;
 use nix::errno::Errno;
 use nydus_rafs::FormatError;
 
-use crate::store::ReadError;
+use crate::fetch::ReadError;
 
 /// Why a request of the kernel cannot be served.
 #[derive(Debug, thiserror::Error)]

@@ -9,10 +9,10 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use nydus_rafs::blob::section;
-use nydus_rafs::{BlobInfo, Bootstrap, bootstrap};
+use nydus_rafs::{BlobId, BlobInfo, Bootstrap, bootstrap};
 use nydus_registry::input;
 
-use super::{InstanceError, named_by};
+use super::InstanceError;
 
 /// The first bytes of a v5 bootstrap (`RAFS` as a little-endian number).
 const V5_MAGIC: [u8; 4] = [0x53, 0x46, 0x41, 0x52];
@@ -39,6 +39,11 @@ pub(super) fn load(path: &Path) -> Result<Bootstrap<Vec<u8>>, InstanceError> {
         bootstrap.name_inlined_blob(&id);
     }
     Ok(bootstrap)
+}
+
+/// Returns the blob id before the first dot of a file name.
+fn named_by(path: &Path) -> Option<BlobId> {
+    path.file_name()?.to_str()?.split('.').next()?.parse().ok()
 }
 
 /// Returns whether the file is none of a bootstrap but ends as a blob with sections does.

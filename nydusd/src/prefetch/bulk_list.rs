@@ -8,18 +8,17 @@ use std::sync::Arc;
 use nydus_rafs::blob::format::features;
 use nydus_rafs::{BlobInfo, FormatError, Ino, Kind};
 
-use crate::instance::Instance;
-use crate::store::Hint;
+use super::image::{BlobRange, Image};
 
 /// Deepest directory that is followed: no path is longer than 4,096 bytes.
 const MAX_DEPTH: usize = 2048;
 
 /// Lists the optimized blob, the files `named`, and whole blobs if the configuration asks for them.
-pub(super) fn of(instance: &Instance, named: &[Ino]) -> Result<Vec<Hint>, FormatError> {
-    let (root, wanted) = (instance.bootstrap.root(), instance.spec.config.rafs.prefetch);
+pub(super) fn of(image: &Image, named: &[Ino]) -> Result<Vec<BlobRange>, FormatError> {
+    let (root, wanted) = (image.bootstrap.root(), image.config);
     let everything = wanted.enable && named == [root];
     let also = wanted.prefetch_all && !named.contains(&root);
-    let mut plan = Plan { instance, seen: HashSet::new(), hints: Vec::new() };
+    let mut plan = Plan { image, seen: HashSet::new(), ranges: Vec::new() };
     plan.blobs(|info| info.has(features::PREFETCH_BLOB));
     for ino in named.iter().filter(|&&ino| everything || ino != root) {
         plan.add(*ino, 0)?;
@@ -27,27 +26,27 @@ pub(super) fn of(instance: &Instance, named: &[Ino]) -> Result<Vec<Hint>, Format
     if everything || also {
         plan.blobs(|_| true);
     }
-    Ok(plan.hints)
+    Ok(plan.ranges)
 }
 
 struct Plan<'a> {
-    instance: &'a Instance,
+    image: &'a Image,
     seen: HashSet<Ino>,
-    hints: Vec<Hint>,
+    ranges: Vec<BlobRange>,
 }
 
 impl Plan<'_> {
     fn add(&mut self, ino: Ino, depth: usize) -> Result<(), FormatError> {
-        if self.instance.stop.is_cancelled() || depth > MAX_DEPTH || !self.seen.insert(ino) {
+        if self.image.stop.is_cancelled() || depth > MAX_DEPTH || !self.seen.insert(ino) {
             return Ok(());
         }
-        let bootstrap = &self.instance.bootstrap;
+        let bootstrap = &self.image.bootstrap;
         let attr = bootstrap.attr(ino)?;
         match attr.kind {
             Kind::Regular => {
                 for extent in bootstrap.extents(ino, 0..attr.size)? {
                     let extent = extent?;
-                    self.hint(extent.blob, extent.plain);
+                    self.push(extent.blob, extent.plain);
                 }
                 Ok(())
             }
@@ -66,21 +65,21 @@ impl Plan<'_> {
 
     /// Adds these blobs from their beginning to their end.
     fn blobs(&mut self, which: impl Fn(&BlobInfo) -> bool) {
-        for (index, _) in (0u16..).zip(self.instance.bootstrap.blobs()).filter(|(_, info)| which(info)) {
+        for (index, _) in (0u16..).zip(self.image.bootstrap.blobs()).filter(|(_, info)| which(info)) {
             // What the bootstrap does not refer to need not be here: only chunks of this image are fetched.
-            if let Ok(chunks) = self.instance.bootstrap.chunks(index) {
+            if let Ok(chunks) = self.image.bootstrap.chunks(index) {
                 for chunk in chunks.all() {
-                    self.hint(index, chunk.plain.clone());
+                    self.push(index, chunk.plain.clone());
                 }
             }
         }
     }
 
-    fn hint(&mut self, blob: u16, plain: Range<u64>) {
-        let Some(blob) = self.instance.blob(blob) else { return };
-        match self.hints.last_mut() {
+    fn push(&mut self, blob: u16, plain: Range<u64>) {
+        let Some(blob) = self.image.blobs.get(usize::from(blob)) else { return };
+        match self.ranges.last_mut() {
             Some(last) if Arc::ptr_eq(&last.blob, blob) && last.plain.end == plain.start => last.plain.end = plain.end,
-            _ => self.hints.push(Hint { blob: blob.clone(), plain }),
+            _ => self.ranges.push(BlobRange { blob: blob.clone(), plain }),
         }
     }
 }

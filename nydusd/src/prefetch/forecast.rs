@@ -7,7 +7,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use nydus_rafs::Chunk;
 use tokio_util::sync::CancellationToken;
 
-use crate::profile::{self, ChunkKey};
+use super::profile::{self, ChunkKey};
 
 /// After so many misses that it did not expect, a forecast is worth less than read-ahead. A well predicted start of Python has
 /// half as many, and is slower if read-ahead goes first.
@@ -41,9 +41,9 @@ impl Forecast {
     }
 
     /// A reader has missed these chunks. Returns whether one was expected: then what comes next need not be guessed.
-    pub(super) fn missed(&self, chunks: &[Chunk]) -> bool {
+    pub(crate) fn missed(&self, chunks: &[Chunk]) -> bool {
         let mut state = self.state();
-        let mut names = chunks.iter().filter_map(|chunk| chunk.digest.as_ref().map(profile::name));
+        let mut names = chunks.iter().filter_map(profile::key);
         let request = names.find_map(|name| state.requests.get(&name).copied());
         match request {
             Some(_) => state.missed = request,
@@ -56,7 +56,7 @@ impl Forecast {
     }
 
     /// Returns whether what is being streamed has failed to expect many reads.
-    pub(super) fn is_poor(&self) -> bool {
+    pub(crate) fn is_poor(&self) -> bool {
         let state = self.state();
         !state.requests.is_empty() && state.unexpected >= POOR
     }
@@ -76,7 +76,7 @@ impl Forecast {
     }
 
     /// Returns once a reader has missed a chunk that was not expected.
-    pub(crate) async fn proves_incomplete(&self) {
+    pub(crate) async fn first_unexpected_miss(&self) {
         self.incomplete.cancelled().await;
     }
 }

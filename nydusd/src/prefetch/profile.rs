@@ -10,6 +10,8 @@
 //!
 //! Numbers are little-endian. What cannot be understood is left alone and counts as no profile.
 
+mod files;
+
 use std::collections::{HashMap, HashSet};
 use std::fs;
 use std::io::{self, Write as _};
@@ -17,7 +19,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::SystemTime;
 
-use nydus_rafs::{Algorithm, Digest};
+use nydus_rafs::{Algorithm, Chunk};
 use nydus_registry::{input, private};
 use tempfile::NamedTempFile;
 
@@ -36,11 +38,8 @@ const VERSION: u32 = 1;
 /// The first bytes of a chunk's digest.
 pub(crate) type ChunkKey = [u8; 8];
 
-/// Returns the name of a chunk with this digest.
-pub(crate) fn name(digest: &Digest) -> ChunkKey {
-    let mut name = ChunkKey::default();
-    name.copy_from_slice(&digest.0[..8]);
-    name
+pub(crate) fn key(chunk: &Chunk) -> Option<ChunkKey> {
+    chunk.digest?.0.first_chunk().copied()
 }
 
 /// The chunks that one start read, in the order in which it did.

@@ -6,14 +6,15 @@
 use std::collections::HashSet;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use nydus_rafs::Chunk;
 use tokio::sync::Notify;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
-use crate::profile::{self, ChunkKey, MAX_CHUNKS, Run};
+use super::profile::{self, ChunkKey, MAX_CHUNKS, Profiles, Run};
 
 /// A start is over after so long without a new chunk.
 const SILENCE: Duration = Duration::from_secs(5);
@@ -47,16 +48,19 @@ impl Recorder {
     }
 
     /// Returns whether reads are recorded.
-    pub(super) fn is_on(&self) -> bool {
+    pub(crate) fn is_on(&self) -> bool {
         self.on.load(Ordering::Relaxed)
     }
 
     /// A reader wants these chunks.
-    pub(super) fn note<'c>(&self, chunks: impl Iterator<Item = &'c Chunk>) {
+    pub(super) fn note(&self, chunks: &[Chunk]) {
+        if !self.is_on() {
+            return;
+        }
         let now = Instant::now();
         let mut log = self.log();
         for chunk in chunks {
-            let Some(name) = chunk.digest.as_ref().map(profile::name) else { continue };
+            let Some(name) = profile::key(chunk) else { continue };
             if log.over(now) {
                 self.on.store(false, Ordering::Relaxed);
                 return;
@@ -77,6 +81,18 @@ impl Recorder {
                 };
                 log.times = Some((first, now));
             }
+        }
+    }
+
+    /// Records until the start is over or `stop` is cancelled, and saves the run.
+    pub(super) async fn record_into(self: Arc<Self>, profiles: Profiles, repository: String, stop: CancellationToken) {
+        let run = stop.run_until_cancelled(self.listen()).await.unwrap_or_else(|| self.end());
+        let chunks = run.len();
+        if chunks > 0 {
+            tokio::task::spawn_blocking(move || match profiles.add(&repository, run) {
+                Ok(()) => tracing::debug!(repository, chunks, "startup profile saved"),
+                Err(error) => tracing::debug!(%error, "cannot save startup profile"),
+            });
         }
     }
 
@@ -129,7 +145,7 @@ mod tests {
         let reads = Recorder::default();
         let read = async |contents: &[u8], then: u64| {
             let chunks: Vec<Chunk> = contents.iter().map(|content| chunk(*content)).collect();
-            reads.note(chunks.iter());
+            reads.note(&chunks);
             tokio::time::sleep(Duration::from_secs(then)).await;
         };
         let program = async {
@@ -142,6 +158,6 @@ mod tests {
             read(&[10], 0).await;
         };
         let (run, ()) = tokio::join!(reads.listen(), program);
-        assert_eq!(run, [7, 8, 9].map(|content| profile::name(&chunk(content).digest.unwrap())));
+        assert_eq!(run, [7, 8, 9].map(|content| profile::key(&chunk(content)).unwrap()));
     }
 }

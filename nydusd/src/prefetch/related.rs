@@ -9,7 +9,7 @@
 //! | a module | its package |
 //! | modules of two packages in one directory | the other packages there |
 
-#[path = "related/index.rs"]
+pub(crate) mod fetcher;
 mod index;
 
 use std::collections::{HashMap, HashSet};
@@ -20,17 +20,18 @@ use std::time::Duration;
 use futures::future::{BoxFuture, TryFutureExt, try_join};
 use futures::stream::{FuturesUnordered, StreamExt};
 use nydus_rafs::{FormatError, Ino, Kind, elf};
-use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
-use super::prefetch::list::{self, ENDS};
-use super::{Instance, compute, learning};
-use crate::profile::{self, Ranks};
-use crate::store::{Hint, ReadError, RelatedFetcher, Relation};
+use super::file_list::{self, ENDS};
+use super::forecast::Forecast;
+use super::image::Image;
+use super::profile::{self, Ranks};
+use crate::fetch::ReadError;
+use fetcher::{RelatedFetcher, Relation, peek};
 use index::{Index, Package};
 
 /// Files of one mount that are followed. More indicate a copy of the tree, for which read-ahead in blob order is faster.
-const MAX_FILES: usize = 4096;
+pub(super) const MAX_FILES: usize = 4096;
 /// Stored bytes that are fetched for one mount.
 const BUDGET: u64 = 128 << 20;
 /// The index is dropped after so long without work.
@@ -57,29 +58,21 @@ const BASICS: [&str; 7] = [
 ];
 
 /// Begins to follow the readers of a newly mounted image, from their first miss that nothing foresaw.
-pub(super) fn start(instance: &Arc<Instance>, runtime: &Handle) {
-    let (sender, mut begun) = mpsc::channel(MAX_FILES);
-    if !instance.prepares_starts() || instance.spec.config.rafs.batch_size == 0 || instance.begun.set(sender).is_err() {
-        return;
+pub(super) async fn run(image: Arc<Image>, forecast: Arc<Forecast>, mut opened: mpsc::Receiver<Ino>) {
+    forecast.first_unexpected_miss().await;
+    let (mut seen, mut budget) = (Seen::default(), BUDGET);
+    while budget > 0
+        && seen.files.len() < MAX_FILES
+        && let Some(first) = opened.recv().await
+    {
+        let catalog = match image.compute(Catalog::of).await {
+            Ok(catalog) => catalog,
+            Err(error) => return tracing::warn!(%error, "read-ahead: cannot read the image's tree"),
+        };
+        let follower = Follower { image: &image, catalog, fetcher: RelatedFetcher::new(forecast.clone(), budget) };
+        follower.run(first, &mut opened, &mut seen).await;
+        budget = follower.fetcher.budget();
     }
-    let (store, stop, instance) = (instance.store.clone(), instance.stop.clone(), Arc::downgrade(instance));
-    runtime.spawn(stop.run_until_cancelled_owned(async move {
-        store.forecast().proves_incomplete().await;
-        let (mut seen, mut budget) = (Seen::default(), BUDGET);
-        while budget > 0
-            && seen.files.len() < MAX_FILES
-            && let Some(first) = begun.recv().await
-            && let Some(instance) = instance.upgrade()
-        {
-            let image = match compute(&instance, Image::of).await {
-                Ok(image) => image,
-                Err(error) => return tracing::warn!(%error, "read-ahead: cannot read the image's tree"),
-            };
-            let follower = Follower { instance: &instance, image, fetcher: RelatedFetcher::new(&store, budget) };
-            follower.run(first, &mut begun, &mut seen).await;
-            budget = follower.fetcher.budget();
-        }
-    }));
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -100,7 +93,7 @@ struct Seen {
 }
 
 /// What is known of an image before anything is followed.
-struct Image {
+struct Catalog {
     index: Index,
     accounts: Vec<Ino>,
     basics: Vec<Ino>,
@@ -108,28 +101,28 @@ struct Image {
     table: HashSet<Ino>,
 }
 
-impl Image {
-    fn of(instance: &Instance) -> Result<Self, FormatError> {
+impl Catalog {
+    fn of(image: &Image) -> Result<Self, FormatError> {
         Ok(Self {
-            index: Index::of(&instance.bootstrap)?,
-            accounts: files(instance, &ACCOUNTS)?,
-            basics: files(instance, &BASICS)?,
-            profile: learning::ranks(instance),
-            table: list::named(instance, &Ranks::new())?.into_iter().collect(),
+            index: Index::of(&image.bootstrap)?,
+            accounts: files(image, &ACCOUNTS)?,
+            basics: files(image, &BASICS)?,
+            profile: image.profile(),
+            table: file_list::named(image, &Ranks::new())?.into_iter().collect(),
         })
     }
 }
 
 /// Finds the regular files at `paths` and directly in them.
-fn files(instance: &Instance, paths: &[&str]) -> Result<Vec<Ino>, FormatError> {
+fn files(image: &Image, paths: &[&str]) -> Result<Vec<Ino>, FormatError> {
     const MAX_ENTRIES: usize = 16;
     let mut files = Vec::new();
     for path in paths {
-        let Some(found) = list::resolve(instance, path)? else { continue };
-        match instance.bootstrap.attr(found)?.kind {
+        let Some(found) = image.resolve(path)? else { continue };
+        match image.bootstrap.attr(found)?.kind {
             Kind::Regular => files.push(found),
             Kind::Directory => {
-                for entry in instance.bootstrap.entries(found, 0)?.take(MAX_ENTRIES) {
+                for entry in image.bootstrap.entries(found, 0)?.take(MAX_ENTRIES) {
                     let entry = entry?;
                     files.extend((entry.kind == Kind::Regular).then_some(entry.ino));
                 }
@@ -144,14 +137,14 @@ fn files(instance: &Instance, paths: &[&str]) -> Result<Vec<Ino>, FormatError> {
 type Step<'f> = BoxFuture<'f, Result<Vec<Ino>, FollowError>>;
 
 struct Follower<'i> {
-    instance: &'i Instance,
-    image: Image,
+    image: &'i Image,
+    catalog: Catalog,
     fetcher: RelatedFetcher,
 }
 
 impl Follower<'_> {
     /// Follows readers until they are idle or a limit is reached.
-    async fn run(&self, first: Ino, begun: &mut mpsc::Receiver<Ino>, seen: &mut Seen) {
+    async fn run(&self, first: Ino, opened: &mut mpsc::Receiver<Ino>, seen: &mut Seen) {
         let (mut steps, mut next) = (FuturesUnordered::new(), Ok(vec![first]));
         while self.fetcher.budget() > 0 && seen.files.len() < MAX_FILES {
             let followed =
@@ -163,7 +156,7 @@ impl Follower<'_> {
             }
             let is_idle = steps.is_empty();
             next = tokio::select! {
-                Some(file) = begun.recv() => Ok(vec![file]),
+                Some(file) = opened.recv() => Ok(vec![file]),
                 Some(files) = steps.next() => files,
                 () = tokio::time::sleep(IDLE), if is_idle => return,
             };
@@ -171,11 +164,11 @@ impl Follower<'_> {
     }
 
     fn follow<'f>(&'f self, file: Ino, seen: &mut Seen, steps: &FuturesUnordered<Step<'f>>) -> Result<(), FollowError> {
-        if !seen.files.insert(file) || self.is_foreseen(file)? {
+        if !seen.files.insert(file) || self.is_predicted(file)? {
             return Ok(());
         }
-        let (index, attr) = (&self.image.index, self.instance.bootstrap.attr(file)?);
-        if self.image.accounts.contains(&file) {
+        let (index, attr) = (&self.catalog.index, self.image.bootstrap.attr(file)?);
+        if self.catalog.accounts.contains(&file) {
             steps.push(Box::pin(self.basics()));
         }
         if index.is_library(file) || attr.permissions & 0o111 != 0 {
@@ -195,33 +188,35 @@ impl Follower<'_> {
     }
 
     /// Profile and table know better what of a file is read, and what comes after it.
-    fn is_foreseen(&self, file: Ino) -> Result<bool, FormatError> {
-        let digest = self.hints(file, 0..1)?.first().and_then(|first| first.blob.digest_at(first.plain.start));
-        Ok(self.image.table.contains(&file)
-            || digest.is_some_and(|digest| self.image.profile.contains_key(&profile::name(&digest))))
+    fn is_predicted(&self, file: Ino) -> Result<bool, FormatError> {
+        let key = self.image.ranges(file, 0..1)?.first().and_then(|first| {
+            let layout = &first.blob.try_cached()?.layout;
+            profile::key(layout.chunk(layout.covering(&first.plain).next()?))
+        });
+        Ok(self.catalog.table.contains(&file) || key.is_some_and(|key| self.catalog.profile.contains_key(&key)))
     }
 
     /// Fetches the first chunks of the [`BASICS`], and has them and the C library followed.
     async fn basics(&self) -> Result<Vec<Ino>, FollowError> {
-        let Image { index, accounts, basics, .. } = &self.image;
-        let (files, mut hints) = (accounts.iter().chain(basics).copied().chain(index.c_runtime()), Vec::new());
+        let Catalog { index, accounts, basics, .. } = &self.catalog;
+        let (files, mut ranges) = (accounts.iter().chain(basics).copied().chain(index.c_runtime()), Vec::new());
         let files: Vec<Ino> = files.collect();
         for file in &files {
-            hints.extend(self.hints(*file, 0..1)?);
+            ranges.extend(self.image.ranges(*file, 0..1)?);
         }
-        self.fetcher.fetch(&hints, Relation::Code).await?;
+        self.fetcher.fetch(&ranges, Relation::Code).await?;
         Ok(files)
     }
 
     /// Fetches a program or library. Data files may be executable too, so a program must first show that it is one.
     async fn code(&self, file: Ino, size: u64) -> Result<Vec<Ino>, FollowError> {
         // The dynamic section is usually in the last chunk.
-        let headers = [self.hints(file, 0..1)?, self.hints(file, size.saturating_sub(1)..size)?].concat();
+        let headers = [self.image.ranges(file, 0..1)?, self.image.ranges(file, size.saturating_sub(1)..size)?].concat();
         let code = async {
-            if self.image.index.is_library(file) || self.read(file, 0..size.min(64)).await?.starts_with(elf::MAGIC) {
+            if self.catalog.index.is_library(file) || self.read(file, 0..size.min(64)).await?.starts_with(elf::MAGIC) {
                 let code = match size {
-                    ..=WHOLE_PROGRAM => self.hints(file, 0..size)?,
-                    _ => [self.hints(file, 0..ENDS)?, self.hints(file, size - ENDS..size)?].concat(),
+                    ..=WHOLE_PROGRAM => self.image.ranges(file, 0..size)?,
+                    _ => [self.image.ranges(file, 0..ENDS)?, self.image.ranges(file, size - ENDS..size)?].concat(),
                 };
                 self.fetcher.fetch(&code, Relation::Code).await?;
             }
@@ -235,15 +230,17 @@ impl Follower<'_> {
         let mut parts = HashMap::new();
         // The parser cannot wait, so it starts over with each part that it lacked.
         for _ in 0..MAX_PARTS {
-            let mut lacked = None;
+            let mut missing = None;
             let needs = elf::needs(&mut |range| {
-                lacked = Some(range.clone()).filter(|range| !parts.contains_key(range));
+                missing = Some(range.clone()).filter(|range| !parts.contains_key(range));
                 parts.get(&range).cloned()
             });
-            let Some(range) = lacked else {
+            let Some(range) = missing else {
                 let needs = needs.unwrap_or_default();
                 let names = needs.interpreter.iter().chain(&needs.libraries);
-                return Ok(names.filter_map(|name| self.image.index.library(name.file_name()?, Some(file))).collect());
+                return Ok(names
+                    .filter_map(|name| self.catalog.index.library(name.file_name()?, Some(file)))
+                    .collect());
             };
             let bytes = self.read(file, range.start..range.end.min(size)).await?;
             parts.insert(range, bytes);
@@ -253,36 +250,27 @@ impl Follower<'_> {
 
     /// Fetches the first `bytes` of a package's modules.
     async fn modules(&self, package: Package, mut bytes: u64, relation: Relation) -> Result<Vec<Ino>, FollowError> {
-        let mut hints = Vec::new();
-        for module in self.image.index.modules(package).take(MAX_FILES) {
-            let size = self.instance.bootstrap.attr(module)?.size;
+        let mut ranges = Vec::new();
+        for module in self.catalog.index.modules(package).take(MAX_FILES) {
+            let size = self.image.bootstrap.attr(module)?.size;
             if size <= MODULE {
                 let Some(left) = bytes.checked_sub(size) else { break };
                 bytes = left;
-                hints.extend(self.hints(module, 0..size)?);
+                ranges.extend(self.image.ranges(module, 0..size)?);
             }
         }
-        self.fetcher.fetch(&hints, relation).await?;
+        self.fetcher.fetch(&ranges, relation).await?;
         Ok(Vec::new())
     }
 
     /// Fetches and returns a part of a file, as far as it can be had.
     async fn read(&self, file: Ino, range: Range<u64>) -> Result<Vec<u8>, FollowError> {
-        let (hints, mut bytes) = (self.hints(file, range)?, Vec::new());
-        self.fetcher.fetch(&hints, Relation::Headers).await?;
-        for Hint { blob, plain } in hints {
-            let Some(part) = blob.peek(&plain).await else { break };
+        let (ranges, mut bytes) = (self.image.ranges(file, range)?, Vec::new());
+        self.fetcher.fetch(&ranges, Relation::Headers).await?;
+        for range in &ranges {
+            let Some(part) = peek(range).await else { break };
             bytes.extend(part);
         }
         Ok(bytes)
-    }
-
-    fn hints(&self, file: Ino, range: Range<u64>) -> Result<Vec<Hint>, FormatError> {
-        let mut hints = Vec::new();
-        for extent in self.instance.bootstrap.extents(file, range.start.min(range.end)..range.end)? {
-            let extent = extent?;
-            hints.extend(self.instance.blob(extent.blob).map(|blob| Hint { blob: blob.clone(), plain: extent.plain }));
-        }
-        Ok(hints)
     }
 }

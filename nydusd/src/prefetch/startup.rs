@@ -10,17 +10,13 @@ use std::time::Duration;
 use futures::stream::{self, StreamExt};
 use tokio::time::Instant;
 
-use super::blob::Blob;
-use super::first_reads::MAX_BYTES;
+use super::bulk::{Failures, RateLimiter};
 use super::forecast::Forecast;
-use super::link::{FetchPriority, MAX_REQUESTS, Permit, SMALL_REQUEST};
-use super::prefetch::{ChunkRequest, Failures, RateLimiter};
-use super::runs;
-use crate::profile::{self, ChunkKey};
+use super::profile::{self, ChunkKey};
+use super::recorder::MAX_BYTES;
+use crate::cache::ranges;
+use crate::fetch::{ChunkRef, ChunkRequest, FetchPriority, MAX_REQUESTS, Permit, merge};
 
-/// Stored bytes of the first and of later windows, within which neighbours share requests: what is wanted first is not to wait for
-/// much else.
-const WINDOW: (u64, u64) = (1 << 20, 16 << 20);
 /// Unneeded KiB between two chunks of one request: the first of these is taken that adds at most [`OVERHEAD_PERCENT`] to the bytes. A request
 /// costs a registry as much time as some 100 KB cost a link of 200 Mbit/s (distribution 2.8).
 const GAPS: [u64; 7] = [256, 192, 128, 96, 64, 48, 32];
@@ -34,12 +30,12 @@ pub(super) const PIECE: u64 = 1 << 20;
 const WHOLE_PIECE_COST: u64 = PIECE / 4;
 
 /// Fetches chunks, given by blob and position, in this order, at `rate` bytes per second at most (0: no limit).
-pub(crate) async fn stream_startup(wanted: Vec<(Arc<Blob>, usize)>, forecast: &Forecast, rate: u64) {
-    let requests = plan(&wanted, MAX_BYTES);
-    forecast.expect(names(&requests));
+pub(crate) async fn stream(wanted: &[ChunkRef], forecast: &Forecast, rate: u64) {
+    let requests = plan(wanted, MAX_BYTES);
+    forecast.expect(request_numbers(&requests));
     let failures = &Failures::default();
     let requests = requests.into_iter().enumerate().collect();
-    let queue = Queue { requests, position: 0, pieces: HashSet::new(), pace: RateLimiter::new(rate) };
+    let queue = Queue { requests, position: 0, pieces: HashSet::new(), limiter: RateLimiter::new(rate) };
     let admitted = stream::unfold(queue, |mut queue| async move {
         if failures.are_too_many().await {
             return None;
@@ -47,8 +43,7 @@ pub(crate) async fn stream_startup(wanted: Vec<(Arc<Blob>, usize)>, forecast: &F
         queue.next(forecast).await.map(|next| (next, queue))
     });
     let work = admitted.for_each_concurrent(MAX_REQUESTS, |(ChunkRequest { blob, chunks, .. }, permit)| async move {
-        let Some(cached) = blob.try_cached() else { return };
-        let outcome = blob.request_ahead(cached, chunks.collect(), Some(permit)).await;
+        let outcome = blob.prefetch_group(chunks.collect(), Some(permit)).await;
         failures.note(&blob, outcome).await;
     });
     if tokio::time::timeout(MAX_DURATION, work).await.is_err() {
@@ -63,7 +58,7 @@ struct Queue {
     position: usize,
     /// The mirror's pieces that were asked for, by the blob's address.
     pieces: HashSet<(usize, u64)>,
-    pace: RateLimiter,
+    limiter: RateLimiter,
 }
 
 impl Queue {
@@ -76,72 +71,42 @@ impl Queue {
             self.position = *self.requests.range(self.position..).chain(&self.requests).next()?.0;
             let request = self.requests.remove(&self.position)?;
             let (blob, cached) = (&request.blob, request.blob.try_cached()?);
-            let span = cached.span(request.chunks.clone().filter(|&at| !cached.readable_or_claimed(at)));
+            let span = cached.span(request.chunks.clone().filter(|&at| cached.is_missing(at)));
             if span.is_empty() {
                 continue;
             }
             let bytes = span.end - span.start;
-            let due = self.pace.reserve(Instant::now(), bytes);
+            let due = self.limiter.reserve(Instant::now(), bytes);
             if due > Instant::now() {
                 tokio::time::sleep_until(due).await;
             }
             let is_new = self.pieces.insert((Arc::as_ptr(blob).addr(), span.start / PIECE));
-            let cost = if is_new && blob.source().fetches_whole_pieces() { bytes.max(WHOLE_PIECE_COST) } else { bytes };
-            let permit = blob.link().admit(FetchPriority::Startup, cost).await;
+            let cost = if is_new && blob.source.fetches_whole_pieces() { bytes.max(WHOLE_PIECE_COST) } else { bytes };
+            let permit = blob.queue.admit(FetchPriority::Startup, cost).await;
             return Some((request, permit));
         }
     }
 }
 
 /// Returns the number of the first request that brings each chunk.
-fn names(requests: &[ChunkRequest]) -> HashMap<ChunkKey, usize> {
-    let mut names = HashMap::new();
+fn request_numbers(requests: &[ChunkRequest]) -> HashMap<ChunkKey, usize> {
+    let mut request_numbers = HashMap::new();
     for (number, ChunkRequest { blob, chunks, .. }) in requests.iter().enumerate().rev() {
-        let chunks = blob.try_cached().map_or(&[][..], |cached| &cached.layout.chunks()[chunks.clone()]);
-        names.extend(chunks.iter().filter_map(|chunk| Some((profile::name(chunk.digest.as_ref()?), number))));
+        let chunks = blob.try_cached().map_or(&[][..], |cached| cached.chunks(chunks.clone()));
+        request_numbers.extend(chunks.iter().filter_map(|chunk| Some((profile::key(chunk)?, number))));
     }
-    names
+    request_numbers
 }
 
 /// Turns chunks into requests, the most urgent first, of `cap` stored bytes in all.
-pub(super) fn plan(wanted: &[(Arc<Blob>, usize)], cap: u64) -> Vec<ChunkRequest> {
+pub(crate) fn plan(wanted: &[ChunkRef], cap: u64) -> Vec<ChunkRequest> {
     let bytes = |requests: &[ChunkRequest]| requests.iter().map(|request| request.stored).sum::<u64>();
-    let most = bytes(&join(wanted, 0)) / 100 * (100 + OVERHEAD_PERCENT);
-    let requests = GAPS.iter().map(|gap| join(wanted, gap << 10)).find(|requests| bytes(requests) <= most);
-    let (mut requests, mut total) = (requests.unwrap_or_else(|| join(wanted, runs::GAP)), 0);
+    let most = bytes(&merge(wanted, 0)) / 100 * (100 + OVERHEAD_PERCENT);
+    let requests = GAPS.iter().map(|gap| merge(wanted, gap << 10)).find(|requests| bytes(requests) <= most);
+    let (mut requests, mut total) = (requests.unwrap_or_else(|| merge(wanted, ranges::GAP)), 0);
     requests.retain(|request| {
         total += request.stored;
         total <= cap
     });
-    requests
-}
-
-/// Joins neighbours that are wanted at about the same time.
-pub(super) fn join(wanted: &[(Arc<Blob>, usize)], gap: u64) -> Vec<ChunkRequest> {
-    let (mut requests, mut covered) = (Vec::new(), HashSet::new());
-    let mut wanted = wanted.iter().enumerate().peekable();
-    let mut size = WINDOW.0;
-    while wanted.peek().is_some() {
-        let (mut left, mut blobs) = (size, HashMap::new());
-        while let Some((rank, (blob, at))) = wanted.next_if(|_| left > 0) {
-            if !covered.contains(&(Arc::as_ptr(blob), *at)) {
-                left = left.saturating_sub(blob.stored_len(*at));
-                blobs.entry(Arc::as_ptr(blob)).or_insert((blob, Vec::new())).1.push((rank, *at));
-            }
-        }
-        let mut window = Vec::new();
-        for (blob, chunks) in blobs.into_values() {
-            let Some(cached) = blob.try_cached() else { continue };
-            for group in runs::group_over(chunks, |(_, at)| cached.layout.chunk(*at).stored.clone(), SMALL_REQUEST, gap)
-            {
-                let Some(request) = ChunkRequest::of(blob, group.iter().map(|(_, at)| *at)) else { continue };
-                covered.extend(request.chunks.clone().map(|at| (Arc::as_ptr(blob), at)));
-                window.push((group.iter().map(|(rank, _)| *rank).min(), request));
-            }
-        }
-        window.sort_by_key(|(rank, _)| *rank);
-        requests.extend(window.into_iter().map(|(_, request)| request));
-        size = (size * 4).min(WINDOW.1);
-    }
     requests
 }

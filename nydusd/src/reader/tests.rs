@@ -1,20 +1,13 @@
 //! The store against a backend whose faults are known.
 
-#[path = "tests/basics.rs"]
 mod basics;
-#[path = "tests/disks.rs"]
 mod disks;
-#[path = "tests/fake.rs"]
-pub(super) mod fake;
-#[path = "tests/kills.rs"]
+mod fake;
 mod kills;
-#[path = "tests/model.rs"]
+mod layers;
 mod model;
-#[path = "tests/prefetching.rs"]
 mod prefetching;
-#[path = "tests/sharing.rs"]
 mod sharing;
-#[path = "tests/streaming.rs"]
 mod streaming;
 
 use std::ops::Range;
@@ -26,13 +19,38 @@ use bytes::Bytes;
 use nydus_rafs::{Algorithm, BlobId, BlobInfo, Chunk, ChunkIndex, ChunkTable, Compressor, Digest, codec};
 use tokio::runtime::{Builder, Handle, Runtime};
 
-use super::source::Source;
-use super::{Blob, Options, Store, StoreError, Table};
+use super::{BlobReader, Options, Store};
+use crate::cache::{CacheError, CachedBlob, ChunkState};
+use crate::fetch::{FetchPriority, ReadError, Table};
 use fake::Fake;
+
+impl BlobReader {
+    /// Reads as a FUSE thread does.
+    fn get(&self, plain: Range<u64>) -> Result<Vec<u8>, ReadError> {
+        let mut buf = vec![0xee; (plain.end - plain.start) as usize];
+        if !self.try_read(&mut buf, plain.start) {
+            self.fetcher.context.runtime.block_on(self.read(&mut buf, plain.start))?;
+        }
+        Ok(buf)
+    }
+
+    fn view(&self) -> &CachedBlob {
+        self.fetcher.try_cached().unwrap()
+    }
+
+    /// Inspects the cache without a read, which would trigger prefetch.
+    fn is_ready(&self, plain: Range<u64>) -> bool {
+        self.view().layout.covering(&plain).all(|at| self.view().state(at) == ChunkState::Ready)
+    }
+
+    async fn prefetch(&self, chunks: Range<usize>) -> Result<(), ReadError> {
+        self.fetcher.prefetch(chunks, self.fetcher.context.max_request, FetchPriority::Bulk).await
+    }
+}
 
 /// A generator that needs no crate: xorshift.
 #[derive(Debug, Clone)]
-pub(super) struct Rng(u64);
+struct Rng(u64);
 
 impl Rng {
     fn new(seed: u64) -> Self {
@@ -49,7 +67,7 @@ impl Rng {
 
 /// A blob that was made up, and what it should read as.
 #[derive(Debug, Clone)]
-pub(super) struct Sample {
+struct Sample {
     info: BlobInfo,
     chunks: Vec<Chunk>,
     stored: Bytes,
@@ -119,22 +137,20 @@ impl Sample {
     }
 
     /// Reads `range` and compares.
-    fn check(&self, blob: &Blob, range: Range<u64>) {
-        let mut buf = vec![0xee; (range.end - range.start) as usize];
-        blob.read_at(&mut buf, range.start).unwrap();
-        assert!(buf == self.plain(range.clone()), "wrong bytes in {range:?}");
+    fn check(&self, blob: &BlobReader, range: Range<u64>) {
+        assert!(blob.get(range.clone()).unwrap() == self.plain(range.clone()), "wrong bytes in {range:?}");
     }
 }
 
 /// A process of its own, as far as a store can tell.
 #[derive(Debug)]
-pub(super) struct Fixture {
+struct Fixture {
     store: Store,
     fake: Arc<Fake>,
     runtime: Option<Runtime>,
 }
 
-pub(super) fn exact() -> Options {
+fn exact() -> Options {
     Options { readahead: 0, amplify: 0, deadline: Duration::from_secs(20) }
 }
 
@@ -144,7 +160,7 @@ impl Fixture {
     }
 
     fn over<'d>(
-        open: impl FnOnce(&'d Path, Handle) -> Result<Store, StoreError>,
+        open: impl FnOnce(&'d Path, Handle) -> Result<Store, CacheError>,
         dir: &'d Path,
         options: Options,
         fake: Fake,
@@ -158,12 +174,12 @@ impl Fixture {
         self.fake.blobs.lock().unwrap().insert(sample.info.id.clone(), sample.stored.clone());
     }
 
-    fn try_open(&self, sample: &Sample, table: impl Into<Table>) -> Result<Arc<Blob>, StoreError> {
+    fn try_open(&self, sample: &Sample, table: impl Into<Table>) -> Result<Arc<BlobReader>, CacheError> {
         self.serve(sample);
-        self.store.blob_from(&sample.info, table.into(), Source::Fake(self.fake.clone()))
+        self.store.blob_from(&sample.info, table.into(), self.fake.clone())
     }
 
-    fn open(&self, sample: &Sample) -> Arc<Blob> {
+    fn open(&self, sample: &Sample) -> Arc<BlobReader> {
         self.try_open(sample, sample.table()).unwrap()
     }
 
@@ -176,13 +192,13 @@ impl Fixture {
     }
 
     /// Ends the process without a chance to tidy up.
-    fn kill(mut self, blobs: Vec<Arc<Blob>>) {
+    fn kill(mut self, blobs: Vec<Arc<BlobReader>>) {
         self.runtime.take().unwrap().shutdown_timeout(Duration::from_secs(10));
         drop(blobs);
     }
 
     /// Ends the process in good order.
-    fn end(mut self, blobs: Vec<Arc<Blob>>) {
+    fn end(mut self, blobs: Vec<Arc<BlobReader>>) {
         self.store.close();
         self.runtime.take().unwrap().shutdown_timeout(Duration::from_secs(10));
         drop(blobs);

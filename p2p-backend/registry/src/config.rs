@@ -26,6 +26,50 @@ pub enum Config {
     Registry(Box<Registry>),
 }
 
+/// The type of a backend.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum BackendKind {
+    /// Files in a directory.
+    LocalFs,
+    /// Blobs in memory; not available in configurations.
+    Memory,
+    /// An OCI registry.
+    Registry,
+}
+
+impl BackendKind {
+    /// Parses the `type` of a backend section.
+    ///
+    /// # Errors
+    ///
+    /// If the type is unknown or not supported.
+    pub fn parse(name: &str) -> Result<Self, ConfigError> {
+        match [Self::LocalFs, Self::Registry].into_iter().find(|kind| kind.name() == name) {
+            Some(kind) => Ok(kind),
+            None if UNSUPPORTED.contains(&name) => Err(ConfigError::Unsupported(name.to_owned())),
+            None => Err(ConfigError::Unknown(name.to_owned())),
+        }
+    }
+
+    /// Returns the name in configurations and metrics.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::LocalFs => "localfs",
+            Self::Memory => "memory",
+            Self::Registry => "registry",
+        }
+    }
+
+    /// Returns whether reads cross a network.
+    pub fn is_remote(self) -> bool {
+        match self {
+            Self::LocalFs | Self::Memory => false,
+            Self::Registry => true,
+        }
+    }
+}
+
 /// A backend section that cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
@@ -58,19 +102,18 @@ impl Config {
                 ConfigError::Key { kind: kind.to_owned(), source: serde_json::Error::custom(why) }
             })
         }
-        match kind {
-            "localfs" => Ok(Self::LocalFs(read(kind, table)?)),
-            "registry" => Ok(Self::Registry(read(kind, table)?)),
-            known if UNSUPPORTED.contains(&known) => Err(ConfigError::Unsupported(known.to_owned())),
-            other => Err(ConfigError::Unknown(other.to_owned())),
+        match BackendKind::parse(kind)? {
+            BackendKind::LocalFs => Ok(Self::LocalFs(read(kind, table)?)),
+            BackendKind::Registry => Ok(Self::Registry(read(kind, table)?)),
+            BackendKind::Memory => Err(ConfigError::Unknown(kind.to_owned())),
         }
     }
 
     /// Returns the type as it is written in files.
     pub fn kind(&self) -> &'static str {
         match self {
-            Self::LocalFs(_) => "localfs",
-            Self::Registry(_) => "registry",
+            Self::LocalFs(_) => BackendKind::LocalFs.name(),
+            Self::Registry(_) => BackendKind::Registry.name(),
         }
     }
 

@@ -23,6 +23,6 @@ pub mod route;
 #[doc(hidden)]
 pub mod text;
 
-pub use config::Config;
+pub use config::{BackendKind, Config};
 pub use credentials::Credential;
 pub use route::{Avoid, CredentialSource, Priority, Route, RouteOptions, Served, SourceError, Urgency, WholeBlob};

@@ -41,7 +41,7 @@ use source::{Answer, Ask};
 use sources::Sources;
 pub use whole::WholeBlob;
 
-use crate::config::Config;
+use crate::config::{BackendKind, Config};
 use crate::credentials::Credential;
 use crate::http::{Pools, Timeouts};
 use crate::localfs::LocalFs;
@@ -194,13 +194,18 @@ impl Route {
         &self.0.options.counters
     }
 
-    /// Returns the type of the backend as in configurations: `registry`, `localfs`, `memory`.
-    pub fn kind(&self) -> &'static str {
+    /// Returns the type of the backend.
+    pub fn backend_kind(&self) -> BackendKind {
         match &self.0.backend {
-            Backend::LocalFs(_) => "localfs",
-            Backend::Memory(_) => "memory",
-            Backend::Registry(_) => "registry",
+            Backend::LocalFs(_) => BackendKind::LocalFs,
+            Backend::Memory(_) => BackendKind::Memory,
+            Backend::Registry(_) => BackendKind::Registry,
         }
+    }
+
+    /// Returns the name of that type.
+    pub fn kind(&self) -> &'static str {
+        self.backend_kind().name()
     }
 
     /// Returns where the route leads in the end, for messages.

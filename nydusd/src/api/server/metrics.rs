@@ -7,10 +7,9 @@ use axum::http::StatusCode;
 use serde_json::json;
 
 use super::{Answer, Refusal};
-use crate::api::types::{BackendMetrics, CacheMetrics};
+use crate::api::types::{BackendMetrics, CacheMetrics, PrefetchMetrics};
 use crate::daemon::Daemon;
-use crate::instance::{Instance, learned_files};
-use crate::store::prefetch_metrics;
+use crate::instance::Instance;
 
 /// What a request of each latency class took at most, in milliseconds.
 const BOUNDS: [u64; 8] = [1, 20, 50, 100, 500, 1_000, 2_000, 5_000];
@@ -52,13 +51,13 @@ pub(super) fn pattern(daemon: &Daemon, id: Option<&str>) -> Result<Answer, Refus
 pub(super) async fn profile(daemon: &Daemon, id: Option<&str>) -> Result<Answer, Refusal> {
     let instance = mounted_at(daemon, "Profile", id)?;
     let failed = |error: String| Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, format!("Profile({error:?})"));
-    let listed = tokio::task::spawn_blocking(move || learned_files(&instance)).await;
+    let listed = tokio::task::spawn_blocking(move || instance.image().profiled_files()).await;
     let files = listed.map_err(|error| failed(error.to_string()))?.map_err(|error| failed(error.to_string()))?;
     Answer::json(&files)
 }
 
 pub(super) fn prefetch(daemon: &Daemon, id: Option<&str>) -> Result<Answer, Refusal> {
-    Answer::json(&prefetch_metrics(mounted_at(daemon, "PrefetchMetrics", id)?.blobs()))
+    Answer::json(&PrefetchMetrics::of(&mounted_at(daemon, "PrefetchMetrics", id)?.image().blobs))
 }
 
 pub(super) fn backend(daemon: &Daemon, id: Option<&str>) -> Result<Answer, Refusal> {

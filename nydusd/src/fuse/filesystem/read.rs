@@ -14,10 +14,10 @@ use crate::fuse::namespace::Node;
 use crate::fuse::waiting::Read;
 use crate::instance::Instance;
 use crate::metrics::Op;
-use crate::store::Blob;
+use crate::reader::BlobReader;
 
 /// Neighbouring chunks of one blob, which can be fetched together.
-type Run<'a> = (&'a Blob, Range<u64>);
+type Run<'a> = (&'a BlobReader, Range<u64>);
 
 impl Filesystem {
     /// Fills `buffer` with the bytes of a read, and returns their number. Before it waits it asks `may_wait`, with the image's deadline
@@ -33,7 +33,7 @@ impl Filesystem {
             return Some(Err(if table.is_lost(read.node) { FsError::lost() } else { FsError::Unmounted }));
         };
         if read.offset == 0 {
-            instance.begin(ino);
+            instance.store().prefetcher.on_open(ino);
         }
         let result = self.copy(&instance, ino, read.range(), buffer, may_wait).transpose()?;
         instance.counters().call(Op::Read, ino, result.is_ok(), began.elapsed());
@@ -72,7 +72,7 @@ impl Filesystem {
         for (blob, plain) in &runs {
             let end = filled.saturating_add(usize::try_from(plain.end - plain.start).unwrap_or(usize::MAX));
             let part = buffer.get_mut(filled..end).ok_or(FsError::Range)?;
-            if !blob.serve(part, plain.start) {
+            if !blob.try_read(part, plain.start) {
                 let deadline = instance.spec().config.request_deadline();
                 if may_wait.take().is_some_and(|may_wait| !may_wait(deadline, are_local(&runs))) {
                     return Ok(None);
@@ -99,7 +99,7 @@ fn runs(instance: &Instance, ino: Ino, range: Range<u64>) -> Result<Vec<Run<'_>>
     for extent in instance.bootstrap().extents(ino, at..end)? {
         let extent = extent?;
         let blob = instance.blob(extent.blob).filter(|_| extent.file.start == at);
-        let blob: &Blob = blob.ok_or(FsError::Gap { ino: ino.0, from: at })?;
+        let blob: &BlobReader = blob.ok_or(FsError::Gap { ino: ino.0, from: at })?;
         at = extent.file.end;
         match runs.last_mut() {
             Some((last, plain)) if std::ptr::eq(*last, blob) && plain.end == extent.plain.start => {

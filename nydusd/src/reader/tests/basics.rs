@@ -7,7 +7,6 @@ use tokio::sync::Semaphore;
 
 use super::fake::{Fake, Fault};
 use super::*;
-use crate::store::ReadError;
 
 #[test]
 fn what_is_read_is_what_the_image_was_made_of_and_is_fetched_once() {
@@ -15,16 +14,15 @@ fn what_is_read_is_what_the_image_was_made_of_and_is_fetched_once() {
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
     let blob = fixture.open(&sample);
     assert_eq!(fixture.requests(), 0, "opening asks nobody");
-    assert!(!blob.ready(0..1));
+    assert!(!blob.is_ready(0..1));
     sample.check(&blob, 0..sample.len());
     let requests = fixture.requests();
     for at in (0..sample.len()).step_by(1000) {
         sample.check(&blob, at..(at + 3333).min(sample.len()));
     }
     assert_eq!(fixture.requests(), requests);
-    assert!(blob.ready(0..sample.len()));
-    assert_eq!(blob.progress(), Some((8, 8)));
-    assert_eq!(blob.read_at(&mut [], 17).unwrap(), 0);
+    assert!(blob.is_ready(0..sample.len()));
+    assert_eq!(blob.get(17..17).unwrap(), [0; 0]);
 }
 
 #[test]
@@ -37,13 +35,13 @@ fn a_route_serves_what_a_blob_misses() {
     memory.inject([Fault::WrongByte(3), Fault::None, Fault::Fail]);
     let blob = fixture.store.blob(&sample.info, sample.table(), memory.clone().into()).unwrap();
     sample.check(&blob, 0..10);
-    let counters = Arc::new(crate::store::Counters::default());
+    let counters = Arc::new(crate::fetch::Counters::default());
     let again = fixture
         .store
         .image(exact(), counters.clone())
         .blob(&sample.info, sample.table(), memory.clone().into())
         .unwrap();
-    assert!(again.ensure(8192..8193).is_err());
+    assert!(again.get(8192..8193).is_err());
     sample.check(&again, 0..sample.len());
     sample.check(&blob, 0..sample.len());
     // Each image has its own numbers.
@@ -52,12 +50,21 @@ fn a_route_serves_what_a_blob_misses() {
 }
 
 #[test]
+#[expect(deprecated, reason = "covers the released interface")]
 fn ensured_bytes_are_in_the_file() {
     use std::os::unix::fs::FileExt;
+
+    use crate::store::{Hint, PrefetchOptions, prefetch};
     let dir = tempfile::tempdir().unwrap();
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
     let blob = fixture.open(&sample);
+    let options = PrefetchOptions { threads: 1, merging_size: 0, bandwidth_rate: 0 };
+    fixture.runtime().block_on(prefetch(vec![Hint { blob: blob.clone(), plain: 0..1 }], options, Default::default()));
+    fixture.runtime().block_on(blob.fill(4096..4097, Urgency::Prefetch)).unwrap();
+    assert!(blob.progress() == Some((8, 2)) && blob.ready(0..4097) && !blob.ready(8192..8193));
     blob.ensure(0..sample.len()).unwrap();
+    assert_eq!(blob.read_at(&mut [0; 10], 0).unwrap(), 10);
+    assert!(matches!(fixture.store.remove(blob.id()), Err(CacheError::InUse(_))));
     let file = std::fs::File::from(blob.file().unwrap().try_clone_to_owned().unwrap());
     let mut bytes = vec![0; sample.plain.len()];
     file.read_exact_at(&mut bytes, 0).unwrap();
@@ -75,12 +82,12 @@ fn bytes_of_no_chunk_are_zeros_up_to_the_block_and_an_error_beyond() {
     let blob = fixture.try_open(&sample, ChunkTable::new(chunks)).unwrap();
     sample.check(&blob, 4000..8192);
     sample.check(&blob, 4300..4400);
-    assert!(matches!(blob.ensure(4096..8193), Err(ReadError::Outside { plain, .. }) if plain == (8192..8193)));
-    assert!(matches!(blob.ensure(9000..9001), Err(ReadError::Outside { .. })));
-    assert!(!blob.ready(9000..9001));
+    assert!(matches!(blob.get(4096..8193), Err(ReadError::Outside { plain, .. }) if plain == (8192..8193)));
+    assert!(matches!(blob.get(9000..9001), Err(ReadError::Outside { .. })));
+    assert!(!blob.try_read(&mut [0], 9000));
     let end = sample.len();
-    assert!(matches!(blob.ensure(end - 1..end + 1), Err(ReadError::Outside { .. })));
-    assert!(matches!(blob.read_at(&mut [0; 2], u64::MAX), Err(ReadError::Outside { .. })));
+    assert!(matches!(blob.get(end - 1..end + 1), Err(ReadError::Outside { .. })));
+    assert!(matches!(fixture.runtime().block_on(blob.read(&mut [0; 2], u64::MAX)), Err(ReadError::Outside { .. })));
 }
 
 #[test]
@@ -106,7 +113,7 @@ fn a_failure_is_an_error_once_and_never_remembered() {
     let blob = fixture.open(&sample);
     *fixture.fake.faults.lock().unwrap() = vec![Fault::Fail];
     assert!(
-        matches!(blob.ensure(0..1), Err(ReadError::Unavailable { last, .. }) if matches!(*last, SourceError::Config(_)))
+        matches!(blob.get(0..1), Err(ReadError::Unavailable { last, .. }) if matches!(*last, SourceError::Config(_)))
     );
     sample.check(&blob, 0..1);
 }
@@ -134,7 +141,7 @@ fn a_damaged_chunk_is_an_error_of_its_own_and_good_again_when_the_source_is() {
     let mut bad = sample.stored.to_vec();
     bad[sample.chunks[4].stored.start as usize + 3] ^= 1;
     fixture.fake.blobs.lock().unwrap().insert(sample.info.id.clone(), bad.into());
-    let error = blob.ensure(0..sample.len()).unwrap_err();
+    let error = blob.get(0..sample.len()).unwrap_err();
     assert!(matches!(&error, ReadError::Corrupt { chunk, .. } if chunk.0 == 4), "{error}");
     assert!(error.to_string().contains(sample.info.id.as_str()), "{error}");
     sample.check(&blob, 0..sample.chunks[4].plain.start);
@@ -150,9 +157,9 @@ fn images_that_share_a_directory_keep_their_own_deadlines() {
     fixture.serve(&sample);
     let hasty = Options { deadline: Duration::from_millis(50), ..exact() };
     let hasty = fixture.store.image(hasty, Arc::default());
-    let hasty = hasty.blob_from(&sample.info, sample.table().into(), Source::Fake(fixture.fake.clone())).unwrap();
+    let hasty = hasty.blob_from(&sample.info, sample.table().into(), fixture.fake.clone()).unwrap();
     *fixture.fake.faults.lock().unwrap() = vec![Fault::Hang];
-    let error = hasty.ensure(0..1).unwrap_err();
+    let error = hasty.get(0..1).unwrap_err();
     assert!(matches!(error, ReadError::Deadline { after, .. } if after == Duration::from_millis(50)), "{error}");
 }
 
@@ -163,8 +170,8 @@ fn a_reader_waits_until_the_deadline_and_the_next_one_starts_afresh() {
     let (fixture, sample) = (Fixture::new(dir.path(), options, Fake::default()), Sample::small());
     let blob = fixture.open(&sample);
     *fixture.fake.faults.lock().unwrap() = vec![Fault::Hang];
-    assert!(matches!(blob.ensure(0..1), Err(ReadError::Deadline { .. })));
-    assert!(blob.ensure(0..1).is_ok());
+    assert!(matches!(blob.get(0..1), Err(ReadError::Deadline { .. })));
+    assert!(blob.get(0..1).is_ok());
 }
 
 #[test]
@@ -175,14 +182,17 @@ fn a_reader_that_is_given_up_leaves_its_chunk_to_those_who_wait() {
     *fixture.fake.faults.lock().unwrap() = vec![Fault::Hang];
     let first = fixture.runtime().spawn({
         let blob = blob.clone();
-        async move { blob.fill(0..1, Urgency::Demand).await }
+        async move { blob.read(&mut [0], 0).await }
     });
     eventually("the first asks", || fixture.fake.inflight.load(Ordering::SeqCst) == 1);
     std::thread::scope(|scope| {
         scope.spawn(|| sample.check(&blob, 0..10));
         eventually("the second waits", || blob.counters().joined.get() == 1);
+        assert_eq!(blob.view().layout.slot(0).pins(), 2);
         first.abort();
     });
+    assert!(fixture.runtime().block_on(first).is_err());
+    assert_eq!(blob.view().layout.slot(0).pins(), 0);
     assert_eq!(fixture.requests(), 2);
 }
 
@@ -204,11 +214,11 @@ fn a_table_that_comes_from_the_blob_is_fetched_by_the_first_read_and_again_after
     }));
     let blob = fixture.try_open(&sample, lazy).unwrap();
     assert_eq!(asked.load(Ordering::SeqCst), 0);
-    assert!(blob.file().is_none());
-    assert!(matches!(blob.ensure(0..1), Err(ReadError::TableSource { .. })));
+    assert!(blob.fetcher.try_cached().is_none());
+    assert!(matches!(blob.get(0..1), Err(ReadError::TableSource { .. })));
     sample.check(&blob, 0..sample.len());
     assert_eq!(asked.load(Ordering::SeqCst), 2);
-    assert!(blob.file().is_some());
+    assert!(blob.view().file().is_some());
 }
 
 #[test]
@@ -218,7 +228,7 @@ fn tables_that_contradict_themselves_are_refused() {
     let refused = |change: &dyn Fn(&mut Vec<Chunk>)| {
         let mut chunks = sample.chunks.clone();
         change(&mut chunks);
-        matches!(fixture.try_open(&sample, ChunkTable::new(chunks)), Err(StoreError::Table { .. }))
+        matches!(fixture.try_open(&sample, ChunkTable::new(chunks)), Err(CacheError::Table { .. }))
     };
     assert!(refused(&|chunks| chunks[1].plain = 4095..4100));
     assert!(refused(&|chunks| chunks[1].plain = 4096..4096 + (1 << 40)));
@@ -245,7 +255,7 @@ fn without_verification_bytes_pass_and_a_verifying_store_checks_them_later() {
     let fixture = Fixture::new(dir.path(), exact(), Fake::default());
     let blob = fixture.open(&other);
     other.check(&blob, 0..4096);
-    assert!(matches!(blob.ensure(4096..4097), Err(ReadError::Corrupt { .. })));
+    assert!(matches!(blob.get(4096..4097), Err(ReadError::Corrupt { .. })));
     assert_eq!(blob.counters().checked_chunks.get(), 2);
 }
 
@@ -255,14 +265,14 @@ fn what_is_open_is_not_removed_and_what_is_not_leaves_nothing() {
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
     let blob = fixture.open(&sample);
     sample.check(&blob, 0..sample.len());
-    assert!(matches!(fixture.store.remove(&sample.info.id), Err(StoreError::InUse(_))));
-    let usage = fixture.store.usage().unwrap();
-    assert_eq!((usage.len(), usage[0].blob.as_str()), (1, sample.info.id.as_str()));
-    assert!(usage[0].bytes > 0);
-    assert_eq!(usage[0].files.len(), blob.file_names().len());
+    fixture.store.context.dir.save_table(blob.id(), b"table").unwrap();
+    std::fs::write(dir.path().join(format!("{}.blob.data.chunk_map", blob.id())), "upstream's").unwrap();
+    let [usage] = &crate::cache::usage(dir.path()).unwrap()[..] else { panic!("one blob expected") };
+    assert_eq!((usage.blob.as_str(), usage.files.len()), (sample.info.id.as_str(), 4));
+    assert!(usage.bytes > 0);
+    assert!(!usage.remove().unwrap() && usage.files.iter().all(|file| file.exists()));
     drop(blob);
-    eventually("it is let go", || fixture.store.remove(&sample.info.id).is_ok());
-    assert_eq!(fixture.store.usage().unwrap(), []);
+    eventually("the blob is closed", || usage.remove().unwrap());
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
     sample.check(&fixture.open(&sample), 0..sample.len());
 }

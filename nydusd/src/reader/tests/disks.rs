@@ -6,21 +6,19 @@ use std::process::Command;
 
 use super::fake::Fake;
 use super::*;
-use crate::store::ReadError;
 
 /// A small tmpfs, unmounted when dropped.
 struct Tmpfs(tempfile::TempDir);
 
 impl Tmpfs {
     /// `None`, with the reason printed, where mounting is not allowed.
-    #[expect(clippy::print_stdout, reason = "a skipped test says why")]
     fn new(options: &str) -> Option<Self> {
         let dir = tempfile::tempdir().unwrap();
         let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", options, "shoal-test"]).arg(dir.path()).status();
         if mounted.is_ok_and(|status| status.success()) {
             return Some(Self(dir));
         }
-        println!("skipped: cannot mount a tmpfs here (root is needed)");
+        nydus_test_support::needs::skip("root, to mount a tmpfs");
         None
     }
 
@@ -57,9 +55,10 @@ fn a_full_disk_costs_requests_and_no_read() {
     assert!(blob.counters().unwritten_chunks.get() > 0);
     // What the file did not take is kept at hand: pieces of a chunk do not fetch it again and again.
     assert_eq!(fixture.requests(), 20);
-    assert!(matches!(blob.ensure(0..sample.len()), Err(ReadError::Uncached { .. })));
+    assert!(!blob.is_ready(0..sample.len()));
     disk.remount("size=64m");
-    blob.ensure(0..sample.len()).unwrap();
+    sample.check(&blob, 0..sample.len());
+    assert!(blob.is_ready(0..sample.len()));
     assert_eq!(fixture.requests(), 20, "what is at hand is written without asking again");
     fixture.end(vec![blob]);
     let fixture = Fixture::new(&disk.path(), exact(), Fake::default());
@@ -75,14 +74,15 @@ fn a_disk_that_turns_read_only_costs_requests_and_no_read() {
     // Nothing is open for writing there, so that the kernel agrees to turn it over.
     disk.remount("ro");
     let blob = fixture.open(&sample);
-    assert!(blob.file().is_none());
+    assert!(blob.view().file().is_none());
     sample.check(&blob, 0..sample.len());
     sample.check(&blob, 0..1000);
     assert_eq!(fixture.requests(), 20);
     disk.remount("rw");
     drop(blob);
     let blob = fixture.open(&sample);
-    blob.ensure(0..sample.len()).unwrap();
+    sample.check(&blob, 0..sample.len());
+    assert!(blob.is_ready(0..sample.len()));
 }
 
 #[test]
@@ -214,8 +214,8 @@ fn names_too_long_for_a_file_are_cached_all_the_same() {
     sample.info.id = "x".repeat(255).parse().unwrap();
     let fixture = Fixture::new(dir.path(), exact(), Fake::default());
     let blob = fixture.open(&sample);
-    blob.ensure(0..sample.len()).unwrap();
     sample.check(&blob, 0..sample.len());
+    assert!(blob.is_ready(0..sample.len()));
 }
 
 #[test]

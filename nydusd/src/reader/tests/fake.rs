@@ -7,14 +7,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use nydus_rafs::BlobId;
 use nydus_registry::registry::Progress;
 use nydus_registry::{Avoid, Priority, Served, SourceError, Urgency};
 use tokio::sync::Semaphore;
 
+use crate::fetch::Source;
+
 /// What goes wrong with one request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Fault {
+pub(super) enum Fault {
     /// Nothing.
     None,
     /// No source answers.
@@ -35,77 +38,87 @@ pub(crate) enum Fault {
 
 /// One request that was made.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Request {
-    pub(crate) stored: Range<u64>,
-    pub(crate) urgency: Urgency,
-    pub(crate) avoid: Avoid,
+pub(super) struct Request {
+    pub(super) stored: Range<u64>,
+    pub(super) urgency: Urgency,
+    pub(super) avoid: Avoid,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Fake {
-    pub(crate) blobs: Mutex<HashMap<BlobId, Bytes>>,
+pub(super) struct Fake {
+    pub(super) blobs: Mutex<HashMap<BlobId, Bytes>>,
     /// Faults of the next requests, in order; then none.
-    pub(crate) faults: Mutex<Vec<Fault>>,
-    pub(crate) requests: Mutex<Vec<Request>>,
+    pub(super) faults: Mutex<Vec<Fault>>,
+    pub(super) requests: Mutex<Vec<Request>>,
     /// Of each request.
-    pub(crate) priorities: Mutex<Vec<Priority>>,
+    pub(super) priorities: Mutex<Vec<Priority>>,
     /// Requests pass one by one when a test says so.
-    pub(crate) gate: Option<Semaphore>,
+    pub(super) gate: Option<Semaphore>,
     /// Every answer had to pass over all that comes before it.
-    pub(crate) ignores_ranges: bool,
-    pub(crate) whole_pieces: bool,
-    pub(crate) inflight: AtomicU64,
+    pub(super) ignores_ranges: bool,
+    pub(super) whole_pieces: bool,
+    pub(super) inflight: AtomicU64,
 }
 
-impl Fake {
-    pub(crate) async fn read(
-        &self,
-        blob: &BlobId,
+impl Source for Fake {
+    fn host(&self) -> String {
+        String::new()
+    }
+
+    fn fetches_whole_pieces(&self) -> bool {
+        self.whole_pieces
+    }
+
+    fn read<'r>(
+        &'r self,
+        blob: &'r BlobId,
         stored: Range<u64>,
         urgency: Urgency,
-        priority: &Priority,
+        priority: &'r Priority,
         avoid: Avoid,
-        progress: Progress<'_>,
-    ) -> Result<Served, SourceError> {
-        self.priorities.lock().unwrap().push(priority.clone());
-        self.requests.lock().unwrap().push(Request { stored: stored.clone(), urgency, avoid });
-        self.inflight.fetch_add(1, Ordering::SeqCst);
-        if let Some(gate) = &self.gate {
-            gate.acquire().await.unwrap().forget();
-        }
-        let fault = {
-            let mut faults = self.faults.lock().unwrap();
-            if faults.is_empty() { Fault::None } else { faults.remove(0) }
-        };
-        let bytes = self.blobs.lock().unwrap()[blob].clone();
-        let given = bytes.slice(usize::try_from(stored.start).unwrap()..usize::try_from(stored.end).unwrap());
-        let bytes = match fault {
-            Fault::None => given,
-            Fault::Fail => return Err(SourceError::Config("told to fail".into())),
-            Fault::Wrong => {
-                let mut wrong = given.to_vec();
-                let at = wrong.len() / 2;
-                wrong[at] ^= 0x55;
-                wrong.into()
+        progress: Progress<'r>,
+    ) -> BoxFuture<'r, Result<Served, SourceError>> {
+        Box::pin(async move {
+            self.priorities.lock().unwrap().push(priority.clone());
+            self.requests.lock().unwrap().push(Request { stored: stored.clone(), urgency, avoid });
+            self.inflight.fetch_add(1, Ordering::SeqCst);
+            if let Some(gate) = &self.gate {
+                gate.acquire().await.unwrap().forget();
             }
-            Fault::Short => given.slice(..given.len() - 1),
-            Fault::Slow => {
-                tokio::time::sleep(Duration::from_millis(2)).await;
-                given
-            }
-            Fault::Hang => std::future::pending().await,
-            Fault::Stall => {
-                progress(&given[..given.len() - 1]);
-                std::future::pending().await
-            }
-            Fault::WrongAttempt => {
-                progress(&vec![0x55; given.len() - 1]);
-                given
-            }
-        };
-        progress(&bytes[..bytes.len() / 2]);
-        progress(&bytes);
-        let ignores_ranges = self.ignores_ranges;
-        Ok(Served { bytes, source: "fake".into(), from_mirror: avoid == Avoid::Nothing, ignores_ranges })
+            let fault = {
+                let mut faults = self.faults.lock().unwrap();
+                if faults.is_empty() { Fault::None } else { faults.remove(0) }
+            };
+            let bytes = self.blobs.lock().unwrap()[blob].clone();
+            let given = bytes.slice(usize::try_from(stored.start).unwrap()..usize::try_from(stored.end).unwrap());
+            let bytes = match fault {
+                Fault::None => given,
+                Fault::Fail => return Err(SourceError::Config("told to fail".into())),
+                Fault::Wrong => {
+                    let mut wrong = given.to_vec();
+                    let at = wrong.len() / 2;
+                    wrong[at] ^= 0x55;
+                    wrong.into()
+                }
+                Fault::Short => given.slice(..given.len() - 1),
+                Fault::Slow => {
+                    tokio::time::sleep(Duration::from_millis(2)).await;
+                    given
+                }
+                Fault::Hang => std::future::pending().await,
+                Fault::Stall => {
+                    progress(&given[..given.len() - 1]);
+                    std::future::pending().await
+                }
+                Fault::WrongAttempt => {
+                    progress(&vec![0x55; given.len() - 1]);
+                    given
+                }
+            };
+            progress(&bytes[..bytes.len() / 2]);
+            progress(&bytes);
+            let ignores_ranges = self.ignores_ranges;
+            Ok(Served { bytes, source: "fake".into(), from_mirror: avoid == Avoid::Nothing, ignores_ranges })
+        })
     }
 }

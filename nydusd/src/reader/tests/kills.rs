@@ -13,7 +13,7 @@ fn files(dir: &Path, sample: &Sample) -> (std::path::PathBuf, std::path::PathBuf
     (data, map)
 }
 
-fn filled(dir: &Path, sample: &Sample) -> (Fixture, Arc<Blob>) {
+fn filled(dir: &Path, sample: &Sample) -> (Fixture, Arc<BlobReader>) {
     let fixture = Fixture::new(dir, exact(), Fake::default());
     let blob = fixture.open(sample);
     sample.check(&blob, 0..sample.len());
@@ -56,7 +56,7 @@ fn after_a_kill_nothing_is_fetched_and_all_is_checked_once() {
     fixture.kill(vec![blob]);
     let fixture = Fixture::new(dir.path(), exact(), Fake::default());
     let blob = fixture.open(&sample);
-    assert!(!blob.ready(0..1), "unsure is not ready");
+    assert!(!blob.is_ready(0..1), "unsure is not ready");
     sample.check(&blob, 0..sample.len());
     sample.check(&blob, 0..sample.len());
     assert_eq!((fixture.requests(), blob.counters().checked_chunks.get()), (0, 8));

@@ -2,7 +2,6 @@
 
 use super::fake::{Fake, Fault};
 use super::*;
-use crate::store::ReadError;
 
 fn campaign(seed: u64, options: Options, dir: &Path) {
     let mut rng = Rng::new(seed);
@@ -32,9 +31,8 @@ fn campaign(seed: u64, options: Options, dir: &Path) {
                     let which = rng.below(2) as usize;
                     let start = begin[which] + rng.below(sample.len() - begin[which]);
                     let end = (start + rng.below(60_000)).min(sample.len());
-                    let mut buf = vec![0xee; (end - start) as usize];
-                    match blobs[which].read_at(&mut buf, start) {
-                        Ok(n) => assert!(n == buf.len() && buf == sample.plain(start..end), "wrong bytes"),
+                    match blobs[which].get(start..end) {
+                        Ok(bytes) => assert!(bytes == sample.plain(start..end), "wrong bytes"),
                         Err(ReadError::Unavailable { .. } | ReadError::Corrupt { .. }) => {}
                         Err(other) => panic!("{other}"),
                     }

@@ -7,7 +7,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::fake::{Fake, Fault};
 use super::*;
-use crate::store::{Hint, PrefetchOptions, prefetch};
+use crate::config::Prefetch;
+use crate::prefetch::{BlobRange, bulk, profile};
 
 pub(super) fn large() -> Sample {
     Sample::new(11, &[100_000; 30])
@@ -29,10 +30,10 @@ fn a_sequential_reader_finds_the_next_chunks_there_and_a_random_one_pays_for_not
     assert_eq!(of(&fixture, Urgency::Prefetch), []);
     sample.check(&blob, sample.chunks[4].plain.clone());
     let window = sample.chunks[5].plain.start..sample.chunks[12].plain.end;
-    eventually("the window is there", || blob.ready(window.clone()));
+    eventually("the window is there", || blob.is_ready(window.clone()));
     // A reader who comes by the mark has the next window fetched, and waits for nothing.
     sample.check(&blob, sample.chunks[5].plain.clone());
-    eventually("the next one too", || blob.ready(sample.chunks[13].plain.start..sample.chunks[20].plain.end));
+    eventually("the next one too", || blob.is_ready(sample.chunks[13].plain.start..sample.chunks[20].plain.end));
     assert_eq!(of(&fixture, Urgency::Demand).len(), 4);
 }
 
@@ -42,8 +43,9 @@ fn two_adjacent_reads_fetch_two_mebibytes_ahead_at_most() {
     let fixture = Fixture::new(dir.path(), Options { readahead: 8, ..exact() }, Fake::default());
     let sample = Sample::new(5, &[1 << 20; 10]);
     let blob = fixture.open(&sample);
+    let idle = Arc::strong_count(&blob.fetcher);
     (0..2).for_each(|at| sample.check(&blob, sample.chunks[at].plain.clone()));
-    eventually("read-ahead has ended", || Arc::strong_count(&blob) == 1);
+    eventually("read-ahead has ended", || Arc::strong_count(&blob.fetcher) == idle);
     assert!(sample.chunks[9].stored.end - sample.chunks[2].stored.start > 2 << 20);
     assert!((1..=2 << 20).contains(&blob.counters().prefetch_bytes.get()));
 }
@@ -57,9 +59,9 @@ fn a_demanded_chunk_is_answered_before_its_neighbours_are_asked_for() {
     // One request passes; the answer does not need a second.
     sample.check(&blob, sample.chunks[2].plain.start + 5..sample.chunks[2].plain.start + 10);
     eventually("neighbours are asked for", || fixture.requests() > 1);
-    assert!(!blob.ready(sample.chunks[3].plain.clone()));
+    assert!(!blob.is_ready(sample.chunks[3].plain.clone()));
     fixture.fake.gate.as_ref().unwrap().add_permits(100);
-    eventually("and come", || blob.ready(sample.chunks[3].plain.clone()));
+    eventually("and come", || blob.is_ready(sample.chunks[3].plain.clone()));
     assert_eq!(of(&fixture, Urgency::Demand), [sample.chunks[2].stored.clone()]);
     let ahead: u64 = of(&fixture, Urgency::Prefetch).iter().map(|range| range.end - range.start).sum();
     assert!(ahead <= 300_000);
@@ -73,8 +75,8 @@ fn a_reader_joins_a_prefetch_and_is_not_kept_by_one_that_hangs() {
         let blob = fixture.open(&sample);
         *fixture.fake.faults.lock().unwrap() = vec![if hang { Fault::Hang } else { Fault::Slow }];
         let ahead = fixture.runtime().spawn({
-            let (blob, plain) = (blob.clone(), sample.chunks[0].plain.clone());
-            async move { blob.fill(plain, Urgency::Prefetch).await }
+            let blob = blob.clone();
+            async move { blob.prefetch(0..1).await }
         });
         eventually("it is asked for", || fixture.requests() == 1);
         sample.check(&blob, 0..100);
@@ -89,7 +91,7 @@ fn a_reader_raises_the_prefetch_that_it_joins_at_once() {
     let fake = Fake { gate: Some(Semaphore::new(0)), ..Fake::default() };
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), fake), large());
     let (blob, _runtime) = (fixture.open(&sample), fixture.runtime().enter());
-    let mut prefetches = [0, 5].map(|at| Box::pin(blob.fill(sample.chunks[at].plain.clone(), Urgency::Prefetch)));
+    let mut prefetches = [0, 5].map(|at| Box::pin(blob.prefetch(at..at + 1)));
     prefetches.iter_mut().for_each(|prefetch| assert!(prefetch.now_or_never().is_none()));
     let are_high = || fixture.fake.priorities.lock().unwrap().iter().map(Priority::is_high).collect::<Vec<_>>();
     assert_eq!(are_high(), [false, false]);
@@ -102,20 +104,20 @@ fn hints_are_followed_in_order_in_bounded_requests_and_counted_apart() {
     let dir = tempfile::tempdir().unwrap();
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), large());
     let blob = fixture.open(&sample);
-    let hint = |chunks: Range<usize>| Hint {
-        blob: blob.clone(),
+    let hint = |chunks: Range<usize>| BlobRange {
+        blob: blob.fetcher.clone(),
         plain: sample.chunks[chunks.start].plain.start..sample.chunks[chunks.end - 1].plain.end,
     };
-    let options = PrefetchOptions { threads: 1, merging_size: 1, bandwidth_rate: 1 << 30 };
+    let options = Prefetch { threads: 1, batch_size: 1, bandwidth_limit: 1 << 30, ..Prefetch::OFF };
     let hints = vec![hint(20..30), hint(0..5), hint(18..22)];
-    fixture.runtime().block_on(prefetch(hints, options, CancellationToken::new()));
+    fixture.runtime().block_on(bulk::run(hints, options, CancellationToken::new()));
     let asked = of(&fixture, Urgency::Prefetch);
     assert!(asked.iter().all(|range| range.end - range.start <= 128 << 10));
     let all: Vec<u64> = asked.iter().map(|range| range.start).collect();
     let place = |chunk: usize| all.iter().position(|&start| start == sample.chunks[chunk].stored.start);
     assert!(place(20) < place(0) && place(0) < place(18));
-    assert!(blob.ready(sample.chunks[18].plain.start..sample.len()));
-    assert!(!blob.ready(sample.chunks[10].plain.clone()));
+    assert!(blob.is_ready(sample.chunks[18].plain.start..sample.len()));
+    assert!(!blob.is_ready(sample.chunks[10].plain.clone()));
     assert_eq!(blob.counters().prefetch_chunks.get(), 17);
     assert_eq!((blob.counters().reads.get(), blob.counters().demand_requests.get()), (0, 0));
     assert!(blob.counters().prefetch_ended.get() >= blob.counters().prefetch_began.get());
@@ -127,7 +129,7 @@ fn a_mounted_image_tells_in_which_order_its_chunks_were_first_read() {
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), large());
     let blob = fixture.open(&sample);
     sample.check(&blob, sample.chunks[9].plain.clone());
-    let reads = fixture.store.first_reads().clone();
+    let reads = fixture.store.prefetcher.recorder.clone();
     let listening = fixture.runtime().spawn({
         let reads = reads.clone();
         async move { reads.listen().await }
@@ -138,7 +140,7 @@ fn a_mounted_image_tells_in_which_order_its_chunks_were_first_read() {
         sample.check(&blob, sample.chunks[at].plain.clone());
     }
     listening.abort();
-    let names = |at: [usize; 3]| at.map(|at| crate::profile::name(&sample.chunks[at].digest.unwrap())).to_vec();
+    let names = |at: [usize; 3]| at.map(|at| profile::key(&sample.chunks[at]).unwrap()).to_vec();
     assert_eq!(reads.end(), names([7, 9, 3]));
 }
 
@@ -147,15 +149,15 @@ fn prefetch_stops_when_told_and_gives_up_on_a_source_that_fails() {
     let dir = tempfile::tempdir().unwrap();
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), large());
     let blob = fixture.open(&sample);
-    let hints = vec![Hint { blob: blob.clone(), plain: 0..sample.len() }];
-    let options = PrefetchOptions { threads: 2, merging_size: 0, bandwidth_rate: 0 };
+    let hints = vec![BlobRange { blob: blob.fetcher.clone(), plain: 0..sample.len() }];
+    let options = Prefetch { threads: 2, batch_size: 0, ..Prefetch::OFF };
     *fixture.fake.faults.lock().unwrap() = vec![Fault::Fail; 1000];
-    fixture.runtime().block_on(prefetch(hints.clone(), options.clone(), CancellationToken::new()));
+    fixture.runtime().block_on(bulk::run(hints.clone(), options, CancellationToken::new()));
     assert!(fixture.requests() < 12, "{}", fixture.requests());
     *fixture.fake.faults.lock().unwrap() = vec![Fault::Hang; 1000];
     let stop = CancellationToken::new();
     let requests = fixture.requests();
-    let task = fixture.runtime().spawn(prefetch(hints, options, stop.clone()));
+    let task = fixture.runtime().spawn(bulk::run(hints, options, stop.clone()));
     eventually("it asks", || fixture.requests() == requests + 2);
     stop.cancel();
     fixture.runtime().block_on(task).unwrap();
@@ -170,6 +172,6 @@ fn a_source_that_ignores_ranges_is_asked_for_the_whole_blob_once() {
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), fake), large());
     let blob = fixture.open(&sample);
     sample.check(&blob, sample.chunks[9].plain.clone());
-    eventually("all is there", || blob.ready(0..sample.len()));
+    eventually("all is there", || blob.is_ready(0..sample.len()));
     assert!(of(&fixture, Urgency::Prefetch).len() <= 2, "before and after the chunk that was there already");
 }

@@ -27,8 +27,8 @@ fn images_share_the_chunks_that_they_agree_on() {
     let first = fixture.try_open(&sample, ChunkTable::new(sample.chunks[..5].to_vec())).unwrap();
     let second = fixture.try_open(&sample, ChunkTable::new(sample.chunks[3..].to_vec())).unwrap();
     sample.check(&first, 0..sample.chunks[4].plain.end);
-    assert!(second.ready(sample.chunks[3].plain.start..sample.chunks[4].plain.end));
-    assert!(!second.ready(sample.chunks[5].plain.clone()));
+    assert!(second.is_ready(sample.chunks[3].plain.start..sample.chunks[4].plain.end));
+    assert!(!second.is_ready(sample.chunks[5].plain.clone()));
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2);
     // Through the map, after the first image has gone.
     drop(first);
@@ -60,7 +60,7 @@ fn an_image_that_contradicts_one_that_has_gone_takes_its_place() {
         for image in [&sample, &other, &sample, &other] {
             let fixture = Fixture::new(dir.path(), exact(), Fake::default());
             let blob = fixture.open(image);
-            assert!(!blob.ready(image.chunks[2].plain.clone()), "the other image's chunk is not this one's");
+            assert!(!blob.is_ready(image.chunks[2].plain.clone()), "the other image's chunk is not this one's");
             image.check(&blob, 0..image.len());
             if killed { fixture.kill(vec![blob]) } else { fixture.end(vec![blob]) }
         }
@@ -92,7 +92,7 @@ fn a_second_process_gets_a_copy_of_its_own_and_a_later_one_the_first() {
     sample.check(&one, 0..sample.len());
     sample.check(&two, 0..sample.len());
     assert!(two.file_names()[0].ends_with(".blob.data.1"), "{:?}", two.file_names());
-    assert!(matches!(b.store.remove(&sample.info.id), Err(StoreError::InUse(_))));
+    assert!(!crate::cache::usage(dir.path()).unwrap()[0].remove().unwrap());
     a.end(vec![one]);
     let c = Fixture::new(dir.path(), exact(), Fake::default());
     let three = c.open(&sample);
@@ -117,7 +117,7 @@ fn a_process_that_takes_a_moment_to_die_is_waited_for() {
     });
     let b = Fixture::new(dir.path(), exact(), Fake::default());
     // A busy machine may take longer than the default.
-    *b.store.inner.lock_wait.lock().unwrap() *= 120;
+    *b.store.context.dir.lock_wait.lock().unwrap() *= 120;
     sample.check(&b.open(&sample), 0..sample.len());
     assert_eq!(b.requests(), 0);
     dying.join().unwrap();

@@ -7,11 +7,13 @@ use tokio::sync::Semaphore;
 use super::fake::{Fake, Fault};
 use super::prefetching::{large, of};
 use super::*;
-use crate::store::startup::plan;
-use crate::store::{Hint, RelatedFetcher, Relation, prefetch_metrics, stream_startup};
+use crate::fetch::ChunkRef;
+use crate::prefetch::readahead::rest_of_file;
+use crate::prefetch::related::fetcher::{RelatedFetcher, Relation, peek};
+use crate::prefetch::{BlobRange, PrefetchMetrics, startup};
 
-fn chunks(blob: &Arc<Blob>, at: impl IntoIterator<Item = usize>) -> Vec<(Arc<Blob>, usize)> {
-    at.into_iter().map(|at| (blob.clone(), at)).collect()
+fn chunks(blob: &BlobReader, at: impl IntoIterator<Item = usize>) -> Vec<ChunkRef> {
+    at.into_iter().map(|at| (blob.fetcher.clone(), at)).collect()
 }
 
 fn gated() -> Fake {
@@ -29,19 +31,23 @@ fn a_start_is_streamed_in_its_order_and_hits_and_unused_bytes_are_counted() {
     let dir = tempfile::tempdir().unwrap();
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), large());
     let blob = fixture.open(&sample);
-    fixture.runtime().block_on(stream_startup(chunks(&blob, [20, 3, 25, 2, 4]), fixture.store.forecast(), 0));
+    fixture.runtime().block_on(startup::stream(
+        &chunks(&blob, [20, 3, 25, 2, 4]),
+        &fixture.store.prefetcher.forecast,
+        0,
+    ));
     let span = |at: Range<usize>| sample.chunks[at.start].stored.start..sample.chunks[at.end - 1].stored.end;
     assert_eq!(of(&fixture, Urgency::Prefetch), [span(20..21), span(2..5), span(25..26)]);
-    let ready = |at: &usize| blob.ready(sample.chunks[*at].plain.clone());
+    let ready = |at: &usize| blob.is_ready(sample.chunks[*at].plain.clone());
     assert_eq!((0..30).filter(ready).collect::<Vec<_>>(), [2, 3, 4, 20, 25]);
 
     for at in [20, 25, 20, 9] {
-        assert!(fixture.store.forecast().proves_incomplete().now_or_never().is_none());
+        assert!(fixture.store.prefetcher.forecast.first_unexpected_miss().now_or_never().is_none());
         sample.check(&blob, sample.chunks[at].plain.clone());
     }
-    assert!(fixture.store.forecast().proves_incomplete().now_or_never().is_some());
-    let bytes = |at: &[usize]| at.iter().map(|at| blob.stored_len(*at)).sum::<u64>();
-    let sums = prefetch_metrics(std::slice::from_ref(&blob));
+    assert!(fixture.store.prefetcher.forecast.first_unexpected_miss().now_or_never().is_some());
+    let bytes = |at: &[usize]| at.iter().map(|at| blob.view().span_len([*at])).sum::<u64>();
+    let sums = PrefetchMetrics::of([&blob.fetcher]);
     assert_eq!([sums.hit_chunks, sums.unused_chunks, sums.missed_chunks], [2, 3, 1]);
     assert_eq!(
         [sums.hit_bytes, sums.unused_bytes, sums.missed_bytes],
@@ -58,7 +64,7 @@ fn prefetch_has_one_mebibyte_on_the_way_while_a_reader_waits() {
     let mut buf = [0; 10];
     let mut reader = Box::pin(blob.read(&mut buf, 0));
     advance(&fixture, &mut reader);
-    let mut all = Box::pin(blob.fill(0..sample.len(), Urgency::Prefetch));
+    let mut all = Box::pin(blob.prefetch(0..30));
     advance(&fixture, &mut all);
     let asked = || of(&fixture, Urgency::Prefetch).iter().map(|range| range.end - range.start).sum::<u64>();
     assert!((1..=1 << 20).contains(&asked()), "{}", asked());
@@ -71,8 +77,9 @@ fn prefetch_has_one_mebibyte_on_the_way_while_a_reader_waits() {
 fn the_stream_continues_where_a_reader_has_overtaken_it_and_yields_when_it_is_wrong() {
     let dir = tempfile::tempdir().unwrap();
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), gated()), Sample::new(5, &[1 << 20; 13]));
-    let (blob, forecast) = (fixture.open(&sample), fixture.store.forecast());
-    let mut stream = Box::pin(stream_startup(chunks(&blob, 0..12), forecast, 0));
+    let (blob, forecast) = (fixture.open(&sample), &fixture.store.prefetcher.forecast);
+    let wanted = chunks(&blob, 0..12);
+    let mut stream = Box::pin(startup::stream(&wanted, forecast, 0));
     advance(&fixture, &mut stream);
     assert!(forecast.missed(&sample.chunks[10..11]) && !forecast.is_poor());
     assert!((0..32).all(|_| !forecast.missed(&sample.chunks[12..])) && forecast.is_poor());
@@ -90,7 +97,7 @@ fn a_mirror_that_fetches_whole_pieces_is_asked_for_few_at_once() {
         let dir = tempfile::tempdir().unwrap();
         let fixture = Fixture::new(dir.path(), exact(), Fake { whole_pieces, ..gated() });
         let wanted = chunks(&fixture.open(&sample), (0..30).step_by(5));
-        advance(&fixture, &mut Box::pin(stream_startup(wanted, fixture.store.forecast(), 0)));
+        advance(&fixture, &mut Box::pin(startup::stream(&wanted, &fixture.store.prefetcher.forecast, 0)));
         assert_eq!(fixture.requests(), at_once);
     }
 }
@@ -102,11 +109,11 @@ fn a_chunk_is_served_before_the_rest_of_its_request_has_arrived() {
         (Fixture::new(dir.path(), Options { amplify: 1 << 20, ..exact() }, Fake::default()), large());
     let blob = fixture.open(&sample);
     *fixture.fake.faults.lock().unwrap() = vec![Fault::Stall];
-    let (ahead, plain) = (blob.clone(), 0..sample.chunks[4].plain.end);
-    fixture.runtime().spawn(async move { ahead.fill(plain, Urgency::Prefetch).await });
-    eventually("the first chunks are there", || blob.ready(0..sample.chunks[3].plain.end));
+    let ahead = blob.clone();
+    fixture.runtime().spawn(async move { ahead.prefetch(0..5).await });
+    eventually("the first chunks are there", || blob.is_ready(0..sample.chunks[3].plain.end));
     sample.check(&blob, sample.chunks[3].plain.clone());
-    assert!(!blob.ready(sample.chunks[4].plain.clone()));
+    assert!(!blob.is_ready(sample.chunks[4].plain.clone()));
     assert_eq!(fixture.requests(), 1);
 }
 
@@ -130,7 +137,8 @@ fn the_cap_of_a_profile_counts_the_gaps_between_its_chunks() {
     let (fixture, sample) =
         (Fixture::new(dir.path(), exact(), Fake::default()), Sample::new(3, &[[10, 16_000]; 200].concat()));
     let blob = fixture.open(&sample);
-    let bytes = |cap| plan(&chunks(&blob, (0..400).step_by(2)), cap).iter().map(|request| request.stored).sum::<u64>();
+    let bytes =
+        |cap| startup::plan(&chunks(&blob, (0..400).step_by(2)), cap).iter().map(|request| request.stored).sum::<u64>();
     assert!(bytes(u64::MAX) > 1 << 20);
     assert!((1..=1 << 20).contains(&bytes(1 << 20)));
 }
@@ -139,14 +147,15 @@ fn the_cap_of_a_profile_counts_the_gaps_between_its_chunks() {
 fn related_files_stay_within_their_budget_and_do_not_count_as_read() {
     let dir = tempfile::tempdir().unwrap();
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), large());
-    let (blob, fetcher) = (fixture.open(&sample), RelatedFetcher::new(&fixture.store, 1 << 20));
-    let all = [Hint { blob: blob.clone(), plain: 0..sample.len() }];
-    fixture.runtime().block_on(fetcher.fetch(&all, Relation::Code)).unwrap();
+    let (blob, fetcher) =
+        (fixture.open(&sample), RelatedFetcher::new(fixture.store.prefetcher.forecast.clone(), 1 << 20));
+    let range = |plain| BlobRange { blob: blob.fetcher.clone(), plain };
+    fixture.runtime().block_on(fetcher.fetch(&[range(0..sample.len())], Relation::Code)).unwrap();
     let asked: u64 = of(&fixture, Urgency::Prefetch).iter().map(|range| range.end - range.start).sum();
     assert!((1..=1 << 20).contains(&asked) && fetcher.budget() == 0, "{asked}");
-    assert_eq!(fixture.runtime().block_on(blob.peek(&(5..50))).unwrap(), sample.plain(5..50));
-    assert_eq!(fixture.runtime().block_on(blob.peek(&sample.chunks[29].plain)), None);
-    assert_eq!(prefetch_metrics(&[blob]).hit_chunks, 0);
+    assert_eq!(fixture.runtime().block_on(peek(&range(5..50))).unwrap(), sample.plain(5..50));
+    assert_eq!(fixture.runtime().block_on(peek(&range(sample.chunks[29].plain.clone()))), None);
+    assert_eq!(PrefetchMetrics::of([&blob.fetcher]).hit_chunks, 0);
 }
 
 #[test]
@@ -154,7 +163,7 @@ fn a_file_ends_with_its_first_short_chunk() {
     let dir = tempfile::tempdir().unwrap();
     let fixture = Fixture::new(dir.path(), exact(), Fake::default());
     let blob = fixture.open(&Sample::new(3, &[8192, 8192, 100, 8192, 512]));
-    let rest = |at, most| blob.try_cached().unwrap().rest_of_file(at, most);
-    assert_eq!([0, 2, 4].map(|at| rest(at, u64::MAX)), [blob.stored_len(1) + blob.stored_len(2), 0, 0]);
-    assert_eq!(rest(0, 1), blob.stored_len(1));
+    let rest = |at, max| rest_of_file(blob.view(), at, max);
+    assert_eq!([0, 2, 4].map(|at| rest(at, u64::MAX)), [blob.view().span_len([1]) + blob.view().span_len([2]), 0, 0]);
+    assert_eq!(rest(0, 1), blob.view().span_len([1]));
 }

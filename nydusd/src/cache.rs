@@ -1,0 +1,33 @@
+//! The chunk cache: its files, and the state of each chunk. Does no network I/O, and is the only module that touches cache files.
+//!
+//! ```text
+//!   CacheDir -- CachedBlob (image A) -- Layout -- slots --+-- BlobCache -- CacheFile  <id>.blob.data
+//!           \-- CachedBlob (image B) -- Layout -- slots --+       |            \----- ChunkMap  <id>.chunk_map
+//!                                                                 \-- Claims
+//! ```
+//!
+//! Bytes enter as [`Verified`](nydus_rafs::Verified) under a claim, and leave under a pin. An image reads only bytes that matched the
+//! digest in its own bootstrap.
+
+mod blob;
+mod chunk_map;
+mod claim;
+mod directory;
+mod file;
+mod layout;
+mod memory;
+mod pin;
+pub(crate) mod ranges;
+mod state;
+mod usage;
+mod view;
+
+pub(crate) use blob::Stored;
+pub(crate) use claim::{Claim, ClaimResult, DemandSignal, InflightChunk};
+pub(crate) use directory::CacheDir;
+pub use directory::CacheError;
+pub(crate) use layout::BLOCK;
+pub(crate) use pin::ChunkBytes;
+pub(crate) use state::{ChunkState, Event};
+pub use usage::{Usage, usage};
+pub(crate) use view::CachedBlob;

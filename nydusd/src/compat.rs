@@ -1,0 +1,136 @@
+//! Released paths and methods that nydusd itself does not use.
+
+use std::ops::Range;
+use std::os::fd::{AsFd, BorrowedFd};
+
+use nydus_rafs::{BlobId, BlobInfo};
+use nydus_registry::Urgency;
+
+use crate::cache::{self, CacheError, ChunkState, Usage};
+use crate::fetch::{FetchPriority, ReadError};
+use crate::reader::{BlobReader, Store};
+
+/// The former home of [`cache`], [`fetch`](crate::fetch) and [`reader`](crate::reader).
+#[deprecated(note = "use `cache`, `fetch` and `reader`")]
+pub mod store {
+    use std::ops::Range;
+    use std::sync::Arc;
+
+    use tokio_util::sync::CancellationToken;
+
+    pub use crate::cache::{CacheError as StoreError, Usage};
+    use crate::config::Prefetch;
+    pub use crate::fetch::{Counter, Counters, FetchTable, ReadError, Stamp, Table};
+    use crate::prefetch::{BlobRange, bulk};
+    pub use crate::reader::{BlobReader as Blob, Options, Store};
+
+    /// Plain bytes of a blob to prefetch.
+    #[derive(Debug, Clone)]
+    pub struct Hint {
+        /// The blob.
+        pub blob: Arc<Blob>,
+        /// The bytes.
+        pub plain: Range<u64>,
+    }
+
+    /// Limits of [`prefetch`].
+    #[derive(Debug, Clone)]
+    pub struct PrefetchOptions {
+        /// Concurrent requests.
+        pub threads: usize,
+        /// Stored bytes of one request, from 128 KiB to 4 MiB.
+        pub merging_size: u64,
+        /// Stored bytes per second, at least 16 MiB; 0 for no limit.
+        pub bandwidth_rate: u64,
+    }
+
+    /// Fetches `hints` in order at the lowest priority, until done or cancelled.
+    pub async fn prefetch(hints: Vec<Hint>, options: PrefetchOptions, stop: CancellationToken) {
+        let PrefetchOptions { threads, merging_size: batch_size, bandwidth_rate: bandwidth_limit } = options;
+        let ranges = hints.into_iter().map(|Hint { blob, plain }| BlobRange { blob: blob.fetcher.clone(), plain });
+        bulk::run(ranges.collect(), Prefetch { threads, batch_size, bandwidth_limit, ..Prefetch::OFF }, stop).await;
+    }
+}
+
+#[expect(deprecated, missing_docs, reason = "the notes say what replaces them")]
+impl BlobReader {
+    #[deprecated(note = "use `try_read`")]
+    pub fn serve(&self, buf: &mut [u8], offset: u64) -> bool {
+        self.try_read(buf, offset)
+    }
+
+    #[deprecated(note = "use `try_read`, then `read`")]
+    pub fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<usize, ReadError> {
+        if self.serve(buf, offset) {
+            Ok(buf.len())
+        } else {
+            self.fetcher.context.runtime.block_on(self.read(buf, offset))
+        }
+    }
+
+    #[deprecated(note = "use `read`, which also works when the cache file fails")]
+    pub fn ensure(&self, plain: Range<u64>) -> Result<(), ReadError> {
+        if self.ready(plain.clone()) {
+            self.counters().reads.add(1);
+            self.counters().whole_hits.add(1);
+            return Ok(());
+        }
+        self.fetcher.context.runtime.block_on(self.fill(plain, Urgency::Demand))
+    }
+
+    #[deprecated(note = "use `read`")]
+    pub async fn fill(&self, plain: Range<u64>, urgency: Urgency) -> Result<(), ReadError> {
+        if urgency == Urgency::Prefetch {
+            let chunks = self.cached(&plain).await?.layout.covering(&plain);
+            return self.fetcher.prefetch(chunks, self.fetcher.context.max_request, FetchPriority::Bulk).await;
+        }
+        let fill = async {
+            let cached = self.cached(&plain).await?;
+            self.fetch(cached, cached.layout.covering(&plain)).await?;
+            let uncached = || ReadError::Uncached { blob: self.id().clone(), plain: plain.clone() };
+            self.ready(plain.clone()).then_some(()).ok_or_else(uncached)
+        };
+        self.within_deadline(&plain, fill).await
+    }
+
+    #[deprecated(note = "use `try_read`")]
+    pub fn ready(&self, plain: Range<u64>) -> bool {
+        let cached = self.fetcher.try_cached().filter(|cached| cached.layout.outside(&plain).is_none());
+        cached.is_some_and(|cached| cached.layout.covering(&plain).all(|at| cached.state(at) == ChunkState::Ready))
+    }
+
+    #[deprecated(note = "use `counters`")]
+    pub fn progress(&self) -> Option<(usize, usize)> {
+        let cached = self.fetcher.try_cached()?;
+        Some((cached.all().len(), cached.all().filter(|&at| cached.state(at) == ChunkState::Ready).count()))
+    }
+
+    #[deprecated(note = "use `read`: bytes from the file itself are not checked")]
+    pub fn file(&self) -> Option<BorrowedFd<'_>> {
+        Some(self.fetcher.try_cached()?.file()?.as_fd())
+    }
+
+    #[deprecated(note = "use `Bootstrap::blobs`")]
+    pub fn info(&self) -> &BlobInfo {
+        &self.fetcher.info
+    }
+}
+
+#[expect(missing_docs, reason = "the notes say what replaces them")]
+impl Store {
+    #[deprecated(note = "`dir` is empty without a cache directory")]
+    pub fn keeps(&self) -> bool {
+        self.context.dir.path().is_some()
+    }
+
+    #[deprecated(note = "use `cache::usage`")]
+    pub fn usage(&self) -> Result<Vec<Usage>, CacheError> {
+        cache::usage(self.dir())
+    }
+
+    #[deprecated(note = "use `Usage::remove`")]
+    pub fn remove(&self, blob: &BlobId) -> Result<(), CacheError> {
+        let files = cache::usage(self.dir())?.into_iter().find(|usage| usage.is_of(blob));
+        files.map_or(Ok(true), |files| files.remove())?.then_some(()).ok_or_else(|| CacheError::InUse(blob.clone()))
+    }
+}

@@ -1,0 +1,22 @@
+//! Turns missing chunks into verified, cached ones. The callers decide what to fetch, and at which priority.
+//!
+//! No failure is cached: the next read of the same bytes asks the sources again.
+
+mod counters;
+mod error;
+mod fetcher;
+mod queue;
+mod request;
+mod source;
+mod stream;
+mod table;
+mod transfer;
+
+pub use counters::{Counter, Counters, Stamp};
+pub use error::ReadError;
+pub(crate) use fetcher::Fetcher;
+pub(crate) use queue::{FetchPriority, MAX_REQUESTS, Permit, Waiting};
+pub(crate) use request::{ChunkRef, ChunkRequest, merge};
+pub(crate) use source::Source;
+pub use table::{FetchTable, Table};
+pub(crate) use transfer::{FetchContext, blocking};

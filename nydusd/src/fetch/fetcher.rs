@@ -1,0 +1,233 @@
+//! Fetches the chunks of one blob for one image: claims them, groups them into requests, and joins fetches in flight.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures::future::{try_join, try_join_all};
+use futures::stream::{self, StreamExt, TryStreamExt};
+use nydus_rafs::{BlobId, BlobInfo, ChunkTable};
+use nydus_registry::{Priority, Urgency};
+use tokio::sync::OnceCell;
+
+use super::error::ReadError;
+use super::queue::{FetchPriority, FetchQueue, Permit, SMALL_REQUEST};
+use super::source::Source;
+use super::table::Table;
+use super::transfer::{FetchContext, Transfer, blocking};
+use crate::cache::{CacheError, CachedBlob, ChunkBytes, Claim, ClaimResult, DemandSignal, InflightChunk, ranges};
+
+/// Concurrent requests of one call.
+const MAX_CONCURRENT: usize = 8;
+/// A reader waits this long for a prefetch that it has joined, and then fetches the chunk on demand.
+const TAKEOVER_DELAY: Duration = Duration::from_secs(2);
+/// Stored bytes of one request to a source that ignores ranges.
+const WHOLE_BLOB_REQUEST: u64 = 64 << 20;
+
+#[derive(Debug)]
+pub(crate) struct Fetcher {
+    pub(crate) info: BlobInfo,
+    pub(crate) context: FetchContext,
+    pub(crate) source: Arc<dyn Source>,
+    pub(crate) queue: Arc<FetchQueue>,
+    table: Table,
+    cached: OnceCell<CachedBlob>,
+    fetches_whole: AtomicBool,
+}
+
+impl Fetcher {
+    /// Opens no connection.
+    pub(crate) fn open(
+        context: FetchContext,
+        info: &BlobInfo,
+        table: Table,
+        source: Arc<dyn Source>,
+    ) -> Result<Arc<Self>, CacheError> {
+        let (table, cached) = match table {
+            // The layout has the chunks from now on.
+            Table::Known(known) => (ChunkTable::default().into(), Some(context.dir.open_blob(info, &known)?)),
+            lazy @ Table::Lazy(_) => (lazy, None),
+        };
+        let (queue, cached) = (context.queues.of(source.host()), OnceCell::new_with(cached));
+        Ok(Arc::new(Self { info: info.clone(), context, source, queue, table, cached, fetches_whole: false.into() }))
+    }
+
+    pub(crate) fn id(&self) -> &BlobId {
+        &self.info.id
+    }
+
+    /// Returns `None` until a lazy chunk table has been fetched.
+    pub(crate) fn try_cached(&self) -> Option<&CachedBlob> {
+        self.cached.get()
+    }
+
+    /// Fetches the chunk table if needed.
+    pub(crate) async fn cached(&self) -> Result<&CachedBlob, ReadError> {
+        let open = |table: &ChunkTable| self.context.dir.open_blob(&self.info, table).map_err(ReadError::Table);
+        let load = async || match &self.table {
+            Table::Known(table) => open(table),
+            Table::Lazy(fetch) => open(&fetch().await?),
+        };
+        self.cached.get_or_try_init(load).await
+    }
+
+    /// Fetches `chunks` for a waiting reader, and decodes them on the polling thread. Returns those that were not ready; the others are.
+    pub(crate) async fn fetch_missing(self: &Arc<Self>, chunks: Range<usize>) -> Result<ChunkBytes, ReadError> {
+        let (cached, mut fetched) = (self.cached().await?, ChunkBytes::new());
+        loop {
+            let (signal, mut claims, mut inflight) = (DemandSignal::default(), Vec::new(), Vec::new());
+            for at in chunks.clone() {
+                if fetched.contains_key(&at) {
+                    continue;
+                }
+                match cached.claim(at, &signal) {
+                    ClaimResult::Ready => {}
+                    ClaimResult::Claimed(claim) => match cached.restore(claim) {
+                        Ok(bytes) => drop(fetched.insert(at, bytes)),
+                        Err(claim) => claims.push(claim),
+                    },
+                    ClaimResult::Inflight(chunk) => inflight.push((at, chunk)),
+                }
+            }
+            if claims.is_empty() && inflight.is_empty() {
+                return Ok(fetched);
+            }
+            if !inflight.is_empty() {
+                self.context.counters.joined.add(1);
+            }
+            // Concurrently: another reader may wait for these claims while this one waits for its claims.
+            let (own, joined) =
+                try_join(self.fetch_claimed(cached, claims), async { Ok(join(inflight).await) }).await?;
+            fetched.extend(own.into_iter().chain(joined));
+        }
+    }
+
+    async fn fetch_claimed(self: &Arc<Self>, cached: &CachedBlob, claims: Vec<Claim>) -> Result<ChunkBytes, ReadError> {
+        let (valid, missing) = self.revalidate(cached, claims);
+        let groups = ranges::group(missing, |claim| claim.chunk().stored.clone(), self.context.max_request);
+        let transfers = stream::iter(groups).map(|group| self.transfer(cached, group, Urgency::Demand, None));
+        let fetched: Vec<ChunkBytes> = transfers.buffer_unordered(MAX_CONCURRENT).try_collect().await?;
+        Ok(fetched.into_iter().flatten().chain(valid).collect())
+    }
+
+    /// Queues the missing ones of `chunks` in requests of at most `max` stored bytes, and returns when those are done.
+    pub(crate) async fn prefetch(
+        self: &Arc<Self>,
+        chunks: Range<usize>,
+        max: u64,
+        priority: FetchPriority,
+    ) -> Result<(), ReadError> {
+        let cached = self.cached().await?;
+        let max = if self.queue.is_contended() { max.min(SMALL_REQUEST) } else { max };
+        let requests = stream::iter(cached.missing_groups(chunks, max)).map(|group| async move {
+            let permit = self.queue.admit(priority, cached.span_len(group.iter().copied())).await;
+            self.prefetch_group(group, Some(permit)).await
+        });
+        requests.buffer_unordered(MAX_CONCURRENT).try_collect().await
+    }
+
+    /// Fetches the missing ones of some adjacent chunks. They are claimed only here, so that no reader waits for a queued request.
+    pub(crate) async fn prefetch_group(
+        self: &Arc<Self>,
+        group: Vec<usize>,
+        permit: Option<Permit>,
+    ) -> Result<(), ReadError> {
+        let (cached, priority) = (self.cached().await?, mirror_priority(permit.as_ref()));
+        let signal = DemandSignal::new(priority.clone());
+        let claim = |at| if let ClaimResult::Claimed(claim) = cached.claim(at, &signal) { Some(claim) } else { None };
+        let mut claims: Vec<Claim> = group.into_iter().filter_map(claim).collect();
+        if claims.iter().any(Claim::is_unverified) {
+            let (fetcher, cached) = (self.clone(), cached.clone());
+            claims = blocking(move || fetcher.revalidate(&cached, claims).1).await.unwrap_or_default();
+        }
+        let (span, deadline) = (cached.span(claims.iter().map(Claim::at)), self.context.deadline);
+        // Readers may have fetched chunks in its middle while the request was queued.
+        let groups = ranges::group(claims, |claim| claim.chunk().stored.clone(), u64::MAX);
+        let transfers =
+            groups.into_iter().map(|group| self.transfer(cached, group, Urgency::Prefetch, permit.as_ref()));
+        tokio::select! {
+            done = try_join_all(transfers) => done.map(drop),
+            // Dropping the transfers releases their claims to the reader.
+            () = async { signal.raised().await; tokio::time::sleep(TAKEOVER_DELAY).await } => Ok(()),
+            // A mirror may queue a request of low priority indefinitely, and the route has its own timeouts.
+            () = async { priority.raised().await; tokio::time::sleep(deadline).await } => {
+                Err(ReadError::Deadline { blob: self.id().clone(), plain: span, after: deadline })
+            }
+        }
+    }
+
+    async fn transfer(
+        self: &Arc<Self>,
+        cached: &CachedBlob,
+        claims: Vec<Claim>,
+        urgency: Urgency,
+        permit: Option<&Permit>,
+    ) -> Result<ChunkBytes, ReadError> {
+        let (context, source, priority) = (&self.context, &*self.source, mirror_priority(permit));
+        let transfer = Transfer { context, source, blob: self.id(), cached, urgency, priority, permit };
+        transfer.run(claims, || self.fetch_whole(cached)).await
+    }
+
+    /// Checks unverified chunks in the cache file. Returns the valid ones, and the claims that remain to be fetched.
+    fn revalidate(&self, cached: &CachedBlob, claims: Vec<Claim>) -> (ChunkBytes, Vec<Claim>) {
+        let (unverified, mut missing): (Vec<_>, Vec<_>) = claims.into_iter().partition(Claim::is_unverified);
+        let mut valid = ChunkBytes::new();
+        for claim in unverified {
+            self.context.counters.checked_chunks.add(1);
+            let at = claim.at();
+            match cached.revalidate(claim) {
+                Ok(bytes) => drop(valid.insert(at, bytes)),
+                Err(claim) => {
+                    self.context.counters.stale_chunks.add(1);
+                    missing.push(claim);
+                }
+            }
+        }
+        (valid, missing)
+    }
+
+    pub(crate) fn fetches_whole(&self) -> bool {
+        self.fetches_whole.load(Ordering::Relaxed)
+    }
+
+    /// Fetches the whole blob once, in as few requests as memory allows, because its source answers every range from byte 0.
+    fn fetch_whole(self: &Arc<Self>, cached: &CachedBlob) {
+        if self.fetches_whole.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        tracing::warn!(blob = %self.id(), "source ignores range requests; fetching the whole blob");
+        let (fetcher, cached) = (self.clone(), cached.clone());
+        self.context.runtime.spawn(async move {
+            for group in cached.missing_groups(cached.all(), WHOLE_BLOB_REQUEST) {
+                if let Err(error) = fetcher.prefetch_group(group, None).await {
+                    tracing::debug!(blob = %fetcher.id(), %error, "cannot fetch the whole blob");
+                    return fetcher.fetches_whole.store(false, Ordering::Relaxed);
+                }
+            }
+        });
+    }
+}
+
+impl Drop for Fetcher {
+    fn drop(&mut self) {
+        // The image is unmounted and its last fetch has ended.
+        if let Some(cached) = self.cached.take() {
+            self.context.runtime.spawn_blocking(move || cached.seal());
+        }
+    }
+}
+
+fn mirror_priority(permit: Option<&Permit>) -> Priority {
+    permit.map_or_else(Priority::high, |permit| permit.priority.clone())
+}
+
+/// Waits for the fetches of other callers, and omits those that failed.
+async fn join(inflight: Vec<(usize, InflightChunk)>) -> ChunkBytes {
+    inflight.iter().for_each(|(_, chunk)| chunk.raise());
+    let mut fetched = ChunkBytes::new();
+    for (at, chunk) in inflight {
+        fetched.extend(chunk.wait().await.map(|bytes| (at, bytes)));
+    }
+    fetched
+}

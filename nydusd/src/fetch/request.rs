@@ -1,0 +1,65 @@
+//! Merges an ordered list of chunks into range requests.
+
+use std::collections::{HashMap, HashSet};
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::fetcher::Fetcher;
+use super::queue::SMALL_REQUEST;
+use crate::cache::ranges;
+
+/// Chunks are merged only within a window of the list, so that the first ones do not wait for much else. Windows grow from the first to
+/// the second number of stored bytes.
+const WINDOW: (u64, u64) = (1 << 20, 16 << 20);
+
+/// A blob and the position of a chunk in it.
+pub(crate) type ChunkRef = (Arc<Fetcher>, usize);
+
+/// A planned request.
+#[derive(Debug)]
+pub(crate) struct ChunkRequest {
+    pub(crate) blob: Arc<Fetcher>,
+    pub(crate) chunks: Range<usize>,
+    /// Stored bytes, including gaps.
+    pub(crate) stored: u64,
+}
+
+impl ChunkRequest {
+    /// Spans `chunks`, and the rest of the batches at either end.
+    pub(crate) fn new(blob: &Arc<Fetcher>, chunks: impl Iterator<Item = usize> + Clone) -> Option<Self> {
+        let (cached, first, last) = (blob.try_cached()?, chunks.clone().min()?, chunks.max()?);
+        let all = cached.layout.chunks();
+        let before = all[..first].iter().rev().take_while(|chunk| chunk.stored == all[first].stored).count();
+        let after = all[last..].iter().take_while(|chunk| chunk.stored == all[last].stored).count();
+        let chunks = first - before..last + after;
+        Some(Self { blob: blob.clone(), stored: cached.span_len(chunks.clone()), chunks })
+    }
+}
+
+/// Merges chunks that are close in `wanted` and at most `gap` stored bytes apart. The requests keep the order of the list.
+pub(crate) fn merge(wanted: &[ChunkRef], gap: u64) -> Vec<ChunkRequest> {
+    let (mut requests, mut covered) = (Vec::new(), HashSet::new());
+    let mut wanted = wanted.iter().enumerate().peekable();
+    let mut size = WINDOW.0;
+    while wanted.peek().is_some() {
+        let (mut left, mut blobs) = (size, HashMap::new());
+        while let Some((rank, (blob, at))) = wanted.next_if(|_| left > 0) {
+            if let Some(cached) = blob.try_cached().filter(|_| !covered.contains(&(Arc::as_ptr(blob), *at))) {
+                left = left.saturating_sub(cached.span_len([*at]));
+                blobs.entry(Arc::as_ptr(blob)).or_insert((blob, cached, Vec::new())).2.push((rank, *at));
+            }
+        }
+        let mut window = Vec::new();
+        for (blob, cached, chunks) in blobs.into_values() {
+            for group in ranges::group_with_gap(chunks, |(_, at)| cached.span([*at]), SMALL_REQUEST, gap) {
+                let Some(request) = ChunkRequest::new(blob, group.iter().map(|(_, at)| *at)) else { continue };
+                covered.extend(request.chunks.clone().map(|at| (Arc::as_ptr(blob), at)));
+                window.push((group.iter().map(|(rank, _)| *rank).min(), request));
+            }
+        }
+        window.sort_by_key(|(rank, _)| *rank);
+        requests.extend(window.into_iter().map(|(_, request)| request));
+        size = (size * 4).min(WINDOW.1);
+    }
+    requests
+}

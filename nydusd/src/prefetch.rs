@@ -1,0 +1,100 @@
+//! Decides what to fetch before it is read.
+//!
+//! | module | trigger | fetches |
+//! | --- | --- | --- |
+//! | [`stages`] | the mount | the profile and the prefetch table through [`startup`], then the rest through [`bulk`] |
+//! | [`related`] | the first read of a file | libraries and modules that the file will load |
+//! | [`readahead`] | a miss | the following chunks of the blob |
+//!
+//! They coordinate through the [`Forecast`]. The [`Recorder`] writes the profile for the next start.
+
+pub(crate) mod bulk;
+mod bulk_list;
+mod file_list;
+pub(crate) mod forecast;
+mod image;
+mod metrics;
+pub(crate) mod profile;
+pub(crate) mod readahead;
+mod recorder;
+pub(crate) mod related;
+mod stages;
+pub(crate) mod startup;
+mod window;
+
+use std::ops::Range;
+use std::sync::{Arc, OnceLock};
+
+use nydus_rafs::Ino;
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+
+use crate::cache::{CachedBlob, Event};
+use crate::fetch::Fetcher;
+use forecast::Forecast;
+pub(crate) use image::{BlobRange, Image};
+pub use metrics::PrefetchMetrics;
+use readahead::{Miss, ReadAhead};
+use recorder::Recorder;
+
+/// All prefetch policy for one image. The reader reports to it, and it calls the image's fetchers.
+#[derive(Debug, Default)]
+pub(crate) struct Prefetcher {
+    /// Chunks in the window of a sequential reader.
+    window_chunks: u32,
+    /// Stored bytes to fetch after a miss.
+    amplify: u64,
+    pub(crate) forecast: Arc<Forecast>,
+    pub(crate) recorder: Arc<Recorder>,
+    opened: OnceLock<mpsc::Sender<Ino>>,
+}
+
+impl Prefetcher {
+    pub(crate) fn new(window_chunks: u32, amplify: u64) -> Self {
+        Self { window_chunks, amplify, ..Self::default() }
+    }
+
+    /// Creates the read-ahead state for one of the image's blobs.
+    pub(crate) fn readahead(&self, blob: &Arc<Fetcher>) -> ReadAhead {
+        ReadAhead::new(blob.clone(), self.window_chunks, self.amplify)
+    }
+
+    /// Starts to record the profile of a newly mounted image.
+    pub(crate) fn record(&self, image: &Image, runtime: &Handle) {
+        if let Some(profiles) = image.profiles() {
+            runtime.spawn(self.recorder.clone().record_into(profiles, image.route.place(), image.stop.clone()));
+        }
+    }
+
+    /// Starts the background tasks, which run until the image's `stop` is cancelled at the latest.
+    pub(crate) fn start(&self, image: Image, runtime: &Handle) {
+        if image.cache_dir.is_none() {
+            return;
+        }
+        let (image, (sender, opened)) = (Arc::new(image), mpsc::channel(related::MAX_FILES));
+        runtime.spawn(stages::run(image.clone(), self.forecast.clone()));
+        if image.prefetches_startup() && self.amplify > 0 && self.opened.set(sender).is_ok() {
+            let stop = image.stop.clone();
+            runtime.spawn(stop.run_until_cancelled_owned(related::run(image, self.forecast.clone(), opened)));
+        }
+    }
+
+    /// Called for a read at offset 0 of a file: the kernel does not report opens.
+    pub(crate) fn on_open(&self, file: Ino) {
+        // The channel is full or closed once the limits of related files are reached.
+        if let Some(slot) = self.opened.get().and_then(|opened| opened.try_reserve().ok()) {
+            slot.send(file);
+        }
+    }
+
+    /// Called for every read.
+    pub(crate) fn on_read(&self, cached: &CachedBlob, chunks: Range<usize>) {
+        chunks.clone().for_each(|at| cached.layout.slot(at).note(Event::Read));
+        self.recorder.note(cached.chunks(chunks));
+    }
+
+    /// Called before a read on the slow path fetches; `waits` if some of its chunks are not ready.
+    pub(crate) fn on_miss<'r>(&self, readahead: &'r ReadAhead, chunks: Range<usize>, waits: bool) -> Option<Miss<'r>> {
+        readahead.on_miss(&self.forecast, chunks, waits)
+    }
+}

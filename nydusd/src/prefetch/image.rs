@@ -1,0 +1,93 @@
+//! The parts of a mounted image that prefetch works on.
+
+use std::ffi::OsStr;
+use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use nydus_rafs::{Bootstrap, FormatError, Ino, Kind};
+use nydus_registry::Route;
+use tokio_util::sync::CancellationToken;
+
+use super::profile::{Profiles, Ranks};
+use crate::config::Prefetch;
+use crate::fetch::{Fetcher, blocking};
+
+/// Turns profiles off if set to a non-empty value.
+const NO_PROFILES: &str = "NYDUSD_NO_PROFILES";
+
+#[derive(Debug)]
+pub(crate) struct Image {
+    pub(crate) bootstrap: Arc<Bootstrap<Vec<u8>>>,
+    pub(crate) blobs: Vec<Arc<Fetcher>>,
+    pub(crate) route: Route,
+    /// `None` if caching is off, which makes prefetch useless.
+    pub(crate) cache_dir: Option<PathBuf>,
+    pub(crate) config: Prefetch,
+    pub(crate) startup_prefetch: bool,
+    /// Replaces the image's prefetch table.
+    pub(crate) files: Option<Vec<String>>,
+    pub(crate) stop: CancellationToken,
+}
+
+/// Plain bytes of a blob. Those outside its chunks are ignored.
+#[derive(Debug, Clone)]
+pub(crate) struct BlobRange {
+    pub(crate) blob: Arc<Fetcher>,
+    pub(crate) plain: Range<u64>,
+}
+
+impl Image {
+    /// Returns whether starts are recorded and streamed. Local blobs gain nothing from that.
+    pub(super) fn prefetches_startup(&self) -> bool {
+        let is_enabled = self.startup_prefetch && self.config != Prefetch::REFUSED;
+        is_enabled && self.cache_dir.is_some() && self.route.backend_kind().is_remote()
+    }
+
+    pub(super) fn profiles(&self) -> Option<Profiles> {
+        let is_enabled = self.prefetches_startup() && std::env::var_os(NO_PROFILES).is_none_or(|off| off.is_empty());
+        self.cache_dir.as_deref().filter(|_| is_enabled).map(Profiles::below)
+    }
+
+    /// Returns the ranks of the chunks that earlier starts have read. Blocks.
+    pub(super) fn profile(&self) -> Ranks {
+        self.profiles().map(|profiles| profiles.ranks(&self.route.place())).unwrap_or_default()
+    }
+
+    /// Resolves an absolute path without following symbolic links.
+    pub(super) fn resolve(&self, path: &str) -> Result<Option<Ino>, FormatError> {
+        let mut ino = self.bootstrap.root();
+        for name in path.split('/').filter(|name| !name.is_empty()) {
+            if self.bootstrap.attr(ino)?.kind != Kind::Directory {
+                return Ok(None);
+            }
+            let Some(child) = self.bootstrap.lookup(ino, OsStr::new(name))? else { return Ok(None) };
+            ino = child;
+        }
+        Ok(Some(ino))
+    }
+
+    /// Maps bytes of a file to its blobs.
+    pub(super) fn ranges(&self, file: Ino, bytes: Range<u64>) -> Result<Vec<BlobRange>, FormatError> {
+        let mut ranges = Vec::new();
+        for extent in self.bootstrap.extents(file, bytes.start.min(bytes.end)..bytes.end)? {
+            let extent = extent?;
+            let blob = self.blobs.get(usize::from(extent.blob));
+            ranges.extend(blob.map(|blob| BlobRange { blob: blob.clone(), plain: extent.plain }));
+        }
+        Ok(ranges)
+    }
+
+    /// Runs `work`, which may walk a large tree, on a blocking thread.
+    pub(super) async fn compute<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> T + Send + 'static,
+    ) -> T {
+        let image = self.clone();
+        match blocking(move || work(&image)).await {
+            Some(done) => done,
+            // The runtime shuts down, and drops this task next.
+            None => std::future::pending().await,
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! Read-ahead within a blob: when it starts, how far it reaches, and at which priority. [`super::window`] selects the chunks.
+
+use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use nydus_rafs::Chunk;
+
+use super::forecast::Forecast;
+use super::window::{MAX_CHUNKS, Windows};
+use crate::cache::{BLOCK, CachedBlob};
+use crate::fetch::{FetchPriority, Fetcher, Waiting};
+
+/// After this many sequential stored bytes a reader waits for its own read-ahead, so its misses no longer throttle the queue.
+const LONG_READ: u64 = 8 << 20;
+/// Until then read-ahead reaches as far as the reader has read, and at least this far: two adjacent page faults in a library are not a
+/// sequential read.
+const SHORT_REACH: u64 = 2 << 20;
+/// Stored bytes that are read ahead beyond the end of a file while [related files](super::related) are fetched.
+const BEYOND_FILE: u64 = 128 << 10;
+
+/// The read-ahead state of one blob.
+#[derive(Debug)]
+pub(crate) struct ReadAhead {
+    blob: Arc<Fetcher>,
+    windows: Mutex<Windows>,
+}
+
+/// A miss that is being served. It throttles prefetch until it is dropped.
+#[must_use]
+pub(crate) struct Miss<'r> {
+    readahead: &'r ReadAhead,
+    waiting: Option<Waiting<'r>>,
+    deferred: Option<Plan>,
+}
+
+struct Plan {
+    read: Range<usize>,
+    /// Stored bytes after the read.
+    reach: u64,
+    priority: FetchPriority,
+}
+
+impl ReadAhead {
+    pub(super) fn new(blob: Arc<Fetcher>, window_chunks: u32, amplify: u64) -> Self {
+        Self { blob, windows: Mutex::new(Windows::new(window_chunks, amplify)) }
+    }
+
+    fn windows(&self) -> MutexGuard<'_, Windows> {
+        self.windows.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns `None` for a read that neither waits nor has reached a mark.
+    pub(super) fn on_miss(&self, forecast: &Forecast, read: Range<usize>, waits: bool) -> Option<Miss<'_>> {
+        let cached = self.blob.try_cached()?;
+        let marks = read.clone().filter(|&at| cached.layout.slot(at).unmark()).count();
+        if !waits && marks == 0 {
+            return None;
+        }
+        let sequential = cached.span_len([self.windows().origin(&read), read.start]);
+        let is_long = sequential >= LONG_READ;
+        let is_expected = forecast.missed(cached.chunks(read.clone()));
+        let mut priority = if forecast.is_poor() { FetchPriority::Unexpected } else { FetchPriority::ReadAhead };
+        let mut reach = if is_long { u64::MAX } else { sequential.max(SHORT_REACH).max(self.blob.context.max_request) };
+        let follows_files = forecast.follows_files() && !is_long;
+        if follows_files {
+            let rest = rest_of_file(cached, read.end - 1, reach);
+            reach = reach.min(rest.saturating_add(BEYOND_FILE)).max(sequential);
+            if rest > 0 {
+                priority = FetchPriority::Unexpected;
+            }
+        }
+        let waiting = (waits && !is_long).then(|| self.blob.queue.wait());
+        let mut deferred = (!is_expected).then_some(Plan { read, reach, priority });
+        // The rest of a file is likely enough to share the reader's round trip. Other neighbours must not compete with its bytes.
+        if let Some(plan) = deferred.take_if(|_| follows_files) {
+            self.start(plan);
+        }
+        Some(Miss { readahead: self, waiting, deferred })
+    }
+
+    fn start(&self, Plan { read, reach, priority }: Plan) {
+        let Some(cached) = self.blob.try_cached() else { return };
+        let end = cached.span(read.clone()).end.saturating_add(reach);
+        let stored_len = |at: usize| {
+            let stored = &cached.layout.chunks().get(at)?.stored;
+            (stored.end <= end).then_some(stored.end - stored.start)
+        };
+        let Some(window) = self.windows().after(read, stored_len) else { return };
+        if window.mark {
+            cached.layout.slot(window.chunks.start).mark();
+        }
+        let blob = self.blob.clone();
+        self.blob.context.runtime.spawn(async move {
+            if let Err(error) = blob.prefetch(window.chunks, blob.context.max_request, priority).await {
+                // A demand read retries, and reports the error.
+                tracing::debug!(blob = %blob.id(), %error, "read-ahead failed");
+            }
+        });
+    }
+}
+
+impl Miss<'_> {
+    /// Starts the read-ahead that was deferred until the reader had its chunks.
+    pub(crate) fn served(self) {
+        drop(self.waiting);
+        if let Some(plan) = self.deferred {
+            self.readahead.start(plan);
+        }
+    }
+}
+
+/// Estimates the stored bytes of a file after its chunk at `at`, up to about `max`. All chunks of a file but the last have the image's
+/// chunk size, which is a power of two.
+pub(crate) fn rest_of_file(cached: &CachedBlob, at: usize, max: u64) -> u64 {
+    let chunks = &cached.layout.chunks()[at..];
+    let distance = |chunk: &Chunk| chunk.stored.end.saturating_sub(chunks[0].stored.end);
+    let is_full = |chunk: &Chunk| chunk.plain_len().is_power_of_two() && chunk.plain_len() >= BLOCK;
+    let last = chunks.iter().take(MAX_CHUNKS).find(|chunk| !is_full(chunk) || distance(chunk) >= max);
+    last.map_or(max, distance)
+}

@@ -1,0 +1,113 @@
+//! Assembles the cache, the fetchers and the prefetcher of an image into readers.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use nydus_rafs::BlobInfo;
+use nydus_registry::Route;
+use tokio::runtime::Handle;
+
+use super::BlobReader;
+use crate::cache::{CacheDir, CacheError};
+use crate::fetch::{Counters, FetchContext, Fetcher, Source, Table};
+use crate::prefetch::Prefetcher;
+
+const UNVERIFIED: &str =
+    "chunks are NOT verified: a registry or mirror can alter file contents; unset skip_verification";
+
+/// Read settings of one image.
+#[derive(Debug, Clone)]
+pub struct Options {
+    /// Timeout of a read. A grace of 2 %, at most 0.5 s, lets a route with the same deadline report its error.
+    pub deadline: Duration,
+    /// Chunks to fetch ahead of a sequential reader.
+    pub readahead: u32,
+    /// Stored bytes of a request for adjacent chunks, and of the read-ahead after a miss (`batch_size`, `amplify_io`).
+    pub amplify: u64,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self { deadline: Duration::from_secs(60), readahead: 8, amplify: 1 << 20 }
+    }
+}
+
+/// A cache directory, with the settings, counters and prefetcher of one image. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Store {
+    pub(crate) context: FetchContext,
+    pub(crate) prefetcher: Arc<Prefetcher>,
+}
+
+impl Store {
+    /// Opens or creates a cache directory; requests run on `runtime`. On a full, read-only or failing disk, blobs are read through memory.
+    pub fn open(dir: impl Into<PathBuf>, runtime: Handle) -> Result<Self, CacheError> {
+        Ok(Self::new(CacheDir::open(dir.into(), true)?, runtime))
+    }
+
+    /// Like [`Store::open`], but chunks are not checked against their digests: any source can change an image.
+    pub fn unverified(dir: impl Into<PathBuf>, runtime: Handle) -> Result<Self, CacheError> {
+        let dir = dir.into();
+        tracing::warn!(dir = %dir.display(), "{UNVERIFIED}");
+        Ok(Self::new(CacheDir::open(dir, false)?, runtime))
+    }
+
+    /// Creates a store that keeps only the last few chunks, in memory.
+    pub fn without_files(verify: bool, runtime: Handle) -> Self {
+        tracing::info!("no cache configured; every read fetches its chunks");
+        if !verify {
+            tracing::warn!("{UNVERIFIED}");
+        }
+        Self::new(CacheDir::in_memory(verify), runtime)
+    }
+
+    fn new(dir: CacheDir, runtime: Handle) -> Self {
+        let Options { deadline, readahead, amplify } = Options::default();
+        let (dir, queues, counters) = (Arc::new(dir), Arc::default(), Arc::default());
+        let context = FetchContext { dir, queues, runtime, counters, deadline, max_request: amplify };
+        Self { context, prefetcher: Arc::new(Prefetcher::new(readahead, amplify)) }
+    }
+
+    /// Returns a store for another image, which shares the directory and the fetch queues.
+    pub fn image(&self, Options { deadline, readahead, amplify }: Options, counters: Arc<Counters>) -> Self {
+        let context = FetchContext { counters, deadline, max_request: amplify, ..self.context.clone() };
+        Self { context, prefetcher: Arc::new(Prefetcher::new(readahead, amplify)) }
+    }
+
+    /// Returns whether chunks are checked against their digests.
+    pub fn verifies(&self) -> bool {
+        self.context.dir.verifies()
+    }
+
+    /// Returns the cache directory; empty without one.
+    pub fn dir(&self) -> &Path {
+        self.context.dir.path().unwrap_or(Path::new(""))
+    }
+
+    /// Returns the image's counters.
+    pub fn counters(&self) -> &Arc<Counters> {
+        &self.context.counters
+    }
+
+    /// Opens one of the image's blobs, without connecting to its source.
+    pub fn blob(&self, info: &BlobInfo, table: impl Into<Table>, route: Route) -> Result<Arc<BlobReader>, CacheError> {
+        self.blob_from(info, table.into(), Arc::new(route))
+    }
+
+    pub(super) fn blob_from(
+        &self,
+        info: &BlobInfo,
+        table: Table,
+        source: Arc<dyn Source>,
+    ) -> Result<Arc<BlobReader>, CacheError> {
+        let fetcher = Fetcher::open(self.context.clone(), info, table, source)?;
+        let readahead = self.prefetcher.readahead(&fetcher);
+        Ok(Arc::new(BlobReader { fetcher, prefetcher: self.prefetcher.clone(), readahead }))
+    }
+
+    /// Syncs the cache, so that the next process need not verify it. Blocks.
+    pub fn close(&self) {
+        self.context.dir.close();
+    }
+}
