@@ -1,7 +1,6 @@
-//! One mounted image: its bootstrap, its blobs, and what is fetched before anybody asks.
+//! One mounted image: its bootstrap, its blob readers and its prefetch.
 //!
-//! Opening an image reads its bootstrap, which is a local file, and opens no connection: an image can be mounted
-//! while its registry is down, and its metadata can be walked. Requests begin afterwards, in the background.
+//! Opening an image reads only the local bootstrap, so it can be mounted and listed while its registry is down.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -30,7 +29,7 @@ mod bootstrap;
 mod paths;
 mod recipe;
 
-/// Why an image cannot be mounted. The texts begin as those of the program we replace do, for whoever looks for them.
+/// A failed mount. The messages begin like upstream's, which tools may match.
 #[derive(Debug, thiserror::Error)]
 pub enum InstanceError {
     /// The configuration is not usable.
@@ -41,10 +40,10 @@ pub enum InstanceError {
     ReadBootstrap {
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The cause.
         source: std::io::Error,
     },
-    /// The bootstrap is too large to be one.
+    /// The file is too large for a bootstrap.
     #[error("RAFS failed to handle request, Failed to fill superBlock: {} is {size} bytes long", path.display())]
     TooLarge {
         /// The file.
@@ -52,12 +51,12 @@ pub enum InstanceError {
         /// Its size.
         size: u64,
     },
-    /// The bootstrap is damaged, or none.
+    /// The bootstrap is invalid.
     #[error("RAFS failed to handle request, Failed to fill superBlock: {source} ({})", path.display())]
     Bootstrap {
         /// The file.
         path: PathBuf,
-        /// What is wrong.
+        /// The cause.
         source: FormatError,
     },
     /// The blob does not hold a bootstrap.
@@ -65,10 +64,10 @@ pub enum InstanceError {
     Inlined {
         /// The file.
         path: PathBuf,
-        /// What is wrong.
+        /// The cause.
         source: Box<SectionError>,
     },
-    /// The bootstrap leaves the name of its blob to its own file name, which cannot be one.
+    /// The bootstrap takes its blob's id from the file name, which is not a valid id.
     #[error("RAFS failed to handle request, Failed to fill superBlock: {} does not name a blob", path.display())]
     Unnamed {
         /// The file.
@@ -85,16 +84,16 @@ pub enum InstanceError {
     PrefetchPath(String),
 }
 
-/// What to mount.
+/// The description of a mount.
 #[derive(Debug, Clone)]
 pub struct Spec {
-    /// Where in the daemon's tree.
+    /// The path below the daemon's FUSE mount.
     pub mountpoint: String,
     /// The bootstrap, or a blob that holds one.
     pub source: PathBuf,
-    /// How.
+    /// Backend, cache and prefetch settings.
     pub config: Config,
-    /// What is fetched first, instead of what the image says.
+    /// Replaces the image's prefetch table.
     pub prefetch_files: Option<Vec<String>>,
 }
 
@@ -112,17 +111,15 @@ pub struct Instance {
     mounted_at: SystemTime,
     owner: (u32, u32),
     stop: CancellationToken,
-    /// Found out when somebody asks.
+    /// These three are computed on first use.
     any_xattrs: OnceLock<bool>,
-    /// Made for the first file handle.
     paths: OnceLock<paths::Paths>,
-    /// Made when it is needed.
     recipe: OnceLock<Arc<RawValue>>,
 }
 
 impl Instance {
-    /// Opens an image; its connections are taken from `pools`, and `renewal` is asked when its credential is refused. Blocks
-    /// for as long as the bootstrap takes to read.
+    /// Opens an image, with connections from `pools`. `renewal` supplies a new credential when one is refused. Blocks while the bootstrap
+    /// is read.
     pub fn open(
         spec: Spec,
         store: &Store,
@@ -175,7 +172,7 @@ impl Instance {
         self
     }
 
-    /// Names what it stands for, if it was opened with substitutes.
+    /// Sets the original spec of an image that was opened with substitutes.
     pub(crate) fn described_as(mut self, spec: Spec) -> Self {
         self.spec = spec;
         self
@@ -199,7 +196,7 @@ impl Instance {
         }
     }
 
-    /// Says in the log what is mounted, in one line. Which mirrors are asked is said by the route when it is opened.
+    /// Logs the mount. The route has logged its mirrors when it was opened.
     pub fn announce(&self) {
         let blobs: Vec<&str> = self.blobs.iter().map(|blob| blob.id().as_str()).collect();
         tracing::info!(
@@ -212,17 +209,16 @@ impl Instance {
         );
     }
 
-    /// Begins to learn what the start of a program in this image reads.
     pub(crate) fn record_profile(&self, runtime: &Handle) {
         self.store.prefetcher.record(&self.image(), runtime);
     }
 
-    /// Begins to fetch in the background what earlier starts have read, and what the configuration says.
+    /// Starts prefetch in the background.
     pub fn start_prefetch(self: &Arc<Self>, runtime: &Handle) {
         self.store.prefetcher.start(self.image(), runtime);
     }
 
-    /// Changes a value while mounted: `registry_auth`, the base64 of `user:password`. Other keys are named in the log.
+    /// Changes a setting while mounted. Only `registry_auth`, the base64 of `user:password`, is supported; other keys are logged.
     pub fn change(&self, key: &str, value: &str) {
         let mountpoint = self.mountpoint();
         match key {
@@ -238,22 +234,22 @@ impl Instance {
         }
     }
 
-    /// Stops fetching in the background. Readers are served to their end.
+    /// Stops prefetch. Running reads complete.
     pub fn stop(&self) {
         self.stop.cancel();
     }
 
-    /// Returns where it is mounted in the daemon's tree.
+    /// Returns the path below the daemon's FUSE mount.
     pub fn mountpoint(&self) -> &str {
         &self.spec.mountpoint
     }
 
-    /// Returns what it was mounted from.
+    /// Returns the description of the mount.
     pub fn spec(&self) -> &Spec {
         &self.spec
     }
 
-    /// Returns what was mounted, for a successor of this process.
+    /// Returns the serialized spec, for a successor process.
     pub(crate) fn recipe(&self) -> serde_json::Result<Arc<RawValue>> {
         if let Some(known) = self.recipe.get() {
             return Ok(known.clone());
@@ -283,7 +279,7 @@ impl Instance {
         paths.find(&self.bootstrap, ino)
     }
 
-    /// Returns the blob that extents call `index`.
+    /// Returns the blob with this index in the bootstrap.
     pub fn blob(&self, index: u16) -> Option<&Arc<BlobReader>> {
         self.blobs.get(usize::from(index))
     }
@@ -293,7 +289,7 @@ impl Instance {
         &self.blobs
     }
 
-    /// Returns the way to the blobs.
+    /// Returns the backend.
     pub fn route(&self) -> &Route {
         &self.route
     }
@@ -308,17 +304,17 @@ impl Instance {
         &self.counters
     }
 
-    /// Returns where failures are remembered.
+    /// Returns the log of recent failures.
     pub fn events(&self) -> &EventLog {
         &self.events
     }
 
-    /// Returns when it was mounted.
+    /// Returns the time of the mount.
     pub fn mounted_at(&self) -> SystemTime {
         self.mounted_at
     }
 
-    /// Returns who owns files whose owner the image does not say.
+    /// Returns uid and gid for files whose owner the image does not record.
     pub fn owner(&self) -> (u32, u32) {
         self.owner
     }
@@ -328,8 +324,7 @@ impl Instance {
         self.spec.config.rafs.enable_xattr || self.bootstrap.has_xattrs()
     }
 
-    /// Returns whether any inode may have extended attributes. The first call looks through the image, for at most
-    /// some 30 ms.
+    /// Returns whether any inode may have extended attributes. The first call scans the image for up to about 30 ms.
     pub fn any_xattrs(&self) -> bool {
         *self.any_xattrs.get_or_init(|| attributes::any(&self.bootstrap))
     }

@@ -1,8 +1,7 @@
-//! What readers wait for, recorded on request.
+//! Traces the waits of readers, on request.
 //!
-//! While a recording runs, each read that found its chunks missing is noted with the time that it waited, and each fetch
-//! with its steps. Both know their chunks, so the wait can be told apart afterwards: a reader may have waited for a request that
-//! another read had begun. Without a recording this costs one look at a flag.
+//! A recording holds each read that missed, and each step of each fetch. They are matched by chunk afterwards, because a reader may wait
+//! for a request that it did not start. Without a recording the cost is one atomic load.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
@@ -14,26 +13,20 @@ use nydus_rafs::BlobId;
 use nydus_registry::http::Step;
 use serde_json::{Value, json};
 
-/// Things noted at most; a recording that is forgotten must not fill the memory.
+/// Bounds the memory of a recording that is never stopped.
 const CAPACITY: usize = 50_000;
 
-/// The recording of this process: as there is one log, there is one of these.
 pub(crate) static TRACE: Trace = Trace::new();
 
-/// What is done for chunks. Where several things are done for one reader at once, it waits for the first of them here.
+/// A step of a fetch. Where steps overlap, the wait is attributed to the first variant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Activity {
-    /// Decompressing and comparing with the digest.
+    /// Decompression and verification.
     Decoding,
-    /// Writing to the cache file.
     Disk,
-    /// Bytes arrive.
     Transfer,
-    /// A token is fetched.
     Token,
-    /// A connection is made.
     Connection,
-    /// The source was asked and has not answered.
     FirstByte,
 }
 
@@ -63,7 +56,7 @@ impl From<Step> for Activity {
     }
 }
 
-/// A stretch of time, for the chunks at some positions of a blob.
+/// A time interval for some chunks of a blob.
 #[derive(Debug, Clone)]
 struct Span {
     blob: BlobId,
@@ -76,13 +69,12 @@ struct Span {
 struct Log {
     began: Option<Instant>,
     waits: Vec<Span>,
-    /// With whether a reader had asked for it, not the read-ahead.
+    /// The flag is set for demand reads.
     work: Vec<(Activity, bool, Span)>,
-    /// What came when the log was full.
+    /// Entries dropped because the log was full.
     lost: u64,
 }
 
-/// A recording.
 #[derive(Debug)]
 pub(crate) struct Trace {
     on: AtomicBool,
@@ -94,7 +86,7 @@ impl Trace {
         Self { on: AtomicBool::new(false), log: Mutex::new(None) }
     }
 
-    /// Begins anew, or ends; what was recorded stays until the next beginning.
+    /// Starts a new recording, or stops one and keeps it.
     pub(crate) fn record(&self, on: bool) {
         if on {
             *self.log() = Some(Log { began: Some(Instant::now()), ..Log::default() });
@@ -120,7 +112,7 @@ impl Trace {
         }
     }
 
-    /// A reader waited for chunks from `from` to now.
+    /// Records a wait from `from` until now.
     pub(crate) fn record_wait(&self, blob: &BlobId, chunks: Range<usize>, from: Instant) {
         if self.is_on() {
             let span = Span { blob: blob.clone(), chunks, from, to: Instant::now() };
@@ -128,7 +120,6 @@ impl Trace {
         }
     }
 
-    /// Something was done for chunks.
     pub(crate) fn record_work(
         &self,
         activity: Activity,
@@ -143,9 +134,9 @@ impl Trace {
         }
     }
 
-    /// Ends the recording and returns it, as the trace events that Perfetto and Chrome show; `otherData` has the sums in milliseconds.
+    /// Stops the recording and returns it as Chrome trace events, for Perfetto. `otherData` has the sums in milliseconds.
     pub(crate) fn report(&self) -> Value {
-        // Reads take the same lock while they are recorded, and are not to wait for this.
+        // While recording, reads take the same lock.
         self.record(false);
         let guard = self.log();
         let Some(log) = &*guard else { return json!({"traceEvents": [], "otherData": {"reads": 0}}) };
@@ -196,7 +187,7 @@ fn by_chunk(work: &[(Activity, bool, Span)]) -> ByChunk<'_> {
     by_chunk
 }
 
-/// Tells a wait apart: for what, and how long. `None` is time in which nothing was done for its chunks.
+/// Splits a wait by activity. `None` is time without any for its chunks.
 fn break_down(wait: &Span, by_chunk: &ByChunk<'_>) -> Vec<(Option<Activity>, Duration)> {
     let work: Vec<(Activity, Instant, Instant)> = wait
         .chunks
@@ -217,7 +208,7 @@ fn break_down(wait: &Span, by_chunk: &ByChunk<'_>) -> Vec<(Option<Activity>, Dur
     slices.collect()
 }
 
-/// Rows to draw in: what overlaps lies in different ones.
+/// Assigns overlapping spans to different rows.
 #[derive(Debug, Default)]
 struct Lanes(HashMap<&'static str, Vec<(usize, Instant)>>, usize);
 
@@ -239,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wait_is_told_apart_by_what_was_done_for_its_chunks() {
+    fn wait_is_split_by_activity() {
         let trace = Trace::new();
         let blob: BlobId = "ab".repeat(32).parse().unwrap();
         let began = Instant::now();
@@ -248,7 +239,7 @@ mod tests {
         assert_eq!(trace.report()["otherData"]["reads"], 0, "no recording had begun");
 
         trace.record(true);
-        // Asked for ahead of the reader, with a neighbour; the reader came at 10 ms.
+        // A prefetch of four chunks, which the reader joins at 10 ms.
         trace.record_work(Activity::FirstByte, false, &blob, 4..8, (at(0), at(20)));
         trace.record_work(Activity::Connection, false, &blob, 4..8, (at(0), at(15)));
         trace.record_work(Activity::Transfer, false, &blob, 4..8, (at(20), at(50)));
@@ -259,10 +250,10 @@ mod tests {
         trace.record(false);
 
         let report = trace.report();
-        let told = &report["otherData"]["for"];
+        let sums_json = &report["otherData"]["for"];
         let sums = ["connection", "first byte", "transfer", "decoding", "queue", "disk", "token"]
-            .map(|name| told[name].as_f64().unwrap().round() as u64);
-        assert_eq!(sums, [5, 5, 30, 10, 15, 0, 0], "{told}");
+            .map(|name| sums_json[name].as_f64().unwrap().round() as u64);
+        assert_eq!(sums, [5, 5, 30, 10, 15, 0, 0], "{sums_json}");
         assert_eq!(report["otherData"]["waited"].as_f64().unwrap().round() as u64, 65);
         let events = report["traceEvents"].as_array().unwrap();
         assert_eq!(events.len(), 6);

@@ -1,8 +1,7 @@
-//! One blob's place in the cache, shared by all images of this process that agree about it.
+//! The cache of one blob, shared by the images of this process whose chunk tables agree.
 //!
-//! Images share what they agree on, chunk by chunk: same plain bytes, same digest. An image that contradicts a
-//! living one gets a cache file of its own; one that contradicts only what is left from earlier ones takes their
-//! place, and what the map says of the chunks in its way is erased before anything is overwritten.
+//! Images share a chunk if its plain range and digest are equal. An image that conflicts with an open one gets a separate cache file. One
+//! that conflicts only with old records replaces them; they are erased before their bytes are overwritten.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,33 +17,29 @@ use super::layout::{Layout, same_bytes};
 use super::memory::MemoryFallback;
 use super::state::{ChunkState, Slot};
 
-/// The cache file of a blob, the chunks of its images, and who fetches them.
 #[derive(Debug)]
 pub(super) struct BlobCache {
     blob: BlobId,
-    /// `None`: the directory does not take the blob; what is fetched is served and not kept.
+    /// `None`: the blob is read through the memory fallback.
     file: Option<CacheFile>,
     claims: Arc<Claims>,
     layouts: Mutex<Vec<Weak<Layout>>>,
     memory: Arc<MemoryFallback>,
     verify: bool,
-    /// Shared by those who write and commit a chunk, exclusive to who says that all is lost: a chunk written before
-    /// the loss is not committed after it.
+    /// Shared while a chunk is written and committed, exclusive during an invalidation: no write from before it is committed after it.
     commit_lock: RwLock<()>,
-    /// How often all was lost. A reader that sees it change does not believe what it read.
+    /// A read is discarded if this changes while it runs.
     invalidations: AtomicU64,
 }
 
-/// The image contradicts another about this blob.
+/// The image's chunks conflict with those of an open image, or the chunk map cannot be updated for them.
 #[derive(Debug)]
 pub(super) struct Conflict;
 
-/// What became of verified bytes.
+/// The place of an inserted chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Stored {
-    /// They are in the cache file.
     File,
-    /// They are in memory for a while.
     Memory,
 }
 
@@ -70,7 +65,7 @@ impl BlobCache {
         &self.claims
     }
 
-    /// Returns the layout of an image with these chunks (in order, without overlaps).
+    /// Returns the layout for an image's chunks, which are sorted and do not overlap.
     pub(super) fn adopt(&self, chunks: &[Chunk]) -> Result<Arc<Layout>, Conflict> {
         let mut layouts = self.layouts.lock().unwrap_or_else(PoisonError::into_inner);
         layouts.retain(|layout| layout.strong_count() > 0);
@@ -90,31 +85,31 @@ impl BlobCache {
         Ok(layout)
     }
 
-    /// Gives chunks that no living image has the state that the map knows.
+    /// Loads the state of chunks without a slot from the chunk map, and erases records that conflict with them.
     fn load_states(&self, chunks: &[Chunk], slots: &mut [Option<Arc<Slot>>]) -> Result<(), Conflict> {
         let Some(map) = self.file().and_then(CacheFile::map) else { return Ok(()) };
-        let known = map.known().map_err(|error| {
+        let records = map.records().map_err(|error| {
             tracing::warn!(blob = %self.blob, %error, "cannot read chunk map");
             Conflict
         })?;
         let mut conflicting = Vec::new();
         for (chunk, slot) in chunks.iter().zip(slots).filter(|(_, slot)| slot.is_none()) {
-            match known.get(&chunk.plain.start) {
-                Some(one) if one.is(chunk) => *slot = Some(Arc::new(Slot::new(self.initial_state(one, chunk)))),
-                _ => conflicting.extend(overlapping(&known, &chunk.plain)),
+            match records.get(&chunk.plain.start) {
+                Some(one) if one.matches(chunk) => *slot = Some(Arc::new(Slot::new(self.initial_state(one, chunk)))),
+                _ => conflicting.extend(overlapping(&records, &chunk.plain)),
             }
         }
         conflicting.sort_unstable();
         conflicting.dedup();
-        map.erase(conflicting.iter().filter_map(|start| known.get(start))).map_err(|error| {
+        map.erase(conflicting.iter().filter_map(|start| records.get(start))).map_err(|error| {
             tracing::warn!(blob = %self.blob, %error, "cannot write chunk map");
             Conflict
         })
     }
 
-    fn initial_state(&self, known: &Record, chunk: &Chunk) -> ChunkState {
+    fn initial_state(&self, record: &Record, chunk: &Chunk) -> ChunkState {
         let checkable = chunk.digest.is_some();
-        match (known.is_trusted, known.verified || !self.verify, checkable) {
+        match (record.is_trusted, record.verified || !self.verify, checkable) {
             (true, true, _) | (true, false, false) => ChunkState::Ready,
             (_, _, true) => ChunkState::Unverified,
             (false, _, false) => ChunkState::Absent,
@@ -164,7 +159,7 @@ impl BlobCache {
         (std::ptr::from_ref(self).addr(), chunk.plain.start)
     }
 
-    /// Believes nothing that the cache file holds until it was checked.
+    /// Marks all ready chunks as unverified.
     pub(super) fn invalidate(&self, why: &'static str) {
         tracing::warn!(blob = %self.blob, why, "cache file invalidated; its chunks are verified again on next use");
         let _exclusive = self.commit_lock.write().unwrap_or_else(PoisonError::into_inner);
@@ -172,12 +167,12 @@ impl BlobCache {
         self.invalidations.fetch_add(1, Ordering::SeqCst);
         for layout in layouts.iter().filter_map(Weak::upgrade) {
             for (chunk, slot) in layout.chunks().iter().zip(layout.slots()) {
-                // What has no digest cannot be checked.
+                // A chunk without a digest cannot be verified.
                 self.claims
                     .mark_lost(slot, if chunk.digest.is_some() { ChunkState::Unverified } else { ChunkState::Absent });
             }
         }
-        // Last: as long as the file is short, a reader that still believes in it gets an error and not zeros.
+        // Last: while the file is truncated, a concurrent read gets an error rather than zeros.
         if let Some(file) = &self.file
             && let Err(error) = file.restore()
         {
@@ -185,13 +180,11 @@ impl BlobCache {
         }
     }
 
-    /// Returns how often all was lost.
     pub(super) fn invalidations(&self) -> u64 {
         self.invalidations.load(Ordering::SeqCst)
     }
 
-    /// Returns whether nobody else changed the cache file since its bytes were believed; if somebody did, nothing in it is
-    /// believed any more.
+    /// Returns `false`, and invalidates the cache, if another program has modified the file.
     pub(super) fn is_intact(&self) -> bool {
         let is_intact = self.file.as_ref().is_none_or(CacheFile::is_intact);
         if !is_intact {
@@ -222,7 +215,7 @@ impl BlobCache {
         Some(Verified::check(chunk, bytes).ok()?.into_bytes().into())
     }
 
-    /// Looks at a chunk that could not be read although it was ready.
+    /// Handles a read error in a ready chunk.
     pub(super) fn mark_unreadable(&self, slot: &Slot, error: &io::Error) {
         match &self.file {
             Some(file) if !file.is_intact() => self.invalidate(MODIFIED),
@@ -233,7 +226,6 @@ impl BlobCache {
         }
     }
 
-    /// Leaves the cache to the next process.
     pub(super) fn close(&self) {
         self.seal();
         if let Some(file) = &self.file {
@@ -241,12 +233,11 @@ impl BlobCache {
         }
     }
 
-    /// Brings all to the disk.
     pub(super) fn seal(&self) {
         let Some(file) = &self.file else { return };
         if let Err(error) = file.seal() {
             tracing::warn!(blob = %self.blob, %error, "cannot sync cache file; its chunks are verified again on next use");
-            // After a failed sync the kernel may drop pages that it could not write, and show what was there before.
+            // After a failed sync the kernel may drop dirty pages and return the old contents.
             self.invalidate("sync failed");
         }
     }
@@ -254,12 +245,12 @@ impl BlobCache {
 
 impl Drop for BlobCache {
     fn drop(&mut self) {
-        // The address names the cache on the shelf, and may be another's next.
+        // The address is the key in the memory fallback, and may be reused.
         self.memory.invalidate(std::ptr::from_ref(self).addr());
     }
 }
 
-/// Takes over the slots of chunks that `layout` means as well.
+/// Reuses the slots of the chunks that `layout` has too.
 fn share(layout: &Layout, chunks: &[Chunk], slots: &mut [Option<Arc<Slot>>]) -> Result<(), Conflict> {
     let mut at = 0;
     for (chunk, slot) in chunks.iter().zip(slots) {

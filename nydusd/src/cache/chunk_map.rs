@@ -1,11 +1,11 @@
-//! Which chunks of a cache file were verified, on disk: `<blob id>.chunk_map`.
+//! The on-disk log of the chunks in a cache file: `<blob id>.chunk_map`.
 //!
 //! ```text
 //!   0   header, 128 bytes
 //!       0    8  "SHOALRDY"
 //!       8    4  version, 1
-//!      12    4  oldest believed session       sealed from here on ...
-//!      16    4  newest sealed session         ... to here; 0: never sealed
+//!      12    4  oldest sealed session
+//!      16    4  newest sealed session         0: never sealed
 //!      20    4  nanoseconds of the seal
 //!      24    8  seconds of the seal           modification time given to the data file when it was sealed
 //!      32    8  inode number of the data file
@@ -24,23 +24,18 @@
 //!      56    8  checksum of the 56 bytes before
 //! ```
 //!
-//! Integers are little-endian. A checksum is the first 8 bytes of the BLAKE3 of the blob's name, a zero byte and the
-//! bytes covered, so that records of another blob's map are not records here.
+//! Integers are little-endian. A checksum is the first 8 bytes of the BLAKE3 of the blob's id, a zero byte and the covered bytes, so
+//! records of another blob are invalid.
 //!
-//! *Why a log and not a bitmap*: a bit says that "chunk 7" was verified, not against what. Two images may tell different
-//! tales about one blob; a record is believed only by an image that wants exactly these bytes with exactly
-//! this digest. It needs no agreed number of chunks, a torn or flipped record is one chunk, and a truncated map is a
-//! shorter map.
+//! *A log, not a bitmap*: images may have conflicting chunk tables for one blob, so a record applies only to a chunk with the same range
+//! and digest. The map needs no agreed number of chunks, and a torn, corrupt or truncated record costs one chunk.
 //!
-//! *Why sessions and a seal*: a record is written after its data, but the kernel brings both to the disk in any order,
-//! and others may touch the data file while nobody looks. So data is synced, then the data file gets a modification
-//! time that no clock would give it, then the header says: records of sessions up to now are true as long as the data
-//! file is this inode, of this size, with this time. Any write, hole or truncation breaks the seal by itself, and so does
-//! the first chunk that we add; nothing has to be unset. Records outside a seal are *unsure*: their chunks are
-//! checked against the digest once, on first use, from the cache file. That is the price of a kill -9
-//! or of a power cut; it is a hash, not a fetch.
+//! *Sessions and the seal*: a record is written after its data, but the kernel may persist them in any order, and other programs may
+//! modify the data file between runs. Sealing syncs the data, sets a random modification time, and stores inode, size and time in the
+//! header. Any later write, hole or truncation breaks the seal by itself. Records outside a seal are *unverified*: after a kill or a power
+//! cut their chunks are hashed from the cache file on first use, but not fetched.
 //!
-//! The map is never memory-mapped: a file that can shrink must not be able to kill us.
+//! The map is not memory-mapped, because truncation would cause SIGBUS.
 
 use std::collections::BTreeMap;
 use std::fs::{File, Metadata, OpenOptions};
@@ -58,44 +53,40 @@ const MAGIC: [u8; 8] = *b"SHOALRDY";
 const VERSION: u32 = 1;
 const HEADER: usize = 128;
 const RECORD: usize = 64;
-/// A blob has at most 2^24 chunks; a map longer than four lives of such a blob is not ours.
+/// Four times the 2^24 chunks that a blob can have. A longer map is discarded.
 const MAX_RECORDS: u64 = 4 << 24;
-/// Dead records that do not matter.
-const SLACK: u64 = 1024;
+/// Maps with fewer records are not compacted.
+const COMPACT_THRESHOLD: u64 = 1024;
 /// Records read at once.
 const BATCH: usize = 4096;
 
-/// The map of one cache file.
 #[derive(Debug)]
 pub(super) struct ChunkMap {
     file: File,
     blob: BlobId,
-    /// Where the next record goes.
+    /// Offset of the next record.
     end: AtomicU64,
-    /// The session whose records are written now.
+    /// The session of new records.
     session: AtomicU32,
-    /// Records of sessions from this on are true.
+    /// The oldest session whose records need no verification.
     trusted_from: AtomicU32,
-    /// One seal at a time.
     sealing: Mutex<()>,
 }
 
-/// A chunk that the map knows.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Record {
-    /// Its plain bytes.
     pub(super) plain: Range<u64>,
     digest: Option<(Algorithm, Digest)>,
-    /// Whether its bytes were checked when they came.
+    /// The bytes were compared with the digest when they were written.
     pub(super) verified: bool,
-    /// Whether its bytes are in the cache file for certain.
+    /// The record is covered by a valid seal, or was written by this process.
     pub(super) is_trusted: bool,
     at: u64,
 }
 
 impl Record {
-    /// Returns whether this is what an image means by `chunk`.
-    pub(super) fn is(&self, chunk: &Chunk) -> bool {
+    /// Returns whether the record has the range and digest of `chunk`.
+    pub(super) fn matches(&self, chunk: &Chunk) -> bool {
         self.plain == chunk.plain && self.digest == chunk.digest.map(|digest| (chunk.algorithm, digest))
     }
 }
@@ -114,7 +105,6 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes are eight bytes"))
 }
 
-/// What the header says.
 #[derive(Debug, PartialEq, Eq)]
 struct Header {
     from: u32,
@@ -159,8 +149,8 @@ impl Header {
         bytes
     }
 
-    /// Returns whether the data file is as it was when sealed.
-    fn fits(&self, data: &Metadata) -> bool {
+    /// Returns whether the data file is unchanged since the seal.
+    fn matches(&self, data: &Metadata) -> bool {
         self.to != 0
             && self.inode == data.ino()
             && self.size == data.len()
@@ -187,9 +177,9 @@ fn encode(blob: &BlobId, chunk: &Chunk, verified: bool, session: u32) -> [u8; RE
     bytes
 }
 
-/// Returns the chunk of a record and its session; `None` if it is no record of this blob.
+/// Returns a record and its session; `None` if it is erased, damaged or of another blob.
 fn decode(blob: &BlobId, bytes: &[u8], at: u64) -> Option<(Record, u32)> {
-    // Zeros are the commonest non-record: an erased one.
+    // Spares erased records the checksum.
     if bytes[56..64] == [0; 8] || bytes[56..64] != checksum(blob, &bytes[..56]) {
         return None;
     }
@@ -206,7 +196,7 @@ fn decode(blob: &BlobId, bytes: &[u8], at: u64) -> Option<(Record, u32)> {
 }
 
 impl ChunkMap {
-    /// Opens or makes the map at `path` for the data file `data`. Whatever lies there is judged, never trusted.
+    /// Opens or creates the map for the data file `data`, and discards invalid contents.
     pub(super) fn open(path: &Path, blob: &BlobId, data: &File) -> io::Result<Self> {
         let file = OpenOptions::new()
             .read(true)
@@ -221,7 +211,7 @@ impl ChunkMap {
         let read = read_full(&file, &mut head, 0)?;
         let foreign = read >= 8 && head[..8] != MAGIC;
         let other_version = !foreign && read >= 12 && u32_at(&head, 8) != VERSION;
-        // A data file that was just made holds nothing, whatever its predecessor held.
+        // A new data file invalidates the records of its predecessor.
         let fresh = data.metadata()?.len() == 0;
         if fresh || foreign || other_version || (len.saturating_sub(HEADER as u64)) / RECORD as u64 > MAX_RECORDS {
             file.set_len(0)?;
@@ -229,7 +219,7 @@ impl ChunkMap {
         }
         let header = Header::parse(blob, &head);
         if header.is_none() {
-            // Without a header the records would count as somebody else's next time.
+            // Without a header, the next open would discard the records as foreign.
             let none = Header { from: 0, to: 0, seal: UNIX_EPOCH, inode: 0, size: 0, plain_size: 0 };
             file.write_all_at(&none.bytes(blob), 0)?;
             len = len.max(HEADER as u64);
@@ -237,7 +227,7 @@ impl ChunkMap {
         let map = Self {
             file,
             blob: blob.clone(),
-            end: AtomicU64::new(after(len)),
+            end: AtomicU64::new(append_offset(len)),
             session: AtomicU32::new(1),
             trusted_from: AtomicU32::new(1),
             sealing: Mutex::new(()),
@@ -250,21 +240,21 @@ impl ChunkMap {
             records += 1;
         })?;
         let session = newest.checked_add(1).unwrap_or_else(|| {
-            // 2^32 sessions do not happen: somebody wrote this.
+            // Only a forged record exhausts the session numbers.
             let _ = map.file.set_len(0);
             map.end.store(HEADER as u64, Ordering::Relaxed);
             1
         });
         let metadata = data.metadata()?;
         let trusted_from = match header {
-            // Records after the seal would make the seal's interval one with a hole: all is checked once instead.
-            Some(header) if newest == sealed && header.fits(&metadata) => header.from,
+            // A seal covers a contiguous range of sessions, so records after it force all to be verified.
+            Some(header) if newest == sealed && header.matches(&metadata) => header.from,
             _ => session,
         };
         map.session.store(session, Ordering::Relaxed);
         map.trusted_from.store(trusted_from, Ordering::Relaxed);
-        if records > SLACK {
-            let live = map.known()?;
+        if records > COMPACT_THRESHOLD {
+            let live = map.records()?;
             if live.len() as u64 * 2 < records {
                 return map.compacted(path, &live);
             }
@@ -272,7 +262,7 @@ impl ChunkMap {
         Ok(map)
     }
 
-    /// Writes the map anew with `live` records only. If that fails the long map serves.
+    /// Rewrites the map with only the `live` records; keeps the old map on failure.
     fn compacted(self, path: &Path, live: &BTreeMap<u64, Record>) -> io::Result<Self> {
         let mut new = path.as_os_str().to_owned();
         new.push(".new");
@@ -290,8 +280,8 @@ impl ChunkMap {
         let mut bytes = vec![0; HEADER];
         self.file.read_exact_at(&mut bytes, 0)?;
         let mut record = [0; RECORD];
-        for known in live.values() {
-            self.file.read_exact_at(&mut record, known.at)?;
+        for entry in live.values() {
+            self.file.read_exact_at(&mut record, entry.at)?;
             bytes.extend_from_slice(&record);
         }
         match std::fs::remove_file(new) {
@@ -313,8 +303,8 @@ impl ChunkMap {
         while at < end {
             let read = read_full(&self.file, &mut buffer, at)?;
             for (n, record) in buffer[..read].chunks_exact(RECORD).enumerate() {
-                if let Some((known, session)) = decode(&self.blob, record, at + (n * RECORD) as u64) {
-                    each(known, session);
+                if let Some((decoded, session)) = decode(&self.blob, record, at + (n * RECORD) as u64) {
+                    each(decoded, session);
                 }
             }
             if read < buffer.len() {
@@ -325,23 +315,23 @@ impl ChunkMap {
         Ok(())
     }
 
-    /// Returns what the map knows, by first plain byte. Where records contradict each other the latest holds.
-    pub(super) fn known(&self) -> io::Result<BTreeMap<u64, Record>> {
+    /// Returns the records by plain offset. Of overlapping records the latest wins.
+    pub(super) fn records(&self) -> io::Result<BTreeMap<u64, Record>> {
         let trusted_from = self.trusted_from.load(Ordering::Acquire);
         let mut all: BTreeMap<u64, Record> = BTreeMap::new();
-        self.scan(|known, session| {
-            if known.plain.is_empty() {
+        self.scan(|record, session| {
+            if record.plain.is_empty() {
                 return;
             }
-            for key in overlapping(&all, &known.plain) {
+            for key in overlapping(&all, &record.plain) {
                 all.remove(&key);
             }
-            all.insert(known.plain.start, Record { is_trusted: session >= trusted_from, ..known });
+            all.insert(record.plain.start, Record { is_trusted: session >= trusted_from, ..record });
         })?;
         Ok(all)
     }
 
-    /// Records that the data file holds `chunk`. Its data was written before.
+    /// Records a chunk whose data has been written.
     pub(super) fn append(&self, chunk: &Chunk, verified: bool) -> io::Result<()> {
         // Read after the data was written: a seal that covers this session syncs the data (see `seal`).
         let session = self.session.load(Ordering::SeqCst);
@@ -349,24 +339,23 @@ impl ChunkMap {
         self.file.write_all_at(&encode(&self.blob, chunk, verified, session), at)
     }
 
-    /// Forgets records for good, because other bytes will take their place.
-    pub(super) fn erase<'k>(&self, known: impl Iterator<Item = &'k Record>) -> io::Result<()> {
+    /// Erases records durably, before their bytes are overwritten.
+    pub(super) fn erase<'k>(&self, records: impl Iterator<Item = &'k Record>) -> io::Result<()> {
         let mut any = false;
-        for known in known {
-            self.file.write_all_at(&[0; RECORD], known.at)?;
+        for record in records {
+            self.file.write_all_at(&[0; RECORD], record.at)?;
             any = true;
         }
         if any { self.file.sync_data() } else { Ok(()) }
     }
 
-    /// Believes nothing that was written so far: the data file was changed under us.
+    /// Distrusts all records so far.
     pub(super) fn invalidate(&self) {
         let next = self.session.fetch_add(1, Ordering::SeqCst).wrapping_add(1);
         self.trusted_from.store(next, Ordering::Release);
     }
 
-    /// Brings the data to the disk and says so. Chunks may be added meanwhile; they are not covered.
-    /// `stamp` gives the data file its modification time.
+    /// Syncs the data and writes the seal, which does not cover chunks added meanwhile. `stamp` sets the data file's modification time.
     pub(super) fn seal(
         &self,
         data: &File,
@@ -380,13 +369,13 @@ impl ChunkMap {
         self.file.sync_data()?;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let entropy = Algorithm::Blake3.digest(&[&now.as_nanos().to_le_bytes()[..], &to.to_le_bytes()[..]].concat());
-        // Odd, and with a digit that the clock's tick of a write would hit once in 10^9.
+        // Random, so that the time of a later write matches with a chance of one in 10^9.
         let nanos = (u32_at(&entropy.0, 0) % 1_000_000_000) | 1;
         let seal = UNIX_EPOCH + Duration::new(now.as_secs(), nanos);
         let metadata = stamp(seal)?;
         let header = Header { from, to, seal, inode: metadata.ino(), size: metadata.len(), plain_size };
-        // File systems with coarser times keep no seal; then there is none, and the next process checks.
-        if from <= to && header.fits(&metadata) {
+        // A file system with coarser timestamps keeps no seal, and the next process verifies.
+        if from <= to && header.matches(&metadata) {
             self.file.write_all_at(&header.bytes(&self.blob), 0)?;
             self.file.sync_data()?;
         }
@@ -396,12 +385,12 @@ impl ChunkMap {
 
 /// Returns the keys in `all` whose bytes overlap `plain`.
 pub(super) fn overlapping(all: &BTreeMap<u64, Record>, plain: &Range<u64>) -> Vec<u64> {
-    let before = all.range(..plain.start).next_back().filter(|(_, known)| known.plain.end > plain.start);
+    let before = all.range(..plain.start).next_back().filter(|(_, record)| record.plain.end > plain.start);
     before.into_iter().chain(all.range(plain.clone())).map(|(&key, _)| key).collect()
 }
 
-/// Returns where records go on in a map of `len` bytes; a torn last record is written over.
-fn after(len: u64) -> u64 {
+/// Returns the append offset in a map of `len` bytes, which overwrites a torn last record.
+fn append_offset(len: u64) -> u64 {
     let records = len.saturating_sub(HEADER as u64) / RECORD as u64;
     HEADER as u64 + records * RECORD as u64
 }

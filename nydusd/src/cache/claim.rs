@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::layout::Layout;
 use super::state::{ChunkState, Slot};
 
-/// How a reader tells a fetch made ahead of readers that it now waits.
+/// Tells a prefetch that a reader waits for it.
 #[derive(Debug, Clone)]
 pub(crate) struct DemandSignal {
     awaited: CancellationToken,
@@ -28,18 +28,18 @@ impl Default for DemandSignal {
 }
 
 impl DemandSignal {
-    /// For a fetch with this priority at a mirror.
+    /// `priority` is that of the request at a mirror.
     pub(crate) fn new(priority: Priority) -> Self {
         Self { awaited: CancellationToken::new(), priority }
     }
 
-    /// Returns when a reader waits.
+    /// Completes when a reader waits.
     pub(crate) async fn raised(&self) {
         self.awaited.cancelled().await;
     }
 }
 
-/// A fetch under way, as those see it who wait for it.
+/// A waiter's handle to a claimed chunk.
 #[derive(Debug, Clone)]
 pub(crate) struct InflightChunk {
     outcome: watch::Receiver<Option<Bytes>>,
@@ -47,18 +47,17 @@ pub(crate) struct InflightChunk {
 }
 
 impl InflightChunk {
-    /// Tells the fetch that a reader waits.
     pub(crate) fn raise(&self) {
         self.signal.awaited.cancel();
         self.raise_priority();
     }
 
-    /// Raises only its priority at a mirror.
+    /// Raises the priority at a mirror, without starting the takeover timer.
     pub(crate) fn raise_priority(&self) {
         self.signal.priority.raise();
     }
 
-    /// Returns the chunk's plain bytes, or `None` when the claim was given back.
+    /// Returns the plain bytes; `None` if the claim was dropped without them.
     pub(crate) async fn wait(mut self) -> Option<Bytes> {
         match self.outcome.wait_for(Option::is_some).await {
             Ok(bytes) => bytes.clone(),
@@ -70,28 +69,23 @@ impl InflightChunk {
 /// The claims on the chunks of one cache file.
 #[derive(Debug, Default)]
 pub(super) struct Claims {
-    /// By the start of the chunk's plain bytes.
+    /// By plain offset.
     inflight: Mutex<HashMap<u64, InflightChunk>>,
 }
 
-/// What came of asking for a claim.
 #[derive(Debug)]
 pub(crate) enum ClaimResult {
-    /// The chunk can be read.
     Ready,
-    /// The caller is to fetch it.
     Claimed(Claim),
-    /// Somebody else fetches it.
     Inflight(InflightChunk),
 }
 
 impl Claims {
     fn lock(&self) -> MutexGuard<'_, HashMap<u64, InflightChunk>> {
-        // The map is changed by single inserts and removes, which a panic elsewhere cannot leave half done.
+        // Single inserts and removes leave the map consistent after a panic.
         self.inflight.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Claims the chunk at position `at`, if it is free.
     pub(super) fn claim(self: &Arc<Self>, layout: &Arc<Layout>, at: usize, signal: &DemandSignal) -> ClaimResult {
         let slot = layout.slot(at);
         if slot.state() == ChunkState::Ready {
@@ -104,8 +98,8 @@ impl Claims {
             ChunkState::Ready => ClaimResult::Ready,
             ChunkState::Claimed => match inflight.get(&key) {
                 Some(chunk) => ClaimResult::Inflight(chunk.clone()),
-                // State and flight change together under the lock, and claims keep their layout alive.
-                None => unreachable!("a claimed chunk has a flight"),
+                // State and map change together under the lock, and a claim keeps its layout alive.
+                None => unreachable!("a claimed chunk is in the map"),
             },
             ChunkState::Absent | ChunkState::Unverified => {
                 let (sender, outcome) = watch::channel(None);
@@ -123,8 +117,7 @@ impl Claims {
         }
     }
 
-    /// Says that the cache file does not hold what was believed ready, or perhaps not; `now` is what is known. A chunk
-    /// claimed meanwhile is left alone.
+    /// Sets a ready chunk to `now`; leaves chunks in other states alone.
     pub(super) fn mark_lost(&self, slot: &Slot, now: ChunkState) {
         let _inflight = self.lock();
         if slot.state() == ChunkState::Ready {
@@ -133,9 +126,9 @@ impl Claims {
     }
 }
 
-/// The right and duty to bring one chunk.
+/// The exclusive right to fill one chunk.
 #[derive(Debug)]
-#[must_use = "dropping a claim gives the chunk back"]
+#[must_use = "dropping a claim releases the chunk"]
 pub(crate) struct Claim {
     claims: Arc<Claims>,
     layout: Arc<Layout>,
@@ -145,17 +138,15 @@ pub(crate) struct Claim {
 }
 
 impl Claim {
-    /// Returns the chunk's position.
     pub(crate) fn at(&self) -> usize {
         self.at
     }
 
-    /// Returns the chunk.
     pub(crate) fn chunk(&self) -> &nydus_rafs::Chunk {
         self.layout.chunk(self.at)
     }
 
-    /// Returns whether a reader waits for this chunk. One receiver is that of [`Claims`].
+    /// Returns whether a reader waits for this chunk. One receiver belongs to [`Claims`].
     pub(crate) fn is_awaited(&self) -> bool {
         self.sender.receiver_count() > 1
     }
@@ -165,17 +156,17 @@ impl Claim {
         self.final_state == ChunkState::Unverified
     }
 
-    /// Says that what the cache file holds is not the chunk.
+    /// Records that the cache file's bytes failed verification.
     pub(super) fn mark_absent(&mut self) {
         self.final_state = ChunkState::Absent;
     }
 
-    /// Answers those who wait, with verified bytes.
+    /// Hands verified bytes to the waiters.
     pub(super) fn publish(&self, bytes: Bytes) {
         self.sender.send_replace(Some(bytes));
     }
 
-    /// Says that the cache file holds the verified bytes.
+    /// Marks the chunk ready.
     pub(super) fn commit(mut self) {
         self.final_state = ChunkState::Ready;
     }
@@ -186,7 +177,7 @@ impl Drop for Claim {
         let mut inflight = self.claims.lock();
         inflight.remove(&self.chunk().plain.start);
         self.layout.slot(self.at).set(self.final_state);
-        // The sender goes after the lock: waiters wake to a chunk that is ready, or theirs to claim.
+        // The sender is dropped after the lock, so waiters wake to a chunk that is ready or can be claimed.
     }
 }
 
@@ -215,12 +206,12 @@ mod tests {
     fn claimed(result: ClaimResult) -> Claim {
         match result {
             ClaimResult::Claimed(claim) => claim,
-            other => panic!("not mine: {other:?}"),
+            other => panic!("not claimed: {other:?}"),
         }
     }
 
     #[tokio::test]
-    async fn a_dropped_claim_gives_the_chunk_back_and_wakes_those_who_wait() {
+    async fn dropped_claim_wakes_waiters() {
         let (claims, layout) = (Arc::new(Claims::default()), layout(&[ChunkState::Absent]));
         let claim = claimed(claims.claim(&layout, 0, &DemandSignal::default()));
         let ClaimResult::Inflight(chunk) = claims.claim(&layout, 0, &DemandSignal::default()) else {
@@ -234,7 +225,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_panic_gives_the_chunk_back() {
+    async fn panic_releases_claim() {
         let (claims, layout) = (Arc::new(Claims::default()), layout(&[ChunkState::Unverified]));
         let claim = claimed(claims.claim(&layout, 0, &DemandSignal::default()));
         let task = tokio::spawn(async move {
@@ -246,7 +237,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn those_who_wait_are_answered_before_the_cache_file_has_the_bytes() {
+    async fn waiters_get_bytes_before_commit() {
         let (claims, layout) = (Arc::new(Claims::default()), layout(&[ChunkState::Absent]));
         let claim = claimed(claims.claim(&layout, 0, &DemandSignal::default()));
         let ClaimResult::Inflight(chunk) = claims.claim(&layout, 0, &DemandSignal::default()) else {
@@ -261,7 +252,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn bytes_published_and_then_not_cached_still_answer() {
+    async fn waiters_get_bytes_without_commit() {
         let (claims, layout) = (Arc::new(Claims::default()), layout(&[ChunkState::Absent]));
         let claim = claimed(claims.claim(&layout, 0, &DemandSignal::default()));
         let ClaimResult::Inflight(chunk) = claims.claim(&layout, 0, &DemandSignal::default()) else {
@@ -274,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_survives_changes_of_state_and_is_taken_once() {
+    fn mark_survives_state_changes() {
         let (claims, layout) = (Arc::new(Claims::default()), layout(&[ChunkState::Absent]));
         let slot = layout.slot(0);
         let claim = claimed(claims.claim(&layout, 0, &DemandSignal::default()));

@@ -1,21 +1,16 @@
-//! The files of one blob in the cache directory: `<blob id>.blob.data` (its plain address space, sparse) and, beside it,
-//! the map of what was verified ([`ChunkMap`]).
+//! The files of one blob: `<blob id>.blob.data` (its plain address space, sparse) and its [`ChunkMap`].
 //!
-//! *Sharing a directory.* Upstream starts one daemon per image and lets all of them use one directory, so a directory
-//! cannot belong to one process. A blob's files can: whoever holds the lock (flock) on the data file writes it. Whoever
-//! comes second, another process or an image that tells another tale about the blob, takes `<blob id>.blob.data.1`
-//! and so on: it costs bytes, and nobody can harm anybody. Locks die with their process, and the next one takes
-//! up the first copy that is free. A process that is killed takes a moment to die, and so does a child that it had just
-//! forked: the first time a lock is found taken it is worth waiting for, else a restarted daemon would fetch all again.
+//! *Shared directories.* Upstream runs one daemon per image on one directory, so ownership is per blob: the holder of the flock on the data
+//! file writes it. A second process, or an image with a conflicting chunk table, takes the first free one of `<blob id>.blob.data.1`, `.2`
+//! and so on. A killed process and its forked children hold their locks for a moment, so the first lock is waited for; otherwise a
+//! restarted daemon would fetch everything again.
 //!
-//! A file that another program left here is never shortened: it may still be serving from it. Its bytes count for nothing
-//! until they match a digest.
+//! A file of another program is never truncated, because that program may still serve from it. Its bytes are used only if they match a
+//! digest.
 //!
-//! *Others who write while we serve.* Locks do not stop a program that knows nothing of them: one that punches holes, copies
-//! over the file, cuts it. All of that moves the modification time, and so do we: the time after our own last change is
-//! kept, writers compare before they write and readers after they have read. When it is another, nothing in the file is
-//! believed until it was checked against its digest again. What comes to pass between a writer's look and the end of its
-//! write is not noticed.
+//! *Foreign writes.* Programs that ignore the lock may punch holes, overwrite or truncate the file, all of which change its modification
+//! time. The time after this process's last write is compared before each write and after each read, and a difference invalidates the file.
+//! A foreign write between a writer's check and the end of its write goes unnoticed.
 
 use std::fs::{File, Metadata, OpenOptions, TryLockError};
 use std::io;
@@ -30,40 +25,37 @@ use nydus_registry::private;
 
 use super::chunk_map::ChunkMap;
 
-/// Copies of one blob that a directory holds at most; whoever comes later works without a cache.
+/// Copies of one blob in a directory. Further users read through memory.
 const MAX_COPIES: u32 = 16;
-/// What the log says of a file that is not as we left it.
+/// The logged reason for an invalidation after a foreign write.
 pub(super) const MODIFIED: &str = "another program changed it";
-/// Names longer than this leave no room for what is appended to them.
+/// Longer ids leave no room for the extension, and are hashed.
 const MAX_NAME: usize = 200;
 
-/// The data file and the map, locked.
+/// The locked data file and its chunk map.
 #[derive(Debug)]
 pub(super) struct CacheFile {
     data: File,
     map: Option<ChunkMap>,
     path: PathBuf,
-    /// It is the one copy that bears the blob's plain name.
+    /// The copy without a number.
     first: bool,
-    /// What the data file measures; less means that somebody shortened it.
+    /// A smaller size means that the file was truncated.
     size: u64,
     plain_size: u64,
-    /// The data file's modification time after the last change that we made.
+    /// The data file's modification time after this process's last change.
     mtime: Mutex<SystemTime>,
     /// Chunks were added since the last seal.
     unsealed: AtomicBool,
 }
 
-/// What became of writing a chunk.
 #[derive(Debug)]
 pub(super) enum Written {
-    /// It is there.
     Yes,
-    /// The file was changed by somebody else: whatever was in it may be gone.
+    /// Another program has modified the file, so earlier chunks may be lost.
     Modified,
 }
 
-/// What the name of a data file says after the blob's.
 const DATA: &str = ".blob.data";
 
 /// Returns the part of a blob's file names before the extension.
@@ -86,18 +78,17 @@ pub(super) fn data_path(dir: &Path, blob: &BlobId, n: u32) -> PathBuf {
     dir.join(if n == 0 { name } else { format!("{name}.{n}") })
 }
 
-/// Returns the path of the map of a data file: `.chunk_map` in the place of `.blob.data`.
+/// Returns the path of a data file's map: `.chunk_map` in place of `.blob.data`.
 ///
-/// The name is one that the established snapshotter deletes together with the data file, and that the nydusd which
-/// we replace has not used since 2.1: its own map is `<id>.blob.data.chunk_map`, and it refuses other formats there.
+/// Upstream's snapshotter deletes this name with the data file, and upstream's nydusd has not used it since 2.1. Its own map is
+/// `<id>.blob.data.chunk_map`, where it refuses other formats.
 pub(super) fn map_path(data: &Path) -> PathBuf {
     let name = data.file_name().unwrap_or_default().to_string_lossy();
-    // Names of data files are made above: they are text and hold the word.
     let (id, copy) = name.rsplit_once(DATA).unwrap_or((&name, ""));
     data.with_file_name(format!("{id}.chunk_map{copy}"))
 }
 
-/// Opens and locks `path`; `None` if somebody else holds it.
+/// Opens and locks `path`; `None` if it is locked already.
 pub(super) fn lock(path: &Path, create: bool) -> io::Result<Option<File>> {
     loop {
         let file = OpenOptions::new()
@@ -117,7 +108,7 @@ pub(super) fn lock(path: &Path, create: bool) -> io::Result<Option<File>> {
             Err(TryLockError::WouldBlock) => return Ok(None),
             Err(TryLockError::Error(error)) => return Err(error),
         }
-        // A collector may have deleted it between the two steps; a lock on a file without a name locks nothing.
+        // A cleanup may have unlinked the file between open and lock.
         match std::fs::symlink_metadata(path) {
             Ok(named) if (named.dev(), named.ino()) == (opened.dev(), opened.ino()) => return Ok(Some(file)),
             Ok(_) => {}
@@ -128,7 +119,7 @@ pub(super) fn lock(path: &Path, create: bool) -> io::Result<Option<File>> {
 }
 
 impl CacheFile {
-    /// Opens the first copy that nobody holds, after waiting for so long for the very first. `None`: all are held.
+    /// Opens the first unlocked copy, waiting up to `lock_wait` for copy 0. `None` if all are locked.
     pub(super) fn open(dir: &Path, blob: &BlobId, plain_size: u64, lock_wait: Duration) -> io::Result<Option<Self>> {
         let began = Instant::now();
         for n in 0..MAX_COPIES {
@@ -139,10 +130,10 @@ impl CacheFile {
                 locked = lock(&path, true)?;
             }
             let Some(data) = locked else { continue };
-            // Upstream nydusd leaves them readable by all.
+            // Upstream nydusd leaves them world-readable.
             private::tighten(&path);
             private::tighten(&map_path(&path));
-            // Opened before the file grows: a seal on the shorter file is no seal on the longer one.
+            // Before the file grows: a seal is valid only for the size that it recorded.
             let map = match ChunkMap::open(&map_path(&path), blob, &data) {
                 Ok(map) => Some(map),
                 Err(error) => {
@@ -163,31 +154,27 @@ impl CacheFile {
         Ok(None)
     }
 
-    /// Returns the data file.
     pub(super) fn data(&self) -> &File {
         &self.data
     }
 
-    /// Returns the map, if there is one.
     pub(super) fn map(&self) -> Option<&ChunkMap> {
         self.map.as_ref()
     }
 
-    /// Returns whether nobody else had the blob open.
     pub(super) fn is_first(&self) -> bool {
         self.first
     }
 
-    /// Returns the path of the data file.
     pub(super) fn path(&self) -> &Path {
         &self.path
     }
 
     /// Writes the plain bytes of a chunk and records it.
     pub(super) fn write(&self, chunk: &Chunk, bytes: &[u8], verified: bool) -> io::Result<Written> {
-        // One writer at a time: so it is in the kernel as well.
+        // The kernel serializes writers too.
         let mut mtime = self.mtime();
-        // Writing past a new end would make a hole of everything before: look on both sides of the write.
+        // A write beyond a truncation would turn the lost bytes into a hole, so the size is checked before and after.
         if self.is_modified(&mtime)? {
             return Ok(Written::Modified);
         }
@@ -209,7 +196,7 @@ impl CacheFile {
         if let Some(map) = &self.map
             && let Err(error) = map.append(chunk, verified)
         {
-            // The chunk is there for this process; the next one will fetch it again.
+            // The next process fetches the chunk again.
             tracing::debug!(path = %self.path.display(), chunk = chunk.index.0, %error, "cannot write chunk map");
         }
     }
@@ -218,14 +205,13 @@ impl CacheFile {
         self.mtime.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns whether somebody else changed the data file since `mtime`.
     fn is_modified(&self, mtime: &SystemTime) -> io::Result<bool> {
         let now = self.data.metadata()?;
         Ok(now.len() < self.size || now.modified()? != *mtime)
     }
 
-    /// Returns whether the data file is as we left it; if nobody can tell, it is not. Never waits: while one of us writes
-    /// the answer is yes, for that one looks, too.
+    /// Returns whether the data file is unmodified by others; `false` on errors. Never blocks: during a write it returns `true`, because
+    /// the writer checks too.
     pub(super) fn is_intact(&self) -> bool {
         match self.mtime.try_lock() {
             Ok(mtime) => !self.is_modified(&mtime).unwrap_or(true),
@@ -234,8 +220,7 @@ impl CacheFile {
         }
     }
 
-    /// Takes the file as it is now after somebody else changed it, with its size given back, and believes nothing of what
-    /// was in it.
+    /// Accepts a foreign modification: restores the size and distrusts the chunk map.
     pub(super) fn restore(&self) -> io::Result<()> {
         if let Some(map) = &self.map {
             map.invalidate();
@@ -248,12 +233,11 @@ impl CacheFile {
         Ok(())
     }
 
-    /// Fills `buf` from `offset` on; fails if the file does not reach that far.
     pub(super) fn read(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
         self.data.read_exact_at(buf, offset)
     }
 
-    /// Brings all to the disk, so that the next process need not check it.
+    /// Syncs the files, so that the next process need not verify them.
     pub(super) fn seal(&self) -> io::Result<()> {
         let Some(map) = &self.map else { return Ok(()) };
         if !self.unsealed.swap(false, Ordering::AcqRel) {
@@ -263,12 +247,12 @@ impl CacheFile {
         sealed.inspect_err(|_| self.unsealed.store(true, Ordering::Release))
     }
 
-    /// Deletes a copy that is not the first, whose next user would be nobody: programs that clean up by blob do not know it.
+    /// Deletes a numbered copy, because upstream's cleanup does not know such names.
     pub(super) fn discard_copy(&self) {
         if self.first {
             return;
         }
-        // As long as we hold the lock of the file with this name, nobody else can have taken it.
+        // The lock protects the name only if it still refers to this file.
         let named = std::fs::symlink_metadata(&self.path).map(|named| (named.dev(), named.ino()));
         let own = self.data.metadata().map(|own| (own.dev(), own.ino()));
         if !matches!((named, own), (Ok(named), Ok(own)) if named == own) {
@@ -283,7 +267,7 @@ impl CacheFile {
         }
     }
 
-    /// Gives the data file a modification time, unless somebody else changed it.
+    /// Sets the modification time, unless another program has modified the file.
     fn stamp(&self, time: SystemTime) -> io::Result<Metadata> {
         let mut mtime = self.mtime();
         if self.is_modified(&mtime)? {

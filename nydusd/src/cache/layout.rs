@@ -1,8 +1,7 @@
-//! The chunks of one blob as one image knows them, each with the slot that says whether it can be read.
+//! One image's chunks in a blob, each with its [`Slot`].
 //!
-//! Images are strangers to each other and to us. A layout is checked once, when the image is opened: its chunks
-//! do not overlap, and none is so large that fetching it would be an attack on our memory. After that a chunk is
-//! known by its position here, and the address of its plain bytes is its name in the cache file.
+//! The chunk table is untrusted, and validated once when the image is opened. After that a chunk is identified by its position here, and by
+//! its plain offset in the cache file.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,21 +10,21 @@ use nydus_rafs::{Chunk, ChunkTable};
 
 use super::state::Slot;
 
-/// The largest chunk believed, plain: twice what the format allows, for builders who round up.
+/// Twice the format's limit, for builders that round up.
 const MAX_PLAIN: u64 = 32 << 20;
-/// The largest chunk believed, stored; incompressible bytes grow a little.
+/// Incompressible chunks grow a little.
 const MAX_STORED: u64 = 64 << 20;
-/// Files lie at multiples of this in the plain address space; what is between belongs to nobody and reads as zeros.
+/// Files begin at multiples of this in the plain address space. The padding reads as zeros.
 pub(crate) const BLOCK: u64 = 4096;
 
-/// The chunks, in the order of their plain bytes, and their slots.
+/// Chunks by plain offset, and their slots.
 #[derive(Debug)]
 pub(crate) struct Layout {
     chunks: Box<[Chunk]>,
     slots: Box<[Arc<Slot>]>,
 }
 
-/// Puts a table in order: no overlaps, no doubles, no monsters. The text says what is wrong.
+/// Removes empty and duplicate chunks, and rejects overlapping and oversized ones.
 pub(super) fn validate(table: &ChunkTable) -> Result<Vec<Chunk>, String> {
     let mut chunks: Vec<Chunk> = Vec::with_capacity(table.all().len());
     for chunk in table.all() {
@@ -60,10 +59,8 @@ pub(super) fn validate(table: &ChunkTable) -> Result<Vec<Chunk>, String> {
     Ok(chunks)
 }
 
-/// Returns whether two images mean the same bytes by a chunk of the same blob.
-///
-/// Two chunks of one digest are one content, wherever each image finds it in the blob. Without a digest only
-/// the same place is the same content.
+/// Returns whether two chunks of one blob have the same plain range and content: the same digest or, without digests, the same stored
+/// bytes.
 pub(super) fn same_bytes(a: &Chunk, b: &Chunk) -> bool {
     a.plain == b.plain
         && match (a.digest, b.digest) {
@@ -74,28 +71,23 @@ pub(super) fn same_bytes(a: &Chunk, b: &Chunk) -> bool {
 }
 
 impl Layout {
-    /// Joins chunks from [`validate`] and their slots.
     pub(super) fn new(chunks: Vec<Chunk>, slots: Vec<Arc<Slot>>) -> Self {
         debug_assert_eq!(chunks.len(), slots.len());
         Self { chunks: chunks.into(), slots: slots.into() }
     }
 
-    /// Returns all chunks.
     pub(crate) fn chunks(&self) -> &[Chunk] {
         &self.chunks
     }
 
-    /// Returns the chunk at position `at`.
     pub(crate) fn chunk(&self, at: usize) -> &Chunk {
         &self.chunks[at]
     }
 
-    /// Returns its slot.
     pub(crate) fn slot(&self, at: usize) -> &Arc<Slot> {
         &self.slots[at]
     }
 
-    /// Returns all slots.
     pub(crate) fn slots(&self) -> &[Arc<Slot>] {
         &self.slots
     }
@@ -114,7 +106,7 @@ impl Layout {
         from..to
     }
 
-    /// Returns the first bytes of `plain` that are neither in a chunk nor between a chunk's end and its block's end.
+    /// Returns the first bytes of `plain` that are neither in a chunk nor in its padding.
     pub(crate) fn outside(&self, plain: &Range<u64>) -> Option<Range<u64>> {
         let at = self.covering(plain);
         let padded = |end: u64| end.next_multiple_of(BLOCK);

@@ -1,7 +1,6 @@
-//! Verified chunks that no cache file takes: full, broken or read-only disks.
+//! Holds recent chunks that cannot be written to a full, read-only or failing disk.
 //!
-//! A read that a source can serve does not fail because the cache cannot be written. Readers come in pieces of 4 to
-//! 128 KiB, so the last few chunks are kept at hand; else each piece would fetch its whole chunk again.
+//! Reads have 4 to 128 KiB, and without this each would fetch its whole chunk again.
 
 use std::collections::VecDeque;
 use std::io;
@@ -11,17 +10,16 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use nydus_rafs::BlobId;
 
-/// Bytes kept at most, for all blobs of a store.
+/// Bytes, for all blobs of a directory.
 const CAPACITY: usize = 32 << 20;
-/// How often the log hears that a cache cannot be written.
 const WARN_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Which cache, and the chunk's first plain byte.
+/// The address of the `BlobCache`, and the chunk's plain offset.
 type Key = (usize, u64);
 /// Plain bytes, and whether they were compared with a digest.
 type Value = (Bytes, bool);
 
-/// The chunks, the oldest first.
+/// A FIFO of chunks.
 #[derive(Debug, Default)]
 pub(super) struct MemoryFallback(Mutex<Entries>);
 
@@ -52,7 +50,7 @@ impl MemoryFallback {
     }
 
     pub(super) fn get(&self, key: Key) -> Option<Value> {
-        // A few dozen entries, and only where the disk is in trouble.
+        // A linear search: there are a few dozen entries, and only while the disk fails.
         self.lock().chunks.iter().find(|(other, _)| *other == key).map(|(_, value)| value.clone())
     }
 
@@ -62,7 +60,6 @@ impl MemoryFallback {
         entries.bytes = entries.chunks.iter().map(|(_, (bytes, _))| bytes.len()).sum();
     }
 
-    /// Says that a cache file cannot be written, now and then.
     pub(super) fn warn_throttled(&self, blob: &BlobId, error: &io::Error) {
         let now = Instant::now();
         let mut entries = self.lock();

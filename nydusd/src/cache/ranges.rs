@@ -1,20 +1,16 @@
-//! Which missing chunks are asked for together.
-//!
-//! A request costs a round trip; bytes that nobody wants cost the link. Chunks whose stored bytes are at most
-//! [`GAP`] apart go into one request (on the start-up trace of a python image this makes 119 requests of 305 for
-//! 3.6 % more bytes), as long as it stays within the size given.
+//! Groups and slices byte ranges of a blob.
 
 use std::ops::Range;
 
-/// Stored bytes that nobody wants between two chunks of one request, at most.
+/// Unneeded stored bytes between two chunks of one request. For the start of a Python image this turns 305 requests into 119, at 3.6 % more
+/// bytes.
 pub(crate) const GAP: u64 = 16 << 10;
 
-/// Groups `items` by neighbourhood of their stored bytes. A group spans at most `max` bytes unless one item does.
+/// Groups items that are at most [`GAP`] apart. A group spans at most `max` bytes, unless a single item is larger.
 pub(crate) fn group<T>(items: Vec<T>, stored: impl Fn(&T) -> Range<u64>, max: u64) -> Vec<Vec<T>> {
     group_with_gap(items, stored, max, GAP)
 }
 
-/// The same with another gap.
 pub(crate) fn group_with_gap<T>(
     mut items: Vec<T>,
     stored: impl Fn(&T) -> Range<u64>,
@@ -43,12 +39,12 @@ pub(crate) fn group_with_gap<T>(
     groups
 }
 
-/// Returns the stored bytes from the first to the last of `ranges`; empty for none.
+/// Returns the smallest range that contains all `ranges`.
 pub(crate) fn span(ranges: impl Iterator<Item = Range<u64>>) -> Range<u64> {
     ranges.reduce(|a, b| a.start.min(b.start)..a.end.max(b.end)).unwrap_or(0..0)
 }
 
-/// Returns the part `wanted` of bytes that begin at `start`; less if there is less.
+/// Returns the part `wanted` of `bytes`, which begin at offset `start`, clamped to their end.
 pub(crate) fn slice<'b>(bytes: &'b [u8], start: u64, wanted: &Range<u64>) -> &'b [u8] {
     let place = |at: u64| usize::try_from(at.saturating_sub(start)).unwrap_or(usize::MAX).min(bytes.len());
     &bytes[place(wanted.start)..place(wanted.end)]
@@ -65,20 +61,20 @@ mod tests {
     }
 
     #[test]
-    fn neighbours_within_the_gap_share_a_request() {
+    fn close_chunks_share_request() {
         let (a, b, c) = (0..1000, 1000 + GAP..2000 + GAP, 2001 + 2 * GAP..3000 + 2 * GAP);
         assert_eq!(grouped(&[c.clone(), a.clone(), b.clone()], 1 << 20), [vec![a, b], vec![c]]);
     }
 
     #[test]
     #[expect(clippy::single_range_in_vec_init, reason = "a group of one chunk is meant")]
-    fn a_request_stays_within_its_size_unless_one_chunk_exceeds_it() {
+    fn groups_respect_size_limit() {
         assert_eq!(grouped(&[0..600, 600..1200, 1200..4000], 1200), [vec![0..600, 600..1200], vec![1200..4000]]);
         assert_eq!(grouped(&[0..600, 600..700], 0), [vec![0..600], vec![600..700]]);
     }
 
     #[test]
-    fn members_of_one_batch_share_a_request() {
+    fn batch_members_share_request() {
         assert_eq!(grouped(&[0..600, 0..600, 0..600], 0).len(), 3);
         assert_eq!(grouped(&[0..600, 0..600, 0..600], 600).len(), 1);
         assert_eq!(grouped(&[0..600, 0..600, 0..600], 100).len(), 1);
@@ -86,7 +82,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_chunk_is_in_one_group_and_groups_are_bounded(
+        fn groups_partition_chunks(
             starts in proptest::collection::vec((0u64..1 << 22, 1u64..1 << 18), 0..60), max in 0u64..1 << 20,
         ) {
             let items: Vec<_> = starts.into_iter().map(|(at, len)| at..at + len).collect();

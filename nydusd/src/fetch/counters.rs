@@ -1,8 +1,8 @@
-//! What the store counts, for `/api/v1/metrics/blobcache` and the logs.
+//! Counters for `/api/v1/metrics/blobcache`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A number that only grows.
+/// A monotonic counter.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 
@@ -21,65 +21,65 @@ impl Counter {
 /// The counters of one image.
 #[derive(Debug, Default)]
 pub struct Counters {
-    /// Reads, of any result.
+    /// All reads.
     pub reads: Counter,
-    /// Reads that found all they wanted in the cache.
+    /// Reads with all chunks cached.
     pub whole_hits: Counter,
-    /// Reads that found a part of what they wanted in the cache.
+    /// Reads with some chunks cached.
     pub partial_hits: Counter,
-    /// Reads that failed.
+    /// Failed reads.
     pub failed_reads: Counter,
-    /// Reads that waited for a fetch that was already under way.
+    /// Reads that joined a fetch in flight.
     pub joined: Counter,
-    /// Chunks made ready.
+    /// Chunks written to the cache file.
     pub chunks: Counter,
-    /// Requests to sources because a reader waited.
+    /// Requests for waiting readers.
     pub demand_requests: Counter,
-    /// Stored bytes that these requests brought.
+    /// Their stored bytes.
     pub demand_bytes: Counter,
-    /// Requests to sources ahead of readers (prefetch and read-ahead).
+    /// Requests of prefetch and read-ahead.
     pub prefetch_requests: Counter,
-    /// Stored bytes that these requests brought.
+    /// Their stored bytes.
     pub prefetch_bytes: Counter,
-    /// Milliseconds that requests ahead of readers took, summed.
+    /// Their total duration.
     pub prefetch_millis: Counter,
-    /// Chunks that these requests made ready.
+    /// Their chunks.
     pub prefetch_chunks: Counter,
-    /// Requests that failed.
+    /// Failed requests.
     pub failed_requests: Counter,
-    /// Chunks that came from a source and did not match their digest.
+    /// Fetched chunks that failed verification.
     pub corrupt_chunks: Counter,
-    /// Chunks of a cache file left by an earlier process that were checked against their digest.
+    /// Unverified chunks of the cache file that were checked.
     pub checked_chunks: Counter,
-    /// Those among them that did not match, and were fetched again.
+    /// Those of them that failed, and were fetched again.
     pub stale_chunks: Counter,
-    /// Verified chunks that the cache file did not take.
+    /// Verified chunks that could not be written to the cache file.
     pub unwritten_chunks: Counter,
-    /// Unix time in milliseconds when prefetch began; 0 before.
+    /// The start of prefetch.
     pub prefetch_began: Stamp,
-    /// Unix time in milliseconds when prefetch ended; 0 before.
+    /// The end of prefetch.
     pub prefetch_ended: Stamp,
 }
 
-/// A moment, in milliseconds of Unix time.
+/// A Unix time in milliseconds; 0 if unset.
 #[derive(Debug, Default)]
 pub struct Stamp(AtomicU64);
 
 impl Stamp {
-    /// Takes the present moment.
+    /// Sets it to now.
     pub fn mark(&self) {
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
         self.0.store(u64::try_from(now.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    /// Takes the present moment if none was taken yet.
+    /// Sets it to now if it is unset.
     pub fn mark_once(&self) {
         if self.get() == 0 {
             self.mark();
         }
     }
 
-    /// Returns the moment last taken; 0 if none.
+    /// Returns the time.
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }

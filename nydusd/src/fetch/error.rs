@@ -9,10 +9,10 @@ use nydus_registry::SourceError;
 
 use crate::cache::CacheError;
 
-/// Why bytes of a blob could not be read.
+/// A failed read of a blob.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// What the sources gave is not what the image was made of.
+    /// A fetched chunk failed verification twice.
     #[error("could not read blob {blob}: chunk {} (plain bytes {plain:?}) is corrupt: {source}", chunk.0)]
     Corrupt {
         /// The blob.
@@ -21,28 +21,28 @@ pub enum ReadError {
         chunk: ChunkIndex,
         /// Its plain bytes.
         plain: Range<u64>,
-        /// What is wrong with it.
+        /// The cause.
         source: ChunkError,
     },
-    /// No source gave the bytes.
+    /// All sources failed.
     #[error("could not read bytes {stored:?} of blob {blob}: {last}")]
     Unavailable {
         /// The blob.
         blob: BlobId,
-        /// The stored bytes asked for.
+        /// The requested range.
         stored: Range<u64>,
-        /// What the last source said.
+        /// The last source's error.
         #[source]
         last: Box<SourceError>,
     },
-    /// The bytes did not come in time.
+    /// The read timed out.
     #[error("could not read plain bytes {plain:?} of blob {blob} within {} s", after.as_secs_f32())]
     Deadline {
         /// The blob.
         blob: BlobId,
-        /// The plain bytes wanted.
+        /// The requested range.
         plain: Range<u64>,
-        /// How long the reader waited.
+        /// The timeout.
         after: Duration,
     },
     /// The image has no chunk that holds these bytes.
@@ -58,18 +58,18 @@ pub enum ReadError {
     TableSource {
         /// The blob.
         blob: BlobId,
-        /// What the last source said.
+        /// The last source's error.
         source: Box<SourceError>,
     },
-    /// The chunk table of the blob was fetched and cannot be read.
+    /// The fetched chunk table cannot be parsed.
     #[error("could not read the chunk table of blob {blob}: {source}")]
     TableFormat {
         /// The blob.
         blob: BlobId,
-        /// What is wrong with it.
+        /// The cause.
         source: FormatError,
     },
-    /// The chunk table of the blob was fetched and contradicts itself.
+    /// The fetched chunk table is inconsistent.
     #[error(transparent)]
     Table(CacheError),
     /// The chunks were fetched, but the cache file cannot hold them.
@@ -77,7 +77,7 @@ pub enum ReadError {
     Uncached {
         /// The blob.
         blob: BlobId,
-        /// The plain bytes wanted.
+        /// The requested range.
         plain: Range<u64>,
     },
 }

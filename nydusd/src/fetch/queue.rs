@@ -1,15 +1,15 @@
-//! How much of the link to a registry the requests ahead of readers may use, and in which order.
+//! Admission control for prefetch requests to one registry.
 //!
-//! Requests of readers never wait here. All others take a [`Permit`] for their bytes and give it back as these arrive. A request is sent
-//! only if all outstanding bytes then stay within the limit, or if there are none:
+//! Demand reads bypass the queue. Other requests take a [`Permit`] for their bytes, and release it as these arrive. A request is admitted
+//! if the outstanding bytes stay within the limit, or if there are none:
 //!
 //! | when | limit |
 //! | --- | --- |
 //! | a reader waits | [`CONTENDED`] |
-//! | a reader has waited just now, or the request is for a start | twice what the link delivers in a round trip |
+//! | a reader has waited recently, or the request is for a start | twice the bandwidth-delay product |
 //! | otherwise | [`OPEN`] |
 //!
-//! Only bulk prefetch has a low [`Priority`] at a mirror. It inherits a high one when its grant keeps a more urgent request waiting here.
+//! Only bulk prefetch has a low [`Priority`] at a mirror. It inherits a high one when its permit blocks a more urgent request here.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -30,20 +30,19 @@ pub(crate) const MAX_REQUESTS: usize = 32;
 /// A reader that has waited is likely to wait again within this time.
 const RECENTLY: Duration = Duration::from_millis(250);
 
-/// What a request is for; the first goes first.
+/// The order of admission, the most urgent first. Within a variant, lower numbers go first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum FetchPriority {
     /// Files that a running program is about to read.
     Needed(u8),
-    /// Read-ahead for a start that goes another way than expected.
+    /// Read-ahead for a start that departs from the forecast.
     Unexpected,
     /// Chunks that a start is expected to read.
     Startup,
     /// Files that a running program may read.
     Likely(u8),
-    /// Chunks after those that were read.
     ReadAhead,
-    /// Files and blobs that are prefetched.
+    /// Whole files and blobs.
     Bulk,
 }
 
@@ -59,54 +58,53 @@ impl FetchQueues {
     }
 }
 
-/// The link to one registry, shared by its images.
 #[derive(Debug, Default)]
 pub(crate) struct FetchQueue(Mutex<State>);
 
-/// A place in the queue: purpose and ticket.
+/// Priority and arrival number.
 type QueueKey = (FetchPriority, u64);
-/// Its bytes, and where its grant goes.
+/// Bytes, and the channel for the permit.
 type Request = (u64, oneshot::Sender<Permit>);
 
 #[derive(Debug, Default)]
 struct State {
     queue: BTreeMap<QueueKey, Request>,
     tickets: u64,
-    /// Of the grants for bulk prefetch, by ticket.
+    /// The mirror priorities of bulk permits, by ticket.
     bulk: BTreeMap<u64, Priority>,
     readers: usize,
     last_wait: Option<Instant>,
     requests: usize,
-    /// Bytes of all grants.
+    /// Bytes of all permits.
     granted: u64,
     /// Those of them that have not arrived.
     outstanding: u64,
-    /// All bytes that ever arrived.
+    /// Total bytes received.
     delivered: u64,
-    /// Bytes per second: the best of the last requests.
+    /// Bytes per second: a decaying maximum over recent requests.
     rate: f64,
     /// Seconds to the first byte while little is outstanding, smoothed.
     latency: f64,
 }
 
-/// The right to have bytes on the way.
+/// Admits a request, and accounts for its outstanding bytes.
 #[derive(Debug)]
 pub(crate) struct Permit {
     pub(super) priority: Priority,
     queue: Arc<FetchQueue>,
     ticket: u64,
     bytes: u64,
-    /// Changed under the link's lock.
+    /// Changed under the queue's lock.
     outstanding: AtomicU64,
     since: Instant,
     delivered_before: u64,
-    /// Behind a long queue the time to the first byte would measure the queue, and the limit would feed itself.
+    /// Behind many outstanding bytes the time to the first byte measures the backlog, and the limit would feed itself.
     measures_latency: bool,
 }
 
-/// A reader that waits.
+/// Counts a waiting reader until it is dropped.
 #[derive(Debug)]
-#[must_use = "a reader waits as long as this lives"]
+#[must_use = "the reader is counted only until this is dropped"]
 pub(crate) struct Waiting<'l>(&'l Arc<FetchQueue>);
 
 impl FetchQueue {
@@ -114,18 +112,17 @@ impl FetchQueue {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Counts a reader until the value returned is dropped.
     pub(crate) fn wait(self: &Arc<Self>) -> Waiting<'_> {
         self.state().readers += 1;
         Waiting(self)
     }
 
-    /// Returns whether readers wait, or have just now.
+    /// Returns whether a reader waits or has waited recently.
     pub(super) fn is_contended(&self) -> bool {
         self.state().is_contended()
     }
 
-    /// Waits until a request for so many bytes may be sent.
+    /// Waits until a request for `bytes` may be sent.
     pub(crate) async fn admit(self: &Arc<Self>, class: FetchPriority, bytes: u64) -> Permit {
         let (sender, granted) = oneshot::channel();
         self.change(|state| {
@@ -164,7 +161,7 @@ impl FetchQueue {
             std::mem::take(&mut state.bulk).values().for_each(Priority::raise);
         }
         drop(state);
-        // The grant of a request that was cancelled meanwhile is dropped, which takes the lock.
+        // Outside the lock: dropping the permit of a cancelled request takes it.
         admitted.into_iter().for_each(|(sender, permit)| drop(sender.send(permit)));
     }
 }
@@ -197,7 +194,7 @@ impl State {
 }
 
 impl Permit {
-    /// Gives back bytes that have arrived.
+    /// Releases received bytes, and updates the estimates.
     pub(super) fn arrived(&self, bytes: u64) {
         self.queue.change(|state| {
             let (before, seconds) = (self.outstanding.load(Ordering::Relaxed), self.since.elapsed().as_secs_f64());
@@ -211,7 +208,7 @@ impl Permit {
                 state.latency = if state.latency > 0.0 { (3.0 * state.latency + seconds) / 4.0 } else { seconds };
             }
             if bytes > 0 && bytes == before {
-                // An answer from a mirror's cache is no measure of the link.
+                // A hit in a mirror's cache says nothing about the link.
                 let seconds = seconds.max(state.latency).max(1e-3);
                 state.rate = ((state.delivered - self.delivered_before) as f64 / seconds).max(state.rate * 0.9);
             }
@@ -252,7 +249,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn one_mebibyte_is_on_the_way_while_a_reader_waits() {
+    async fn waiting_reader_limits_outstanding_bytes() {
         let queue = Arc::<FetchQueue>::default();
         let reader = queue.wait();
         let grants = admit_all(&queue, FetchPriority::Bulk, QUARTER);
@@ -268,7 +265,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_start_overtakes_prefetch() {
+    async fn startup_overtakes_bulk() {
         let queue = Arc::<FetchQueue>::default();
         let _reader = queue.wait();
         let first = queue.admit(FetchPriority::Bulk, CONTENDED).await;
@@ -282,7 +279,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn bulk_prefetch_has_low_priority_until_it_keeps_a_start_waiting() {
+    async fn bulk_inherits_priority() {
         let queue = Arc::<FetchQueue>::default();
         let bulk = queue.admit(FetchPriority::Bulk, QUARTER).await;
         let startup = queue.admit(FetchPriority::Startup, QUARTER).await;
@@ -293,7 +290,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_limit_of_a_start_doubles_with_the_first_round_trip() {
+    async fn startup_limit_doubles_after_round_trip() {
         let queue = Arc::<FetchQueue>::default();
         let grants = admit_all(&queue, FetchPriority::Startup, SMALL_REQUEST);
         tokio::time::advance(Duration::from_millis(125)).await;
@@ -302,7 +299,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_start_fills_a_long_fast_link_and_does_not_flood_a_slow_one() {
+    async fn startup_limit_follows_link() {
         for (transfer_millis, requests) in [(0, 32), (100, 2)] {
             let queue = Arc::<FetchQueue>::default();
             for _ in 0..10 {

@@ -1,15 +1,15 @@
-//! Whether an image has extended attributes at all.
+//! Detects images without extended attributes.
 //!
-//! Overlayfs asks for one per file and directory that it meets, and the kernel remembers no "there is none": on a walk
-//! these questions outnumber all others by five to one. Only the answer "never ask again" stops them, and it may
-//! be given only where no inode has any. The flag in the superblock does not say so: merged images set it without need.
+//! overlayfs calls `getxattr` for each file and directory, and the kernel does not cache absence, so in a walk these calls outnumber all
+//! others five to one. Only `ENOSYS` stops them, which is correct only if no inode has attributes. The superblock's flag is no proof:
+//! merged images set it needlessly.
 
 use nydus_rafs::{Bootstrap, FormatError, Ino, Kind};
 
-/// Most inodes that are looked at: some 30 ms. Images of more are taken to have attributes.
+/// About 30 ms of scanning. Larger images are assumed to have attributes.
 const MAX_INODES: usize = 100_000;
 
-/// Returns whether any inode may have extended attributes; damage counts as yes.
+/// Returns whether any inode may have extended attributes; `true` for a damaged bootstrap.
 pub(super) fn any(bootstrap: &Bootstrap<Vec<u8>>) -> bool {
     search(bootstrap).unwrap_or(true)
 }
@@ -27,7 +27,7 @@ fn search(bootstrap: &Bootstrap<Vec<u8>>) -> Result<bool, FormatError> {
             if entry.name == "." || entry.name == ".." {
                 continue;
             }
-            // Also what ends a walk in circles.
+            // This also ends directory cycles.
             let Some(rest) = left.checked_sub(1) else { return Ok(true) };
             left = rest;
             if has(entry.ino)? {
@@ -47,7 +47,7 @@ mod tests {
 
     use super::*;
 
-    /// A bootstrap of `/directory/file` that claims to have attributes; only the file may.
+    /// Builds a bootstrap of `/directory/file` with the attribute flag set, and `xattrs` on the file.
     fn bootstrap(xattrs: &[(&str, &[u8])]) -> Bootstrap<Vec<u8>> {
         let node = |kind| Node { stat: Stat::default(), xattrs: Default::default(), kind, implied: false };
         let mut tree = Tree::new(Stat::default());
@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn the_inodes_are_believed_and_not_the_flag() {
+    fn superblock_flag_is_ignored() {
         let (without, with) = (bootstrap(&[]), bootstrap(&[("security.capability", b"value")]));
         assert!(without.has_xattrs() && with.has_xattrs(), "both claim it");
         assert!(!any(&without));

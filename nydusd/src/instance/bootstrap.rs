@@ -1,8 +1,7 @@
-//! Finding the bootstrap in the file that a mount names.
+//! Loads the bootstrap from the file that a mount names.
 //!
-//! Usually the file is the bootstrap. It may also be a data blob that carries its bootstrap inside (`image.boot`); that
-//! bootstrap cannot know the digest of the blob around it, so the blob's name is then the name of the file up to
-//! its first dot.
+//! The file may also be a data blob with an inlined bootstrap (`image.boot`). That cannot contain the digest of its own blob, so the blob's
+//! id is taken from the file name.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -24,7 +23,7 @@ const V6_MAGIC: [u8; 4] = [0xe2, 0xe1, 0xf5, 0xe0];
 pub(super) fn load(path: &Path) -> Result<Bootstrap<Vec<u8>>, InstanceError> {
     let unread = |source| InstanceError::ReadBootstrap { path: path.to_owned(), source };
     let (mut file, size) = input::open(path).map_err(unread)?;
-    let bytes = if inside(&file) {
+    let bytes = if is_inlined(&file) {
         let source = section::read_bootstrap(&mut file);
         source.map_err(|source| InstanceError::Inlined { path: path.to_owned(), source: Box::new(source) })?
     } else if size > bootstrap::MAX_SIZE {
@@ -46,8 +45,8 @@ fn named_by(path: &Path) -> Option<BlobId> {
     path.file_name()?.to_str()?.split('.').next()?.parse().ok()
 }
 
-/// Returns whether the file is none of a bootstrap but ends as a blob with sections does.
-fn inside(file: &File) -> bool {
+/// Returns whether the file is a blob with sections rather than a bootstrap.
+fn is_inlined(file: &File) -> bool {
     let mut head = [0; 1028];
     if file.read_exact_at(&mut head, 0).is_ok() && (head[..4] == V5_MAGIC || head[1024..] == V6_MAGIC) {
         return false;

@@ -1,4 +1,4 @@
-//! The path of an inode. A bootstrap leads only from names to inodes.
+//! Maps inodes to paths; a bootstrap has only the other direction.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use nydus_rafs::{Bootstrap, FormatError, Ino, Kind};
 
-/// For each inode but the root, a directory that lists it, and at which position.
+/// The parent directory and entry position of each inode but the root.
 #[derive(Debug, Default)]
 pub(super) struct Paths(HashMap<Ino, (Ino, u64)>);
 
@@ -17,7 +17,7 @@ impl Paths {
         while let Some(directory) = directories.pop() {
             for (position, entry) in (0..).zip(bootstrap.entries(directory, 0)?) {
                 let entry = entry?;
-                // Each inode is entered once, after its directory: neither this walk nor the way up goes in circles.
+                // Each inode is entered once, after its directory, so neither this walk nor `find` can loop.
                 if entry.name != "."
                     && entry.name != ".."
                     && entry.ino != bootstrap.root()

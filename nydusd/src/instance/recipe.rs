@@ -1,4 +1,4 @@
-//! What was mounted, in a form that another process can read.
+//! Serializes a mount for a successor process.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -9,11 +9,11 @@ use serde_json::Value;
 use super::Spec;
 use crate::config::{self, ConfigError, Extensions};
 
-/// A [`Spec`] as text. The configuration has its secrets.
+/// A serializable [`Spec`]. Contains the configuration's secrets.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Recipe {
     mountpoint: String,
-    /// Paths need not be text.
+    /// A path need not be UTF-8.
     source: Vec<u8>,
     config: Value,
     prefetch_files: Option<Vec<String>>,
@@ -32,7 +32,6 @@ impl Recipe {
         }
     }
 
-    /// Returns what it describes.
     pub(crate) fn spec(self) -> Result<(Spec, Extensions), ConfigError> {
         let spec = Spec {
             mountpoint: self.mountpoint,

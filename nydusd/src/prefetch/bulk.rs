@@ -1,7 +1,6 @@
-//! What will be wanted, fetched before it is: hints from the image, in their order, behind every reader.
+//! Bulk prefetch: fetches a list of ranges in order, at the lowest priority.
 //!
-//! Requests are bounded (`merging_size`) and come last on the [link](super::link). A source that fails is given time; after some failures
-//! in a row prefetch gives up, readers do not.
+//! It backs off after a failure, and gives up after several in a row.
 
 use std::time::Duration;
 
@@ -14,14 +13,14 @@ use crate::cache::ranges;
 use crate::config::Prefetch;
 use crate::fetch::{ChunkRequest, FetchPriority, Fetcher, ReadError};
 
-/// Requests below this cost more than they bring; smaller settings are raised, as upstream does.
+/// Smaller settings of `merging_size` are raised to this, as upstream does.
 const MIN_MERGING: u64 = 128 << 10;
-/// Largest request ahead of readers, whatever the settings say: a reader may have to wait for it.
+/// Larger ones are lowered to this, because a reader may have to wait for the request.
 const MAX_MERGING: u64 = 4 << 20;
-/// Upstream never limits below this, and its template asks for 1 MiB/s; a drop-in is as fast.
+/// The lowest effective `bandwidth_rate`, as upstream, whose template asks for 1 MiB/s.
 const MIN_RATE: u64 = 16 << 20;
 /// Failures in a row after which prefetch gives up.
-const TRIES: u32 = 5;
+const MAX_FAILURES: u32 = 5;
 
 /// Fetches `ranges` in order, until done or until `stop` is cancelled.
 pub(crate) async fn run(ranges: Vec<BlobRange>, config: Prefetch, stop: CancellationToken) {
@@ -54,7 +53,7 @@ pub(super) struct Failures(tokio::sync::Mutex<u32>);
 
 impl Failures {
     pub(super) async fn are_too_many(&self) -> bool {
-        *self.0.lock().await >= TRIES
+        *self.0.lock().await >= MAX_FAILURES
     }
 
     pub(super) async fn note(&self, blob: &Fetcher, outcome: Result<(), ReadError>) {
@@ -64,10 +63,10 @@ impl Failures {
             return;
         };
         *failures += 1;
-        if *failures == TRIES {
+        if *failures == MAX_FAILURES {
             tracing::warn!(blob = %blob.id(), %error, "prefetch failed; chunks are fetched on demand");
-        } else if *failures < TRIES {
-            // Others wait for the lock, and that is meant: a source in trouble is not asked by all at once.
+        } else if *failures < MAX_FAILURES {
+            // Sleeping under the lock makes all requests back off together.
             tokio::time::sleep(Duration::from_millis(200) * *failures).await;
         }
     }
@@ -81,7 +80,7 @@ async fn split(BlobRange { blob, plain }: BlobRange, max: u64) -> Vec<ChunkReque
     groups.into_iter().filter_map(|group| ChunkRequest::new(&blob, group.into_iter())).collect()
 }
 
-/// When the next request may go out.
+/// Spaces requests by their size, without bursts.
 #[derive(Debug)]
 pub(super) struct RateLimiter {
     rate: u64,
@@ -93,7 +92,7 @@ impl RateLimiter {
         Self { rate: if rate == 0 { 0 } else { rate.max(MIN_RATE) }, free: None }
     }
 
-    /// Books `bytes`; returns when they may be asked for.
+    /// Returns when a request for `bytes` may be sent.
     pub(super) fn reserve(&mut self, now: Instant, bytes: u64) -> Instant {
         if self.rate == 0 {
             return now;
@@ -109,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_are_spread_over_time_and_unused_time_is_not_saved_up() {
+    fn rate_limiter_allows_no_burst() {
         let now = Instant::now();
         let mut pace = RateLimiter::new(1);
         assert_eq!(pace.reserve(now, MIN_RATE), now);

@@ -1,5 +1,4 @@
-//! Everything that is to be prefetched, without the limits of a start. Directories stand for all files in them; a file with several
-//! names is taken once.
+//! Lists the ranges for bulk prefetch. A directory stands for all files below it, and hard links count once.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -10,7 +9,7 @@ use nydus_rafs::{BlobInfo, FormatError, Ino, Kind};
 
 use super::image::{BlobRange, Image};
 
-/// Deepest directory that is followed: no path is longer than 4,096 bytes.
+/// A path has at most 4,096 bytes.
 const MAX_DEPTH: usize = 2048;
 
 /// Lists the optimized blob, the files `named`, and whole blobs if the configuration asks for them.
@@ -63,10 +62,10 @@ impl Plan<'_> {
         }
     }
 
-    /// Adds these blobs from their beginning to their end.
+    /// Adds whole blobs.
     fn blobs(&mut self, which: impl Fn(&BlobInfo) -> bool) {
         for (index, _) in (0u16..).zip(self.image.bootstrap.blobs()).filter(|(_, info)| which(info)) {
-            // What the bootstrap does not refer to need not be here: only chunks of this image are fetched.
+            // Only the chunks that this image references.
             if let Ok(chunks) = self.image.bootstrap.chunks(index) {
                 for chunk in chunks.all() {
                     self.push(index, chunk.plain.clone());

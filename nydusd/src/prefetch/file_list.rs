@@ -1,4 +1,4 @@
-//! The files that the mount or the image names for prefetch, and the order in which a start will read their chunks.
+//! Ranks the chunks of the files that the mount or the image's prefetch table names, for streaming.
 
 use std::collections::HashSet;
 
@@ -8,16 +8,15 @@ use nydus_rafs::{Chunk, ChunkTable, Extent, FormatError, Ino, Kind};
 use super::image::Image;
 use super::profile::{self, Ranks};
 
-/// Files that count as a start.
+/// Limits of a start, in files and plain bytes. The rest is left to bulk prefetch.
 const MAX_FILES: usize = 20_000;
-/// Bytes of all of them, uncompressed.
 const MAX_BYTES: u64 = 1 << 30;
-/// Files of more bytes are not fetched from end to end.
+/// The middle of a larger file comes last.
 const LARGE: u64 = 16 << 20;
-/// Bytes at each end of these that come first: headers and relocations, and data.
+/// Bytes at each end of a large file that come first: headers and relocations, and data.
 pub(super) const ENDS: u64 = 4 << 20;
 
-/// The largest files that `nydusify convert` names by itself.
+/// The largest file that `nydusify convert` predicts.
 const PREDICTED: u64 = 48 << 20;
 
 /// Returns the files and directories that the mount names, or else those of the image's own table.
@@ -45,11 +44,11 @@ fn append(ranks: &mut Ranks, chunk: &Chunk) {
     }
 }
 
-/// Ranks the chunks of the files `named`. The root tells nothing about a start.
+/// Ranks the chunks of the files `named`. The root is skipped, because it says nothing about a start.
 pub(super) fn ranks(image: &Image, named: &[Ino]) -> Result<Ranks, FormatError> {
     let (bootstrap, mut ranks) = (&image.bootstrap, Ranks::new());
     let (mut files, mut seen) = (Vec::new(), HashSet::from([bootstrap.root()]));
-    // The next one is the last.
+    // A stack.
     let mut todo: Vec<Ino> = named.iter().copied().rev().collect();
     while let Some(ino) = todo.pop().filter(|_| files.len() < MAX_FILES && !image.stop.is_cancelled()) {
         let attr = bootstrap.attr(ino)?;
@@ -73,7 +72,7 @@ pub(super) fn ranks(image: &Image, named: &[Ino]) -> Result<Ranks, FormatError> 
         return Ok(ranks);
     }
     let tables = Tables::of(image)?;
-    // Of a large program the middle is mostly code that a start does not run.
+    // The middle of a large program is mostly code that a start does not run.
     let mut middles = Vec::new();
     let mut left = MAX_BYTES;
     for (ino, size) in files {
@@ -113,7 +112,7 @@ impl Tables {
     }
 }
 
-/// Returns what the image's own table names, without files of which it was learned which parts are read.
+/// Returns the image's prefetch table without the files whose read parts the profile knows.
 fn unprofiled(image: &Image, profile: &Ranks) -> Result<Vec<Ino>, FormatError> {
     let (bootstrap, tables) = (&image.bootstrap, Tables::of(image)?);
     let mut unprofiled = Vec::new();

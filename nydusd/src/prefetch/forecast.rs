@@ -1,4 +1,4 @@
-//! The chunks that a start is expected to read, and where its readers have departed from that.
+//! The chunks that a start is expected to read, and the misses that confirm or contradict that.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,11 +9,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::profile::{self, ChunkKey};
 
-/// After so many misses that it did not expect, a forecast is worth less than read-ahead. A well predicted start of Python has
-/// half as many, and is slower if read-ahead goes first.
-const POOR: usize = 32;
+/// After this many unexpected misses, read-ahead outranks the forecast. A well predicted start of Python has half as many, and is slower if
+/// read-ahead goes first.
+const MAX_UNEXPECTED: usize = 32;
 
-/// What readers and the streaming of one image know of each other.
+/// Shared by the kinds of prefetch of one image.
 #[derive(Debug, Default)]
 pub(crate) struct Forecast {
     state: Mutex<State>,
@@ -23,9 +23,9 @@ pub(crate) struct Forecast {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The number of the request that brings each chunk.
+    /// The number of the startup request for each chunk.
     requests: HashMap<ChunkKey, usize>,
-    /// The request whose chunk a reader has missed last.
+    /// The request of the latest expected miss.
     missed: Option<usize>,
     unexpected: usize,
 }
@@ -35,12 +35,12 @@ impl Forecast {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Says which request brings which chunk; none at the end.
+    /// Replaces the forecast.
     pub(super) fn expect(&self, requests: HashMap<ChunkKey, usize>) {
         *self.state() = State { requests, ..State::default() };
     }
 
-    /// A reader has missed these chunks. Returns whether one was expected: then what comes next need not be guessed.
+    /// Records a miss, and returns whether it was expected.
     pub(crate) fn missed(&self, chunks: &[Chunk]) -> bool {
         let mut state = self.state();
         let mut names = chunks.iter().filter_map(profile::key);
@@ -55,10 +55,10 @@ impl Forecast {
         request.is_some()
     }
 
-    /// Returns whether what is being streamed has failed to expect many reads.
+    /// Returns whether the running forecast has had many unexpected misses.
     pub(crate) fn is_poor(&self) -> bool {
         let state = self.state();
-        !state.requests.is_empty() && state.unexpected >= POOR
+        !state.requests.is_empty() && state.unexpected >= MAX_UNEXPECTED
     }
 
     /// Returns whether related files are being fetched, so that read-ahead need not reach far beyond the end of a file.
@@ -70,12 +70,11 @@ impl Forecast {
         self.follows_files.store(on, Ordering::Relaxed);
     }
 
-    /// Returns the request that a reader has needed since the last call.
+    /// Returns the request of the latest expected miss since the last call.
     pub(super) fn take_missed(&self) -> Option<usize> {
         self.state().missed.take()
     }
 
-    /// Returns once a reader has missed a chunk that was not expected.
     pub(crate) async fn first_unexpected_miss(&self) {
         self.incomplete.cancelled().await;
     }

@@ -1,4 +1,4 @@
-//! What became of the chunks that were fetched ahead of readers.
+//! Hit and waste metrics of prefetch.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -9,24 +9,24 @@ use super::startup::PIECE;
 use crate::cache::Event;
 use crate::fetch::Fetcher;
 
-/// What became of the chunks that were fetched since an image was mounted. Bytes are stored bytes.
+/// The chunks that were fetched since an image was mounted, by their use. Bytes are stored bytes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct PrefetchMetrics {
-    /// Chunks that prefetch or read-ahead brought, and that were read.
+    /// Prefetched chunks that were read.
     pub hit_chunks: u64,
     /// Their bytes.
     pub hit_bytes: u64,
-    /// Chunks that prefetch or read-ahead brought, and that were not read so far.
+    /// Prefetched chunks that were not read so far.
     pub unused_chunks: u64,
     /// Their bytes.
     pub unused_bytes: u64,
-    /// Chunks that a reader had to request itself.
+    /// Chunks that were fetched on demand.
     pub missed_chunks: u64,
     /// Their bytes.
     pub missed_bytes: u64,
-    /// The pieces of 1 MiB that hits and misses lie in: what a mirror fetches for them.
+    /// The pieces of 1 MiB that contain hits and misses, which a mirror fetches whole.
     pub read_pieces: u64,
 }
 
@@ -36,7 +36,7 @@ impl PrefetchMetrics {
         let mut sums = Self::default();
         for cached in blobs.into_iter().filter_map(|blob| blob.try_cached()) {
             let (mut slots, mut pieces) = (cached.layout.slots().iter(), HashSet::new());
-            // The chunks of a batch have their stored bytes in common, and count as one.
+            // The chunks of a batch share their stored bytes, and count as one.
             for batch in cached.layout.chunks().chunk_by(|a, b| a.stored == b.stored) {
                 let (mut prefetched, mut demanded, mut read) = (false, false, false);
                 for slot in slots.by_ref().take(batch.len()) {

@@ -1,14 +1,13 @@
-//! What starts of an image have read, in which order: kept for the next start, of the same image or another tag of it.
+//! Startup profiles: the order in which earlier starts have read their chunks.
 //!
-//! A file below the cache directory holds the last three runs for one repository. It names chunks by the first bytes of their digests,
-//! so whatever a new tag shares with the old one is known, and the rest means nothing to it. A profile is a hint: it decides what
-//! is fetched first, never what is read.
+//! One file below the cache directory holds the last three runs for a repository. Chunks are identified by a prefix of their digest, so a
+//! profile also applies to the chunks that a new tag shares with the old one. It affects only the order of fetches.
 //!
 //! ```text
 //!   "shoalprf"  u32 version (1)  u32 runs, the latest first: { u32 chunks, 8 bytes for each }  u32 CRC-32C of all that
 //! ```
 //!
-//! Numbers are little-endian. What cannot be understood is left alone and counts as no profile.
+//! Integers are little-endian. An invalid file counts as no profile.
 
 mod files;
 
@@ -23,14 +22,12 @@ use nydus_rafs::{Algorithm, Chunk};
 use nydus_registry::{input, private};
 use tempfile::NamedTempFile;
 
-/// Runs that are remembered.
-const RUNS: usize = 3;
+const MAX_RUNS: usize = 3;
 /// Chunks of one run: 64 KiB.
 pub(crate) const MAX_CHUNKS: usize = 8192;
-/// Bytes of all profiles; the oldest go first.
+/// Bytes of all profiles; the oldest are deleted first.
 const CAPACITY: u64 = 16 << 20;
-/// Bytes of one file at most.
-const MAX_FILE_SIZE: u64 = 24 + RUNS as u64 * (4 + 8 * MAX_CHUNKS as u64);
+const MAX_FILE_SIZE: u64 = 24 + MAX_RUNS as u64 * (4 + 8 * MAX_CHUNKS as u64);
 
 const MAGIC: &[u8; 8] = b"shoalprf";
 const VERSION: u32 = 1;
@@ -42,10 +39,10 @@ pub(crate) fn key(chunk: &Chunk) -> Option<ChunkKey> {
     chunk.digest?.0.first_chunk().copied()
 }
 
-/// The chunks that one start read, in the order in which it did.
+/// The chunks that one start read, in order.
 pub(crate) type Run = Vec<ChunkKey>;
 
-/// When each chunk is wanted: the lowest first.
+/// The expected order of chunks, the lowest rank first.
 pub(crate) type Ranks = HashMap<ChunkKey, usize>;
 
 /// The profiles in one cache directory.
@@ -66,7 +63,7 @@ impl Profiles {
         self.dir.join(&digest[..32])
     }
 
-    /// Returns the rank of each chunk that the last starts from a repository have read; the lowest is wanted first.
+    /// Returns the lowest rank of each chunk in a repository's runs.
     pub(crate) fn ranks(&self, repository: &str) -> Ranks {
         let mut ranks = HashMap::new();
         for run in self.read(repository) {
@@ -82,10 +79,10 @@ impl Profiles {
         decode(&bytes).unwrap_or_default()
     }
 
-    /// Remembers a run, and forgets what is too much. A run that tells nothing new is none: the first program of an image may be a
-    /// mere `true`, which must not take the place of what others have read.
+    /// Saves a run, and prunes old runs and profiles. A subset of a saved run is ignored, so that running `true` does not displace a real
+    /// start.
     pub(crate) fn add(&self, repository: &str, run: Run) -> io::Result<()> {
-        // Two images of one repository may be mounted here. Another process may be faster: then its run is the last one.
+        // Two images of a repository may be mounted here. Between processes, the last writer wins.
         static ADDING: Mutex<()> = Mutex::new(());
         let _alone = ADDING.lock().unwrap_or_else(PoisonError::into_inner);
         let mut runs = self.read(repository);
@@ -97,7 +94,7 @@ impl Profiles {
             return Ok(());
         }
         runs.insert(0, run);
-        runs.truncate(RUNS);
+        runs.truncate(MAX_RUNS);
         private::own_dir(&self.dir)?;
         let mut fresh = NamedTempFile::new_in(&self.dir)?;
         fresh.write_all(&encode(&runs))?;
@@ -109,7 +106,7 @@ impl Profiles {
         let mut files: Vec<(SystemTime, u64, PathBuf)> = Vec::new();
         for entry in fs::read_dir(&self.dir)? {
             let entry = entry?;
-            // Another daemon may have been faster.
+            // Another daemon may have deleted it.
             if let Ok(found) = entry.metadata() {
                 files.push((found.modified()?, found.len(), entry.path()));
             }
@@ -141,7 +138,7 @@ fn encode(runs: &[Run]) -> Vec<u8> {
     bytes
 }
 
-/// Returns `None` for whatever this version did not write.
+/// Returns `None` for a damaged file or another version.
 fn decode(bytes: &[u8]) -> Option<Vec<Run>> {
     let (body, sum) = bytes.split_last_chunk::<4>()?;
     if crc32c::crc32c(body) != u32::from_le_bytes(*sum) {
@@ -180,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_three_runs_count_and_a_chunk_has_its_best_rank() {
+    fn ranks_merge_last_three_runs() {
         let dir = tempfile::tempdir().unwrap();
         let profiles = Profiles::below(dir.path());
         assert!(profiles.ranks("host/app").is_empty());
@@ -192,13 +189,13 @@ mod tests {
         assert_eq!(
             [1, 2, 3, 4, 6, 90].map(rank),
             [Some(0), Some(1), Some(0), Some(0), Some(2), None],
-            "4..5 tells nothing new"
+            "4..5 is a subset"
         );
         assert!(profiles.ranks("host/other").is_empty());
     }
 
     #[test]
-    fn whatever_lies_in_the_place_of_a_profile_is_none_and_is_replaced() {
+    fn damaged_profile_is_replaced() {
         let dir = tempfile::tempdir().unwrap();
         let profiles = Profiles::below(dir.path());
         profiles.add("r", run(0..9)).unwrap();
@@ -216,12 +213,12 @@ mod tests {
     }
 
     #[test]
-    fn a_run_keeps_its_first_64_kibibytes() {
+    fn long_run_is_truncated() {
         assert_eq!(decode(&encode(&[run(0..10_000)])), Some(vec![run(0..(64 << 10) / 8)]));
     }
 
     #[test]
-    fn the_oldest_profiles_make_room() {
+    fn oldest_profiles_are_pruned() {
         let dir = tempfile::tempdir().unwrap();
         let profiles = Profiles::below(dir.path());
         fs::create_dir_all(&profiles.dir).unwrap();
@@ -237,7 +234,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn runs_come_back_as_they_were(runs in proptest::collection::vec(proptest::collection::vec(any::<ChunkKey>(), 0..50), 0..4)) {
+        fn runs_round_trip(runs in proptest::collection::vec(proptest::collection::vec(any::<ChunkKey>(), 0..50), 0..4)) {
             prop_assert_eq!(decode(&encode(&runs)), Some(runs));
         }
     }

@@ -1,7 +1,6 @@
-//! The order in which a mounted image's chunks are first read: what the next start is prepared from.
+//! Records the order in which a start first reads its chunks, for the [profile].
 //!
-//! It begins with the first read and ends when the start is over: 5 s without a chunk that was not read before, after 60 s, or when
-//! there is more than a start needs.
+//! Recording begins with the first read, and ends when the start is idle or exceeds a limit.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -16,14 +15,12 @@ use tokio_util::sync::CancellationToken;
 
 use super::profile::{self, ChunkKey, MAX_CHUNKS, Profiles, Run};
 
-/// A start is over after so long without a new chunk.
-const SILENCE: Duration = Duration::from_secs(5);
-/// And after so long whatever happens.
+/// A start is over after this time without a new chunk.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_DURATION: Duration = Duration::from_secs(60);
-/// Stored bytes that a start needs at most.
+/// Stored bytes of a start.
 pub(super) const MAX_BYTES: u64 = 256 << 20;
 
-/// The chunks that were read, in order.
 #[derive(Debug, Default)]
 pub(crate) struct Recorder {
     on: AtomicBool,
@@ -36,7 +33,7 @@ struct Log {
     seen: HashSet<ChunkKey>,
     run: Run,
     bytes: u64,
-    /// Those of the last chunk.
+    /// The stored range of the last chunk.
     stored: Range<u64>,
     /// The first and the last time that a new chunk was read.
     times: Option<(Instant, Instant)>,
@@ -47,12 +44,10 @@ impl Recorder {
         self.log.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns whether reads are recorded.
     pub(crate) fn is_on(&self) -> bool {
         self.on.load(Ordering::Relaxed)
     }
 
-    /// A reader wants these chunks.
     pub(super) fn note(&self, chunks: &[Chunk]) {
         if !self.is_on() {
             return;
@@ -61,13 +56,13 @@ impl Recorder {
         let mut log = self.log();
         for chunk in chunks {
             let Some(name) = profile::key(chunk) else { continue };
-            if log.over(now) {
+            if log.is_over(now) {
                 self.on.store(false, Ordering::Relaxed);
                 return;
             }
             if log.seen.insert(name) {
                 log.run.push(name);
-                // Chunks of one container have its bytes in common.
+                // The chunks of a batch share their stored bytes.
                 if log.stored != chunk.stored {
                     log.bytes += chunk.stored.end - chunk.stored.start;
                     log.stored = chunk.stored.clone();
@@ -86,7 +81,7 @@ impl Recorder {
 
     /// Records until the start is over or `stop` is cancelled, and saves the run.
     pub(super) async fn record_into(self: Arc<Self>, profiles: Profiles, repository: String, stop: CancellationToken) {
-        let run = stop.run_until_cancelled(self.listen()).await.unwrap_or_else(|| self.end());
+        let run = stop.run_until_cancelled(self.record()).await.unwrap_or_else(|| self.end());
         let chunks = run.len();
         if chunks > 0 {
             tokio::task::spawn_blocking(move || match profiles.add(&repository, run) {
@@ -96,17 +91,17 @@ impl Recorder {
         }
     }
 
-    /// Listens until the start is over, and returns what it read. If the future is dropped, [`Recorder::end`] ends it.
-    pub(crate) async fn listen(&self) -> Run {
+    /// Records until the start is over. If the future is dropped, call [`Recorder::end`].
+    pub(crate) async fn record(&self) -> Run {
         self.on.store(true, Ordering::Relaxed);
         self.began.notified().await;
-        while !self.log().over(Instant::now()) {
-            tokio::time::sleep(SILENCE / 5).await;
+        while !self.log().is_over(Instant::now()) {
+            tokio::time::sleep(IDLE_TIMEOUT / 5).await;
         }
         self.end()
     }
 
-    /// Returns what was read so far, and listens no more.
+    /// Stops recording and returns the run.
     pub(crate) fn end(&self) -> Run {
         self.on.store(false, Ordering::Relaxed);
         std::mem::take(&mut *self.log()).run
@@ -114,8 +109,8 @@ impl Recorder {
 }
 
 impl Log {
-    fn over(&self, now: Instant) -> bool {
-        let late = |(first, last): (Instant, Instant)| now - last >= SILENCE || now - first >= MAX_DURATION;
+    fn is_over(&self, now: Instant) -> bool {
+        let late = |(first, last): (Instant, Instant)| now - last >= IDLE_TIMEOUT || now - first >= MAX_DURATION;
         self.times.is_some_and(late) || self.run.len() >= MAX_CHUNKS || self.bytes >= MAX_BYTES
     }
 }
@@ -141,7 +136,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_start_ends_with_a_silence_and_each_chunk_counts_once() {
+    async fn recording_ends_when_idle() {
         let reads = Recorder::default();
         let read = async |contents: &[u8], then: u64| {
             let chunks: Vec<Chunk> = contents.iter().map(|content| chunk(*content)).collect();
@@ -149,7 +144,7 @@ mod tests {
             tokio::time::sleep(Duration::from_secs(then)).await;
         };
         let program = async {
-            // Long after the mount, and more than a silence altogether.
+            // The start begins long after the mount, and lasts longer than the idle timeout.
             tokio::time::sleep(Duration::from_secs(1000)).await;
             read(&[7, 8], 4).await;
             read(&[8], 0).await;
@@ -157,7 +152,7 @@ mod tests {
             assert!(!reads.is_on());
             read(&[10], 0).await;
         };
-        let (run, ()) = tokio::join!(reads.listen(), program);
+        let (run, ()) = tokio::join!(reads.record(), program);
         assert_eq!(run, [7, 8, 9].map(|content| profile::key(&chunk(content)).unwrap()));
     }
 }

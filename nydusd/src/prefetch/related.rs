@@ -1,10 +1,10 @@
-//! Read-ahead by files, for starts that neither a profile nor the prefetch table foresees.
+//! Read-ahead by files, for starts that neither a profile nor the prefetch table predicts.
 //!
-//! A program learns the name of each file from the one before, and would wait a round trip for each.
+//! A program finds the name of each file in the one before, and would wait a round trip for each.
 //!
-//! | a reader begins | fetched |
+//! | first read of | fetches |
 //! | --- | --- |
-//! | `/etc/passwd` or `/etc/group`, as the runtime does when it creates a container | the C library and the shell |
+//! | `/etc/passwd` or `/etc/group`, by the runtime when it creates a container | the C library and the shell |
 //! | an ELF program or library | the rest of it, and the libraries that it needs |
 //! | a module | its package |
 //! | modules of two packages in one directory | the other packages there |
@@ -34,7 +34,7 @@ use index::{Index, Package};
 pub(super) const MAX_FILES: usize = 4096;
 /// Stored bytes that are fetched for one mount.
 const BUDGET: u64 = 128 << 20;
-/// The index is dropped after so long without work.
+/// The index is dropped after this time without work.
 const IDLE: Duration = Duration::from_secs(10);
 /// Of a larger program only the [`ENDS`] are fetched.
 const WHOLE_PROGRAM: u64 = 24 << 20;
@@ -42,11 +42,11 @@ const WHOLE_PROGRAM: u64 = 24 << 20;
 const PACKAGE: u64 = 12 << 20;
 const SIBLINGS: u64 = 24 << 20;
 const MODULE: u64 = 1 << 20;
-/// Parts of an ELF file that are read to find what it needs.
+/// Reads of an ELF file to find its libraries.
 const MAX_PARTS: usize = 8;
 
 const ACCOUNTS: [&str; 2] = ["/etc/passwd", "/etc/group"];
-/// What most starts read, besides the C library. They arrive while the runtime sets the container up.
+/// Files that most starts read, besides the C library. They arrive while the runtime sets the container up.
 const BASICS: [&str; 7] = [
     "/bin/bash",
     "/usr/bin/bash",
@@ -57,7 +57,7 @@ const BASICS: [&str; 7] = [
     "/usr/share/zoneinfo/Etc/UTC",
 ];
 
-/// Begins to follow the readers of a newly mounted image, from their first miss that nothing foresaw.
+/// Follows the opened files, from the first unexpected miss on.
 pub(super) async fn run(image: Arc<Image>, forecast: Arc<Forecast>, mut opened: mpsc::Receiver<Ino>) {
     forecast.first_unexpected_miss().await;
     let (mut seen, mut budget) = (Seen::default(), BUDGET);
@@ -83,16 +83,15 @@ enum FollowError {
     Read(#[from] ReadError),
 }
 
-/// What has been followed.
 #[derive(Default)]
 struct Seen {
     files: HashSet<Ino>,
     packages: HashSet<Package>,
-    /// How many packages were read in each directory.
+    /// The number of packages read in each directory.
     children: HashMap<Package, usize>,
 }
 
-/// What is known of an image before anything is followed.
+/// Lookup tables for one image.
 struct Catalog {
     index: Index,
     accounts: Vec<Ino>,
@@ -187,7 +186,7 @@ impl Follower<'_> {
         Ok(())
     }
 
-    /// Profile and table know better what of a file is read, and what comes after it.
+    /// Skips files in the profile or the table, which predict their parts and successors better.
     fn is_predicted(&self, file: Ino) -> Result<bool, FormatError> {
         let key = self.image.ranges(file, 0..1)?.first().and_then(|first| {
             let layout = &first.blob.try_cached()?.layout;
@@ -196,7 +195,7 @@ impl Follower<'_> {
         Ok(self.catalog.table.contains(&file) || key.is_some_and(|key| self.catalog.profile.contains_key(&key)))
     }
 
-    /// Fetches the first chunks of the [`BASICS`], and has them and the C library followed.
+    /// Fetches the first chunks of the [`BASICS`] and the C library, and returns them to be followed.
     async fn basics(&self) -> Result<Vec<Ino>, FollowError> {
         let Catalog { index, accounts, basics, .. } = &self.catalog;
         let (files, mut ranges) = (accounts.iter().chain(basics).copied().chain(index.c_runtime()), Vec::new());
@@ -208,7 +207,7 @@ impl Follower<'_> {
         Ok(files)
     }
 
-    /// Fetches a program or library. Data files may be executable too, so a program must first show that it is one.
+    /// Fetches a program or library. Data files may be executable too, so a program must have the ELF magic.
     async fn code(&self, file: Ino, size: u64) -> Result<Vec<Ino>, FollowError> {
         // The dynamic section is usually in the last chunk.
         let headers = [self.image.ranges(file, 0..1)?, self.image.ranges(file, size.saturating_sub(1)..size)?].concat();
@@ -228,7 +227,7 @@ impl Follower<'_> {
     /// Returns the libraries that a file needs.
     async fn libraries(&self, file: Ino, size: u64) -> Result<Vec<Ino>, FollowError> {
         let mut parts = HashMap::new();
-        // The parser cannot wait, so it starts over with each part that it lacked.
+        // The parser is synchronous, so it is restarted with each part that it was missing.
         for _ in 0..MAX_PARTS {
             let mut missing = None;
             let needs = elf::needs(&mut |range| {
@@ -263,7 +262,7 @@ impl Follower<'_> {
         Ok(Vec::new())
     }
 
-    /// Fetches and returns a part of a file, as far as it can be had.
+    /// Fetches and returns a part of a file; shorter if the budget is exhausted.
     async fn read(&self, file: Ino, range: Range<u64>) -> Result<Vec<u8>, FollowError> {
         let (ranges, mut bytes) = (self.image.ranges(file, range)?, Vec::new());
         self.fetcher.fetch(&ranges, Relation::Headers).await?;

@@ -1,7 +1,6 @@
-//! Streams the chunks that a start is expected to read, in the order in which it will.
+//! Streams the chunks that a start is expected to read, in that order.
 //!
-//! Neighbours that are wanted at about the same time share a request. Where a reader overtakes the stream, the stream continues at the
-//! reader's place and brings what it skipped at the end.
+//! If a reader overtakes the stream, it continues at the reader's position and fetches the skipped chunks last.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -17,19 +16,18 @@ use super::recorder::MAX_BYTES;
 use crate::cache::ranges;
 use crate::fetch::{ChunkRef, ChunkRequest, FetchPriority, MAX_REQUESTS, Permit, merge};
 
-/// Unneeded KiB between two chunks of one request: the first of these is taken that adds at most [`OVERHEAD_PERCENT`] to the bytes. A request
-/// costs a registry as much time as some 100 KB cost a link of 200 Mbit/s (distribution 2.8).
+/// Candidates for the gap within a request, in KiB; the largest that adds at most [`OVERHEAD_PERCENT`] is used. A request costs a registry
+/// (distribution 2.8) as much time as 100 KB cost a link of 200 Mbit/s.
 const GAPS: [u64; 7] = [256, 192, 128, 96, 64, 48, 32];
 const OVERHEAD_PERCENT: u64 = 15;
-/// After so long no start waits for what it was prepared for.
 const MAX_DURATION: Duration = Duration::from_secs(60);
-/// Bytes of a piece of a mirror.
+/// The size of a mirror's piece.
 pub(super) const PIECE: u64 = 1 << 20;
-/// What the first request for a piece counts at least where the mirror fetches all of it. A cluster needs several pieces on the way,
-/// because each passes two links.
+/// The least that the first request for a piece is charged if the mirror fetches whole pieces. A cluster needs several pieces in flight,
+/// because each crosses two links.
 const WHOLE_PIECE_COST: u64 = PIECE / 4;
 
-/// Fetches chunks, given by blob and position, in this order, at `rate` bytes per second at most (0: no limit).
+/// Fetches `wanted` in order, at up to `rate` bytes per second (0: no limit).
 pub(crate) async fn stream(wanted: &[ChunkRef], forecast: &Forecast, rate: u64) {
     let requests = plan(wanted, MAX_BYTES);
     forecast.expect(request_numbers(&requests));
@@ -56,7 +54,7 @@ pub(crate) async fn stream(wanted: &[ChunkRef], forecast: &Forecast, rate: u64) 
 struct Queue {
     requests: BTreeMap<usize, ChunkRequest>,
     position: usize,
-    /// The mirror's pieces that were asked for, by the blob's address.
+    /// The mirror's pieces that were requested, by the address of the blob's fetcher.
     pieces: HashSet<(usize, u64)>,
     limiter: RateLimiter,
 }
@@ -88,7 +86,7 @@ impl Queue {
     }
 }
 
-/// Returns the number of the first request that brings each chunk.
+/// Returns the number of the first request for each chunk.
 fn request_numbers(requests: &[ChunkRequest]) -> HashMap<ChunkKey, usize> {
     let mut request_numbers = HashMap::new();
     for (number, ChunkRequest { blob, chunks, .. }) in requests.iter().enumerate().rev() {
@@ -98,7 +96,7 @@ fn request_numbers(requests: &[ChunkRequest]) -> HashMap<ChunkKey, usize> {
     request_numbers
 }
 
-/// Turns chunks into requests, the most urgent first, of `cap` stored bytes in all.
+/// Merges chunks into requests, the most urgent first, up to `cap` stored bytes in total.
 pub(crate) fn plan(wanted: &[ChunkRef], cap: u64) -> Vec<ChunkRequest> {
     let bytes = |requests: &[ChunkRequest]| requests.iter().map(|request| request.stored).sum::<u64>();
     let most = bytes(&merge(wanted, 0)) / 100 * (100 + OVERHEAD_PERCENT);

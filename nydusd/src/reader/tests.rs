@@ -1,4 +1,4 @@
-//! The store against a backend whose faults are known.
+//! Tests the data path against a fake source.
 
 mod basics;
 mod disks;
@@ -48,7 +48,7 @@ impl BlobReader {
     }
 }
 
-/// A generator that needs no crate: xorshift.
+/// xorshift.
 #[derive(Debug, Clone)]
 struct Rng(u64);
 
@@ -65,7 +65,7 @@ impl Rng {
     }
 }
 
-/// A blob that was made up, and what it should read as.
+/// A generated blob and its expected plain bytes.
 #[derive(Debug, Clone)]
 struct Sample {
     info: BlobInfo,
@@ -75,7 +75,7 @@ struct Sample {
 }
 
 impl Sample {
-    /// A blob of `sizes`, each chunk at the next block.
+    /// Each chunk begins at the next block.
     fn new(seed: u64, sizes: &[usize]) -> Self {
         let mut rng = Rng::new(seed);
         let (mut stored, mut plain, mut chunks) = (Vec::new(), Vec::new(), Vec::new());
@@ -142,7 +142,7 @@ impl Sample {
     }
 }
 
-/// A process of its own, as far as a store can tell.
+/// Simulates one nydusd process.
 #[derive(Debug)]
 struct Fixture {
     store: Store,
@@ -191,13 +191,13 @@ impl Fixture {
         self.fake.requests.lock().unwrap().len()
     }
 
-    /// Ends the process without a chance to tidy up.
+    /// Exits without sealing the cache.
     fn kill(mut self, blobs: Vec<Arc<BlobReader>>) {
         self.runtime.take().unwrap().shutdown_timeout(Duration::from_secs(10));
         drop(blobs);
     }
 
-    /// Ends the process in good order.
+    /// Exits cleanly.
     fn end(mut self, blobs: Vec<Arc<BlobReader>>) {
         self.store.close();
         self.runtime.take().unwrap().shutdown_timeout(Duration::from_secs(10));
@@ -205,7 +205,7 @@ impl Fixture {
     }
 }
 
-/// Waits for something that happens beside the test; fails after a generous while.
+/// Polls until `done`; panics after ten seconds.
 fn eventually(what: &str, mut done: impl FnMut() -> bool) {
     for _ in 0..2000 {
         if done() {
@@ -213,5 +213,5 @@ fn eventually(what: &str, mut done: impl FnMut() -> bool) {
         }
         std::thread::sleep(Duration::from_millis(5));
     }
-    panic!("never: {what}");
+    panic!("timed out waiting until {what}");
 }

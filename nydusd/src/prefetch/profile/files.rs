@@ -26,7 +26,7 @@ impl Image {
         while let Some((ino, path)) = open.pop().filter(|_| !chunks.is_empty()) {
             let attr = bootstrap.attr(ino)?;
             if attr.kind == Kind::Directory {
-                // Images are strangers: a directory may lie in itself.
+                // A crafted image may contain a directory cycle.
                 if !seen.insert(ino) {
                     continue;
                 }
@@ -54,7 +54,7 @@ impl Image {
                     _ => ranges.push((extent.file.start, extent.file.end - extent.file.start)),
                 }
             }
-            // A list is JSON: what is no text cannot be in it.
+            // JSON cannot hold a name that is not UTF-8.
             if let Some(path) = path.to_str().filter(|_| !ranges.is_empty()) {
                 files
                     .push((first, if whole { json!({"path": path}) } else { json!({"path": path, "ranges": ranges}) }));

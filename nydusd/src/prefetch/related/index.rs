@@ -1,4 +1,4 @@
-//! An image's libraries by name, and its modules by package: what the bootstrap cannot be asked directly.
+//! Indexes an image's libraries by name, and its modules by package.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::ffi::{OsStr, OsString};
@@ -12,9 +12,9 @@ const MAX_ENTRIES: usize = 200_000;
 const MAX_DIRECTORIES: usize = 2048;
 /// Symbolic links from a library's name to its file.
 const MAX_LINKS: usize = 4;
-/// What a start rarely imports from.
+/// Directories that a start rarely imports from.
 const UNIMPORTED: [&str; 6] = ["test", "tests", "__tests__", "doc", "docs", "examples"];
-/// What every dynamically linked program reads, wherever the image keeps it.
+/// Files that every dynamically linked program reads, in any directory.
 const C_RUNTIME: [&str; 5] =
     ["ld.so.cache", "gconv-modules.cache", "libc.so.6", "ld-musl-x86_64.so.1", "ld-musl-aarch64.so.1"];
 
@@ -101,7 +101,7 @@ impl Index {
                 }
             }
         }
-        // Compiled modules were found after their sources, and are read rather than these.
+        // Compiled modules were found after their sources, but are the ones that are read.
         index.modules.values_mut().for_each(|modules| modules.reverse());
         Ok(index)
     }

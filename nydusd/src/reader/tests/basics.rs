@@ -9,11 +9,11 @@ use super::fake::{Fake, Fault};
 use super::*;
 
 #[test]
-fn what_is_read_is_what_the_image_was_made_of_and_is_fetched_once() {
+fn reads_match_and_fetch_once() {
     let dir = tempfile::tempdir().unwrap();
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
     let blob = fixture.open(&sample);
-    assert_eq!(fixture.requests(), 0, "opening asks nobody");
+    assert_eq!(fixture.requests(), 0, "opening sends no request");
     assert!(!blob.is_ready(0..1));
     sample.check(&blob, 0..sample.len());
     let requests = fixture.requests();
@@ -26,7 +26,7 @@ fn what_is_read_is_what_the_image_was_made_of_and_is_fetched_once() {
 }
 
 #[test]
-fn a_route_serves_what_a_blob_misses() {
+fn route_serves_misses() {
     use nydus_registry::memory::{Fault, Memory};
     let dir = tempfile::tempdir().unwrap();
     let (fixture, sample, memory) =
@@ -44,14 +44,14 @@ fn a_route_serves_what_a_blob_misses() {
     assert!(again.get(8192..8193).is_err());
     sample.check(&again, 0..sample.len());
     sample.check(&blob, 0..sample.len());
-    // Each image has its own numbers.
+    // Each image has its own counters.
     assert_eq!((blob.counters().demand_requests.get(), blob.counters().corrupt_chunks.get()), (2, 1));
     assert_eq!((counters.failed_reads.get(), counters.corrupt_chunks.get()), (1, 0));
 }
 
 #[test]
 #[expect(deprecated, reason = "covers the released interface")]
-fn ensured_bytes_are_in_the_file() {
+fn released_interface_fills_cache_file() {
     use std::os::unix::fs::FileExt;
 
     use crate::store::{Hint, PrefetchOptions, prefetch};
@@ -73,7 +73,7 @@ fn ensured_bytes_are_in_the_file() {
 }
 
 #[test]
-fn bytes_of_no_chunk_are_zeros_up_to_the_block_and_an_error_beyond() {
+fn padding_is_zeros_and_gaps_fail() {
     let dir = tempfile::tempdir().unwrap();
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
     // Chunk 1 has 100 bytes at 4096; the image does not know chunk 2 at 8192.
@@ -91,7 +91,7 @@ fn bytes_of_no_chunk_are_zeros_up_to_the_block_and_an_error_beyond() {
 }
 
 #[test]
-fn however_many_readers_there_are_a_chunk_is_fetched_once() {
+fn concurrent_readers_share_fetch() {
     let dir = tempfile::tempdir().unwrap();
     let fake = Fake { gate: Some(Semaphore::new(0)), ..Fake::default() };
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), fake), Sample::small());
@@ -100,14 +100,14 @@ fn however_many_readers_there_are_a_chunk_is_fetched_once() {
         for _ in 0..12 {
             scope.spawn(|| sample.check(&blob, 0..50));
         }
-        eventually("all wait", || blob.counters().joined.get() == 11);
+        eventually("all readers wait", || blob.counters().joined.get() == 11);
         fixture.fake.gate.as_ref().unwrap().add_permits(100);
     });
     assert_eq!(fixture.requests(), 1);
 }
 
 #[test]
-fn a_failure_is_an_error_once_and_never_remembered() {
+fn failures_are_not_cached() {
     let dir = tempfile::tempdir().unwrap();
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
     let blob = fixture.open(&sample);
@@ -119,7 +119,7 @@ fn a_failure_is_an_error_once_and_never_remembered() {
 }
 
 #[test]
-fn wrong_bytes_are_asked_for_again_without_mirrors_and_never_read() {
+fn corrupt_chunk_is_refetched_without_mirrors() {
     for fault in [Fault::Wrong, Fault::Short] {
         let dir = tempfile::tempdir().unwrap();
         let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
@@ -133,7 +133,7 @@ fn wrong_bytes_are_asked_for_again_without_mirrors_and_never_read() {
 }
 
 #[test]
-fn a_damaged_chunk_is_an_error_of_its_own_and_good_again_when_the_source_is() {
+fn corrupt_chunk_fails_alone_and_recovers() {
     let dir = tempfile::tempdir().unwrap();
     let (fixture, sample) =
         (Fixture::new(dir.path(), Options { amplify: 1 << 20, ..exact() }, Fake::default()), Sample::small());
@@ -151,20 +151,20 @@ fn a_damaged_chunk_is_an_error_of_its_own_and_good_again_when_the_source_is() {
 }
 
 #[test]
-fn images_that_share_a_directory_keep_their_own_deadlines() {
+fn deadlines_are_per_image() {
     let dir = tempfile::tempdir().unwrap();
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
     fixture.serve(&sample);
-    let hasty = Options { deadline: Duration::from_millis(50), ..exact() };
-    let hasty = fixture.store.image(hasty, Arc::default());
-    let hasty = hasty.blob_from(&sample.info, sample.table().into(), fixture.fake.clone()).unwrap();
+    let short = Options { deadline: Duration::from_millis(50), ..exact() };
+    let short = fixture.store.image(short, Arc::default());
+    let short = short.blob_from(&sample.info, sample.table().into(), fixture.fake.clone()).unwrap();
     *fixture.fake.faults.lock().unwrap() = vec![Fault::Hang];
-    let error = hasty.get(0..1).unwrap_err();
+    let error = short.get(0..1).unwrap_err();
     assert!(matches!(error, ReadError::Deadline { after, .. } if after == Duration::from_millis(50)), "{error}");
 }
 
 #[test]
-fn a_reader_waits_until_the_deadline_and_the_next_one_starts_afresh() {
+fn read_after_timeout_succeeds() {
     let dir = tempfile::tempdir().unwrap();
     let options = Options { deadline: Duration::from_millis(50), ..exact() };
     let (fixture, sample) = (Fixture::new(dir.path(), options, Fake::default()), Sample::small());
@@ -175,7 +175,7 @@ fn a_reader_waits_until_the_deadline_and_the_next_one_starts_afresh() {
 }
 
 #[test]
-fn a_reader_that_is_given_up_leaves_its_chunk_to_those_who_wait() {
+fn cancelled_read_releases_claim_and_pin() {
     let dir = tempfile::tempdir().unwrap();
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
     let blob = fixture.open(&sample);
@@ -184,10 +184,10 @@ fn a_reader_that_is_given_up_leaves_its_chunk_to_those_who_wait() {
         let blob = blob.clone();
         async move { blob.read(&mut [0], 0).await }
     });
-    eventually("the first asks", || fixture.fake.inflight.load(Ordering::SeqCst) == 1);
+    eventually("the first read is sent", || fixture.fake.inflight.load(Ordering::SeqCst) == 1);
     std::thread::scope(|scope| {
         scope.spawn(|| sample.check(&blob, 0..10));
-        eventually("the second waits", || blob.counters().joined.get() == 1);
+        eventually("the second read joins", || blob.counters().joined.get() == 1);
         assert_eq!(blob.view().layout.slot(0).pins(), 2);
         first.abort();
     });
@@ -197,7 +197,7 @@ fn a_reader_that_is_given_up_leaves_its_chunk_to_those_who_wait() {
 }
 
 #[test]
-fn a_table_that_comes_from_the_blob_is_fetched_by_the_first_read_and_again_after_a_failure() {
+fn lazy_table_is_retried() {
     let dir = tempfile::tempdir().unwrap();
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
     let asked = Arc::new(std::sync::atomic::AtomicUsize::new(0));
@@ -222,7 +222,7 @@ fn a_table_that_comes_from_the_blob_is_fetched_by_the_first_read_and_again_after
 }
 
 #[test]
-fn tables_that_contradict_themselves_are_refused() {
+fn inconsistent_tables_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
     let refused = |change: &dyn Fn(&mut Vec<Chunk>)| {
@@ -243,7 +243,7 @@ fn tables_that_contradict_themselves_are_refused() {
 }
 
 #[test]
-fn without_verification_bytes_pass_and_a_verifying_store_checks_them_later() {
+fn unchecked_chunks_are_verified_later() {
     let dir = tempfile::tempdir().unwrap();
     let sample = Sample::new(3, &[4096, 4096]);
     let mut other = sample.clone();
@@ -260,7 +260,7 @@ fn without_verification_bytes_pass_and_a_verifying_store_checks_them_later() {
 }
 
 #[test]
-fn what_is_open_is_not_removed_and_what_is_not_leaves_nothing() {
+fn removal_spares_open_blobs() {
     let dir = tempfile::tempdir().unwrap();
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
     let blob = fixture.open(&sample);

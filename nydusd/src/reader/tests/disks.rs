@@ -1,4 +1,4 @@
-//! Cache directories in trouble.
+//! Full, read-only and damaged cache directories.
 
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ use super::*;
 struct Tmpfs(tempfile::TempDir);
 
 impl Tmpfs {
-    /// `None`, with the reason printed, where mounting is not allowed.
+    /// Skips the test if mounting is not allowed.
     fn new(options: &str) -> Option<Self> {
         let dir = tempfile::tempdir().unwrap();
         let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", options, "shoal-test"]).arg(dir.path()).status();
@@ -43,7 +43,7 @@ fn large() -> Sample {
 }
 
 #[test]
-fn a_full_disk_costs_requests_and_no_read() {
+fn full_disk_serves_from_memory() {
     let Some(disk) = Tmpfs::new("size=512k") else { return };
     let (fixture, sample) = (Fixture::new(&disk.path(), exact(), Fake::default()), large());
     let blob = fixture.open(&sample);
@@ -53,13 +53,13 @@ fn a_full_disk_costs_requests_and_no_read() {
         }
     }
     assert!(blob.counters().unwritten_chunks.get() > 0);
-    // What the file did not take is kept at hand: pieces of a chunk do not fetch it again and again.
+    // The memory fallback serves the other reads of each chunk.
     assert_eq!(fixture.requests(), 20);
     assert!(!blob.is_ready(0..sample.len()));
     disk.remount("size=64m");
     sample.check(&blob, 0..sample.len());
     assert!(blob.is_ready(0..sample.len()));
-    assert_eq!(fixture.requests(), 20, "what is at hand is written without asking again");
+    assert_eq!(fixture.requests(), 20, "chunks in memory are written without a request");
     fixture.end(vec![blob]);
     let fixture = Fixture::new(&disk.path(), exact(), Fake::default());
     let blob = fixture.open(&sample);
@@ -68,10 +68,10 @@ fn a_full_disk_costs_requests_and_no_read() {
 }
 
 #[test]
-fn a_disk_that_turns_read_only_costs_requests_and_no_read() {
+fn read_only_disk_serves_from_memory() {
     let Some(disk) = Tmpfs::new("size=64m") else { return };
     let (fixture, sample) = (Fixture::new(&disk.path(), exact(), Fake::default()), large());
-    // Nothing is open for writing there, so that the kernel agrees to turn it over.
+    // The remount requires that no file is open for writing.
     disk.remount("ro");
     let blob = fixture.open(&sample);
     assert!(blob.view().file().is_none());
@@ -86,7 +86,7 @@ fn a_disk_that_turns_read_only_costs_requests_and_no_read() {
 }
 
 #[test]
-fn a_cache_file_cut_under_us_gives_no_wrong_byte_and_no_error() {
+fn truncated_file_is_refetched() {
     for cut in [0, 1, 5000, 200_000] {
         let dir = tempfile::tempdir().unwrap();
         let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), large());
@@ -94,10 +94,10 @@ fn a_cache_file_cut_under_us_gives_no_wrong_byte_and_no_error() {
         sample.check(&blob, 0..sample.chunks[9].plain.end);
         let path = dir.path().join(&blob.file_names()[0]);
         let file = std::fs::OpenOptions::new().write(true).open(&path).unwrap();
-        // Found by a reader of what was there,
+        // Detected by a read.
         file.set_len(cut).unwrap();
         sample.check(&blob, 0..sample.chunks[9].plain.end);
-        // and by a writer of what was not.
+        // Detected by a write.
         file.set_len(cut).unwrap();
         sample.check(&blob, sample.chunks[15].plain.clone());
         sample.check(&blob, 0..sample.len());
@@ -110,7 +110,7 @@ fn a_cache_file_cut_under_us_gives_no_wrong_byte_and_no_error() {
 }
 
 #[test]
-fn whatever_another_program_does_to_the_file_under_us_gives_no_wrong_byte_and_no_error() {
+fn foreign_writes_are_detected() {
     type Damage = fn(&std::fs::File, &Sample);
     let damages: [(&str, Damage, usize); 4] = [
         (
@@ -150,10 +150,10 @@ fn whatever_another_program_does_to_the_file_under_us_gives_no_wrong_byte_and_no
             }
             assert!(
                 fixture.requests() <= 20 + lost,
-                "{what}: {} requests: what was right was fetched again",
+                "{what}: {} requests: intact chunks were fetched again",
                 fixture.requests()
             );
-            // An orderly end does not vouch for what others wrote.
+            // A clean exit must not seal foreign writes.
             damage(&std::fs::OpenOptions::new().write(true).open(&path).unwrap(), &sample);
             fixture.end(vec![blob]);
             let fixture = Fixture::new(dir.path(), exact(), Fake::default());
@@ -163,14 +163,14 @@ fn whatever_another_program_does_to_the_file_under_us_gives_no_wrong_byte_and_no
 }
 
 #[test]
-fn zeros_that_a_disk_gives_instead_of_an_error_are_not_served() {
+fn zeroed_blocks_are_not_served() {
     let dir = tempfile::tempdir().unwrap();
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), large());
     let blob = fixture.open(&sample);
     sample.check(&blob, 0..sample.len());
     let file = std::fs::OpenOptions::new().write(true).open(dir.path().join(&blob.file_names()[0])).unwrap();
     let time = file.metadata().unwrap().modified().unwrap();
-    // Nothing but the bytes tells of it.
+    // The modification time does not reveal it.
     file.write_all_at(&[0; 8192], sample.chunks[3].plain.start + 4096).unwrap();
     file.set_modified(time).unwrap();
     for at in (0..sample.len()).step_by(4096) {
@@ -185,7 +185,7 @@ fn zeros_that_a_disk_gives_instead_of_an_error_are_not_served() {
 }
 
 #[test]
-fn a_directory_whose_disk_is_in_trouble_is_no_error_and_a_wrong_path_is() {
+fn only_wrong_path_fails_open() {
     let Some(disk) = Tmpfs::new("size=1m") else { return };
     disk.remount("ro");
     let sample = Sample::small();
@@ -197,7 +197,7 @@ fn a_directory_whose_disk_is_in_trouble_is_no_error_and_a_wrong_path_is() {
 }
 
 #[test]
-fn things_that_are_not_files_do_not_stop_a_read() {
+fn directories_at_cache_paths_are_bypassed() {
     let sample = Sample::small();
     for name in [format!("{}.blob.data", sample.info.id), format!("{}.chunk_map", sample.info.id)] {
         let dir = tempfile::tempdir().unwrap();
@@ -208,7 +208,7 @@ fn things_that_are_not_files_do_not_stop_a_read() {
 }
 
 #[test]
-fn names_too_long_for_a_file_are_cached_all_the_same() {
+fn long_blob_ids_are_cached() {
     let dir = tempfile::tempdir().unwrap();
     let mut sample = Sample::small();
     sample.info.id = "x".repeat(255).parse().unwrap();
@@ -219,7 +219,7 @@ fn names_too_long_for_a_file_are_cached_all_the_same() {
 }
 
 #[test]
-fn a_deleted_file_serves_those_who_have_it_open_and_the_next_image_gets_a_new_one() {
+fn deleted_file_keeps_serving() {
     let dir = tempfile::tempdir().unwrap();
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
     let blob = fixture.open(&sample);

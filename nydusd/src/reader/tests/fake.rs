@@ -1,4 +1,4 @@
-//! A backend in memory that fails as it is told.
+//! An in-memory source with fault injection.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -15,28 +15,22 @@ use tokio::sync::Semaphore;
 
 use crate::fetch::Source;
 
-/// What goes wrong with one request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
-    /// Nothing.
     None,
-    /// No source answers.
     Fail,
-    /// A byte is another one.
+    /// One byte is corrupt.
     Wrong,
-    /// Bytes are missing at the end.
+    /// The last byte is missing.
     Short,
-    /// The answer takes a while.
     Slow,
-    /// No answer comes.
     Hang,
-    /// The last byte never comes.
+    /// The last byte never arrives.
     Stall,
-    /// A first attempt shows wrong bytes and breaks off; the second is right.
+    /// A first attempt delivers wrong bytes and fails; the second succeeds.
     WrongAttempt,
 }
 
-/// One request that was made.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Request {
     pub(super) stored: Range<u64>,
@@ -47,14 +41,12 @@ pub(super) struct Request {
 #[derive(Debug, Default)]
 pub(super) struct Fake {
     pub(super) blobs: Mutex<HashMap<BlobId, Bytes>>,
-    /// Faults of the next requests, in order; then none.
+    /// Consumed by the next requests, in order.
     pub(super) faults: Mutex<Vec<Fault>>,
     pub(super) requests: Mutex<Vec<Request>>,
-    /// Of each request.
     pub(super) priorities: Mutex<Vec<Priority>>,
-    /// Requests pass one by one when a test says so.
+    /// Each request takes a permit.
     pub(super) gate: Option<Semaphore>,
-    /// Every answer had to pass over all that comes before it.
     pub(super) ignores_ranges: bool,
     pub(super) whole_pieces: bool,
     pub(super) inflight: AtomicU64,
@@ -93,7 +85,7 @@ impl Source for Fake {
             let given = bytes.slice(usize::try_from(stored.start).unwrap()..usize::try_from(stored.end).unwrap());
             let bytes = match fault {
                 Fault::None => given,
-                Fault::Fail => return Err(SourceError::Config("told to fail".into())),
+                Fault::Fail => return Err(SourceError::Config("injected failure".into())),
                 Fault::Wrong => {
                     let mut wrong = given.to_vec();
                     let at = wrong.len() / 2;

@@ -1,4 +1,4 @@
-//! What the next process finds, and what it believes.
+//! The cache after a restart.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -20,7 +20,7 @@ fn filled(dir: &Path, sample: &Sample) -> (Fixture, Arc<BlobReader>) {
     (fixture, blob)
 }
 
-/// Opens as the next process and reads all; returns (requests, chunks checked, chunks found stale).
+/// Reads everything in a new process; returns the numbers of requests, checked chunks and stale chunks.
 fn reopened(dir: &Path, sample: &Sample) -> (usize, u64, u64) {
     let (fixture, blob) = filled(dir, sample);
     let counters = blob.counters();
@@ -30,42 +30,42 @@ fn reopened(dir: &Path, sample: &Sample) -> (usize, u64, u64) {
 }
 
 #[test]
-fn after_an_orderly_end_nothing_is_fetched_or_checked() {
+fn clean_exit_seals_cache() {
     let (dir, sample) = (tempfile::tempdir().unwrap(), Sample::small());
     let (fixture, blob) = filled(dir.path(), &sample);
     fixture.end(vec![blob]);
     assert_eq!(reopened(dir.path(), &sample), (0, 0, 0));
-    // That process was killed, but had nothing to add.
+    // That process was killed, but had written nothing.
     assert_eq!(reopened(dir.path(), &sample), (0, 0, 0));
 }
 
 #[test]
-fn an_unmount_is_an_orderly_end() {
+fn unmount_seals_cache() {
     let (dir, sample) = (tempfile::tempdir().unwrap(), Sample::small());
     let (fixture, blob) = filled(dir.path(), &sample);
     drop(blob);
-    // The files are made fast beside us; who opens meanwhile shares them.
+    // The seal runs in the background, and the runtime's shutdown waits for it.
     fixture.kill(Vec::new());
     assert_eq!(reopened(dir.path(), &sample), (0, 0, 0));
 }
 
 #[test]
-fn after_a_kill_nothing_is_fetched_and_all_is_checked_once() {
+fn kill_costs_one_verification() {
     let (dir, sample) = (tempfile::tempdir().unwrap(), Sample::small());
     let (fixture, blob) = filled(dir.path(), &sample);
     fixture.kill(vec![blob]);
     let fixture = Fixture::new(dir.path(), exact(), Fake::default());
     let blob = fixture.open(&sample);
-    assert!(!blob.is_ready(0..1), "unsure is not ready");
+    assert!(!blob.is_ready(0..1), "unverified is not ready");
     sample.check(&blob, 0..sample.len());
     sample.check(&blob, 0..sample.len());
     assert_eq!((fixture.requests(), blob.counters().checked_chunks.get()), (0, 8));
     fixture.end(vec![blob]);
-    assert_eq!(reopened(dir.path(), &sample), (0, 0, 0), "checked chunks are believed after the next orderly end");
+    assert_eq!(reopened(dir.path(), &sample), (0, 0, 0), "checked chunks are sealed by the next clean exit");
 }
 
 #[test]
-fn chunks_that_nobody_checked_are_not_believed_after_an_orderly_end() {
+fn seal_excludes_unverified_chunks() {
     let (dir, sample) = (tempfile::tempdir().unwrap(), Sample::small());
     let (fixture, blob) = filled(dir.path(), &sample);
     fixture.kill(vec![blob]);
@@ -79,7 +79,7 @@ fn chunks_that_nobody_checked_are_not_believed_after_an_orderly_end() {
 }
 
 #[test]
-fn whatever_is_done_to_a_sealed_file_breaks_the_seal() {
+fn modification_breaks_seal() {
     type Damage = fn(&File, &Sample);
     let damages: [(&str, Damage, usize); 5] = [
         ("a flipped bit", |file, sample| file.write_all_at(b"?", sample.chunks[4].plain.start + 7).unwrap(), 1),
@@ -114,7 +114,7 @@ fn whatever_is_done_to_a_sealed_file_breaks_the_seal() {
 }
 
 #[test]
-fn a_map_does_not_grow_with_the_number_of_kills() {
+fn chunk_map_is_compacted() {
     let (dir, sample) = (tempfile::tempdir().unwrap(), Sample::new(2, &[10; 400]));
     let (_, map) = files(dir.path(), &sample);
     let mut largest = 0;
@@ -126,7 +126,7 @@ fn a_map_does_not_grow_with_the_number_of_kills() {
 }
 
 #[test]
-fn another_blobs_files_are_not_believed() {
+fn files_of_other_blob_are_rejected() {
     let (dir, one, two) =
         (tempfile::tempdir().unwrap(), Sample::small(), Sample::new(8, &[4096, 100, 5000, 1, 70_000, 4096]));
     for sample in [&one, &two] {
@@ -135,13 +135,13 @@ fn another_blobs_files_are_not_believed() {
     }
     let ((data, map), (other_data, other_map)) = (files(dir.path(), &one), files(dir.path(), &two));
     std::fs::rename(&other_map, &map).unwrap();
-    assert_eq!(reopened(dir.path(), &one), (8, 0, 0), "records of another blob are no records");
+    assert_eq!(reopened(dir.path(), &one), (8, 0, 0), "records of another blob are invalid");
     std::fs::rename(&other_data, &data).unwrap();
     assert_eq!(reopened(dir.path(), &one), (8, 8, 8));
 }
 
 #[test]
-fn any_flipped_byte_and_any_cut_of_the_map_costs_a_fetch_at_most() {
+fn damaged_map_costs_only_fetches() {
     let (dir, sample) = (tempfile::tempdir().unwrap(), Sample::new(5, &[4096, 100, 9000]));
     let (fixture, blob) = filled(dir.path(), &sample);
     fixture.end(vec![blob]);
@@ -163,7 +163,6 @@ fn any_flipped_byte_and_any_cut_of_the_map_costs_a_fetch_at_most() {
     }
 }
 
-/// What is on the disk at one moment.
 #[derive(Clone)]
 struct DiskState {
     data: Vec<u8>,
@@ -171,10 +170,10 @@ struct DiskState {
     map: Vec<u8>,
 }
 
-/// Power cuts leave any mixture of what was written; here also mixtures that no power cut leaves.
+/// A power cut leaves a mixture of old and new writes. This also tries mixtures that it cannot leave.
 #[test]
-fn mixtures_of_old_and_new_files_never_give_a_wrong_byte() {
-    let mut believed = 0;
+fn mixed_file_versions_read_correctly() {
+    let mut sealed_rounds = 0;
     for seed in 0..25 {
         let mut rng = Rng::new(seed);
         let (dir, sample) = (tempfile::tempdir().unwrap(), Sample::new(seed, &[3000, 4096, 10, 20_000, 8192, 77]));
@@ -197,7 +196,7 @@ fn mixtures_of_old_and_new_files_never_give_a_wrong_byte() {
             }
             sample.check(&blob, 0..sample.len());
             if blob.counters().checked_chunks.get() == 0 && fixture.requests() == 0 {
-                believed += 1;
+                sealed_rounds += 1;
             }
             if rng.below(2) == 0 {
                 fixture.end(vec![blob]);
@@ -214,5 +213,5 @@ fn mixtures_of_old_and_new_files_never_give_a_wrong_byte() {
             }
         }
     }
-    assert!(believed > 0, "the test must also see files that are believed");
+    assert!(sealed_rounds > 0, "the test must also see sealed files");
 }

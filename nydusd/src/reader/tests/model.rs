@@ -1,4 +1,4 @@
-//! Random readers and random faults against what the blob should read as.
+//! Random reads and faults, compared with the expected bytes.
 
 use super::fake::{Fake, Fault};
 use super::*;
@@ -19,7 +19,7 @@ fn campaign(seed: u64, options: Options, dir: &Path) {
         });
     }
     *fixture.fake.faults.lock().unwrap() = faults;
-    // Two images that overlap, as strangers to each other.
+    // Two images with overlapping chunk tables.
     let blobs =
         [fixture.open(&sample), fixture.try_open(&sample, ChunkTable::new(sample.chunks[10..].to_vec())).unwrap()];
     let begin = [0, sample.chunks[10].plain.start];
@@ -50,11 +50,11 @@ fn campaign(seed: u64, options: Options, dir: &Path) {
     }
     let fixture = Fixture::new(dir, exact(), Fake::default());
     sample.check(&fixture.open(&sample), 0..sample.len());
-    assert_eq!(fixture.requests(), 0, "all was in the cache");
+    assert_eq!(fixture.requests(), 0, "everything was cached");
 }
 
 #[test]
-fn readers_never_see_a_wrong_byte_whatever_the_sources_do() {
+fn random_faults_give_no_wrong_byte() {
     for seed in 0..12 {
         let dir = tempfile::tempdir().unwrap();
         campaign(seed, exact(), dir.path());
@@ -62,7 +62,7 @@ fn readers_never_see_a_wrong_byte_whatever_the_sources_do() {
 }
 
 #[test]
-fn nor_with_requests_joined_and_made_ahead() {
+fn random_faults_with_readahead() {
     for seed in 100..112 {
         let dir = tempfile::tempdir().unwrap();
         campaign(seed, Options { readahead: 4, amplify: 64 << 10, ..exact() }, dir.path());

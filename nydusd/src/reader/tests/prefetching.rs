@@ -1,4 +1,4 @@
-//! What is fetched before it is asked for.
+//! Read-ahead, bulk prefetch and the recorder.
 
 use futures::FutureExt;
 use nydus_registry::{Priority, Urgency};
@@ -20,7 +20,7 @@ pub(super) fn of(fixture: &Fixture, urgency: Urgency) -> Vec<Range<u64>> {
 }
 
 #[test]
-fn a_sequential_reader_finds_the_next_chunks_there_and_a_random_one_pays_for_nothing() {
+fn only_sequential_reads_trigger_readahead() {
     let dir = tempfile::tempdir().unwrap();
     let (fixture, sample) = (Fixture::new(dir.path(), Options { readahead: 8, ..exact() }, Fake::default()), large());
     let blob = fixture.open(&sample);
@@ -30,15 +30,17 @@ fn a_sequential_reader_finds_the_next_chunks_there_and_a_random_one_pays_for_not
     assert_eq!(of(&fixture, Urgency::Prefetch), []);
     sample.check(&blob, sample.chunks[4].plain.clone());
     let window = sample.chunks[5].plain.start..sample.chunks[12].plain.end;
-    eventually("the window is there", || blob.is_ready(window.clone()));
-    // A reader who comes by the mark has the next window fetched, and waits for nothing.
+    eventually("the window is cached", || blob.is_ready(window.clone()));
+    // Reading the marked chunk triggers the next window.
     sample.check(&blob, sample.chunks[5].plain.clone());
-    eventually("the next one too", || blob.is_ready(sample.chunks[13].plain.start..sample.chunks[20].plain.end));
+    eventually("the next window is cached", || {
+        blob.is_ready(sample.chunks[13].plain.start..sample.chunks[20].plain.end)
+    });
     assert_eq!(of(&fixture, Urgency::Demand).len(), 4);
 }
 
 #[test]
-fn two_adjacent_reads_fetch_two_mebibytes_ahead_at_most() {
+fn short_sequence_limits_readahead() {
     let dir = tempfile::tempdir().unwrap();
     let fixture = Fixture::new(dir.path(), Options { readahead: 8, ..exact() }, Fake::default());
     let sample = Sample::new(5, &[1 << 20; 10]);
@@ -51,24 +53,24 @@ fn two_adjacent_reads_fetch_two_mebibytes_ahead_at_most() {
 }
 
 #[test]
-fn a_demanded_chunk_is_answered_before_its_neighbours_are_asked_for() {
+fn demand_precedes_neighbours() {
     let dir = tempfile::tempdir().unwrap();
     let fake = Fake { gate: Some(Semaphore::new(1)), ..Fake::default() };
     let (fixture, sample) = (Fixture::new(dir.path(), Options { amplify: 300_000, ..exact() }, fake), large());
     let blob = fixture.open(&sample);
-    // One request passes; the answer does not need a second.
+    // The gate admits one request, which is enough for the read.
     sample.check(&blob, sample.chunks[2].plain.start + 5..sample.chunks[2].plain.start + 10);
-    eventually("neighbours are asked for", || fixture.requests() > 1);
+    eventually("neighbours are requested", || fixture.requests() > 1);
     assert!(!blob.is_ready(sample.chunks[3].plain.clone()));
     fixture.fake.gate.as_ref().unwrap().add_permits(100);
-    eventually("and come", || blob.is_ready(sample.chunks[3].plain.clone()));
+    eventually("neighbours are cached", || blob.is_ready(sample.chunks[3].plain.clone()));
     assert_eq!(of(&fixture, Urgency::Demand), [sample.chunks[2].stored.clone()]);
     let ahead: u64 = of(&fixture, Urgency::Prefetch).iter().map(|range| range.end - range.start).sum();
     assert!(ahead <= 300_000);
 }
 
 #[test]
-fn a_reader_joins_a_prefetch_and_is_not_kept_by_one_that_hangs() {
+fn reader_takes_over_hung_prefetch() {
     for hang in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), large());
@@ -78,7 +80,7 @@ fn a_reader_joins_a_prefetch_and_is_not_kept_by_one_that_hangs() {
             let blob = blob.clone();
             async move { blob.prefetch(0..1).await }
         });
-        eventually("it is asked for", || fixture.requests() == 1);
+        eventually("the prefetch is sent", || fixture.requests() == 1);
         sample.check(&blob, 0..100);
         assert_eq!(fixture.requests(), if hang { 2 } else { 1 });
         fixture.runtime().block_on(ahead).unwrap().unwrap();
@@ -86,7 +88,7 @@ fn a_reader_joins_a_prefetch_and_is_not_kept_by_one_that_hangs() {
 }
 
 #[test]
-fn a_reader_raises_the_prefetch_that_it_joins_at_once() {
+fn joining_raises_prefetch_priority() {
     let dir = tempfile::tempdir().unwrap();
     let fake = Fake { gate: Some(Semaphore::new(0)), ..Fake::default() };
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), fake), large());
@@ -100,7 +102,7 @@ fn a_reader_raises_the_prefetch_that_it_joins_at_once() {
 }
 
 #[test]
-fn hints_are_followed_in_order_in_bounded_requests_and_counted_apart() {
+fn bulk_is_ordered_and_bounded() {
     let dir = tempfile::tempdir().unwrap();
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), large());
     let blob = fixture.open(&sample);
@@ -124,28 +126,28 @@ fn hints_are_followed_in_order_in_bounded_requests_and_counted_apart() {
 }
 
 #[test]
-fn a_mounted_image_tells_in_which_order_its_chunks_were_first_read() {
+fn recorder_keeps_first_read_order() {
     let dir = tempfile::tempdir().unwrap();
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), large());
     let blob = fixture.open(&sample);
     sample.check(&blob, sample.chunks[9].plain.clone());
     let reads = fixture.store.prefetcher.recorder.clone();
-    let listening = fixture.runtime().spawn({
+    let recording = fixture.runtime().spawn({
         let reads = reads.clone();
-        async move { reads.listen().await }
+        async move { reads.record().await }
     });
-    eventually("somebody listens", || reads.is_on());
+    eventually("recording has started", || reads.is_on());
     // From the source, from the cache, and twice.
     for at in [7, 9, 3, 7] {
         sample.check(&blob, sample.chunks[at].plain.clone());
     }
-    listening.abort();
+    recording.abort();
     let names = |at: [usize; 3]| at.map(|at| profile::key(&sample.chunks[at]).unwrap()).to_vec();
     assert_eq!(reads.end(), names([7, 9, 3]));
 }
 
 #[test]
-fn prefetch_stops_when_told_and_gives_up_on_a_source_that_fails() {
+fn bulk_stops_on_cancel_or_failures() {
     let dir = tempfile::tempdir().unwrap();
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), large());
     let blob = fixture.open(&sample);
@@ -158,7 +160,7 @@ fn prefetch_stops_when_told_and_gives_up_on_a_source_that_fails() {
     let stop = CancellationToken::new();
     let requests = fixture.requests();
     let task = fixture.runtime().spawn(bulk::run(hints, options, stop.clone()));
-    eventually("it asks", || fixture.requests() == requests + 2);
+    eventually("requests are sent", || fixture.requests() == requests + 2);
     stop.cancel();
     fixture.runtime().block_on(task).unwrap();
     fixture.fake.faults.lock().unwrap().clear();
@@ -166,12 +168,12 @@ fn prefetch_stops_when_told_and_gives_up_on_a_source_that_fails() {
 }
 
 #[test]
-fn a_source_that_ignores_ranges_is_asked_for_the_whole_blob_once() {
+fn ignored_ranges_fetch_whole_blob() {
     let dir = tempfile::tempdir().unwrap();
     let fake = Fake { ignores_ranges: true, ..Fake::default() };
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), fake), large());
     let blob = fixture.open(&sample);
     sample.check(&blob, sample.chunks[9].plain.clone());
-    eventually("all is there", || blob.is_ready(0..sample.len()));
+    eventually("the blob is cached", || blob.is_ready(0..sample.len()));
     assert!(of(&fixture, Urgency::Prefetch).len() <= 2, "before and after the chunk that was there already");
 }

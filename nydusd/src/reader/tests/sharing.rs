@@ -1,9 +1,9 @@
-//! Images and processes that share a directory, whether they agree or not.
+//! Images and processes that share a cache directory.
 
 use super::fake::Fake;
 use super::*;
 
-/// An image that finds other bytes at chunk 2's place: the same length, out of chunk 4.
+/// Returns an image with different content in chunk 2.
 fn contradicting(sample: &Sample) -> Sample {
     let mut other = sample.clone();
     let bytes: Vec<u8> = (0..5000).map(|at| (at % 251) as u8 | 1).collect();
@@ -21,7 +21,7 @@ fn contradicting(sample: &Sample) -> Sample {
 }
 
 #[test]
-fn images_share_the_chunks_that_they_agree_on() {
+fn images_share_equal_chunks() {
     let dir = tempfile::tempdir().unwrap();
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
     let first = fixture.try_open(&sample, ChunkTable::new(sample.chunks[..5].to_vec())).unwrap();
@@ -30,7 +30,7 @@ fn images_share_the_chunks_that_they_agree_on() {
     assert!(second.is_ready(sample.chunks[3].plain.start..sample.chunks[4].plain.end));
     assert!(!second.is_ready(sample.chunks[5].plain.clone()));
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2);
-    // Through the map, after the first image has gone.
+    // Shared through the chunk map, after the first image is closed.
     drop(first);
     sample.check(&second, sample.chunks[3].plain.start..sample.len());
     let requests = fixture.requests();
@@ -39,7 +39,7 @@ fn images_share_the_chunks_that_they_agree_on() {
 }
 
 #[test]
-fn an_image_that_contradicts_another_neither_poisons_nor_is_poisoned() {
+fn conflicting_images_are_isolated() {
     let dir = tempfile::tempdir().unwrap();
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
     let other = contradicting(&sample);
@@ -52,7 +52,7 @@ fn an_image_that_contradicts_another_neither_poisons_nor_is_poisoned() {
 }
 
 #[test]
-fn an_image_that_contradicts_one_that_has_gone_takes_its_place() {
+fn conflicting_records_are_replaced() {
     for killed in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let sample = Sample::small();
@@ -69,11 +69,11 @@ fn an_image_that_contradicts_one_that_has_gone_takes_its_place() {
 }
 
 #[test]
-fn in_one_process_too_the_map_does_not_speak_for_an_image_that_has_gone() {
+fn conflicting_records_are_replaced_while_open() {
     let dir = tempfile::tempdir().unwrap();
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
     let other = contradicting(&sample);
-    // Keeps the cache alive and says nothing about the chunk in question.
+    // Keeps the cache open, without the conflicting chunk.
     let bystander = fixture.try_open(&sample, ChunkTable::new(sample.chunks[..1].to_vec())).unwrap();
     for image in [&sample, &other, &sample, &other] {
         let blob = fixture.open(image);
@@ -83,7 +83,7 @@ fn in_one_process_too_the_map_does_not_speak_for_an_image_that_has_gone() {
 }
 
 #[test]
-fn a_second_process_gets_a_copy_of_its_own_and_a_later_one_the_first() {
+fn second_process_gets_separate_copy() {
     let dir = tempfile::tempdir().unwrap();
     let sample = Sample::small();
     let (a, b) =
@@ -105,7 +105,7 @@ fn a_second_process_gets_a_copy_of_its_own_and_a_later_one_the_first() {
 }
 
 #[test]
-fn a_process_that_takes_a_moment_to_die_is_waited_for() {
+fn lock_of_dying_process_is_awaited() {
     let dir = tempfile::tempdir().unwrap();
     let sample = Sample::small();
     let a = Fixture::new(dir.path(), exact(), Fake::default());
@@ -124,7 +124,7 @@ fn a_process_that_takes_a_moment_to_die_is_waited_for() {
 }
 
 #[test]
-fn a_file_of_another_program_is_neither_believed_nor_shortened() {
+fn foreign_file_is_verified_not_truncated() {
     let dir = tempfile::tempdir().unwrap();
     let sample = Sample::small();
     let path = dir.path().join(format!("{}.blob.data", sample.info.id));

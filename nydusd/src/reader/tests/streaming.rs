@@ -1,4 +1,4 @@
-//! What a start is expected to read, and how it shares the link with readers.
+//! Startup prefetch, related files and their share of the link.
 
 use futures::FutureExt;
 use nydus_registry::Urgency;
@@ -20,14 +20,14 @@ fn gated() -> Fake {
     Fake { gate: Some(Semaphore::new(0)), ..Fake::default() }
 }
 
-/// Polls without a thread of its own, so that the future has done all that it can.
+/// Polls a future until it can make no more progress.
 fn advance(fixture: &Fixture, future: &mut (impl Future + Unpin)) {
     let _runtime = fixture.runtime().enter();
     assert!((0..100).all(|_| (&mut *future).now_or_never().is_none()));
 }
 
 #[test]
-fn a_start_is_streamed_in_its_order_and_hits_and_unused_bytes_are_counted() {
+fn startup_is_ordered_and_counted() {
     let dir = tempfile::tempdir().unwrap();
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), large());
     let blob = fixture.open(&sample);
@@ -56,7 +56,7 @@ fn a_start_is_streamed_in_its_order_and_hits_and_unused_bytes_are_counted() {
 }
 
 #[test]
-fn prefetch_has_one_mebibyte_on_the_way_while_a_reader_waits() {
+fn waiting_reader_throttles_prefetch() {
     let dir = tempfile::tempdir().unwrap();
     let options = Options { amplify: 1 << 20, ..exact() };
     let (fixture, sample) = (Fixture::new(dir.path(), options, gated()), large());
@@ -74,7 +74,7 @@ fn prefetch_has_one_mebibyte_on_the_way_while_a_reader_waits() {
 }
 
 #[test]
-fn the_stream_continues_where_a_reader_has_overtaken_it_and_yields_when_it_is_wrong() {
+fn startup_follows_overtaking_reader() {
     let dir = tempfile::tempdir().unwrap();
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), gated()), Sample::new(5, &[1 << 20; 13]));
     let (blob, forecast) = (fixture.open(&sample), &fixture.store.prefetcher.forecast);
@@ -91,7 +91,7 @@ fn the_stream_continues_where_a_reader_has_overtaken_it_and_yields_when_it_is_wr
 }
 
 #[test]
-fn a_mirror_that_fetches_whole_pieces_is_asked_for_few_at_once() {
+fn whole_pieces_limit_concurrency() {
     let sample = Sample::new(5, &[[100, 900_000, 900_000, 900_000, 900_000]; 6].concat());
     for (whole_pieces, at_once) in [(true, 4), (false, 6)] {
         let dir = tempfile::tempdir().unwrap();
@@ -103,7 +103,7 @@ fn a_mirror_that_fetches_whole_pieces_is_asked_for_few_at_once() {
 }
 
 #[test]
-fn a_chunk_is_served_before_the_rest_of_its_request_has_arrived() {
+fn chunks_are_served_as_they_arrive() {
     let dir = tempfile::tempdir().unwrap();
     let (fixture, sample) =
         (Fixture::new(dir.path(), Options { amplify: 1 << 20, ..exact() }, Fake::default()), large());
@@ -111,14 +111,14 @@ fn a_chunk_is_served_before_the_rest_of_its_request_has_arrived() {
     *fixture.fake.faults.lock().unwrap() = vec![Fault::Stall];
     let ahead = blob.clone();
     fixture.runtime().spawn(async move { ahead.prefetch(0..5).await });
-    eventually("the first chunks are there", || blob.is_ready(0..sample.chunks[3].plain.end));
+    eventually("the first chunks are cached", || blob.is_ready(0..sample.chunks[3].plain.end));
     sample.check(&blob, sample.chunks[3].plain.clone());
     assert!(!blob.is_ready(sample.chunks[4].plain.clone()));
     assert_eq!(fixture.requests(), 1);
 }
 
 #[test]
-fn bytes_of_an_attempt_that_failed_are_never_served_with_or_without_digests() {
+fn failed_attempt_is_never_served() {
     for has_digests in [true, false] {
         let dir = tempfile::tempdir().unwrap();
         let (fixture, mut sample) =
@@ -132,7 +132,7 @@ fn bytes_of_an_attempt_that_failed_are_never_served_with_or_without_digests() {
 }
 
 #[test]
-fn the_cap_of_a_profile_counts_the_gaps_between_its_chunks() {
+fn startup_cap_counts_gaps() {
     let dir = tempfile::tempdir().unwrap();
     let (fixture, sample) =
         (Fixture::new(dir.path(), exact(), Fake::default()), Sample::new(3, &[[10, 16_000]; 200].concat()));
@@ -144,7 +144,7 @@ fn the_cap_of_a_profile_counts_the_gaps_between_its_chunks() {
 }
 
 #[test]
-fn related_files_stay_within_their_budget_and_do_not_count_as_read() {
+fn related_files_respect_budget() {
     let dir = tempfile::tempdir().unwrap();
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), large());
     let (blob, fetcher) =
@@ -159,7 +159,7 @@ fn related_files_stay_within_their_budget_and_do_not_count_as_read() {
 }
 
 #[test]
-fn a_file_ends_with_its_first_short_chunk() {
+fn short_chunk_ends_file() {
     let dir = tempfile::tempdir().unwrap();
     let fixture = Fixture::new(dir.path(), exact(), Fake::default());
     let blob = fixture.open(&Sample::new(3, &[8192, 8192, 100, 8192, 512]));
