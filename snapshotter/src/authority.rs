@@ -1,8 +1,8 @@
-//! Callers whose `:authority` is no authority.
+//! Accepts gRPC clients that send an invalid `:authority`.
 //!
-//! gRPC's C core, which programs in C++ and Python use, writes the path of a Unix socket there with `%2F` for each slash. The HTTP
-//! library below tonic resets such a call as malformed. Nobody here reads the authority, so on the way in its percent signs
-//! become dots; lengths stay, and so do all other bytes.
+//! gRPC's C core, which C++ and Python programs use, sends the path of a Unix socket with `%2F` for each slash. The HTTP library below
+//! tonic resets such a call as malformed. The server ignores the authority, so its percent signs are replaced by dots on input. All lengths
+//! and other bytes are unchanged.
 
 use std::collections::VecDeque;
 use std::io::{self, Read as _};
@@ -13,24 +13,24 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::UnixStream;
 use tonic::transport::server::{Connected, UdsConnectInfo};
 
-/// Bytes with which a client opens a connection, before its first frame.
+/// The connection preface, which precedes a client's first frame.
 const PREFACE: usize = 24;
 
-/// Bytes before a frame's payload: 3 of length, type, flags, 4 of stream.
+/// A frame header: length (3 bytes), type, flags, stream (4 bytes).
 const HEAD: usize = 9;
 
-/// Longest payload, in bytes, that a client may send unless it is told otherwise, which our server never does.
+/// HTTP/2's default limit for a frame's payload, which this server never raises.
 const LONGEST: usize = 1 << 14;
 
-/// The frame type HEADERS, and its flags that put bytes before the header block.
+/// The frame type HEADERS, and its flags that add bytes before the header block.
 const HEADERS: u8 = 1;
 const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
 
-/// Place of `:authority` in the static table of headers (RFC 7541, appendix A).
+/// Index of `:authority` in the static table (RFC 7541, appendix A).
 const AUTHORITY: usize = 1;
 
-/// A connection from any gRPC client.
+/// A client connection whose `:authority` headers are sanitized.
 #[derive(Debug)]
 pub struct Connection {
     inner: UnixStream,
@@ -39,7 +39,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Serves the caller behind `inner`.
+    /// Wraps an accepted connection.
     pub fn new(inner: UnixStream) -> Self {
         Self { inner, frames: Frames::default(), mended: VecDeque::new() }
     }
@@ -85,12 +85,12 @@ impl AsyncWrite for Connection {
     }
 }
 
-/// What has been seen of a client's frames.
+/// Parser state for a client's frames.
 #[derive(Debug)]
 struct Frames {
-    /// Bytes that go by unread.
+    /// Bytes to forward without parsing.
     pass: usize,
-    /// A frame's head, or a HEADERS frame, that has not come whole.
+    /// An incomplete frame header or HEADERS frame.
     held: Vec<u8>,
 }
 
@@ -101,7 +101,7 @@ impl Default for Frames {
 }
 
 impl Frames {
-    /// Moves `read` to `mended`, but for the start of a frame whose rest has to come first.
+    /// Appends `read` to `mended`, but buffers an incomplete frame header or HEADERS frame.
     fn mend(&mut self, mut read: &[u8], mended: &mut VecDeque<u8>) {
         while !read.is_empty() {
             if self.pass > 0 {
@@ -122,12 +122,12 @@ impl Frames {
         }
     }
 
-    /// Bytes of the frame's payload, once its head is there.
+    /// Requires a complete frame header.
     fn payload(&self) -> usize {
         self.held[..3].iter().fold(0, |length, &byte| length << 8 | usize::from(byte))
     }
 
-    /// Bytes to hold before they can go on.
+    /// Returns how many bytes must be buffered before they can be forwarded.
     fn whole(&self) -> usize {
         // A longer frame ends the connection anyway.
         let headers = self.held.len() >= HEAD && self.held[3] == HEADERS && self.payload() <= LONGEST;
@@ -135,7 +135,7 @@ impl Frames {
     }
 }
 
-/// Takes as many bytes as there are, but no more than are `wanted`.
+/// Takes up to `wanted` bytes, and subtracts them from it.
 fn take<'a>(read: &mut &'a [u8], wanted: &mut usize) -> &'a [u8] {
     let (taken, rest) = read.split_at(read.len().min(*wanted));
     *read = rest;
@@ -143,7 +143,7 @@ fn take<'a>(read: &mut &'a [u8], wanted: &mut usize) -> &'a [u8] {
     taken
 }
 
-/// Mends a HEADERS frame's payload. What cannot be followed is left to those who decode it.
+/// Sanitizes a HEADERS payload. Malformed input is left to the HTTP library.
 fn mend_headers(flags: u8, payload: &mut [u8]) {
     let before = usize::from(flags & PADDED != 0) + if flags & PRIORITY != 0 { 5 } else { 0 };
     let mut at = before;
@@ -161,9 +161,8 @@ fn mend_headers(flags: u8, payload: &mut [u8]) {
 
 /// One entry of a header block (RFC 7541, section 6).
 struct Header {
-    /// Where the value lies if this is `:authority`, written out and not in Huffman's code.
+    /// The range of the value, if this is a literal `:authority` without Huffman coding.
     authority: Option<std::ops::Range<usize>>,
-    /// Where the next entry begins.
     end: usize,
 }
 
@@ -208,7 +207,7 @@ impl Text {
     }
 }
 
-/// The integer in the low `prefix` bits at `at` and after them, and where it ends (RFC 7541, section 5.1).
+/// Decodes the integer with a `prefix`-bit prefix at `at`, and returns it with its end (RFC 7541, section 5.1).
 fn integer(block: &[u8], mut at: usize, prefix: u32) -> Option<(usize, usize)> {
     let most = (1 << prefix) - 1;
     let mut value = usize::from(*block.get(at)?) & most;
@@ -216,7 +215,7 @@ fn integer(block: &[u8], mut at: usize, prefix: u32) -> Option<(usize, usize)> {
     if value < most {
         return Some((value, at));
     }
-    // Nothing in a frame is longer than three such bytes say.
+    // Three continuation bytes cover any length within a frame.
     for shift in [0, 7, 14] {
         let byte = usize::from(*block.get(at)?);
         at += 1;
@@ -253,7 +252,8 @@ mod tests {
         [&[b'%'; PREFACE], frames].concat()
     }
 
-    /// `:path` by name, `:authority` as `start` writes its name, `:method POST` by index and a header that has a percent sign.
+    /// A header block: a literal `:path`, `:authority` with its name encoded as `start`, an indexed `:method POST`, and a header with a
+    /// percent sign.
     fn block(start: &[u8], authority: &[u8]) -> Vec<u8> {
         [
             &b"\x40\x05:path\x02/%"[..],

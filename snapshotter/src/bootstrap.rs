@@ -1,4 +1,4 @@
-//! The metadata file that containerd unpacked into a bootstrap snapshot.
+//! Finds and checks the bootstrap that containerd unpacked into a snapshot.
 
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
@@ -6,64 +6,62 @@ use std::path::{Path, PathBuf};
 use nydus_rafs::bootstrap::{Bootstrap, FormatError, HEAD_SIZE, MAX_SIZE};
 use nydus_registry::input;
 
-/// Where it usually is.
+/// The usual path of a bootstrap in its layer.
 pub const PLACE: &str = "image/image.boot";
 
-/// Where it may be.
 const PLACES: [&str; 2] = [PLACE, "image.boot"];
 
-/// Where a version 6 superblock begins, and how.
+/// Offset and magic number of a RAFS v6 superblock.
 const V6_AT: usize = 1024;
 const V6_MAGIC: [u8; 4] = 0xE0F5_E1E2_u32.to_le_bytes();
 
-/// How a version 5 superblock begins.
 const V5_MAGIC: [u8; 4] = 0x5241_4653_u32.to_le_bytes();
 
-/// Version 6 files are made of blocks of this size.
+/// The size of a v6 bootstrap is a multiple of this.
 const V6_BLOCK: u64 = 4096;
 
-/// Why a snapshot has no metadata to mount.
+/// A snapshot has no mountable bootstrap.
 #[derive(Debug, thiserror::Error)]
 pub enum BootstrapError {
-    /// There is none.
+    /// The file does not exist.
     #[error("there is neither image/image.boot nor image.boot in {}: remove the image and pull it again", in_dir.display())]
     Missing {
-        /// Where it was looked for.
+        /// The directory that was searched.
         in_dir: PathBuf,
     },
-    /// There is something else.
+    /// The file is not a complete bootstrap.
     #[error("{} is not a complete RAFS bootstrap ({why}): remove the image and pull it again", path.display())]
     Incomplete {
         /// The file.
         path: PathBuf,
-        /// What is wrong.
+        /// The failed check.
         why: &'static str,
     },
-    /// It cannot be read.
+    /// The file cannot be read.
     #[error("reading {}: {source}", path.display())]
     Io {
         /// The file.
         path: PathBuf,
-        /// The system's answer.
+        /// The cause.
         source: io::Error,
     },
 }
 
-/// A bootstrap that looks complete.
+/// A bootstrap that passed the checks.
 #[derive(Debug)]
 pub struct Found {
     /// The file.
     pub path: PathBuf,
-    /// Ids of its blobs; `None` if our reader cannot tell.
+    /// The IDs of its blobs; `None` if they cannot be parsed.
     pub blobs: Option<Vec<String>>,
 }
 
-/// Finds the bootstrap below `upper`, the files of a bootstrap snapshot.
+/// Finds the bootstrap in `upper`, the directory of a bootstrap snapshot.
 ///
-/// The snapshot is committed, so nobody writes the file any more; it can be incomplete only after a power cut.
+/// A committed snapshot is immutable, so the file can be incomplete only after a power cut.
 ///
 /// # Errors
-/// When there is none, or not a whole one.
+/// If the bootstrap is missing or incomplete.
 pub fn find(upper: &Path) -> Result<Found, BootstrapError> {
     for place in PLACES {
         let path = upper.join(place);
@@ -73,7 +71,7 @@ pub fn find(upper: &Path) -> Result<Found, BootstrapError> {
             Err(source) => return Err(BootstrapError::Io { path, source }),
         };
         let top = upper.canonicalize().map_err(|source| BootstrapError::Io { path: upper.to_owned(), source })?;
-        // The layer is untrusted, and its links are followed as root on the host.
+        // The layer is untrusted, and its symlinks are followed as root on the host.
         if !resolved.starts_with(top) {
             return Err(BootstrapError::Incomplete { path, why: "it is a link that leaves its layer" });
         }
@@ -83,7 +81,7 @@ pub fn find(upper: &Path) -> Result<Found, BootstrapError> {
     Err(BootstrapError::Missing { in_dir: upper.to_path_buf() })
 }
 
-/// Checks kind, size and magic of a bootstrap, and reads no more of it than the list of its blobs needs.
+/// Checks file type, size and magic number, and reads only as much as the blob table needs.
 fn blobs(path: &Path) -> Result<Option<Vec<String>>, BootstrapError> {
     let failed = |source| BootstrapError::Io { path: path.to_owned(), source };
     let (file, size) = input::open(path).map_err(failed)?;
@@ -98,13 +96,13 @@ fn blobs(path: &Path) -> Result<Option<Vec<String>>, BootstrapError> {
         file.read_to_end(&mut bytes).map_err(failed)?;
         blobs = list(&bytes);
     }
-    // What our reader does not know yet is for nydusd to judge; then only the cache is kept longer.
+    // nydusd may support a format that this parser does not. Unknown blobs only delay cache cleanup.
     Ok(blobs
         .inspect_err(|error| tracing::debug!(path = %path.display(), %error, "cannot list the blobs of an image"))
         .ok())
 }
 
-/// Judges a file of `size` bytes by its beginning.
+/// Checks a file's size and first bytes.
 fn complete(bytes: &[u8], size: u64) -> Result<(), &'static str> {
     if size > MAX_SIZE {
         return Err("it is larger than the limit of 2 GiB");

@@ -1,8 +1,8 @@
-//! Cached blobs that nobody wants any more.
+//! Deletes unused blobs from nydusd's cache.
 //!
-//! nydusd keeps what it fetched in files named `<blob id>` plus an ending. A blob is wanted by images that are mounted and by
-//! data layers that are recorded. In a directory below our root everything else goes; a directory that the operator named may
-//! serve other programs too, so there only blobs go that we ourselves once wanted.
+//! Cache files are named `<blob id>` plus a suffix. A blob is in use while a mounted image or a recorded data layer refers to it. In a
+//! directory below the root, all other blobs are deleted. A directory elsewhere may be shared with other programs, so there only blobs that
+//! this snapshotter once used are deleted.
 
 use std::collections::HashSet;
 use std::fs;
@@ -25,17 +25,17 @@ pub struct Cache {
 }
 
 impl Cache {
-    /// The blobs in `directory`; `ours` if nobody else puts files there.
+    /// Manages `directory`, which is `ours` if no other program writes to it.
     pub fn new(directory: PathBuf, ours: bool) -> Self {
         Self { directory, ours, deleted: AtomicU64::new(0), failed: AtomicU64::new(0) }
     }
 
-    /// How many files were deleted, and how many could not be, since the start.
+    /// Returns the numbers of deleted files and of failed deletions since the start.
     pub fn counts(&self) -> (u64, u64) {
         (self.deleted.load(Ordering::Relaxed), self.failed.load(Ordering::Relaxed))
     }
 
-    /// The space that all files of one blob take.
+    /// Returns the disk usage of one blob's files.
     pub fn usage(&self, blob: &str) -> Usage {
         let mut usage = Usage::default();
         for (name, entry) in self.files() {
@@ -48,18 +48,18 @@ impl Cache {
         usage
     }
 
-    /// The space that all files take, in bytes.
+    /// Returns the disk usage of all files, in bytes.
     pub fn total(&self) -> u64 {
         self.files().filter_map(|(_, entry)| entry.metadata().ok()).map(|found| found.blocks() * 512).sum()
     }
 
-    /// Deletes the files of blobs that nobody wants.
+    /// Deletes the files of unused blobs.
     ///
     /// # Errors
-    /// When the records cannot be read. A file that cannot be deleted is tried again next time.
+    /// If the database cannot be read. A failed deletion is retried by the next call.
     pub fn reclaim(&self, meta: &Meta) -> Result<(), SnapshotError> {
-        // Under the lock of the records: an image that is about to be mounted has either recorded its blobs or will find
-        // its files gone before it opens them.
+        // Under the database lock, an image that is about to be mounted has either recorded its blobs, or opens their files only after the
+        // deletion.
         meta.frozen(|frozen| {
             let Some(wanted) = wanted(frozen) else {
                 tracing::warn!("cache cleanup skipped: cannot list the blobs of a mounted image");
@@ -97,7 +97,7 @@ impl Cache {
     }
 }
 
-/// Ids of the blobs that something wants; `None` when that cannot be known.
+/// Returns the IDs of the blobs in use; `None` if those of an image are unknown.
 fn wanted(frozen: &Frozen) -> Option<HashSet<String>> {
     let mut wanted: HashSet<String> =
         frozen.records.iter().filter_map(|record| labels::data_blob(&record.labels)).collect();
@@ -107,7 +107,7 @@ fn wanted(frozen: &Frozen) -> Option<HashSet<String>> {
     Some(wanted)
 }
 
-/// The blob that a cache file belongs to: 64 hexadecimal digits, then nothing or an ending.
+/// Returns the blob ID in a cache file's name: 64 hex digits and an optional suffix.
 fn blob_of(name: &str) -> Option<&str> {
     let id = name.get(..64)?;
     let hex = id.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));

@@ -1,4 +1,4 @@
-//! The command line of `containerd-nydus-grpc`, as old guides write it.
+//! The command line of `containerd-nydus-grpc`, including the flags of older upstream releases.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -53,7 +53,7 @@ pub struct Cli {
 struct Retired {
     name: &'static str,
     takes_value: bool,
-    /// What it is called now, if it still means something.
+    /// The flag that replaces it, if any.
     now: Option<&'static str>,
 }
 
@@ -82,10 +82,10 @@ const RETIRED: [Retired; 18] = [
     retired("gc-period", true, None),
 ];
 
-/// Puts flags into the usual form that are written as for a program in Go, retired ones included.
+/// Rewrites Go-style flags, retired ones included, into the form that clap parses.
 ///
 /// # Errors
-/// What is wrong with one that is on or off.
+/// If a boolean flag has an invalid value.
 pub fn as_in_go(args: impl IntoIterator<Item = OsString>) -> Result<Vec<OsString>, String> {
     let command = Cli::command();
     go_flags::normalized(args, |word| {
@@ -106,7 +106,7 @@ pub fn as_in_go(args: impl IntoIterator<Item = OsString>) -> Result<Vec<OsString
     })
 }
 
-/// Takes retired flags out of `args`, replacing those that have a new name, and tells one warning for each.
+/// Removes or replaces the retired flags in `args`, and returns a warning for each.
 pub fn without_retired(args: impl IntoIterator<Item = OsString>) -> (Vec<OsString>, Vec<String>) {
     let mut kept = Vec::new();
     let mut warnings = Vec::new();

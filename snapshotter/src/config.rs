@@ -1,7 +1,6 @@
-//! What the snapshotter is told: flags, then config.toml, then defaults.
+//! The configuration. Flags override config.toml, which overrides the defaults.
 //!
-//! The file is the one of the program we replace, so keys that we do not know are named and passed over; a wrong type or a
-//! value that cannot be followed stops the start.
+//! The file has the upstream snapshotter's format. An unknown key causes a warning; a wrong type or an unsupported value is an error.
 
 use std::path::{Path, PathBuf};
 
@@ -18,17 +17,17 @@ mod keys;
 
 use keys::Keys;
 
-/// Chosen by the replaced program because CRI before 2.0 reports the image file system from there.
+/// Upstream's default: CRI before containerd 2.0 reports the image file system from this path.
 const ROOT: &str = "/var/lib/containerd/io.containerd.snapshotter.v1.nydus";
 const ADDRESS: &str = "/run/containerd-nydus/containerd-nydus-grpc.sock";
 const SYSTEM_ADDRESS: &str = "/run/containerd-nydus/system.sock";
 const NYDUSD_CONFIG: &str = "/etc/nydus/nydusd-config.json";
-/// containerd's own socket.
+/// containerd's default socket.
 const IMAGE_SERVICE: &str = "/run/containerd/containerd.sock";
-/// As the replaced program: in MB.
+/// Upstream's default, in MB.
 const LOG_ROTATION: u64 = 100;
 
-/// Why there is no configuration.
+/// The configuration cannot be loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file cannot be read.
@@ -36,40 +35,40 @@ pub enum ConfigError {
     Read {
         /// The file.
         path: PathBuf,
-        /// The system's answer.
+        /// The cause.
         #[source]
         source: std::io::Error,
     },
-    /// It is not TOML.
+    /// The file is not valid TOML.
     #[error("{} is not valid TOML", path.display())]
     Syntax {
         /// The file.
         path: PathBuf,
-        /// Where and why.
+        /// The parser's error.
         #[source]
         source: Box<toml::de::Error>,
     },
-    /// A key holds the wrong kind of value.
+    /// A value has the wrong type.
     #[error("key {key} must be {wanted}, found {got}")]
     Type {
         /// The key.
         key: String,
-        /// What it must be.
+        /// The expected type.
         wanted: &'static str,
-        /// What it is.
+        /// The actual type.
         got: &'static str,
     },
-    /// A key or flag holds a value that cannot be followed.
+    /// A key or flag has an invalid or unsupported value.
     #[error("{key}: {why}")]
     Value {
         /// The key or flag.
         key: String,
-        /// What to do about it.
+        /// The problem and its fix.
         why: String,
     },
 }
 
-/// Where the log goes.
+/// The log destination.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LogTo {
     /// Standard output.
@@ -78,7 +77,7 @@ pub enum LogTo {
     Directory(PathBuf),
 }
 
-/// The configuration, resolved.
+/// The resolved configuration.
 #[derive(Debug, Clone)]
 pub struct Config {
     /// Directory of all state.
@@ -87,43 +86,43 @@ pub struct Config {
     pub address: PathBuf,
     /// Owner of that socket.
     pub owner: SocketOwner,
-    /// Where the log goes.
+    /// The log destination.
     pub log_to: LogTo,
     /// `trace` to `error`.
     pub log_level: tracing::Level,
     /// Template of nydusd's configuration.
     pub template: PathBuf,
-    /// The nydusd program, as named; `None`: to be looked for.
+    /// The nydusd program; `None` searches the default locations.
     pub nydusd: Option<PathBuf>,
-    /// The nydus-image program, as named; `None`: to be looked for.
+    /// The nydus-image program; `None` searches the default locations.
     pub nydus_image: Option<PathBuf>,
     /// Whether eStargz layers are read lazily.
     pub estargz: bool,
-    /// How images are spread over daemons.
+    /// How images are assigned to daemons.
     pub mode: Mode,
-    /// What happens after a daemon's death.
+    /// The policy for a daemon that dies.
     pub recovery: Recovery,
-    /// nydusd's threads.
+    /// The number of nydusd's FUSE threads.
     pub threads: Option<u32>,
-    /// nydusd's log rotation, MB.
+    /// The size at which nydusd rotates its log, in MB.
     pub log_rotation: u64,
-    /// Whether daemons end with us.
+    /// Whether daemons stop with the snapshotter.
     pub end_on_close: bool,
-    /// Where metrics are served, `host:port`.
+    /// The `host:port` of the metrics endpoint.
     pub metrics: Option<String>,
-    /// Where the system API is served.
+    /// The socket of the system API.
     pub system: Option<(PathBuf, SocketOwner)>,
     /// Whether every overlay is mounted `volatile`.
     pub volatile: bool,
-    /// Where blobs are cached; `None`: where the template says.
+    /// The blob cache directory; `None` uses the template's.
     pub cache: Option<PathBuf>,
-    /// Whether registries' certificates go unchecked.
+    /// Whether to skip the verification of registry certificates.
     pub skip_verify: bool,
     /// containerd's socket, if kubelet's image service is served.
     pub image_service: Option<PathBuf>,
 }
 
-/// The configuration and what came later: programs may name all fields of [`Config`].
+/// [`Config`] plus further keys. A new field there would break callers that use a struct literal.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Settings {
@@ -131,9 +130,9 @@ pub struct Settings {
     pub config: Config,
     /// Whether removing a snapshot waits until its space is free.
     pub sync_remove: bool,
-    /// kubelet's file of credential providers, and where their programs are.
+    /// kubelet's credential provider configuration, and the directory of the providers.
     pub providers: Option<[PathBuf; 2]>,
-    /// containerd's socket; `None`: that of the process that calls.
+    /// containerd's socket; `None` finds it from the calling process.
     pub(crate) containerd: Option<PathBuf>,
 }
 
@@ -144,10 +143,10 @@ impl From<Config> for Settings {
 }
 
 impl Settings {
-    /// As [`Config::load`].
+    /// Like [`Config::load`].
     ///
     /// # Errors
-    /// When a key or flag cannot be followed.
+    /// If a key or flag is invalid.
     pub fn load(cli: &Cli) -> Result<(Self, Vec<String>), ConfigError> {
         let Some(path) = &cli.config else { return Config::resolve(cli, Table::new()) };
         let text = input::read_text(path, input::MAX_CONFIG)
@@ -155,10 +154,10 @@ impl Settings {
         Self::parse(&text, path, cli)
     }
 
-    /// As [`Config::parse`].
+    /// Like [`Config::parse`].
     ///
     /// # Errors
-    /// When a key or flag cannot be followed.
+    /// If a key or flag is invalid.
     pub fn parse(text: &str, path: &Path, cli: &Cli) -> Result<(Self, Vec<String>), ConfigError> {
         let table: Table = from_toml(text)
             .map_err(|source| ConfigError::Syntax { path: path.to_owned(), source: Box::new(source) })?;
@@ -170,18 +169,18 @@ impl Settings {
 }
 
 impl Config {
-    /// Reads the file that `cli` names, if any, and lets flags override it; returns warnings for a log that is not open yet.
+    /// Reads the file that `cli` names, if any, and applies the flags. Warnings are returned because the log is not open yet.
     ///
     /// # Errors
-    /// When a key or flag cannot be followed.
+    /// If a key or flag is invalid.
     pub fn load(cli: &Cli) -> Result<(Self, Vec<String>), ConfigError> {
         Settings::load(cli).map(|(settings, warnings)| (settings.config, warnings))
     }
 
-    /// As [`Config::load`], of a file's text; `path` is for messages.
+    /// Like [`Config::load`], from a file's text. `path` is used in messages.
     ///
     /// # Errors
-    /// When a key or flag cannot be followed.
+    /// If a key or flag is invalid.
     pub fn parse(text: &str, path: &Path, cli: &Cli) -> Result<(Self, Vec<String>), ConfigError> {
         Settings::parse(text, path, cli).map(|(settings, warnings)| (settings.config, warnings))
     }
@@ -217,7 +216,7 @@ impl Config {
             }
         };
         let recovery = match keys.text("daemon.recover_policy") {
-            // Configuration files that people have say "restart", and mean the best that there is.
+            // Existing configurations say "restart"; they get failover too.
             None | Some("restart" | "failover") => Recovery::Restart,
             Some("none") => Recovery::None,
             Some(other) => {
@@ -233,7 +232,7 @@ impl Config {
             Some(other) => return Err(value("daemon.threads_number", format!("{other} is not between 1 and 1024"))),
         };
         let log_rotation = match keys.number("daemon.log_rotation_size") {
-            // Zero is "not given" to the replaced program.
+            // Upstream treats zero as unset.
             None | Some(0) => LOG_ROTATION,
             Some(size) => u64::try_from(size).map_err(|_| value("daemon.log_rotation_size", "must not be negative"))?,
         };
@@ -311,7 +310,7 @@ pub(crate) fn check_root(root: &Path) -> Result<(), ConfigError> {
         return bad("is not an absolute path");
     }
     if root.to_str().is_none_or(|text| text.contains([':', ',', '\\'])) {
-        // Lower directories are a list with colons among options with commas.
+        // Commas separate mount options, and colons separate lower directories.
         return bad("contains a character that is invalid in mount options: use a path without ':', ',' and '\\'");
     }
     let most = Layout::longest_root();
@@ -330,7 +329,7 @@ fn check_socket(key: &str, path: &Path) -> Result<(), ConfigError> {
 
 fn owner(keys: &Keys, user: &str, group: &str) -> Result<SocketOwner, ConfigError> {
     let id = |key: &str| match keys.number(key) {
-        // Zero is "not given" to the replaced program, and root is who we are.
+        // Upstream treats zero as unset, and the snapshotter runs as root anyway.
         None | Some(0) => Ok(None),
         Some(id) => u32::try_from(id).map(Some).map_err(|_| value(key, format!("{id} is not a user or group id"))),
     };
@@ -339,7 +338,7 @@ fn owner(keys: &Keys, user: &str, group: &str) -> Result<SocketOwner, ConfigErro
 
 fn parse_level(text: &str) -> Option<tracing::Level> {
     match text.to_ascii_lowercase().as_str() {
-        // The levels of the replaced program's logger that ours does not have.
+        // Levels of upstream's logger that `tracing` lacks.
         "warning" => Some(tracing::Level::WARN),
         "fatal" | "panic" => Some(tracing::Level::ERROR),
         other => other.parse().ok(),
@@ -350,7 +349,7 @@ fn value(key: impl Into<String>, why: impl Into<String>) -> ConfigError {
     ConfigError::Value { key: key.into(), why: why.into() }
 }
 
-/// Finds a program: as named if that is a path, else beside our own executable, else on `PATH`.
+/// Finds a program: at `name` if that is a path, otherwise next to the executable `own`, then in the directories of `search`.
 pub fn find_program(name: &Path, own: Option<&Path>, search: Option<&std::ffi::OsStr>) -> Option<PathBuf> {
     if name.components().count() > 1 {
         return is_program(name).then(|| name.to_path_buf());

@@ -1,7 +1,6 @@
-//! What nydusd is told about one image.
+//! Builds nydusd's configuration for one image from the operator's template.
 //!
-//! The operator's template says how; the image says which registry and repository. Only what the image decides is filled in,
-//! everything else reaches nydusd as the operator wrote it.
+//! Only the fields that depend on the image, such as registry and repository, are filled in. All others reach nydusd unchanged.
 
 use std::fs;
 use std::io::{self, Write};
@@ -19,13 +18,13 @@ use crate::credentials::{self, Found};
 use crate::keychain::Keychain;
 use crate::labels::{self, Labels, PullSecret};
 
-/// Tells a mirror which registry a request is meant for.
+/// Names the target registry in a request to a mirror.
 pub(crate) const MIRROR_HEADER: &str = "X-Dragonfly-Registry";
 
-/// Why an image has no configuration.
+/// The configuration of an image cannot be built.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigureError {
-    /// The client did not say which image it is.
+    /// The labels have no image reference.
     #[error(
         "cannot determine the image's registry (label {label} is missing), and containerd's content store lacks \
          its blobs: remove the image, then load an archive with all its blobs, pull it with nerdctl, or pull it \
@@ -33,18 +32,18 @@ pub enum ConfigureError {
         label = labels::IMAGE_REF
     )]
     NoReference,
-    /// What the client said does not name an image.
+    /// The image reference is invalid.
     #[error("invalid image reference {text:?}: {why}")]
     BadReference {
-        /// What it said.
+        /// The reference.
         text: String,
-        /// Why not.
+        /// The parser's error.
         why: String,
     },
-    /// The filled-in template is not a configuration.
+    /// The filled-in template is invalid.
     #[error("invalid nydusd template: {0}")]
     Template(#[from] ConfigError),
-    /// The labels cannot be read.
+    /// The labels are invalid.
     #[error(transparent)]
     Labels(#[from] labels::LabelError),
     /// The file cannot be written.
@@ -52,25 +51,27 @@ pub enum ConfigureError {
     Io {
         /// The file.
         path: PathBuf,
-        /// The system's answer.
+        /// The cause.
         source: io::Error,
     },
 }
 
-/// A configuration for one image.
+/// nydusd's configuration for one image.
 #[derive(Debug)]
 pub struct Filled {
-    /// The document, JSON.
+    /// The JSON document.
     pub text: String,
     /// The image's reference, if known.
     pub image: Option<String>,
 }
 
-/// Fills `template` in for the image of bootstrap snapshot `image`. `earlier` is the file of an earlier mount, whose credentials
-/// are used when the pull has none: after a reboot kubelet does not pull again, and a credential helper need not be waited for.
+/// Fills in `template` for the bootstrap snapshot `image`.
+///
+/// If the pull has no credential, that of `earlier`, the file of a previous mount, is used: kubelet does not pull again after a reboot, and
+/// the mount need not wait for a credential helper.
 ///
 /// # Errors
-/// When the image's registry is not known, or the result is not a configuration.
+/// If the image's registry is unknown, or the result is invalid.
 pub fn fill(
     mut template: Template,
     image: u64,
@@ -83,7 +84,7 @@ pub fn fill(
     let layer = labels::parse(labels)?;
     template.set_id(&format!("/{image}"));
     template.set_work_dir(work_dir);
-    // Without a word about it nydusd would fetch whole images; the programs that write templates rely on this.
+    // nydusd's default would fetch whole images; the tools that write templates rely on this override.
     template.default_prefetch_all(false);
     if template.backend_kind() == "registry" {
         let text = layer.image.clone().ok_or(ConfigureError::NoReference)?;
@@ -99,8 +100,7 @@ pub fn fill(
     Ok(Filled { text: template.to_json(), image: layer.image })
 }
 
-/// Points the backend section at the repository of `image`. Returns the template's account if that is for another registry,
-/// and was therefore removed.
+/// Points the backend section at the repository of `image`. Removes and returns the template's credential if it is for another registry.
 pub(crate) fn set_repository(
     template: &mut Template,
     image: &Reference,
@@ -122,7 +122,7 @@ pub(crate) fn set_repository(
     foreign
 }
 
-/// Returns the template with a `localfs` backend of this table in the place of its own.
+/// Returns the template with its backend replaced by a `localfs` backend with this table.
 pub(crate) fn with_local_backend(template: &Template, table: Value) -> Result<Template, ConfigureError> {
     let mut document = template.document().clone();
     match template.resolve()?.config.dialect {
@@ -161,17 +161,15 @@ fn authenticate(
     }
 }
 
-/// The keys of the backend section that say who we are.
+/// The keys of the backend section that hold a credential.
 const ACCOUNT: [&str; 2] = ["auth", "registry_token"];
 
-/// Returns what the backend section says of who we are.
 fn account(template: &Template) -> [Option<String>; 2] {
     let text = |key| template.backend(key)?.as_str().filter(|text| !text.is_empty()).map(str::to_owned);
     ACCOUNT.map(text)
 }
 
-/// Removes the account that the operator wrote down for the registry that the template names, if the image is not from there; returns it.
-/// It is nobody else's business.
+/// Removes and returns the template's credential if the template names another registry than `host`, which must not receive it.
 fn take_foreign_account(template: &mut Template, host: &str) -> Option<[Option<String>; 2]> {
     let own = template.backend("host")?.as_str().filter(|host| !host.is_empty()).map(host_of)?;
     let foreign = account(template);
@@ -182,7 +180,7 @@ fn take_foreign_account(template: &mut Template, host: &str) -> Option<[Option<S
     Some(foreign)
 }
 
-/// Whether the template has an account without saying for which registry: then it is shown to all whose images have no other.
+/// Whether the template has a credential but no `host`. It is then sent to the registry of every image that has no other.
 pub fn account_for_all(template: &Template) -> bool {
     let named = template.backend("host").and_then(|host| host.as_str()).is_some_and(|host| !host.is_empty());
     !named && account(template) != [None, None]
@@ -211,15 +209,15 @@ pub fn credential(template: &Template) -> Option<Found> {
     }
 }
 
-/// Puts a configuration in its place, readable by its owner only.
+/// Writes a configuration file that only its owner can read.
 ///
 /// # Errors
-/// When it cannot be written.
+/// If the file cannot be written.
 pub fn write(path: &Path, text: &str) -> Result<(), ConfigureError> {
     let failed = |source| ConfigureError::Io { path: path.to_path_buf(), source };
     let directory = path.parent().expect("a file of ours has a directory");
     fs::DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(failed)?;
-    // Renamed into place: a kill leaves the old one or the new one.
+    // The rename is atomic: a kill leaves the old file or the new one.
     let fresh = path.with_extension("json.new");
     let mut file =
         fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&fresh).map_err(failed)?;
@@ -303,7 +301,7 @@ mod tests {
         assert_eq!(auth(&all, "other.invalid/a:1"), Some(json!("dTpw")), "it is for those who have no other");
         assert!(account_for_all(&Template::parse(&all).expect("a template")));
         assert!(!account_for_all(&Template::parse(&own).expect("a template")));
-        // An earlier release wrote it down for every image.
+        // An earlier release stored it for every image.
         write(&earlier, &with(r#""host":"other.invalid","auth":"dTpw""#)).expect("written");
         assert_eq!(auth(&own, "other.invalid/a:1"), None);
     }

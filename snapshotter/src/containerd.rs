@@ -13,11 +13,10 @@ use tonic::{Code, Request, Status};
 
 pub(crate) mod sockets;
 
-/// How long one call may take.
 const CALL_LIMIT: Duration = Duration::from_secs(5);
-/// The longest message that containerd sends, in bytes.
+/// containerd's limit for a message, in bytes.
 const MAX_MESSAGE: usize = 16 << 20;
-/// The longest index, manifest or configuration that is read, in bytes; registries accept no longer manifests.
+/// The limit for an index, manifest or configuration, in bytes. Registries accept no larger manifests.
 const MAX_DOCUMENT: i64 = 4 << 20;
 
 #[derive(Clone, PartialEq, Message)]
@@ -99,7 +98,7 @@ struct ReadResponse {
     data: Vec<u8>,
 }
 
-/// A name, and what it stands for.
+/// An image record.
 #[derive(Debug)]
 pub(crate) struct Image {
     pub(crate) name: String,
@@ -114,7 +113,7 @@ pub(crate) struct Target {
     updated_at: Vec<u8>,
 }
 
-/// One containerd. Cheap to clone.
+/// A client of one containerd. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Containerd(Channel);
 
@@ -126,7 +125,7 @@ impl Containerd {
         Self(Endpoint::from_static("http://containerd").connect_with_connector_lazy(connector))
     }
 
-    /// Returns the directory in which the content store has blobs by SHA-256, unless the store is a proxy plugin.
+    /// Returns the content store's directory of SHA-256 blobs, unless the store is a proxy plugin.
     pub(crate) async fn blob_directory(&self) -> Result<Option<PathBuf>, Status> {
         let filters = vec![r#"type=="io.containerd.content.v1""#.to_owned()];
         let found: Vec<Plugins> =
@@ -158,7 +157,7 @@ impl Containerd {
         Ok(found.into_iter().flatten().filter_map(|found| found.info).flat_map(|info| info.labels).collect())
     }
 
-    /// Returns an index, manifest or configuration, cut at [`MAX_DOCUMENT`]; none if it is absent.
+    /// Returns an index, manifest or configuration, truncated to [`MAX_DOCUMENT`]; `None` if it is absent.
     pub(crate) async fn document(&self, namespace: &str, digest: &str) -> Result<Option<Vec<u8>>, Status> {
         let found: Option<Vec<ReadResponse>> = self.content("Read", namespace, digest).await?;
         Ok(found.map(|parts| parts.into_iter().map(|part| part.data).collect::<Vec<_>>().concat()))
@@ -182,7 +181,7 @@ impl Containerd {
     ) -> Result<Option<Vec<A>>, Status> {
         let request = ContentRequest { digest: digest.to_owned(), size: MAX_DOCUMENT };
         match self.call(&format!("content.v1.Content/{method}"), Some(namespace), request).await {
-            // Manifests of other platforms are absent as a rule, and digests in documents are untrusted.
+            // Manifests of other platforms are usually absent, and digests in documents are untrusted.
             Err(status) if matches!(status.code(), Code::NotFound | Code::InvalidArgument) => Ok(None),
             answer => answer.map(Some),
         }

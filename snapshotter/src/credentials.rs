@@ -1,8 +1,8 @@
-//! Who we are to a registry.
+//! Resolves the credential for a registry.
 //!
-//! The labels of the pull come first, then what kubelet pulled with ([`crate::keychain`]), then docker's configuration; the
-//! first answer wins, and none means anonymous. When a registry refuses what an image was mounted with, every answer counts that
-//! was not refused yet. So a mount need not wait for a credential helper that takes its time: nydusd will ask again.
+//! The sources, in order, are the labels of the pull, kubelet's pull secrets ([`super::keychain`]) and Docker's configuration. Without a
+//! match, access is anonymous. If the registry rejects a credential, nydusd requests one that was not rejected yet, so a mount need not
+//! wait for a slow credential helper.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,17 +15,17 @@ use nydus_registry::registry::Reference;
 use crate::keychain::Keychain;
 use crate::labels::PullSecret;
 
-/// How long a mount waits for docker's configuration, which may name a program.
+/// How long a mount waits for a credential helper or provider.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// Credentials in the two forms that nydusd takes.
+/// A credential in one of the two forms that nydusd accepts.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Found {
-    /// A name and password.
+    /// Basic authentication.
     Basic {
-        /// Name.
+        /// The user name.
         user: String,
-        /// Password.
+        /// The password.
         password: String,
     },
     /// A bearer token.
@@ -51,9 +51,7 @@ impl From<&PullSecret> for Found {
     }
 }
 
-/// Looks for credentials for `registry`, a host as image references write it.
-///
-/// May run a credential helper, which is a program: for threads that may block.
+/// Returns the credential for `registry`, a host as written in image references. May block on a credential helper.
 pub fn find(from_labels: Option<&PullSecret>, registry: &str) -> Option<Found> {
     let found = from_labels.map(Found::from).or_else(|| from_docker(registry));
     if found.is_none() {
@@ -65,18 +63,18 @@ pub fn find(from_labels: Option<&PullSecret>, registry: &str) -> Option<Found> {
     found
 }
 
-/// As [`find`], for a mount: what takes long is left to [`find_other`].
+/// Resolves the credential for a mount. The result of a slow helper is left to [`find_other`].
 pub(crate) fn find_soon(from_labels: Option<&PullSecret>, registry: &str) -> Option<Found> {
     from_labels.map(Found::from).or_else(|| soon(registry, PATIENCE, from_docker))
 }
 
-/// Asks kubelet's credential providers, for a mount.
+/// Like [`Self::provided`], but waits only as long as a mount may.
 pub(crate) fn provided_soon(keychain: &Keychain, image: &Reference) -> Option<Found> {
     let (keychain, of) = (keychain.clone(), image.clone());
     soon(image.registry(), PATIENCE, move |_: &str| keychain.provided(&of))
 }
 
-/// Waits for an answer about `registry` for as long as `patience` says, and not at all while one is overdue.
+/// Runs a lookup for `registry` with a timeout. Returns `None` at once while an earlier lookup is overdue.
 fn soon(registry: &str, patience: Duration, ask: impl FnOnce(&str) -> Option<Found> + Send + 'static) -> Option<Found> {
     static OVERDUE: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     fn overdue() -> MutexGuard<'static, BTreeSet<String>> {
@@ -94,7 +92,7 @@ fn soon(registry: &str, patience: Duration, ask: impl FnOnce(&str) -> Option<Fou
         ended.store(true, Ordering::Relaxed);
         overdue.remove(&name);
         drop(overdue);
-        // Nobody listens any more when it took too long.
+        // The receiver is gone after a timeout.
         drop(tell.send(found));
     });
     told.recv_timeout(patience).unwrap_or_else(|_| {
@@ -111,10 +109,9 @@ fn soon(registry: &str, patience: Duration, ask: impl FnOnce(&str) -> Option<Fou
     })
 }
 
-/// Looks for credentials that are none of `refused`: in the labels of pulls, the first first, then in docker's configuration
-/// as it is now.
+/// Returns the first credential that is not in `refused`: from `pulls` in order, then from Docker's current configuration.
 ///
-/// May run a credential helper, as [`find`].
+/// May block on a credential helper.
 pub fn find_other(pulls: &[PullSecret], registry: &str, refused: &[Found]) -> Option<Found> {
     let fresh = |found: &Found| !refused.contains(found);
     pulls.iter().map(Found::from).find(fresh).or_else(|| from_docker(registry).filter(fresh))
@@ -124,7 +121,7 @@ fn from_docker(registry: &str) -> Option<Found> {
     match Credential::from_docker_config(registry) {
         Ok(Credential::Basic { user, password }) => return Some(Found::Basic { user, password }),
         Ok(Credential::Bearer(token)) => return Some(Found::Token(token)),
-        // nydusd gets tokens for it itself.
+        // nydusd exchanges it for access tokens.
         Ok(Credential::Identity(token)) => return Some(Found::Basic { user: IDENTITY.to_owned(), password: token }),
         Ok(Credential::Anonymous) => {}
         Err(error) => tracing::warn!(registry, %error, "cannot read credentials from Docker's configuration"),
@@ -162,7 +159,7 @@ mod tests {
         assert_eq!(soon("hangs.example", forever, hangs), None, "the next one does not wait at all");
         assert_eq!(soon("other.example", forever, quick), quick(""));
         drop(hanging);
-        // Once it has ended it is asked again.
+        // After the helper has exited, lookups run again.
         while soon("hangs.example", forever, quick).is_none() {
             std::thread::yield_now();
         }

@@ -1,16 +1,11 @@
-//! The nydusd processes, and the images that they mount.
+//! The nydusd processes and the images that they mount.
 //!
-//! One daemon serves all images (the default), or each image has its own. The former runs from the start on, and mounts an image as soon as
-//! that is pulled (`ahead`), the latter when the first snapshot on the image is prepared; it stays until its bootstrap snapshot is
-//! removed; containers do not count. Order: the intent is recorded, then
-//! nydusd mounts, then the image is recorded as live; so after a kill at any moment the records name everything that
-//! nydusd may have.
+//! By default one shared daemon runs from the start and mounts each image as soon as it is pulled (`premount`). In dedicated mode, an
+//! image's daemon starts when the first snapshot on the image is prepared. An image stays mounted until its bootstrap snapshot is removed,
+//! with or without containers. If a daemon dies, a successor takes over its mount (`successor`).
 //!
-//! A daemon that dies is taken over from (`successor`), and its mount with all that uses it stays.
-//!
-//! Whoever wants an image that is being mounted joins the one attempt, and waits no longer than 19 seconds; the attempt
-//! goes on, so that a repeat finds it further along. Images of one daemon are mounted beside each other; only its start and its end
-//! are nobody else's time.
+//! Concurrent requests for an image share one mount attempt. Each waits at most 19 seconds; the attempt continues, so a retry finds it
+//! further along. A daemon mounts images concurrently, and only its start and stop are exclusive.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -50,60 +45,59 @@ pub use error::ServeError;
 pub use process::Process;
 pub(crate) use spawn::is_mounted;
 
-/// How long a call waits for its image, the start of nydusd included. The call itself has 20 s, for records and directories
-/// too.
+/// How long a call waits for its image, including the start of nydusd. The whole call, with database and directories, has 20 s.
 const SERVE_LIMIT: Duration = Duration::from_secs(19);
 
-/// How long nydusd may take for one mount or unmount.
+/// The limit for one mount or unmount request to nydusd.
 const API_LIMIT: Duration = Duration::from_secs(5);
 
 /// Name of the daemon that serves all images.
 const SHARED: &str = "shared";
 
-/// How images are spread over daemons.
+/// How images are assigned to daemons.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// One daemon for all.
+    /// One daemon for all images.
     Shared,
-    /// One daemon for each.
+    /// One daemon per image.
     Dedicated,
 }
 
-/// What happens when a daemon dies.
+/// The policy for a daemon that dies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Recovery {
-    /// Another one takes over, and containers only wait. If nobody can, it is started again and its images are mounted again.
+    /// A successor takes over while reads wait. If that fails, the daemon is restarted and its images are remounted.
     Restart,
-    /// Nothing, until somebody wants one of its images.
+    /// The daemon is restarted only when one of its images is requested.
     None,
 }
 
-/// How daemons are run.
+/// The settings of all daemons.
 #[derive(Debug, Clone)]
 pub struct Settings {
     /// The program.
     pub nydusd: PathBuf,
-    /// How images are spread.
+    /// How images are assigned to daemons.
     pub mode: Mode,
-    /// What happens after a death.
+    /// The policy for a daemon that dies.
     pub recovery: Recovery,
-    /// Threads that answer the kernel; `None`: the program's default.
+    /// The number of FUSE threads; `None` uses nydusd's default.
     pub threads: Option<u32>,
-    /// Its log level.
+    /// nydusd's log level.
     pub log_level: String,
-    /// Size in MB after which it begins a new log; 0: never.
+    /// The size at which nydusd rotates its log, in MB; 0 disables rotation.
     pub log_rotation: u64,
-    /// Whether daemons end with us.
+    /// Whether daemons stop with the snapshotter.
     pub end_on_close: bool,
-    /// Where blobs are cached.
+    /// The blob cache directory.
     pub work_dir: PathBuf,
-    /// Whether registries' certificates go unchecked.
+    /// Whether to skip the verification of registry certificates.
     pub skip_verify: bool,
-    /// What kubelet pulled with.
+    /// kubelet's pull secrets.
     pub keychain: Keychain,
 }
 
-/// Owner of the root directory of an image.
+/// UID and GID of an image's root directory.
 type Owner = (u32, u32);
 
 type Attempt = Shared<BoxFuture<'static, Result<Owner, Arc<ServeError>>>>;
@@ -119,15 +113,14 @@ struct Inner {
     settings: Settings,
     template: Template,
     meta: Arc<Meta>,
-    /// Set at start, where images of the other mode may still be mounted.
+    /// Differs from the settings if images of the other mode were still mounted at startup.
     mode: Mutex<Mode>,
-    /// That of the settings, until it is upgraded.
+    /// The program of the settings, or that of the last upgrade.
     program: Mutex<PathBuf>,
     daemons: Mutex<HashMap<String, Arc<Daemon>>>,
     attempts: Mutex<HashMap<u64, Attempt>>,
-    /// Credentials that the registry of an image refused.
+    /// The credentials that the registry rejected, by image.
     refusals: Mutex<HashMap<u64, Vec<Found>>>,
-    /// Credentials that nydusd was given for each of an image's other repositories.
     offers: sources::Offers,
     repositories: Arc<Repositories>,
     plain: Plain,
@@ -136,12 +129,11 @@ struct Inner {
 
 impl std::fmt::Debug for Inner {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // The template may hold credentials, and attempts have nothing to show.
+        // The template may hold credentials.
         f.debug_struct("Daemons").field("settings", &self.settings).finish_non_exhaustive()
     }
 }
 
-/// Whom a daemon serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Serves {
     All,
@@ -155,18 +147,18 @@ struct Daemon {
     serves: Serves,
     mountpoint: PathBuf,
     socket: PathBuf,
-    /// Held by one who starts or ends the daemon, or by all who ask it to mount something.
+    /// Held exclusively to start or stop the daemon, and shared to mount or unmount an image.
     turn: Arc<RwLock<()>>,
     state: Mutex<State>,
 }
 
-/// What we know of it. Locked for moments only.
+/// The mutable state of a daemon. Its lock is held only briefly.
 #[derive(Debug, Default)]
 struct State {
     process: Option<Process>,
     mounted: HashMap<u64, Owner>,
     watched: bool,
-    /// Another program is installed, and could not take over.
+    /// A different program is installed, but could not take over.
     outdated: bool,
 }
 
@@ -175,7 +167,7 @@ impl Daemon {
         self.lock().process.as_ref().is_some_and(Process::alive)
     }
 
-    /// The owner of a mounted image's root, if the image is mounted by a living process.
+    /// Returns the owner of an image's root, if a running process has the image mounted.
     fn serving(&self, image: u64) -> Option<Owner> {
         let state = self.lock();
         let owner = state.mounted.get(&image)?;
@@ -197,23 +189,23 @@ impl Daemon {
     }
 }
 
-/// One line about a daemon, for operators.
+/// The status of a daemon, for the system API and metrics.
 #[derive(Debug, Clone)]
 pub struct Report {
-    /// Its name.
+    /// The daemon's name.
     pub name: String,
-    /// Its process, if it runs.
+    /// Its process ID, if it is running.
     pub pid: Option<i32>,
-    /// Its API.
+    /// Its API socket.
     pub socket: PathBuf,
-    /// Where it mounts.
+    /// Its mountpoint.
     pub mountpoint: PathBuf,
     /// The bootstrap snapshots that it serves.
     pub images: Vec<u64>,
 }
 
 impl Daemons {
-    /// Nothing runs yet; [`Daemons::recover`] finds what ran before.
+    /// Starts nothing; [`Daemons::begin_recovery`] finds the daemons of the previous run.
     pub fn new(layout: Layout, settings: Settings, template: Template, meta: Arc<Meta>) -> Self {
         let (mode, program) = (Mutex::new(settings.mode), Mutex::new(settings.nydusd.clone()));
         let plain = Plain::new(&template, settings.skip_verify);
@@ -236,10 +228,10 @@ impl Daemons {
         Self { inner: Arc::new(inner) }
     }
 
-    /// Makes sure that the image of the bootstrap snapshot `record` is mounted; returns the owner of its root.
+    /// Mounts the image of the bootstrap snapshot `record` if necessary, and returns the owner of its root.
     ///
     /// # Errors
-    /// `Unavailable` when nydusd does not start or it takes more than 19 seconds, else what is wrong with the image.
+    /// `Unavailable` if nydusd does not start or the mount takes more than 19 seconds; otherwise the image's error.
     pub async fn serve(&self, record: &Record) -> Result<Owner, SnapshotError> {
         let image = record.id;
         let refused = self.inner.plain.refuses(&record.labels);
@@ -266,13 +258,12 @@ impl Daemons {
         }
     }
 
-    /// Hears that an image is being pulled: what its registry is can be found out before a container waits for it.
+    /// Starts the TLS probe for an image that is being pulled, so that no container waits for it.
     pub fn expect(&self, image: &str) {
         self.inner.plain.ask(image);
     }
 
-    /// Unmounts the image of a bootstrap snapshot that was removed. What fails is tried again by
-    /// [`Daemons::release_orphans`].
+    /// Unmounts the image of a removed bootstrap snapshot. [`Daemons::release_orphans`] retries after a failure.
     pub async fn release(&self, image: u64) {
         if let Err(error) = self.inner.unmount(image).await {
             tracing::warn!(image, %error, "cannot unmount unused image");
@@ -303,7 +294,7 @@ impl Daemons {
         }
     }
 
-    /// What runs.
+    /// Returns the status of all daemons, sorted by name.
     pub fn report(&self) -> Vec<Report> {
         let daemons = self.inner.daemons.lock().expect("no code panics while it holds this lock");
         let mut reports: Vec<Report> = daemons
@@ -325,7 +316,7 @@ impl Daemons {
         reports
     }
 
-    /// Ends watching; daemons go on, unless they have no image or are to end with us.
+    /// Stops monitoring. Daemons keep running, unless they have no image or `end_on_close` is set.
     pub async fn close(&self) {
         self.inner.closing.cancel();
         let daemons: Vec<_> = {
@@ -345,7 +336,7 @@ impl Daemons {
 }
 
 impl Inner {
-    /// Begins to mount an image, or joins those who do.
+    /// Starts to mount an image, or joins the running attempt.
     fn attempt(self: &Arc<Self>, record: &Record) -> Attempt {
         let image = record.id;
         let mut attempts = self.attempts.lock().expect("no code panics while it holds this lock");
@@ -354,7 +345,7 @@ impl Inner {
         }
         let inner = self.clone();
         let record = record.clone();
-        // A task of its own: it outlives the call that began it.
+        // A separate task, so that it outlives the call that started it.
         let task = tokio::spawn(async move {
             let result = inner.mount(&record).await.map_err(Arc::new);
             inner.attempts.lock().expect("no code panics while it holds this lock").remove(&record.id);
@@ -367,7 +358,7 @@ impl Inner {
         attempt
     }
 
-    /// Whether an image is recorded for a daemon; true if that cannot be found out.
+    /// Whether an image is recorded for the daemon; true if the database cannot be read.
     fn is_used(&self, daemon: &Daemon) -> bool {
         match self.meta.instances() {
             Ok(instances) => instances.iter().any(|instance| instance.daemon == daemon.name),
@@ -394,7 +385,7 @@ impl Inner {
         self.daemons.lock().expect("no code panics while it holds this lock").get(&name).cloned()
     }
 
-    /// The daemon of this name, known from now on.
+    /// Returns the daemon with this name, and registers it if it is new.
     fn daemon(&self, name: &str) -> Arc<Daemon> {
         let mut daemons = self.daemons.lock().expect("no code panics while it holds this lock");
         let known = daemons.entry(name.to_owned()).or_insert_with(|| {

@@ -1,12 +1,12 @@
-//! eStargz layers, read lazily where they lie in the registry.
+//! Indexes eStargz layers for lazy loading.
 //!
-//! Such a layer ends in a table of contents of its own. When containerd prepares one, footer and table are read with two or
-//! three requests, by the way that nydusd will read the chunks, and `nydus-image` makes a bootstrap of the table and the
-//! bootstrap of the layers below. That is a process of its own: a table is a stranger, and what it costs ends with the
-//! process. Every layer's bootstrap is that of the image up to it, so the uppermost is all that nydusd needs.
+//! An eStargz layer ends in a table of contents (TOC). When containerd prepares the layer, footer and TOC are read with two or three
+//! requests, through the backend that nydusd will use. `nydus-image` then builds a bootstrap from the TOC and the bootstrap of the layers
+//! below. It runs as a separate process, because the TOC is untrusted and the resources that it takes end with the process. Each bootstrap
+//! describes the image up to its layer, so nydusd needs only the topmost.
 //!
-//! Only tables are believed that the layer's annotation in the manifest names by their digest; the table names the digests of
-//! all chunks. A layer that cannot be served is unpacked like any other, and one line says why.
+//! A TOC must match the digest in the layer's manifest annotation, and has the digests of all chunks. A layer that cannot be indexed is
+//! unpacked as usual, with one log line for the reason.
 
 use std::fs;
 use std::io;
@@ -23,35 +23,35 @@ use crate::configure::{self, ConfigureError};
 use crate::keychain::Keychain;
 use crate::labels::{Labels, Table};
 
-/// How long a layer may take until it is unpacked instead: a call of containerd waits.
+/// The limit for one layer, during which containerd's call waits. After it, the layer is unpacked.
 const LIMIT: Duration = Duration::from_secs(10);
-/// How long one request may take of that.
+/// The limit for one request.
 const READ_LIMIT: Duration = Duration::from_secs(6);
-/// What is read with the footer, in the hope that the table is in it.
+/// Bytes read from the end of a layer: the footer and, if it is small enough, the TOC.
 const TAIL: u64 = 256 << 10;
 
-/// Why a layer is unpacked instead.
+/// A layer cannot be indexed, and is unpacked instead.
 #[derive(Debug, thiserror::Error)]
 pub enum IndexError {
-    /// Nobody can make bootstraps.
+    /// `nydus-image` was not found.
     #[error("nydus-image not found next to the snapshotter or on PATH: set --nydus-image")]
     NoBuilder,
     /// The registry of the image is not known.
     #[error(transparent)]
     Configure(#[from] ConfigureError),
-    /// The template does not say where layers come from.
+    /// The template is invalid.
     #[error(transparent)]
     Template(#[from] ConfigError),
-    /// Its end cannot be read.
+    /// The end of the layer cannot be read.
     #[error("its table of contents cannot be read")]
     Source(#[from] SourceError),
-    /// Its table cannot be used.
+    /// The TOC is invalid.
     #[error(transparent)]
     Table(#[from] EstargzError),
-    /// The table describes what cannot be served.
+    /// `nydus-image` rejected the TOC.
     #[error("{0}")]
     Builder(String),
-    /// It took too long.
+    /// Indexing timed out.
     #[error("fetching its table of contents timed out after {} s", LIMIT.as_secs())]
     Late,
     /// A file cannot be written.
@@ -59,30 +59,30 @@ pub enum IndexError {
     Io {
         /// The file.
         path: PathBuf,
-        /// The system's answer.
+        /// The cause.
         #[source]
         source: io::Error,
     },
 }
 
-/// Makes bootstraps of tables of contents.
+/// Builds bootstraps from TOCs.
 #[derive(Debug, Clone)]
 pub struct Indexer {
-    /// The program that makes them, if there is one.
+    /// The `nydus-image` program, if it was found.
     pub builder: Option<PathBuf>,
-    /// How nydusd reads layers.
+    /// nydusd's configuration template.
     pub template: Template,
-    /// Where blobs are cached; the template needs it to be complete.
+    /// The blob cache directory, which a valid configuration needs.
     pub work_dir: PathBuf,
-    /// Whether registries' certificates go unchecked.
+    /// Whether to skip the verification of registry certificates.
     pub skip_verify: bool,
-    /// What kubelet pulled with.
+    /// kubelet's pull secrets.
     pub keychain: Keychain,
-    /// A directory for files that live as long as a call; on the file system of the snapshots.
+    /// A directory for temporary files, on the file system of the snapshots.
     pub scratch: PathBuf,
 }
 
-/// A bootstrap that goes with this value, unless it is taken.
+/// A new bootstrap, which is deleted on drop unless it was moved.
 #[derive(Debug)]
 pub struct Fresh {
     directory: PathBuf,
@@ -105,9 +105,9 @@ impl Fresh {
     /// Moves the bootstrap to `place`.
     ///
     /// # Errors
-    /// When the file system refuses.
+    /// If the sync or the rename fails.
     pub fn put(&self, place: &Path) -> io::Result<()> {
-        // A kill of the machine must not leave half a bootstrap under its name.
+        // A crash must not leave a partial bootstrap under the final name.
         fs::File::open(self.bootstrap())?.sync_all()?;
         fs::rename(self.bootstrap(), place)
     }
@@ -122,10 +122,10 @@ impl Drop for Fresh {
 }
 
 impl Indexer {
-    /// Makes the bootstrap of the layer with this `table`, laid on the image whose bootstrap is `below`.
+    /// Builds the bootstrap of the layer with this TOC, on top of the bootstrap `below`.
     ///
     /// # Errors
-    /// When it cannot be served; then it is to be unpacked.
+    /// If the layer cannot be loaded lazily and must be unpacked.
     pub async fn index(&self, table: &Table, labels: &Labels, below: Option<PathBuf>) -> Result<Fresh, IndexError> {
         let work = async {
             let builder = self.builder.as_ref().ok_or(IndexError::NoBuilder)?;
@@ -147,7 +147,7 @@ impl Indexer {
         tokio::time::timeout(LIMIT, work).await.unwrap_or(Err(IndexError::Late))
     }
 
-    /// Reads the table of contents, and tells where the layer's data ends.
+    /// Returns the TOC and the offset at which the layer's data ends.
     async fn fetch(&self, table: &Table, labels: &Labels) -> Result<(Vec<u8>, u64), IndexError> {
         let filled =
             configure::fill(self.template.clone(), 0, labels, &self.work_dir, self.skip_verify, &self.keychain, None)?;
@@ -170,7 +170,7 @@ impl Indexer {
     }
 }
 
-/// What a program said of its failure, in one line.
+/// Condenses the error output of `nydus-image` into one line.
 fn said(stderr: &[u8]) -> String {
     let text = String::from_utf8_lossy(stderr);
     let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();

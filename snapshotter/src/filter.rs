@@ -1,12 +1,12 @@
-//! containerd's filters, as List gets them.
+//! containerd's filter syntax, as used by List.
 //!
-//! `kind==active,labels."a/b"==c` is one filter: its parts must all hold. Several filters are alternatives; none means
-//! everything. containerd finds the layers it was told "already exist" by such a filter, so this must be right. A part is a
-//! field alone (present), or `==`, `!=` with a value, bare or quoted as in Go.
+//! All conditions of a filter such as `kind==active,labels."a/b"==c` must hold. Several filters are alternatives, and none matches
+//! everything. A condition is a field alone (present), or `==` or `!=` with a value, bare or quoted as in Go. Pulls depend on this:
+//! containerd finds a layer by such a filter after Prepare returned `AlreadyExists`.
 
 use crate::labels::Labels;
 
-/// What a filter looks at.
+/// The fields that a filter can test.
 #[derive(Debug, Clone, Copy)]
 pub struct Subject<'a> {
     /// `active`, `view` or `committed`.
@@ -19,7 +19,7 @@ pub struct Subject<'a> {
     pub labels: &'a Labels,
 }
 
-/// Why a filter cannot be read.
+/// A filter is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("filter {filter:?} is not valid: {why}")]
 pub struct FilterError {
@@ -40,15 +40,15 @@ struct Part {
     test: Test,
 }
 
-/// Alternatives, each of parts that must all hold.
+/// Alternative filters, each a list of conditions that must all hold.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Filters(Vec<Vec<Part>>);
 
 impl Filters {
-    /// Reads the filters of a request.
+    /// Parses the filters of a request.
     ///
     /// # Errors
-    /// When one of them is malformed or uses a regular expression.
+    /// If one is malformed or uses a regular expression.
     pub fn parse<S: AsRef<str>>(filters: &[S]) -> Result<Self, FilterError> {
         let read = |filter: &S| {
             let filter = filter.as_ref();
@@ -57,7 +57,7 @@ impl Filters {
         Ok(Self(filters.iter().map(read).collect::<Result<_, _>>()?))
     }
 
-    /// Whether `subject` is asked for.
+    /// Whether `subject` matches.
     pub fn admit(&self, subject: Subject<'_>) -> bool {
         self.0.is_empty() || self.0.iter().any(|parts| parts.iter().all(|part| part.holds(subject)))
     }
@@ -78,7 +78,7 @@ impl Part {
         match &self.test {
             Test::Present => value.is_some(),
             Test::Equal(want) => value == Some(want),
-            // As in containerd: a field that is absent is the empty string here.
+            // As in containerd, an absent field counts as the empty string here.
             Test::Differs(other) => value.unwrap_or_default() != other,
         }
     }
@@ -155,7 +155,7 @@ impl Reader<'_> {
         Ok(value.to_owned())
     }
 
-    /// A string as Go's `%q` writes it.
+    /// Parses a string in the format of Go's `%q`.
     fn quoted(&mut self) -> Result<String, &'static str> {
         let mut text = Vec::new();
         let mut chars = self.rest.chars();
@@ -195,7 +195,7 @@ fn escape(chars: &mut std::str::Chars<'_>, text: &mut Vec<u8>) -> Option<()> {
     Some(())
 }
 
-/// Exactly `count` hexadecimal digits.
+/// Parses exactly `count` hex digits.
 fn number(chars: &mut std::str::Chars<'_>, count: usize) -> Option<u32> {
     (0..count).try_fold(0, |value, _| Some(value << 4 | chars.next()?.to_digit(16)?))
 }

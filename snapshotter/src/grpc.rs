@@ -1,10 +1,9 @@
-//! containerd's snapshots service on [`Snapshots`].
+//! containerd's snapshots service, which translates between the wire types and [`Snapshots`].
 //!
-//! Only translation: strings and maps become our types, our answers become theirs. Each call runs as a task of its own, so a
-//! client that hangs up in the middle does not stop it halfway. Work on the local disk takes as long as the disk does: containerd
-//! would give up a pull or a round of garbage collection for an answer that comes too early. Only nydusd is waited for with a limit
-//! ([`Daemons::serve`](crate::daemons::Daemons::serve)). A snapshot whose caller is gone is not created any more, so that a repeat
-//! does not find a stranger under its key.
+//! Each call runs as a separate task, so a client that disconnects does not interrupt it. Disk operations have no timeout, because an early
+//! error makes containerd abort a pull or a garbage collection. Only the wait for nydusd is limited
+//! ([`Daemons::serve`](crate::daemons::Daemons::serve)). A snapshot is not created once its caller has disconnected, so that a retry finds
+//! its key free.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -38,7 +37,7 @@ impl Service {
         Self { snapshots, metrics }
     }
 
-    /// Runs a call to its end, whatever becomes of the caller.
+    /// Runs a call to completion, even if the caller disconnects.
     async fn run<T, F>(&self, span: tracing::Span, operation: Option<Operation>, call: F) -> Result<T>
     where
         T: Send + 'static,
@@ -46,7 +45,7 @@ impl Service {
     {
         let begun = Instant::now();
         let metrics = Arc::clone(&self.metrics);
-        // What became of it is said and counted where it ends: its caller may be gone by then.
+        // Logged and counted inside the task, because the caller may be gone when it ends.
         let whole = async move {
             let answer = call.await;
             if let Some(operation) = operation {
@@ -79,7 +78,7 @@ impl Service {
         let snapshots = self.snapshots.clone();
         let labels = labels.into_iter().collect();
         let gone = CancellationToken::new();
-        // Dropped when the caller hangs up.
+        // Dropped when the caller disconnects.
         let _waiting = gone.clone().drop_guard();
         let call = async move { snapshots.create(kind, key, parent, labels, gone).await };
         Ok(self.run(span, Some(Operation::Prepare), call).await?.into_iter().map(wire).collect())
@@ -158,11 +157,11 @@ impl ctd::Snapshotter for Service {
     }
 }
 
-/// Logs how a call that began at `begun` ended.
+/// Logs the result and duration of a call.
 fn tell<T>(answer: &Result<T>, begun: Instant) {
     match answer {
         Ok(_) => tracing::debug!(took = ?begun.elapsed(), "done"),
-        // These are how the protocol works, not failures.
+        // These are part of the protocol, not failures.
         Err(
             error @ (SnapshotError::NotFound(_)
             | SnapshotError::AlreadyExists(_)

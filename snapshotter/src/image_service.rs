@@ -1,8 +1,7 @@
-//! kubelet's image service, passed on to containerd unchanged, for the credentials that pass by.
+//! Proxies the CRI image service to containerd, to capture kubelet's pull secrets.
 //!
-//! kubelet (`--image-service-endpoint`) and crictl are pointed at our socket; of every pull the image and its credential are
-//! taken down. Only the fields that matter are named here, with the numbers of the published CRI; everything goes on as the
-//! bytes that came.
+//! kubelet (`--image-service-endpoint`) and crictl connect to the snapshotter's socket. Requests are forwarded byte for byte. The messages
+//! declare only the fields that are used, with the numbers of the published CRI.
 
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -21,7 +20,7 @@ use tonic::{Code, Status};
 use crate::keychain::Keychain;
 use crate::labels::PullSecret;
 
-/// The longest request that is read; a pull is a few kilobytes.
+/// In bytes. A pull request has a few kilobytes.
 const MAX_REQUEST: usize = 1 << 20;
 
 #[derive(Clone, PartialEq, Message)]
@@ -52,7 +51,7 @@ struct Auth {
     registry_token: String,
 }
 
-/// The service in one of the versions that CRI has had; they differ in nothing that passes here.
+/// The image service of CRI v1, or of v1alpha2 if `ALPHA`. The fields used here are the same in both.
 #[derive(Debug, Clone)]
 pub struct ImageService<const ALPHA: bool> {
     containerd: Channel,
@@ -68,7 +67,7 @@ impl NamedService for ImageService<true> {
 }
 
 impl<const ALPHA: bool> ImageService<ALPHA> {
-    /// Passes calls on to containerd's `socket`, which is connected to when it is first needed.
+    /// Forwards calls to containerd's `socket`, and connects at the first call.
     pub fn new(socket: PathBuf, keychain: Keychain) -> Self {
         let connector = tower::service_fn(move |_: Uri| tokio::net::UnixStream::connect(socket.clone()));
         let containerd = Endpoint::from_static("http://containerd").connect_with_connector_lazy(connector);
@@ -117,9 +116,9 @@ fn boxed(body: Body) -> BoxBody {
     body.map_err(|error| Status::from_error(Box::new(error))).boxed_unsync()
 }
 
-/// Takes down the credential of a pull.
+/// Stores the credential of a pull in the keychain.
 fn note(keychain: &Keychain, frame: &[u8]) {
-    // Five bytes come before a message: whether it is compressed, and its length.
+    // A gRPC message has a five-byte prefix: the compression flag and the length.
     let Some(([0, ..], message)) = frame.split_at_checked(5) else { return };
     let Ok(PullImage { image: Some(image), auth: Some(auth) }) = PullImage::decode(message) else { return };
     let (Ok(reference), Some(secret)) = (image.image.parse::<Reference>(), secret(auth)) else { return };

@@ -1,8 +1,8 @@
-//! The credentials that kubelet pulled images with.
+//! kubelet's pull secrets.
 //!
-//! kubelet hands them to the image service and to nobody else, so they are taken down where they pass by
-//! ([`crate::image_service`]). They are kept in memory. After a restart a mounted image has those of its configuration file; a
-//! refusal leads to those that were recorded with its repositories (`repositories.rs`).
+//! kubelet sends them only to the image service, whose proxy stores them here ([`crate::api::image_service`]). They are kept in memory.
+//! After a restart a mounted image uses the credential in its configuration file and, if that is rejected, those recorded with its
+//! repositories (`repositories.rs`).
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -13,27 +13,27 @@ use crate::credentials::Found;
 use crate::labels::PullSecret;
 use crate::providers::Providers;
 
-/// The latest secret of each repository, and who may know others. Cheap to clone.
+/// The latest secret of each repository, and kubelet's credential providers. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct Keychain(Arc<Mutex<HashMap<(String, String), PullSecret>>>, Option<Arc<Providers>>);
 
 impl Keychain {
-    /// Returns an empty one that also knows kubelet's credential providers.
+    /// Creates an empty keychain with these credential providers.
     pub fn with_providers(providers: Option<Providers>) -> Self {
         Self(Arc::default(), providers.map(Arc::new))
     }
 
-    /// Asks kubelet's credential providers about an image. Runs programs: for threads that may block.
+    /// Returns the credential providers' result for an image. Blocks while they run.
     pub fn provided(&self, image: &Reference) -> Option<Found> {
         self.1.as_ref()?.find(&format!("{}/{}", image.registry(), image.repository()))
     }
 
-    /// Takes the place of an earlier secret of the same repository.
+    /// Stores a secret, and replaces the previous one of the repository.
     pub fn keep(&self, image: &Reference, secret: PullSecret) {
         self.lock().insert(key(image), secret);
     }
 
-    /// The secret that was last used for the repository of `image`.
+    /// Returns the latest secret for the repository of `image`.
     pub fn find(&self, image: &Reference) -> Option<PullSecret> {
         self.lock().get(&key(image)).cloned()
     }

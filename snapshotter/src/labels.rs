@@ -1,7 +1,6 @@
-//! What a snapshot's labels say about its layer.
+//! Parses the labels of a snapshot.
 //!
-//! containerd passes a flat map of strings. It is read once, here; nobody else looks for a label by name except the
-//! record store, which must keep the map as it came because containerd asks for it back.
+//! containerd passes a flat map of strings, which is parsed here. The database keeps the map unchanged, because containerd reads it back.
 
 use std::collections::BTreeMap;
 
@@ -9,48 +8,48 @@ use nydus_rafs::Digest;
 use nydus_registry::registry::Reference;
 use nydusd::fuse::owners::Owners;
 
-/// The labels of a snapshot, as containerd gave them.
+/// The labels of a snapshot, as containerd sent them.
 pub type Labels = BTreeMap<String, String>;
 
-/// Chain id of the layer being pulled. Its presence marks a layer of an image, as opposed to a container's own.
+/// Chain ID of the layer being pulled. Only layers of images have it, not a container's writable layer.
 pub const TARGET: &str = "containerd.io/snapshot.ref";
 /// Full reference of the image.
 pub const IMAGE_REF: &str = "containerd.io/snapshot/cri.image-ref";
-/// The same from clients that know only the older lazy-pulling project, BuildKit among them.
+/// The image reference from clients that support only the stargz snapshotter, such as BuildKit.
 pub const STARGZ_REF: &str = "containerd.io/snapshot/remote/stargz.reference";
-/// Compressed digest of this layer; of a data layer it is also the blob's id.
+/// Compressed digest of the layer; for a data layer also the blob's ID.
 pub const LAYER_DIGEST: &str = "containerd.io/snapshot/cri.layer-digest";
-/// The same from the older clients.
+/// The layer digest from clients that support only the stargz snapshotter.
 pub const STARGZ_DIGEST: &str = "containerd.io/snapshot/remote/stargz.digest";
 /// The layer is a RAFS data blob.
 pub const NYDUS_BLOB: &str = "containerd.io/snapshot/nydus-blob";
 /// The layer holds a RAFS bootstrap.
 pub const NYDUS_BOOTSTRAP: &str = "containerd.io/snapshot/nydus-bootstrap";
-/// Digest of the table of contents of an eStargz layer, `sha256:...`: an annotation of the layer in the manifest.
+/// Digest of an eStargz layer's table of contents (TOC), `sha256:...`, from the layer's annotation in the manifest.
 pub const TOC_DIGEST: &str = "containerd.io/snapshot/stargz/toc.digest";
-/// The snapshot holds a bootstrap that was made of such a table. Ours alone: nobody else's labels say so.
+/// The snapshot holds a bootstrap built from a TOC. Only the snapshotter sets this label; it is removed from requests.
 pub const STARGZ_LAYER: &str = "containerd.io/snapshot/stargz";
-/// Wants `volatile` on the overlay.
+/// Requests the overlay option `volatile`.
 pub const VOLATILE: &str = "containerd.io/snapshot/overlay.volatile";
-/// User ids inside and outside a user namespace, `inner:outer:size`.
+/// The UID mapping of a user namespace, `inner:outer:size`.
 pub const UID_MAP: &str = "containerd.io/snapshot/uidmapping";
-/// Group ids likewise.
+/// The GID mapping, in the same format.
 pub const GID_MAP: &str = "containerd.io/snapshot/gidmapping";
-/// Name for the registry.
+/// User name for the registry.
 pub const PULL_USER: &str = "containerd.io/snapshot/pullusername";
 /// Password or token for the registry.
 pub const PULL_SECRET: &str = "containerd.io/snapshot/pullsecret";
 
-/// What kind of layer the snapshot is.
+/// The kind of layer in a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Content {
-    /// Files: an ordinary layer, or what a container writes.
+    /// An ordinary layer, or a container's writable layer.
     Files,
-    /// A RAFS data blob: nothing to unpack, nothing to mount by itself.
+    /// A RAFS data blob, which is neither unpacked nor mounted by itself.
     Data,
-    /// A RAFS bootstrap: what makes the image mountable.
+    /// A RAFS bootstrap, from which the image is mounted.
     Bootstrap,
-    /// An original layer whose files stay in the registry, with the bootstrap of the image up to it.
+    /// An eStargz layer whose files stay in the registry, with the bootstrap of the image up to it.
     Indexed,
 }
 
@@ -61,7 +60,7 @@ impl Content {
     }
 }
 
-/// The table of contents of an eStargz layer.
+/// Identifies the table of contents of an eStargz layer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Table {
     /// Digest of the layer, 64 hexadecimal digits.
@@ -70,23 +69,23 @@ pub struct Table {
     pub toc: Digest,
 }
 
-/// Who outside a user namespace owns what root inside owns.
+/// The ID mapping of a user namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IdMap {
-    /// User ids, as containerd wrote them.
+    /// The UID mapping, as containerd sent it.
     pub users: String,
-    /// Group ids.
+    /// The GID mapping.
     pub groups: String,
-    /// The user id outside that inner 0 has.
+    /// The host UID of the namespace's root.
     pub root_user: u32,
-    /// The group id outside that inner 0 has.
+    /// The host GID of the namespace's root.
     pub root_group: u32,
 }
 
-/// The name and secret that came with a pull.
+/// The credential of a pull.
 #[derive(Clone, PartialEq, Eq)]
 pub struct PullSecret {
-    /// May be empty: then the secret is a bearer token.
+    /// Empty if the secret is a bearer token.
     pub user: String,
     /// Password or token.
     pub secret: String,
@@ -98,29 +97,29 @@ impl std::fmt::Debug for PullSecret {
     }
 }
 
-/// The labels, understood.
+/// The parsed labels of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Layer {
-    /// What kind of layer it is.
+    /// The kind of layer.
     pub content: Content,
-    /// The chain id to supply, when this is a layer of an image being pulled.
+    /// The chain ID, if this is a layer of an image being pulled.
     pub target: Option<String>,
-    /// The image's reference, if the client told.
+    /// The image reference, if the client sent it.
     pub image: Option<String>,
     /// Whether the overlay may skip syncing.
     pub volatile: bool,
-    /// The mapping of ids, if the container has a user namespace.
+    /// The ID mapping, if the container has a user namespace.
     pub id_map: Option<IdMap>,
-    /// Credentials that came with the pull.
+    /// The credential of the pull.
     pub secret: Option<PullSecret>,
-    /// The layer's own table of contents, if it has one that can be believed.
+    /// The layer's table of contents, if the labels have its digest.
     pub table: Option<Table>,
 }
 
-/// Why labels cannot be followed.
+/// The labels are invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LabelError {
-    /// A mapping that is none, leaves out root, or only half of one.
+    /// An ID mapping is malformed, omits root, or has only UIDs or only GIDs.
     #[error(
         "invalid label {label} = {value:?}: expected UID and GID mappings as comma-separated \
          inner:outer:size that include root"
@@ -133,10 +132,10 @@ pub enum LabelError {
     },
 }
 
-/// Reads the labels of one snapshot.
+/// Parses the labels of one snapshot.
 ///
 /// # Errors
-/// When an id mapping is incomplete or malformed; every other label is optional and free text.
+/// If an ID mapping is incomplete or malformed. All other labels are optional free text.
 pub fn parse(labels: &Labels) -> Result<Layer, LabelError> {
     let text = |key: &str| labels.get(key).filter(|value| !value.is_empty()).cloned();
     let secret = text(PULL_SECRET).map(|secret| PullSecret { user: text(PULL_USER).unwrap_or_default(), secret });
@@ -151,9 +150,9 @@ pub fn parse(labels: &Labels) -> Result<Layer, LabelError> {
     })
 }
 
-/// The kind of layer alone.
+/// Returns the kind of layer.
 pub fn content(labels: &Labels) -> Content {
-    // The converter writes "true" but only presence counts; a bootstrap wins over a blob if a layer claims to be both.
+    // The converter writes "true", but only presence counts. A layer with both labels is a bootstrap.
     if labels.contains_key(NYDUS_BOOTSTRAP) {
         Content::Bootstrap
     } else if labels.contains_key(NYDUS_BLOB) {
@@ -165,18 +164,18 @@ pub fn content(labels: &Labels) -> Content {
     }
 }
 
-/// The id of the blob behind a layer whose files are not unpacked, if the client told its digest.
+/// Returns the blob ID of a layer that is not unpacked, if the client sent its digest.
 pub fn data_blob(labels: &Labels) -> Option<String> {
     let digest = labels.get(LAYER_DIGEST)?;
     matches!(content(labels), Content::Data | Content::Indexed).then(|| hex_of(digest))?
 }
 
-/// The id of the blob of an eStargz layer.
+/// Returns the blob ID of an eStargz layer.
 pub(crate) fn indexed_blob(labels: &Labels) -> Option<String> {
     table(labels).map(|table| table.layer)
 }
 
-/// The image that the layer was pulled for, if the client named a valid one.
+/// Returns the image that the layer was pulled for, if the client sent a valid reference.
 pub(crate) fn reference(labels: &Labels) -> Option<Reference> {
     parse(labels).ok()?.image?.parse().ok()
 }
@@ -186,7 +185,7 @@ fn table(labels: &Labels) -> Option<Table> {
     Some(Table { layer: hex_of(labels.get(LAYER_DIGEST).or_else(|| labels.get(STARGZ_DIGEST))?)?, toc })
 }
 
-/// The hex part of a sha256 digest.
+/// Returns the hex part of a SHA-256 digest.
 fn hex_of(digest: &str) -> Option<String> {
     let hex = digest.strip_prefix("sha256:")?;
     (hex.len() == 64 && hex.bytes().all(|byte| byte.is_ascii_hexdigit() && !byte.is_ascii_uppercase()))

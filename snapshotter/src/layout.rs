@@ -1,22 +1,22 @@
-//! Where everything lies below the snapshotter's root.
+//! The paths below the snapshotter's root.
 //!
 //! ```text
-//! root/ metadata.redb                          the records
+//! root/ metadata.redb                          the snapshot database
 //!       snapshots/<id>/{fs,work}               upper and work directories
 //!       snapshots/<id>/blobs/                  a loaded image's hard links into containerd's content store
-//!       mnt/ or mnt/<id>                       RAFS mounts; in mnt/.userns/ the same images with other owners; mnt/.empty/
-//!       ids/<id>/                              snapshots/ as the user namespace of snapshot <id> sees it
-//!       config/<daemon>/<id>/config.json       what nydusd is told, credentials included (0600)
+//!       mnt/ or mnt/<id>                       RAFS mounts; in mnt/.userns/ the same images, ID-mapped; mnt/.empty/
+//!       ids/<id>/                              snapshots/, ID-mapped for the user namespace of snapshot <id>
+//!       config/<daemon>/<id>/config.json       nydusd's configuration, credentials included (0600)
 //!       socket/<daemon>/api.sock               nydusd's API
-//!       socket/own.sock                        ours, on which nydusd asks for current credentials
+//!       socket/own.sock                        the snapshotter's API for nydusd: credentials and sources
 //!       logs/<daemon>/nydusd.log
-//!       index/                                 tables of contents while bootstraps are made of them
-//!       cache/                                 blob caches, unless the template names another place
+//!       index/                                 temporary files of eStargz indexing
+//!       cache/                                 blob caches, unless the template names another directory
 //! ```
 //!
-//! The root may be shared, so each entry in it is private by itself.
+//! The root may be shared, so each entry in it is private.
 //!
-//! No mount lies in `snapshots/`: it is shown again as a whole in `ids/`.
+//! `snapshots/` contains no mounts, because it is mounted as a whole in `ids/`.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -28,24 +28,24 @@ use nydusd::fuse::owners::{DIRECTORY, Owners};
 use crate::daemons::is_mounted;
 use crate::labels::IdMap;
 
-/// The places below one root.
+/// The paths below one root.
 #[derive(Debug, Clone)]
 pub struct Layout {
     root: PathBuf,
 }
 
 impl Layout {
-    /// Places below `root`, which should be absolute.
+    /// Creates the layout for `root`, which should be absolute.
     pub fn new(root: impl Into<PathBuf>) -> Self {
         Self { root: root.into() }
     }
 
-    /// The root itself.
+    /// The root directory.
     pub fn root(&self) -> &Path {
         &self.root
     }
 
-    /// Makes the directories below the root private, also those that an earlier release left open.
+    /// Makes the directories below the root private, including those that an earlier release left accessible.
     pub(crate) fn make_private(&self) -> io::Result<()> {
         for directory in [self.snapshots(), self.ids(), self.root.join("socket")] {
             private::own_dir(&directory)?;
@@ -53,14 +53,14 @@ impl Layout {
         for directory in [self.configurations(), self.logs(), self.index(), self.cache()] {
             private::tighten(&directory);
         }
-        // A mount there has the mode that nydusd gives it, and blocks every access while nydusd is dead.
+        // A mount there has the mode that nydusd sets, and blocks every access while nydusd is dead.
         if !is_mounted(&self.mounts())? {
             private::tighten(&self.mounts());
         }
         Ok(())
     }
 
-    /// The records.
+    /// The snapshot database.
     pub fn records(&self) -> PathBuf {
         self.root.join("metadata.redb")
     }
@@ -75,48 +75,48 @@ impl Layout {
         self.snapshots().join(id.to_string())
     }
 
-    /// Where a snapshot's files are.
+    /// The directory of a snapshot's files.
     pub fn upper(&self, id: u64) -> PathBuf {
         self.snapshot(id).join("fs")
     }
 
-    /// Overlayfs's own directory of a snapshot.
+    /// The overlayfs work directory of a snapshot.
     pub fn work(&self, id: u64) -> PathBuf {
         self.snapshot(id).join("work")
     }
 
-    /// Where layers have the owners of user namespaces.
+    /// The directory of all ID-mapped mounts.
     pub fn ids(&self) -> PathBuf {
         self.root.join("ids")
     }
 
-    /// Where all layers have the owners that the user namespace of a snapshot sees.
+    /// The ID-mapped mount of all layers, for the user namespace of a snapshot.
     pub fn ids_of(&self, snapshot: u64) -> PathBuf {
         self.ids().join(snapshot.to_string())
     }
 
-    /// Where a layer has the owners that the user namespace of a snapshot sees.
+    /// The files of one layer in that mount.
     pub fn upper_for(&self, snapshot: u64, layer: u64) -> PathBuf {
         self.ids_of(snapshot).join(layer.to_string()).join("fs")
     }
 
-    /// Where RAFS mounts are.
+    /// The directory of RAFS mounts.
     pub fn mounts(&self) -> PathBuf {
         self.root.join("mnt")
     }
 
-    /// Where the image of a bootstrap snapshot is mounted.
+    /// The mountpoint of a bootstrap snapshot's image.
     pub fn rafs(&self, id: u64) -> PathBuf {
         self.mounts().join(id.to_string())
     }
 
-    /// Where a mounted image has the owners of a user namespace; none if that has more ranges than a name can tell.
+    /// The ID-mapped directory of a mounted image; `None` if the mapping has more ranges than fit in a file name.
     pub fn mapped(&self, id: u64, map: &IdMap) -> Option<PathBuf> {
         let name = Owners::parse(&map.users, &map.groups)?.name_of(&id.to_string())?;
         Some(self.mounts().join(DIRECTORY).join(name))
     }
 
-    /// Where each daemon has its configuration directory.
+    /// The parent of all daemons' configuration directories.
     pub fn configurations(&self) -> PathBuf {
         self.root.join("config")
     }
@@ -136,7 +136,7 @@ impl Layout {
         self.root.join("socket").join(daemon).join("api.sock")
     }
 
-    /// The socket on which daemons ask us.
+    /// The socket on which the snapshotter serves its daemons.
     pub fn own_socket(&self) -> PathBuf {
         self.root.join("socket/own.sock")
     }
@@ -146,23 +146,23 @@ impl Layout {
         self.logs().join(daemon).join("nydusd.log")
     }
 
-    /// All logs.
+    /// The directory of all logs.
     pub fn logs(&self) -> PathBuf {
         self.root.join("logs")
     }
 
-    /// Where bootstraps are made.
+    /// The directory in which eStargz layers are indexed.
     pub fn index(&self) -> PathBuf {
         self.root.join("index")
     }
 
-    /// Where blobs are cached by default.
+    /// The default blob cache directory.
     pub fn cache(&self) -> PathBuf {
         self.root.join("cache")
     }
 
-    /// Returns how many bytes a root may have: our own socket below it is asked by programs that know only short paths. Those of
-    /// daemons may be longer ([`nydusd::api::address`]).
+    /// Returns the maximum length of a root, in bytes. The snapshotter's socket below it has clients that support only short paths; those
+    /// of daemons may be longer ([`nydusd::api::address`]).
     pub fn longest_root() -> usize {
         SOCKET_PATH_LIMIT - Layout::new(Path::new("/")).own_socket().as_os_str().len()
     }

@@ -1,10 +1,13 @@
-//! Gives RAFS images to containerd.
+//! A containerd snapshotter for RAFS and eStargz images.
 //!
-//! containerd asks over gRPC ([`grpc`]) for snapshots. Labels tell what a layer is ([`labels`]), a pure function says what is to
-//! be done ([`plan`]), another what is to be mounted ([`mounts`]); [`snapshots`] carries it out on the records ([`meta`]), the
-//! directories ([`layout`]) and the nydusd processes ([`daemons`]). Beside it, kubelet's image service is passed on to
-//! containerd ([`image_service`]) where the operator wants the secrets of its pulls to be used. containerd is
-//! asked in turn (`containerd`) by which other names it has pulled an image (`repositories`).
+//! Each part uses only those listed after it:
+//!
+//! - [`run`] starts everything from the [`config`].
+//! - [`api`] serves containerd, kubelet's image service, the system API and metrics.
+//! - [`snapshots`] plans and carries out the snapshot operations.
+//! - [`daemons`] runs nydusd and mounts images. It learns their other sources from containerd (`repositories`).
+//! - [`auth`] resolves registry credentials.
+//! - [`meta`] is the database, [`layout`] has the paths, and [`labels`] parses containerd's labels.
 #![forbid(unsafe_code)]
 
 pub mod authority;

@@ -1,4 +1,4 @@
-//! `containerd-nydus-grpc`: the snapshotter as a process.
+//! `containerd-nydus-grpc`, the snapshotter's executable.
 #![forbid(unsafe_code)]
 
 use std::process::ExitCode;
@@ -31,7 +31,7 @@ fn main() -> ExitCode {
     };
     let cli = Cli::parse_from(args);
     if cli.version {
-        // Tools look for these two lines.
+        // Tools parse these two lines.
         println!("Version:     v{}", env!("CARGO_PKG_VERSION"));
         println!("Git Commit:  {}", env!("SHOAL_COMMIT"));
         return ExitCode::SUCCESS;
@@ -58,9 +58,9 @@ fn start(cli: &Cli, mut warnings: Vec<String>) -> Result<()> {
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the runtime")?;
     let ended = runtime.block_on(run::serve_all(settings));
-    // A blocked file system must not keep us from ending.
+    // A blocked file system must not prevent the exit.
     runtime.shutdown_background();
-    // Standard output and standard error end up in one journal.
+    // Only for a log file: standard output shares the journal with standard error, where `main` prints the error.
     if to_file && let Err(error) = &ended {
         tracing::error!("{}", text::report(&**error));
     }
@@ -68,7 +68,7 @@ fn start(cli: &Cli, mut warnings: Vec<String>) -> Result<()> {
 }
 
 fn open_log(config: &Config) -> Result<()> {
-    // Libraries tell every frame at debug level; what they warn of may matter.
+    // Libraries log every frame at debug level, so only their warnings are kept.
     let ours = ["nydus_snapshotter", "containerd_nydus_grpc", "nydus_registry", "nydusd"];
     let filter = Targets::new()
         .with_default(LevelFilter::from_level(config.log_level).min(LevelFilter::WARN))

@@ -1,18 +1,18 @@
-//! The records: which snapshots exist, and which images are mounted.
+//! The snapshot database: the snapshots that exist and the images that are mounted.
 //!
 //! ```text
-//! snapshots     key or name        -> Record (JSON)
-//! names         number             -> key or name; the number also names the directory
-//! children      (parent, child) by number -> ()
-//! instances     bootstrap's number -> Instance (JSON)
-//! repositories  bootstrap's number -> the repositories that it was pulled from (JSON)
-//! containerd    "location"         -> where containerd was last found (JSON)
-//! garbage       id of a blob       -> (); no longer wanted by the snapshot or image that wanted it
-//! counters      "next"             -> the next number
+//! snapshots     key or name           -> Record (JSON)
+//! names         ID                    -> key or name; the ID also names the directory
+//! children      (parent ID, child ID) -> ()
+//! instances     bootstrap's ID        -> Instance (JSON)
+//! repositories  bootstrap's ID        -> the repositories that it was pulled from (JSON)
+//! containerd    "location"            -> containerd's last known paths (JSON)
+//! garbage       blob ID               -> (); the blob of a removed snapshot or image
+//! counters      "next"                -> the next ID
 //! ```
 //!
-//! Every call is one transaction, durable when it returns. Numbers are never used twice, except those of a transaction that
-//! was never committed: whoever makes a directory for a fresh number may therefore find one, and it is rubbish.
+//! Every call is one transaction, durable when it returns. Only the ID of an uncommitted transaction is reused, so an existing
+//! directory for a new ID is a leftover.
 
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -42,21 +42,21 @@ const COUNTERS: TableDefinition<'_, &str, u64> = TableDefinition::new("counters"
 
 type Result<T> = std::result::Result<T, SnapshotError>;
 
-/// The records of one root.
+/// The snapshot database of one root.
 #[derive(Debug)]
 pub struct Meta {
     db: Database,
 }
 
 impl Meta {
-    /// Opens or creates the records.
+    /// Opens or creates the database.
     ///
     /// # Errors
-    /// When another process keeps them open for more than four seconds, or they cannot be read.
+    /// If another process keeps it open for more than four seconds, or it cannot be read.
     pub fn open(path: &Path) -> Result<Self> {
         let meta = Self { db: Database::open(path)? };
         meta.write(|txn| {
-            // Opening creates: later readers need not care whether a table exists.
+            // Creates missing tables, so that readers can rely on them.
             txn.open_table(SNAPSHOTS)?;
             txn.open_table(NAMES)?;
             txn.open_table(CHILDREN)?;
@@ -68,11 +68,10 @@ impl Meta {
         Ok(meta)
     }
 
-    /// Records a new view or active snapshot. `make` is told its number and runs before the record is durable; if it fails there
-    /// is no record.
+    /// Records a new view or active snapshot. `make` receives its ID and runs before the commit; if it fails, nothing is recorded.
     ///
     /// # Errors
-    /// `NotFound` or `InvalidArgument` for the parent, `AlreadyExists` for the key, or what `make` gave.
+    /// `NotFound` or `InvalidArgument` for the parent, `AlreadyExists` for the key, or the error of `make`.
     pub fn create(
         &self,
         key: &str,
@@ -104,14 +103,14 @@ impl Meta {
         })
     }
 
-    /// Records a layer that needs no download as committed, under `target` if that is free. Removes the active snapshot
-    /// `leftover` if there is one, and tells its number.
+    /// Records a layer that needs no download as committed, named `target` if that name is free. Removes the active snapshot `leftover`, if
+    /// any, and returns its ID.
     ///
-    /// A name that is taken by a layer with the same parent and target is that layer. With another parent it is not what
-    /// containerd will look for, so the new record gets a name of its own; containerd takes any name it finds.
+    /// An existing layer with the same parent and target is reused. If the name belongs to a layer with another parent, the new record gets
+    /// a derived name; containerd finds it by its labels and accepts any name.
     ///
     /// # Errors
-    /// As [`Meta::create`], except that a taken name is no error.
+    /// Like [`Meta::create`], except that a taken name is no error.
     pub fn supply(
         &self,
         target: &str,
@@ -191,7 +190,7 @@ impl Meta {
     /// Removes a snapshot's record.
     ///
     /// # Errors
-    /// `NotFound`, or `FailedPrecondition` while another snapshot is based on it.
+    /// `NotFound`, or `FailedPrecondition` if the snapshot has a child.
     pub fn remove(&self, key: &str) -> Result<Record> {
         self.write(|txn| {
             let record = get(txn, key)?.ok_or_else(|| SnapshotError::NotFound(key.to_owned()))?;
@@ -207,11 +206,11 @@ impl Meta {
         })
     }
 
-    /// Changes labels: all of them for no field or the field `labels`, one of them for `labels.KEY`. An empty value removes
-    /// a label, as in containerd. The mark of a layer that is read by its table of contents stays: containerd does not know it.
+    /// Updates labels: all of them for no field or the field `labels`, and one for `labels.KEY`. As in containerd, an empty value removes a
+    /// label. [`labels::STARGZ_LAYER`] is preserved, because containerd does not know it.
     ///
     /// # Errors
-    /// `NotFound`, or `InvalidArgument` for a field that cannot change.
+    /// `NotFound`, or `InvalidArgument` for an immutable field.
     pub fn update(&self, key: &str, wanted: &Labels, fields: &[String]) -> Result<Record> {
         self.write(|txn| {
             let mut record = get(txn, key)?.ok_or_else(|| SnapshotError::NotFound(key.to_owned()))?;
@@ -233,17 +232,17 @@ impl Meta {
             record.labels.remove(labels::STARGZ_LAYER);
             record.labels.extend(mark);
             record.labels.retain(|_, value| !value.is_empty());
-            // The clock may stand still or go back; the time of a change must not.
+            // The update time must increase even if the clock does not.
             record.updated = now().max(record.updated + 1);
             put(txn, key, &record)?;
             Ok(record)
         })
     }
 
-    /// Remembers what a committed snapshot uses, if it still exists.
+    /// Stores the disk usage of a committed snapshot, if it still exists.
     ///
     /// # Errors
-    /// When the records cannot be written.
+    /// If the database cannot be written.
     pub fn measured(&self, id: u64, usage: Usage) -> Result<()> {
         self.write(|txn| {
             let Some(name) = txn.open_table(NAMES)?.get(id)?.map(|name| name.value().to_owned()) else { return Ok(()) };
@@ -256,7 +255,7 @@ impl Meta {
         })
     }
 
-    /// The record of a key or name.
+    /// Returns the record of a key or name.
     ///
     /// # Errors
     /// `NotFound`.
@@ -268,10 +267,10 @@ impl Meta {
         })
     }
 
-    /// Every snapshot, by key.
+    /// Returns all snapshots, sorted by key.
     ///
     /// # Errors
-    /// When the records cannot be read.
+    /// If the database cannot be read.
     pub fn list(&self) -> Result<Vec<(String, Record)>> {
         self.db.read(|txn| {
             let table = txn.open_table(SNAPSHOTS)?;
@@ -284,7 +283,7 @@ impl Meta {
         })
     }
 
-    /// The ancestors of a snapshot whose parent is `parent`, from the uppermost down, with their records.
+    /// Returns `parent` and its ancestors with their records, the topmost first.
     ///
     /// # Errors
     /// `NotFound` for a missing parent, `InvalidArgument` for one that is not committed.
@@ -301,7 +300,7 @@ impl Meta {
                 if record.kind != Kind::Committed {
                     return Err(SnapshotError::InvalidArgument(format!("parent {name:?} is not a committed snapshot")));
                 }
-                // Only the kind of layer matters here; a mapping of owners on an ancestor is long done with.
+                // Only the kind of layer matters; an ancestor's ID mapping no longer applies.
                 let content = labels::content(&record.labels);
                 name = record.parent.clone();
                 chain.push((Ancestor { id: record.id, content }, record));
@@ -310,10 +309,10 @@ impl Meta {
         })
     }
 
-    /// Records an image as intended or live; an image whose snapshot is gone is not recorded.
+    /// Records an image as intended or live.
     ///
     /// # Errors
-    /// `NotFound` when the bootstrap snapshot does not exist any more.
+    /// `NotFound` if its bootstrap snapshot was removed.
     pub fn set_instance(&self, instance: &Instance) -> Result<()> {
         self.write(|txn| {
             if txn.open_table(NAMES)?.get(instance.id)?.is_none() {
@@ -325,10 +324,10 @@ impl Meta {
         })
     }
 
-    /// Forgets an image; its blobs are no longer wanted by it.
+    /// Removes an image's record, and marks its blobs as candidates for deletion.
     ///
     /// # Errors
-    /// When the records cannot be written.
+    /// If the database cannot be written.
     pub fn forget_instance(&self, id: u64) -> Result<()> {
         self.write(|txn| {
             let mut instances = txn.open_table(INSTANCES)?;
@@ -342,10 +341,10 @@ impl Meta {
         })
     }
 
-    /// The record with this number, if it is committed or otherwise there.
+    /// Returns the record with this ID.
     ///
     /// # Errors
-    /// When the records cannot be read.
+    /// If the database cannot be read.
     pub fn by_id(&self, id: u64) -> Result<Option<Record>> {
         self.db.read(|txn| {
             let Some(name) = txn.open_table(NAMES)?.get(id)?.map(|name| name.value().to_owned()) else {
@@ -355,10 +354,10 @@ impl Meta {
         })
     }
 
-    /// One image.
+    /// Returns the image of a bootstrap snapshot.
     ///
     /// # Errors
-    /// When the records cannot be read.
+    /// If the database cannot be read.
     pub fn instance(&self, id: u64) -> Result<Option<Instance>> {
         self.db.read(|txn| {
             let table = txn.open_table(INSTANCES)?;
@@ -366,10 +365,10 @@ impl Meta {
         })
     }
 
-    /// Every image.
+    /// Returns all images.
     ///
     /// # Errors
-    /// When the records cannot be read.
+    /// If the database cannot be read.
     pub fn instances(&self) -> Result<Vec<Instance>> {
         self.db.read(|txn| {
             let table = txn.open_table(INSTANCES)?;
@@ -377,10 +376,11 @@ impl Meta {
         })
     }
 
-    /// Runs `act` while nobody can record a new snapshot or image. Blobs that `act` returns are garbage no longer.
+    /// Runs `act` under the write lock, so that no snapshot or image is recorded meanwhile. The blobs that it returns are removed from the
+    /// garbage table.
     ///
     /// # Errors
-    /// When the records cannot be read or written.
+    /// If the database cannot be accessed.
     pub fn frozen(&self, act: impl FnOnce(&Frozen) -> Vec<String>) -> Result<()> {
         self.write(|txn| {
             let mut frozen = Frozen::default();

@@ -1,4 +1,4 @@
-//! Numbers for Prometheus, under the names that the replaced program uses where the meaning is the same.
+//! Prometheus metrics, with upstream's names where the meaning is the same.
 
 use std::fmt::Write as _;
 use std::sync::Mutex;
@@ -10,7 +10,7 @@ use crate::daemons::Report;
 /// Upper bounds of the buckets, in milliseconds.
 const BOUNDS: [u64; 10] = [1, 5, 10, 50, 100, 500, 1_000, 5_000, 10_000, 20_000];
 
-/// A call whose duration is counted.
+/// An operation whose duration is recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operation {
     /// Prepare and View.
@@ -37,7 +37,7 @@ struct Histogram {
     sum: f64,
 }
 
-/// What is counted while we run.
+/// The metrics that accumulate between scrapes.
 #[derive(Debug)]
 pub struct Metrics {
     begun: Instant,
@@ -51,7 +51,7 @@ impl Default for Metrics {
 }
 
 impl Metrics {
-    /// Counts a call.
+    /// Records the duration of an operation.
     pub fn took(&self, operation: Operation, duration: Duration) {
         let mut durations = self.durations.lock().expect("no code panics while it holds this lock");
         let index = OPERATIONS.iter().position(|(known, _)| *known == operation).expect("every operation is listed");
@@ -66,7 +66,7 @@ impl Metrics {
         histogram.sum += millis;
     }
 
-    /// The text that Prometheus reads.
+    /// Returns all metrics as OpenMetrics text.
     pub fn text(&self, daemons: &[Report], cache: &Cache, process: Usage) -> String {
         let mut text = String::new();
         let durations = *self.durations.lock().expect("no code panics while it holds this lock");
@@ -124,7 +124,7 @@ impl Metrics {
     }
 }
 
-/// What a process takes.
+/// The resource usage of a process.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct Usage {
     /// Resident memory, KiB.
@@ -136,7 +136,7 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// Reads `/proc` about a process, by number or `self`; what cannot be read is 0.
+    /// Reads the usage of a process ID or `self` from `/proc`. Unreadable values are 0.
     pub fn of(process: &str) -> Self {
         let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
         let field = |name: &str| {

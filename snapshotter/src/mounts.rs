@@ -1,11 +1,9 @@
-//! What containerd is told to mount for a snapshot.
+//! Computes the mounts that containerd receives for a snapshot, without I/O.
 //!
-//! Pure: a snapshot, the chain below it and what the kernel wants give the mounts. Plain images get exactly what containerd's
-//! own overlayfs would give them. Images served by nydusd get the same overlay with the RAFS mount as lowest directory, and
-//! with the same options: `index=off` is what lets an overlay be mounted again after its RAFS was mounted anew. `xino=on` makes one
-//! file system of the two, in which files have the device of their directories and keep their inode numbers. For a user
-//! namespace the directories below are others, where files have the owners that it sees ([`Layout::upper_for`],
-//! [`Layout::mapped`]); so any containerd can mount them.
+//! Plain images get the same mounts as from containerd's overlayfs snapshotter. Lazy images get the same overlay with the RAFS mount as the
+//! lowest directory. `index=off` allows an overlay to be mounted again after its RAFS was remounted. With `xino=on`, files have the same
+//! device as their directories and keep their inode numbers. For a user namespace the lower directories are already ID-mapped
+//! ([`Layout::upper_for`], [`Layout::mapped`]), so any containerd can mount them.
 
 use std::path::{Path, PathBuf};
 
@@ -13,66 +11,66 @@ use crate::labels::IdMap;
 use crate::layout::Layout;
 use crate::meta::Kind;
 
-/// One mount, in containerd's words.
+/// A mount, as in containerd's API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mount {
     /// The type for `mount(2)`, or `bind`.
     pub kind: &'static str,
-    /// What to mount.
+    /// The mount source.
     pub source: String,
     /// Options, in order.
     pub options: Vec<String>,
 }
 
-/// What lies below a snapshot.
+/// The layers below a snapshot.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Chain {
-    /// Snapshots with files of their own, the uppermost first.
+    /// The snapshots with local files, the topmost first.
     pub local: Vec<u64>,
     /// The bootstrap snapshot whose RAFS mount is below them all.
     pub image: Option<u64>,
 }
 
-/// What overlayfs wants on this machine.
+/// The overlayfs options that this machine needs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Overlay {
-    /// The kernel knows the inode index; it must be off, or directories cannot be shared by mounts.
+    /// The kernel supports the inode index. It must be off, or mounts cannot share directories.
     pub index_off: bool,
-    /// Overlay attributes must be in the user namespace.
+    /// Overlay xattrs must use the `user.` namespace.
     pub userxattr: bool,
 }
 
 /// A snapshot to mount.
 #[derive(Debug, Clone, Copy)]
 pub struct Subject<'a> {
-    /// Its number.
+    /// Its ID.
     pub id: u64,
-    /// Whether it is written or only looked at.
+    /// Its kind.
     pub kind: Kind,
     /// Whether syncing may be skipped.
     pub volatile: bool,
-    /// Mapping of owners.
+    /// The ID mapping of its user namespace.
     pub id_map: Option<&'a IdMap>,
 }
 
-/// The directory that shows the image of a snapshot.
+/// The lower directory of a mounted image.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Lower {
     pub(crate) directory: PathBuf,
-    /// Whether its inode numbers are fit for `xino=on`.
+    /// Whether its inode numbers are small enough for `xino=on`.
     pub(crate) xino: bool,
-    /// What goes above local layers, so that copied-up files keep their numbers ([`nydusd::fuse::identity::EMPTY_DIRECTORY`]).
+    /// Stacked above local layers, so that copied-up files keep their inode numbers ([`nydusd::fuse::identity::EMPTY_DIRECTORY`]).
     pub(crate) empty: Option<PathBuf>,
 }
 
-/// The mounts of `subject` on `chain`.
+/// Returns the mounts of `subject` on `chain`.
 pub fn of(subject: Subject<'_>, chain: &Chain, layout: &Layout, overlay: Overlay) -> Vec<Mount> {
     let rafs = |id| subject.id_map.and_then(|map| layout.mapped(id, map)).unwrap_or_else(|| layout.rafs(id));
     let image = chain.image.map(|id| Lower { directory: rafs(id), xino: true, empty: None });
     on(subject, &chain.local, image.as_ref(), layout, overlay)
 }
 
-/// The mounts of `subject` on `local` snapshots, the uppermost first, and an image below them.
+/// Returns the mounts of `subject` on the `local` snapshots, the topmost first, and an image below them.
 pub(crate) fn on(
     subject: Subject<'_>,
     local: &[u64],
@@ -93,7 +91,7 @@ pub(crate) fn on(
     match (&lowers[..], active) {
         ([], _) => return vec![bind(text(&layout.upper(subject.id)), active, options)],
         ([only], false) if image.is_none() => return vec![bind(only.clone(), false, options)],
-        // An overlay without an upper needs two lowers; our own directory is empty.
+        // An overlay without an upper directory needs two lower ones; the snapshot's own is empty.
         ([_], false) => lowers.push(text(&layout.upper(subject.id))),
         _ => {}
     }
@@ -124,7 +122,7 @@ fn bind(source: String, writable: bool, mut options: Vec<String>) -> Mount {
 }
 
 fn text(path: &Path) -> String {
-    // The root is checked to be UTF-8 when the configuration is read; below it everything is ours.
+    // The root was checked to be UTF-8, and the snapshotter chooses all names below it.
     path.to_string_lossy().into_owned()
 }
 
@@ -193,7 +191,7 @@ mod tests {
 
     #[test]
     fn as_many_layers_as_containerd_takes_fit_a_page_when_named_from_the_root() {
-        // containerd goes to the directory that all lower ones share, ours included, and names them from there.
+        // containerd changes to the common parent of the lower directories, RAFS included, and uses relative paths.
         let root = format!("/{}", "r".repeat(69));
         let local: Vec<u64> = (1_000_000_000..).take(127).collect();
         for image in [None, Some(u64::from(u32::MAX))] {

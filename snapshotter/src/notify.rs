@@ -1,7 +1,6 @@
-//! Tells the service manager that the socket serves.
+//! Notifies systemd of readiness.
 //!
-//! systemd gives the address of a datagram socket in `NOTIFY_SOCKET` and starts containerd, which needs us, only after it
-//! heard from us.
+//! systemd passes the address of a datagram socket in `NOTIFY_SOCKET`, and starts containerd only after the notification.
 
 use std::ffi::OsStr;
 use std::io;
@@ -9,10 +8,10 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-/// Sends `state`, such as `READY=1`, to the address in `NOTIFY_SOCKET`, a path or `@` and an abstract name.
+/// Sends `state`, such as `READY=1`, to `address`: a path, or `@` and an abstract name.
 ///
 /// # Errors
-/// When nobody listens there.
+/// If the socket is unreachable.
 pub fn send(address: &OsStr, state: &str) -> io::Result<()> {
     let address = match address.as_bytes().strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name)?,

@@ -1,4 +1,4 @@
-//! What overlayfs wants on this machine, and what it leaves behind.
+//! Detects the required overlayfs options, and cleans up after volatile mounts.
 
 use std::fs;
 use std::io;
@@ -6,16 +6,16 @@ use std::path::Path;
 
 use crate::mounts::Overlay;
 
-/// Looks at the kernel and at our user namespace.
+/// Detects the options from the kernel and the current user namespace.
 pub fn probe() -> Overlay {
     Overlay {
-        // The parameter is there on every kernel that has the index at all; whether it is on by default does not matter.
+        // The parameter exists on every kernel that supports the index; its default does not matter.
         index_off: Path::new("/sys/module/overlay/parameters/index").exists(),
         userxattr: in_user_namespace(),
     }
 }
 
-/// Whether ids are mapped: then `trusted.` attributes are out of reach.
+/// In a user namespace, `trusted.` xattrs are inaccessible.
 fn in_user_namespace() -> bool {
     fs::read_to_string("/proc/self/uid_map").is_ok_and(|map| {
         let fields: Vec<&str> = map.split_whitespace().collect();
@@ -23,13 +23,13 @@ fn in_user_namespace() -> bool {
     })
 }
 
-/// Removes the mark that makes overlayfs refuse directories which were once mounted `volatile`, unless they are mounted.
+/// Removes the marker that makes overlayfs reject directories once mounted `volatile`, unless they are mounted.
 ///
-/// The mark says that data may be missing after a crash. The container that chose `volatile` accepted that; without this, its
-/// snapshot could never be mounted again, not even plainly.
+/// The marker warns that data may be missing after a crash, which a container that chose `volatile` accepted. With the marker its snapshot
+/// could never be mounted again, even without `volatile`.
 ///
 /// # Errors
-/// When the mark is there and cannot be removed.
+/// If the marker cannot be removed.
 pub fn forget_volatile(upper: &Path, work: &Path) -> io::Result<()> {
     let mark = work.join("work/incompat/volatile");
     if !mark.exists() || is_upper_of_a_mount(upper)? {

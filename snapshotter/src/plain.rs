@@ -19,13 +19,13 @@ use nydusd::config::Template;
 use crate::configure::MIRROR_HEADER;
 use crate::labels::{self, Labels};
 
-/// How long a container waits for the answer. One that comes later is for the next.
+/// How long a container waits for the probe. A later result applies to the next container.
 const PATIENCE: Duration = Duration::from_millis(500);
 
 /// Whether a registry lacks TLS and no mirror serves it.
 type Answer = Shared<BoxFuture<'static, bool>>;
 
-/// What is known of registries.
+/// Probes registries for TLS, and caches the results.
 pub struct Plain {
     /// False if the template allows plain HTTP or uses a proxy.
     matters: bool,
@@ -42,7 +42,7 @@ impl fmt::Debug for Plain {
 }
 
 impl Plain {
-    /// Knows nothing yet.
+    /// Creates a probe for the registries that `template` reaches.
     pub fn new(template: &Template, skip_verify: bool) -> Self {
         let text = |key: &str| template.backend(key).and_then(|value| value.as_str()).unwrap_or_default();
         let skip_verify = skip_verify || template.backend("skip_verify").is_some_and(|value| *value == true);
@@ -55,7 +55,7 @@ impl Plain {
         Self { matters, mirrors, asked: Mutex::default(), pools: Pools::default(), patience: PATIENCE }
     }
 
-    /// Begins to find out about the registry of an image.
+    /// Starts to probe the registry of an image, and returns its host and the pending result.
     pub fn ask(&self, image: &str) -> Option<(String, Answer)> {
         let reference: Reference = image.parse().ok().filter(|_| self.matters)?;
         let host = reference.host().to_owned();
@@ -69,7 +69,7 @@ impl Plain {
         Some((host, answer))
     }
 
-    /// Returns why no container can read the image with these labels, if that is so.
+    /// Returns the reason if the image with these labels is unreadable for lack of TLS.
     pub async fn refuses(&self, labels: &Labels) -> Option<String> {
         let image = labels.get(labels::IMAGE_REF).or_else(|| labels.get(labels::STARGZ_REF))?;
         let (host, answer) = self.ask(image)?;

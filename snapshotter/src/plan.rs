@@ -1,51 +1,49 @@
-//! What is to be done for a new or existing snapshot. Pure.
+//! Plans the operations on a new or existing snapshot, without I/O.
 //!
-//! One function, [`chain`], looks for the image among the ancestors; Prepare, View and Mounts all ask it, so they cannot
-//! disagree about what is below a container.
+//! Prepare, View and Mounts all find the image with [`chain`], so they agree on the layers below a container.
 
 use crate::labels::{Content, Layer, Table};
 use crate::meta::Kind;
 use crate::mounts::Chain;
 
-/// A committed snapshot below the one in question.
+/// A committed snapshot below another.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ancestor {
-    /// Its number.
+    /// Its ID.
     pub id: u64,
-    /// What it holds.
+    /// The kind of layer.
     pub content: Content,
 }
 
-/// What a call leads to.
+/// The action that a call needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Plan {
-    /// The layer is supplied without a download: commit it as this chain id.
+    /// Skip the download, and commit the layer under its chain ID.
     Supply {
-        /// The chain id that containerd asked for.
+        /// The requested chain ID.
         target: String,
     },
-    /// The layer has a table of contents of its own: supply it with the bootstrap that is made of that, or else mount it
-    /// as any other.
+    /// Commit the layer with a bootstrap built from its table of contents, or unpack it if that fails.
     Index {
-        /// The chain id that containerd asked for.
+        /// The requested chain ID.
         target: String,
-        /// The table.
+        /// The table of contents.
         table: Table,
         /// The snapshot with the bootstrap of the layers below.
         below: Option<u64>,
     },
-    /// Plain directories.
+    /// Mount local directories only.
     Unpack(Chain),
     /// The image in [`Chain::image`] must be mounted first.
     Serve {
-        /// Everything below the snapshot.
+        /// The layers below the snapshot.
         chain: Chain,
         /// The bootstrap snapshot, the same as in `chain`.
         image: u64,
     },
 }
 
-/// Why there is no plan.
+/// A request cannot be served.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// A view of a data layer, which has no files.
@@ -53,15 +51,15 @@ pub enum Refusal {
         "a data layer of a nydus image has no files of its own: only the topmost layer, its bootstrap, can be viewed"
     )]
     DataOnly,
-    /// A user namespace that an image cannot be shown to. Not returned any more: all can.
+    /// Never returned; kept for compatibility.
     #[error("the owners of a lazily loaded image cannot be mapped into a user namespace")]
     MappedImage,
 }
 
-/// What is below a snapshot, given its ancestors from the uppermost down.
+/// Returns the layers below a snapshot, given its ancestors with the topmost first.
 ///
-/// The nearest bootstrap is the image; layers above it keep their files, everything below it is part of the image. Data
-/// layers have no files and are left out.
+/// The nearest bootstrap is the image, which includes everything below it. Layers above it keep their files. Data layers have no files and
+/// are omitted.
 pub fn chain(ancestors: &[Ancestor]) -> Chain {
     let mut chain = Chain::default();
     for ancestor in ancestors {
@@ -77,10 +75,10 @@ pub fn chain(ancestors: &[Ancestor]) -> Chain {
     chain
 }
 
-/// Decides about a new snapshot of `kind` with these labels on these ancestors.
+/// Plans a new snapshot of `kind`.
 ///
 /// # Errors
-/// When no mount could show what was asked for.
+/// For a view of a data layer.
 pub fn create(kind: Kind, layer: &Layer, ancestors: &[Ancestor]) -> Result<Plan, Refusal> {
     if let (Kind::Active, Content::Data, Some(target)) = (kind, layer.content, &layer.target) {
         return Ok(Plan::Supply { target: target.clone() });
@@ -89,7 +87,7 @@ pub fn create(kind: Kind, layer: &Layer, ancestors: &[Ancestor]) -> Result<Plan,
         (kind, layer.content, &layer.target, &layer.table)
     {
         let below = ancestors.first();
-        // Files that were unpacked cannot lie below an image.
+        // Unpacked layers cannot be below a lazy image.
         if below.is_none_or(|below| below.content == Content::Indexed) {
             let below = below.map(|below| below.id);
             return Ok(Plan::Index { target: target.clone(), table: table.clone(), below });
@@ -98,10 +96,10 @@ pub fn create(kind: Kind, layer: &Layer, ancestors: &[Ancestor]) -> Result<Plan,
     mount(kind, layer, ancestors)
 }
 
-/// Decides about the mounts of a snapshot that exists.
+/// Plans the mounts of an existing snapshot.
 ///
 /// # Errors
-/// As [`create`].
+/// Like [`create`].
 pub fn mount(kind: Kind, _layer: &Layer, ancestors: &[Ancestor]) -> Result<Plan, Refusal> {
     let chain = chain(ancestors);
     match chain.image {
@@ -124,7 +122,7 @@ mod tests {
     }
 
     fn ancestors(contents: &[Content]) -> Vec<Ancestor> {
-        // The uppermost has the highest number.
+        // The topmost has the highest ID.
         let top = contents.len() as u64;
         contents.iter().zip(0..).map(|(content, depth)| Ancestor { id: top - depth, content: *content }).collect()
     }

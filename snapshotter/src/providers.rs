@@ -1,7 +1,7 @@
-//! kubelet's credential providers: programs that know how to get a registry's password from a cloud.
+//! Runs kubelet's credential providers, the plugins that fetch registry credentials from a cloud.
 //!
-//! kubelet runs those of its configuration whose `matchImages` fit an image, and so does this, for images that are mounted without kubelet
-//! (after a reboot, or when a password has expired). What a provider says is kept for as long as it says.
+//! Like kubelet, the snapshotter runs the providers whose `matchImages` match an image. It needs them when kubelet does not pull: after a
+//! reboot, or when a password has expired. A response is cached for the duration that it specifies.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
@@ -14,11 +14,11 @@ use serde::Deserialize;
 
 use crate::credentials::Found;
 
-/// How long a provider may take: it asks a cloud, and somebody waits.
+/// The limit for one provider, which calls a cloud API while a read waits.
 const LIMIT: Duration = Duration::from_secs(10);
 const API: &str = "credentialprovider.kubelet.k8s.io/v1";
 
-/// Why there are no providers; completes "reading kubelet's credential providers".
+/// The providers cannot be loaded. The message completes "reading kubelet's credential providers".
 #[derive(Debug, thiserror::Error)]
 pub enum ProvidersError {
     /// The configuration cannot be read.
@@ -26,20 +26,20 @@ pub enum ProvidersError {
     Read {
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The cause.
         source: std::io::Error,
     },
-    /// It makes no sense.
+    /// The configuration is invalid.
     #[error("{}: {why}", path.display())]
     Odd {
         /// The file.
         path: PathBuf,
-        /// What is wrong.
+        /// The problem.
         why: String,
     },
 }
 
-/// `CredentialProviderConfig`, as kubelet's `--image-credential-provider-config` names it.
+/// `CredentialProviderConfig`, the file of kubelet's `--image-credential-provider-config`.
 #[derive(Debug, Deserialize)]
 struct File {
     #[serde(default)]
@@ -102,10 +102,10 @@ impl std::fmt::Debug for Providers {
 }
 
 impl Providers {
-    /// Reads kubelet's file, YAML or JSON; the programs that it names are in `programs`.
+    /// Reads kubelet's YAML or JSON configuration. `programs` is the directory of the providers.
     ///
     /// # Errors
-    /// When it cannot be read, or names a provider that kubelet would not take.
+    /// If the file is unreadable or invalid.
     pub fn load(file: &Path, programs: &Path) -> Result<Self, ProvidersError> {
         let odd = |why: String| ProvidersError::Odd { path: file.to_owned(), why };
         let text = input::read_text(file, input::MAX_CONFIG)
@@ -134,18 +134,18 @@ impl Providers {
         Ok(Self { all: read.providers, programs: programs.to_owned(), kept: Mutex::default() })
     }
 
-    /// Returns the account for an image, `host/repository` and what may follow. Runs programs: for threads that may block.
+    /// Returns the credential for an image, `host/repository` with an optional suffix. Blocks while providers run.
     pub fn find(&self, image: &str) -> Option<Found> {
         let mut accounts = BTreeMap::new();
         for (number, provider) in self.all.iter().enumerate() {
             if provider.match_images.iter().any(|pattern| fits(pattern, image)) {
-                // The first who knows an account is believed.
+                // For the same pattern, the first provider wins.
                 for (pattern, account) in self.accounts(number, provider, image) {
                     accounts.entry(pattern).or_insert(account);
                 }
             }
         }
-        // The longer name is the nearer one.
+        // In reverse order, a longer and more specific pattern comes first.
         let best = accounts.into_iter().rev().find(|(pattern, _)| fits(pattern, image));
         best.map(|(_, Account { username, password })| Found::Basic { user: username, password })
     }
@@ -189,7 +189,7 @@ impl Providers {
     }
 }
 
-/// Has a program say what it knows of an image.
+/// Runs a provider for an image.
 fn run(provider: &Provider, program: &Path, image: &str) -> Result<Answer, String> {
     let mut command = Command::new(program);
     command.args(provider.args.iter().flatten());
@@ -203,7 +203,7 @@ fn run(provider: &Provider, program: &Path, image: &str) -> Result<Answer, Strin
     text::from_json(&output.stdout).map_err(|error| format!("invalid response: {error}"))
 }
 
-/// Describes a YAML error by its place. The parser quotes lines and values, and `env` and `args` hold secrets.
+/// Describes a YAML error by its position only. The parser quotes lines and values, and `env` and `args` hold secrets.
 fn without_content(error: &serde_saphyr::Error) -> String {
     let message = error.without_snippet().to_string();
     let missing = message.strip_prefix("missing field `").and_then(|rest| rest.split_once('`'));
@@ -215,7 +215,7 @@ fn without_content(error: &serde_saphyr::Error) -> String {
     }
 }
 
-/// Tells whether a pattern covers an image: `*` stands for a part of a word of the host, a port must be the same, and a path its beginning.
+/// Whether a pattern matches an image: `*` matches within one label of the host, the port must be equal, and the path is a prefix.
 fn fits(pattern: &str, image: &str) -> bool {
     let split = |text: &str| -> (String, Option<String>, String) {
         let text = text.split_once("://").map_or(text, |(_, rest)| rest);
@@ -315,7 +315,7 @@ mod tests {
         assert_eq!(providers.find("else.example/app"), None);
         assert_eq!(std::fs::read(dir.path().join("asked")).expect("it ran").len(), 1);
         assert!(!format!("{providers:?}").contains("get-me"));
-        // It refuses this one.
+        // The provider fails for this image.
         assert_eq!(providers.find("s.cloud.example/app"), None);
 
         for (from, to, named) in [

@@ -23,19 +23,19 @@ use crate::labels::{self, Content};
 use crate::meta::{Kind, Location, Meta, Repository};
 use crate::status::{SnapshotError, full_text};
 
-/// How long a caller waits for a scan; then it goes on with what is recorded.
+/// How long a caller waits for a scan before it uses the recorded state.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// First and longest pause between attempts to reach containerd, which calls its snapshotters before it listens.
+/// First and longest delay between attempts to reach containerd, which calls its snapshotters before it listens.
 const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
-/// Documents that are read for one image.
+/// The limit of indexes, manifests and configurations that are read for one image.
 const MAX_DOCUMENTS: usize = 256;
 
-/// What the configuration says about containerd's socket.
+/// The configured candidates for containerd's socket.
 #[derive(Debug, Default)]
 pub(crate) struct Address {
-    /// The only one to be used.
+    /// If set, no other socket is used.
     pub(crate) configured: Option<PathBuf>,
-    /// Used if no other is found: where kubelet's pulls are passed on.
+    /// The target of the image service proxy, used if no other socket is found.
     pub(crate) fallback: Option<PathBuf>,
 }
 
@@ -68,19 +68,19 @@ pub(crate) struct Repositories {
     caller: watch::Sender<Option<i32>>,
     /// Locked while a scan runs.
     scanner: Mutex<Scanner>,
-    /// Whether the log has a warning since the last scan that succeeded.
+    /// Whether a warning was logged since the last successful scan.
     warned: AtomicBool,
-    /// Whether a call has waited for containerd's location; no other one does.
+    /// Whether a call has waited for containerd's location; only the first does.
     awaited: AtomicBool,
 }
 
 #[derive(Default)]
 struct Scanner {
-    /// When the last scan began, and what became of it.
+    /// The start time and result of the last scan.
     last: Option<(Instant, Result<Containerd, Arc<ScanError>>)>,
     /// The caller at that time.
     caller: Option<i32>,
-    /// The chain IDs of each image that it saw.
+    /// The chain IDs of each scanned image.
     chains: HashMap<Target, BTreeSet<String>>,
 }
 
@@ -99,7 +99,7 @@ impl Repositories {
         Self { meta, keychain, address, caller, scanner, warned, awaited }
     }
 
-    /// Notes the process behind a new connection, if it is containerd.
+    /// Records the process behind a new connection, if it is containerd.
     pub(crate) fn note_caller(&self, stream: &UnixStream) {
         match stream.peer_cred().map(|peer| peer.pid()) {
             Ok(Some(pid)) if sockets::is_containerd(pid) => {
@@ -136,7 +136,7 @@ impl Repositories {
     async fn follow_events(&self) -> Result<std::convert::Infallible, Arc<ScanError>> {
         let containerd = self.scan().await?;
         let changed = Notify::new();
-        // For what changed before the subscription began.
+        // Covers the changes before the subscription began.
         changed.notify_one();
         let scans = async {
             loop {
@@ -152,7 +152,7 @@ impl Repositories {
         }
     }
 
-    /// Brings the records up to date if containerd answers soon: a pull may have ended just now.
+    /// Updates the records, unless containerd is slow: a pull may have just ended.
     pub(crate) async fn refresh(self: &Arc<Self>) {
         let this = self.clone();
         let scan = tokio::spawn(async move {
@@ -170,7 +170,7 @@ impl Repositories {
         }
     }
 
-    /// Returns where containerd's content store has its blobs. containerd's first call may come before that is known.
+    /// Returns the blob directory of containerd's content store. containerd's first call may arrive before it is known.
     pub(crate) async fn blob_directory(self: &Arc<Self>) -> Result<Option<PathBuf>, SnapshotError> {
         let mut location = self.blocking(Meta::containerd).await?;
         if location.is_none() && self.caller.borrow().is_some() && !self.awaited.swap(true, Ordering::Relaxed) {
@@ -204,7 +204,7 @@ impl Repositories {
         outcome
     }
 
-    /// Finds containerd, and records where: after a restart of the snapshotter it calls only when it needs a snapshot.
+    /// Finds containerd and records its location, because after a restart of the snapshotter it calls only when it needs a snapshot.
     async fn connect(&self, caller: Option<i32>) -> Result<Containerd, ScanError> {
         let recorded = self.blocking(Meta::containerd).await?;
         let address = self.address.get();
@@ -221,7 +221,7 @@ impl Repositories {
             groups.extend(address.and_then(|address| Some(vec![address.fallback.clone()?])));
         }
         for group in groups.into_iter().filter(|group| !group.is_empty()) {
-            // Side by side: containerd's other sockets accept the connection and never answer.
+            // Concurrently, because containerd's other sockets accept the connection and never respond.
             match futures::future::select_ok(group.into_iter().map(|socket| Box::pin(probe(socket)))).await {
                 Ok(((containerd, location), _)) => {
                     if recorded.as_ref() != Some(&location) {
@@ -259,7 +259,7 @@ impl Repositories {
                 Some(ids) => ids.clone(),
                 None => chain_ids(containerd, target).await?,
             };
-            // Without any, the pull may still be fetching them.
+            // An empty result is not cached: the pull may still be fetching the documents.
             if !ids.is_empty() {
                 chains.insert(target.clone(), ids.clone());
             }

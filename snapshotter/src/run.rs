@@ -1,4 +1,4 @@
-//! Puts the parts together and serves until told to stop.
+//! Starts all components and serves until a signal arrives.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -30,21 +30,21 @@ use crate::server::{self, SocketOwner};
 use crate::snapshots::Snapshots;
 use crate::system_api::{self, Sources};
 
-/// How long calls under way may take after we were told to stop. systemd kills after 90 s.
+/// How long running calls may take after a stop signal. systemd kills after 90 s.
 const FINISH_LIMIT: Duration = Duration::from_secs(25);
 
-/// Serves with this configuration until SIGTERM or SIGINT.
+/// Like [`serve_all`], with defaults for the settings that [`Config`] lacks.
 ///
 /// # Errors
-/// When something is missing or in the way; nothing is half started then.
+/// Like [`serve_all`].
 pub async fn serve(config: Config) -> Result<()> {
     serve_all(config.into()).await
 }
 
-/// As [`serve`], with settings that [`Config`] does not have.
+/// Serves until SIGTERM or SIGINT.
 ///
 /// # Errors
-/// As [`serve`].
+/// If a file is missing or an address is unavailable. No daemon has been started then.
 pub async fn serve_all(settings: Settings) -> Result<()> {
     let Settings { mut config, sync_remove, providers, containerd } = settings;
     let sockets = nydusd::activation::sockets().context("receiving sockets from systemd")?;
@@ -53,7 +53,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
 
     refuse_foreign_root(&config.root)?;
     private_directory(&config.root)?;
-    // The kernel's table of mounts has no symbolic links, and a link may lead elsewhere tomorrow.
+    // The mount table has resolved paths, and a symlink may be changed later.
     config.root = real(&config.root)?;
     config::check_root(&config.root).context("the root is a symbolic link to an unusable path")?;
     let layout = Layout::new(&config.root);
@@ -90,7 +90,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     };
     let indexer = indexer(&config, &template, &layout, &work_dir, &keychain)?;
     let daemons = Daemons::new(layout.clone(), settings, template, meta.clone());
-    // Everything that may be in the way is found before a nydusd is started or touched.
+    // Bind these first, so that a conflict is reported before any nydusd is started or adopted.
     let metrics_listener = match &config.metrics {
         Some(address) => Some(
             server::bind_tcp(address)
@@ -107,7 +107,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     tokio::spawn(
         repositories.clone().follow(Address { configured: containerd, fallback: config.image_service.clone() }),
     );
-    // Before any nydusd starts: its first read may be refused.
+    // Before any nydusd starts: its first read may need a new credential.
     let own = server::bind(&layout.own_socket(), SocketOwner::default()).await?;
     tokio::spawn(axum::serve(own, system_api::private(daemons.clone())).into_future());
 
@@ -138,7 +138,8 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
         Some(listener) => listener,
         None => server::bind(&config.address, config.owner).await?,
     };
-    // containerd drops images from CRI's list if it does not find us, and plain ones need no nydusd.
+    // Recovery continues in the background: containerd drops images from CRI's list if the snapshotter is unreachable, and plain images
+    // need no nydusd.
     let recovering = daemons.begin_recovery().await;
     let cleaner = snapshots.clone();
     tokio::spawn(async move {
@@ -152,7 +153,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     if let Some(address) = std::env::var_os("NOTIFY_SOCKET").filter(|address| !address.is_empty())
         && let Err(error) = crate::notify::send(&address, "READY=1")
     {
-        // Containers are worth more than a tidy start: the service manager will say that it waits in vain.
+        // Keep serving containers; systemd reports the missing notification.
         tracing::warn!(%error, "cannot notify systemd of readiness");
     }
 
@@ -164,7 +165,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
         UnixListenerStream::new(listener)
             .map(|accepted| accepted.inspect(|stream| repositories.note_caller(stream)).map(Connection::new)),
         async {
-            // A sender that is gone means stop as well.
+            // A dropped sender also means stop.
             drop(stopped.await);
         },
     );
@@ -178,7 +179,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
         _ = interrupt.recv() => tracing::info!("stopping: SIGINT"),
     }
     drop(stop);
-    // containerd keeps its connection, so only calls under way are waited for.
+    // containerd keeps its connection open, so wait only for running calls.
     if tokio::time::timeout(FINISH_LIMIT, server).await.is_err() {
         tracing::warn!("shutdown timed out with calls in progress");
     }
@@ -201,7 +202,7 @@ fn real(path: &Path) -> Result<PathBuf> {
     path.canonicalize().with_context(|| format!("resolving {}", path.display()))
 }
 
-/// The replaced program keeps its records in another form, and its snapshots have the same places as ours.
+/// The upstream snapshotter has another database format, but the same snapshot directories.
 fn refuse_foreign_root(root: &Path) -> Result<()> {
     for file in ["metadata.db", "nydus.db"] {
         let path = root.join(file);
@@ -225,7 +226,7 @@ fn nydusd(config: &Config) -> Result<PathBuf> {
         .with_context(|| format!("{} not found next to the snapshotter or on PATH: set --nydusd", name.display()))
 }
 
-/// What reads eStargz layers lazily, unless the operator does not want that.
+/// Returns the eStargz indexer, unless it is disabled.
 fn indexer(
     config: &Config,
     template: &Template,
@@ -258,7 +259,7 @@ fn indexer(
     }))
 }
 
-/// Where blobs are cached, and whether nobody else caches there.
+/// Returns the blob cache directory, and whether it is private to this snapshotter.
 fn work_dir(config: &Config, template: &Template, layout: &Layout) -> (PathBuf, bool) {
     let named = config.cache.clone().or_else(|| {
         let named = template.work_dir().filter(|dir| !dir.is_empty() && *dir != ".");

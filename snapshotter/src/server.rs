@@ -1,4 +1,4 @@
-//! Unix sockets to be served on.
+//! Creates the listening sockets.
 
 use std::fs;
 use std::io;
@@ -10,46 +10,46 @@ use std::time::{Duration, Instant};
 
 use tokio::net::{TcpListener, UnixListener};
 
-/// How long a predecessor that is on its way out may keep a socket.
+/// How long to wait for a previous process, which may be exiting, to close a socket.
 const WAIT_FOR_SOCKET: Duration = Duration::from_secs(4);
 
-/// Why a socket cannot be served on.
+/// A socket cannot be bound.
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
-    /// Something else has the path.
+    /// The path is another kind of file.
     #[error("{} exists and is not a socket: remove it or choose another address", .0.display())]
     NotASocket(PathBuf),
-    /// Somebody serves there.
+    /// Another process listens on the path.
     #[error("another process listens on {}: stop it or choose another address", .0.display())]
     Taken(PathBuf),
-    /// The system refused.
+    /// A system call failed.
     #[error("could not listen on {}", path.display())]
     Io {
-        /// Where.
+        /// The socket.
         path: PathBuf,
-        /// Its answer.
+        /// The cause.
         #[source]
         source: io::Error,
     },
 }
 
-/// Who may connect.
+/// The user and group that may connect.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SocketOwner {
-    /// Owner of the socket file; ours if absent.
+    /// Owner of the socket file; by default the process's.
     pub user: Option<u32>,
-    /// Group of the socket file; ours if absent.
+    /// Group of the socket file; by default the process's.
     pub group: Option<u32>,
 }
 
-/// Listens on `path`, making its directory and removing a socket that nobody serves.
+/// Listens on `path`. Creates its directory and replaces a stale socket.
 ///
 /// # Errors
 /// See [`BindError`].
 pub async fn bind(path: &Path, owner: SocketOwner) -> Result<UnixListener, BindError> {
     let failed = |source| BindError::Io { path: path.to_path_buf(), source };
     if let Some(directory) = path.parent() {
-        // Searchable for the `uid` and `gid` of the socket, and writable by the owner alone whatever the umask.
+        // Searchable for the `uid` and `gid` of the socket, and writable only by the owner regardless of the umask.
         fs::DirBuilder::new().recursive(true).mode(0o755).create(directory).map_err(failed)?;
     }
     let begun = Instant::now();
@@ -70,7 +70,7 @@ pub async fn bind(path: &Path, owner: SocketOwner) -> Result<UnixListener, BindE
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     let listener = nydus_registry::private::listen(path).and_then(UnixListener::from_std).map_err(failed)?;
-    // Whoever may connect may have directories mounted as root: nobody but the owner, whatever the umask.
+    // A client can have directories mounted as root, so only the owner may connect, regardless of the umask.
     fs::set_permissions(path, fs::Permissions::from_mode(0o700)).map_err(failed)?;
     if owner != SocketOwner::default() {
         fs::set_permissions(path, fs::Permissions::from_mode(0o770)).map_err(failed)?;
@@ -79,10 +79,10 @@ pub async fn bind(path: &Path, owner: SocketOwner) -> Result<UnixListener, BindE
     Ok(listener)
 }
 
-/// Takes the socket that a service manager passed for `path`; none if there is none. It is the manager's, and not to be removed.
+/// Returns the socket that systemd passed for `path`, if any. Its file belongs to systemd and must not be removed.
 ///
 /// # Errors
-/// When a socket was passed for another path.
+/// If sockets were passed only for other paths.
 pub fn passed(path: &Path, sockets: Vec<std::os::unix::net::UnixListener>) -> io::Result<Option<UnixListener>> {
     let place = |socket: &std::os::unix::net::UnixListener| {
         Ok::<_, io::Error>(socket.local_addr()?.as_pathname().map(Path::to_path_buf))
@@ -109,14 +109,14 @@ pub fn passed(path: &Path, sockets: Vec<std::os::unix::net::UnixListener>) -> io
     ))
 }
 
-/// Listens on `host:port`; on all addresses if there is only `:port`, as Go programs write it.
+/// Listens on `host:port`, or on all addresses for `:port`, as in Go.
 ///
 /// # Errors
-/// When the system refuses.
+/// If the address is invalid or unavailable.
 pub async fn bind_tcp(address: &str) -> io::Result<TcpListener> {
     let Some(port) = address.strip_prefix(':') else { return TcpListener::bind(address).await };
     let port: u16 = port.parse().map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "invalid port number"))?;
-    // As a rule that takes callers by IPv4, too; without IPv6 there is only that.
+    // An IPv6 socket usually accepts IPv4 too. Without IPv6, fall back to IPv4.
     match TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).await {
         Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
             TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await

@@ -1,8 +1,7 @@
-//! Carries plans out: records, directories, and images that must be mounted first.
+//! The snapshot operations: carries out each [`plan`] on the database, the directories and the daemons.
 //!
-//! Each call is one transaction of the records ([`Meta`]); directories are made before it commits and removed after, so that a
-//! kill at any moment leaves at most a directory without a record, which [`Snapshots::cleanup`] removes. What blocks runs on
-//! threads that may block.
+//! Each call is one database transaction ([`Meta`]). Directories are created before the commit and removed after it, so a kill leaves at
+//! most a directory without a record, which [`Snapshots::cleanup`] removes. Blocking work runs on tokio's blocking threads.
 
 mod directories;
 mod imports;
@@ -34,7 +33,7 @@ use crate::usage::{self, Usage};
 use directories::make_directory;
 use walks::Walks;
 
-/// How long a call waits for images to be unmounted; that goes on without it.
+/// How long a call waits for unmounts, which then continue in the background.
 const RELEASE_LIMIT: Duration = Duration::from_secs(3);
 
 type Result<T> = std::result::Result<T, SnapshotError>;
@@ -53,20 +52,20 @@ struct Inner {
     always_volatile: bool,
     daemons: Daemons,
     cache: Arc<Cache>,
-    /// `None`: layers with a table of contents are unpacked like any other.
+    /// If `None`, eStargz layers are unpacked.
     indexer: Option<Indexer>,
     walks: Walks,
-    /// Trees are removed one after another, in the order in which they were asked to go. [`Snapshots::cleanup`] comes last in it.
+    /// Serializes the removal of directory trees in request order. [`Snapshots::cleanup`] queues behind pending removals.
     removing: Mutex<()>,
-    /// Whether [`Snapshots::remove`] waits for that.
+    /// Whether [`Snapshots::remove`] waits for the removal.
     waits: AtomicBool,
 }
 
-/// Who owns a directory.
+/// UID and GID of a directory.
 type Owner = (u32, u32);
 
 impl Snapshots {
-    /// Puts the parts together.
+    /// Creates the snapshot store from its components.
     pub fn new(
         meta: Arc<Meta>,
         layout: Layout,
@@ -81,15 +80,15 @@ impl Snapshots {
         Self { inner: Arc::new(inner) }
     }
 
-    /// Says whether [`Snapshots::remove`] ends only when the space is free.
+    /// Sets whether [`Snapshots::remove`] waits until the disk space is free.
     pub fn wait_for_removals(&self, wait: bool) {
         self.inner.waits.store(wait, Ordering::Relaxed);
     }
 
-    /// Creates a view or active snapshot and tells how to mount it; creates nothing once its caller is `gone`.
+    /// Creates a view or active snapshot and returns its mounts. Creates nothing once `gone` is cancelled.
     ///
     /// # Errors
-    /// `AlreadyExists` also when the layer was supplied without a download. See [`Meta::create`] and [`Daemons::serve`].
+    /// `AlreadyExists` also signals a layer that needs no download. See [`Meta::create`] and [`Daemons::serve`].
     pub async fn create(
         &self,
         kind: Kind,
@@ -99,7 +98,7 @@ impl Snapshots {
         gone: CancellationToken,
     ) -> Result<Vec<Mount>> {
         not_empty("key", &key)?;
-        // Only what we made ourselves is marked so.
+        // Only the snapshotter may set this label.
         let mut labels = labels;
         labels.remove(labels::STARGZ_LAYER);
         let mut layer = labels::parse(&labels).map_err(|error| SnapshotError::InvalidArgument(error.to_string()))?;
@@ -162,10 +161,10 @@ impl Snapshots {
         .await
     }
 
-    /// Tells how to mount a view or active snapshot that exists, bringing its image back if need be.
+    /// Returns the mounts of an existing view or active snapshot, and remounts its image if necessary.
     ///
     /// # Errors
-    /// `NotFound`, `FailedPrecondition` for a committed snapshot, or what [`Daemons::serve`] gave.
+    /// `NotFound`, `FailedPrecondition` for a committed snapshot, or the error of [`Daemons::serve`].
     pub async fn mounts(&self, key: String) -> Result<Vec<Mount>> {
         let (record, layer, plan, ancestors) = self.blocking(move |inner| inner.existing(&key)).await?;
         let (chain, served) = match plan {
@@ -189,7 +188,7 @@ impl Snapshots {
         self.blocking(move |inner| inner.plan(kind, &key, &parent, &layer)).await
     }
 
-    /// Makes the bootstrap of a layer of its table of contents; says in one line why there is none.
+    /// Builds the bootstrap of an eStargz layer, or logs why that failed.
     async fn index(&self, table: &Table, labels: &Labels, below: Option<u64>) -> Option<Fresh> {
         let indexer = self.inner.indexer.as_ref()?;
         let below = below.map(|below| self.inner.layout.upper(below).join(bootstrap::PLACE));
@@ -213,8 +212,8 @@ impl Snapshots {
         Ok((owner, self.inner.daemons.lower(image, layer.id_map.as_ref(), covered).await?))
     }
 
-    /// Turns an active snapshot into a committed one. What it uses is measured afterwards, because containerd holds its
-    /// own database locked meanwhile.
+    /// Commits an active snapshot. Its disk usage is measured in the background, because containerd holds its database lock during the
+    /// call.
     ///
     /// # Errors
     /// See [`Meta::commit`].
@@ -239,8 +238,8 @@ impl Snapshots {
         Ok(())
     }
 
-    /// Removes a snapshot, what it has on disk, and the image that it was the bootstrap of. The space becomes free afterwards, unless
-    /// [`Snapshots::wait_for_removals`] says otherwise: containerd lets nothing else happen while it collects garbage.
+    /// Removes a snapshot and its files, and unmounts its image if it is a bootstrap. Unless [`Snapshots::wait_for_removals`] is set, the
+    /// space is freed in the background, because containerd blocks other operations while it collects garbage.
     ///
     /// # Errors
     /// See [`Meta::remove`].
@@ -251,8 +250,8 @@ impl Snapshots {
             let daemons = self.inner.daemons.clone();
             in_time(async move { daemons.release(record.id).await }).await;
         }
-        // The record is gone, so the call succeeded, and an error now would make containerd give up its round of garbage
-        // collection. What is left goes at the next cleanup.
+        // The record is gone, so the call has succeeded, and an error would abort containerd's garbage collection. The next cleanup removes
+        // any leftovers.
         self.blocking(move |inner| {
             inner.hide_layers_or_warn(record.id);
             inner.set_aside_or_warn(record.id);
@@ -276,7 +275,7 @@ impl Snapshots {
         Ok(())
     }
 
-    /// What is recorded about a snapshot.
+    /// Returns the record of a snapshot.
     ///
     /// # Errors
     /// `NotFound`.
@@ -292,10 +291,10 @@ impl Snapshots {
         self.blocking(move |inner| inner.meta.update(&key, &labels, &fields)).await
     }
 
-    /// Every snapshot that one of the filters admits, by key.
+    /// Returns the snapshots that match one of the filters, sorted by key.
     ///
     /// # Errors
-    /// `InvalidArgument` for a filter that cannot be read.
+    /// `InvalidArgument` for an invalid filter.
     pub async fn list(&self, filters: Vec<String>) -> Result<Vec<(String, Record)>> {
         let filters = Filters::parse(&filters).map_err(|error| SnapshotError::InvalidArgument(error.to_string()))?;
         let mut all = self.blocking(|inner| inner.meta.list()).await?;
@@ -305,10 +304,10 @@ impl Snapshots {
         Ok(all)
     }
 
-    /// What a snapshot itself uses, without its parents; for a data layer what of its blob is cached.
+    /// Returns the disk usage of a snapshot without its parents; for a data layer, that of its cached blob.
     ///
     /// # Errors
-    /// `NotFound`, or a directory that cannot be read.
+    /// `NotFound`, or an unreadable directory.
     pub async fn usage(&self, key: String) -> Result<Usage> {
         let record = self.stat(key).await?;
         let mut usage = match (record.kind, record.usage) {
@@ -324,15 +323,15 @@ impl Snapshots {
         Ok(usage)
     }
 
-    /// Measures a committed snapshot, once for all who ask meanwhile.
+    /// Measures a committed snapshot. Concurrent callers share one walk.
     async fn measured(&self, id: u64) -> Result<Usage> {
         self.inner.walks.join(id, self.blocking(move |inner| inner.measure(id))).await
     }
 
-    /// Removes what no record wants: directories, mounted images, cached blobs. Their space is free when it ends.
+    /// Removes unreferenced directories, mounts and cached blobs. Their space is free when it returns.
     ///
     /// # Errors
-    /// When the records or the directory of snapshots cannot be read.
+    /// If the database or the directory of snapshots cannot be read.
     pub async fn cleanup(&self) -> Result<()> {
         let daemons = self.inner.daemons.clone();
         in_time(async move { daemons.release_orphans().await }).await;
@@ -344,7 +343,7 @@ impl Snapshots {
         .await
     }
 
-    /// Unmounts what user namespaces see of layers; [`Snapshots::mounts`] brings it back.
+    /// Unmounts all ID-mapped layers. [`Snapshots::mounts`] mounts them again.
     pub async fn hide_all(&self) {
         let hidden = self.blocking(|inner| {
             directories::hide_orphans(&inner.layout.ids(), &[]);
@@ -366,7 +365,7 @@ impl Inner {
     fn plan(&self, kind: Kind, key: &str, parent: &str, layer: &Layer) -> Result<(Plan, Vec<Record>)> {
         let (ancestors, records): (Vec<Ancestor>, Vec<Record>) = self.meta.ancestors(parent)?.into_iter().unzip();
         let plan = plan::create(kind, layer, &ancestors).map_err(refused)?;
-        // Checked again when the record is made; here it spares mounting an image in vain.
+        // Checked again in the transaction; this check avoids a needless mount.
         if !matches!(plan, Plan::Supply { .. }) && self.meta.stat(key).is_ok() {
             return Err(SnapshotError::AlreadyExists(key.to_owned()));
         }
@@ -391,8 +390,8 @@ impl Inner {
         Ok((record, layer, plan, records))
     }
 
-    /// Whether containerd has mapped the owners already, as it does where the proxy plugin is not said to be capable of `remap-ids`:
-    /// in a snapshot of its own, whose root belongs to the namespace's. Its labels are the same then.
+    /// Whether containerd has already mapped the IDs, as it does if the proxy plugin lacks the capability `remap-ids`. The labels are the
+    /// same then, but the parent is a separate snapshot whose root belongs to the namespace's root.
     fn is_mapped(&self, parent: &str, map: &IdMap) -> Result<bool> {
         let ancestors = self.meta.ancestors(parent)?;
         let Some((_, record)) = ancestors.first().filter(|(_, record)| !record.labels.contains_key(labels::TARGET))
@@ -404,8 +403,7 @@ impl Inner {
         Ok(root != (0, 0) && found.is_ok_and(|found| (found.uid(), found.gid()) == root))
     }
 
-    /// Commits a layer that needs no download, with its bootstrap if it has one of its own, and says so by the error that
-    /// containerd waits for.
+    /// Commits a layer that needs no download, with its bootstrap if it has one, and returns the `AlreadyExists` that containerd expects.
     fn supply(&self, target: &str, key: &str, parent: &str, labels: &Labels, bootstrap: Option<&Fresh>) -> Result<()> {
         let make = |id| {
             self.make_directories(id, false, None)?;
@@ -432,8 +430,8 @@ impl Inner {
         mounts::on(subject, &chain.local, image, &self.layout, self.overlay)
     }
 
-    /// Who owns the root of a snapshot. The root of its mount is our directory, so it needs its owner from below, as in
-    /// containerd: from the uppermost layer with files, else from the image that nydusd serves.
+    /// Returns the owner for a snapshot's root. The mount's root is the upper directory, so, as in containerd, it inherits the owner of the
+    /// topmost local layer, or else of the image.
     fn root_owner(&self, layer: &Layer, chain: &Chain, served: Option<Owner>) -> Result<Option<Owner>> {
         if let Some(map) = &layer.id_map {
             return Ok(Some((map.root_user, map.root_group)));
@@ -461,15 +459,15 @@ impl Inner {
     }
 }
 
-/// Waits for unmounting, but no longer than a call may take. A nydusd that is being started, or does not answer, is not a
-/// reason to let containerd wait: what stays mounted goes at a later cleanup.
+/// Waits briefly for an unmount, so that a starting or unresponsive nydusd does not block containerd. A later cleanup removes what stays
+/// mounted.
 async fn in_time(release: impl Future<Output = ()> + Send + 'static) {
     if tokio::time::timeout(RELEASE_LIMIT, tokio::spawn(release)).await.is_err() {
         tracing::warn!("unmounting unused images is slow; continuing in the background");
     }
 }
 
-/// Says once what containerd lacks when it pulls a layer without a word about its image.
+/// Warns once that containerd pulls layers without the image reference.
 fn advise() {
     static SAID: Once = Once::new();
     SAID.call_once(|| {
@@ -482,7 +480,7 @@ fn advise() {
     });
 }
 
-/// Refuses a name that could not be told from "no parent".
+/// Rejects the empty name, which means "no parent".
 fn not_empty(what: &str, name: &str) -> Result<()> {
     match name {
         "" => Err(SnapshotError::InvalidArgument(format!("the {what} of a snapshot must not be empty"))),

@@ -1,73 +1,72 @@
-//! Why a snapshot call failed, and what containerd is told.
+//! The errors of snapshot calls, and their gRPC codes.
 //!
-//! containerd branches on the gRPC code alone: `NotFound`, `AlreadyExists`, `FailedPrecondition` and `Unimplemented` each
-//! change what it does next, everything else is a failure with a text. So the variants below are the codes, and this file
-//! is the only place that knows the mapping.
+//! containerd branches on the code alone: `NotFound`, `AlreadyExists`, `FailedPrecondition` and `Unimplemented` change what it does next,
+//! and any other is a plain failure. The variants therefore follow the codes, and only this file maps them.
 
 use std::path::{Path, PathBuf};
 
 use tonic::{Code, Status};
 
-/// Why a call on the snapshots could not be carried out.
+/// A snapshot call failed.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
     /// The key, name or parent is unknown.
     #[error("snapshot {0:?} does not exist")]
     NotFound(String),
-    /// The key or name is taken, or the layer is here already.
+    /// The key or name is taken, or the layer needs no download.
     #[error("snapshot {0:?} already exists")]
     AlreadyExists(String),
-    /// The snapshot is not in a state that allows this.
+    /// The snapshot's state does not allow the operation.
     #[error("{0}")]
     FailedPrecondition(String),
-    /// The request makes no sense, whatever the state.
+    /// The request is invalid in any state.
     #[error("{0}")]
     InvalidArgument(String),
-    /// It may work later.
+    /// A retry may succeed.
     #[error("{0}")]
     Unavailable(String),
-    /// It will not work with this program.
+    /// The operation is not supported.
     #[error("{0}")]
     Unimplemented(String),
-    /// An image that cannot be given out.
+    /// The image cannot be served.
     #[error("{0}")]
     Image(String),
     /// A file system operation failed.
     #[error("{doing} {}", path.display())]
     Io {
-        /// What was being done, as "creating".
+        /// The operation, such as "creating".
         doing: &'static str,
-        /// To what.
+        /// The file or directory.
         path: PathBuf,
-        /// The system's answer.
+        /// The cause.
         #[source]
         source: std::io::Error,
     },
-    /// The records could not be read or written.
+    /// The database cannot be accessed.
     #[error("accessing the snapshot database (metadata.redb in the root directory)")]
     Records(#[source] Box<redb::Error>),
-    /// A record does not hold what this program writes.
+    /// A record cannot be encoded or decoded.
     #[error("reading the record of {what}")]
     BadRecord {
-        /// Whose record.
+        /// The record's key or kind.
         what: String,
-        /// Why.
+        /// The cause.
         #[source]
         source: serde_json::Error,
     },
-    /// A task of this program ended early.
+    /// An internal task panicked or was cancelled.
     #[error("internal task failed: {0}")]
     Task(String),
 }
 
 impl SnapshotError {
-    /// An operation on `path` that failed.
+    /// Returns a function that wraps an I/O error with its operation and path.
     pub fn io(doing: &'static str, path: impl AsRef<Path>) -> impl FnOnce(std::io::Error) -> Self {
         let path = path.as_ref().to_path_buf();
         move |source| Self::Io { doing, path, source }
     }
 
-    /// The gRPC code.
+    /// Returns the gRPC code.
     pub fn code(&self) -> Code {
         match self {
             Self::NotFound(_) => Code::NotFound,
@@ -82,13 +81,13 @@ impl SnapshotError {
         }
     }
 
-    /// The text with every cause, on one line.
+    /// Returns the message with all causes, on one line.
     pub fn full_text(&self) -> String {
         full_text(self)
     }
 }
 
-/// The text of an error with every cause, on one line.
+/// Returns an error's message with all causes, on one line.
 pub fn full_text(error: &dyn std::error::Error) -> String {
     nydus_registry::text::report(error)
 }

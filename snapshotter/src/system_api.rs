@@ -1,5 +1,4 @@
-//! What may be asked: by operators, metrics over TCP and the daemons over a unix socket; by our own daemons, the current
-//! backend of an image, credentials included, over a socket that only root reaches.
+//! The HTTP endpoints: metrics over TCP, the system API over a Unix socket, and the backends of images for nydusd over a root-only socket.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -21,27 +20,27 @@ use crate::meta::Meta;
 use crate::metrics::{Metrics, Usage};
 use crate::status::SnapshotError;
 
-/// What the answers are made of.
+/// The state that the handlers read.
 #[derive(Debug, Clone)]
 pub struct Sources {
     /// The daemons.
     pub daemons: Daemons,
-    /// The records.
+    /// The snapshot database.
     pub meta: Arc<Meta>,
-    /// The places.
+    /// The paths.
     pub layout: Layout,
-    /// The counters.
+    /// The metrics.
     pub metrics: Arc<Metrics>,
-    /// The cached blobs, counted only.
+    /// The blob cache, for its metrics.
     pub cache: Arc<Cache>,
 }
 
-/// Answers `GET /v1/metrics`.
+/// Serves `GET /v1/metrics`.
 pub fn metrics(sources: Sources) -> Router {
     Router::new().route("/v1/metrics", get(show_metrics)).with_state(sources)
 }
 
-/// Answers `GET /api/v1/daemons` and `PUT /api/v1/daemons/upgrade`, and says of the rest of that API that it is not there.
+/// Serves `GET /api/v1/daemons`, `PUT /api/v1/daemons/upgrade` and the metrics. The rest of upstream's API returns 501.
 pub fn system(sources: Sources) -> Router {
     Router::new()
         .route("/api/v1/daemons", get(show_daemons))
@@ -51,8 +50,8 @@ pub fn system(sources: Sources) -> Router {
         .with_state(sources)
 }
 
-/// Answers `GET /api/v1/daemons/ID/backend` and the routes below it. The answers hold credentials, so this is not for the system API's socket,
-/// which may belong to others.
+/// Serves `GET /api/v1/daemons/ID/backend` and the routes below it. The responses contain credentials, so this must not use the system
+/// API's socket, which other users may own.
 pub fn private(daemons: Daemons) -> Router {
     Router::new()
         .route("/api/v1/daemons/{id}/backend", get(show_backend))
@@ -106,13 +105,13 @@ fn about_image(answer: Result<Option<Value>, SnapshotError>) -> Response {
     }
 }
 
-/// What is to serve in the place of what runs; as the replaced program's clients say it.
+/// The body of an upgrade request, in upstream's format.
 #[derive(Debug, Deserialize)]
 struct Upgrade {
     nydusd_path: PathBuf,
 }
 
-/// Answers `PUT /api/v1/daemons/upgrade`: nothing, once all daemons are replaced.
+/// Responds with an empty body once all daemons are replaced.
 async fn upgrade(State(sources): State<Sources>, body: Bytes) -> Response {
     let wanted: Upgrade = match nydus_registry::text::from_json(&body) {
         Ok(wanted) => wanted,

@@ -1,6 +1,4 @@
-//! How much disk a directory uses.
-//!
-//! Counted as containerd counts: allocated blocks, each inode once however many names it has.
+//! Measures the disk usage of a directory as containerd does: allocated blocks, with hard links counted once.
 
 use std::collections::HashSet;
 use std::fs;
@@ -26,10 +24,10 @@ impl std::ops::AddAssign for Usage {
     }
 }
 
-/// Walks `root` and adds up what it uses. What vanishes meanwhile is not counted.
+/// Returns the disk usage of `root`. Files that vanish during the walk are skipped.
 ///
 /// # Errors
-/// When a directory cannot be read.
+/// If a directory cannot be read.
 pub fn of(root: &Path) -> io::Result<Usage> {
     let mut usage = Usage::default();
     let mut seen = HashSet::new();

@@ -1,8 +1,7 @@
-//! `nydus-overlayfs`: mounts an overlay for those who cannot pass the options of virtual machines by.
+//! `nydus-overlayfs`: a mount helper that removes the options of VM runtimes from an overlay mount.
 //!
-//! With mounts of type `fuse.nydus-overlayfs` the system's `mount.fuse` runs `nydus-overlayfs overlay TARGET -o OPTIONS`. Options
-//! that are meant for a virtual machine's runtime are left out; the rest is an ordinary overlay. The kernel takes one page of
-//! options, so the directories of a long list are named relative to the directory that they share.
+//! For mounts of type `fuse.nydus-overlayfs`, `mount.fuse` runs `nydus-overlayfs overlay TARGET -o OPTIONS`. The kernel accepts one page of
+//! options, so a long list of lower directories is made relative to their common parent.
 #![forbid(unsafe_code)]
 
 use std::ffi::OsString;
@@ -12,10 +11,10 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, bail};
 use nix::mount::{MsFlags, mount};
 
-/// Options that are not for the kernel.
+/// Prefixes of the options that the kernel must not see.
 const FOR_VIRTUAL_MACHINES: [&str; 2] = ["extraoption=", "io.katacontainers."];
 
-/// The kernel reads this much, with a final zero.
+/// The kernel's limit for mount options, including the final NUL.
 const PAGE: usize = 4096;
 
 #[expect(clippy::print_stderr, reason = "mount.fuse shows what its helpers print")]
@@ -41,7 +40,6 @@ fn run(args: impl Iterator<Item = OsString>) -> Result<()> {
         .with_context(|| format!("mounting an overlay on {} with {data}", target.display()))
 }
 
-/// The command line.
 #[derive(Debug, PartialEq, Eq)]
 struct Request {
     source: String,
@@ -62,7 +60,7 @@ impl Request {
                     };
                     options.push(list);
                 }
-                // What mount(8) passes to its helpers and means nothing here.
+                // mount(8) passes these to its helpers; they have no effect here.
                 Some("-n" | "-s" | "-v" | "-f") => {}
                 Some(flag) if flag.starts_with('-') => bail!("unknown flag {flag}; {usage}"),
                 _ => places.push(arg),
@@ -77,12 +75,12 @@ impl Request {
     }
 }
 
-/// Options, sorted.
+/// Mount options, split into flags and data.
 #[derive(Debug, PartialEq, Eq)]
 struct Options {
     flags: MsFlags,
     data: String,
-    /// Where to be when mounting.
+    /// The working directory for the mount call.
     directory: Option<PathBuf>,
 }
 
@@ -119,7 +117,7 @@ impl Options {
     }
 }
 
-/// The kernel's flag for an option, and whether the option sets or clears it.
+/// Returns the mount flag of an option, and whether the option sets or clears it.
 fn flag(option: &str) -> Option<(MsFlags, bool)> {
     Some(match option {
         "ro" => (MsFlags::MS_RDONLY, true),
@@ -145,7 +143,7 @@ fn flag(option: &str) -> Option<(MsFlags, bool)> {
     })
 }
 
-/// Names lower directories relative to the directory that they share, if it is more than `/`.
+/// Makes the lower directories relative to their common parent, unless that is `/`.
 fn relative(data: Vec<String>) -> (String, Option<PathBuf>) {
     let lowers: Vec<&Path> = data
         .iter()

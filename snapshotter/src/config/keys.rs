@@ -1,27 +1,24 @@
-//! Every key of config.toml: its type, and what we make of it.
+//! The keys of config.toml, with their types and support status.
 
 use toml::{Table, Value};
 
 use super::ConfigError;
 
-/// What a value must be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Type {
     Bool,
     Int,
     Text,
-    /// A number or a text such as `10%`.
+    /// A number, or a string such as `10%`.
     Amount,
 }
 
-/// What we make of a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Use {
-    /// It is followed.
     Followed,
-    /// It has no effect, and if it is set to anything the reader is told.
+    /// Has no effect; setting it logs a warning with this reason.
     Ignored(&'static str),
-    /// Going on without it would not give what was asked for.
+    /// Setting it is an error, because ignoring it would not give the requested behavior.
     Refused(&'static str),
 }
 
@@ -112,12 +109,12 @@ const KEYS: &[(&str, Type, Use)] = &[
     ("experimental.tarfs.export_mode", Text, Ignored(LATER)),
 ];
 
-/// The keys of a file whose types are right.
+/// A configuration file with checked types.
 #[derive(Debug, Default)]
 pub(super) struct Keys(Table);
 
 impl Keys {
-    /// Checks every key of `table`; returns it with one warning for each key that has no effect.
+    /// Checks all keys, and returns a warning for each that has no effect.
     pub(super) fn check(table: Table) -> Result<(Self, Vec<String>), ConfigError> {
         let mut warnings = Vec::new();
         walk("", &table, &mut warnings)?;
@@ -125,7 +122,7 @@ impl Keys {
     }
 
     pub(super) fn text(&self, path: &str) -> Option<&str> {
-        // As in the replaced program, an empty text is one that was not given.
+        // As upstream, treat an empty string as unset.
         self.value(path)?.as_str().filter(|text| !text.is_empty())
     }
 
@@ -197,7 +194,7 @@ fn fits(wanted: Type, value: &Value) -> bool {
     }
 }
 
-/// Whether a value is more than the empty, false or zero that sample files are full of.
+/// Whether a value differs from the empty string, false and zero, which sample files use for "unset".
 fn says_something(value: &Value) -> bool {
     match value {
         Value::Boolean(flag) => *flag,

@@ -1,4 +1,4 @@
-//! Finds containerd's socket from its process. containerd does not tell its snapshotters where it listens.
+//! Finds containerd's socket from its process, because containerd does not pass its address to snapshotters.
 
 use std::collections::HashSet;
 use std::path::PathBuf;
@@ -31,7 +31,7 @@ fn inode_of(link: &str) -> Option<&str> {
     link.strip_prefix("socket:[")?.strip_suffix(']')
 }
 
-/// Picks from the rows of `/proc/net/unix`: `Num RefCount Protocol Flags Type St Inode Path`.
+/// Filters the rows of `/proc/net/unix`: `Num RefCount Protocol Flags Type St Inode Path`.
 fn candidates(table: &str, inodes: &HashSet<String>) -> Vec<PathBuf> {
     let listeners = table.lines().filter_map(|row| {
         let path = &row[row.find(" /")? + 1..];
@@ -39,7 +39,7 @@ fn candidates(table: &str, inodes: &HashSet<String>) -> Vec<PathBuf> {
         (*columns.get(3)? == LISTENING && inodes.contains(*columns.get(6)?)).then_some(path)
     });
     let paths: Vec<&str> = listeners.collect();
-    // Unless it is configured otherwise, the socket for shims has the name of the gRPC socket and this ending.
+    // By default the socket for shims is named like the gRPC socket plus this suffix.
     if let Some(path) = paths.iter().find(|path| paths.contains(&format!("{path}.ttrpc").as_str())) {
         return vec![path.into()];
     }

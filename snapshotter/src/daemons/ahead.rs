@@ -1,8 +1,7 @@
-//! What is done before anybody waits for it: nydusd runs before the first image is pulled, and mounts each image while its container is
-//! still being made.
+//! Starts nydusd before the first pull, and mounts each image while its container is still being created.
 //!
-//! Only where one nydusd serves all images: a process for each one that may never run would be too much. What fails here is tried again when
-//! a container needs it, and is told then.
+//! This applies to shared mode only: a process for every image that may never run costs too much. A failed step is retried, and its error
+//! returned, when a container needs the image.
 
 use std::sync::Arc;
 
@@ -10,7 +9,7 @@ use super::{Daemons, Inner, Mode, SHARED};
 use crate::meta::Record;
 
 impl Daemons {
-    /// Has nydusd started in the background if it does not run.
+    /// Starts the shared nydusd in the background, unless it is running.
     pub fn start_ahead(&self) {
         if self.inner.runs_ahead() && !self.inner.daemon(SHARED).alive() {
             let inner = self.inner.clone();
@@ -22,7 +21,7 @@ impl Daemons {
         }
     }
 
-    /// Has the image of a bootstrap snapshot mounted in the background.
+    /// Mounts the image of a bootstrap snapshot in the background.
     pub fn mount_ahead(&self, record: &Record) {
         if self.inner.runs_ahead() {
             let (image, attempt) = (record.id, self.inner.attempt(record));

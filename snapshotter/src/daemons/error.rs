@@ -1,4 +1,4 @@
-//! Why an image is not mounted, and what containerd is told about it.
+//! Mount errors and their gRPC codes.
 
 use std::path::{Path, PathBuf};
 
@@ -8,13 +8,13 @@ use crate::bootstrap::BootstrapError;
 use crate::configure::ConfigureError;
 use crate::status::SnapshotError;
 
-/// Why an image is not mounted.
+/// An image cannot be mounted.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
-    /// The snapshot does not hold a bootstrap that can be mounted.
+    /// The snapshot has no mountable bootstrap.
     #[error(transparent)]
     Bootstrap(#[from] BootstrapError),
-    /// There is no configuration for it.
+    /// The image's configuration cannot be built.
     #[error(transparent)]
     Configure(#[from] ConfigureError),
     /// The daemon did not start.
@@ -22,31 +22,31 @@ pub enum ServeError {
     Start {
         /// The program.
         program: PathBuf,
-        /// What happened.
+        /// The cause.
         why: String,
     },
-    /// The daemon did not mount it.
+    /// The mount request failed.
     #[error("nydusd could not mount the image: {0}")]
     Mount(#[from] ClientError),
-    /// The mount is there and does not answer.
+    /// The mount exists but does not respond.
     #[error("the mount at {} is not responding: {why}", path.display())]
     Dead {
-        /// Where.
+        /// The mountpoint.
         path: PathBuf,
-        /// How it fails.
+        /// The cause.
         why: String,
     },
-    /// A file or directory of ours could not be written.
+    /// A file system operation failed.
     #[error("{doing} {}: {source}", path.display())]
     Io {
-        /// What was being done.
+        /// The operation, such as "creating".
         doing: &'static str,
-        /// To what.
+        /// The file or directory.
         path: PathBuf,
-        /// The system's answer.
+        /// The cause.
         source: std::io::Error,
     },
-    /// The records.
+    /// A database operation failed.
     #[error("{0}")]
     Records(String),
 }

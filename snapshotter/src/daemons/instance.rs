@@ -1,7 +1,7 @@
-//! Mounting and unmounting one image.
+//! Mounts and unmounts one image.
 //!
-//! The intent is recorded, nydusd mounts, the image is recorded as live: in this order, so that the records name everything
-//! that nydusd may have.
+//! The intent is recorded first, then nydusd mounts, then the image is recorded as live. After a kill at any point, the database therefore
+//! lists every mount that nydusd may have.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -18,14 +18,14 @@ use crate::bootstrap;
 use crate::configure;
 use crate::meta::{Instance, Record, Stage};
 
-/// How long the root directory of a mount may take to answer.
+/// The limit for a `stat` of a mount's root.
 const LOOK_LIMIT: Duration = Duration::from_secs(5);
 
-/// Images that are mounted at a time after a start; each is a process's worth of work for a moment.
+/// Limits remounts after a start, because each briefly costs as much as a process.
 const AT_ONCE: usize = 16;
 
 impl Inner {
-    /// Mounts one image, starting its daemon if need be.
+    /// Mounts one image, and starts its daemon if necessary.
     pub(super) async fn mount(self: &Arc<Self>, record: &Record) -> Result<Owner, ServeError> {
         let image = record.id;
         let daemon = self.daemon(&self.name_for(image));
@@ -43,7 +43,7 @@ impl Inner {
         owner
     }
 
-    /// Starts a daemon that does not run, with all images that are recorded for it. Returns a turn in which it runs.
+    /// Starts a daemon with all its recorded images, unless it is running. Returns a shared guard of its `op_lock`.
     pub(super) async fn start_if_dead<'d>(
         self: &Arc<Self>,
         daemon: &'d Arc<Daemon>,
@@ -58,7 +58,7 @@ impl Inner {
         Ok(alone.downgrade())
     }
 
-    /// Writes the configuration of an image and records that it is to be mounted.
+    /// Writes the configuration of an image and records the intent to mount it.
     pub(super) async fn prepare(&self, daemon: &Daemon, record: &Record, stage: Stage) -> Result<Prepared, ServeError> {
         let image = record.id;
         let (layout, labels) = (self.layout.clone(), record.labels.clone());
@@ -94,7 +94,7 @@ impl Inner {
         work.await.map_err(|error| ServeError::Records(error.to_string()))?
     }
 
-    /// Has a running daemon mount a prepared image, and records it as live.
+    /// Mounts a prepared image in a running daemon, and records it as live.
     pub(super) async fn finish(&self, daemon: &Daemon, prepared: Prepared) -> Result<Owner, ServeError> {
         let Prepared { mut instance, bootstrap, config } = prepared;
         let image = instance.id;
@@ -106,7 +106,7 @@ impl Inner {
             };
             match self.call(daemon, mount).await {
                 Ok(()) => {}
-                // Asked for before, by us or by our predecessor.
+                // Mounted by an earlier request, possibly of the previous run.
                 Err(error) if error.already_mounted() => {}
                 Err(error) => return Err(error.into()),
             }
@@ -118,7 +118,7 @@ impl Inner {
         let recorded = tokio::task::spawn_blocking(move || meta.set_instance(&instance)).await;
         if let Err(error) = recorded.map_err(|error| ServeError::Records(error.to_string())).and_then(|done| Ok(done?))
         {
-            // Its snapshot was removed meanwhile, so nobody else would ever unmount it.
+            // The snapshot was removed meanwhile, so nothing else would unmount the image.
             if daemon.serves == Serves::All
                 && let Err(error) = daemon.client().umount(&format!("/{image}")).await
             {
@@ -131,7 +131,7 @@ impl Inner {
         Ok(owner)
     }
 
-    /// Has every image mounted that is recorded for a running daemon and is not there, some at a time.
+    /// Mounts the recorded images that a running daemon lacks.
     pub(super) async fn mount_recorded(self: Arc<Self>, daemon: Arc<Daemon>) {
         let present = match daemon.client().info().await {
             Ok(info) if info.state == DaemonState::Running => info.backend_collection.unwrap_or_default(),
@@ -151,7 +151,7 @@ impl Inner {
                 match inner.mount_again(daemon, image, present.contains_key(&format!("/{image}"))).await {
                     Ok(true) => {}
                     Ok(false) => tracing::debug!(image, "bootstrap missing; image not remounted"),
-                    // Whoever asks for its mounts will try again, and hear the reason.
+                    // The next request for the image retries and returns the error.
                     Err(error) => tracing::warn!(image, %error, "cannot remount image"),
                 }
             })
@@ -234,7 +234,7 @@ pub(super) async fn look(path: PathBuf) -> Result<Owner, ServeError> {
     stat(path).await.map(|found| (found.uid(), found.gid()))
 }
 
-/// Asks a mount for its root directory, and gives up on one that does not answer.
+/// Stats the root of a mount, with a timeout.
 pub(super) async fn stat(path: PathBuf) -> Result<std::fs::Metadata, ServeError> {
     let asked = path.clone();
     let answer = tokio::task::spawn_blocking(move || std::fs::metadata(&asked));

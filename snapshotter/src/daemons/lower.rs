@@ -1,4 +1,4 @@
-//! Which directory of nydusd's mount becomes the lower directory of a container.
+//! Selects the directory of nydusd's mount that becomes a container's lower directory.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ use crate::mounts::Lower;
 use crate::status::SnapshotError;
 
 impl Daemons {
-    /// Returns what an overlay needs of a mounted image. `covered` says that local layers lie on it.
+    /// Returns the lower directory for a mounted image. `covered` means that local layers are stacked on the image.
     pub(crate) async fn lower(&self, image: u64, map: Option<&IdMap>, covered: bool) -> Result<Lower, SnapshotError> {
         let mut lower = self.directory(image, map).await?;
         if covered && lower.xino && self.inner.mode() != Mode::Dedicated {
@@ -26,7 +26,7 @@ impl Daemons {
         Ok(lower)
     }
 
-    /// Returns the directory that shows a mounted image, with the owners of a user namespace if there is one.
+    /// Returns the directory of a mounted image, ID-mapped if there is a user namespace.
     async fn directory(&self, image: u64, map: Option<&IdMap>) -> Result<Lower, SnapshotError> {
         let layout = &self.inner.layout;
         let inspect = async |directory: PathBuf| {
@@ -41,8 +41,8 @@ impl Daemons {
         if plain.xino || self.inner.mode() == Mode::Dedicated || self.inner.template.extensions().small_inode_numbers {
             return Ok(plain);
         }
-        // An earlier release mounted the image, and running containers know its numbers. A mapping that changes no owner shows it
-        // again with new ones.
+        // An earlier release mounted the image, and running containers rely on its inode numbers. An identity mapping exposes it again with
+        // new ones.
         let all = format!("0:0:{}", u32::MAX);
         let unchanged = IdMap { users: all.clone(), groups: all, root_user: 0, root_group: 0 };
         let Some(directory) = layout.mapped(image, &unchanged) else { return Ok(plain) };
@@ -54,10 +54,10 @@ impl Daemons {
         Ok(plain)
     }
 
-    /// Makes sure that a mounted image is to be had with the owners of a user namespace.
+    /// Checks that a mounted image is available with the ID mapping of a user namespace.
     ///
     /// # Errors
-    /// When it is not.
+    /// If nydusd cannot provide the mapping.
     pub async fn show(&self, image: u64, map: &IdMap) -> Result<(), SnapshotError> {
         let other =
             "remove \"remap-ids\" from the capabilities of containerd's proxy plugin, so that containerd maps the IDs";

@@ -1,7 +1,7 @@
-//! A process that is known by more than its number.
+//! Identifies a process by its ID and start time.
 //!
-//! Numbers are used again. A number with the moment of its start is not, so a daemon that we adopt, and whose parent we are
-//! not, can be watched without ever mistaking a stranger for it.
+//! Process IDs are reused. With the start time, an adopted daemon, which is not a child of the snapshotter, is never confused with another
+//! process.
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
@@ -9,27 +9,27 @@ use std::path::Path;
 
 use nydusd::failover::{HOLDER_NAME, holder_socket};
 
-/// A process of this machine.
+/// A process on this machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Process {
     pid: i32,
-    /// Clock ticks after boot.
+    /// In clock ticks since boot.
     started: u64,
 }
 
 impl Process {
-    /// The process with this number, if there is one that has not ended.
+    /// Returns the process with this ID, unless it has exited.
     pub fn find(pid: i32) -> Option<Self> {
         let (state, started) = look(pid)?;
         (!ended(state)).then_some(Self { pid, started })
     }
 
-    /// Its number.
+    /// Returns the process ID.
     pub fn pid(&self) -> i32 {
         self.pid
     }
 
-    /// Whether it still runs. A process that nobody has waited for has ended.
+    /// Whether the process is running. A zombie is not.
     pub fn alive(&self) -> bool {
         look(self.pid).is_some_and(|(state, started)| started == self.started && !ended(state))
     }
@@ -47,7 +47,7 @@ pub(super) fn serves(socket: &Path) -> bool {
         })
     };
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
-    // One that has ended has no command line.
+    // A zombie has no command line.
     processes.map(|process| process.path().join("cmdline")).any(|line| fs::read(line).is_ok_and(|line| is_ours(&line)))
 }
 
@@ -55,10 +55,10 @@ fn ended(state: char) -> bool {
     matches!(state, 'Z' | 'X' | 'x')
 }
 
-/// State and start of a process.
+/// Returns the state and start time of a process.
 fn look(pid: i32) -> Option<(char, u64)> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The command's name is in parentheses and may hold anything; the rest follows the last one.
+    // The command name is in parentheses and may contain any character; the fields follow the last `)`.
     let mut fields = stat[stat.rfind(')')? + 1..].split_ascii_whitespace();
     let state = fields.next()?.chars().next()?;
     let started = fields.nth(18)?.parse().ok()?;

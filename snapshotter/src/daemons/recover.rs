@@ -1,4 +1,4 @@
-//! Finding daemons that run already, and noticing those that die.
+//! Adopts running daemons at startup, and restarts those that die.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -16,20 +16,21 @@ use super::successor::ask;
 use super::{Daemon, Daemons, Inner, Mode, Process, Recovery, SHARED, ServeError, Serves};
 use crate::meta::Instance;
 
-/// How often a daemon's process is looked at. With the start of a daemon, a dead one is replaced well within five seconds.
+/// How often a daemon's process is checked. Including its start, a dead daemon is replaced well within five seconds.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
-/// Longest pause between attempts to start a daemon that does not want to.
+/// The longest delay between attempts to restart a daemon.
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 
 impl Daemons {
-    /// Adopts daemons that run, starts those that should, and has every recorded image mounted.
+    /// Runs [`Daemons::begin_recovery`] and the future that it returns.
     pub async fn recover(&self) {
         self.begin_recovery().await.await;
     }
 
-    /// Begins [`Daemons::recover`]; what this returns does the rest. Requests may be served as soon as this is over: whoever wants an
-    /// image waits until its daemon is found, and then for this image alone.
+    /// Locks the daemons of the previous run. The returned future adopts or restarts them, and mounts every recorded image.
+    ///
+    /// Requests may be served as soon as this returns: each waits until its daemon is recovered, and then only for its own image.
     pub async fn begin_recovery(&self) -> BoxFuture<'static, ()> {
         let inner = &self.inner;
         let instances = match inner.meta.instances() {
@@ -66,9 +67,9 @@ impl Daemons {
 }
 
 impl Inner {
-    /// Removes the configurations of images that no record names: a predecessor was killed just before or after there was one.
+    /// Removes the configurations of unrecorded images, which a kill just before or after the record's lifetime leaves.
     fn sweep(&self, instances: &[Instance]) {
-        // Directories that have no number are not ours.
+        // The snapshotter creates only numeric names.
         let unused = |image: &str, daemon: &str| {
             let recorded = |id| instances.iter().any(|instance| instance.daemon == daemon && instance.id == id);
             image.parse().is_ok_and(|id: u64| !recorded(id))
@@ -81,14 +82,14 @@ impl Inner {
                     tracing::warn!(path = %path.display(), %error, "cannot delete unused nydusd configuration");
                 }
                 if daemon != SHARED {
-                    // A daemon of one image has nothing else there; what holds something stays.
+                    // A dedicated daemon's directory is now empty. If it is not, it stays.
                     let _ = std::fs::remove_dir(&directory);
                 }
             }
         }
     }
 
-    /// Images of one mode lie where daemons of the other would mount, so the mode changes only when none are left.
+    /// The mountpoints of the two modes overlap, so the mode changes only when no image of the old one is left.
     fn settle_mode(&self, names: &BTreeSet<String>) {
         let used = match names.iter().next().map(String::as_str) {
             None => return,
@@ -107,12 +108,12 @@ impl Inner {
                 tracing::info!(daemon = daemon.name, pid = process.pid(), "adopted running nydusd");
                 daemon.lock().process = Some(process);
                 if daemon.serves == Serves::All && self.mode() == Mode::Dedicated {
-                    // It has no image, and daemons of one image mount where it does.
+                    // It has no image, and its mount covers the mountpoints of dedicated daemons.
                     super::spawn::stop(&daemon).await;
                     return;
                 }
                 if self.settings.recovery == Recovery::None {
-                    // It was started when the policy was another one.
+                    // It may have been started under another policy.
                     ask(&daemon, HolderClient::close).await;
                 }
                 drop(turn);
@@ -122,12 +123,12 @@ impl Inner {
                 self.retire(&daemon).await;
             }
             None => {
-                // Its holder may be restarting a program that cannot serve, and the installed one may be the repair.
+                // Its holder may be restarting a broken program, which the installed one may fix.
                 if ask(&daemon, HolderClient::status).await.is_some() {
                     self.keep_up_to_date(&daemon).await;
                 }
                 if let Err(error) = self.revive(&daemon, turn).await {
-                    // Plain images must work all the same; whoever wants this daemon's images will start it or hear why.
+                    // Plain images must still work. A request for one of this daemon's images retries the start and returns the error.
                     tracing::error!(daemon = daemon.name, %error, "cannot restart nydusd");
                     self.watch(&daemon);
                 }
@@ -135,18 +136,18 @@ impl Inner {
         }
     }
 
-    /// The process behind a daemon's socket, if it serves.
+    /// Returns the process behind a daemon's socket, if it is usable.
     async fn adopt(&self, daemon: &Daemon) -> Option<Process> {
         let pid = daemon.server().await?;
         let state = daemon.client().info().await.map(|info| info.state);
         if matches!(state, Err(ClientError::Connect { .. } | ClientError::Broken { .. })) {
-            // It died under the question, and may have a successor.
+            // It died during the request, and may have a successor.
             return None;
         }
         let usable =
             matches!(state, Ok(DaemonState::Running)) && super::spawn::is_mounted(&daemon.mountpoint).unwrap_or(false);
         if !usable {
-            // It listens on our socket, so it is ours, whatever ails it.
+            // It listens on a socket below the root, so it belongs to this snapshotter and may be stopped.
             let why = match state {
                 Ok(DaemonState::Running) => "its mount is gone".to_owned(),
                 Ok(state) => format!("its state is {state:?}"),
@@ -160,7 +161,7 @@ impl Inner {
         Process::find(pid)
     }
 
-    /// Starts a dead daemon again with all its images; `turn` is the daemon's.
+    /// Restarts a dead daemon with all its images. `turn` holds the daemon's `op_lock`.
     async fn revive(self: &Arc<Self>, daemon: &Arc<Daemon>, turn: OwnedRwLockWriteGuard<()>) -> Result<(), ServeError> {
         if let Serves::One(image) = daemon.serves {
             let Some(record) = self.meta.by_id(image)? else {
@@ -183,7 +184,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Looks after a daemon from now on.
+    /// Starts to monitor a daemon, unless it is monitored already.
     pub(super) fn watch(self: &Arc<Self>, daemon: &Arc<Daemon>) {
         {
             let mut state = daemon.lock();
@@ -217,7 +218,7 @@ impl Inner {
                 continue;
             }
             if !wanted {
-                // Stopped because its last image went, or never needed: the next image starts it.
+                // It has no image; the next image starts it.
                 return;
             }
             if self.settings.recovery == Recovery::None {
@@ -245,7 +246,7 @@ impl Inner {
     }
 }
 
-/// Returns the directories in a directory, none if it cannot be read.
+/// Returns the names of the subdirectories; none if the directory cannot be read.
 fn directories_in(directory: &Path) -> Vec<String> {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let directories = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));

@@ -1,10 +1,9 @@
-//! The current pull credential of a mounted image, for a nydusd whose registry refuses the one that it has.
+//! Renews the pull credential of a mounted image.
 //!
-//! nydusd asks only after a refusal, so what the image's configuration file holds is what was refused. Another credential is
-//! looked for among those that kubelet pulled with, in the labels of later pulls of the same repository and in docker's
-//! configuration; it goes into the file, which
-//! a restarted nydusd reads, and into the answer. Once all are refused the memory of refusals ends, because a registry
-//! may believe again what it did not.
+//! nydusd sends this request only after a rejection, so the credential in the image's configuration file is the rejected one. Its
+//! replacement comes from kubelet's pull secrets, the labels of later pulls of the repository, or Docker's configuration. It is returned,
+//! and written to the file for a restarted nydusd. Once all credentials are rejected, the list of rejections is cleared, because a registry
+//! may accept one again.
 
 use nydus_registry::registry::Reference;
 use nydusd::config::Template;
@@ -19,11 +18,11 @@ use crate::repositories::name_of;
 use crate::status::SnapshotError;
 
 impl Daemons {
-    /// Returns the backend section of the image that the daemon `name` has at `mountpoint`, with a credential that was not
-    /// refused if there is one; `None` if there is no such image.
+    /// Returns the backend section of the image that the daemon `name` has at `mountpoint`, with a credential that was not rejected if
+    /// there is one; `None` if there is no such image.
     ///
     /// # Errors
-    /// When records or configuration cannot be read or written.
+    /// If the database or the configuration cannot be accessed.
     pub async fn backend(&self, name: String, mountpoint: String) -> Result<Option<Value>, SnapshotError> {
         let inner = self.inner.clone();
         let work = tokio::task::spawn_blocking(move || inner.backend(&name, &mountpoint));
@@ -46,7 +45,7 @@ impl Inner {
         {
             let refused = self.refused(image, configure::credential(&template));
             let mut pulls = self.pulls_of(&reference)?;
-            // It may be of the same pull as a label, and never of an older one.
+            // kubelet's secret is never older than those in labels.
             pulls.splice(0..0, self.settings.keychain.find(&reference));
             let found = credentials::find_other(&pulls, reference.registry(), &refused);
             let provided = || self.settings.keychain.provided(&reference).filter(|found| !refused.contains(found));
@@ -71,7 +70,7 @@ impl Inner {
 
     /// Returns the image that the daemon `name` has at `mountpoint`.
     pub(super) fn image_at(&self, name: &str, mountpoint: &str) -> Result<Option<(Instance, Record)>, SnapshotError> {
-        // A daemon of one image has it at its root.
+        // A dedicated daemon mounts its image at its root.
         let number = mountpoint.trim_matches('/');
         let number = if number.is_empty() { name.strip_prefix("image-").unwrap_or_default() } else { number };
         let Ok(image) = number.parse::<u64>() else { return Ok(None) };
@@ -79,7 +78,7 @@ impl Inner {
         Ok(instance.zip(self.meta.by_id(image)?))
     }
 
-    /// Remembers that `credential` was refused; returns all that were.
+    /// Records that `credential` was rejected, and returns all rejected ones.
     fn refused(&self, image: u64, credential: Option<credentials::Found>) -> Vec<credentials::Found> {
         let mut all = self.refusals();
         let refused = all.entry(image).or_default();
@@ -91,7 +90,7 @@ impl Inner {
         self.refusals.lock().expect("no code panics while it holds this lock")
     }
 
-    /// The secrets that came with pulls of the same repository, the latest first.
+    /// Returns the secrets of all pulls of the same repository, the latest first.
     pub(super) fn pulls_of(&self, reference: &Reference) -> Result<Vec<PullSecret>, SnapshotError> {
         let mut pulls = Vec::new();
         let name = name_of(reference);

@@ -1,9 +1,9 @@
-//! The sources of an image besides the repository in its labels: the other repositories that it was pulled from, and
-//! containerd's content store.
+//! The sources of an image besides the repository in its labels: the other repositories that it was pulled from, and containerd's content
+//! store.
 //!
-//! nydusd asks for them when a read fails or stalls, so they are in no configuration file, and a running container gains
-//! those that come later. Each repository gets the backend section that it would have had as the first. Its credential is a
-//! separate question, asked only if it is used.
+//! nydusd requests them when a read fails or stalls. They are in no configuration file, so a running container also gains sources that
+//! appear later. Each repository gets the backend section that it would have as the primary source. Its credential is requested separately,
+//! and only if the repository is used.
 
 use std::collections::HashMap;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -59,8 +59,8 @@ impl Daemons {
         Ok(Some(self.inner.alternatives(record).await?.into()))
     }
 
-    /// Returns the backend section of one of those repositories with its first credential, or with the next if the last was
-    /// `refused`; `None` if the image has no such repository.
+    /// Returns the backend section of one of those repositories with its first credential, or with the next if the last was `refused`;
+    /// `None` if the image has no such repository.
     pub(crate) async fn credential(
         &self,
         name: String,
@@ -103,7 +103,7 @@ impl Inner {
         .await
     }
 
-    /// Returns the repositories of an image, but for the one that it is mounted with.
+    /// Returns the repositories of an image, except the one that it is mounted with.
     fn remotes(&self, record: &Record) -> Result<Vec<Remote>> {
         let mounted = self.meta.instance(record.id)?.and_then(|instance| instance.image?.parse().ok());
         let mounted = mounted.as_ref().map(name_of);
@@ -137,8 +137,8 @@ impl Inner {
         template
     }
 
-    /// Picks a credential of the repository itself, in the order of a mount. Once all are refused it begins again, because a
-    /// registry may accept later what it did not.
+    /// Picks a credential for the repository, in the same order as a mount. Starts over once all are rejected, because a registry may
+    /// accept one again.
     fn offer(&self, image: u64, remote: Remote, refused: bool) -> Result<Value> {
         let Remote { reference, secret, .. } = remote;
         let mut template = self.template_for(&reference);
@@ -218,8 +218,8 @@ struct Local {
 }
 
 impl Local {
-    /// Finds `blobs` in containerd's content store, if its place is known, and links them into the image's snapshot:
-    /// containerd deletes them with the image's name, also under a running container.
+    /// Finds `blobs` in containerd's content store, if its location is known, and hard-links them into the image's snapshot: containerd
+    /// deletes them with the image's name, even under a running container.
     fn keep(meta: &Meta, layout: &Layout, image: u64, blobs: &[String]) -> Result<Option<Self>> {
         let Some(store) = meta.containerd()?.and_then(|location| location.blobs) else { return Ok(None) };
         let links = layout.snapshot(image).join("blobs");

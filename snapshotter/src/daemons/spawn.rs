@@ -1,4 +1,4 @@
-//! Starting and stopping one nydusd.
+//! Starts and stops one nydusd.
 
 use std::fs;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
@@ -19,17 +19,15 @@ use tokio::process::Command;
 use super::{Daemon, Inner, Process, Recovery, ServeError, Serves, successor};
 use crate::bootstrap;
 
-/// How long a daemon may take until it serves.
 const START_LIMIT: Duration = Duration::from_secs(10);
 
-/// How often it is asked meanwhile.
 const ASK_EVERY: Duration = Duration::from_millis(20);
 
-/// How long a daemon may take to end when told to.
+/// How long a daemon may take to exit after SIGTERM.
 const STOP_LIMIT: Duration = Duration::from_secs(5);
 
 impl Inner {
-    /// Starts a daemon whose process is gone, removing what its predecessor left. The caller has the daemon's turn.
+    /// Starts a daemon whose process is gone, and removes its stale mount and socket. The caller holds its `op_lock`.
     pub(super) async fn start(self: &Arc<Self>, daemon: &Arc<Daemon>) -> Result<(), ServeError> {
         if self.succeeded(daemon).await {
             self.watch(daemon);
@@ -54,8 +52,8 @@ impl Inner {
 
         let program = self.program();
         let mut command = Command::new(&program);
-        // At shutdown systemd spares processes whose names begin so: nydusd ends once the containers that read through it have ended, and its
-        // mount is gone.
+        // At shutdown systemd spares processes whose name starts with `@`. nydusd exits once the containers that read through it have
+        // exited and its mount is gone.
         let mut name = std::ffi::OsString::from("@");
         name.push(&program);
         command.arg0(name).arg("fuse");
@@ -81,7 +79,7 @@ impl Inner {
             Recovery::Restart => command.env(failover::VARIABLE, failover::ON),
             Recovery::None => command.env_remove(failover::VARIABLE),
         };
-        // A group of its own: a terminal's interrupt is for us, and containers must outlive us.
+        // A separate process group: Ctrl-C must stop only the snapshotter, because containers outlive it.
         command.stdin(Stdio::null()).stdout(output).stderr(errors).process_group(0);
         let failed = |why: String| ServeError::Start { program: program.clone(), why };
         let mut child = command.spawn().map_err(|error| failed(error.to_string()))?;
@@ -107,7 +105,7 @@ impl Inner {
         }
         daemon.lock().process = Process::find(pid);
         tracing::info!(daemon = daemon.name, pid, "nydusd started");
-        // Somebody must wait for it, or it stays a zombie.
+        // Reaps the child, which would otherwise stay a zombie.
         tokio::spawn(async move {
             let ended = child.wait().await;
             tracing::debug!(pid, ?ended, "nydusd stopped");
@@ -117,7 +115,7 @@ impl Inner {
     }
 }
 
-/// Ends a daemon that nobody needs any more, with its mount. The caller has the daemon's turn.
+/// Stops an unused daemon and removes its mount. The caller holds its `op_lock`.
 pub(super) async fn stop(daemon: &Daemon) {
     let process = {
         let mut state = daemon.lock();
@@ -125,7 +123,7 @@ pub(super) async fn stop(daemon: &Daemon) {
         state.process.take()
     };
     if let Some(process) = process.filter(Process::alive) {
-        // Else the signal would be a pause if a container is left.
+        // With a holder, SIGTERM only pauses the service if a container is left.
         successor::ask(daemon, failover::HolderClient::close).await;
         let error = kill(Pid::from_raw(process.pid()), Signal::SIGTERM).err().map(tracing::field::display);
         tracing::info!(daemon = daemon.name, pid = process.pid(), error, "stopping nydusd");
@@ -139,16 +137,16 @@ pub(super) async fn stop(daemon: &Daemon) {
             tracing::warn!(daemon = daemon.name, ?killed, "nydusd did not stop in time and was killed");
         }
     }
-    // One that died just now may have a successor.
+    // A daemon that has just died may have a successor.
     successor::let_go(daemon).await;
     if let Err(error) = clear(daemon) {
         tracing::warn!(daemon = daemon.name, %error, "cannot clean up after stopped nydusd");
     }
 }
 
-/// Removes the mount and the socket of a daemon that is dead and has no successor. Containers keep what they have open, which fails from now on.
+/// Removes the mount and socket of a dead daemon without a successor. Files that containers have open return errors from then on.
 pub(super) fn clear(daemon: &Daemon) -> Result<(), ServeError> {
-    // A mount may lie on a mount, after a start that was killed halfway.
+    // Mounts may be stacked after an interrupted start.
     while is_mounted(&daemon.mountpoint).map_err(ServeError::io("reading the mounts for", &daemon.mountpoint))? {
         umount2(&daemon.mountpoint, MntFlags::MNT_DETACH)
             .map_err(|error| ServeError::io("unmounting", &daemon.mountpoint)(error.into()))?;
@@ -160,14 +158,14 @@ pub(super) fn clear(daemon: &Daemon) -> Result<(), ServeError> {
     }
 }
 
-/// Whether something is mounted exactly there. A dead FUSE mount cannot be asked by `stat`, so the table is read.
+/// Whether `path` is a mountpoint. Reads the mount table, because `stat` does not work on a dead FUSE mount.
 pub(crate) fn is_mounted(path: &Path) -> io::Result<bool> {
     let mounts = fs::read_to_string("/proc/self/mountinfo")?;
     let path = path.to_string_lossy();
     Ok(mounts.lines().filter_map(|line| line.split(' ').nth(4)).any(|mounted| unescape(mounted) == path))
 }
 
-/// Undoes the octal escapes of the mount table.
+/// Decodes the octal escapes of the mount table.
 fn unescape(text: &str) -> String {
     let mut plain = Vec::with_capacity(text.len());
     let mut bytes = text.as_bytes();
@@ -192,7 +190,7 @@ fn private_directory(path: &Path) -> Result<(), ServeError> {
     private::create_dir(path).map_err(ServeError::io("creating", path))
 }
 
-/// What a log ends with, to go into an error.
+/// Describes the last line of a log, for an error message.
 fn last_line(log: &Path) -> String {
     const TAIL: u64 = 2048;
     let mut end = Vec::new();

@@ -1,7 +1,7 @@
-//! The nydusd that takes over from one that died, and those whom nobody takes over from.
+//! Follows nydusd's failover.
 //!
-//! nydusd has a holder, which starts a successor by itself ([`nydusd::failover`]): the mount stays, and containers only wait. So whoever
-//! finds a nydusd dead asks for its holder first. A mount without a server is never looked at, since that would wait, too.
+//! The holder of a dead nydusd starts a successor by itself ([`nydusd::failover`]): the mount stays, and reads wait. So the holder is
+//! queried before a dead daemon is restarted. A mount without a server is never accessed, because the access would block.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,27 +15,27 @@ use nydusd::failover::{HolderClient, HolderStatus, Takeover};
 use super::{Daemon, Inner, Process, Serves, process, spawn};
 use crate::meta::Kind;
 
-/// How often a holder is asked whether there is a successor.
+/// How often the holder is polled for a successor.
 const ASK_EVERY: Duration = Duration::from_millis(10);
 
-/// How often a call is repeated because nydusd died under it.
+/// How often a call is retried after nydusd died during it.
 const REPEATS: usize = 5;
 
-/// How long a nydusd that serves may leave its API unanswered until another one is started beside it.
+/// How long the API of a running nydusd may be unresponsive before another nydusd is started.
 const API_LIMIT: Duration = Duration::from_secs(15);
 
-/// How long a holder may take to end when it is told to.
+/// How long a holder may take to exit.
 const STOP_LIMIT: Duration = Duration::from_secs(2);
 
 impl Inner {
-    /// Waits for the successor of a dead daemon, and goes on with that. False if nobody holds its mount.
+    /// Waits for the successor of a dead daemon, and adopts it. Returns false if no holder has its mount.
     pub(super) async fn succeeded(&self, daemon: &Daemon) -> bool {
         let mut silent = None;
         loop {
             let status = ask(daemon, HolderClient::status).await;
             let process = match &status {
                 Some(status) => status.pid.filter(|_| status.serving).and_then(Process::find),
-                // A holder gives up after a while, and is not there any more then. One that died is replaced by the nydusd that lives.
+                // A holder exits when it gives up. One that died is replaced by the running nydusd.
                 None if !process::serves(&daemon.socket) => return false,
                 None => daemon.server().await.and_then(Process::find),
             };
@@ -70,7 +70,7 @@ impl Inner {
         }
     }
 
-    /// Makes a call to a daemon, again if the daemon dies under it. Calls can be repeated: what was done is said to be done.
+    /// Calls a daemon, and retries if it dies during the call. A retry is safe: nydusd reports an operation that is already done.
     pub(super) async fn call<F: Future<Output = Result<(), ClientError>>>(
         &self,
         daemon: &Daemon,
@@ -87,7 +87,7 @@ impl Inner {
         result
     }
 
-    /// Names the containers that use a mount which nobody serves any more.
+    /// Logs the containers whose mount has lost its server.
     pub(super) fn name_the_lost(&self, daemon: &Daemon) {
         if !spawn::is_mounted(&daemon.mountpoint).unwrap_or(false) {
             return;
@@ -102,7 +102,7 @@ impl Inner {
         }
     }
 
-    /// Returns the snapshots of containers that stand on images of a daemon.
+    /// Returns the snapshot keys of the containers on a daemon's images.
     fn users_of(&self, daemon: &Daemon) -> Result<Vec<String>, crate::status::SnapshotError> {
         let instances = self.meta.instances()?.into_iter().filter(|instance| instance.daemon == daemon.name);
         let images: BTreeSet<u64> = instances.map(|instance| instance.id).collect();
@@ -118,7 +118,7 @@ impl Inner {
     }
 }
 
-/// Returns the images that a successor does not serve. The next container on one of them has it mounted, or hears why not.
+/// Forgets and returns the images that a successor does not serve. The next container on one of them retries the mount.
 fn forget_lost(daemon: &Daemon, info: &DaemonInfo) -> Vec<u64> {
     let is_served = |image: u64| {
         let mountpoint = if daemon.serves == Serves::All { format!("/{image}") } else { "/".to_owned() };
@@ -127,7 +127,7 @@ fn forget_lost(daemon: &Daemon, info: &DaemonInfo) -> Vec<u64> {
     daemon.lock().mounted.extract_if(|image, _| !is_served(*image)).map(|(image, _)| image).collect()
 }
 
-/// Makes sure that nobody takes over from a daemon that is to end, or did.
+/// Stops a daemon's holder and kills its nydusd, so that no successor takes over.
 pub(super) async fn let_go(daemon: &Daemon) {
     let begun = tokio::time::Instant::now();
     while begun.elapsed() < STOP_LIMIT {
@@ -141,7 +141,7 @@ pub(super) async fn let_go(daemon: &Daemon) {
     tracing::warn!(daemon = daemon.name, "nydus-holder did not stop in time");
 }
 
-/// Asks the holder of a daemon; none if there is no holder.
+/// Sends a request to a daemon's holder; `None` if there is no holder.
 pub(super) async fn ask(
     daemon: &Daemon,
     question: impl FnOnce(&HolderClient) -> std::io::Result<HolderStatus> + Send + 'static,

@@ -1,7 +1,6 @@
-//! Other versions of nydusd, under running containers.
+//! Upgrades nydusd under running containers.
 //!
-//! The holder of a daemon starts the new program and lets it take over; if that does not serve, the old one does again. No program file is
-//! changed.
+//! The daemon's holder starts the new program and hands over to it, or rolls back if it fails to serve. No program file is changed.
 
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -16,14 +15,14 @@ use super::successor::ask;
 use super::{Daemon, Daemons, Inner, spawn};
 
 impl Daemons {
-    /// Has `program` serve in the place of every nydusd that runs, and of those that are started from now on.
+    /// Replaces every running nydusd with `program`, and uses it for new daemons.
     ///
     /// # Errors
-    /// At the first daemon that it cannot take over from.
+    /// Stops at the first daemon whose upgrade fails.
     pub async fn upgrade(&self, program: &Path) -> Result<(), String> {
         let program = program.canonicalize().map_err(|error| format!("{}: {error}", program.display()))?;
         version(&program).await?;
-        // First, so that a daemon that starts meanwhile runs it.
+        // Set first, so that a daemon that starts meanwhile runs it.
         let previous = self.inner.set_program(program.clone());
         let all: Vec<_> =
             self.inner.daemons.lock().expect("no code panics while it holds this lock").values().cloned().collect();
@@ -46,7 +45,7 @@ impl Daemons {
 }
 
 impl Inner {
-    /// The program that new daemons run.
+    /// Returns the program for new daemons.
     pub(super) fn program(&self) -> PathBuf {
         self.program.lock().expect("no code panics while it holds this lock").clone()
     }
@@ -55,7 +54,7 @@ impl Inner {
         std::mem::replace(&mut self.program.lock().expect("no code panics while it holds this lock"), program)
     }
 
-    /// Replaces a daemon that ran already, if the program on the disk is another one or the daemon does not answer.
+    /// Replaces an adopted daemon if the installed program differs or the daemon does not respond.
     pub(super) async fn keep_up_to_date(&self, daemon: &Daemon) {
         let program = self.program();
         let installed = match version(&program).await {
@@ -86,7 +85,7 @@ impl Inner {
         }
     }
 
-    /// Ends a daemon that could not be replaced, once it has no image: the next image starts the installed program.
+    /// Stops an outdated daemon once it has no image. The next image starts the installed program.
     pub(super) async fn retire(&self, daemon: &Daemon) {
         if !daemon.lock().outdated {
             return;
@@ -100,7 +99,7 @@ impl Inner {
 
     /// Replaces a daemon's program. Reads of containers wait meanwhile.
     async fn replace(&self, daemon: &Daemon, program: &Path) -> Result<(), String> {
-        // The rollback needs it if the previous program is of a release that does not make it again.
+        // A rollback needs the directory, and older releases do not recreate it.
         if let Err(error) = failover::restore_directory(&self.layout.daemon_log(&daemon.name)) {
             tracing::warn!(daemon = daemon.name, %error, "cannot create the directory of nydusd's log");
         }
@@ -111,7 +110,7 @@ impl Inner {
     }
 }
 
-/// Whether the daemon runs another file than `program`. A script that starts nydusd is known only by its version.
+/// Whether the daemon runs a different file than `program`. A wrapper script is compared by version only.
 async fn is_another_build(daemon: &Daemon, program: &Path) -> bool {
     let (Some(pid), program) = (daemon.server().await, program.to_owned()) else { return true };
     let compared = tokio::task::spawn_blocking(move || {
@@ -125,7 +124,7 @@ async fn is_another_build(daemon: &Daemon, program: &Path) -> bool {
     })
 }
 
-/// Which build a program is.
+/// Identifies a build of nydusd.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Version {
     release: String,
@@ -138,7 +137,7 @@ impl Version {
         Self { release: info.package_ver.clone(), commit: info.git_commit.clone(), built: info.build_time.clone() }
     }
 
-    /// Reads what `nydusd --version` prints.
+    /// Parses the output of `nydusd --version`.
     fn read(text: &str) -> Option<Self> {
         let field =
             |name: &str| text.lines().find_map(|line| line.split_once(name)).map(|(_, value)| value.trim().to_owned());

@@ -1,7 +1,7 @@
-//! The file of the records, opened anew after its disk failed.
+//! The database file, which is reopened after an I/O error.
 //!
-//! After an error of the disk the library refuses everything until the file is opened again. A disk that was full for a minute
-//! must not need a restart, so the next call opens the file again: what was committed is there, what was under way is not.
+//! After an I/O error redb rejects all operations until the file is reopened. A disk that was briefly full must not require a restart, so
+//! the next call reopens it. Committed transactions survive, and unfinished ones are lost.
 
 use std::path::{Path, PathBuf};
 use std::sync::{PoisonError, RwLock};
@@ -12,35 +12,33 @@ use redb::{ReadTransaction, ReadableDatabase, WriteTransaction};
 
 use crate::status::SnapshotError;
 
-/// How long another process may hold the records before we give up: it may be on its way out.
+/// How long to wait for another process, which may be exiting, to close the database.
 const WAIT_FOR_RECORDS: Duration = Duration::from_secs(4);
 
 type Result<T> = std::result::Result<T, SnapshotError>;
 
-/// The records' file.
 #[derive(Debug)]
 pub(super) struct Database {
     path: PathBuf,
-    /// Absent after a failure.
+    /// `None` after an I/O error.
     open: RwLock<Option<redb::Database>>,
 }
 
 impl Database {
-    /// Opens or creates the file.
     pub(super) fn open(path: &Path) -> Result<Self> {
         Ok(Self { path: path.to_path_buf(), open: RwLock::new(Some(open(path)?)) })
     }
 
-    /// Looks at one moment of the records.
+    /// Runs `act` in a read transaction.
     pub(super) fn read<T>(&self, act: impl FnOnce(&ReadTransaction) -> Result<T>) -> Result<T> {
         self.with(|db| act(&db.begin_read()?))
     }
 
-    /// Changes the records; without an answer from `act` nothing is changed.
+    /// Runs `act` in a write transaction, and commits if it succeeds.
     pub(super) fn write<T>(&self, act: impl FnOnce(&WriteTransaction) -> Result<T>) -> Result<T> {
         self.with(|db| {
             let txn = db.begin_write()?;
-            // Without a commit the transaction is undone when dropped.
+            // Dropping the transaction rolls it back.
             let answer = act(&txn)?;
             txn.commit()?;
             Ok(answer)
@@ -77,7 +75,7 @@ impl Database {
 
 fn open(path: &Path) -> Result<redb::Database> {
     let begun = Instant::now();
-    // Labels in it hold pull secrets.
+    // The labels in it contain pull secrets.
     private::tighten(path);
     let created = private::options().write(true).create(true).truncate(false).open(path);
     drop(created.map_err(SnapshotError::io("opening", path))?);

@@ -1,4 +1,4 @@
-//! What is recorded.
+//! The records of the database.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -7,20 +7,20 @@ use serde::{Deserialize, Serialize};
 use crate::labels::Labels;
 use crate::usage::Usage;
 
-/// What a snapshot is for.
+/// The kind of a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
-    /// Looked at.
+    /// Read-only.
     View,
-    /// Written to.
+    /// Writable.
     Active,
-    /// Finished; others may be based on it.
+    /// Immutable, and usable as a parent.
     Committed,
 }
 
 impl Kind {
-    /// The word that containerd's filters use.
+    /// Returns the name used in containerd's filters.
     pub fn name(self) -> &'static str {
         match self {
             Self::View => "view",
@@ -33,13 +33,13 @@ impl Kind {
 /// One snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// Number, also the directory's name.
+    /// The ID, which also names the directory.
     pub id: u64,
-    /// What it is for.
+    /// The kind.
     pub kind: Kind,
     /// Name of the parent, or empty.
     pub parent: String,
-    /// As containerd gave them.
+    /// The labels, as containerd sent them.
     pub labels: Labels,
     /// Nanoseconds since 1970.
     pub created: u64,
@@ -50,24 +50,24 @@ pub struct Record {
 }
 
 impl Record {
-    /// When it was created or committed.
+    /// Returns the time of the creation or commit.
     pub fn created_at(&self) -> SystemTime {
         UNIX_EPOCH + Duration::from_nanos(self.created)
     }
 
-    /// When it last changed.
+    /// Returns the time of the last update.
     pub fn updated_at(&self) -> SystemTime {
         UNIX_EPOCH + Duration::from_nanos(self.updated)
     }
 }
 
-/// How far the mount of an image got.
+/// The progress of an image's mount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Stage {
-    /// Asked for; nydusd may or may not have it.
+    /// Requested; nydusd may or may not have mounted it.
     Intended,
-    /// nydusd said that it is mounted.
+    /// nydusd confirmed the mount.
     Live,
 }
 
@@ -78,21 +78,21 @@ pub struct Instance {
     pub id: u64,
     /// Name of the daemon that serves it.
     pub daemon: String,
-    /// Reference of the image, if the client told.
+    /// The image reference, if the client sent it.
     pub image: Option<String>,
-    /// Ids of its blobs; `None` when the bootstrap could not be read for them.
+    /// The IDs of its blobs; `None` if they could not be parsed from the bootstrap.
     pub blobs: Option<Vec<String>>,
-    /// How far it got.
+    /// The progress of the mount.
     pub stage: Stage,
 }
 
-/// Everything recorded, at one moment.
+/// A consistent copy of the database.
 #[derive(Debug, Default)]
 pub struct Frozen {
     /// All snapshots.
     pub records: Vec<Record>,
     /// All images.
     pub instances: Vec<Instance>,
-    /// Blobs that something no longer wants; others may.
+    /// Blobs of removed snapshots and images. Others may still use them.
     pub garbage: Vec<String>,
 }

@@ -1,5 +1,5 @@
-//! What was learned from containerd about the sources of images. It is recorded, because containerd forgets a name that is
-//! removed or moved to another image, and may be down when a read needs it.
+//! Stores the image sources learned from containerd, which forgets a name that is removed or moved to another image, and may be down when a
+//! read needs it.
 
 use std::path::PathBuf;
 
@@ -23,7 +23,7 @@ pub(crate) struct Repository {
     pub(crate) secret: Option<PullSecret>,
 }
 
-/// A secret is stored as a pair; its type has no serialization, so that it is not written elsewhere by accident.
+/// Stores a secret as a pair. Its type is not serializable, so that it cannot be written elsewhere by accident.
 mod secret {
     use serde::{Deserialize, Deserializer, Serialize as _, Serializer};
 
@@ -38,11 +38,11 @@ mod secret {
     }
 }
 
-/// Where containerd is.
+/// containerd's paths.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Location {
     pub(crate) socket: PathBuf,
-    /// The directory in which its content store has blobs by SHA-256; none if the store is a proxy plugin.
+    /// The content store's directory of SHA-256 blobs; `None` if the store is a proxy plugin.
     pub(crate) blobs: Option<PathBuf>,
 }
 
@@ -55,7 +55,7 @@ impl Meta {
         })
     }
 
-    /// Replaces the repositories of those of the snapshots that still exist.
+    /// Replaces the repositories of the snapshots that still exist.
     pub(crate) fn set_repositories(&self, changed: &[(u64, Vec<Repository>)]) -> Result<()> {
         self.write(|txn| {
             let (names, mut table) = (txn.open_table(NAMES)?, txn.open_table(REPOSITORIES)?);

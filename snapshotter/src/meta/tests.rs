@@ -11,7 +11,7 @@ fn open() -> (tempfile::TempDir, Meta) {
     (dir, meta)
 }
 
-/// What somebody may ask, over a handful of names so that they meet.
+/// An operation on the database. Names come from a small set, so that they collide.
 #[derive(Debug, Clone)]
 enum Call {
     Create { key: u8, parent: Option<u8>, view: bool, fails: bool },
@@ -37,7 +37,7 @@ fn calls() -> impl Strategy<Value = Vec<Call>> {
     prop::collection::vec(call, 0..40)
 }
 
-/// The same rules on a map.
+/// The reference model.
 #[derive(Debug, Default)]
 struct Model {
     rows: BTreeMap<String, (Kind, String, Labels)>,
@@ -102,7 +102,7 @@ impl Model {
         let fits = |row: &(Kind, String, Labels)| {
             row.0 == Kind::Committed && row.1 == parent && row.2.get(labels::TARGET).map(String::as_str) == Some(target)
         };
-        // Whatever it is called, there must be exactly one afterwards; its name is not the model's business.
+        // Exactly one such layer exists afterwards; the model does not predict its name.
         self.rows = without;
         if !self.rows.values().any(fits) {
             let free = !self.rows.contains_key(target);
@@ -159,7 +159,7 @@ proptest! {
                     (got, want)
                 }
                 Call::Supply { target, leftover, parent } => {
-                    // A fixed name that is taken by a stranger twice is refused; a map has room for any name.
+                    // Targets have separate names: the database fails if both candidate names are taken, and the model would not.
                     let (target, leftover) = (format!("t{target}"), name(leftover));
                     let parent = parent.map(name).filter(|parent| *parent != leftover).unwrap_or_default();
                     let got = outcome(meta.supply(&target, &leftover, &parent, &labelled(&target), |_| Ok(())));

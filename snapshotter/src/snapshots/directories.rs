@@ -1,4 +1,4 @@
-//! The directories of snapshots: made before a record is committed, removed after it is gone.
+//! The directories of snapshots, which are created before a record is committed and removed after it is deleted.
 
 use std::collections::HashSet;
 use std::fs;
@@ -17,13 +17,13 @@ use crate::mounts::Chain;
 use crate::status::SnapshotError;
 
 impl Inner {
-    /// Makes the directories of a snapshot whose record is about to be committed.
+    /// Creates the directories of a snapshot whose record is about to be committed.
     ///
-    /// They are not synced: on ext4 that would wait for everything that was unpacked just now. After a power cut
-    /// [`Inner::restore_directories`] makes them anew.
+    /// They are not synced, because on ext4 that would wait for all recently unpacked files. After a power cut
+    /// [`Inner::restore_directories`] recreates them.
     pub(super) fn make_directories(&self, id: u64, writable: bool, owner: Option<Owner>) -> Result<()> {
         let top = self.layout.snapshot(id);
-        // Left by a transaction that was never committed: nobody knows it.
+        // An uncommitted transaction may have left a directory with this ID.
         remove_tree(&top)?;
         make_directory(&top, 0o700)?;
         let upper = self.layout.upper(id);
@@ -31,8 +31,8 @@ impl Inner {
         if writable {
             let work = self.layout.work(id);
             make_directory(&work, 0o711)?;
-            // Overlayfs will make its own in there. Where it has no room for it, it mounts read-only, and a container ends with that
-            // word instead of the reason.
+            // Overlayfs creates this directory itself. If the disk is full it mounts read-only instead, and the container fails with a
+            // misleading error.
             let own = work.join("work");
             fs::create_dir(&own).map_err(SnapshotError::io("creating", &own))?;
             fs::remove_dir(&own).map_err(SnapshotError::io("removing", &own))?;
@@ -44,8 +44,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Makes the directories of a snapshot anew whose record reached the disk when they did not. What a container wrote there
-    /// was not on the disk either.
+    /// Recreates the directories of a snapshot if only its record reached the disk. The container's writes were lost with them.
     pub(super) fn restore_directories(
         &self,
         record: &Record,
@@ -61,14 +60,14 @@ impl Inner {
         self.make_directories(record.id, writable, self.root_owner(layer, chain, served)?)
     }
 
-    /// Shows the layers below a snapshot with the owners that its user namespace sees, if it has one.
+    /// Mounts the layers below a snapshot with the ID mapping of its user namespace, if it has one.
     pub(super) fn show_layers(&self, id: u64, layer: &Layer, chain: &Chain) -> Result<()> {
         let (Some(map), Some(first)) = (&layer.id_map, chain.local.first()) else { return Ok(()) };
         if self.layout.upper_for(id, *first).is_dir() {
             return Ok(());
         }
         let place = self.layout.ids_of(id);
-        // Left by a kill or by the reboot that took its mount.
+        // A kill or a reboot may have left the mountpoint.
         self.hide_layers(id)?;
         fs::create_dir_all(&place).map_err(SnapshotError::io("creating", &place))?;
         let owners = Owners::parse(&map.users, &map.groups).expect("it was read from these labels");
@@ -82,7 +81,6 @@ impl Inner {
         })
     }
 
-    /// Ends what [`Inner::show_layers`] began.
     fn hide_layers(&self, id: u64) -> Result<()> {
         hide(&self.layout.ids_of(id))
     }
@@ -93,7 +91,7 @@ impl Inner {
         }
     }
 
-    /// Takes a snapshot's directory out of the way, so that half a directory is never taken for one; returns where it is now.
+    /// Renames a snapshot's directory for removal, so that a partly removed one is never used. Returns the new path.
     fn set_aside(&self, id: u64) -> Result<PathBuf> {
         let top = self.layout.snapshot(id);
         let doomed = self.layout.snapshots().join(format!("rm-{id}"));
@@ -116,7 +114,6 @@ impl Inner {
         }
     }
 
-    /// Removes a snapshot's directory.
     pub(super) fn discard(&self, id: u64) -> Result<()> {
         remove_tree(&self.set_aside(id)?)
     }
@@ -152,10 +149,10 @@ impl Inner {
     }
 }
 
-/// Unmounts a directory below `ids/` and removes it. Never what is in it: that is everything.
+/// Unmounts and removes a directory below `ids/`. Never recursively: the mount contains all snapshots.
 fn hide(place: &Path) -> Result<()> {
     match umount2(place, MntFlags::MNT_DETACH) {
-        // Not there, or not mounted.
+        // Missing, or not mounted.
         Ok(()) | Err(Errno::ENOENT | Errno::EINVAL) => {}
         Err(error) => return Err(SnapshotError::io("unmounting", place)(error.into())),
     }
@@ -165,9 +162,9 @@ fn hide(place: &Path) -> Result<()> {
     }
 }
 
-/// Unmounts what was shown to snapshots that no record names.
+/// Unmounts the ID-mapped layers of snapshots without a record.
 pub(super) fn hide_orphans(ids: &Path, records: &[Record]) {
-    // Where nobody has a user namespace it was never made.
+    // The directory may be missing if no user namespace was ever used.
     for entry in fs::read_dir(ids).into_iter().flatten().flatten() {
         let id = entry.file_name().to_str().and_then(|name| name.parse::<u64>().ok());
         if id.is_some_and(|id| records.iter().all(|record| record.id != id))
@@ -178,7 +175,7 @@ pub(super) fn hide_orphans(ids: &Path, records: &[Record]) {
     }
 }
 
-/// Renames directories that no record names, so that no new snapshot meets them, and tells the new names.
+/// Renames the directories without a record, so that they cannot collide with a new snapshot. Returns the paths to delete.
 fn orphans(snapshots: &Path, records: &[Record]) -> io::Result<Vec<PathBuf>> {
     let known: HashSet<u64> = records.iter().map(|record| record.id).collect();
     let mut found = Vec::new();
@@ -195,21 +192,21 @@ fn orphans(snapshots: &Path, records: &[Record]) -> io::Result<Vec<PathBuf>> {
                 } else {
                     match fs::rename(entry.path(), &doomed) {
                         Ok(()) => found.push(doomed),
-                        // A removal beside us, whose record went first, was quicker.
+                        // A concurrent removal renamed it first.
                         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                         Err(error) => return Err(error),
                     }
                 }
             }
             None if name.to_str().is_some_and(|name| name.starts_with("rm-")) => found.push(entry.path()),
-            // Not ours: left alone.
+            // Not created by the snapshotter.
             None => {}
         }
     }
     Ok(found)
 }
 
-/// Makes a directory with exactly this mode, whatever the umask.
+/// Creates a directory with exactly this mode, regardless of the umask.
 pub(super) fn make_directory(path: &Path, mode: u32) -> Result<()> {
     fs::create_dir(path).map_err(SnapshotError::io("creating", path))?;
     fs::set_permissions(path, fs::Permissions::from_mode(mode)).map_err(SnapshotError::io("setting the mode of", path))

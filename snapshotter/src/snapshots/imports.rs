@@ -14,7 +14,7 @@ impl Snapshots {
     pub(super) async fn refuse_bare_blob(&self, key: &str) -> Result<()> {
         let Some(layer) = extracted(key) else { return Ok(()) };
         let Some(store) = self.inner.daemons.repositories().blob_directory().await? else { return Ok(()) };
-        // A lowest layer's chain ID is the digest of its tar, so the store has it only if it is not compressed.
+        // The lowest layer's chain ID is the digest of its tar, so the store has it only if it is uncompressed.
         let path = store.join(layer.to_string());
         let is_blob = move || section::locate(&mut File::open(path).ok()?).ok().filter(|found| !found.is_empty());
         if self.blocking(move |_| Ok(is_blob())).await?.is_none() {

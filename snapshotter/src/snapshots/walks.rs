@@ -1,6 +1,6 @@
-//! Walks through directories, each for all who want to know the same.
+//! Shares one directory walk between concurrent Usage calls.
 //!
-//! containerd asks for the usage of every snapshot again and again, whether or not the last question was answered.
+//! containerd polls the usage of every snapshot, even while the previous call is still running.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,16 +10,16 @@ use tokio::sync::OnceCell;
 use super::Result;
 use crate::usage::Usage;
 
-/// The walks under way, by snapshot.
+/// The running walks, by snapshot.
 #[derive(Debug, Default)]
 pub(super) struct Walks(Mutex<HashMap<u64, Arc<OnceCell<Usage>>>>);
 
 impl Walks {
-    /// Joins the walk through the snapshot `id`, or begins it with `walk`.
+    /// Joins the running walk of the snapshot `id`, or starts `walk`.
     pub(super) async fn join(&self, id: u64, walk: impl Future<Output = Result<Usage>>) -> Result<Usage> {
         let under_way = Arc::clone(self.lock().entry(id).or_default());
         let found = under_way.get_or_try_init(|| walk).await.copied();
-        // Whoever asks from now on wants to know what is there then.
+        // Later callers need a fresh result.
         let mut all = self.lock();
         if all.get(&id).is_some_and(|known| Arc::ptr_eq(known, &under_way)) {
             all.remove(&id);

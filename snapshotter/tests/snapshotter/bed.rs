@@ -1,4 +1,4 @@
-//! The real program on a real socket, in a directory of its own.
+//! Runs the snapshotter's executable on a real socket in a temporary directory.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -18,18 +18,18 @@ use nix::unistd::Pid;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Code, Status};
 
-/// What every test starts from: the program runs and serves.
+/// A snapshotter process and its client.
 pub(crate) struct Bed {
     pub(crate) dir: tempfile::TempDir,
     pub(crate) client: SnapshotsClient<Channel>,
     child: Option<Child>,
     nydusd: PathBuf,
     flags: Vec<String>,
-    /// Further variables for the program.
+    /// Additional environment variables for the snapshotter.
     pub(crate) environment: Vec<(String, String)>,
 }
 
-/// A template that finds blobs in a directory.
+/// Returns a template that reads blobs from a directory.
 pub(crate) fn localfs_template(blobs: &Path) -> String {
     format!(
         r#"{{"device":{{"backend":{{"type":"localfs","config":{{"dir":"{}"}}}},"cache":{{"type":"blobcache","config":{{}}}}}},"mode":"direct","digest_validate":false,"enable_xattr":true}}"#,
@@ -42,7 +42,7 @@ pub(crate) fn labels(pairs: &[(&str, &str)]) -> HashMap<String, String> {
 }
 
 impl Bed {
-    /// For images without nydusd.
+    /// Starts a snapshotter without a working nydusd.
     pub(crate) async fn plain() -> Self {
         Self::new(Path::new("/bin/true"), &localfs_template(Path::new("/nonexistent")), &[]).await
     }
@@ -53,7 +53,7 @@ impl Bed {
         bed
     }
 
-    /// Everything but the program itself, so that its root can be something special.
+    /// Prepares everything but the process, so that a test can set up the root first.
     pub(crate) fn unstarted(nydusd: &Path, template: &str, flags: &[&str]) -> Self {
         let dir = tempfile::Builder::new().prefix("snap-").tempdir().expect("a directory");
         std::fs::write(dir.path().join("template.json"), template).expect("written");
@@ -67,19 +67,19 @@ impl Bed {
         self.dir.path().join("r")
     }
 
-    /// Gives the program a configuration file with these tables. To be called once.
+    /// Adds a configuration file with these tables. Call it at most once.
     pub(crate) fn configure(&mut self, tables: &str) {
         let path = self.dir.path().join("config.toml");
         std::fs::write(&path, format!("version = 1\n{tables}\n")).expect("written");
         self.flags.extend(["--config".to_owned(), path.display().to_string()]);
     }
 
-    /// Has the next start use another nydusd.
+    /// Sets the nydusd for the next start.
     pub(crate) fn use_nydusd(&mut self, nydusd: &Path) {
         self.nydusd = nydusd.to_path_buf();
     }
 
-    /// Starts the program and waits until it serves.
+    /// Starts the snapshotter and waits until it serves.
     pub(crate) async fn start(&mut self) {
         assert!(self.child.is_none(), "it runs already");
         let log =
@@ -88,12 +88,12 @@ impl Bed {
         command.arg("--root").arg(self.root()).arg("--address").arg(self.dir.path().join("s.sock"));
         command.arg("--nydusd-config").arg(self.dir.path().join("template.json")).arg("--nydusd").arg(&self.nydusd);
         command.args(["--log-to-stdout", "--log-level", "debug"]).args(&self.flags);
-        // Whoever runs the tests may have accounts of their own.
+        // Isolates the test from the user's own credentials.
         command.env("DOCKER_CONFIG", self.dir.path().join("docker")).envs(self.environment.iter().cloned());
         command.stdin(Stdio::null()).stdout(log.try_clone().expect("cloned")).stderr(log);
         self.child = Some(command.spawn().expect("the program was built for this test"));
         let begun = Instant::now();
-        // A new client each time: an old connection may be waiting before it tries again.
+        // A new client each time, because an old connection may be in backoff.
         self.client = connect(&self.dir.path().join("s.sock"));
         while self.list(&[]).await.is_err() {
             let ended = self.child.as_mut().expect("just started").try_wait().expect("it is ours");
@@ -104,7 +104,6 @@ impl Bed {
         }
     }
 
-    /// Forgets the connection.
     pub(crate) fn reconnect(&mut self) {
         self.client = connect(&self.dir.path().join("s.sock"));
     }
@@ -117,14 +116,14 @@ impl Bed {
         i32::try_from(self.child.as_ref().expect("it runs").id()).expect("small")
     }
 
-    /// Ends the program without a chance to tidy up.
+    /// Sends SIGKILL.
     pub(crate) fn kill(&mut self) {
         let mut child = self.child.take().expect("it runs");
         child.kill().expect("it is ours");
         child.wait().expect("it is ours");
     }
 
-    /// Ends the program as a service manager does. Our connection must go on meanwhile, to hear that it is closed.
+    /// Sends SIGTERM. The wait is async, because the client's connection must run to complete the shutdown.
     pub(crate) async fn stop(&mut self) {
         let mut child = self.child.take().expect("it runs");
         signal(i32::try_from(child.id()).expect("small"), Signal::SIGTERM);
@@ -211,7 +210,7 @@ impl Bed {
         Ok(all)
     }
 
-    /// Numbers of the snapshot directories on disk.
+    /// Returns the names of the snapshot directories.
     pub(crate) fn directories(&self) -> Vec<String> {
         let entries = std::fs::read_dir(self.root().join("snapshots")).expect("it is there");
         let mut names: Vec<String> =
@@ -220,7 +219,7 @@ impl Bed {
         names
     }
 
-    /// Processes that would start another nydusd for this root.
+    /// Returns the holder processes of this root.
     pub(crate) fn holders(&self) -> Vec<i32> {
         let root = self.root().to_string_lossy().into_owned();
         let processes = std::fs::read_dir("/proc").expect("mounted").flatten();
@@ -231,7 +230,7 @@ impl Bed {
         holders.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
     }
 
-    /// Processes of nydusd that serve this root.
+    /// Returns the nydusd processes of this root.
     pub(crate) fn nydusds(&self) -> Vec<i32> {
         let root = self.dir.path().to_string_lossy().into_owned();
         crate::procfs::find(|words| words.contains(&"--apisock") && words.iter().any(|word| word.contains(&root)))
@@ -244,7 +243,7 @@ impl Drop for Bed {
             let _ = child.kill();
             let _ = child.wait();
         }
-        // One that dies alone gets a successor, and one that loses its holder another holder.
+        // Stop nydusd first, because it and its holder restart each other.
         let daemons = self.nydusds();
         daemons.iter().for_each(|pid| signal(*pid, Signal::SIGSTOP));
         for pid in self.holders().into_iter().chain(daemons) {
@@ -268,7 +267,7 @@ impl Drop for Bed {
     }
 }
 
-/// Connects when it is first used.
+/// Connects at the first call.
 fn connect(socket: &Path) -> SnapshotsClient<Channel> {
     let socket = socket.to_path_buf();
     let channel = Endpoint::from_static("http://socket")
@@ -284,7 +283,7 @@ pub(crate) fn code<T: std::fmt::Debug>(answer: Result<T, Status>) -> Code {
     answer.expect_err("it must fail").code()
 }
 
-/// Something mounted for as long as this lives.
+/// A mount that is detached on drop.
 pub(crate) struct Mounted(pub(crate) tempfile::TempDir);
 
 impl Mounted {
@@ -299,7 +298,7 @@ impl Drop for Mounted {
     }
 }
 
-/// Mounts what a call answered, as containerd does.
+/// Mounts the result of a call, as containerd does.
 pub(crate) fn mounted(mounts: &[Mount]) -> Mounted {
     let [one] = mounts else { panic!("one mount is expected: {mounts:?}") };
     let at = Mounted(tempfile::Builder::new().prefix("snap-mnt-").tempdir().expect("a directory"));
@@ -317,7 +316,6 @@ pub(crate) fn mounted(mounts: &[Mount]) -> Mounted {
     at
 }
 
-/// Whether this test can run; prints why not.
 pub(crate) fn may_mount() -> bool {
     let root = nix::unistd::geteuid().is_root();
     if !root {
@@ -326,7 +324,7 @@ pub(crate) fn may_mount() -> bool {
     root
 }
 
-/// A nydusd to test with: `NYDUSD`, or the one built beside us; prints why there is none.
+/// Returns `NYDUSD` or the nydusd next to the snapshotter, or skips the test if it cannot mount images.
 pub(crate) fn nydusd() -> Option<PathBuf> {
     let named = std::env::var_os("NYDUSD").map(PathBuf::from);
     let beside = Path::new(env!("CARGO_BIN_EXE_containerd-nydus-grpc")).with_file_name("nydusd");

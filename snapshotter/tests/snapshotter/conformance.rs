@@ -1,4 +1,4 @@
-//! The service as containerd's own test suite for snapshotters expects it, over the real socket.
+//! The behavior that containerd's snapshotter test suite expects, over the real socket.
 
 use std::collections::HashMap;
 use std::fs;
@@ -18,7 +18,7 @@ fn none() -> HashMap<String, String> {
     HashMap::new()
 }
 
-/// Commits a layer with one file and returns nothing: its name is its content.
+/// Commits a layer with the files `name` and `top`, which both contain the name.
 async fn layer(bed: &mut Bed, name: &str, parent: &str) {
     let key = format!("{name}-key");
     let mounts = bed.prepare(&key, parent, none()).await.expect("prepared");
@@ -215,7 +215,7 @@ async fn a_data_layer_is_supplied_without_a_download() {
                 code(bed.prepare(&format!("{namespace}/extract-{target}"), &parent, ask(target)).await),
                 Code::AlreadyExists
             );
-            // What containerd does next, to the letter.
+            // containerd's next call, with its exact filter.
             let filter = format!(r#"labels."{TARGET}"=={target},parent=="{parent}""#);
             let found = bed.list(&[&filter]).await.expect("listed");
             assert_eq!(found.len(), 1, "{found:?}");
@@ -268,13 +268,13 @@ async fn everything_is_there_again_after_a_kill() {
     fs::write(Path::new(&first[0].source).join("f"), "x").expect("written");
     bed.commit("n", "k", none()).await.expect("committed");
     let mounts = bed.prepare("c", "n", none()).await.expect("prepared");
-    // What a kill between making a directory and recording it leaves.
+    // Leftovers of a kill between creating a directory and recording it.
     for rubbish in ["77", "3", "rm-5"] {
         fs::create_dir_all(bed.root().join("snapshots").join(rubbish).join("fs/deep")).expect("made");
     }
     bed.kill();
     bed.start().await;
-    // Requests are served meanwhile.
+    // Requests are served during the cleanup.
     assert_eq!(bed.mounts("c").await.expect("mounts"), mounts);
     let begun = Instant::now();
     while bed.directories() != ["1", "2"] {
@@ -283,7 +283,7 @@ async fn everything_is_there_again_after_a_kill() {
     }
     bed.prepare("d", "n", none()).await.expect("prepared");
     assert_eq!(bed.directories(), ["1", "2", "3"]);
-    // A failed call of this run leaves the same.
+    // A failed call leaves the same kind of directory.
     fs::create_dir_all(bed.root().join("snapshots/4/fs/deep")).expect("made");
     let fresh = bed.prepare("e", "", none()).await.expect("prepared");
     assert_eq!(fs::read_dir(&fresh[0].source).expect("there").count(), 0);
@@ -304,7 +304,7 @@ async fn the_mark_of_volatile_does_not_make_a_snapshot_unusable() {
     let mounts = bed.prepare("c", "one", volatile).await.expect("prepared");
     assert!(mounts[0].options.contains(&"volatile".to_owned()));
     let at = mounted(&mounts);
-    // overlayfs makes a folder of its own in the one that it is given.
+    // overlayfs creates `work` inside the work directory.
     let mark = bed.root().join("snapshots/2/work").join("work/incompat/volatile");
     assert!(mark.exists());
     bed.mounts("c").await.expect("mounts");
@@ -423,7 +423,7 @@ async fn a_user_namespace_sees_the_owners_of_a_plain_image() {
         assert_eq!(at.path().join("one").metadata().expect("there").uid(), 100_007);
     };
     check(&mounts);
-    // One that is only looked at, and the same after everything was unmounted by a reboot.
+    // Add a second snapshot, then simulate a reboot, which unmounts everything.
     bed.prepare("other", "one", map).await.expect("prepared");
     assert_eq!(shown(), 2);
     bed.kill();

@@ -12,7 +12,7 @@ use nydusd::failover::HolderClient;
 use super::bed::{self, Bed, labels, mounted, signal};
 use super::golden::{Golden, pull};
 
-/// Waits until the snapshotter knows another nydusd than these.
+/// Waits for a nydusd process that is not in `old`.
 async fn until_another(bed: &Bed, old: &[i32]) {
     while bed.nydusds().iter().all(|pid| old.contains(pid)) {
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -36,7 +36,7 @@ async fn a_container_keeps_its_files_when_nydusd_the_snapshotter_or_both_are_kil
             signal(old[0], Signal::SIGKILL);
             until_another(&bed, &old).await;
         }
-        // Nobody has to be there for that but nydusd.
+        // Reads need only nydusd.
         golden.compare(container.path());
         if snapshotter {
             bed.start().await;
@@ -62,7 +62,7 @@ async fn a_nydusd_that_lives_is_not_replaced_because_its_holder_died_after_the_l
     while !holder.status().is_ok_and(|status| status.serving && status.pid != Some(old[0])) {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    // It is there again before the next nydusd can start another holder.
+    // The snapshotter resumes before the new nydusd can start another holder.
     let new = bed.nydusds();
     signal(new[0], Signal::SIGSTOP);
     bed.holders().into_iter().for_each(|holder| signal(holder, Signal::SIGKILL));
@@ -86,7 +86,7 @@ async fn a_nydusd_that_dies_while_it_is_being_adopted_has_a_successor() {
     let container = mounted(&bed.prepare("c", &image, labels(&[])).await.expect("prepared"));
     let old = bed.nydusds();
     bed.kill();
-    // It takes the question, and dies before it answers.
+    // nydusd receives the request and dies before it responds.
     signal(old[0], Signal::SIGSTOP);
     bed.start().await;
     tokio::time::sleep(Duration::from_millis(300)).await;
@@ -146,7 +146,7 @@ async fn containers_that_cannot_be_saved_are_named_and_new_ones_work() {
     let _lost = mounted(&bed.prepare("some-container", &image, labels(&[])).await.expect("prepared"));
     let (old, holders) = (bed.nydusds(), bed.holders());
     assert_eq!((old.len(), holders.len()), (1, 1));
-    // At once, as far as nydusd can notice.
+    // From nydusd's point of view, both die at once.
     signal(old[0], Signal::SIGSTOP);
     signal(holders[0], Signal::SIGKILL);
     signal(old[0], Signal::SIGKILL);
@@ -177,12 +177,12 @@ async fn a_socket_of_the_service_manager_is_used_and_stays() {
     let mut child =
         command.stdin(Stdio::null()).stdout(log.try_clone().expect("cloned")).stderr(log).spawn().expect("run");
     let begun = Instant::now();
-    // The file is there a moment before it accepts connections.
+    // The socket file exists shortly before it accepts connections.
     while !bed.log().contains("Listening on") {
         assert!(begun.elapsed() < Duration::from_secs(60), "{program} does not listen");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    // The first call starts the program, and waits for it.
+    // The first call activates the snapshotter.
     bed.reconnect();
     assert_eq!(bed.list(&[]).await.expect("answered").len(), 0);
     signal(Pid::from_raw(child.id().cast_signed()).as_raw(), Signal::SIGTERM);
@@ -286,9 +286,9 @@ async fn nydusd_ends_with_the_snapshotter_only_without_images() {
     assert!(bed.nydusds().is_empty(), "{}", bed.log());
 }
 
-/// Copies nydusd with one more byte: another program of the same version.
+/// Copies nydusd and appends a byte, which gives a different build with the same version.
 fn another_build(nydusd: &Path, copy: &Path) {
-    // Not in this process: a child of another test would inherit the open file, and it could not be run.
+    // Not in this process: a child of another test could inherit the open file, which prevents its execution.
     let copied = Command::new("sh").args(["-c", r#"cp "$0" "$1" && echo >> "$1""#]).arg(nydusd).arg(copy).status();
     assert!(copied.expect("sh runs").success());
 }

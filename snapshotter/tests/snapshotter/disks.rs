@@ -1,5 +1,4 @@
-//! The disk below the snapshotter's root in trouble: what was answered stays true, errors have names, and nothing needs more
-//! than the disk's return.
+//! Disk faults below the root: acknowledged calls stay durable, errors name their cause, and service resumes when the disk recovers.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -12,10 +11,10 @@ use containerd_snapshots::api::snapshots::v1::{Info, Kind};
 use nydus_test_support::disk::Disk;
 use tonic::{Code, Status};
 
-/// Where Debian puts the library that tells programs another time.
+/// Debian's path of libfaketime.
 const FAKETIME: &str = "faketime/libfaketimeMT.so.1";
 
-/// A snapshotter whose root is a disk of its own.
+/// Starts a snapshotter whose root is a separate disk.
 async fn bed_on_a_disk() -> Option<(Bed, Disk)> {
     if !may_mount() || !has("mkfs.ext4") {
         return None;
@@ -37,7 +36,7 @@ fn has(program: &str) -> bool {
     found
 }
 
-/// A layer with one file, as containerd makes it.
+/// Commits a layer with one file, as containerd does.
 async fn layer(bed: &mut Bed, name: &str) -> Result<(), Status> {
     let key = format!("{name}-key");
     let mounts = bed.prepare(&key, "", labels(&[])).await?;
@@ -45,7 +44,7 @@ async fn layer(bed: &mut Bed, name: &str) -> Result<(), Status> {
     bed.commit(name, &key, labels(&[])).await
 }
 
-/// Everything that was answered is there, and every record has its directory.
+/// Checks that every acknowledged snapshot exists, and that every record has its directory.
 async fn check(bed: &mut Bed, answered: &BTreeSet<String>) {
     let listed = bed.list(&[]).await.expect("listed");
     let names: BTreeSet<String> = listed.iter().map(|info| info.name.clone()).collect();
@@ -54,7 +53,7 @@ async fn check(bed: &mut Bed, answered: &BTreeSet<String>) {
     for info in listed {
         let key = format!("look-{}", info.name);
         if info.kind() == Kind::Committed {
-            // Files of a layer are on the disk when the kernel likes; without them there is an error that says what to do.
+            // Layer files are not synced. If they were lost, the error must name the fix.
             match bed.view(&key, &info.name).await {
                 Ok(mounts) => drop(mounted(&mounts)),
                 Err(status) => {
@@ -120,7 +119,7 @@ async fn a_disk_that_turns_read_only_is_told_by_name_and_comes_back_whole() {
     layer(&mut bed, "late").await.expect("made");
 }
 
-/// Lets system calls of a program fail or take long until dropped.
+/// Makes system calls of a process fail or stall until dropped.
 struct Injected(Child);
 
 impl Injected {
@@ -189,7 +188,7 @@ async fn writes_and_syncs_that_fail_lose_nothing_that_was_answered() {
     }
     let mut bed = Bed::plain().await;
     let mut answered = BTreeSet::new();
-    // Every second call fails, then all of them, of each kind that the records use.
+    // For each kind of call that the database makes, first some fail and then all.
     for (round, (calls, when)) in
         [("fdatasync,fsync", "2+2"), ("fdatasync,fsync", "1+"), ("pwrite64", "3+3"), ("pwrite64", "1+")]
             .into_iter()
@@ -300,7 +299,7 @@ async fn with_sync_remove_the_space_is_free_when_remove_returns() {
     bed.configure("[snapshot]\nsync_remove = true");
     bed.start().await;
     layer(&mut bed, "old").await.expect("made");
-    // A removal in the background would still be under way.
+    // A background removal would still be running.
     let _slow = Injected::into(bed.pid(), "unlinkat", "delay_enter=200000");
     bed.remove("old").await.expect("removed");
     assert_eq!(bed.directories(), Vec::<String>::new());

@@ -1,4 +1,4 @@
-//! The golden image, and a pull of it as containerd does.
+//! The golden image from the repository's upstream fixtures, and a pull of it as containerd performs it.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -56,7 +56,7 @@ impl Golden {
         localfs_template(&self.blobs())
     }
 
-    /// Compares type, size, mode and content of everything with the golden manifest.
+    /// Compares the mode and content of every file with the golden manifest.
     pub(crate) fn compare(&self, at: &Path) {
         let manifest = fs::read_to_string(self.image().join("mount.jsonl")).expect("read");
         let mut files = 0;
@@ -85,7 +85,7 @@ pub(crate) async fn pull(bed: &mut Bed, golden: &Golden, namespace: &str) -> Str
     pull_as(bed, golden, namespace, &[]).await
 }
 
-/// Pulls it with further labels on every layer.
+/// Pulls the golden image with additional labels on every layer.
 pub(crate) async fn pull_as(bed: &mut Bed, golden: &Golden, namespace: &str, further: &[(&str, &str)]) -> String {
     let mut parent = String::new();
     for (number, blob) in LAYERS.iter().enumerate() {

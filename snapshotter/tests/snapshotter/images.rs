@@ -1,4 +1,4 @@
-//! Images served by a real nydusd: a golden image over the backend of plain files.
+//! The golden image, served by a real nydusd from a `localfs` backend.
 
 use std::collections::HashMap;
 use std::fs;
@@ -15,7 +15,7 @@ fn none() -> HashMap<String, String> {
     HashMap::new()
 }
 
-/// A bed with the golden image, unless this machine cannot.
+/// Starts a snapshotter for the golden image, or skips the test.
 async fn ready(flags: &[&str]) -> Option<(Bed, Golden)> {
     let nydusd = bed::nydusd()?;
     let golden = Golden::unpack()?;
@@ -112,7 +112,7 @@ async fn layers_above_an_image_are_stacked_on_it() {
     let at = mounted(&bed.mounts("c").await.expect("mounts"));
     assert_eq!(fs::read_to_string(at.path().join("second")).expect("read"), "second");
 
-    // A link copies the file up, and the kernel finds the number of the new name by a file handle.
+    // A hard link copies the file up, and the kernel finds the new name's inode number by a file handle.
     let number = |path: &Path| fs::metadata(path).expect("stat").ino();
     let (file, link) = (at.path().join("m-keep/stay"), at.path().join("link"));
     let before = number(&file);
@@ -179,13 +179,13 @@ async fn after_a_reboot_an_existing_container_gets_its_image_back() {
     for pid in bed.nydusds() {
         signal(pid, Signal::SIGKILL);
     }
-    // It was killed between forgetting an image and removing its configuration.
+    // Simulates a kill between deleting an image's record and its configuration.
     let unused = bed.root().join("config/shared/63");
     fs::create_dir(&unused).expect("made");
     fs::write(unused.join("config.json"), "{}").expect("written");
     bed.start().await;
     assert!(!unused.exists() && bed.root().join("config/shared/3/config.json").exists());
-    // Nobody has to ask for it.
+    // The image is remounted without a request.
     let rafs = bed.root().join("mnt/3");
     eventually("mounting", Duration::from_secs(60), || fs::read_dir(&rafs).is_ok_and(|found| found.count() > 0)).await;
     assert_eq!(bed.mounts("c").await.expect("mounts"), mounts);
@@ -202,7 +202,7 @@ async fn after_a_reboot_requests_are_served_before_any_image_is_mounted() {
     for pid in bed.nydusds() {
         signal(pid, Signal::SIGKILL);
     }
-    // A nydusd that begins when it is told.
+    // A nydusd that starts only once a file exists.
     let (may, slow) = (bed.dir.path().join("may-begin"), bed.dir.path().join("slow"));
     let nydusd = bed::nydusd().expect("it was there");
     let script = format!(
@@ -239,7 +239,7 @@ async fn removing_an_image_unmounts_it_and_reclaims_its_cache() {
     for key in ["c", "one/sha256:top"] {
         bed.remove(key).await.expect("removed");
     }
-    // The other nydusd keeps an empty directory there.
+    // Upstream's nydusd keeps an empty directory there.
     assert!(fs::read_dir(bed.root().join("mnt/3")).map_or(true, |entries| entries.count() == 0), "unmounted");
     assert!(!bed.root().join("config/shared/3").exists());
     assert!(cached(&bed) >= 2, "the other image uses the same blobs");
@@ -250,7 +250,7 @@ async fn removing_an_image_unmounts_it_and_reclaims_its_cache() {
     bed.cleanup().await.expect("cleaned up");
     assert_eq!(cached(&bed), 0, "nobody uses them any more");
     assert_eq!(bed.directories(), Vec::<String>::new());
-    // And everything again.
+    // The image can be pulled again.
     let image = pull(&mut bed, &golden, "one").await;
     golden.compare(mounted(&bed.prepare("c", &image, none()).await.expect("prepared")).path());
 }
@@ -260,7 +260,7 @@ async fn a_root_behind_a_symbolic_link_keeps_its_daemon_over_a_restart() {
     let Some(nydusd) = bed::nydusd() else { return };
     let Some(golden) = Golden::unpack() else { return };
     let mut bed = Bed::unstarted(&nydusd, &golden.template(), &[]);
-    // As long as roots of distributions are: longer than a socket's address with the names below it.
+    // As long as the roots of distributions, for which socket paths exceed the address limit.
     let name = "d".repeat(89 - bed.dir.path().as_os_str().len());
     fs::create_dir(bed.dir.path().join(&name)).expect("made");
     std::os::unix::fs::symlink(name, bed.root()).expect("linked");
@@ -338,7 +338,7 @@ async fn a_daemon_that_does_not_answer_is_unavailable_in_time_and_replaced_at_th
     assert_eq!(code(bed.prepare("d", &two, none()).await), Code::Unavailable);
     bed.prepare("p", "", none()).await.expect("plain snapshots do not wait for it");
     bed.kill();
-    // The kernel wakes what is stopped when its parent is gone, and ends it unless it ignores SIGHUP (as under nohup).
+    // The kernel resumes a stopped process whose parent has exited, and kills it unless it ignores SIGHUP (as under nohup).
     signal(stuck[0], Signal::SIGSTOP);
     bed.start().await;
     for (key, image) in [("e", &one), ("f", &two)] {
@@ -389,7 +389,7 @@ async fn a_user_namespace_sees_the_owners_of_the_image() {
         bed::labels(&[("containerd.io/snapshot/uidmapping", users), ("containerd.io/snapshot/gidmapping", groups)]);
     let mounts = bed.prepare("mapped", &image, map.clone()).await.expect("prepared");
     let mapped = mounted(&mounts);
-    // Whoever is outside of the namespace is nobody in it.
+    // Unmapped IDs become the overflow ID.
     let outer = |id: u32, first: u32| if id < 65536 { first + id } else { 65534 };
     let user = |id: u32| outer(id, if id < 10 { 100_000 } else { 299_990 });
     let mut looked = 0;
@@ -406,7 +406,7 @@ async fn a_user_namespace_sees_the_owners_of_the_image() {
     }
     assert!(looked > 10, "only {looked} entries were compared");
 
-    // Layers that were added to the image belong to the same users.
+    // Layers on top of the image get the same mapping.
     let at = mounted(&bed.prepare("more", &image, none()).await.expect("prepared"));
     fs::write(at.path().join("added"), "").expect("written");
     drop(at);
@@ -416,7 +416,7 @@ async fn a_user_namespace_sees_the_owners_of_the_image() {
     assert_eq!([owner("added"), owner("")], [100_000; 2]);
     drop(topped);
 
-    // Another container of the same mapping, and one after a restart, see the same.
+    // The mapping is the same after a restart and for another container.
     bed.kill();
     bed.start().await;
     assert_eq!(bed.mounts("mapped").await.expect("mounts"), mounts);

@@ -1,4 +1,4 @@
-//! The snapshotter as a program: what containerd, nerdctl and an operator see of it.
+//! Tests of the snapshotter's executable, as containerd, nerdctl and operators use it.
 #![expect(clippy::print_stdout, reason = "a test that is skipped says why")]
 
 mod bed;

@@ -1,4 +1,4 @@
-//! What containerd asks when people use nerdctl, asked again exactly: `fixtures/README.md` tells where it comes from.
+//! Replays containerd's calls during a nerdctl session. `fixtures/README.md` describes the recording.
 
 use std::collections::HashMap;
 use std::fs;
@@ -86,7 +86,7 @@ async fn every_call_of_nerdctls_pull_run_and_remove_is_answered_as_it_needs() {
             "List" => {
                 let filters: Vec<&str> = filters.iter().map(String::as_str).collect();
                 let found = bed.list(&filters).await.expect("listed");
-                // After a layer "already exists" containerd takes the first that fits, and fails the pull without one.
+                // After `AlreadyExists` containerd takes the first match, and fails the pull without one.
                 assert!(filters.is_empty() || found.len() == 1, "{step}: {filters:?} finds {found:?}");
                 Code::Ok
             }

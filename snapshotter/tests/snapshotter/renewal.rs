@@ -1,4 +1,4 @@
-//! The pull credential expires while containers live: the next cold read finds the current one.
+//! The pull credential expires under running containers, and the next cold read uses the current one.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -16,7 +16,7 @@ use axum::http::header::{AUTHORIZATION, CONTENT_RANGE, RANGE, WWW_AUTHENTICATE};
 use axum::response::Response;
 use base64::Engine as _;
 
-/// A registry with tokens; both passwords and tokens are good until the next is current.
+/// A registry with token authentication that accepts only the current password and token.
 #[derive(Clone)]
 struct Registry {
     host: String,
@@ -91,7 +91,7 @@ async fn answer(State(registry): State<Registry>, request: Request) -> Response 
         .expect("a reply")
 }
 
-/// Regular files below `at` that are larger than a chunk's worth of neighbours, each with other chunks.
+/// Returns the non-empty regular files below `at`, sorted.
 fn files(at: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut waiting = vec![at.to_path_buf()];
@@ -118,7 +118,7 @@ async fn off_the_runtime<T: Send + 'static>(act: impl FnOnce() -> T + Send + 'st
     tokio::task::spawn_blocking(act).await.expect("no panic")
 }
 
-/// A bed whose user is logged in with the first password, unless this machine cannot.
+/// Starts a snapshotter that is logged in with the first password, or skips the test.
 async fn ready(flags: &[&str]) -> Option<(Bed, Golden, Registry)> {
     let nydusd = bed::nydusd()?;
     let golden = Golden::unpack()?;
@@ -154,7 +154,7 @@ async fn a_mount_outlives_the_credential_that_it_was_made_with() {
     let all = files(at.path());
     assert!(fs::read(&all[0]).is_ok(), "the first credential is good");
 
-    // Revoked, and not replaced yet: an error, once per read, and none that is remembered.
+    // Revoked and not yet replaced: each read fails, and the failure is not cached.
     registry.current.store(2, SeqCst);
     let waiting = all.clone();
     let begun = Instant::now();
@@ -163,7 +163,7 @@ async fn a_mount_outlives_the_credential_that_it_was_made_with() {
     assert!(begun.elapsed() < Duration::from_secs(30), "a refusal is told before the deadline");
     assert!(bed.log().contains("log in again"), "nobody is told what to do:\n{}", bed.log());
 
-    // Replaced where docker keeps it: the same mount reads on.
+    // Replaced in Docker's configuration: reads on the same mount succeed.
     fs::write(docker.join("config.json"), registry.docker_config(2)).expect("written");
     let (cold, rest) = (all[before].clone(), all[before..].to_vec());
     assert!(off_the_runtime(move || fs::read(cold).is_ok()).await, "the current credential is not used");

@@ -1,4 +1,4 @@
-//! Callers in every mood: labels without sense, hanging up, asking twice, asking while nothing else answers.
+//! Unusual clients: random labels, disconnects, duplicate calls, and calls while nydusd or the registry hangs.
 
 use std::collections::HashMap;
 use std::fs;
@@ -31,7 +31,7 @@ fn request(key: &str, parent: &str) -> PrepareSnapshotRequest {
     }
 }
 
-/// Labels that mean something, with values that make sense, and that make none.
+/// Generates mostly known labels, with valid and invalid values.
 fn any_labels() -> impl Strategy<Value = HashMap<String, String>> {
     let key = prop_oneof![
         8 => prop::sample::select(vec![
@@ -98,10 +98,10 @@ async fn no_labels_make_a_snapshot_that_containerd_cannot_use() {
                 bed.remove(&format!("name-{round}")).await.expect("removed");
             }
             Err(status) if status.code() == Code::AlreadyExists => {
-                // What containerd does then: find it, or fail the pull.
+                // containerd then looks the layer up, and fails the pull if it is missing.
                 let target = &asked["containerd.io/snapshot.ref"];
                 let filter = format!("labels.\"containerd.io/snapshot.ref\"=={target:?},parent=={parent:?}");
-                // Go quotes what our words for text do not; those that it would write the same are enough.
+                // Go and Rust escape some characters differently, so only targets without those are checked.
                 if target.chars().all(|c| c.is_ascii_graphic() && c != '\'') {
                     let found = bed.list(&[&filter]).await.unwrap_or_else(|error| panic!("{filter}: {error}"));
                     assert_eq!(found.len(), 1, "{what}");
@@ -134,7 +134,7 @@ async fn a_name_that_is_empty_is_refused() {
     assert_eq!(bed.list(&[]).await.expect("listed").len(), 1);
 }
 
-/// A nydusd that starts when it is let.
+/// A wrapper that delays the start of nydusd until it is released.
 struct Held {
     dir: tempfile::TempDir,
 }
@@ -157,7 +157,7 @@ impl Held {
         self.dir.path().join("nydusd")
     }
 
-    /// Waits until it was started.
+    /// Waits until the wrapper runs.
     async fn asked(&self) {
         while !self.dir.path().join("asked").exists() {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -190,7 +190,7 @@ async fn a_caller_that_hangs_up_leaves_nothing_under_its_key_and_its_repeat_join
     };
     give_up("c", bed.client.clone()).await;
     let let_go = async {
-        // Mostly, the repeat comes before the daemon.
+        // The retry usually arrives before the daemon starts.
         tokio::time::sleep(Duration::from_millis(200)).await;
         held.let_go();
     };
@@ -199,7 +199,7 @@ async fn a_caller_that_hangs_up_leaves_nothing_under_its_key_and_its_repeat_join
     golden.compare(mounted(&mounts).path());
     assert_eq!(bed.nydusds().len(), 1, "the repeat joined the start of the daemon");
 
-    // Given up and never repeated: nothing stays.
+    // A cancelled call without a retry leaves nothing.
     held.hold_again();
     let killed = bed.nydusds();
     let holder = nydusd::failover::HolderClient::of(&bed.root().join("socket/shared/api.sock"));
@@ -207,8 +207,8 @@ async fn a_caller_that_hangs_up_leaves_nothing_under_its_key_and_its_repeat_join
     for pid in &killed {
         signal(*pid, Signal::SIGKILL);
     }
-    // Until then the image is there for all anybody knows, and the call ends at once. Asked as the snapshotter asks: the command
-    // line of a process is gone a moment before the process is.
+    // Until the process is gone, the image counts as mounted and the call returns at once. This uses the snapshotter's own check, because a
+    // command line disappears shortly before its process.
     while killed.iter().any(|pid| Process::find(*pid).is_some()) {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -279,7 +279,7 @@ async fn only_mounts_wait_for_a_daemon_that_hangs() {
     bed.prepare("c", &image, labels(&[])).await.expect("prepared");
     let stuck = bed.nydusds();
     signal(stuck[0], Signal::SIGSTOP);
-    // It hangs until it is woken below: what waited for it would not come back before.
+    // nydusd is stopped until SIGCONT below, so a call that waited for it would hang.
     bed.stat("c").await.expect("known");
     bed.list(&[]).await.expect("listed");
     bed.usage("c").await.expect("measured");
@@ -297,7 +297,7 @@ async fn only_mounts_wait_for_a_daemon_that_hangs() {
     }
 }
 
-/// A frame of HTTP/2 on the first stream.
+/// Encodes an HTTP/2 frame.
 fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
     let length = u8::try_from(payload.len()).expect("a short payload");
     [&[0, 0, length, kind, flags, 0, 0, 0, stream], payload].concat()
@@ -313,7 +313,7 @@ async fn a_caller_whose_authority_is_the_path_of_the_socket_is_answered() {
         let length = |text: &[u8]| [u8::try_from(text.len()).expect("a short text")];
         [&[0x40][..], &length(name), name, &length(value), value].concat()
     };
-    // As gRPC's C core writes them, then `:method POST` and `:scheme http` by their numbers.
+    // Literal headers as gRPC's C core sends them, and the indexed `:method POST` and `:scheme http`.
     let headers = [
         text(b":path", PATH),
         text(b":authority", AUTHORITY),
@@ -346,7 +346,7 @@ async fn a_caller_whose_authority_is_the_path_of_the_socket_is_answered() {
 async fn without_prefetch_the_registry_is_not_asked_until_something_is_read() {
     let Some(nydusd) = bed::nydusd() else { return };
     let Some(golden) = Golden::unpack() else { return };
-    // It accepts and never answers.
+    // A registry that accepts connections and never responds.
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bound");
     let host = listener.local_addr().expect("bound").to_string();
     let connected = Arc::new(AtomicUsize::new(0));

@@ -1,4 +1,4 @@
-//! Configurations that cannot be followed: the program says what is wrong and what to do, and leaves nothing behind.
+//! Invalid configurations: the snapshotter names the problem and the fix, and leaves nothing behind.
 
 use std::fs;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::process::{Command, Output};
 
 const TEMPLATE: &str = r#"{"device":{"backend":{"type":"localfs","config":{"dir":"/x"}},"cache":{"type":"blobcache","config":{}}},"mode":"direct"}"#;
 
-/// Starts the program with a file and flags; `DIR` in both is a fresh directory.
+/// Runs the snapshotter with a configuration file and flags. `DIR` in both stands for a new directory.
 fn start(file: &str, flags: &[&str]) -> (tempfile::TempDir, Output) {
     let dir = tempfile::tempdir().expect("a directory");
     let place = |text: &str| text.replace("DIR", dir.path().to_str().expect("text"));
@@ -16,7 +16,7 @@ fn start(file: &str, flags: &[&str]) -> (tempfile::TempDir, Output) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_containerd-nydus-grpc"));
     command.arg("--config").arg(&config).args(["--nydusd", "/bin/true"]);
     command.arg("--nydusd-config").arg(dir.path().join("template.json"));
-    // clap takes a flag once: what a case says about one wins.
+    // clap accepts each flag once, so a case's own value replaces the default.
     for (flag, value) in [("--root", "=DIR/root"), ("--address", "=DIR/s.sock"), ("--log-to-stdout", "")] {
         let said = flags.iter().any(|given| given.starts_with(flag)) || file.contains(&format!("\n{} =", &flag[2..]));
         if !said {
@@ -24,7 +24,7 @@ fn start(file: &str, flags: &[&str]) -> (tempfile::TempDir, Output) {
         }
     }
     command.args(flags.iter().map(|flag| place(flag)));
-    // An end is expected; whoever starts to serve instead is ended by its alarm.
+    // The process should exit; `timeout` stops it if it starts to serve.
     let output = Command::new("timeout").arg("20").arg(command.get_program()).args(command.get_args()).output();
     (dir, output.expect("run"))
 }
