@@ -8,10 +8,10 @@ use nydus_registry::input;
 use nydus_registry::text::from_toml;
 use toml::Table;
 
+use crate::api::server::SocketOwner;
 use crate::cli::Cli;
 use crate::daemons::{Mode, Recovery};
 use crate::layout::{Layout, fits_socket};
-use crate::server::SocketOwner;
 
 mod keys;
 

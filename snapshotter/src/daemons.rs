@@ -21,29 +21,32 @@ use tokio::net::UnixStream;
 use tokio::sync::RwLock;
 use tokio_util::sync::CancellationToken;
 
-use crate::credentials::Found;
-use crate::keychain::Keychain;
+use crate::auth::credentials::Found;
+use crate::auth::keychain::Keychain;
 use crate::layout::Layout;
 use crate::meta::{Meta, Record};
-use crate::plain::Plain;
 use crate::repositories::Repositories;
 use crate::status::SnapshotError;
 
-mod ahead;
+pub mod bootstrap;
 mod error;
 mod instance;
 mod lower;
+mod premount;
 mod process;
 mod recover;
 mod renewal;
 mod sources;
 mod spawn;
 mod successor;
+pub mod template;
+pub mod tls_probe;
 mod upgrade;
 
 pub use error::ServeError;
+pub(crate) use lower::Lower;
 pub use process::Process;
-pub(crate) use spawn::is_mounted;
+use tls_probe::Plain;
 
 /// How long a call waits for its image, including the start of nydusd. The whole call, with database and directories, has 20 s.
 const SERVE_LIMIT: Duration = Duration::from_secs(19);

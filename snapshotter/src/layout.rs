@@ -25,8 +25,8 @@ use nydus_registry::private;
 use nydusd::api::address::LIMIT as SOCKET_PATH_LIMIT;
 use nydusd::fuse::owners::{DIRECTORY, Owners};
 
-use crate::daemons::is_mounted;
 use crate::labels::IdMap;
+use crate::mountinfo::is_mounted;
 
 /// The paths below one root.
 #[derive(Debug, Clone)]

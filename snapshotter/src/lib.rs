@@ -10,34 +10,22 @@
 //! - [`meta`] is the database, [`layout`] has the paths, and [`labels`] parses containerd's labels.
 #![forbid(unsafe_code)]
 
-pub mod authority;
-pub mod bootstrap;
-pub mod cache;
+pub mod api;
+pub mod auth;
 pub mod cli;
+mod compat;
 pub mod config;
-pub mod configure;
 mod containerd;
-pub mod credentials;
 pub mod daemons;
-pub mod estargz;
-pub mod filter;
-pub mod grpc;
-pub mod image_service;
-pub mod keychain;
 pub mod labels;
 pub mod layout;
 pub mod meta;
-pub mod metrics;
-pub mod mounts;
+mod mountinfo;
 pub mod notify;
-pub mod overlay;
-pub mod plain;
-pub mod plan;
-pub mod providers;
 mod repositories;
 pub mod run;
-pub mod server;
 pub mod snapshots;
 pub mod status;
-pub mod system_api;
 pub mod usage;
+
+pub use compat::*;

@@ -21,7 +21,6 @@ use redb::{ReadableTable, TableDefinition, WriteTransaction};
 use serde::{Deserialize, Serialize};
 
 use crate::labels::{self, Labels};
-use crate::plan::Ancestor;
 use crate::status::SnapshotError;
 use crate::usage::Usage;
 
@@ -30,7 +29,7 @@ mod record;
 mod sources;
 
 use database::Database;
-pub use record::{Frozen, Instance, Kind, Record, Stage};
+pub use record::{Ancestor, Frozen, Instance, Kind, Record, Stage};
 pub(crate) use sources::{Location, Repository};
 
 const SNAPSHOTS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("snapshots");

@@ -17,8 +17,8 @@ use serde::Deserialize;
 use tokio::net::UnixStream;
 use tokio::sync::{Mutex, Notify, watch};
 
+use crate::auth::keychain::Keychain;
 use crate::containerd::{Containerd, Image, Target, sockets};
-use crate::keychain::Keychain;
 use crate::labels::{self, Content};
 use crate::meta::{Kind, Location, Meta, Repository};
 use crate::status::{SnapshotError, full_text};

@@ -11,24 +11,24 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::UnixListenerStream;
 
-use crate::authority::Connection;
-use crate::cache::Cache;
+use crate::api::authority::Connection;
+use crate::api::grpc::Service;
+use crate::api::image_service::ImageService;
+use crate::api::metrics::Metrics;
+use crate::api::server::{self, SocketOwner};
+use crate::api::system_api::{self, Sources};
+use crate::auth::keychain::Keychain;
+use crate::auth::providers::Providers;
 use crate::config::{self, Config, Settings, find_program};
-use crate::configure;
+use crate::daemons::template;
 use crate::daemons::{self, Daemons};
-use crate::estargz::Indexer;
-use crate::grpc::Service;
-use crate::image_service::ImageService;
-use crate::keychain::Keychain;
 use crate::layout::Layout;
 use crate::meta::Meta;
-use crate::metrics::Metrics;
-use crate::overlay;
-use crate::providers::Providers;
 use crate::repositories::Address;
-use crate::server::{self, SocketOwner};
 use crate::snapshots::Snapshots;
-use crate::system_api::{self, Sources};
+use crate::snapshots::cache::Cache;
+use crate::snapshots::estargz::Indexer;
+use crate::snapshots::overlay;
 
 /// How long running calls may take after a stop signal. systemd kills after 90 s.
 const FINISH_LIMIT: Duration = Duration::from_secs(25);
@@ -61,7 +61,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     let template = Template::load(&config.template).with_context(|| {
         format!("loading the nydusd template {} (set by --nydusd-config)", config.template.display())
     })?;
-    if configure::account_for_all(&template) {
+    if template::account_for_all(&template) {
         tracing::warn!(
             file = %config.template.display(),
             "the nydusd template has a credential but no `host`, so it may be sent to every registry: add its `host`"

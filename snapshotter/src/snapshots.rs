@@ -3,8 +3,14 @@
 //! Each call is one database transaction ([`Meta`]). Directories are created before the commit and removed after it, so a kill leaves at
 //! most a directory without a record, which [`Snapshots::cleanup`] removes. Blocking work runs on tokio's blocking threads.
 
+pub mod cache;
 mod directories;
+pub mod estargz;
+pub mod filter;
 mod imports;
+pub mod mounts;
+pub mod overlay;
+pub mod plan;
 mod walks;
 
 use std::fs;
@@ -17,20 +23,18 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use crate::bootstrap;
-use crate::cache::Cache;
-use crate::daemons::Daemons;
-use crate::estargz::{Fresh, Indexer};
-use crate::filter::{Filters, Subject as Filtered};
+use crate::daemons::{Daemons, Lower, bootstrap};
 use crate::labels::{self, Content, IdMap, Labels, Layer, Table};
 use crate::layout::Layout;
-use crate::meta::{Kind, Meta, Record};
-use crate::mounts::{self, Chain, Lower, Mount, Overlay, Subject};
-use crate::overlay;
-use crate::plan::{self, Ancestor, Plan};
+use crate::meta::{Ancestor, Kind, Meta, Record};
 use crate::status::{SnapshotError, full_text};
 use crate::usage::{self, Usage};
+use cache::Cache;
 use directories::make_directory;
+use estargz::{Fresh, Indexer};
+use filter::{Filters, Subject as Filtered};
+use mounts::{Chain, Mount, Overlay, Subject};
+use plan::Plan;
 use walks::Walks;
 
 /// How long a call waits for unmounts, which then continue in the background.

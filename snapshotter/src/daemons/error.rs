@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 
 use nydusd::api::client::ClientError;
 
-use crate::bootstrap::BootstrapError;
-use crate::configure::ConfigureError;
+use crate::daemons::bootstrap::BootstrapError;
+use crate::daemons::template::ConfigureError;
 use crate::status::SnapshotError;
 
 /// An image cannot be mounted.

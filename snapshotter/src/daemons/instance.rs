@@ -14,8 +14,8 @@ use nydusd::api::types::{DaemonState, MountRequest};
 use tokio::sync::RwLockReadGuard;
 
 use super::{Daemon, Inner, Owner, ServeError, Serves, sources, spawn};
-use crate::bootstrap;
-use crate::configure;
+use crate::daemons::bootstrap;
+use crate::daemons::template;
 use crate::meta::{Instance, Record, Stage};
 
 /// The limit for a `stat` of a mount's root.
@@ -77,7 +77,7 @@ impl Inner {
             } else {
                 (template, labels)
             };
-            let filled = configure::fill(
+            let filled = template::fill(
                 template,
                 image,
                 &labels,
@@ -86,7 +86,7 @@ impl Inner {
                 &settings.keychain,
                 Some(&file),
             )?;
-            configure::write(&file, &filled.text)?;
+            template::write(&file, &filled.text)?;
             let instance = Instance { id: image, daemon, image: filled.image, blobs: found.blobs, stage };
             meta.set_instance(&instance)?;
             Ok(Prepared { instance, bootstrap: found.path, config: filled.text })

@@ -7,8 +7,17 @@ use nydusd::fuse::identity::{EMPTY_DIRECTORY, fits_xino};
 
 use super::{Daemons, Mode, ServeError, instance};
 use crate::labels::IdMap;
-use crate::mounts::Lower;
 use crate::status::SnapshotError;
+
+/// The lower directory of a mounted image.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Lower {
+    pub(crate) directory: PathBuf,
+    /// Whether its inode numbers are small enough for `xino=on`.
+    pub(crate) xino: bool,
+    /// Stacked above local layers, so that copied-up files keep their inode numbers ([`nydusd::fuse::identity::EMPTY_DIRECTORY`]).
+    pub(crate) empty: Option<PathBuf>,
+}
 
 impl Daemons {
     /// Returns the lower directory for a mounted image. `covered` means that local layers are stacked on the image.

@@ -15,6 +15,7 @@ use tokio::sync::OwnedRwLockWriteGuard;
 use super::successor::ask;
 use super::{Daemon, Daemons, Inner, Mode, Process, Recovery, SHARED, ServeError, Serves};
 use crate::meta::Instance;
+use crate::mountinfo::is_mounted;
 
 /// How often a daemon's process is checked. Including its start, a dead daemon is replaced well within five seconds.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -144,8 +145,7 @@ impl Inner {
             // It died during the request, and may have a successor.
             return None;
         }
-        let usable =
-            matches!(state, Ok(DaemonState::Running)) && super::spawn::is_mounted(&daemon.mountpoint).unwrap_or(false);
+        let usable = matches!(state, Ok(DaemonState::Running)) && is_mounted(&daemon.mountpoint).unwrap_or(false);
         if !usable {
             // It listens on a socket below the root, so it belongs to this snapshotter and may be stopped.
             let why = match state {

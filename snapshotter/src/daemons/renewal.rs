@@ -10,8 +10,8 @@ use nydusd::config::Template;
 use serde_json::{Value, json};
 
 use super::{Daemons, Inner, ServeError};
-use crate::configure;
-use crate::credentials;
+use crate::auth::credentials;
+use crate::daemons::template;
 use crate::labels::{self, PullSecret};
 use crate::meta::{Instance, Record};
 use crate::repositories::name_of;
@@ -38,12 +38,12 @@ impl Inner {
         let file = self.layout.image_config(name, image);
         let failed = |error: ServeError| error.status(image);
         let mut template =
-            Template::load(&file).map_err(|error| failed(configure::ConfigureError::from(error).into()))?;
+            Template::load(&file).map_err(|error| failed(template::ConfigureError::from(error).into()))?;
         let reference = instance.image.and_then(|image| image.parse::<Reference>().ok());
         if template.backend_kind() == "registry"
             && let Some(reference) = reference
         {
-            let refused = self.refused(image, configure::credential(&template));
+            let refused = self.refused(image, template::credential(&template));
             let mut pulls = self.pulls_of(&reference)?;
             // kubelet's secret is never older than those in labels.
             pulls.splice(0..0, self.settings.keychain.find(&reference));
@@ -51,8 +51,8 @@ impl Inner {
             let provided = || self.settings.keychain.provided(&reference).filter(|found| !refused.contains(found));
             match found.or_else(provided) {
                 Some(found) => {
-                    configure::set_credential(&mut template, &found);
-                    configure::write(&file, &template.to_json()).map_err(|error| failed(error.into()))?;
+                    template::set_credential(&mut template, &found);
+                    template::write(&file, &template.to_json()).map_err(|error| failed(error.into()))?;
                     tracing::info!(image, %reference, "rejected pull credential replaced");
                 }
                 None => {

@@ -15,8 +15,8 @@ use nydusd::config::Template;
 use serde_json::{Value, json};
 
 use super::{Daemons, Inner, ServeError};
-use crate::configure::{self, ConfigureError};
-use crate::credentials::{self, Found};
+use crate::auth::credentials::{self, Found};
+use crate::daemons::template::{self, ConfigureError};
 use crate::labels::{self, Content, Labels, PullSecret};
 use crate::layout::Layout;
 use crate::meta::{Meta, Record, Repository};
@@ -94,7 +94,7 @@ impl Inner {
             }
             for Remote { reference, blobs, .. } in inner.remotes(&record)? {
                 let mut template = inner.template_for(&reference);
-                configure::remove_credential(&mut template);
+                template::remove_credential(&mut template);
                 let (config, repository) = (template.backend_table(), name_of(&reference));
                 sections.push(json!({"type": "registry", "config": config, "blobs": blobs, "repository": repository}));
             }
@@ -133,7 +133,7 @@ impl Inner {
 
     fn template_for(&self, repository: &Reference) -> Template {
         let mut template = self.template.clone();
-        configure::set_repository(&mut template, repository, self.settings.skip_verify);
+        template::set_repository(&mut template, repository, self.settings.skip_verify);
         template
     }
 
@@ -149,7 +149,7 @@ impl Inner {
         let untried = |found: &Found| !tried.contains(found);
         let found = credentials::find_other(&pulls, reference.registry(), &tried)
             .or_else(|| self.settings.keychain.provided(&reference).filter(untried))
-            .or_else(|| configure::credential(&template).filter(untried));
+            .or_else(|| template::credential(&template).filter(untried));
         match found {
             Some(found) => tried.push(found),
             None if refused => {
@@ -164,7 +164,7 @@ impl Inner {
             None => {}
         }
         if let Some(found) = tried.last() {
-            configure::set_credential(&mut template, found);
+            template::set_credential(&mut template, found);
         }
         self.offers.lock().insert(key, tried);
         Ok(json!({"type": "registry", "config": template.backend_table()}))
@@ -199,7 +199,7 @@ pub(super) fn of_unnamed(
         && let Some(local) = Local::keep(meta, layout, image, blobs)?
         && local.blobs.len() == blobs.len()
     {
-        return Ok((configure::with_local_backend(&template, local.table)?, Labels::new()));
+        return Ok((template::with_local_backend(&template, local.table)?, Labels::new()));
     }
     let Repository { name, secret } =
         meta.repositories(image)?.into_iter().next().ok_or(ConfigureError::NoReference)?;

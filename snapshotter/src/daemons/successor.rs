@@ -12,8 +12,9 @@ use nydusd::api::client::{Client, ClientError};
 use nydusd::api::types::{DaemonInfo, DaemonState};
 use nydusd::failover::{HolderClient, HolderStatus, Takeover};
 
-use super::{Daemon, Inner, Process, Serves, process, spawn};
+use super::{Daemon, Inner, Process, Serves, process};
 use crate::meta::Kind;
+use crate::mountinfo::is_mounted;
 
 /// How often the holder is polled for a successor.
 const ASK_EVERY: Duration = Duration::from_millis(10);
@@ -89,7 +90,7 @@ impl Inner {
 
     /// Logs the containers whose mount has lost its server.
     pub(super) fn name_the_lost(&self, daemon: &Daemon) {
-        if !spawn::is_mounted(&daemon.mountpoint).unwrap_or(false) {
+        if !is_mounted(&daemon.mountpoint).unwrap_or(false) {
             return;
         }
         let found = self.users_of(daemon).unwrap_or_else(|error| vec![format!("unknown ({})", error.full_text())]);

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
-use crate::labels::Labels;
+use crate::labels::{Content, Labels};
 use crate::usage::Usage;
 
 /// The kind of a snapshot.
@@ -59,6 +59,15 @@ impl Record {
     pub fn updated_at(&self) -> SystemTime {
         UNIX_EPOCH + Duration::from_nanos(self.updated)
     }
+}
+
+/// A committed snapshot below another.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Ancestor {
+    /// Its ID.
+    pub id: u64,
+    /// The kind of layer.
+    pub content: Content,
 }
 
 /// The progress of an image's mount.

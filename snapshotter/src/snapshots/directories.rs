@@ -13,7 +13,7 @@ use nydusd::fuse::owners::Owners;
 use super::{Inner, Owner, Result};
 use crate::labels::Layer;
 use crate::meta::{Kind, Record};
-use crate::mounts::Chain;
+use crate::snapshots::mounts::Chain;
 use crate::status::SnapshotError;
 
 impl Inner {

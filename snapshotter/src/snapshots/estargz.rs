@@ -19,8 +19,8 @@ use nydus_rafs::estargz::{self, EstargzError, FOOTER_SIZE};
 use nydus_registry::{Route, RouteOptions, SourceError, Urgency};
 use nydusd::config::{ConfigError, Template};
 
-use crate::configure::{self, ConfigureError};
-use crate::keychain::Keychain;
+use crate::auth::keychain::Keychain;
+use crate::daemons::template::{self, ConfigureError};
 use crate::labels::{Labels, Table};
 
 /// The limit for one layer, during which containerd's call waits. After it, the layer is unpacked.
@@ -150,7 +150,7 @@ impl Indexer {
     /// Returns the TOC and the offset at which the layer's data ends.
     async fn fetch(&self, table: &Table, labels: &Labels) -> Result<(Vec<u8>, u64), IndexError> {
         let filled =
-            configure::fill(self.template.clone(), 0, labels, &self.work_dir, self.skip_verify, &self.keychain, None)?;
+            template::fill(self.template.clone(), 0, labels, &self.work_dir, self.skip_verify, &self.keychain, None)?;
         let config = nydusd::config::parse(&filled.text)?.config;
         let options = RouteOptions { deadline: READ_LIMIT, ..RouteOptions::default() };
         let route = Route::open(&config.backend, options)?;

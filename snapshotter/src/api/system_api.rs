@@ -13,11 +13,11 @@ use axum::routing::{get, put};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::cache::Cache;
+use crate::api::metrics::{Metrics, Usage};
 use crate::daemons::Daemons;
 use crate::layout::Layout;
 use crate::meta::Meta;
-use crate::metrics::{Metrics, Usage};
+use crate::snapshots::cache::Cache;
 use crate::status::SnapshotError;
 
 /// The state that the handlers read.

@@ -3,17 +3,8 @@
 //! Prepare, View and Mounts all find the image with [`chain`], so they agree on the layers below a container.
 
 use crate::labels::{Content, Layer, Table};
-use crate::meta::Kind;
-use crate::mounts::Chain;
-
-/// A committed snapshot below another.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ancestor {
-    /// Its ID.
-    pub id: u64,
-    /// The kind of layer.
-    pub content: Content,
-}
+use crate::meta::{Ancestor, Kind};
+use crate::snapshots::mounts::Chain;
 
 /// The action that a call needs.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -16,10 +16,10 @@ use futures::Stream;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
+use crate::api::metrics::{Metrics, Operation};
 use crate::meta::{Kind, Record};
-use crate::metrics::{Metrics, Operation};
-use crate::mounts::Mount;
 use crate::snapshots::Snapshots;
+use crate::snapshots::mounts::Mount;
 use crate::status::SnapshotError;
 
 type Result<T> = std::result::Result<T, SnapshotError>;

@@ -4,7 +4,7 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-use crate::mounts::Overlay;
+use crate::snapshots::mounts::Overlay;
 
 /// Detects the options from the kernel and the current user namespace.
 pub fn probe() -> Overlay {

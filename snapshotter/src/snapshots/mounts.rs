@@ -5,8 +5,9 @@
 //! device as their directories and keep their inode numbers. For a user namespace the lower directories are already ID-mapped
 //! ([`Layout::upper_for`], [`Layout::mapped`]), so any containerd can mount them.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
+use crate::daemons::Lower;
 use crate::labels::IdMap;
 use crate::layout::Layout;
 use crate::meta::Kind;
@@ -51,16 +52,6 @@ pub struct Subject<'a> {
     pub volatile: bool,
     /// The ID mapping of its user namespace.
     pub id_map: Option<&'a IdMap>,
-}
-
-/// The lower directory of a mounted image.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Lower {
-    pub(crate) directory: PathBuf,
-    /// Whether its inode numbers are small enough for `xino=on`.
-    pub(crate) xino: bool,
-    /// Stacked above local layers, so that copied-up files keep their inode numbers ([`nydusd::fuse::identity::EMPTY_DIRECTORY`]).
-    pub(crate) empty: Option<PathBuf>,
 }
 
 /// Returns the mounts of `subject` on `chain`.

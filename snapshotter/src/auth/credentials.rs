@@ -10,13 +10,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::Duration;
 
 use nydus_registry::credentials::{Credential, IDENTITY};
-use nydus_registry::registry::Reference;
 
-use crate::keychain::Keychain;
 use crate::labels::PullSecret;
 
 /// How long a mount waits for a credential helper or provider.
-const PATIENCE: Duration = Duration::from_secs(1);
+pub(super) const PATIENCE: Duration = Duration::from_secs(1);
 
 /// A credential in one of the two forms that nydusd accepts.
 #[derive(Clone, PartialEq, Eq)]
@@ -68,14 +66,12 @@ pub(crate) fn find_soon(from_labels: Option<&PullSecret>, registry: &str) -> Opt
     from_labels.map(Found::from).or_else(|| soon(registry, PATIENCE, from_docker))
 }
 
-/// Like [`Self::provided`], but waits only as long as a mount may.
-pub(crate) fn provided_soon(keychain: &Keychain, image: &Reference) -> Option<Found> {
-    let (keychain, of) = (keychain.clone(), image.clone());
-    soon(image.registry(), PATIENCE, move |_: &str| keychain.provided(&of))
-}
-
 /// Runs a lookup for `registry` with a timeout. Returns `None` at once while an earlier lookup is overdue.
-fn soon(registry: &str, patience: Duration, ask: impl FnOnce(&str) -> Option<Found> + Send + 'static) -> Option<Found> {
+pub(super) fn soon(
+    registry: &str,
+    patience: Duration,
+    ask: impl FnOnce(&str) -> Option<Found> + Send + 'static,
+) -> Option<Found> {
     static OVERDUE: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     fn overdue() -> MutexGuard<'static, BTreeSet<String>> {
         OVERDUE.lock().unwrap_or_else(PoisonError::into_inner)

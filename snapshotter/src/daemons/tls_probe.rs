@@ -16,7 +16,7 @@ use nydus_registry::http::{Pools, Timeouts, Tls};
 use nydus_registry::registry::{Client, ClientOptions, Reference, RegistryError, Scheme, headers};
 use nydusd::config::Template;
 
-use crate::configure::MIRROR_HEADER;
+use crate::daemons::template::MIRROR_HEADER;
 use crate::labels::{self, Labels};
 
 /// How long a container waits for the probe. A later result applies to the next container.
@@ -177,7 +177,7 @@ mod tests {
             (StatusCode::BAD_GATEWAY, "", false),
             (StatusCode::OK, "", false),
         ] {
-            let shipped = include_str!("../../config/nydusd-config.json");
+            let shipped = include_str!("../../../config/nydusd-config.json");
             let template = Template::parse(&shipped.replace("127.0.0.1:4001", &serve(status, body).await));
             let probe = Plain { patience: Duration::from_secs(60), ..Plain::new(&template.expect("valid"), false) };
             assert_eq!(probe.refuses(&labels).await.is_some(), refused, "{status} {body}");

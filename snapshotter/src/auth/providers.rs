@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use nydus_registry::{input, text};
 use serde::Deserialize;
 
-use crate::credentials::Found;
+use crate::auth::credentials::Found;
 
 /// The limit for one provider, which calls a cloud API while a read waits.
 const LIMIT: Duration = Duration::from_secs(10);

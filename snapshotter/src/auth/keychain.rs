@@ -9,9 +9,9 @@ use std::sync::{Arc, Mutex};
 
 use nydus_registry::registry::Reference;
 
-use crate::credentials::Found;
+use crate::auth::credentials::{Found, PATIENCE, soon};
+use crate::auth::providers::Providers;
 use crate::labels::PullSecret;
-use crate::providers::Providers;
 
 /// The latest secret of each repository, and kubelet's credential providers. Cheap to clone.
 #[derive(Debug, Clone, Default)]
@@ -26,6 +26,12 @@ impl Keychain {
     /// Returns the credential providers' result for an image. Blocks while they run.
     pub fn provided(&self, image: &Reference) -> Option<Found> {
         self.1.as_ref()?.find(&format!("{}/{}", image.registry(), image.repository()))
+    }
+
+    /// Like [`Self::provided`], but waits only as long as a mount may.
+    pub(crate) fn provided_soon(&self, image: &Reference) -> Option<Found> {
+        let (keychain, owned) = (self.clone(), image.clone());
+        soon(image.registry(), PATIENCE, move |_: &str| keychain.provided(&owned))
     }
 
     /// Stores a secret, and replaces the previous one of the repository.

@@ -17,7 +17,7 @@ use tonic::server::NamedService;
 use tonic::transport::{Body, Channel, Endpoint, Uri};
 use tonic::{Code, Status};
 
-use crate::keychain::Keychain;
+use crate::auth::keychain::Keychain;
 use crate::labels::PullSecret;
 
 /// In bytes. A pull request has a few kilobytes.

@@ -14,8 +14,8 @@ use nydus_registry::registry::{Reference, host_of};
 use nydusd::config::{ConfigError, Dialect, Template};
 use serde_json::{Value, json};
 
-use crate::credentials::{self, Found};
-use crate::keychain::Keychain;
+use crate::auth::credentials::{self, Found};
+use crate::auth::keychain::Keychain;
 use crate::labels::{self, Labels, PullSecret};
 
 /// Names the target registry in a request to a mirror.
@@ -155,7 +155,7 @@ fn authenticate(
             }
         }
     } else if let Some(found) =
-        credentials::find_soon(secret, image.registry()).or_else(|| credentials::provided_soon(keychain, image))
+        credentials::find_soon(secret, image.registry()).or_else(|| keychain.provided_soon(image))
     {
         set_credential(template, &found);
     }

@@ -4,8 +4,8 @@ use std::fmt::Write as _;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use crate::cache::Cache;
 use crate::daemons::Report;
+use crate::snapshots::cache::Cache;
 
 /// Upper bounds of the buckets, in milliseconds.
 const BOUNDS: [u64; 10] = [1, 5, 10, 50, 100, 500, 1_000, 5_000, 10_000, 20_000];

@@ -1,0 +1,8 @@
+//! The gRPC and HTTP services, and their sockets.
+
+pub mod authority;
+pub mod grpc;
+pub mod image_service;
+pub mod metrics;
+pub mod server;
+pub mod system_api;
