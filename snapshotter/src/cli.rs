@@ -50,18 +50,18 @@ pub struct Cli {
 }
 
 /// A flag of older releases.
-struct Retired {
+struct RetiredFlag {
     name: &'static str,
     takes_value: bool,
     /// The flag that replaces it, if any.
-    now: Option<&'static str>,
+    replacement: Option<&'static str>,
 }
 
-const fn retired(name: &'static str, takes_value: bool, now: Option<&'static str>) -> Retired {
-    Retired { name, takes_value, now }
+const fn retired(name: &'static str, takes_value: bool, replacement: Option<&'static str>) -> RetiredFlag {
+    RetiredFlag { name, takes_value, replacement }
 }
 
-const RETIRED: [Retired; 18] = [
+const RETIRED: [RetiredFlag; 18] = [
     retired("shared-daemon", false, Some("daemon-mode=shared")),
     retired("cache-dir", true, None),
     retired("enable-stargz", false, None),
@@ -86,7 +86,7 @@ const RETIRED: [Retired; 18] = [
 ///
 /// # Errors
 /// If a boolean flag has an invalid value.
-pub fn as_in_go(args: impl IntoIterator<Item = OsString>) -> Result<Vec<OsString>, String> {
+pub fn normalize_go_flags(args: impl IntoIterator<Item = OsString>) -> Result<Vec<OsString>, String> {
     let command = Cli::command();
     go_flags::normalized(args, |word| {
         let Word::Flag(name) = word else { return None };
@@ -105,6 +105,9 @@ pub fn as_in_go(args: impl IntoIterator<Item = OsString>) -> Result<Vec<OsString
         })
     })
 }
+
+#[deprecated = "renamed to `normalize_go_flags`"]
+pub use normalize_go_flags as as_in_go;
 
 /// Removes or replaces the retired flags in `args`, and returns a warning for each.
 pub fn without_retired(args: impl IntoIterator<Item = OsString>) -> (Vec<OsString>, Vec<String>) {
@@ -126,13 +129,13 @@ pub fn without_retired(args: impl IntoIterator<Item = OsString>) -> (Vec<OsStrin
             (true, None) => args.next().map(|value| value.to_string_lossy().into_owned()),
             (_, inline) => inline,
         };
-        match flag.now {
-            Some(now) => {
-                warnings.push(format!("flag --{name} is retired: use --{now}"));
+        match flag.replacement {
+            Some(replacement) => {
+                warnings.push(format!("flag --{name} is retired: use --{replacement}"));
                 match (flag.takes_value, value.as_deref()) {
-                    (true, Some(value)) => kept.push(format!("--{now}={value}").into()),
+                    (true, Some(value)) => kept.push(format!("--{replacement}={value}").into()),
                     (false, Some("false")) | (true, None) => {}
-                    (false, _) => kept.push(format!("--{now}").into()),
+                    (false, _) => kept.push(format!("--{replacement}").into()),
                 }
             }
             None => {
@@ -149,12 +152,12 @@ mod tests {
 
     fn parsed(args: &[&str]) -> (Cli, Vec<String>) {
         let args = std::iter::once("containerd-nydus-grpc").chain(args.iter().copied()).map(OsString::from);
-        let (kept, warnings) = without_retired(as_in_go(args).expect("good flags"));
+        let (kept, warnings) = without_retired(normalize_go_flags(args).expect("good flags"));
         (Cli::try_parse_from(kept).expect("accepted"), warnings)
     }
 
     #[test]
-    fn the_guides_command_line_is_accepted() {
+    fn upstream_command_line_parses() {
         let (cli, warnings) = parsed(&[
             "--nydusd-config",
             "/etc/nydus/config.json",
@@ -171,16 +174,16 @@ mod tests {
     }
 
     #[test]
-    fn flags_are_taken_as_in_go() {
+    fn go_style_flags_parse() {
         let (cli, warnings) = parsed(&["-root", "/r", "-log-to-stdout=1", "-log-level=warning", "--version=false"]);
         assert_eq!((cli.root, cli.log_to_stdout, cli.version), (Some("/r".into()), Some(true), false));
         assert_eq!((cli.log_level.as_deref(), warnings.len()), (Some("warning"), 0));
         assert_eq!(parsed(&["-shared-daemon", "-nydusd-path", "/x"]).0.nydusd, Some("/x".into()));
-        assert!(as_in_go(["x", "--version=maybe"].map(OsString::from)).is_err());
+        assert!(normalize_go_flags(["x", "--version=maybe"].map(OsString::from)).is_err());
     }
 
     #[test]
-    fn every_retired_flag_is_accepted_with_one_warning() {
+    fn retired_flags_warn_once() {
         for flag in &RETIRED {
             let long = format!("--{}", flag.name);
             let mut ways = vec![vec![format!("{long}=true")]];
@@ -196,14 +199,14 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_with_a_new_name_still_works() {
+    fn renamed_flags_still_work() {
         assert_eq!(parsed(&["--nydusd-path", "/x/nydusd"]).0.nydusd, Some("/x/nydusd".into()));
         assert_eq!(parsed(&["--shared-daemon"]).0.daemon_mode.as_deref(), Some("shared"));
         assert_eq!(parsed(&["--shared-daemon=false"]).0.daemon_mode, None);
     }
 
     #[test]
-    fn an_unknown_flag_is_refused() {
+    fn unknown_flag_is_rejected() {
         let (kept, _) = without_retired(["x", "--no-such-flag"].map(OsString::from));
         Cli::try_parse_from(kept).expect_err("a misspelt flag must not be ignored");
     }

@@ -313,9 +313,9 @@ pub(crate) fn check_root(root: &Path) -> Result<(), ConfigError> {
         // Commas separate mount options, and colons separate lower directories.
         return bad("contains a character that is invalid in mount options: use a path without ':', ',' and '\\'");
     }
-    let most = Layout::longest_root();
-    if root.as_os_str().len() > most {
-        return bad(&format!("is too long for the sockets below it: use at most {most} bytes"));
+    let max = Layout::longest_root();
+    if root.as_os_str().len() > max {
+        return bad(&format!("is too long for the sockets below it: use at most {max} bytes"));
     }
     Ok(())
 }

@@ -13,7 +13,7 @@ use tonic::{Code, Request, Status};
 
 pub(crate) mod sockets;
 
-const CALL_LIMIT: Duration = Duration::from_secs(5);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// containerd's limit for a message, in bytes.
 const MAX_MESSAGE: usize = 16 << 20;
 /// The limit for an index, manifest or configuration, in bytes. Registries accept no larger manifests.
@@ -183,7 +183,7 @@ impl Containerd {
         match self.call(&format!("content.v1.Content/{method}"), Some(namespace), request).await {
             // Manifests of other platforms are usually absent, and digests in documents are untrusted.
             Err(status) if matches!(status.code(), Code::NotFound | Code::InvalidArgument) => Ok(None),
-            answer => answer.map(Some),
+            result => result.map(Some),
         }
     }
 
@@ -200,8 +200,8 @@ impl Containerd {
             }
             Ok(messages)
         };
-        let late = |_| Status::deadline_exceeded(format!("{method} timed out after {} s", CALL_LIMIT.as_secs()));
-        tokio::time::timeout(CALL_LIMIT, call).await.map_err(late)?
+        let timed_out = |_| Status::deadline_exceeded(format!("{method} timed out after {} s", CALL_TIMEOUT.as_secs()));
+        tokio::time::timeout(CALL_TIMEOUT, call).await.map_err(timed_out)?
     }
 
     async fn open<Q, A>(&self, method: &str, namespace: Option<&str>, request: Q) -> Result<Streaming<A>, Status>

@@ -21,7 +21,7 @@ use tokio::net::UnixStream;
 use tokio::sync::RwLock;
 use tokio_util::sync::CancellationToken;
 
-use crate::auth::credentials::Found;
+use crate::auth::credentials::ResolvedCredential;
 use crate::auth::keychain::Keychain;
 use crate::layout::Layout;
 use crate::meta::{Meta, Record};
@@ -46,13 +46,13 @@ mod upgrade;
 pub use error::ServeError;
 pub(crate) use lower::Lower;
 pub use process::Process;
-use tls_probe::Plain;
+use tls_probe::TlsProbe;
 
 /// How long a call waits for its image, including the start of nydusd. The whole call, with database and directories, has 20 s.
-const SERVE_LIMIT: Duration = Duration::from_secs(19);
+const SERVE_TIMEOUT: Duration = Duration::from_secs(19);
 
 /// The limit for one mount or unmount request to nydusd.
-const API_LIMIT: Duration = Duration::from_secs(5);
+const API_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Name of the daemon that serves all images.
 const SHARED: &str = "shared";
@@ -103,7 +103,7 @@ pub struct Settings {
 /// UID and GID of an image's root directory.
 type Owner = (u32, u32);
 
-type Attempt = Shared<BoxFuture<'static, Result<Owner, Arc<ServeError>>>>;
+type MountAttempt = Shared<BoxFuture<'static, Result<Owner, Arc<ServeError>>>>;
 
 /// All daemons of one root. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -121,12 +121,12 @@ struct Inner {
     /// The program of the settings, or that of the last upgrade.
     program: Mutex<PathBuf>,
     daemons: Mutex<HashMap<String, Arc<Daemon>>>,
-    attempts: Mutex<HashMap<u64, Attempt>>,
+    attempts: Mutex<HashMap<u64, MountAttempt>>,
     /// The credentials that the registry rejected, by image.
-    refusals: Mutex<HashMap<u64, Vec<Found>>>,
-    offers: sources::Offers,
+    rejected_credentials: Mutex<HashMap<u64, Vec<ResolvedCredential>>>,
+    tried_credentials: sources::TriedCredentials,
     repositories: Arc<Repositories>,
-    plain: Plain,
+    tls_probe: TlsProbe,
     closing: CancellationToken,
 }
 
@@ -138,7 +138,7 @@ impl std::fmt::Debug for Inner {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Serves {
+enum Scope {
     All,
     One(u64),
 }
@@ -147,11 +147,11 @@ enum Serves {
 #[derive(Debug)]
 struct Daemon {
     name: String,
-    serves: Serves,
+    serves: Scope,
     mountpoint: PathBuf,
     socket: PathBuf,
     /// Held exclusively to start or stop the daemon, and shared to mount or unmount an image.
-    turn: Arc<RwLock<()>>,
+    op_lock: Arc<RwLock<()>>,
     state: Mutex<State>,
 }
 
@@ -178,11 +178,11 @@ impl Daemon {
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, State> {
-        self.state.lock().expect("no code panics while it holds this lock")
+        self.state.lock().expect("not poisoned")
     }
 
     fn client(&self) -> Client {
-        Client::new(&self.socket).with_timeout(API_LIMIT)
+        Client::new(&self.socket).with_timeout(API_TIMEOUT)
     }
 
     /// Returns the process that listens on the socket.
@@ -211,7 +211,7 @@ impl Daemons {
     /// Starts nothing; [`Daemons::begin_recovery`] finds the daemons of the previous run.
     pub fn new(layout: Layout, settings: Settings, template: Template, meta: Arc<Meta>) -> Self {
         let (mode, program) = (Mutex::new(settings.mode), Mutex::new(settings.nydusd.clone()));
-        let plain = Plain::new(&template, settings.skip_verify);
+        let tls_probe = TlsProbe::new(&template, settings.skip_verify);
         let repositories = Arc::new(Repositories::new(meta.clone(), settings.keychain.clone()));
         let inner = Inner {
             layout,
@@ -222,10 +222,10 @@ impl Daemons {
             program,
             daemons: Mutex::default(),
             attempts: Mutex::default(),
-            refusals: Mutex::default(),
-            offers: sources::Offers::default(),
+            rejected_credentials: Mutex::default(),
+            tried_credentials: sources::TriedCredentials::default(),
             repositories,
-            plain,
+            tls_probe,
             closing: CancellationToken::new(),
         };
         Self { inner: Arc::new(inner) }
@@ -237,12 +237,12 @@ impl Daemons {
     /// `Unavailable` if nydusd does not start or the mount takes more than 19 seconds; otherwise the image's error.
     pub async fn serve(&self, record: &Record) -> Result<Owner, SnapshotError> {
         let image = record.id;
-        let refused = self.inner.plain.refuses(&record.labels);
+        let refused = self.inner.tls_probe.refuses(&record.labels);
         let served = async {
             if let Some(owner) = self.inner.daemon_of(image).and_then(|daemon| daemon.serving(image)) {
                 return Ok(Ok(owner));
             }
-            tokio::time::timeout(SERVE_LIMIT, self.inner.attempt(record)).await
+            tokio::time::timeout(SERVE_TIMEOUT, self.inner.attempt(record)).await
         };
         let (refused, served) = tokio::join!(refused, served);
         if let Some(reason) = refused
@@ -256,14 +256,14 @@ impl Daemons {
             Err(_) => Err(SnapshotError::Unavailable(format!(
                 "mount of snapshot {image} timed out after {} s and continues in the background: retry, or check \
                  nydusd's log",
-                SERVE_LIMIT.as_secs()
+                SERVE_TIMEOUT.as_secs()
             ))),
         }
     }
 
     /// Starts the TLS probe for an image that is being pulled, so that no container waits for it.
     pub fn expect(&self, image: &str) {
-        self.inner.plain.ask(image);
+        self.inner.tls_probe.ask(image);
     }
 
     /// Unmounts the image of a removed bootstrap snapshot. [`Daemons::release_orphans`] retries after a failure.
@@ -299,7 +299,7 @@ impl Daemons {
 
     /// Returns the status of all daemons, sorted by name.
     pub fn report(&self) -> Vec<Report> {
-        let daemons = self.inner.daemons.lock().expect("no code panics while it holds this lock");
+        let daemons = self.inner.daemons.lock().expect("not poisoned");
         let mut reports: Vec<Report> = daemons
             .values()
             .map(|daemon| {
@@ -323,13 +323,13 @@ impl Daemons {
     pub async fn close(&self) {
         self.inner.closing.cancel();
         let daemons: Vec<_> = {
-            let daemons = self.inner.daemons.lock().expect("no code panics while it holds this lock");
+            let daemons = self.inner.daemons.lock().expect("not poisoned");
             daemons.values().cloned().collect()
         };
         for daemon in daemons {
             let ends = || self.inner.settings.end_on_close || !self.inner.is_used(&daemon);
             if ends() {
-                let _turn = daemon.turn.write().await;
+                let _guard = daemon.op_lock.write().await;
                 if ends() {
                     spawn::stop(&daemon).await;
                 }
@@ -340,9 +340,9 @@ impl Daemons {
 
 impl Inner {
     /// Starts to mount an image, or joins the running attempt.
-    fn attempt(self: &Arc<Self>, record: &Record) -> Attempt {
+    fn attempt(self: &Arc<Self>, record: &Record) -> MountAttempt {
         let image = record.id;
-        let mut attempts = self.attempts.lock().expect("no code panics while it holds this lock");
+        let mut attempts = self.attempts.lock().expect("not poisoned");
         if let Some(running) = attempts.get(&image) {
             return running.clone();
         }
@@ -351,7 +351,7 @@ impl Inner {
         // A separate task, so that it outlives the call that started it.
         let task = tokio::spawn(async move {
             let result = inner.mount(&record).await.map_err(Arc::new);
-            inner.attempts.lock().expect("no code panics while it holds this lock").remove(&record.id);
+            inner.attempts.lock().expect("not poisoned").remove(&record.id);
             result
         });
         let joined =
@@ -373,7 +373,7 @@ impl Inner {
     }
 
     fn mode(&self) -> Mode {
-        *self.mode.lock().expect("no code panics while it holds this lock")
+        *self.mode.lock().expect("not poisoned")
     }
 
     fn name_for(&self, image: u64) -> String {
@@ -385,27 +385,27 @@ impl Inner {
 
     fn daemon_of(&self, image: u64) -> Option<Arc<Daemon>> {
         let name = self.name_for(image);
-        self.daemons.lock().expect("no code panics while it holds this lock").get(&name).cloned()
+        self.daemons.lock().expect("not poisoned").get(&name).cloned()
     }
 
     /// Returns the daemon with this name, and registers it if it is new.
     fn daemon(&self, name: &str) -> Arc<Daemon> {
-        let mut daemons = self.daemons.lock().expect("no code panics while it holds this lock");
+        let mut daemons = self.daemons.lock().expect("not poisoned");
         let known = daemons.entry(name.to_owned()).or_insert_with(|| {
             let serves = match name.strip_prefix("image-").and_then(|number| number.parse().ok()) {
-                Some(image) => Serves::One(image),
-                None => Serves::All,
+                Some(image) => Scope::One(image),
+                None => Scope::All,
             };
             let mountpoint = match serves {
-                Serves::All => self.layout.mounts(),
-                Serves::One(image) => self.layout.rafs(image),
+                Scope::All => self.layout.mounts(),
+                Scope::One(image) => self.layout.rafs(image),
             };
             Arc::new(Daemon {
                 name: name.to_owned(),
                 serves,
                 mountpoint,
                 socket: self.layout.api_socket(name),
-                turn: Arc::default(),
+                op_lock: Arc::default(),
                 state: Mutex::default(),
             })
         });

@@ -62,12 +62,15 @@ impl Content {
 
 /// Identifies the table of contents of an eStargz layer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Table {
+pub struct Toc {
     /// Digest of the layer, 64 hexadecimal digits.
     pub layer: String,
     /// Digest of the table.
     pub toc: Digest,
 }
+
+#[deprecated = "renamed to `Toc`"]
+pub use Toc as Table;
 
 /// The ID mapping of a user namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -113,7 +116,7 @@ pub struct Layer {
     /// The credential of the pull.
     pub secret: Option<PullSecret>,
     /// The layer's table of contents, if the labels have its digest.
-    pub table: Option<Table>,
+    pub table: Option<Toc>,
 }
 
 /// The labels are invalid.
@@ -180,9 +183,9 @@ pub(crate) fn reference(labels: &Labels) -> Option<Reference> {
     parse(labels).ok()?.image?.parse().ok()
 }
 
-fn table(labels: &Labels) -> Option<Table> {
+fn table(labels: &Labels) -> Option<Toc> {
     let toc = hex_of(labels.get(TOC_DIGEST)?)?.parse().ok()?;
-    Some(Table { layer: hex_of(labels.get(LAYER_DIGEST).or_else(|| labels.get(STARGZ_DIGEST))?)?, toc })
+    Some(Toc { layer: hex_of(labels.get(LAYER_DIGEST).or_else(|| labels.get(STARGZ_DIGEST))?)?, toc })
 }
 
 /// Returns the hex part of a SHA-256 digest.
@@ -217,14 +220,14 @@ mod tests {
     }
 
     #[test]
-    fn no_labels_are_a_container_of_files() {
+    fn empty_labels_mean_files() {
         let layer = parse(&Labels::new()).expect("nothing to refuse");
         assert_eq!(layer.content, Content::Files);
         assert_eq!((layer.target, layer.image, layer.volatile), (None, None, false));
     }
 
     #[test]
-    fn presence_alone_tells_data_and_bootstrap() {
+    fn label_presence_selects_content() {
         for (pairs, content) in [
             (&[(NYDUS_BLOB, "true")][..], Content::Data),
             (&[(NYDUS_BLOB, "")], Content::Data),
@@ -237,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn the_image_reference_falls_back_to_the_older_label() {
+    fn reference_falls_back_to_stargz_label() {
         let both = parse(&labels(&[(IMAGE_REF, "a/b:1"), (STARGZ_REF, "c/d:2")])).expect("valid");
         assert_eq!(both.image.as_deref(), Some("a/b:1"));
         let old = parse(&labels(&[(STARGZ_REF, "c/d:2")])).expect("valid");
@@ -245,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_sha256_digest_names_a_blob() {
+    fn blob_id_requires_sha256() {
         let hex = "ab".repeat(32);
         let digest = format!("sha256:{hex}");
         assert_eq!(data_blob(&labels(&[(NYDUS_BLOB, "true"), (LAYER_DIGEST, &digest)])), Some(hex));
@@ -256,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mapping_of_ids_needs_both_halves_and_root() {
+    fn id_map_requires_both_maps_and_root() {
         let map = parse(&labels(&[(UID_MAP, "0:1000:65536"), (GID_MAP, "0:2000:65536")])).expect("valid").id_map;
         assert_eq!(map.map(|map| (map.root_user, map.root_group)), Some((1000, 2000)));
         let several = [(UID_MAP, "1:7:9,0:5:1"), (GID_MAP, "0:6:1,1:100:65535")];
@@ -276,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_does_not_show_in_debug_output() {
+    fn debug_output_hides_secret() {
         let layer = parse(&labels(&[(PULL_USER, "me"), (PULL_SECRET, "hunter2")])).expect("valid");
         assert!(!format!("{layer:?}").contains("hunter2"));
     }

@@ -181,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn directories_that_were_left_open_are_tightened() {
+    fn open_directories_become_private() {
         let root = tempfile::tempdir().expect("a directory");
         let names = ["snapshots", "ids", "socket", "config", "logs", "index", "cache", "mnt", "foreign"];
         let paths = names.map(|name| root.path().join(name));

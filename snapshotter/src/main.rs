@@ -16,16 +16,12 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-#[expect(
-    clippy::print_stdout,
-    clippy::print_stderr,
-    reason = "the version and a failed start are for whoever typed the command"
-)]
+#[expect(clippy::print_stdout, clippy::print_stderr, reason = "the version and startup errors go to the terminal")]
 fn main() -> ExitCode {
     if let Some(exit) = nydus_package::generate_if_requested(Cli::command) {
         return exit;
     }
-    let (args, warnings) = match cli::as_in_go(std::env::args_os()) {
+    let (args, warnings) = match cli::normalize_go_flags(std::env::args_os()) {
         Ok(args) => cli::without_retired(args),
         Err(why) => Cli::command().error(ErrorKind::InvalidValue, why).exit(),
     };
@@ -57,22 +53,22 @@ fn start(cli: &Cli, mut warnings: Vec<String>) -> Result<()> {
         tracing::warn!("{warning}");
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the runtime")?;
-    let ended = runtime.block_on(run::serve_all(settings));
+    let result = runtime.block_on(run::serve_all(settings));
     // A blocked file system must not prevent the exit.
     runtime.shutdown_background();
     // Only for a log file: standard output shares the journal with standard error, where `main` prints the error.
-    if to_file && let Err(error) = &ended {
+    if to_file && let Err(error) = &result {
         tracing::error!("{}", text::report(&**error));
     }
-    ended
+    result
 }
 
 fn open_log(config: &Config) -> Result<()> {
     // Libraries log every frame at debug level, so only their warnings are kept.
-    let ours = ["nydus_snapshotter", "containerd_nydus_grpc", "nydus_registry", "nydusd"];
+    let own_crates = ["nydus_snapshotter", "containerd_nydus_grpc", "nydus_registry", "nydusd"];
     let filter = Targets::new()
         .with_default(LevelFilter::from_level(config.log_level).min(LevelFilter::WARN))
-        .with_targets(ours.map(|target| (target, config.log_level)));
+        .with_targets(own_crates.map(|target| (target, config.log_level)));
     let log = tracing_subscriber::fmt::layer().with_ansi(false);
     let registry = tracing_subscriber::registry();
     match &config.log_to {

@@ -375,12 +375,12 @@ impl Meta {
         })
     }
 
-    /// Runs `act` under the write lock, so that no snapshot or image is recorded meanwhile. The blobs that it returns are removed from the
+    /// Runs `work` under the write lock, so that no snapshot or image is recorded meanwhile. The blobs that it returns are removed from the
     /// garbage table.
     ///
     /// # Errors
     /// If the database cannot be accessed.
-    pub fn frozen(&self, act: impl FnOnce(&Frozen) -> Vec<String>) -> Result<()> {
+    pub fn frozen(&self, work: impl FnOnce(&Frozen) -> Vec<String>) -> Result<()> {
         self.write(|txn| {
             let mut frozen = Frozen::default();
             for row in txn.open_table(SNAPSHOTS)?.iter()? {
@@ -394,15 +394,15 @@ impl Meta {
             for row in garbage.iter()? {
                 frozen.garbage.push(row?.0.value().to_owned());
             }
-            for blob in act(&frozen) {
+            for blob in work(&frozen) {
                 garbage.remove(blob.as_str())?;
             }
             Ok(())
         })
     }
 
-    fn write<T>(&self, act: impl FnOnce(&WriteTransaction) -> Result<T>) -> Result<T> {
-        self.db.write(act)
+    fn write<T>(&self, work: impl FnOnce(&WriteTransaction) -> Result<T>) -> Result<T> {
+        self.db.write(work)
     }
 }
 

@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_mount_table_is_read_with_its_escapes() {
+    fn mount_table_escapes_are_decoded() {
         assert_eq!(unescape(r"/a\040b\134c"), r"/a b\c");
         assert_eq!(unescape(r"/a\9"), r"/a\9");
         assert!(is_mounted(Path::new("/proc")).expect("readable"));

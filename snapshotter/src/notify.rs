@@ -25,7 +25,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_kinds_of_address_are_reached() {
+    fn path_and_abstract_addresses_work() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("notify");
         let abstract_name = format!("shoal-notify-{}", std::process::id());

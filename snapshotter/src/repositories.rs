@@ -24,9 +24,9 @@ use crate::meta::{Kind, Location, Meta, Repository};
 use crate::status::{SnapshotError, full_text};
 
 /// How long a caller waits for a scan before it uses the recorded state.
-const PATIENCE: Duration = Duration::from_secs(1);
+const SCAN_TIMEOUT: Duration = Duration::from_secs(1);
 /// First and longest delay between attempts to reach containerd, which calls its snapshotters before it listens.
-const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
+const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
 /// The limit of indexes, manifests and configurations that are read for one image.
 const MAX_DOCUMENTS: usize = 256;
 
@@ -85,7 +85,7 @@ struct Scanner {
 }
 
 /// A snapshot with a bootstrap.
-struct Lazy {
+struct LazySnapshot {
     id: u64,
     chain: String,
     /// The repository in the snapshot's labels. It needs a record only for kubelet's secret.
@@ -100,7 +100,7 @@ impl Repositories {
     }
 
     /// Records the process behind a new connection, if it is containerd.
-    pub(crate) fn note_caller(&self, stream: &UnixStream) {
+    pub(crate) fn record_caller(&self, stream: &UnixStream) {
         match stream.peer_cred().map(|peer| peer.pid()) {
             Ok(Some(pid)) if sockets::is_containerd(pid) => {
                 self.caller.send_if_modified(|caller| caller.replace(pid) != Some(pid));
@@ -115,7 +115,7 @@ impl Repositories {
         self.address.get_or_init(|| address);
         async move {
             let mut callers = self.caller.subscribe();
-            let mut pause = RETRY.0;
+            let mut delay = RETRY_DELAYS.0;
             loop {
                 let session = async {
                     let Err(error) = self.follow_events().await;
@@ -123,11 +123,11 @@ impl Repositories {
                     if matches!(*error, ScanError::NoSocket) && self.caller.borrow().is_none() {
                         std::future::pending::<()>().await;
                     }
-                    tokio::time::sleep(pause).await;
+                    tokio::time::sleep(delay).await;
                 };
                 tokio::select! {
-                    () = session => pause = (pause * 2).min(RETRY.1),
-                    _ = callers.changed() => pause = RETRY.0,
+                    () = session => delay = (delay * 2).min(RETRY_DELAYS.1),
+                    _ = callers.changed() => delay = RETRY_DELAYS.0,
                 }
             }
         }
@@ -165,7 +165,7 @@ impl Repositories {
                 );
             }
         });
-        if tokio::time::timeout(PATIENCE, scan).await.is_err() {
+        if tokio::time::timeout(SCAN_TIMEOUT, scan).await.is_err() {
             tracing::debug!("containerd is slow; using the recorded sources of images");
         }
     }
@@ -182,11 +182,11 @@ impl Repositories {
 
     /// Scans once; concurrent callers share a scan that began after their call.
     async fn scan(&self) -> Result<Containerd, Arc<ScanError>> {
-        let came = Instant::now();
+        let called = Instant::now();
         let mut scanner = self.scanner.lock().await;
         let (began, caller) = (Instant::now(), *self.caller.borrow());
         let connected = match &scanner.last {
-            Some((last, outcome)) if *last >= came => return outcome.clone(),
+            Some((last, outcome)) if *last >= called => return outcome.clone(),
             Some((_, Ok(containerd))) if scanner.caller == caller => Some(containerd.clone()),
             _ => None,
         };
@@ -267,7 +267,7 @@ impl Repositories {
         }
 
         let mut changed = Vec::new();
-        for Lazy { id, chain, implied, repositories: before } in snapshots {
+        for LazySnapshot { id, chain, implied, repositories: before } in snapshots {
             let mut repositories = before.clone();
             for (image, reference) in names.get(&chain).into_iter().flatten() {
                 let (name, secret) = (name_of(reference), self.keychain.find(reference));
@@ -293,10 +293,12 @@ impl Repositories {
 
     async fn blocking<T: Send + 'static>(
         &self,
-        act: impl FnOnce(&Meta) -> Result<T, SnapshotError> + Send + 'static,
+        work: impl FnOnce(&Meta) -> Result<T, SnapshotError> + Send + 'static,
     ) -> Result<T, SnapshotError> {
         let meta = self.meta.clone();
-        tokio::task::spawn_blocking(move || act(&meta)).await.map_err(|error| SnapshotError::Task(error.to_string()))?
+        tokio::task::spawn_blocking(move || work(&meta))
+            .await
+            .map_err(|error| SnapshotError::Task(error.to_string()))?
     }
 }
 
@@ -313,7 +315,7 @@ pub(crate) fn name_of(image: &Reference) -> String {
     format!("{}/{}", image.registry(), image.repository())
 }
 
-fn lazy_snapshots(meta: &Meta) -> Result<Vec<Lazy>, SnapshotError> {
+fn lazy_snapshots(meta: &Meta) -> Result<Vec<LazySnapshot>, SnapshotError> {
     let mut found = Vec::new();
     for (name, record) in meta.list()? {
         let content = labels::content(&record.labels);
@@ -324,7 +326,7 @@ fn lazy_snapshots(meta: &Meta) -> Result<Vec<Lazy>, SnapshotError> {
         let chain = record.labels.get(labels::TARGET).map_or_else(|| name.rsplit('/').next(), |id| Some(id.as_str()));
         // An eStargz layer may be below the images of other repositories, and never be mounted itself.
         let own = labels::reference(&record.labels).filter(|_| content == Content::Bootstrap);
-        found.push(Lazy {
+        found.push(LazySnapshot {
             id: record.id,
             chain: chain.unwrap_or_default().to_owned(),
             implied: own.as_ref().map(name_of),
@@ -391,7 +393,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_counts_only_if_the_image_was_pulled_by_it() {
+    fn only_pulled_names_count() {
         let labels = [("r.example", "a/b,c"), ("docker.io", "library/app"), ("::1", "d")];
         let labels =
             labels.map(|(host, pulled)| (format!("containerd.io/distribution.source.{host}"), pulled.to_owned()));

@@ -31,7 +31,7 @@ use crate::snapshots::estargz::Indexer;
 use crate::snapshots::overlay;
 
 /// How long running calls may take after a stop signal. systemd kills after 90 s.
-const FINISH_LIMIT: Duration = Duration::from_secs(25);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// Like [`serve_all`], with defaults for the settings that [`Config`] lacks.
 ///
@@ -54,14 +54,14 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     refuse_foreign_root(&config.root)?;
     private_directory(&config.root)?;
     // The mount table has resolved paths, and a symlink may be changed later.
-    config.root = real(&config.root)?;
+    config.root = canonical(&config.root)?;
     config::check_root(&config.root).context("the root is a symbolic link to an unusable path")?;
     let layout = Layout::new(&config.root);
     layout.make_private().with_context(|| format!("creating the directories in {}", config.root.display()))?;
     let template = Template::load(&config.template).with_context(|| {
         format!("loading the nydusd template {} (set by --nydusd-config)", config.template.display())
     })?;
-    if template::account_for_all(&template) {
+    if template::has_unscoped_credential(&template) {
         tracing::warn!(
             file = %config.template.display(),
             "the nydusd template has a credential but no `host`, so it may be sent to every registry: add its `host`"
@@ -73,7 +73,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     let nydusd = nydusd(&config)?;
     let meta = Arc::new(Meta::open(&layout.records()).context("opening the snapshot database")?);
 
-    let (work_dir, ours) = work_dir(&config, &template, &layout);
+    let (work_dir, exclusive) = work_dir(&config, &template, &layout);
     let providers = providers.map(|[file, programs]| Providers::load(&file, &programs)).transpose();
     let keychain = Keychain::with_providers(providers.context("reading kubelet's credential providers")?);
     let settings = daemons::Settings {
@@ -111,7 +111,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     let own = server::bind(&layout.own_socket(), SocketOwner::default()).await?;
     tokio::spawn(axum::serve(own, system_api::private(daemons.clone())).into_future());
 
-    let cache = Arc::new(Cache::new(work_dir, ours));
+    let cache = Arc::new(Cache::new(work_dir, exclusive));
     let metrics = Arc::new(Metrics::default());
     let snapshots = Snapshots::new(
         meta.clone(),
@@ -132,9 +132,9 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
         tokio::spawn(axum::serve(listener, system_api::system(sources)).into_future());
     }
 
-    let passed = server::passed(&config.address, sockets).context("using the socket from systemd")?;
-    let owned = passed.is_none();
-    let listener = match passed {
+    let activated = server::activated_listener(&config.address, sockets).context("using the socket from systemd")?;
+    let owned = activated.is_none();
+    let listener = match activated {
         Some(listener) => listener,
         None => server::bind(&config.address, config.owner).await?,
     };
@@ -163,7 +163,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     let router = tonic::transport::Server::builder().add_service(service);
     let server = router.add_optional_service(v1).add_optional_service(alpha).serve_with_incoming_shutdown(
         UnixListenerStream::new(listener)
-            .map(|accepted| accepted.inspect(|stream| repositories.note_caller(stream)).map(Connection::new)),
+            .map(|accepted| accepted.inspect(|stream| repositories.record_caller(stream)).map(Connection::new)),
         async {
             // A dropped sender also means stop.
             drop(stopped.await);
@@ -180,7 +180,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     }
     drop(stop);
     // containerd keeps its connection open, so wait only for running calls.
-    if tokio::time::timeout(FINISH_LIMIT, server).await.is_err() {
+    if tokio::time::timeout(SHUTDOWN_TIMEOUT, server).await.is_err() {
         tracing::warn!("shutdown timed out with calls in progress");
     }
     daemons.close().await;
@@ -198,7 +198,7 @@ fn private_directory(path: &Path) -> Result<()> {
     nydus_registry::private::create_dir(path).with_context(|| format!("creating {}", path.display()))
 }
 
-fn real(path: &Path) -> Result<PathBuf> {
+fn canonical(path: &Path) -> Result<PathBuf> {
     path.canonicalize().with_context(|| format!("resolving {}", path.display()))
 }
 
@@ -267,6 +267,6 @@ fn work_dir(config: &Config, template: &Template, layout: &Layout) -> (PathBuf, 
     });
     let directory = named.unwrap_or_else(|| layout.cache());
     let directory = directory.canonicalize().unwrap_or(directory);
-    let ours = directory.starts_with(layout.root());
-    (directory, ours)
+    let exclusive = directory.starts_with(layout.root());
+    (directory, exclusive)
 }

@@ -24,21 +24,21 @@ use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::daemons::{Daemons, Lower, bootstrap};
-use crate::labels::{self, Content, IdMap, Labels, Layer, Table};
+use crate::labels::{self, Content, IdMap, Labels, Layer, Toc};
 use crate::layout::Layout;
 use crate::meta::{Ancestor, Kind, Meta, Record};
 use crate::status::{SnapshotError, full_text};
 use crate::usage::{self, Usage};
 use cache::Cache;
 use directories::make_directory;
-use estargz::{Fresh, Indexer};
-use filter::{Filters, Subject as Filtered};
+use estargz::{Indexer, TempBootstrap};
+use filter::{Filters, Subject as FilterSubject};
 use mounts::{Chain, Mount, Overlay, Subject};
 use plan::Plan;
 use walks::Walks;
 
 /// How long a call waits for unmounts, which then continue in the background.
-const RELEASE_LIMIT: Duration = Duration::from_secs(3);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
 type Result<T> = std::result::Result<T, SnapshotError>;
 
@@ -60,9 +60,9 @@ struct Inner {
     indexer: Option<Indexer>,
     walks: Walks,
     /// Serializes the removal of directory trees in request order. [`Snapshots::cleanup`] queues behind pending removals.
-    removing: Mutex<()>,
+    removal_lock: Mutex<()>,
     /// Whether [`Snapshots::remove`] waits for the removal.
-    waits: AtomicBool,
+    sync_remove: AtomicBool,
 }
 
 /// UID and GID of a directory.
@@ -79,14 +79,15 @@ impl Snapshots {
         cache: Arc<Cache>,
         indexer: Option<Indexer>,
     ) -> Self {
-        let (walks, removing, waits) = Default::default();
-        let inner = Inner { meta, layout, overlay, always_volatile, daemons, cache, indexer, walks, removing, waits };
+        let (walks, removal_lock, sync_remove) = Default::default();
+        let inner =
+            Inner { meta, layout, overlay, always_volatile, daemons, cache, indexer, walks, removal_lock, sync_remove };
         Self { inner: Arc::new(inner) }
     }
 
     /// Sets whether [`Snapshots::remove`] waits until the disk space is free.
     pub fn wait_for_removals(&self, wait: bool) {
-        self.inner.waits.store(wait, Ordering::Relaxed);
+        self.inner.sync_remove.store(wait, Ordering::Relaxed);
     }
 
     /// Creates a view or active snapshot and returns its mounts. Creates nothing once `gone` is cancelled.
@@ -101,7 +102,7 @@ impl Snapshots {
         labels: Labels,
         gone: CancellationToken,
     ) -> Result<Vec<Mount>> {
-        not_empty("key", &key)?;
+        check_not_empty("key", &key)?;
         // Only the snapshotter may set this label.
         let mut labels = labels;
         labels.remove(labels::STARGZ_LAYER);
@@ -111,7 +112,7 @@ impl Snapshots {
         }
         match (&layer.target, &layer.image) {
             (Some(_), Some(image)) => self.inner.daemons.expect(image),
-            (Some(_), None) => advise(),
+            (Some(_), None) => warn_missing_labels(),
             (None, _) if parent.is_empty() => self.refuse_bare_blob(&key).await?,
             (None, _) => {}
         }
@@ -123,10 +124,10 @@ impl Snapshots {
         }
         let (mut plan, mut ancestors) = self.plan(kind, &key, &parent, &layer).await?;
         if let Plan::Index { target, table, below } = &plan {
-            if let Some(fresh) = self.index(table, &labels, *below).await {
+            if let Some(temp) = self.index(table, &labels, *below).await {
                 labels.insert(labels::STARGZ_LAYER.to_owned(), "true".to_owned());
                 let target = target.clone();
-                self.blocking(move |inner| inner.supply(&target, &key, &parent, &labels, Some(&fresh))).await?;
+                self.blocking(move |inner| inner.supply(&target, &key, &parent, &labels, Some(&temp))).await?;
                 unreachable!("supplying a layer always ends in AlreadyExists")
             }
             layer.table = None;
@@ -147,7 +148,7 @@ impl Snapshots {
             let owner = inner.root_owner(&layer, &chain, served)?;
             let record = inner.meta.create(&key, &parent, kind, &labels, |id| {
                 let made = inner.make_directories(id, kind == Kind::Active, owner);
-                let made = made.and_then(|()| inner.show_layers(id, &layer, &chain)).and_then(|()| {
+                let made = made.and_then(|()| inner.mount_idmapped(id, &layer, &chain)).and_then(|()| {
                     if gone.is_cancelled() {
                         let text = format!("request for snapshot {key:?} was cancelled by the caller");
                         return Err(SnapshotError::Unavailable(text));
@@ -155,7 +156,7 @@ impl Snapshots {
                     Ok(())
                 });
                 if made.is_err() {
-                    inner.hide_layers_or_warn(id);
+                    inner.unmount_idmapped_or_warn(id);
                     inner.discard_or_warn(id);
                 }
                 made
@@ -179,7 +180,7 @@ impl Snapshots {
         let (served, lower) = served.unzip();
         self.blocking(move |inner| {
             inner.restore_directories(&record, &layer, &chain, served)?;
-            inner.show_layers(record.id, &layer, &chain)?;
+            inner.mount_idmapped(record.id, &layer, &chain)?;
             overlay::forget_volatile(&inner.layout.upper(record.id), &inner.layout.work(record.id))
                 .map_err(SnapshotError::io("clearing", inner.layout.work(record.id)))?;
             Ok(inner.mounts(&record, &layer, &chain, lower.as_ref()))
@@ -193,11 +194,11 @@ impl Snapshots {
     }
 
     /// Builds the bootstrap of an eStargz layer, or logs why that failed.
-    async fn index(&self, table: &Table, labels: &Labels, below: Option<u64>) -> Option<Fresh> {
+    async fn index(&self, table: &Toc, labels: &Labels, below: Option<u64>) -> Option<TempBootstrap> {
         let indexer = self.inner.indexer.as_ref()?;
-        let below = below.map(|below| self.inner.layout.upper(below).join(bootstrap::PLACE));
+        let below = below.map(|below| self.inner.layout.upper(below).join(bootstrap::PATH));
         match indexer.index(table, labels, below).await {
-            Ok(fresh) => Some(fresh),
+            Ok(temp) => Some(temp),
             Err(error) => {
                 tracing::warn!(
                     layer = table.layer,
@@ -222,7 +223,7 @@ impl Snapshots {
     /// # Errors
     /// See [`Meta::commit`].
     pub async fn commit(&self, name: String, key: String, labels: Labels) -> Result<()> {
-        not_empty("name", &name)?;
+        check_not_empty("name", &name)?;
         let mut labels = labels;
         labels.remove(labels::STARGZ_LAYER);
         let record = self.blocking(move |inner| inner.meta.commit(&name, &key, &labels)).await?;
@@ -252,19 +253,19 @@ impl Snapshots {
         let content = labels::content(&record.labels);
         if content.is_image() {
             let daemons = self.inner.daemons.clone();
-            in_time(async move { daemons.release(record.id).await }).await;
+            wait_for_release(async move { daemons.release(record.id).await }).await;
         }
         // The record is gone, so the call has succeeded, and an error would abort containerd's garbage collection. The next cleanup removes
         // any leftovers.
         self.blocking(move |inner| {
-            inner.hide_layers_or_warn(record.id);
-            inner.set_aside_or_warn(record.id);
+            inner.unmount_idmapped_or_warn(record.id);
+            inner.move_to_trash_or_warn(record.id);
             Ok(())
         })
         .await?;
         let snapshots = self.clone();
         let freed = tokio::spawn(async move {
-            let _turn = snapshots.inner.removing.lock().await;
+            let _guard = snapshots.inner.removal_lock.lock().await;
             let freed = snapshots.blocking(move |inner| {
                 inner.discard_or_warn(record.id);
                 if content == Content::Files { Ok(()) } else { inner.cache.reclaim(&inner.meta) }
@@ -273,7 +274,7 @@ impl Snapshots {
                 tracing::warn!(error = error.full_text(), "cannot delete unused cached blobs");
             }
         });
-        if self.inner.waits.load(Ordering::Relaxed) {
+        if self.inner.sync_remove.load(Ordering::Relaxed) {
             freed.await.map_err(|error| SnapshotError::Task(error.to_string()))?;
         }
         Ok(())
@@ -303,7 +304,12 @@ impl Snapshots {
         let filters = Filters::parse(&filters).map_err(|error| SnapshotError::InvalidArgument(error.to_string()))?;
         let mut all = self.blocking(|inner| inner.meta.list()).await?;
         all.retain(|(name, record)| {
-            filters.admit(Filtered { kind: record.kind.name(), name, parent: &record.parent, labels: &record.labels })
+            filters.admit(FilterSubject {
+                kind: record.kind.name(),
+                name,
+                parent: &record.parent,
+                labels: &record.labels,
+            })
         });
         Ok(all)
     }
@@ -338,8 +344,8 @@ impl Snapshots {
     /// If the database or the directory of snapshots cannot be read.
     pub async fn cleanup(&self) -> Result<()> {
         let daemons = self.inner.daemons.clone();
-        in_time(async move { daemons.release_orphans().await }).await;
-        let _turn = self.inner.removing.lock().await;
+        wait_for_release(async move { daemons.release_orphans().await }).await;
+        let _guard = self.inner.removal_lock.lock().await;
         self.blocking(|inner| {
             inner.sweep()?;
             inner.cache.reclaim(&inner.meta)
@@ -350,7 +356,7 @@ impl Snapshots {
     /// Unmounts all ID-mapped layers. [`Snapshots::mounts`] mounts them again.
     pub async fn hide_all(&self) {
         let hidden = self.blocking(|inner| {
-            directories::hide_orphans(&inner.layout.ids(), &[]);
+            directories::unmount_orphans(&inner.layout.ids(), &[]);
             Ok(())
         });
         if let Err(error) = hidden.await {
@@ -358,9 +364,9 @@ impl Snapshots {
         }
     }
 
-    async fn blocking<T: Send + 'static>(&self, act: impl FnOnce(&Inner) -> Result<T> + Send + 'static) -> Result<T> {
+    async fn blocking<T: Send + 'static>(&self, work: impl FnOnce(&Inner) -> Result<T> + Send + 'static) -> Result<T> {
         let inner = self.inner.clone();
-        let task = tokio::task::spawn_blocking(move || act(&inner));
+        let task = tokio::task::spawn_blocking(move || work(&inner));
         task.await.map_err(|error| SnapshotError::Task(error.to_string()))?
     }
 }
@@ -408,13 +414,20 @@ impl Inner {
     }
 
     /// Commits a layer that needs no download, with its bootstrap if it has one, and returns the `AlreadyExists` that containerd expects.
-    fn supply(&self, target: &str, key: &str, parent: &str, labels: &Labels, bootstrap: Option<&Fresh>) -> Result<()> {
+    fn supply(
+        &self,
+        target: &str,
+        key: &str,
+        parent: &str,
+        labels: &Labels,
+        bootstrap: Option<&TempBootstrap>,
+    ) -> Result<()> {
         let make = |id| {
             self.make_directories(id, false, None)?;
-            let Some(fresh) = bootstrap else { return Ok(()) };
-            let place = self.layout.upper(id).join(bootstrap::PLACE);
-            make_directory(place.parent().expect("it is below the snapshot"), 0o755)?;
-            fresh.put(&place).map_err(SnapshotError::io("placing", &place))
+            let Some(temp) = bootstrap else { return Ok(()) };
+            let path = self.layout.upper(id).join(bootstrap::PATH);
+            make_directory(path.parent().expect("it is below the snapshot"), 0o755)?;
+            temp.put(&path).map_err(SnapshotError::io("placing", &path))
         };
         let leftover = self.meta.supply(target, key, parent, labels, make)?;
         if let Some(id) = leftover {
@@ -447,7 +460,7 @@ impl Inner {
                 "lower layer {} is missing, possibly after a power cut: remove the image and pull it again",
                 below.display()
             ))),
-            Err(error) => Err(SnapshotError::io("looking at", &below)(error)),
+            Err(error) => Err(SnapshotError::io("inspecting", &below)(error)),
         }
     }
 
@@ -465,16 +478,16 @@ impl Inner {
 
 /// Waits briefly for an unmount, so that a starting or unresponsive nydusd does not block containerd. A later cleanup removes what stays
 /// mounted.
-async fn in_time(release: impl Future<Output = ()> + Send + 'static) {
-    if tokio::time::timeout(RELEASE_LIMIT, tokio::spawn(release)).await.is_err() {
+async fn wait_for_release(release: impl Future<Output = ()> + Send + 'static) {
+    if tokio::time::timeout(RELEASE_TIMEOUT, tokio::spawn(release)).await.is_err() {
         tracing::warn!("unmounting unused images is slow; continuing in the background");
     }
 }
 
 /// Warns once that containerd pulls layers without the image reference.
-fn advise() {
-    static SAID: Once = Once::new();
-    SAID.call_once(|| {
+fn warn_missing_labels() {
+    static WARNED: Once = Once::new();
+    WARNED.call_once(|| {
         tracing::warn!(
             "image pulled without the labels for lazy loading, or loaded from an archive: eStargz layers are unpacked, \
              and a Nydus image depends on containerd's content store and image records. For pulls, set \
@@ -485,7 +498,7 @@ fn advise() {
 }
 
 /// Rejects the empty name, which means "no parent".
-fn not_empty(what: &str, name: &str) -> Result<()> {
+fn check_not_empty(what: &str, name: &str) -> Result<()> {
     match name {
         "" => Err(SnapshotError::InvalidArgument(format!("the {what} of a snapshot must not be empty"))),
         _ => Ok(()),

@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn containerd_is_told_the_codes_it_branches_on() {
+    fn errors_map_to_grpc_codes() {
         let table = [
             (SnapshotError::NotFound("a".into()), Code::NotFound),
             (SnapshotError::AlreadyExists("a".into()), Code::AlreadyExists),
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn the_text_names_the_path_and_the_cause() {
+    fn message_names_path_and_cause() {
         let error = SnapshotError::io("creating", "/x/y")(std::io::Error::from_raw_os_error(28));
         assert_eq!(Status::from(error).message(), "creating /x/y: No space left on device (os error 28)");
     }

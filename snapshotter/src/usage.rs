@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_with_two_names_counts_once() {
+    fn hard_links_count_once() {
         let dir = tempfile::tempdir().expect("a directory");
         let one = dir.path().join("one");
         fs::write(&one, vec![7; 100_000]).expect("written");
@@ -74,14 +74,14 @@ mod tests {
     }
 
     #[test]
-    fn a_link_is_counted_and_not_followed() {
+    fn symlinks_are_not_followed() {
         let dir = tempfile::tempdir().expect("a directory");
         std::os::unix::fs::symlink("/", dir.path().join("root")).expect("linked");
         assert_eq!(of(dir.path()).expect("walked").inodes, 2);
     }
 
     #[test]
-    fn what_is_not_there_uses_nothing() {
+    fn missing_directory_uses_nothing() {
         assert_eq!(of(Path::new("/nonexistent/x")).expect("nothing to walk"), Usage::default());
     }
 }

@@ -14,13 +14,13 @@ use tokio::net::UnixStream;
 use tonic::transport::server::{Connected, UdsConnectInfo};
 
 /// The connection preface, which precedes a client's first frame.
-const PREFACE: usize = 24;
+const PREFACE_LEN: usize = 24;
 
 /// A frame header: length (3 bytes), type, flags, stream (4 bytes).
-const HEAD: usize = 9;
+const FRAME_HEADER_LEN: usize = 9;
 
 /// HTTP/2's default limit for a frame's payload, which this server never raises.
-const LONGEST: usize = 1 << 14;
+const MAX_FRAME_SIZE: usize = 1 << 14;
 
 /// The frame type HEADERS, and its flags that add bytes before the header block.
 const HEADERS: u8 = 1;
@@ -28,20 +28,20 @@ const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
 
 /// Index of `:authority` in the static table (RFC 7541, appendix A).
-const AUTHORITY: usize = 1;
+const AUTHORITY_INDEX: usize = 1;
 
 /// A client connection whose `:authority` headers are sanitized.
 #[derive(Debug)]
 pub struct Connection {
     inner: UnixStream,
-    frames: Frames,
-    mended: VecDeque<u8>,
+    frames: FrameParser,
+    output: VecDeque<u8>,
 }
 
 impl Connection {
     /// Wraps an accepted connection.
     pub fn new(inner: UnixStream) -> Self {
-        Self { inner, frames: Frames::default(), mended: VecDeque::new() }
+        Self { inner, frames: FrameParser::default(), output: VecDeque::new() }
     }
 }
 
@@ -56,16 +56,16 @@ impl Connected for Connection {
 impl AsyncRead for Connection {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        while this.mended.is_empty() {
-            let mut space = [0; 4096];
-            let mut space = ReadBuf::new(&mut space);
-            ready!(Pin::new(&mut this.inner).poll_read(cx, &mut space))?;
-            if space.filled().is_empty() {
+        while this.output.is_empty() {
+            let mut scratch = [0; 4096];
+            let mut scratch = ReadBuf::new(&mut scratch);
+            ready!(Pin::new(&mut this.inner).poll_read(cx, &mut scratch))?;
+            if scratch.filled().is_empty() {
                 return Poll::Ready(Ok(()));
             }
-            this.frames.mend(space.filled(), &mut this.mended);
+            this.frames.sanitize(scratch.filled(), &mut this.output);
         }
-        let read = this.mended.read(buf.initialize_unfilled())?;
+        let read = this.output.read(buf.initialize_unfilled())?;
         buf.advance(read);
         Poll::Ready(Ok(()))
     }
@@ -87,51 +87,52 @@ impl AsyncWrite for Connection {
 
 /// Parser state for a client's frames.
 #[derive(Debug)]
-struct Frames {
+struct FrameParser {
     /// Bytes to forward without parsing.
-    pass: usize,
+    passthrough: usize,
     /// An incomplete frame header or HEADERS frame.
-    held: Vec<u8>,
+    buffered: Vec<u8>,
 }
 
-impl Default for Frames {
+impl Default for FrameParser {
     fn default() -> Self {
-        Self { pass: PREFACE, held: Vec::new() }
+        Self { passthrough: PREFACE_LEN, buffered: Vec::new() }
     }
 }
 
-impl Frames {
-    /// Appends `read` to `mended`, but buffers an incomplete frame header or HEADERS frame.
-    fn mend(&mut self, mut read: &[u8], mended: &mut VecDeque<u8>) {
+impl FrameParser {
+    /// Appends `read` to `output`, but buffers an incomplete frame header or HEADERS frame.
+    fn sanitize(&mut self, mut read: &[u8], output: &mut VecDeque<u8>) {
         while !read.is_empty() {
-            if self.pass > 0 {
-                mended.extend(take(&mut read, &mut self.pass));
+            if self.passthrough > 0 {
+                output.extend(take(&mut read, &mut self.passthrough));
                 continue;
             }
-            let mut missing = self.whole() - self.held.len();
-            self.held.extend(take(&mut read, &mut missing));
-            if self.held.len() < self.whole() {
+            let mut missing = self.needed_len() - self.buffered.len();
+            self.buffered.extend(take(&mut read, &mut missing));
+            if self.buffered.len() < self.needed_len() {
                 continue;
             }
-            if self.held[3] == HEADERS {
-                let flags = self.held[4];
-                mend_headers(flags, &mut self.held[HEAD..]);
+            if self.buffered[3] == HEADERS {
+                let flags = self.buffered[4];
+                sanitize_headers(flags, &mut self.buffered[FRAME_HEADER_LEN..]);
             }
-            self.pass = HEAD + self.payload() - self.held.len();
-            mended.extend(self.held.drain(..));
+            self.passthrough = FRAME_HEADER_LEN + self.payload() - self.buffered.len();
+            output.extend(self.buffered.drain(..));
         }
     }
 
     /// Requires a complete frame header.
     fn payload(&self) -> usize {
-        self.held[..3].iter().fold(0, |length, &byte| length << 8 | usize::from(byte))
+        self.buffered[..3].iter().fold(0, |length, &byte| length << 8 | usize::from(byte))
     }
 
     /// Returns how many bytes must be buffered before they can be forwarded.
-    fn whole(&self) -> usize {
+    fn needed_len(&self) -> usize {
         // A longer frame ends the connection anyway.
-        let headers = self.held.len() >= HEAD && self.held[3] == HEADERS && self.payload() <= LONGEST;
-        if headers { HEAD + self.payload() } else { HEAD }
+        let headers =
+            self.buffered.len() >= FRAME_HEADER_LEN && self.buffered[3] == HEADERS && self.payload() <= MAX_FRAME_SIZE;
+        if headers { FRAME_HEADER_LEN + self.payload() } else { FRAME_HEADER_LEN }
     }
 }
 
@@ -144,7 +145,7 @@ fn take<'a>(read: &mut &'a [u8], wanted: &mut usize) -> &'a [u8] {
 }
 
 /// Sanitizes a HEADERS payload. Malformed input is left to the HTTP library.
-fn mend_headers(flags: u8, payload: &mut [u8]) {
+fn sanitize_headers(flags: u8, payload: &mut [u8]) {
     let before = usize::from(flags & PADDED != 0) + if flags & PRIORITY != 0 { 5 } else { 0 };
     let mut at = before;
     while let Some(header) = Header::find(payload, at) {
@@ -181,24 +182,24 @@ impl Header {
         }
         let (named, at) = match index {
             0 => {
-                let name = Text::find(block, at)?;
+                let name = StringLiteral::find(block, at)?;
                 (!name.huffman && block[name.range.clone()] == *b":authority", name.range.end)
             }
-            index => (index == AUTHORITY, at),
+            index => (index == AUTHORITY_INDEX, at),
         };
-        let value = Text::find(block, at)?;
+        let value = StringLiteral::find(block, at)?;
         let end = value.range.end;
         Some(Self { authority: (named && !value.huffman).then_some(value.range), end })
     }
 }
 
 /// A string of a header block (RFC 7541, section 5.2).
-struct Text {
+struct StringLiteral {
     huffman: bool,
     range: std::ops::Range<usize>,
 }
 
-impl Text {
+impl StringLiteral {
     fn find(block: &[u8], at: usize) -> Option<Self> {
         let huffman = block.get(at)? & 0x80 != 0;
         let (length, start) = integer(block, at, 7)?;
@@ -209,10 +210,10 @@ impl Text {
 
 /// Decodes the integer with a `prefix`-bit prefix at `at`, and returns it with its end (RFC 7541, section 5.1).
 fn integer(block: &[u8], mut at: usize, prefix: u32) -> Option<(usize, usize)> {
-    let most = (1 << prefix) - 1;
-    let mut value = usize::from(*block.get(at)?) & most;
+    let max = (1 << prefix) - 1;
+    let mut value = usize::from(*block.get(at)?) & max;
     at += 1;
-    if value < most {
+    if value < max {
         return Some((value, at));
     }
     // Three continuation bytes cover any length within a frame.
@@ -233,23 +234,23 @@ mod tests {
 
     use proptest::prelude::*;
 
-    use super::{Frames, HEADERS, LONGEST, PADDED, PREFACE, PRIORITY};
+    use super::{FrameParser, HEADERS, MAX_FRAME_SIZE, PADDED, PREFACE_LEN, PRIORITY};
 
     fn frame(kind: u8, flags: u8, payload: &[u8]) -> Vec<u8> {
         let length = u32::try_from(payload.len()).expect("a short payload");
         [&length.to_be_bytes()[1..], &[kind, flags, 0, 0, 0, 1], payload].concat()
     }
 
-    fn mend(pieces: impl IntoIterator<Item = Vec<u8>>) -> Vec<u8> {
-        let (mut frames, mut mended) = (Frames::default(), VecDeque::new());
-        for piece in pieces {
-            frames.mend(&piece, &mut mended);
+    fn sanitize(parts: impl IntoIterator<Item = Vec<u8>>) -> Vec<u8> {
+        let (mut frames, mut output) = (FrameParser::default(), VecDeque::new());
+        for part in parts {
+            frames.sanitize(&part, &mut output);
         }
-        mended.into()
+        output.into()
     }
 
-    fn opened(frames: &[u8]) -> Vec<u8> {
-        [&[b'%'; PREFACE], frames].concat()
+    fn with_preface(frames: &[u8]) -> Vec<u8> {
+        [&[b'%'; PREFACE_LEN], frames].concat()
     }
 
     /// A header block: a literal `:path`, `:authority` with its name encoded as `start`, an indexed `:method POST`, and a header with a
@@ -266,46 +267,47 @@ mod tests {
     }
 
     #[test]
-    fn percent_signs_of_an_authority_become_dots_and_nothing_else_changes() {
+    fn only_authority_is_sanitized() {
         for start in [&b"\x40\x0a:authority"[..], b"\x41", b"\x01", b"\x11"] {
             for (flags, before) in [(4, &b""[..]), (4 | PADDED, b"\x00"), (4 | PRIORITY, b"%%%%\x10")] {
                 let sent = [before, &block(start, b"run%2Fs.sock")].concat();
                 let got = [before, &block(start, b"run.2Fs.sock")].concat();
-                let (sent, got) = (opened(&frame(HEADERS, flags, &sent)), opened(&frame(HEADERS, flags, &got)));
-                assert_eq!(mend([sent]), got, "{start:?} with flags {flags}");
+                let (sent, got) =
+                    (with_preface(&frame(HEADERS, flags, &sent)), with_preface(&frame(HEADERS, flags, &got)));
+                assert_eq!(sanitize([sent]), got, "{start:?} with flags {flags}");
             }
         }
     }
 
     proptest! {
         #[test]
-        fn pieces_make_no_difference(cuts in proptest::collection::vec(1_usize..40, 1..60)) {
+        fn split_input_gives_same_output(cuts in proptest::collection::vec(1_usize..40, 1..60)) {
             let sent: Vec<u8> = [
-                opened(&frame(4, 0, &[b'%'; 12])),
+                with_preface(&frame(4, 0, &[b'%'; 12])),
                 frame(HEADERS, 4, &block(b"\x41", b"a%2Fb")),
                 frame(0, 1, &[b'%'; 300]),
                 frame(HEADERS, 4, &block(b"\x41", b"c%2Fd")),
             ]
             .concat();
             let mut rest = &sent[..];
-            let pieces: Vec<Vec<u8>> = cuts
+            let parts: Vec<Vec<u8>> = cuts
                 .iter()
                 .map(|&cut| {
-                    let (piece, after) = rest.split_at(cut.min(rest.len()));
+                    let (part, after) = rest.split_at(cut.min(rest.len()));
                     rest = after;
-                    piece.to_vec()
+                    part.to_vec()
                 })
                 .collect();
             let tail = rest.to_vec();
-            prop_assert_eq!(mend(pieces.into_iter().chain([tail])), mend([sent]));
+            prop_assert_eq!(sanitize(parts.into_iter().chain([tail])), sanitize([sent]));
         }
 
         #[test]
-        fn whatever_a_frame_holds_is_passed_on_in_its_length(
+        fn any_frame_keeps_its_length(
             kind in 0_u8..10, flags: u8, payload in proptest::collection::vec(any::<u8>(), 0..200)
         ) {
-            let sent = opened(&frame(kind, flags, &payload));
-            let got = mend([sent.clone()]);
+            let sent = with_preface(&frame(kind, flags, &payload));
+            let got = sanitize([sent.clone()]);
             prop_assert_eq!(got.len(), sent.len());
             if kind != HEADERS {
                 prop_assert_eq!(got, sent);
@@ -314,8 +316,8 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_longer_than_any_may_be_is_not_kept() {
-        let sent = opened(&frame(HEADERS, 4, &vec![0; LONGEST + 1]));
-        assert_eq!(mend([sent[..PREFACE + 100].to_vec()]).len(), PREFACE + 100);
+    fn oversized_frame_is_not_buffered() {
+        let sent = with_preface(&frame(HEADERS, 4, &vec![0; MAX_FRAME_SIZE + 1]));
+        assert_eq!(sanitize([sent[..PREFACE_LEN + 100].to_vec()]).len(), PREFACE_LEN + 100);
     }
 }

@@ -43,23 +43,23 @@ impl Service {
         T: Send + 'static,
         F: Future<Output = Result<T>> + Send + 'static,
     {
-        let begun = Instant::now();
+        let started = Instant::now();
         let metrics = Arc::clone(&self.metrics);
         // Logged and counted inside the task, because the caller may be gone when it ends.
-        let whole = async move {
-            let answer = call.await;
+        let task = async move {
+            let result = call.await;
             if let Some(operation) = operation {
-                metrics.took(operation, begun.elapsed());
+                metrics.took(operation, started.elapsed());
             }
-            tell(&answer, begun);
-            answer
+            log_result(&result, started);
+            result
         };
-        match tokio::spawn(whole.instrument(span.clone())).await {
-            Ok(answer) => answer,
+        match tokio::spawn(task.instrument(span.clone())).await {
+            Ok(result) => result,
             Err(error) => {
-                let answer = Err(SnapshotError::Task(error.to_string()));
-                span.in_scope(|| tell(&answer, begun));
-                answer
+                let result = Err(SnapshotError::Task(error.to_string()));
+                span.in_scope(|| log_result(&result, started));
+                result
             }
         }
     }
@@ -81,7 +81,7 @@ impl Service {
         // Dropped when the caller disconnects.
         let _waiting = gone.clone().drop_guard();
         let call = async move { snapshots.create(kind, key, parent, labels, gone).await };
-        Ok(self.run(span, Some(Operation::Prepare), call).await?.into_iter().map(wire).collect())
+        Ok(self.run(span, Some(Operation::Prepare), call).await?.into_iter().map(to_wire).collect())
     }
 }
 
@@ -92,18 +92,18 @@ impl ctd::Snapshotter for Service {
 
     async fn stat(&self, key: String) -> Result<ctd::Info> {
         let snapshots = self.snapshots.clone();
-        let asked = key.clone();
+        let owned_key = key.clone();
         let span = tracing::debug_span!("stat", key);
-        let record = self.run(span, None, async move { snapshots.stat(asked).await }).await?;
+        let record = self.run(span, None, async move { snapshots.stat(owned_key).await }).await?;
         Ok(info(key, record))
     }
 
-    async fn update(&self, wanted: ctd::Info, fields: Option<Vec<String>>) -> Result<ctd::Info> {
+    async fn update(&self, requested: ctd::Info, fields: Option<Vec<String>>) -> Result<ctd::Info> {
         let snapshots = self.snapshots.clone();
-        let name = wanted.name.clone();
+        let name = requested.name.clone();
         let span = tracing::debug_span!("update", name);
-        let labels = wanted.labels.into_iter().collect();
-        let call = async move { snapshots.update(wanted.name, labels, fields.unwrap_or_default()).await };
+        let labels = requested.labels.into_iter().collect();
+        let call = async move { snapshots.update(requested.name, labels, fields.unwrap_or_default()).await };
         Ok(info(name, self.run(span, None, call).await?))
     }
 
@@ -119,7 +119,7 @@ impl ctd::Snapshotter for Service {
         let snapshots = self.snapshots.clone();
         let span = tracing::info_span!("mounts", key);
         let mounts = self.run(span, Some(Operation::Mounts), async move { snapshots.mounts(key).await }).await?;
-        Ok(mounts.into_iter().map(wire).collect())
+        Ok(mounts.into_iter().map(to_wire).collect())
     }
 
     async fn prepare(&self, key: String, parent: String, labels: HashMap<String, String>) -> Result<Vec<WireMount>> {
@@ -158,16 +158,16 @@ impl ctd::Snapshotter for Service {
 }
 
 /// Logs the result and duration of a call.
-fn tell<T>(answer: &Result<T>, begun: Instant) {
-    match answer {
-        Ok(_) => tracing::debug!(took = ?begun.elapsed(), "done"),
+fn log_result<T>(result: &Result<T>, started: Instant) {
+    match result {
+        Ok(_) => tracing::debug!(took = ?started.elapsed(), "done"),
         // These are part of the protocol, not failures.
         Err(
             error @ (SnapshotError::NotFound(_)
             | SnapshotError::AlreadyExists(_)
             | SnapshotError::FailedPrecondition(_)),
-        ) => tracing::debug!(took = ?begun.elapsed(), answer = %error, "done"),
-        Err(error) => tracing::warn!(took = ?begun.elapsed(), error = error.full_text(), "snapshot operation failed"),
+        ) => tracing::debug!(took = ?started.elapsed(), answer = %error, "done"),
+        Err(error) => tracing::warn!(took = ?started.elapsed(), error = error.full_text(), "snapshot operation failed"),
     }
 }
 
@@ -186,6 +186,6 @@ fn info(name: String, record: Record) -> ctd::Info {
     }
 }
 
-fn wire(mount: Mount) -> WireMount {
+fn to_wire(mount: Mount) -> WireMount {
     WireMount { r#type: mount.kind.to_owned(), source: mount.source, target: String::new(), options: mount.options }
 }

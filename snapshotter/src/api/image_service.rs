@@ -86,21 +86,27 @@ impl<const ALPHA: bool> Service<Request<Body>> for ImageService<ALPHA> {
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let (channel, keychain) = (self.containerd.clone(), self.keychain.clone());
-        Box::pin(async move { Ok(pass(channel, &keychain, request).await.unwrap_or_else(|status| status.to_http())) })
+        Box::pin(
+            async move { Ok(forward(channel, &keychain, request).await.unwrap_or_else(|status| status.to_http())) },
+        )
     }
 }
 
-async fn pass(mut channel: Channel, keychain: &Keychain, request: Request<Body>) -> Result<Response<BoxBody>, Status> {
+async fn forward(
+    mut channel: Channel,
+    keychain: &Keychain,
+    request: Request<Body>,
+) -> Result<Response<BoxBody>, Status> {
     let (parts, mut body) = request.into_parts();
     let mut bytes = Vec::new();
-    while let Some(piece) = body.data().await {
-        bytes.extend_from_slice(&piece.map_err(|error| Status::new(Code::Cancelled, error.to_string()))?);
+    while let Some(chunk) = body.data().await {
+        bytes.extend_from_slice(&chunk.map_err(|error| Status::new(Code::Cancelled, error.to_string()))?);
         if bytes.len() > MAX_REQUEST {
             return Err(Status::new(Code::ResourceExhausted, format!("request exceeds {MAX_REQUEST} bytes")));
         }
     }
     if parts.uri.path().ends_with("/PullImage") {
-        note(keychain, &bytes);
+        capture_secret(keychain, &bytes);
     }
     let request = Request::from_parts(parts, boxed(Body::from(bytes)));
     let failed = |error: tonic::transport::Error| {
@@ -117,7 +123,7 @@ fn boxed(body: Body) -> BoxBody {
 }
 
 /// Stores the credential of a pull in the keychain.
-fn note(keychain: &Keychain, frame: &[u8]) {
+fn capture_secret(keychain: &Keychain, frame: &[u8]) {
     // A gRPC message has a five-byte prefix: the compression flag and the length.
     let Some(([0, ..], message)) = frame.split_at_checked(5) else { return };
     let Ok(PullImage { image: Some(image), auth: Some(auth) }) = PullImage::decode(message) else { return };
@@ -152,12 +158,12 @@ mod tests {
         let mut frame = vec![0];
         frame.extend(u32::try_from(message.len()).expect("short").to_be_bytes());
         frame.extend(message);
-        note(&keychain, &frame);
+        capture_secret(&keychain, &frame);
         keychain.find(&"r.example/a:2".parse().expect("a reference"))
     }
 
     #[test]
-    fn every_form_of_a_pull_secret_is_taken_down() {
+    fn pull_secret_forms_are_captured() {
         let kept = |user: &str, secret: &str| Some(PullSecret { user: user.to_owned(), secret: secret.to_owned() });
         let text = str::to_owned;
         let named = Auth { username: text("u"), password: text("p:q"), ..Auth::default() };
@@ -171,8 +177,8 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn no_bytes_make_the_reader_panic(frame in proptest::collection::vec(proptest::num::u8::ANY, 0..80)) {
-            note(&Keychain::default(), &frame);
+        fn arbitrary_request_never_panics(frame in proptest::collection::vec(proptest::num::u8::ANY, 0..80)) {
+            capture_secret(&Keychain::default(), &frame);
         }
     }
 }

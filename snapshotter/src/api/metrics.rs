@@ -40,20 +40,20 @@ struct Histogram {
 /// The metrics that accumulate between scrapes.
 #[derive(Debug)]
 pub struct Metrics {
-    begun: Instant,
+    started: Instant,
     durations: Mutex<[Histogram; OPERATIONS.len()]>,
 }
 
 impl Default for Metrics {
     fn default() -> Self {
-        Self { begun: Instant::now(), durations: Mutex::default() }
+        Self { started: Instant::now(), durations: Mutex::default() }
     }
 }
 
 impl Metrics {
     /// Records the duration of an operation.
     pub fn took(&self, operation: Operation, duration: Duration) {
-        let mut durations = self.durations.lock().expect("no code panics while it holds this lock");
+        let mut durations = self.durations.lock().expect("not poisoned");
         let index = OPERATIONS.iter().position(|(known, _)| *known == operation).expect("every operation is listed");
         let histogram = &mut durations[index];
         let millis = duration.as_secs_f64() * 1_000.0;
@@ -69,7 +69,7 @@ impl Metrics {
     /// Returns all metrics as OpenMetrics text.
     pub fn text(&self, daemons: &[Report], cache: &Cache, process: Usage) -> String {
         let mut text = String::new();
-        let durations = *self.durations.lock().expect("no code panics while it holds this lock");
+        let durations = *self.durations.lock().expect("not poisoned");
         let name = "snapshotter_snapshot_operation_elapsed_milliseconds";
         head(&mut text, name, "histogram", "Duration of snapshot operations, in milliseconds.");
         for ((_, operation), histogram) in OPERATIONS.iter().zip(durations) {
@@ -104,7 +104,7 @@ impl Metrics {
                 "Cache files that could not be deleted.",
                 failed as f64,
             ),
-            ("snapshotter_run_time_seconds", "gauge", "Time since the start.", self.begun.elapsed().as_secs_f64()),
+            ("snapshotter_run_time_seconds", "gauge", "Time since the start.", self.started.elapsed().as_secs_f64()),
             ("snapshotter_memory_usage_kilobytes", "gauge", "Resident memory.", process.memory_kb as f64),
             ("snapshotter_thread_counts", "gauge", "Threads.", process.threads as f64),
             ("snapshotter_fd_counts", "gauge", "Open descriptors.", process.descriptors as f64),
@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_line_is_a_name_and_a_number_and_buckets_add_up() {
+    fn samples_parse_and_buckets_accumulate() {
         let metrics = Metrics::default();
         metrics.took(Operation::Mounts, Duration::from_millis(7));
         metrics.took(Operation::Mounts, Duration::from_secs(60));

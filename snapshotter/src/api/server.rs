@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use tokio::net::{TcpListener, UnixListener};
 
 /// How long to wait for a previous process, which may be exiting, to close a socket.
-const WAIT_FOR_SOCKET: Duration = Duration::from_secs(4);
+const SOCKET_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A socket cannot be bound.
 #[derive(Debug, thiserror::Error)]
@@ -52,7 +52,7 @@ pub async fn bind(path: &Path, owner: SocketOwner) -> Result<UnixListener, BindE
         // Searchable for the `uid` and `gid` of the socket, and writable only by the owner regardless of the umask.
         fs::DirBuilder::new().recursive(true).mode(0o755).create(directory).map_err(failed)?;
     }
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         match fs::symlink_metadata(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => break,
@@ -64,7 +64,7 @@ pub async fn bind(path: &Path, owner: SocketOwner) -> Result<UnixListener, BindE
             fs::remove_file(path).map_err(failed)?;
             break;
         }
-        if begun.elapsed() > WAIT_FOR_SOCKET {
+        if started.elapsed() > SOCKET_TIMEOUT {
             return Err(BindError::Taken(path.to_path_buf()));
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -83,13 +83,16 @@ pub async fn bind(path: &Path, owner: SocketOwner) -> Result<UnixListener, BindE
 ///
 /// # Errors
 /// If sockets were passed only for other paths.
-pub fn passed(path: &Path, sockets: Vec<std::os::unix::net::UnixListener>) -> io::Result<Option<UnixListener>> {
-    let place = |socket: &std::os::unix::net::UnixListener| {
+pub fn activated_listener(
+    path: &Path,
+    sockets: Vec<std::os::unix::net::UnixListener>,
+) -> io::Result<Option<UnixListener>> {
+    let path_of = |socket: &std::os::unix::net::UnixListener| {
         Ok::<_, io::Error>(socket.local_addr()?.as_pathname().map(Path::to_path_buf))
     };
     let mut others = Vec::new();
     for socket in sockets {
-        let at = place(&socket)?.unwrap_or_default();
+        let at = path_of(&socket)?.unwrap_or_default();
         if at == path || at.canonicalize().is_ok_and(|at| path.canonicalize().is_ok_and(|path| path == at)) {
             socket.set_nonblocking(true)?;
             return UnixListener::from_std(socket).map(Some);
@@ -130,7 +133,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_port_alone_means_all_addresses() {
+    async fn bare_port_binds_all_addresses() {
         let listener = bind_tcp(":0").await.expect("bound");
         let port = listener.local_addr().expect("it listens").port();
         tokio::net::TcpStream::connect(("127.0.0.1", port)).await.expect("reached by IPv4");
@@ -140,26 +143,26 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_socket_that_was_passed_is_used_for_its_own_path_alone() {
+    async fn activated_socket_must_match_path() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("s.sock");
         let listen = || std::os::unix::net::UnixListener::bind(&path).expect("bound");
-        assert!(passed(&path, vec![listen()]).expect("it fits").is_some());
+        assert!(activated_listener(&path, vec![listen()]).expect("it fits").is_some());
         fs::remove_file(&path).expect("removed");
-        let error = passed(&dir.path().join("other"), vec![listen()]).expect_err("it is another one");
+        let error = activated_listener(&dir.path().join("other"), vec![listen()]).expect_err("it is another one");
         assert!(error.to_string().contains("ListenStream"), "{error}");
-        assert!(passed(&path, Vec::new()).expect("none").is_none());
+        assert!(activated_listener(&path, Vec::new()).expect("none").is_none());
     }
 
     #[tokio::test]
-    async fn a_stale_socket_is_replaced_and_anything_else_is_not() {
+    async fn only_stale_socket_is_replaced() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("deep/er/s.sock");
         drop(bind(&path, SocketOwner::default()).await.expect("bound"));
         assert!(path.exists(), "a dropped listener leaves its file");
-        let living = bind(&path, SocketOwner::default()).await.expect("bound again");
+        let live = bind(&path, SocketOwner::default()).await.expect("bound again");
         assert!(matches!(bind(&path, SocketOwner::default()).await, Err(BindError::Taken(_))));
-        drop(living);
+        drop(live);
         let file = dir.path().join("file");
         fs::write(&file, "precious").expect("written");
         assert!(matches!(bind(&file, SocketOwner::default()).await, Err(BindError::NotASocket(_))));

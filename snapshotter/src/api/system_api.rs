@@ -46,7 +46,7 @@ pub fn system(sources: Sources) -> Router {
         .route("/api/v1/daemons", get(show_daemons))
         .route("/api/v1/daemons/upgrade", put(upgrade))
         .route("/v1/metrics", get(show_metrics))
-        .fallback(async |uri: Uri| refuse(&uri))
+        .fallback(async |uri: Uri| unknown_route(&uri))
         .with_state(sources)
 }
 
@@ -66,7 +66,7 @@ async fn show_backend(
     Query(query): Query<BTreeMap<String, String>>,
 ) -> Response {
     let mountpoint = query.get("mountpoint").cloned().unwrap_or_default();
-    about_image(daemons.backend(id, mountpoint).await)
+    image_response(daemons.backend(id, mountpoint).await)
 }
 
 #[derive(Deserialize)]
@@ -79,7 +79,7 @@ async fn show_alternatives(
     Path(id): Path<String>,
     Query(query): Query<AlternativesQuery>,
 ) -> Response {
-    about_image(daemons.alternatives(id, query.mountpoint).await)
+    image_response(daemons.alternatives(id, query.mountpoint).await)
 }
 
 #[derive(Deserialize)]
@@ -94,37 +94,37 @@ async fn show_credential(
     Path(id): Path<String>,
     Query(query): Query<CredentialQuery>,
 ) -> Response {
-    about_image(daemons.credential(id, query.mountpoint, query.repository, query.refused).await)
+    image_response(daemons.credential(id, query.mountpoint, query.repository, query.refused).await)
 }
 
-fn about_image(answer: Result<Option<Value>, SnapshotError>) -> Response {
-    match answer {
+fn image_response(result: Result<Option<Value>, SnapshotError>) -> Response {
+    match result {
         Ok(Some(section)) => axum::Json(section).into_response(),
-        Ok(None) => problem(StatusCode::NOT_FOUND, "this daemon serves no such image"),
-        Err(error) => problem(StatusCode::INTERNAL_SERVER_ERROR, &error.full_text()),
+        Ok(None) => error_response(StatusCode::NOT_FOUND, "this daemon serves no such image"),
+        Err(error) => error_response(StatusCode::INTERNAL_SERVER_ERROR, &error.full_text()),
     }
 }
 
 /// The body of an upgrade request, in upstream's format.
 #[derive(Debug, Deserialize)]
-struct Upgrade {
+struct UpgradeRequest {
     nydusd_path: PathBuf,
 }
 
 /// Responds with an empty body once all daemons are replaced.
 async fn upgrade(State(sources): State<Sources>, body: Bytes) -> Response {
-    let wanted: Upgrade = match nydus_registry::text::from_json(&body) {
-        Ok(wanted) => wanted,
+    let request: UpgradeRequest = match nydus_registry::text::from_json(&body) {
+        Ok(request) => request,
         Err(error) => {
-            return problem(
+            return error_response(
                 StatusCode::BAD_REQUEST,
                 &format!("invalid body, expected {{\"nydusd_path\": PATH}}: {error}"),
             );
         }
     };
-    match sources.daemons.upgrade(&wanted.nydusd_path).await {
+    match sources.daemons.upgrade(&request.nydusd_path).await {
         Ok(()) => StatusCode::OK.into_response(),
-        Err(error) => problem(StatusCode::INTERNAL_SERVER_ERROR, &error),
+        Err(error) => error_response(StatusCode::INTERNAL_SERVER_ERROR, &error),
     }
 }
 
@@ -143,7 +143,7 @@ async fn show_daemons(State(sources): State<Sources>) -> Response {
     let list = tokio::task::spawn_blocking(move || daemons(&sources)).await;
     match list {
         Ok(list) => axum::Json(list).into_response(),
-        Err(error) => problem(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
+        Err(error) => error_response(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
     }
 }
 
@@ -180,14 +180,14 @@ fn daemons(sources: &Sources) -> Value {
     sources.daemons.report().into_iter().map(describe).collect()
 }
 
-fn refuse(uri: &Uri) -> Response {
+fn unknown_route(uri: &Uri) -> Response {
     let known = uri.path().starts_with("/api/v1/daemons") || uri.path() == "/api/v1/prefetch";
     if known {
-        return problem(StatusCode::NOT_IMPLEMENTED, "this call is not supported yet");
+        return error_response(StatusCode::NOT_IMPLEMENTED, "this call is not supported yet");
     }
-    problem(StatusCode::NOT_FOUND, "unknown route; GET /api/v1/daemons lists the daemons")
+    error_response(StatusCode::NOT_FOUND, "unknown route; GET /api/v1/daemons lists the daemons")
 }
 
-fn problem(status: StatusCode, message: &str) -> Response {
+fn error_response(status: StatusCode, message: &str) -> Response {
     (status, axum::Json(json!({ "code": "Unknown", "message": message }))).into_response()
 }

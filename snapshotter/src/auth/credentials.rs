@@ -14,11 +14,11 @@ use nydus_registry::credentials::{Credential, IDENTITY};
 use crate::labels::PullSecret;
 
 /// How long a mount waits for a credential helper or provider.
-pub(super) const PATIENCE: Duration = Duration::from_secs(1);
+pub(super) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A credential in one of the two forms that nydusd accepts.
 #[derive(Clone, PartialEq, Eq)]
-pub enum Found {
+pub enum ResolvedCredential {
     /// Basic authentication.
     Basic {
         /// The user name.
@@ -30,7 +30,7 @@ pub enum Found {
     Token(String),
 }
 
-impl std::fmt::Debug for Found {
+impl std::fmt::Debug for ResolvedCredential {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::Basic { .. } => "Basic(..)",
@@ -39,7 +39,7 @@ impl std::fmt::Debug for Found {
     }
 }
 
-impl From<&PullSecret> for Found {
+impl From<&PullSecret> for ResolvedCredential {
     fn from(PullSecret { user, secret }: &PullSecret) -> Self {
         if user.is_empty() {
             Self::Token(secret.clone())
@@ -50,8 +50,8 @@ impl From<&PullSecret> for Found {
 }
 
 /// Returns the credential for `registry`, a host as written in image references. May block on a credential helper.
-pub fn find(from_labels: Option<&PullSecret>, registry: &str) -> Option<Found> {
-    let found = from_labels.map(Found::from).or_else(|| from_docker(registry));
+pub fn find(from_labels: Option<&PullSecret>, registry: &str) -> Option<ResolvedCredential> {
+    let found = from_labels.map(ResolvedCredential::from).or_else(|| from_docker(registry));
     if found.is_none() {
         tracing::warn!(
             registry,
@@ -62,16 +62,16 @@ pub fn find(from_labels: Option<&PullSecret>, registry: &str) -> Option<Found> {
 }
 
 /// Resolves the credential for a mount. The result of a slow helper is left to [`find_other`].
-pub(crate) fn find_soon(from_labels: Option<&PullSecret>, registry: &str) -> Option<Found> {
-    from_labels.map(Found::from).or_else(|| soon(registry, PATIENCE, from_docker))
+pub(crate) fn find_for_mount(from_labels: Option<&PullSecret>, registry: &str) -> Option<ResolvedCredential> {
+    from_labels.map(ResolvedCredential::from).or_else(|| lookup_with_timeout(registry, LOOKUP_TIMEOUT, from_docker))
 }
 
 /// Runs a lookup for `registry` with a timeout. Returns `None` at once while an earlier lookup is overdue.
-pub(super) fn soon(
+pub(super) fn lookup_with_timeout(
     registry: &str,
-    patience: Duration,
-    ask: impl FnOnce(&str) -> Option<Found> + Send + 'static,
-) -> Option<Found> {
+    timeout: Duration,
+    lookup: impl FnOnce(&str) -> Option<ResolvedCredential> + Send + 'static,
+) -> Option<ResolvedCredential> {
     static OVERDUE: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     fn overdue() -> MutexGuard<'static, BTreeSet<String>> {
         OVERDUE.lock().unwrap_or_else(PoisonError::into_inner)
@@ -79,21 +79,21 @@ pub(super) fn soon(
     if overdue().contains(registry) {
         return None;
     }
-    let (tell, told) = mpsc::channel();
-    let (name, over) = (registry.to_owned(), Arc::new(AtomicBool::new(false)));
-    let ended = over.clone();
+    let (sender, receiver) = mpsc::channel();
+    let (name, done) = (registry.to_owned(), Arc::new(AtomicBool::new(false)));
+    let done_flag = done.clone();
     std::thread::spawn(move || {
-        let found = ask(&name);
+        let found = lookup(&name);
         let mut overdue = overdue();
-        ended.store(true, Ordering::Relaxed);
+        done_flag.store(true, Ordering::Relaxed);
         overdue.remove(&name);
         drop(overdue);
         // The receiver is gone after a timeout.
-        drop(tell.send(found));
+        drop(sender.send(found));
     });
-    told.recv_timeout(patience).unwrap_or_else(|_| {
+    receiver.recv_timeout(timeout).unwrap_or_else(|_| {
         let mut overdue = overdue();
-        if !over.load(Ordering::Relaxed) {
+        if !done.load(Ordering::Relaxed) {
             tracing::warn!(
                 registry,
                 "credential helper timed out; mounting without its credential, and retrying it if the registry \
@@ -108,17 +108,19 @@ pub(super) fn soon(
 /// Returns the first credential that is not in `refused`: from `pulls` in order, then from Docker's current configuration.
 ///
 /// May block on a credential helper.
-pub fn find_other(pulls: &[PullSecret], registry: &str, refused: &[Found]) -> Option<Found> {
-    let fresh = |found: &Found| !refused.contains(found);
-    pulls.iter().map(Found::from).find(fresh).or_else(|| from_docker(registry).filter(fresh))
+pub fn find_other(pulls: &[PullSecret], registry: &str, refused: &[ResolvedCredential]) -> Option<ResolvedCredential> {
+    let fresh = |found: &ResolvedCredential| !refused.contains(found);
+    pulls.iter().map(ResolvedCredential::from).find(fresh).or_else(|| from_docker(registry).filter(fresh))
 }
 
-fn from_docker(registry: &str) -> Option<Found> {
+fn from_docker(registry: &str) -> Option<ResolvedCredential> {
     match Credential::from_docker_config(registry) {
-        Ok(Credential::Basic { user, password }) => return Some(Found::Basic { user, password }),
-        Ok(Credential::Bearer(token)) => return Some(Found::Token(token)),
+        Ok(Credential::Basic { user, password }) => return Some(ResolvedCredential::Basic { user, password }),
+        Ok(Credential::Bearer(token)) => return Some(ResolvedCredential::Token(token)),
         // nydusd exchanges it for access tokens.
-        Ok(Credential::Identity(token)) => return Some(Found::Basic { user: IDENTITY.to_owned(), password: token }),
+        Ok(Credential::Identity(token)) => {
+            return Some(ResolvedCredential::Basic { user: IDENTITY.to_owned(), password: token });
+        }
         Ok(Credential::Anonymous) => {}
         Err(error) => tracing::warn!(registry, %error, "cannot read credentials from Docker's configuration"),
     }
@@ -134,37 +136,37 @@ mod tests {
     }
 
     #[test]
-    fn labels_win_and_a_secret_without_a_name_is_a_token() {
-        let want = Found::Basic { user: "me".into(), password: "s".into() };
-        assert_eq!(find(Some(&named("s")), "r.example"), Some(want));
+    fn labels_give_password_or_token() {
+        let expected = ResolvedCredential::Basic { user: "me".into(), password: "s".into() };
+        assert_eq!(find(Some(&named("s")), "r.example"), Some(expected));
         let token = PullSecret { user: String::new(), secret: "t".into() };
-        assert_eq!(find(Some(&token), "r.example"), Some(Found::Token("t".into())));
+        assert_eq!(find(Some(&token), "r.example"), Some(ResolvedCredential::Token("t".into())));
     }
 
     #[test]
-    fn a_helper_that_hangs_is_waited_for_by_one_mount_and_for_a_moment() {
-        static GO_ON: Mutex<()> = Mutex::new(());
-        fn hangs(_: &str) -> Option<Found> {
-            drop(GO_ON.lock());
-            Some(Found::Token("late".into()))
+    fn hung_helper_delays_one_mount() {
+        static RELEASE: Mutex<()> = Mutex::new(());
+        fn hangs(_: &str) -> Option<ResolvedCredential> {
+            drop(RELEASE.lock());
+            Some(ResolvedCredential::Token("late".into()))
         }
-        let quick: fn(&str) -> Option<Found> = |_| Some(Found::Token("t".into()));
+        let quick: fn(&str) -> Option<ResolvedCredential> = |_| Some(ResolvedCredential::Token("t".into()));
         let forever = Duration::from_secs(600);
-        let hanging = GO_ON.lock().expect("nobody panics");
-        assert_eq!(soon("hangs.example", Duration::from_millis(10), hangs), None);
-        assert_eq!(soon("hangs.example", forever, hangs), None, "the next one does not wait at all");
-        assert_eq!(soon("other.example", forever, quick), quick(""));
+        let hanging = RELEASE.lock().expect("not poisoned");
+        assert_eq!(lookup_with_timeout("hangs.example", Duration::from_millis(10), hangs), None);
+        assert_eq!(lookup_with_timeout("hangs.example", forever, hangs), None, "the next one does not wait at all");
+        assert_eq!(lookup_with_timeout("other.example", forever, quick), quick(""));
         drop(hanging);
         // After the helper has exited, lookups run again.
-        while soon("hangs.example", forever, quick).is_none() {
+        while lookup_with_timeout("hangs.example", forever, quick).is_none() {
             std::thread::yield_now();
         }
     }
 
     #[test]
-    fn what_was_refused_is_not_found_again() {
+    fn rejected_credentials_are_skipped() {
         let pulls = [named("new"), named("old")];
-        let [new, old] = [Found::from(&pulls[0]), Found::from(&pulls[1])];
+        let [new, old] = [ResolvedCredential::from(&pulls[0]), ResolvedCredential::from(&pulls[1])];
         assert_eq!(find_other(&pulls, "r.invalid", &[]), Some(new.clone()));
         assert_eq!(find_other(&pulls, "r.invalid", std::slice::from_ref(&new)), Some(old.clone()));
         assert_eq!(find_other(&pulls, "r.invalid", &[new, old]), None);

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 
 use nydus_registry::registry::Reference;
 
-use crate::auth::credentials::{Found, PATIENCE, soon};
+use crate::auth::credentials::{LOOKUP_TIMEOUT, ResolvedCredential, lookup_with_timeout};
 use crate::auth::providers::Providers;
 use crate::labels::PullSecret;
 
@@ -24,14 +24,14 @@ impl Keychain {
     }
 
     /// Returns the credential providers' result for an image. Blocks while they run.
-    pub fn provided(&self, image: &Reference) -> Option<Found> {
+    pub fn provided(&self, image: &Reference) -> Option<ResolvedCredential> {
         self.1.as_ref()?.find(&format!("{}/{}", image.registry(), image.repository()))
     }
 
     /// Like [`Self::provided`], but waits only as long as a mount may.
-    pub(crate) fn provided_soon(&self, image: &Reference) -> Option<Found> {
+    pub(crate) fn provided_for_mount(&self, image: &Reference) -> Option<ResolvedCredential> {
         let (keychain, owned) = (self.clone(), image.clone());
-        soon(image.registry(), PATIENCE, move |_: &str| keychain.provided(&owned))
+        lookup_with_timeout(image.registry(), LOOKUP_TIMEOUT, move |_: &str| keychain.provided(&owned))
     }
 
     /// Stores a secret, and replaces the previous one of the repository.
@@ -45,7 +45,7 @@ impl Keychain {
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<(String, String), PullSecret>> {
-        self.0.lock().expect("no code panics while it holds this lock")
+        self.0.lock().expect("not poisoned")
     }
 }
 
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_repository_has_its_latest_secret_however_the_image_is_written() {
+    fn repository_keeps_latest_secret() {
         let reference = |text: &str| text.parse::<Reference>().expect("a reference");
         let secret = |text: &str| PullSecret { user: "u".into(), secret: text.into() };
         let keychain = Keychain::default();

@@ -12,11 +12,11 @@ use std::time::{Duration, Instant};
 use nydus_registry::{input, text};
 use serde::Deserialize;
 
-use crate::auth::credentials::Found;
+use crate::auth::credentials::ResolvedCredential;
 
 /// The limit for one provider, which calls a cloud API while a read waits.
-const LIMIT: Duration = Duration::from_secs(10);
-const API: &str = "credentialprovider.kubelet.k8s.io/v1";
+const RUN_TIMEOUT: Duration = Duration::from_secs(10);
+const API_VERSION: &str = "credentialprovider.kubelet.k8s.io/v1";
 
 /// The providers cannot be loaded. The message completes "reading kubelet's credential providers".
 #[derive(Debug, thiserror::Error)]
@@ -41,7 +41,7 @@ pub enum ProvidersError {
 
 /// `CredentialProviderConfig`, the file of kubelet's `--image-credential-provider-config`.
 #[derive(Debug, Deserialize)]
-struct File {
+struct ProviderConfig {
     #[serde(default)]
     providers: Vec<Provider>,
 }
@@ -68,31 +68,31 @@ struct Variable {
 /// `CredentialProviderResponse`.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Answer {
+struct ProviderResponse {
     #[serde(default)]
     cache_key_type: String,
     #[serde(default)]
     cache_duration: Option<String>,
     #[serde(default)]
-    auth: Option<BTreeMap<String, Account>>,
+    auth: Option<BTreeMap<String, AuthConfig>>,
 }
 
 #[derive(Clone, Deserialize)]
-struct Account {
+struct AuthConfig {
     username: String,
     password: String,
 }
 
-struct Kept {
-    accounts: BTreeMap<String, Account>,
-    until: Instant,
+struct CacheEntry {
+    accounts: BTreeMap<String, AuthConfig>,
+    expires: Instant,
 }
 
 /// The providers of this node.
 pub struct Providers {
     all: Vec<Provider>,
     programs: PathBuf,
-    kept: Mutex<HashMap<(usize, String), Kept>>,
+    cache: Mutex<HashMap<(usize, String), CacheEntry>>,
 }
 
 impl std::fmt::Debug for Providers {
@@ -107,95 +107,95 @@ impl Providers {
     /// # Errors
     /// If the file is unreadable or invalid.
     pub fn load(file: &Path, programs: &Path) -> Result<Self, ProvidersError> {
-        let odd = |why: String| ProvidersError::Odd { path: file.to_owned(), why };
+        let invalid = |why: String| ProvidersError::Odd { path: file.to_owned(), why };
         let text = input::read_text(file, input::MAX_CONFIG)
             .map_err(|source| ProvidersError::Read { path: file.to_owned(), source })?;
-        let read: File = serde_saphyr::from_str(&text).map_err(|error| odd(without_content(&error)))?;
+        let read: ProviderConfig = serde_saphyr::from_str(&text).map_err(|error| invalid(without_content(&error)))?;
         if read.providers.is_empty() {
-            return Err(odd("`providers` is empty".to_owned()));
+            return Err(invalid("`providers` is empty".to_owned()));
         }
         for provider in &read.providers {
             let Provider { name, api_version, match_images, default_cache_duration, .. } = provider;
             if name.is_empty() || name == "." || name == ".." || name.contains([' ', '/', '\\']) {
-                return Err(odd(format!("invalid provider name `{name}`: use a file name without a path")));
+                return Err(invalid(format!("invalid provider name `{name}`: use a file name without a path")));
             }
-            if api_version != API {
-                return Err(odd(format!("provider {name} uses `{api_version}`: only {API} is supported")));
+            if api_version != API_VERSION {
+                return Err(invalid(format!("provider {name} uses `{api_version}`: only {API_VERSION} is supported")));
             }
             if match_images.is_empty() || match_images.iter().any(String::is_empty) {
-                return Err(odd(format!("`matchImages` of provider {name} is empty")));
+                return Err(invalid(format!("`matchImages` of provider {name} is empty")));
             }
-            if duration(default_cache_duration).is_none() {
+            if parse_duration(default_cache_duration).is_none() {
                 let why =
                     format!("`defaultCacheDuration` of provider {name} is `{default_cache_duration}`: write 12h or 0s");
-                return Err(odd(why));
+                return Err(invalid(why));
             }
         }
-        Ok(Self { all: read.providers, programs: programs.to_owned(), kept: Mutex::default() })
+        Ok(Self { all: read.providers, programs: programs.to_owned(), cache: Mutex::default() })
     }
 
     /// Returns the credential for an image, `host/repository` with an optional suffix. Blocks while providers run.
-    pub fn find(&self, image: &str) -> Option<Found> {
+    pub fn find(&self, image: &str) -> Option<ResolvedCredential> {
         let mut accounts = BTreeMap::new();
-        for (number, provider) in self.all.iter().enumerate() {
-            if provider.match_images.iter().any(|pattern| fits(pattern, image)) {
+        for (index, provider) in self.all.iter().enumerate() {
+            if provider.match_images.iter().any(|pattern| matches_image(pattern, image)) {
                 // For the same pattern, the first provider wins.
-                for (pattern, account) in self.accounts(number, provider, image) {
+                for (pattern, account) in self.accounts(index, provider, image) {
                     accounts.entry(pattern).or_insert(account);
                 }
             }
         }
         // In reverse order, a longer and more specific pattern comes first.
-        let best = accounts.into_iter().rev().find(|(pattern, _)| fits(pattern, image));
-        best.map(|(_, Account { username, password })| Found::Basic { user: username, password })
+        let best = accounts.into_iter().rev().find(|(pattern, _)| matches_image(pattern, image));
+        best.map(|(_, AuthConfig { username, password })| ResolvedCredential::Basic { user: username, password })
     }
 
-    fn kept(&self) -> MutexGuard<'_, HashMap<(usize, String), Kept>> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    fn cache(&self) -> MutexGuard<'_, HashMap<(usize, String), CacheEntry>> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn accounts(&self, number: usize, provider: &Provider, image: &str) -> BTreeMap<String, Account> {
+    fn accounts(&self, index: usize, provider: &Provider, image: &str) -> BTreeMap<String, AuthConfig> {
         let registry = image.split('/').next().unwrap_or_default();
         {
-            let mut kept = self.kept();
-            kept.retain(|_, kept| Instant::now() < kept.until);
+            let mut cache = self.cache();
+            cache.retain(|_, cache| Instant::now() < cache.expires);
             for key in [image, registry, ""] {
-                if let Some(kept) = kept.get(&(number, key.to_owned())) {
-                    return kept.accounts.clone();
+                if let Some(cache) = cache.get(&(index, key.to_owned())) {
+                    return cache.accounts.clone();
                 }
             }
         }
-        let answer = match run(provider, &self.programs.join(&provider.name), image) {
-            Ok(answer) => answer,
+        let response = match run(provider, &self.programs.join(&provider.name), image) {
+            Ok(response) => response,
             Err(why) => {
                 tracing::warn!(provider = provider.name, image, why, "kubelet credential provider failed");
                 return BTreeMap::new();
             }
         };
-        let accounts = answer.auth.unwrap_or_default();
-        let lasts = answer.cache_duration.as_deref().and_then(duration);
-        let lasts = lasts.or_else(|| duration(&provider.default_cache_duration)).unwrap_or_default();
-        let key = match answer.cache_key_type.as_str() {
+        let accounts = response.auth.unwrap_or_default();
+        let ttl = response.cache_duration.as_deref().and_then(parse_duration);
+        let ttl = ttl.or_else(|| parse_duration(&provider.default_cache_duration)).unwrap_or_default();
+        let key = match response.cache_key_type.as_str() {
             "Image" => image,
             "Registry" => registry,
             "Global" => "",
             _ => return accounts,
         };
-        if !accounts.is_empty() && !lasts.is_zero() {
-            let kept = Kept { accounts: accounts.clone(), until: Instant::now() + lasts };
-            self.kept().insert((number, key.to_owned()), kept);
+        if !accounts.is_empty() && !ttl.is_zero() {
+            let cache = CacheEntry { accounts: accounts.clone(), expires: Instant::now() + ttl };
+            self.cache().insert((index, key.to_owned()), cache);
         }
         accounts
     }
 }
 
 /// Runs a provider for an image.
-fn run(provider: &Provider, program: &Path, image: &str) -> Result<Answer, String> {
+fn run(provider: &Provider, program: &Path, image: &str) -> Result<ProviderResponse, String> {
     let mut command = Command::new(program);
     command.args(provider.args.iter().flatten());
     command.envs(provider.env.iter().flatten().map(|Variable { name, value }| (name, value)));
-    let request = serde_json::json!({ "apiVersion": API, "kind": "CredentialProviderRequest", "image": image });
-    let output = input::run(&mut command, request.to_string().as_bytes(), LIMIT);
+    let request = serde_json::json!({ "apiVersion": API_VERSION, "kind": "CredentialProviderRequest", "image": image });
+    let output = input::run(&mut command, request.to_string().as_bytes(), RUN_TIMEOUT);
     let output = output.map_err(|error| format!("{}: {error}", program.display()))?;
     if !output.status.success() {
         return Err(format!("it exited with {}", output.status));
@@ -216,11 +216,12 @@ fn without_content(error: &serde_saphyr::Error) -> String {
 }
 
 /// Whether a pattern matches an image: `*` matches within one label of the host, the port must be equal, and the path is a prefix.
-fn fits(pattern: &str, image: &str) -> bool {
+fn matches_image(pattern: &str, image: &str) -> bool {
     let split = |text: &str| -> (String, Option<String>, String) {
         let text = text.split_once("://").map_or(text, |(_, rest)| rest);
-        let (place, path) = text.split_once('/').unwrap_or((text, ""));
-        let (host, port) = place.split_once(':').map_or((place, None), |(host, port)| (host, Some(port.to_owned())));
+        let (authority, path) = text.split_once('/').unwrap_or((text, ""));
+        let (host, port) =
+            authority.split_once(':').map_or((authority, None), |(host, port)| (host, Some(port.to_owned())));
         (host.to_ascii_lowercase(), port, path.to_owned())
     };
     let ((host, port, path), (wanted, at, repository)) = (split(pattern), split(image));
@@ -238,15 +239,15 @@ fn glob(pattern: &str, word: &str) -> bool {
 }
 
 /// Reads a length of time as Go writes it: `1h30m`, `0s`, `0`.
-fn duration(text: &str) -> Option<Duration> {
+fn parse_duration(text: &str) -> Option<Duration> {
     let mut rest = text.trim();
     if rest == "0" {
         return Some(Duration::ZERO);
     }
     let mut all = None::<f64>;
     while !rest.is_empty() {
-        let number = rest.find(|character: char| !character.is_ascii_digit() && character != '.')?;
-        let (digits, after) = rest.split_at(number);
+        let index = rest.find(|character: char| !character.is_ascii_digit() && character != '.')?;
+        let (digits, after) = rest.split_at(index);
         let unit = after.find(|character: char| character.is_ascii_digit()).unwrap_or(after.len());
         let (unit, after) = after.split_at(unit);
         let seconds = match unit {
@@ -269,7 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_cover_what_they_cover_for_kubelet() {
+    fn patterns_match_like_kubelet() {
         for (pattern, image, covers) in [
             ("*.dkr.ecr.*.amazonaws.com", "1234.dkr.ecr.eu-west-1.amazonaws.com/app:1", true),
             ("*.dkr.ecr.*.amazonaws.com", "1234.dkr.ecr.amazonaws.com/app:1", false),
@@ -280,23 +281,23 @@ mod tests {
             ("r.example/team", "r.example/other/app", false),
             ("r.example", "r.example:5000/app", false),
         ] {
-            assert_eq!(fits(pattern, image), covers, "{pattern} {image}");
+            assert_eq!(matches_image(pattern, image), covers, "{pattern} {image}");
         }
     }
 
     #[test]
-    fn times_are_those_of_go() {
+    fn go_durations_parse() {
         for (text, seconds) in [("12h", Some(43_200.0)), ("1h30m", Some(5400.0)), ("1.5s", Some(1.5)), ("0", Some(0.0))]
         {
-            assert_eq!(duration(text).map(|time| time.as_secs_f64()), seconds, "{text}");
+            assert_eq!(parse_duration(text).map(|time| time.as_secs_f64()), seconds, "{text}");
         }
         for bad in ["", "12", "h", "5 days", "-1s"] {
-            assert_eq!(duration(bad), None, "{bad}");
+            assert_eq!(parse_duration(bad), None, "{bad}");
         }
     }
 
     #[test]
-    fn a_program_is_asked_as_kubelet_asks_it_and_its_answer_is_kept() {
+    fn provider_runs_and_response_is_cached() {
         let dir = tempfile::tempdir().expect("a directory");
         let (file, program) = (dir.path().join("config.yaml"), dir.path().join("cloud"));
         let text = "apiVersion: kubelet.config.k8s.io/v1\nkind: CredentialProviderConfig\nproviders:\n  # The cloud's.\n  - name: cloud\n    matchImages: [\"*.cloud.example\"]\n    defaultCacheDuration: \"12h\"\n    apiVersion: credentialprovider.kubelet.k8s.io/v1\n    args:\n      - get\n    env:\n      - {name: WHO, value: me}\n";
@@ -307,9 +308,9 @@ mod tests {
             dir.path().display()
         );
         std::fs::write(&program, script).expect("written");
-        std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).expect("made a program");
+        std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).expect("made executable");
         let providers = Providers::load(&file, dir.path()).expect("good");
-        let wanted = Some(Found::Basic { user: "get-me".into(), password: "p".into() });
+        let wanted = Some(ResolvedCredential::Basic { user: "get-me".into(), password: "p".into() });
         assert_eq!(providers.find("r.cloud.example/app"), wanted);
         assert_eq!(providers.find("r.cloud.example/other"), wanted);
         assert_eq!(providers.find("else.example/app"), None);

@@ -12,10 +12,10 @@ use anyhow::{Context, Result, bail};
 use nix::mount::{MsFlags, mount};
 
 /// Prefixes of the options that the kernel must not see.
-const FOR_VIRTUAL_MACHINES: [&str; 2] = ["extraoption=", "io.katacontainers."];
+const VM_OPTION_PREFIXES: [&str; 2] = ["extraoption=", "io.katacontainers."];
 
 /// The kernel's limit for mount options, including the final NUL.
-const PAGE: usize = 4096;
+const PAGE_SIZE: usize = 4096;
 
 #[expect(clippy::print_stderr, reason = "mount.fuse shows what its helpers print")]
 fn main() -> ExitCode {
@@ -31,7 +31,7 @@ fn main() -> ExitCode {
 fn run(args: impl Iterator<Item = OsString>) -> Result<()> {
     let Request { source, target, options } = Request::parse(args)?;
     let target = std::path::absolute(&target).with_context(|| format!("finding {}", target.display()))?;
-    let Options { flags, data, directory } = Options::read(&options)?;
+    let Options { flags, data, directory } = Options::parse(&options)?;
     if let Some(directory) = &directory {
         std::env::set_current_dir(directory)
             .with_context(|| format!("changing to directory {}", directory.display()))?;
@@ -50,7 +50,7 @@ struct Request {
 impl Request {
     fn parse(args: impl Iterator<Item = OsString>) -> Result<Self> {
         let usage = "usage: nydus-overlayfs overlay TARGET -o OPTIONS";
-        let (mut places, mut options) = (Vec::new(), Vec::new());
+        let (mut positional, mut options) = (Vec::new(), Vec::new());
         let mut args = args;
         while let Some(arg) = args.next() {
             match arg.to_str() {
@@ -63,10 +63,10 @@ impl Request {
                 // mount(8) passes these to its helpers; they have no effect here.
                 Some("-n" | "-s" | "-v" | "-f") => {}
                 Some(flag) if flag.starts_with('-') => bail!("unknown flag {flag}; {usage}"),
-                _ => places.push(arg),
+                _ => positional.push(arg),
             }
         }
-        let [source, target] = <[OsString; 2]>::try_from(places).ok().context(usage)?;
+        let [source, target] = <[OsString; 2]>::try_from(positional).ok().context(usage)?;
         let source = source.into_string().ok().context("the source is not UTF-8")?;
         if options.is_empty() {
             bail!("an overlay needs -o lowerdir=...; {usage}");
@@ -85,11 +85,11 @@ struct Options {
 }
 
 impl Options {
-    fn read(text: &str) -> Result<Self> {
+    fn parse(text: &str) -> Result<Self> {
         let mut flags = MsFlags::empty();
         let mut data = Vec::new();
         for option in text.split(',').filter(|option| !option.is_empty()) {
-            if FOR_VIRTUAL_MACHINES.iter().any(|prefix| option.starts_with(prefix)) {
+            if VM_OPTION_PREFIXES.iter().any(|prefix| option.starts_with(prefix)) {
                 continue;
             }
             match flag(option) {
@@ -102,15 +102,15 @@ impl Options {
             bail!("the options name no lowerdir: {text}");
         }
         let joined = data.join(",");
-        if joined.len() < PAGE {
+        if joined.len() < PAGE_SIZE {
             return Ok(Self { flags, data: joined, directory: None });
         }
         let (data, directory) = relative(data);
-        if data.len() >= PAGE {
+        if data.len() >= PAGE_SIZE {
             bail!(
                 "the options take {} bytes, and the kernel reads {}: this image has too many layers",
                 data.len(),
-                PAGE - 1
+                PAGE_SIZE - 1
             );
         }
         Ok(Self { flags, data, directory })
@@ -182,10 +182,10 @@ mod tests {
     }
 
     #[test]
-    fn the_helpers_command_line_is_understood() {
+    fn helper_arguments_parse() {
         let got = request(&["overlay", "/t", "-n", "-o", "ro,lowerdir=/a", "-o", "x=y"]).expect("valid");
-        let want = Request { source: "overlay".into(), target: "/t".into(), options: "ro,lowerdir=/a,x=y".into() };
-        assert_eq!(got, want);
+        let expected = Request { source: "overlay".into(), target: "/t".into(), options: "ro,lowerdir=/a,x=y".into() };
+        assert_eq!(got, expected);
         for bad in
             [&["overlay"][..], &["overlay", "/t"], &["overlay", "/t", "-o"], &["a", "b", "c", "-o", "x"], &["-z"]]
         {
@@ -194,27 +194,27 @@ mod tests {
     }
 
     #[test]
-    fn options_of_virtual_machines_do_not_reach_the_kernel() {
-        let options = Options::read(
+    fn vm_options_are_dropped() {
+        let options = Options::parse(
             "rw,nosuid,ro,workdir=/w,upperdir=/u,lowerdir=/a:/b,extraoption=eyJ4IjoxfQ==,io.katacontainers.volume=eyJ9,index=off",
         )
         .expect("valid");
         assert_eq!(options.data, "workdir=/w,upperdir=/u,lowerdir=/a:/b,index=off");
         assert_eq!(options.flags, MsFlags::MS_NOSUID | MsFlags::MS_RDONLY);
         assert_eq!(options.directory, None);
-        Options::read("ro,extraoption=x").expect_err("nothing to mount");
+        Options::parse("ro,extraoption=x").expect_err("nothing to mount");
     }
 
     #[test]
-    fn a_long_list_is_named_from_where_it_is() {
+    fn long_lowerdir_becomes_relative() {
         let lowers: Vec<String> =
             (0..100).map(|layer| format!("/var/lib/somewhere/far/away/indeed/snapshots/{layer}/fs")).collect();
         let text = format!("upperdir=/u,lowerdir={}:/var/lib/somewhere/far/away/indeed/mnt/7", lowers.join(":"));
-        let options = Options::read(&text).expect("fits when shortened");
+        let options = Options::parse(&text).expect("fits when shortened");
         assert_eq!(options.directory, Some("/var/lib/somewhere/far/away/indeed".into()));
         assert!(options.data.starts_with("upperdir=/u,lowerdir=snapshots/0/fs:snapshots/1/fs:"));
         assert!(options.data.ends_with(":mnt/7"));
         let apart = format!("lowerdir={}:/elsewhere", lowers.join(":"));
-        Options::read(&apart).expect_err("a truncated list would be mounted with layers missing");
+        Options::parse(&apart).expect_err("a truncated list would be mounted with layers missing");
     }
 }

@@ -14,44 +14,44 @@ enum Type {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Use {
-    Followed,
+enum Support {
+    Supported,
     /// Has no effect; setting it logs a warning with this reason.
     Ignored(&'static str),
     /// Setting it is an error, because ignoring it would not give the requested behavior.
-    Refused(&'static str),
+    Rejected(&'static str),
 }
 
+use Support::{Ignored, Rejected, Supported};
 use Type::{Amount, Bool, Int, Text};
-use Use::{Followed, Ignored, Refused};
 
-const LATER: &str = "it is not supported yet and has no effect";
+const UNSUPPORTED: &str = "it is not supported yet and has no effect";
 const ROTATION: &str = "this log is not rotated by the program: use logrotate or log_to_stdout";
 const NO_VM: &str = "mounts for virtual machines are not supported yet: set it to false";
 
-const KEYS: &[(&str, Type, Use)] = &[
-    ("version", Int, Followed),
-    ("root", Text, Followed),
-    ("address", Text, Followed),
-    ("uid", Int, Followed),
-    ("gid", Int, Followed),
-    ("daemon_mode", Text, Followed),
-    ("cleanup_on_close", Bool, Followed),
-    ("containerd.address", Text, Followed),
-    ("system.enable", Bool, Followed),
-    ("system.address", Text, Followed),
-    ("system.uid", Int, Followed),
-    ("system.gid", Int, Followed),
-    ("system.debug.daemon_cpu_profile_duration_secs", Int, Ignored(LATER)),
-    ("system.debug.pprof_address", Text, Ignored(LATER)),
-    ("daemon.nydusd_config", Text, Followed),
-    ("daemon.nydusd_path", Text, Followed),
-    ("daemon.nydusimage_path", Text, Followed),
-    ("daemon.fs_driver", Text, Followed),
-    ("daemon.recover_policy", Text, Followed),
-    ("daemon.threads_number", Int, Followed),
-    ("daemon.log_rotation_size", Int, Followed),
-    ("daemon.failover_policy", Text, Ignored(LATER)),
+const KEYS: &[(&str, Type, Support)] = &[
+    ("version", Int, Supported),
+    ("root", Text, Supported),
+    ("address", Text, Supported),
+    ("uid", Int, Supported),
+    ("gid", Int, Supported),
+    ("daemon_mode", Text, Supported),
+    ("cleanup_on_close", Bool, Supported),
+    ("containerd.address", Text, Supported),
+    ("system.enable", Bool, Supported),
+    ("system.address", Text, Supported),
+    ("system.uid", Int, Supported),
+    ("system.gid", Int, Supported),
+    ("system.debug.daemon_cpu_profile_duration_secs", Int, Ignored(UNSUPPORTED)),
+    ("system.debug.pprof_address", Text, Ignored(UNSUPPORTED)),
+    ("daemon.nydusd_config", Text, Supported),
+    ("daemon.nydusd_path", Text, Supported),
+    ("daemon.nydusimage_path", Text, Supported),
+    ("daemon.fs_driver", Text, Supported),
+    ("daemon.recover_policy", Text, Supported),
+    ("daemon.threads_number", Int, Supported),
+    ("daemon.log_rotation_size", Int, Supported),
+    ("daemon.failover_policy", Text, Ignored(UNSUPPORTED)),
     (
         "cgroup.enable",
         Bool,
@@ -62,51 +62,51 @@ const KEYS: &[(&str, Type, Use)] = &[
         Amount,
         Ignored("to limit nydusd's memory, set MemoryMax= in a drop-in of nydus-snapshotter.service"),
     ),
-    ("log.log_to_stdout", Bool, Followed),
-    ("log.level", Text, Followed),
-    ("log.dir", Text, Followed),
+    ("log.log_to_stdout", Bool, Supported),
+    ("log.level", Text, Supported),
+    ("log.dir", Text, Supported),
     ("log.log_rotation_max_size", Int, Ignored(ROTATION)),
     ("log.log_rotation_max_backups", Int, Ignored(ROTATION)),
     ("log.log_rotation_max_age", Int, Ignored(ROTATION)),
     ("log.log_rotation_local_time", Bool, Ignored(ROTATION)),
     ("log.log_rotation_compress", Bool, Ignored(ROTATION)),
-    ("metrics.address", Text, Followed),
+    ("metrics.address", Text, Supported),
     ("metrics.hung_io_interval", Text, Ignored("metrics are collected at each scrape")),
     ("metrics.collect_interval", Text, Ignored("metrics are collected at each scrape")),
     ("remote.convert_vpc_registry", Bool, Ignored("upstream ignores it too")),
-    ("remote.skip_ssl_verify", Bool, Followed),
+    ("remote.skip_ssl_verify", Bool, Supported),
     ("remote.mirrors_config.dir", Text, Ignored("set `mirrors` in the nydusd template instead")),
-    ("remote.auth.enable_kubeconfig_keychain", Bool, Ignored(LATER)),
-    ("remote.auth.kubeconfig_path", Text, Ignored(LATER)),
-    ("remote.auth.enable_cri_keychain", Bool, Followed),
-    ("remote.auth.image_service_address", Text, Followed),
-    ("remote.auth.enable_kubelet_credential_providers", Bool, Followed),
-    ("remote.auth.credential_provider_config", Text, Followed),
-    ("remote.auth.credential_provider_bin_dir", Text, Followed),
+    ("remote.auth.enable_kubeconfig_keychain", Bool, Ignored(UNSUPPORTED)),
+    ("remote.auth.kubeconfig_path", Text, Ignored(UNSUPPORTED)),
+    ("remote.auth.enable_cri_keychain", Bool, Supported),
+    ("remote.auth.image_service_address", Text, Supported),
+    ("remote.auth.enable_kubelet_credential_providers", Bool, Supported),
+    ("remote.auth.credential_provider_config", Text, Supported),
+    ("remote.auth.credential_provider_bin_dir", Text, Supported),
     ("remote.auth.credential_renewal_interval", Text, Ignored("credentials are renewed when a registry rejects them")),
-    ("snapshot.enable_nydus_overlayfs", Bool, Refused(NO_VM)),
-    ("snapshot.nydus_overlayfs_path", Text, Ignored(LATER)),
-    ("snapshot.enable_kata_volume", Bool, Refused(NO_VM)),
-    ("snapshot.sync_remove", Bool, Followed),
-    ("snapshot.enable_overlayfs_volatile", Bool, Followed),
+    ("snapshot.enable_nydus_overlayfs", Bool, Rejected(NO_VM)),
+    ("snapshot.nydus_overlayfs_path", Text, Ignored(UNSUPPORTED)),
+    ("snapshot.enable_kata_volume", Bool, Rejected(NO_VM)),
+    ("snapshot.sync_remove", Bool, Supported),
+    ("snapshot.enable_overlayfs_volatile", Bool, Supported),
     ("cache_manager.disable", Bool, Ignored("upstream ignores it too")),
     ("cache_manager.gc_period", Text, Ignored("upstream ignores it too")),
-    ("cache_manager.cache_dir", Text, Followed),
-    ("image.public_key_file", Text, Ignored(LATER)),
-    ("image.validate_signature", Bool, Refused("signatures of bootstraps are not checked yet: set it to false")),
-    ("experimental.enable_stargz", Bool, Followed),
-    ("experimental.enable_referrer_detect", Bool, Ignored(LATER)),
-    ("experimental.enable_index_detect", Bool, Ignored(LATER)),
+    ("cache_manager.cache_dir", Text, Supported),
+    ("image.public_key_file", Text, Ignored(UNSUPPORTED)),
+    ("image.validate_signature", Bool, Rejected("signatures of bootstraps are not checked yet: set it to false")),
+    ("experimental.enable_stargz", Bool, Supported),
+    ("experimental.enable_referrer_detect", Bool, Ignored(UNSUPPORTED)),
+    ("experimental.enable_index_detect", Bool, Ignored(UNSUPPORTED)),
     (
         "experimental.enable_backend_source",
         Bool,
         Ignored("nydusd always requests a new credential when the one in its root-only file is rejected"),
     ),
-    ("experimental.tarfs.enable_tarfs", Bool, Refused("tarfs is not supported yet: set it to false")),
-    ("experimental.tarfs.mount_tarfs_on_host", Bool, Ignored(LATER)),
-    ("experimental.tarfs.tarfs_hint", Bool, Ignored(LATER)),
-    ("experimental.tarfs.max_concurrent_proc", Int, Ignored(LATER)),
-    ("experimental.tarfs.export_mode", Text, Ignored(LATER)),
+    ("experimental.tarfs.enable_tarfs", Bool, Rejected("tarfs is not supported yet: set it to false")),
+    ("experimental.tarfs.mount_tarfs_on_host", Bool, Ignored(UNSUPPORTED)),
+    ("experimental.tarfs.tarfs_hint", Bool, Ignored(UNSUPPORTED)),
+    ("experimental.tarfs.max_concurrent_proc", Int, Ignored(UNSUPPORTED)),
+    ("experimental.tarfs.export_mode", Text, Ignored(UNSUPPORTED)),
 ];
 
 /// A configuration file with checked types.
@@ -136,8 +136,8 @@ impl Keys {
 
     fn value(&self, path: &str) -> Option<&Value> {
         debug_assert!(
-            KEYS.iter().any(|(known, _, used)| *known == path && *used == Followed),
-            "{path} is not listed as followed"
+            KEYS.iter().any(|(known, _, support)| *known == path && *support == Supported),
+            "{path} is not listed as supported"
         );
         let mut keys = path.split('.');
         let mut value = self.0.get(keys.next()?)?;
@@ -151,13 +151,13 @@ impl Keys {
 fn walk(prefix: &str, table: &Table, warnings: &mut Vec<String>) -> Result<(), ConfigError> {
     for (key, value) in table {
         let path = if prefix.is_empty() { key.clone() } else { format!("{prefix}.{key}") };
-        if let Some((_, wanted, used)) = KEYS.iter().find(|(known, ..)| *known == path) {
-            if !fits(*wanted, value) {
+        if let Some((_, wanted, support)) = KEYS.iter().find(|(known, ..)| *known == path) {
+            if !has_type(*wanted, value) {
                 return Err(ConfigError::Type { key: path, wanted: wanted.name(), got: value.type_str() });
             }
-            match used {
-                Ignored(why) if says_something(value) => warnings.push(format!("key {path} is ignored: {why}")),
-                Refused(why) if says_something(value) => {
+            match support {
+                Ignored(why) if is_set(value) => warnings.push(format!("key {path} is ignored: {why}")),
+                Rejected(why) if is_set(value) => {
                     return Err(ConfigError::Value { key: path, why: (*why).to_owned() });
                 }
                 _ => {}
@@ -185,7 +185,7 @@ impl Type {
     }
 }
 
-fn fits(wanted: Type, value: &Value) -> bool {
+fn has_type(wanted: Type, value: &Value) -> bool {
     match wanted {
         Bool => value.is_bool(),
         Int => value.is_integer(),
@@ -195,7 +195,7 @@ fn fits(wanted: Type, value: &Value) -> bool {
 }
 
 /// Whether a value differs from the empty string, false and zero, which sample files use for "unset".
-fn says_something(value: &Value) -> bool {
+fn is_set(value: &Value) -> bool {
     match value {
         Value::Boolean(flag) => *flag,
         Value::Integer(number) => *number != 0,
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn every_key_refuses_every_other_type_by_name() {
+    fn wrong_type_error_names_key() {
         let values = [
             Value::Boolean(true),
             Value::Integer(7),
@@ -231,7 +231,7 @@ mod tests {
             Value::Datetime("2026-01-02".parse().expect("a date")),
         ];
         for (key, wanted, _) in KEYS {
-            for value in values.iter().filter(|value| !fits(*wanted, value)) {
+            for value in values.iter().filter(|value| !has_type(*wanted, value)) {
                 let error = Keys::check(file(key, value.clone())).expect_err(key).to_string();
                 assert!(error.contains(key) && error.contains(wanted.name()), "{key} = {value}: {error}");
             }
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn every_table_refuses_to_be_a_value() {
+    fn table_rejects_scalar_value() {
         for (key, ..) in KEYS {
             let Some((table, _)) = key.rsplit_once('.') else { continue };
             let error = Keys::check(file(table, Value::Integer(1))).expect_err(table).to_string();
@@ -249,7 +249,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn no_text_makes_the_reader_panic(text in "[a-z_.\\[\\]=\"0-9\n ]{0,80}") {
+        fn arbitrary_toml_never_panics(text in "[a-z_.\\[\\]=\"0-9\n ]{0,80}") {
             if let Ok(table) = text.parse::<Table>() {
                 let _ = Keys::check(table);
             }

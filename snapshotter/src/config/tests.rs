@@ -8,7 +8,7 @@ fn resolved(text: &str, cli: &Cli) -> Result<(Config, Vec<String>), ConfigError>
 }
 
 #[test]
-fn nothing_given_means_the_defaults_of_the_replaced_program() {
+fn defaults_match_upstream() {
     let (config, warnings) = resolved("", &Cli::default()).expect("valid");
     assert_eq!(config.root, Path::new(ROOT));
     assert_eq!(config.address, Path::new(ADDRESS));
@@ -19,7 +19,7 @@ fn nothing_given_means_the_defaults_of_the_replaced_program() {
 }
 
 #[test]
-fn flags_override_the_file_and_the_file_the_defaults() {
+fn flags_override_file_and_defaults() {
     let file = "root = \"/file\"\naddress = \"/file.sock\"\ndaemon_mode = \"dedicated\"\n[log]\nlevel = \"debug\"";
     let cli = Cli { root: Some("/flag".into()), log_level: Some("warn".into()), ..Cli::default() };
     let (config, _) = resolved(file, &cli).expect("valid");
@@ -30,7 +30,7 @@ fn flags_override_the_file_and_the_file_the_defaults() {
 }
 
 #[test]
-fn unknown_and_ignored_keys_are_warned_of_by_name() {
+fn unknown_and_ignored_keys_warn() {
     let file = "rot = \"/x\"\n[daemon]\nnydus_path = \"x\"\nfailover_policy = \"resend\"\n[remote.auth]\nenable_kubeconfig_keychain = true\n[new]\nx = 1";
     let (_, warnings) = resolved(file, &Cli::default()).expect("valid");
     for name in ["rot", "daemon.nydus_path", "daemon.failover_policy", "remote.auth.enable_kubeconfig_keychain", "new"]
@@ -45,13 +45,13 @@ fn unknown_and_ignored_keys_are_warned_of_by_name() {
 }
 
 #[test]
-fn values_that_say_nothing_are_not_warned_of() {
+fn unset_values_do_not_warn() {
     let file = "[experimental]\nenable_stargz = false\n[image]\npublic_key_file = \"\"\nvalidate_signature = false\n[experimental.tarfs]\nenable_tarfs = false";
     assert_eq!(resolved(file, &Cli::default()).expect("valid").1, Vec::<String>::new());
 }
 
 #[test]
-fn wrong_types_and_values_fail_and_name_the_key() {
+fn invalid_value_error_names_key() {
     let table = [
         ("root = 1", "root"),
         ("log = 1", "log"),
@@ -79,7 +79,7 @@ fn wrong_types_and_values_fail_and_name_the_key() {
 }
 
 #[test]
-fn roots_of_distributions_are_taken_and_removals_wait_where_that_is_asked_for() {
+fn long_root_and_sync_remove_parse() {
     let root = format!("/var/lib/rancher/{}", "r".repeat(73));
     assert_eq!(root.len(), 90);
     let text = format!("version = 1\nroot = \"{root}\"\n[snapshot]\nsync_remove = true\n");
@@ -90,7 +90,7 @@ fn roots_of_distributions_are_taken_and_removals_wait_where_that_is_asked_for() 
 }
 
 #[test]
-fn a_file_without_its_version_is_refused() {
+fn file_requires_version_1() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("config.toml");
     for (text, fine) in [
@@ -109,7 +109,7 @@ fn a_file_without_its_version_is_refused() {
 }
 
 #[test]
-fn a_program_is_found_beside_ours_then_on_path() {
+fn program_search_prefers_own_directory() {
     use std::os::unix::fs::PermissionsExt;
     let dir = tempfile::tempdir().expect("a directory");
     let make = |name: &str, mode| {

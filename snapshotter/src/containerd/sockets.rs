@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_grpc_socket_is_told_from_the_other_sockets() {
+    fn grpc_socket_is_selected() {
         let table = "Num       RefCount Protocol Flags    Type St Inode Path\n\
             0: 00000002 00000000 00010000 0001 01     1 /run/c/debug.sock\n\
             0: 00000002 00000000 00010000 0001 01     2 /run/c d/c.sock.ttrpc\n\

@@ -7,18 +7,18 @@ use nydus_rafs::bootstrap::{Bootstrap, FormatError, HEAD_SIZE, MAX_SIZE};
 use nydus_registry::input;
 
 /// The usual path of a bootstrap in its layer.
-pub const PLACE: &str = "image/image.boot";
+pub const PATH: &str = "image/image.boot";
 
-const PLACES: [&str; 2] = [PLACE, "image.boot"];
+const PATHS: [&str; 2] = [PATH, "image.boot"];
 
 /// Offset and magic number of a RAFS v6 superblock.
-const V6_AT: usize = 1024;
+const V6_MAGIC_OFFSET: usize = 1024;
 const V6_MAGIC: [u8; 4] = 0xE0F5_E1E2_u32.to_le_bytes();
 
 const V5_MAGIC: [u8; 4] = 0x5241_4653_u32.to_le_bytes();
 
 /// The size of a v6 bootstrap is a multiple of this.
-const V6_BLOCK: u64 = 4096;
+const V6_BLOCK_SIZE: u64 = 4096;
 
 /// A snapshot has no mountable bootstrap.
 #[derive(Debug, thiserror::Error)]
@@ -49,7 +49,7 @@ pub enum BootstrapError {
 
 /// A bootstrap that passed the checks.
 #[derive(Debug)]
-pub struct Found {
+pub struct BootstrapFile {
     /// The file.
     pub path: PathBuf,
     /// The IDs of its blobs; `None` if they cannot be parsed.
@@ -62,9 +62,9 @@ pub struct Found {
 ///
 /// # Errors
 /// If the bootstrap is missing or incomplete.
-pub fn find(upper: &Path) -> Result<Found, BootstrapError> {
-    for place in PLACES {
-        let path = upper.join(place);
+pub fn find(upper: &Path) -> Result<BootstrapFile, BootstrapError> {
+    for relative in PATHS {
+        let path = upper.join(relative);
         let resolved = match path.canonicalize() {
             Ok(resolved) => resolved,
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => continue,
@@ -76,7 +76,7 @@ pub fn find(upper: &Path) -> Result<Found, BootstrapError> {
             return Err(BootstrapError::Incomplete { path, why: "it is a link that leaves its layer" });
         }
         let blobs = blobs(&path)?;
-        return Ok(Found { path, blobs });
+        return Ok(BootstrapFile { path, blobs });
     }
     Err(BootstrapError::Missing { in_dir: upper.to_path_buf() })
 }
@@ -87,7 +87,7 @@ fn blobs(path: &Path) -> Result<Option<Vec<String>>, BootstrapError> {
     let (file, size) = input::open(path).map_err(failed)?;
     let (mut file, mut bytes) = (file.take(size), Vec::new());
     file.by_ref().take(HEAD_SIZE).read_to_end(&mut bytes).map_err(failed)?;
-    complete(&bytes, size).map_err(|why| BootstrapError::Incomplete { path: path.to_owned(), why })?;
+    check_header(&bytes, size).map_err(|why| BootstrapError::Incomplete { path: path.to_owned(), why })?;
     let list =
         |bytes: &[u8]| Bootstrap::open(bytes).map(|boot| boot.blobs().iter().map(|blob| blob.id.to_string()).collect());
     let mut blobs = list(&bytes);
@@ -103,12 +103,16 @@ fn blobs(path: &Path) -> Result<Option<Vec<String>>, BootstrapError> {
 }
 
 /// Checks a file's size and first bytes.
-fn complete(bytes: &[u8], size: u64) -> Result<(), &'static str> {
+fn check_header(bytes: &[u8], size: u64) -> Result<(), &'static str> {
     if size > MAX_SIZE {
         return Err("it is larger than the limit of 2 GiB");
     }
-    if bytes.get(V6_AT..V6_AT + 4) == Some(&V6_MAGIC) {
-        return if size.is_multiple_of(V6_BLOCK) { Ok(()) } else { Err("its size is not a multiple of 4096 bytes") };
+    if bytes.get(V6_MAGIC_OFFSET..V6_MAGIC_OFFSET + 4) == Some(&V6_MAGIC) {
+        return if size.is_multiple_of(V6_BLOCK_SIZE) {
+            Ok(())
+        } else {
+            Err("its size is not a multiple of 4096 bytes")
+        };
     }
     match bytes.get(..4) {
         Some(start) if start == V5_MAGIC => Ok(()),
@@ -125,12 +129,12 @@ mod tests {
 
     fn v6(len: usize) -> Vec<u8> {
         let mut bytes = vec![0; len];
-        bytes[V6_AT..V6_AT + 4].copy_from_slice(&V6_MAGIC);
+        bytes[V6_MAGIC_OFFSET..V6_MAGIC_OFFSET + 4].copy_from_slice(&V6_MAGIC);
         bytes
     }
 
     #[test]
-    fn both_places_are_looked_at() {
+    fn both_paths_are_searched() {
         let dir = tempfile::tempdir().expect("a directory");
         assert!(matches!(find(dir.path()), Err(BootstrapError::Missing { .. })));
         fs::write(dir.path().join("image.boot"), v6(8192)).expect("written");
@@ -141,31 +145,31 @@ mod tests {
     }
 
     #[test]
-    fn kind_size_and_magic_are_checked_first() {
-        let refusal = |make: &dyn Fn(&Path) -> io::Result<()>| {
+    fn type_size_and_magic_are_checked() {
+        let error_for = |make: &dyn Fn(&Path) -> io::Result<()>| {
             let dir = tempfile::tempdir().expect("a directory");
             make(&dir.path().join("image.boot")).expect("made");
             find(dir.path()).err().map(|error| error.to_string()).unwrap_or_default()
         };
         let sparse = |head: &[u8], size| {
-            refusal(&|path| {
+            error_for(&|path| {
                 fs::write(path, head).and_then(|()| fs::File::options().write(true).open(path)?.set_len(size))
             })
         };
         assert!(sparse(&[], MAX_SIZE).contains("no RAFS v5 or v6 superblock"));
         assert!(sparse(&v6(4096), MAX_SIZE + 4096).contains("limit of 2 GiB"));
         assert_eq!(sparse(&v6(4096), MAX_SIZE), "");
-        assert!(refusal(&|path| std::os::unix::fs::symlink("/dev/zero", path)).contains("leaves its layer"));
-        let pipe = refusal(&|path| Ok(nix::unistd::mkfifo(path, nix::sys::stat::Mode::S_IRWXU)?));
+        assert!(error_for(&|path| std::os::unix::fs::symlink("/dev/zero", path)).contains("leaves its layer"));
+        let pipe = error_for(&|path| Ok(nix::unistd::mkfifo(path, nix::sys::stat::Mode::S_IRWXU)?));
         assert!(pipe.contains("not a regular file"));
         let inside = |path: &Path| {
             fs::write(path.with_file_name("real"), v6(4096)).and_then(|()| std::os::unix::fs::symlink("real", path))
         };
-        assert_eq!(refusal(&inside), "");
+        assert_eq!(error_for(&inside), "");
     }
 
     #[test]
-    fn half_a_bootstrap_is_refused() {
+    fn truncated_bootstrap_is_rejected() {
         for bytes in [vec![], vec![1, 2, 3, 4, 5], v6(8191), v6(8192)[..1026].to_vec()] {
             let dir = tempfile::tempdir().expect("a directory");
             fs::write(dir.path().join("image.boot"), bytes).expect("written");

@@ -13,33 +13,33 @@ use nydusd::api::client::Client;
 use nydusd::api::types::{DaemonState, MountRequest};
 use tokio::sync::RwLockReadGuard;
 
-use super::{Daemon, Inner, Owner, ServeError, Serves, sources, spawn};
+use super::{Daemon, Inner, Owner, Scope, ServeError, sources, spawn};
 use crate::daemons::bootstrap;
 use crate::daemons::template;
 use crate::meta::{Instance, Record, Stage};
 
 /// The limit for a `stat` of a mount's root.
-const LOOK_LIMIT: Duration = Duration::from_secs(5);
+const STAT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Limits remounts after a start, because each briefly costs as much as a process.
-const AT_ONCE: usize = 16;
+const MAX_CONCURRENT_REMOUNTS: usize = 16;
 
 impl Inner {
     /// Mounts one image, and starts its daemon if necessary.
     pub(super) async fn mount(self: &Arc<Self>, record: &Record) -> Result<Owner, ServeError> {
         let image = record.id;
         let daemon = self.daemon(&self.name_for(image));
-        let mut turn = daemon.turn.read().await;
+        let mut op_lock = daemon.op_lock.read().await;
         if let Some(owner) = daemon.serving(image) {
             return Ok(owner);
         }
         let prepared = self.prepare(&daemon, record, Stage::Intended).await?;
         if !daemon.alive() {
-            drop(turn);
-            turn = self.start_if_dead(&daemon).await?;
+            drop(op_lock);
+            op_lock = self.start_if_dead(&daemon).await?;
         }
         let owner = self.finish(&daemon, prepared).await;
-        drop(turn);
+        drop(op_lock);
         owner
     }
 
@@ -48,14 +48,14 @@ impl Inner {
         self: &Arc<Self>,
         daemon: &'d Arc<Daemon>,
     ) -> Result<RwLockReadGuard<'d, ()>, ServeError> {
-        let alone = daemon.turn.write().await;
+        let exclusive = daemon.op_lock.write().await;
         if !daemon.alive() {
             self.start(daemon).await?;
-            if daemon.serves == Serves::All {
+            if daemon.serves == Scope::All {
                 tokio::spawn(self.clone().mount_recorded(daemon.clone()));
             }
         }
-        Ok(alone.downgrade())
+        Ok(exclusive.downgrade())
     }
 
     /// Writes the configuration of an image and records the intent to mount it.
@@ -63,8 +63,8 @@ impl Inner {
         let image = record.id;
         let (layout, labels) = (self.layout.clone(), record.labels.clone());
         let (template, settings) = (self.template.clone(), self.settings.clone());
-        let unnamed = sources::is_unnamed(&template, &labels);
-        if unnamed {
+        let no_reference = sources::lacks_reference(&template, &labels);
+        if no_reference {
             self.repositories.refresh().await;
         }
         let file = self.layout.image_config(&daemon.name, image);
@@ -72,8 +72,8 @@ impl Inner {
         let daemon = daemon.name.clone();
         let work = tokio::task::spawn_blocking(move || -> Result<Prepared, ServeError> {
             let found = bootstrap::find(&layout.upper(image))?;
-            let (template, labels) = if unnamed {
-                sources::of_unnamed(template, &meta, &layout, image, found.blobs.as_deref())?
+            let (template, labels) = if no_reference {
+                sources::resolve_source(template, &meta, &layout, image, found.blobs.as_deref())?
             } else {
                 (template, labels)
             };
@@ -98,7 +98,7 @@ impl Inner {
     pub(super) async fn finish(&self, daemon: &Daemon, prepared: Prepared) -> Result<Owner, ServeError> {
         let Prepared { mut instance, bootstrap, config } = prepared;
         let image = instance.id;
-        if daemon.serves == Serves::All {
+        if daemon.serves == Scope::All {
             let request = Arc::new(MountRequest::rafs(bootstrap.to_string_lossy(), config));
             let mount = |client: Client| {
                 let request = request.clone();
@@ -111,7 +111,7 @@ impl Inner {
                 Err(error) => return Err(error.into()),
             }
         }
-        let owner = look(self.layout.rafs(image)).await?;
+        let owner = root_owner(self.layout.rafs(image)).await?;
         instance.stage = Stage::Live;
         let meta = self.meta.clone();
         let (reference, blobs) = (instance.image.clone(), instance.blobs.as_ref().map_or(0, Vec::len));
@@ -119,7 +119,7 @@ impl Inner {
         if let Err(error) = recorded.map_err(|error| ServeError::Records(error.to_string())).and_then(|done| Ok(done?))
         {
             // The snapshot was removed meanwhile, so nothing else would unmount the image.
-            if daemon.serves == Serves::All
+            if daemon.serves == Scope::All
                 && let Err(error) = daemon.client().umount(&format!("/{image}")).await
             {
                 tracing::warn!(image, %error, "cannot unmount unrecorded image");
@@ -147,8 +147,8 @@ impl Inner {
         let images = instances.into_iter().filter(|found| found.daemon == daemon.name).map(|found| found.id);
         let (inner, daemon, present) = (&self, &daemon, &present);
         futures::stream::iter(images)
-            .for_each_concurrent(AT_ONCE, async |image| {
-                match inner.mount_again(daemon, image, present.contains_key(&format!("/{image}"))).await {
+            .for_each_concurrent(MAX_CONCURRENT_REMOUNTS, async |image| {
+                match inner.remount(daemon, image, present.contains_key(&format!("/{image}"))).await {
                     Ok(true) => {}
                     Ok(false) => tracing::debug!(image, "bootstrap missing; image not remounted"),
                     // The next request for the image retries and returns the error.
@@ -158,15 +158,10 @@ impl Inner {
             .await;
     }
 
-    async fn mount_again(
-        self: &Arc<Self>,
-        daemon: &Daemon,
-        image: u64,
-        present: bool,
-    ) -> Result<bool, Arc<ServeError>> {
+    async fn remount(self: &Arc<Self>, daemon: &Daemon, image: u64, present: bool) -> Result<bool, Arc<ServeError>> {
         let record = self.meta.by_id(image).map_err(|error| Arc::new(error.into()))?;
         let Some(record) = record else { return Ok(false) };
-        if present && let Ok(owner) = look(self.layout.rafs(image)).await {
+        if present && let Ok(owner) = root_owner(self.layout.rafs(image)).await {
             daemon.lock().mounted.insert(image, owner);
             return Ok(true);
         }
@@ -178,8 +173,8 @@ impl Inner {
         let Some(instance) = self.meta.instance(image)? else { return Ok(()) };
         let daemon = self.daemon(&instance.daemon);
         match daemon.serves {
-            Serves::All => {
-                let _turn = daemon.turn.read().await;
+            Scope::All => {
+                let _guard = daemon.op_lock.read().await;
                 let unmount = |client: Client| async move { client.umount(&format!("/{image}")).await };
                 match self.call(&daemon, unmount).await {
                     Ok(()) => {}
@@ -187,29 +182,29 @@ impl Inner {
                     Err(error) => return Err(error.into()),
                 }
             }
-            Serves::One(_) => {
-                let _turn = daemon.turn.write().await;
+            Scope::One(_) => {
+                let _guard = daemon.op_lock.write().await;
                 spawn::stop(&daemon).await;
             }
         }
         daemon.lock().mounted.remove(&image);
-        self.refusals.lock().expect("no code panics while it holds this lock").remove(&image);
-        self.offers.forget(image);
+        self.rejected_credentials.lock().expect("not poisoned").remove(&image);
+        self.tried_credentials.forget(image);
         let meta = self.meta.clone();
         let forgotten = tokio::task::spawn_blocking(move || meta.forget_instance(image)).await;
         forgotten.map_err(|error| ServeError::Records(error.to_string()))??;
         let config = self.layout.image_config(&daemon.name, image);
         if let Some(directory) = config.parent() {
-            remove_quietly(std::fs::remove_dir_all(directory), directory);
+            log_removal_error(std::fs::remove_dir_all(directory), directory);
         }
-        if daemon.serves == Serves::One(image) {
-            self.daemons.lock().expect("no code panics while it holds this lock").remove(&daemon.name);
+        if daemon.serves == Scope::One(image) {
+            self.daemons.lock().expect("not poisoned").remove(&daemon.name);
             let directory = self.layout.daemon_config(&daemon.name);
-            remove_quietly(std::fs::remove_dir_all(&directory), &directory);
-            remove_quietly(std::fs::remove_dir(&daemon.mountpoint), &daemon.mountpoint);
+            log_removal_error(std::fs::remove_dir_all(&directory), &directory);
+            log_removal_error(std::fs::remove_dir(&daemon.mountpoint), &daemon.mountpoint);
         }
         tracing::info!(image, daemon = daemon.name, "image unmounted");
-        self.retire(&daemon).await;
+        self.stop_if_outdated(&daemon).await;
         Ok(())
     }
 }
@@ -221,7 +216,7 @@ pub(super) struct Prepared {
     config: String,
 }
 
-fn remove_quietly(result: std::io::Result<()>, path: &Path) {
+fn log_removal_error(result: std::io::Result<()>, path: &Path) {
     if let Err(error) = result
         && error.kind() != std::io::ErrorKind::NotFound
     {
@@ -230,19 +225,19 @@ fn remove_quietly(result: std::io::Result<()>, path: &Path) {
 }
 
 /// Returns the owner of a mount's root directory.
-pub(super) async fn look(path: PathBuf) -> Result<Owner, ServeError> {
+pub(super) async fn root_owner(path: PathBuf) -> Result<Owner, ServeError> {
     stat(path).await.map(|found| (found.uid(), found.gid()))
 }
 
 /// Stats the root of a mount, with a timeout.
 pub(super) async fn stat(path: PathBuf) -> Result<std::fs::Metadata, ServeError> {
-    let asked = path.clone();
-    let answer = tokio::task::spawn_blocking(move || std::fs::metadata(&asked));
+    let owned = path.clone();
+    let task = tokio::task::spawn_blocking(move || std::fs::metadata(&owned));
     let dead = |why: String| ServeError::Dead { path: path.clone(), why };
-    match tokio::time::timeout(LOOK_LIMIT, answer).await {
+    match tokio::time::timeout(STAT_TIMEOUT, task).await {
         Ok(Ok(Ok(found))) => Ok(found),
         Ok(Ok(Err(error))) => Err(dead(error.to_string())),
         Ok(Err(error)) => Err(dead(error.to_string())),
-        Err(_) => Err(dead(format!("timed out after {} s", LOOK_LIMIT.as_secs()))),
+        Err(_) => Err(dead(format!("timed out after {} s", STAT_TIMEOUT.as_secs()))),
     }
 }

@@ -78,7 +78,7 @@ impl Daemons {
         let Some(place) = self.inner.layout.mapped(image, map) else {
             return Err(SnapshotError::Unimplemented(format!("the user namespace has too many ID ranges: {other}")));
         };
-        instance::look(place).await.map(drop).map_err(|error| match error {
+        instance::root_owner(place).await.map(drop).map_err(|error| match error {
             ServeError::Dead { path, why } => SnapshotError::Unavailable(format!(
                 "ID mapping failed at {} ({why}): if nydusd is outdated, stop its containers and restart the \
                  snapshotter, or {other}",

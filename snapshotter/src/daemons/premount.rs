@@ -11,7 +11,7 @@ use crate::meta::Record;
 impl Daemons {
     /// Starts the shared nydusd in the background, unless it is running.
     pub fn start_ahead(&self) {
-        if self.inner.runs_ahead() && !self.inner.daemon(SHARED).alive() {
+        if self.inner.premounts() && !self.inner.daemon(SHARED).alive() {
             let inner = self.inner.clone();
             tokio::spawn(async move {
                 if let Err(error) = inner.start_if_dead(&inner.daemon(SHARED)).await {
@@ -23,7 +23,7 @@ impl Daemons {
 
     /// Mounts the image of a bootstrap snapshot in the background.
     pub fn mount_ahead(&self, record: &Record) {
-        if self.inner.runs_ahead() {
+        if self.inner.premounts() {
             let (image, attempt) = (record.id, self.inner.attempt(record));
             tokio::spawn(async move {
                 if let Err(error) = attempt.await {
@@ -35,7 +35,7 @@ impl Daemons {
 }
 
 impl Inner {
-    fn runs_ahead(self: &Arc<Self>) -> bool {
+    fn premounts(self: &Arc<Self>) -> bool {
         self.mode() == Mode::Shared && !self.closing.is_cancelled()
     }
 }

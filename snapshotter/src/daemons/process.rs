@@ -20,8 +20,8 @@ pub struct Process {
 impl Process {
     /// Returns the process with this ID, unless it has exited.
     pub fn find(pid: i32) -> Option<Self> {
-        let (state, started) = look(pid)?;
-        (!ended(state)).then_some(Self { pid, started })
+        let (state, started) = read_stat(pid)?;
+        (!has_exited(state)).then_some(Self { pid, started })
     }
 
     /// Returns the process ID.
@@ -31,14 +31,14 @@ impl Process {
 
     /// Whether the process is running. A zombie is not.
     pub fn alive(&self) -> bool {
-        look(self.pid).is_some_and(|(state, started)| started == self.started && !ended(state))
+        read_stat(self.pid).is_some_and(|(state, started)| started == self.started && !has_exited(state))
     }
 }
 
 /// Whether there is a nydusd with this API socket, or a holder that starts one.
 pub(super) fn serves(socket: &Path) -> bool {
     let (socket, holder) = (socket.as_os_str().as_bytes(), holder_socket(socket));
-    let is_ours = |line: &[u8]| {
+    let is_match = |line: &[u8]| {
         let words: Vec<&[u8]> = line.split(|byte| *byte == 0).collect();
         words.windows(2).any(|pair| match pair {
             [b"--apisock", value] => *value == socket,
@@ -48,15 +48,15 @@ pub(super) fn serves(socket: &Path) -> bool {
     };
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     // A zombie has no command line.
-    processes.map(|process| process.path().join("cmdline")).any(|line| fs::read(line).is_ok_and(|line| is_ours(&line)))
+    processes.map(|process| process.path().join("cmdline")).any(|line| fs::read(line).is_ok_and(|line| is_match(&line)))
 }
 
-fn ended(state: char) -> bool {
+fn has_exited(state: char) -> bool {
     matches!(state, 'Z' | 'X' | 'x')
 }
 
 /// Returns the state and start time of a process.
-fn look(pid: i32) -> Option<(char, u64)> {
+fn read_stat(pid: i32) -> Option<(char, u64)> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The command name is in parentheses and may contain any character; the fields follow the last `)`.
     let mut fields = stat[stat.rfind(')')? + 1..].split_ascii_whitespace();
@@ -70,23 +70,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_is_alive_until_it_ends_even_if_nobody_waits_for_it() {
+    fn zombie_is_not_alive() {
         let mut child = std::process::Command::new("sleep").arg("60").spawn().expect("sleep is on every machine");
         let pid = i32::try_from(child.id()).expect("process numbers are small");
         let process = Process::find(pid).expect("just started");
         assert!(process.alive());
-        child.kill().expect("it is ours");
+        child.kill().expect("a child process");
         while process.alive() {
             std::thread::yield_now();
         }
         // Still a zombie: it was not waited for.
         assert_eq!(Process::find(pid), None);
-        child.wait().expect("it is ours");
+        child.wait().expect("a child process");
     }
 
     #[test]
-    fn a_number_used_again_is_another_process() {
-        let me = Process::find(i32::try_from(std::process::id()).expect("small")).expect("we run");
+    fn reused_pid_is_different_process() {
+        let me = Process::find(i32::try_from(std::process::id()).expect("small")).expect("this process runs");
         assert!(me.alive());
         assert!(!Process { started: me.started + 1, ..me }.alive());
     }

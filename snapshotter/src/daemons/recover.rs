@@ -12,16 +12,16 @@ use nydusd::api::types::DaemonState;
 use nydusd::failover::HolderClient;
 use tokio::sync::OwnedRwLockWriteGuard;
 
-use super::successor::ask;
-use super::{Daemon, Daemons, Inner, Mode, Process, Recovery, SHARED, ServeError, Serves};
+use super::successor::query_holder;
+use super::{Daemon, Daemons, Inner, Mode, Process, Recovery, SHARED, Scope, ServeError};
 use crate::meta::Instance;
 use crate::mountinfo::is_mounted;
 
 /// How often a daemon's process is checked. Including its start, a dead daemon is replaced well within five seconds.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The longest delay between attempts to restart a daemon.
-const LONGEST_PAUSE: Duration = Duration::from_secs(5);
+const MAX_RESTART_DELAY: Duration = Duration::from_secs(5);
 
 impl Daemons {
     /// Runs [`Daemons::begin_recovery`] and the future that it returns.
@@ -46,15 +46,15 @@ impl Daemons {
         };
         inner.sweep(&instances);
         let mut names: BTreeSet<String> = instances.into_iter().map(|instance| instance.daemon).collect();
-        inner.settle_mode(&names);
+        inner.select_mode(&names);
         if inner.layout.api_socket(SHARED).exists() {
             names.insert(SHARED.to_owned());
         }
         let mut daemons = Vec::new();
         for name in names {
             let daemon = inner.daemon(&name);
-            let turn = daemon.turn.clone().write_owned().await;
-            daemons.push(inner.clone().recover_one(daemon, turn));
+            let op_lock = daemon.op_lock.clone().write_owned().await;
+            daemons.push(inner.clone().recover_one(daemon, op_lock));
         }
         let daemons = futures::future::join_all(daemons);
         let all = self.clone();
@@ -91,7 +91,7 @@ impl Inner {
     }
 
     /// The mountpoints of the two modes overlap, so the mode changes only when no image of the old one is left.
-    fn settle_mode(&self, names: &BTreeSet<String>) {
+    fn select_mode(&self, names: &BTreeSet<String>) {
         let used = match names.iter().next().map(String::as_str) {
             None => return,
             Some(SHARED) => Mode::Shared,
@@ -99,36 +99,36 @@ impl Inner {
         };
         if used != self.settings.mode {
             tracing::warn!(wanted = ?self.settings.mode, ?used, "daemon_mode change postponed until all images of the old mode are removed");
-            *self.mode.lock().expect("no code panics while it holds this lock") = used;
+            *self.mode.lock().expect("not poisoned") = used;
         }
     }
 
-    async fn recover_one(self: Arc<Self>, daemon: Arc<Daemon>, turn: OwnedRwLockWriteGuard<()>) {
+    async fn recover_one(self: Arc<Self>, daemon: Arc<Daemon>, op_lock: OwnedRwLockWriteGuard<()>) {
         match self.adopt(&daemon).await {
             Some(process) => {
                 tracing::info!(daemon = daemon.name, pid = process.pid(), "adopted running nydusd");
                 daemon.lock().process = Some(process);
-                if daemon.serves == Serves::All && self.mode() == Mode::Dedicated {
+                if daemon.serves == Scope::All && self.mode() == Mode::Dedicated {
                     // It has no image, and its mount covers the mountpoints of dedicated daemons.
                     super::spawn::stop(&daemon).await;
                     return;
                 }
                 if self.settings.recovery == Recovery::None {
                     // It may have been started under another policy.
-                    ask(&daemon, HolderClient::close).await;
+                    query_holder(&daemon, HolderClient::close).await;
                 }
-                drop(turn);
+                drop(op_lock);
                 self.watch(&daemon);
                 self.clone().mount_recorded(daemon.clone()).await;
-                self.keep_up_to_date(&daemon).await;
-                self.retire(&daemon).await;
+                self.upgrade_if_outdated(&daemon).await;
+                self.stop_if_outdated(&daemon).await;
             }
             None => {
                 // Its holder may be restarting a broken program, which the installed one may fix.
-                if ask(&daemon, HolderClient::status).await.is_some() {
-                    self.keep_up_to_date(&daemon).await;
+                if query_holder(&daemon, HolderClient::status).await.is_some() {
+                    self.upgrade_if_outdated(&daemon).await;
                 }
-                if let Err(error) = self.revive(&daemon, turn).await {
+                if let Err(error) = self.restart(&daemon, op_lock).await {
                     // Plain images must still work. A request for one of this daemon's images retries the start and returns the error.
                     tracing::error!(daemon = daemon.name, %error, "cannot restart nydusd");
                     self.watch(&daemon);
@@ -161,9 +161,13 @@ impl Inner {
         Process::find(pid)
     }
 
-    /// Restarts a dead daemon with all its images. `turn` holds the daemon's `op_lock`.
-    async fn revive(self: &Arc<Self>, daemon: &Arc<Daemon>, turn: OwnedRwLockWriteGuard<()>) -> Result<(), ServeError> {
-        if let Serves::One(image) = daemon.serves {
+    /// Restarts a dead daemon with all its images. `op_lock` holds the daemon's `op_lock`.
+    async fn restart(
+        self: &Arc<Self>,
+        daemon: &Arc<Daemon>,
+        op_lock: OwnedRwLockWriteGuard<()>,
+    ) -> Result<(), ServeError> {
+        if let Scope::One(image) = daemon.serves {
             let Some(record) = self.meta.by_id(image)? else {
                 super::spawn::stop(daemon).await;
                 return Ok(());
@@ -179,7 +183,7 @@ impl Inner {
             return Ok(());
         }
         self.start(daemon).await?;
-        drop(turn);
+        drop(op_lock);
         self.clone().mount_recorded(daemon.clone()).await;
         Ok(())
     }
@@ -198,21 +202,21 @@ impl Inner {
             let closing = inner.closing.clone();
             tokio::select! {
                 () = closing.cancelled() => {}
-                () = inner.look_after(&daemon) => {}
+                () = inner.supervise(&daemon) => {}
             }
             daemon.lock().watched = false;
         });
     }
 
-    async fn look_after(self: &Arc<Self>, daemon: &Arc<Daemon>) {
-        let mut pause = LOOK_EVERY;
+    async fn supervise(self: &Arc<Self>, daemon: &Arc<Daemon>) {
+        let mut delay = POLL_INTERVAL;
         loop {
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(delay).await;
             if daemon.alive() {
-                pause = LOOK_EVERY;
+                delay = POLL_INTERVAL;
                 continue;
             }
-            let turn = daemon.turn.clone().write_owned().await;
+            let op_lock = daemon.op_lock.clone().write_owned().await;
             let wanted = self.is_used(daemon);
             if daemon.alive() {
                 continue;
@@ -228,18 +232,18 @@ impl Inner {
                 );
                 return;
             }
-            if self.succeeded(daemon).await {
-                pause = LOOK_EVERY;
+            if self.adopt_successor(daemon).await {
+                delay = POLL_INTERVAL;
                 continue;
             }
-            if pause == LOOK_EVERY {
+            if delay == POLL_INTERVAL {
                 tracing::warn!(daemon = daemon.name, "nydusd died; restarting it");
             }
-            match self.revive(daemon, turn).await {
-                Ok(()) => pause = LOOK_EVERY,
+            match self.restart(daemon, op_lock).await {
+                Ok(()) => delay = POLL_INTERVAL,
                 Err(error) => {
-                    pause = (pause * 2).min(LONGEST_PAUSE);
-                    tracing::error!(daemon = daemon.name, %error, again_in = ?pause, "cannot restart nydusd");
+                    delay = (delay * 2).min(MAX_RESTART_DELAY);
+                    tracing::error!(daemon = daemon.name, %error, again_in = ?delay, "cannot restart nydusd");
                 }
             }
         }

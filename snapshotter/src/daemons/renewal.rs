@@ -43,7 +43,7 @@ impl Inner {
         if template.backend_kind() == "registry"
             && let Some(reference) = reference
         {
-            let refused = self.refused(image, template::credential(&template));
+            let refused = self.record_rejection(image, template::credential(&template));
             let mut pulls = self.pulls_of(&reference)?;
             // kubelet's secret is never older than those in labels.
             pulls.splice(0..0, self.settings.keychain.find(&reference));
@@ -56,7 +56,7 @@ impl Inner {
                     tracing::info!(image, %reference, "rejected pull credential replaced");
                 }
                 None => {
-                    self.refusals().remove(&image);
+                    self.rejected_credentials().remove(&image);
                     tracing::warn!(
                         image, %reference,
                         "registry rejected the pull credential, and no other was found: log in again as root, or pull \
@@ -79,15 +79,21 @@ impl Inner {
     }
 
     /// Records that `credential` was rejected, and returns all rejected ones.
-    fn refused(&self, image: u64, credential: Option<credentials::Found>) -> Vec<credentials::Found> {
-        let mut all = self.refusals();
+    fn record_rejection(
+        &self,
+        image: u64,
+        credential: Option<credentials::ResolvedCredential>,
+    ) -> Vec<credentials::ResolvedCredential> {
+        let mut all = self.rejected_credentials();
         let refused = all.entry(image).or_default();
         refused.extend(credential.filter(|found| !refused.contains(found)));
         refused.clone()
     }
 
-    fn refusals(&self) -> std::sync::MutexGuard<'_, std::collections::HashMap<u64, Vec<credentials::Found>>> {
-        self.refusals.lock().expect("no code panics while it holds this lock")
+    fn rejected_credentials(
+        &self,
+    ) -> std::sync::MutexGuard<'_, std::collections::HashMap<u64, Vec<credentials::ResolvedCredential>>> {
+        self.rejected_credentials.lock().expect("not poisoned")
     }
 
     /// Returns the secrets of all pulls of the same repository, the latest first.

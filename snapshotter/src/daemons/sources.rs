@@ -15,7 +15,7 @@ use nydusd::config::Template;
 use serde_json::{Value, json};
 
 use super::{Daemons, Inner, ServeError};
-use crate::auth::credentials::{self, Found};
+use crate::auth::credentials::{self, ResolvedCredential};
 use crate::daemons::template::{self, ConfigureError};
 use crate::labels::{self, Content, Labels, PullSecret};
 use crate::layout::Layout;
@@ -27,20 +27,20 @@ type Result<T, E = SnapshotError> = std::result::Result<T, E>;
 
 /// The credentials that nydusd has tried, by image and repository.
 #[derive(Default)]
-pub(super) struct Offers(Mutex<HashMap<(u64, String), Vec<Found>>>);
+pub(super) struct TriedCredentials(Mutex<HashMap<(u64, String), Vec<ResolvedCredential>>>);
 
-impl Offers {
+impl TriedCredentials {
     pub(super) fn forget(&self, image: u64) {
         self.lock().retain(|(of, _), _| *of != image);
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<(u64, String), Vec<Found>>> {
-        self.0.lock().expect("no code panics while it holds this lock")
+    fn lock(&self) -> MutexGuard<'_, HashMap<(u64, String), Vec<ResolvedCredential>>> {
+        self.0.lock().expect("not poisoned")
     }
 }
 
 /// Another repository of an image.
-struct Remote {
+struct RemoteSource {
     reference: Reference,
     secret: Option<PullSecret>,
     /// The eStargz layers that it shares; `None` if it has the whole image.
@@ -68,12 +68,12 @@ impl Daemons {
         repository: String,
         refused: bool,
     ) -> Result<Option<Value>> {
-        let answer = move |inner: &Inner| {
+        let lookup = move |inner: &Inner| {
             let Some((_, record)) = inner.image_at(&name, &mountpoint)? else { return Ok(None) };
             let remote = inner.remotes(&record)?.into_iter().find(|remote| name_of(&remote.reference) == repository);
-            remote.map(|remote| inner.offer(record.id, remote, refused)).transpose()
+            remote.map(|remote| inner.next_credential(record.id, remote, refused)).transpose()
         };
-        self.inner.blocking(answer).await
+        self.inner.blocking(lookup).await
     }
 }
 
@@ -87,12 +87,12 @@ impl Inner {
         self.blocking(move |inner| {
             let mut sections = Vec::new();
             let blobs = inner.meta.instance(record.id)?.and_then(|instance| instance.blobs).unwrap_or_default();
-            if let Some(Local { table, blobs }) = Local::keep(&inner.meta, &inner.layout, record.id, &blobs)?
+            if let Some(LocalBlobs { table, blobs }) = LocalBlobs::link(&inner.meta, &inner.layout, record.id, &blobs)?
                 && !blobs.is_empty()
             {
                 sections.push(json!({"type": "localfs", "config": table, "blobs": blobs}));
             }
-            for Remote { reference, blobs, .. } in inner.remotes(&record)? {
+            for RemoteSource { reference, blobs, .. } in inner.remotes(&record)? {
                 let mut template = inner.template_for(&reference);
                 template::remove_credential(&mut template);
                 let (config, repository) = (template.backend_table(), name_of(&reference));
@@ -104,7 +104,7 @@ impl Inner {
     }
 
     /// Returns the repositories of an image, except the one that it is mounted with.
-    fn remotes(&self, record: &Record) -> Result<Vec<Remote>> {
+    fn remotes(&self, record: &Record) -> Result<Vec<RemoteSource>> {
         let mounted = self.meta.instance(record.id)?.and_then(|instance| instance.image?.parse().ok());
         let mounted = mounted.as_ref().map(name_of);
         let mut layers = vec![record.clone()];
@@ -112,7 +112,7 @@ impl Inner {
         if indexed {
             layers.extend(self.meta.ancestors(&record.parent)?.into_iter().map(|(_, layer)| layer));
         }
-        let mut remotes: Vec<Remote> = Vec::new();
+        let mut remotes: Vec<RemoteSource> = Vec::new();
         for layer in layers {
             let mut repositories = self.meta.repositories(layer.id)?;
             let labelled = labels::reference(&layer.labels);
@@ -124,7 +124,11 @@ impl Inner {
                     known.blobs.iter_mut().for_each(|known| known.extend(blobs.iter().flatten().cloned()));
                 } else if mounted.as_ref() != Some(&name) {
                     let invalid = |error| SnapshotError::Image(format!("invalid recorded repository: {error}"));
-                    remotes.push(Remote { reference: name.parse().map_err(invalid)?, secret, blobs: blobs.clone() });
+                    remotes.push(RemoteSource {
+                        reference: name.parse().map_err(invalid)?,
+                        secret,
+                        blobs: blobs.clone(),
+                    });
                 }
             }
         }
@@ -139,14 +143,14 @@ impl Inner {
 
     /// Picks a credential for the repository, in the same order as a mount. Starts over once all are rejected, because a registry may
     /// accept one again.
-    fn offer(&self, image: u64, remote: Remote, refused: bool) -> Result<Value> {
-        let Remote { reference, secret, .. } = remote;
+    fn next_credential(&self, image: u64, remote: RemoteSource, refused: bool) -> Result<Value> {
+        let RemoteSource { reference, secret, .. } = remote;
         let mut template = self.template_for(&reference);
         let mut pulls = Vec::from_iter(self.settings.keychain.find(&reference));
         pulls.extend(secret.into_iter().chain(self.pulls_of(&reference)?));
         let key = (image, name_of(&reference));
-        let mut tried = self.offers.lock().remove(&key).filter(|_| refused).unwrap_or_default();
-        let untried = |found: &Found| !tried.contains(found);
+        let mut tried = self.tried_credentials.lock().remove(&key).filter(|_| refused).unwrap_or_default();
+        let untried = |found: &ResolvedCredential| !tried.contains(found);
         let found = credentials::find_other(&pulls, reference.registry(), &tried)
             .or_else(|| self.settings.keychain.provided(&reference).filter(untried))
             .or_else(|| template::credential(&template).filter(untried));
@@ -166,29 +170,29 @@ impl Inner {
         if let Some(found) = tried.last() {
             template::set_credential(&mut template, found);
         }
-        self.offers.lock().insert(key, tried);
+        self.tried_credentials.lock().insert(key, tried);
         Ok(json!({"type": "registry", "config": template.backend_table()}))
     }
 
     async fn blocking<T: Send + 'static>(
         self: &Arc<Self>,
-        act: impl FnOnce(&Self) -> Result<T> + Send + 'static,
+        work: impl FnOnce(&Self) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let inner = self.clone();
-        tokio::task::spawn_blocking(move || act(&inner))
+        tokio::task::spawn_blocking(move || work(&inner))
             .await
             .map_err(|error| SnapshotError::Task(error.to_string()))?
     }
 }
 
 /// Whether the template needs a repository that the labels do not name, as after a load from an archive.
-pub(super) fn is_unnamed(template: &Template, labels: &Labels) -> bool {
+pub(super) fn lacks_reference(template: &Template, labels: &Labels) -> bool {
     template.backend_kind() == "registry" && labels::parse(labels).is_ok_and(|layer| layer.image.is_none())
 }
 
 /// Returns the template and labels with which such an image is mounted: from containerd's content store if that has all its
 /// `blobs`, else from the first repository that it was pulled from.
-pub(super) fn of_unnamed(
+pub(super) fn resolve_source(
     template: Template,
     meta: &Meta,
     layout: &Layout,
@@ -196,7 +200,7 @@ pub(super) fn of_unnamed(
     blobs: Option<&[String]>,
 ) -> Result<(Template, Labels), ServeError> {
     if let Some(blobs) = blobs
-        && let Some(local) = Local::keep(meta, layout, image, blobs)?
+        && let Some(local) = LocalBlobs::link(meta, layout, image, blobs)?
         && local.blobs.len() == blobs.len()
     {
         return Ok((template::with_local_backend(&template, local.table)?, Labels::new()));
@@ -211,16 +215,16 @@ pub(super) fn of_unnamed(
 }
 
 /// The blobs of an image that are on this node.
-struct Local {
+struct LocalBlobs {
     /// The table of a `localfs` backend.
     table: Value,
     blobs: Vec<String>,
 }
 
-impl Local {
+impl LocalBlobs {
     /// Finds `blobs` in containerd's content store, if its location is known, and hard-links them into the image's snapshot: containerd
     /// deletes them with the image's name, even under a running container.
-    fn keep(meta: &Meta, layout: &Layout, image: u64, blobs: &[String]) -> Result<Option<Self>> {
+    fn link(meta: &Meta, layout: &Layout, image: u64, blobs: &[String]) -> Result<Option<Self>> {
         let Some(store) = meta.containerd()?.and_then(|location| location.blobs) else { return Ok(None) };
         let links = layout.snapshot(image).join("blobs");
         let mut found = Vec::new();

@@ -16,25 +16,25 @@ use nydusd::backend_source::BACKEND_SOURCE;
 use nydusd::{activation, failover};
 use tokio::process::Command;
 
-use super::{Daemon, Inner, Process, Recovery, ServeError, Serves, successor};
+use super::{Daemon, Inner, Process, Recovery, Scope, ServeError, successor};
 use crate::daemons::bootstrap;
 use crate::mountinfo::is_mounted;
 
-const START_LIMIT: Duration = Duration::from_secs(10);
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 
-const ASK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How long a daemon may take to exit after SIGTERM.
-const STOP_LIMIT: Duration = Duration::from_secs(5);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Inner {
     /// Starts a daemon whose process is gone, and removes its stale mount and socket. The caller holds its `op_lock`.
     pub(super) async fn start(self: &Arc<Self>, daemon: &Arc<Daemon>) -> Result<(), ServeError> {
-        if self.succeeded(daemon).await {
+        if self.adopt_successor(daemon).await {
             self.watch(daemon);
             return Ok(());
         }
-        self.name_the_lost(daemon);
+        self.log_lost_containers(daemon);
         {
             let mut state = daemon.lock();
             state.process = None;
@@ -44,7 +44,7 @@ impl Inner {
         let log = self.layout.daemon_log(&daemon.name);
         private_directory(&daemon.mountpoint)?;
         for file in [&log, &daemon.socket] {
-            private_directory(file.parent().expect("a file of ours has a directory"))?;
+            private_directory(file.parent().expect("the path has a parent"))?;
         }
         private_directory(&self.settings.work_dir)?;
         let output =
@@ -66,7 +66,7 @@ impl Inner {
         if self.settings.log_rotation > 0 {
             command.arg("--log-rotation-size").arg(self.settings.log_rotation.to_string());
         }
-        if let Serves::One(image) = daemon.serves {
+        if let Scope::One(image) = daemon.serves {
             let found = bootstrap::find(&self.layout.upper(image))?;
             command.arg("--bootstrap").arg(found.path);
             command.arg("--config").arg(self.layout.image_config(&daemon.name, image));
@@ -87,7 +87,7 @@ impl Inner {
         let pid =
             child.id().and_then(|pid| i32::try_from(pid).ok()).ok_or_else(|| failed("it exited immediately".into()))?;
 
-        let begun = tokio::time::Instant::now();
+        let started = tokio::time::Instant::now();
         let client = daemon.client().with_timeout(Duration::from_secs(1));
         loop {
             if let Ok(Some(status)) = child.try_wait() {
@@ -95,12 +95,12 @@ impl Inner {
             }
             match client.info().await {
                 Ok(info) if info.state == DaemonState::Running => break,
-                _ if begun.elapsed() < START_LIMIT => tokio::time::sleep(ASK_EVERY).await,
+                _ if started.elapsed() < START_TIMEOUT => tokio::time::sleep(POLL_INTERVAL).await,
                 _ => {
-                    successor::let_go(daemon).await;
+                    successor::stop_holder(daemon).await;
                     let ended = child.kill().await;
                     tracing::debug!(?ended, pid, "killing nydusd, which did not become ready");
-                    return Err(failed(format!("not ready after {} s; {}", START_LIMIT.as_secs(), last_line(&log))));
+                    return Err(failed(format!("not ready after {} s; {}", START_TIMEOUT.as_secs(), last_line(&log))));
                 }
             }
         }
@@ -125,21 +125,21 @@ pub(super) async fn stop(daemon: &Daemon) {
     };
     if let Some(process) = process.filter(Process::alive) {
         // With a holder, SIGTERM only pauses the service if a container is left.
-        successor::ask(daemon, failover::HolderClient::close).await;
+        successor::query_holder(daemon, failover::HolderClient::close).await;
         let error = kill(Pid::from_raw(process.pid()), Signal::SIGTERM).err().map(tracing::field::display);
         tracing::info!(daemon = daemon.name, pid = process.pid(), error, "stopping nydusd");
-        let begun = tokio::time::Instant::now();
-        while process.alive() && begun.elapsed() < STOP_LIMIT {
-            tokio::time::sleep(ASK_EVERY).await;
+        let started = tokio::time::Instant::now();
+        while process.alive() && started.elapsed() < STOP_TIMEOUT {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         if process.alive() {
-            successor::let_go(daemon).await;
+            successor::stop_holder(daemon).await;
             let killed = kill(Pid::from_raw(process.pid()), Signal::SIGKILL);
             tracing::warn!(daemon = daemon.name, ?killed, "nydusd did not stop in time and was killed");
         }
     }
     // A daemon that has just died may have a successor.
-    successor::let_go(daemon).await;
+    successor::stop_holder(daemon).await;
     if let Err(error) = clear(daemon) {
         tracing::warn!(daemon = daemon.name, %error, "cannot clean up after stopped nydusd");
     }

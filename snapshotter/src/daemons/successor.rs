@@ -12,28 +12,28 @@ use nydusd::api::client::{Client, ClientError};
 use nydusd::api::types::{DaemonInfo, DaemonState};
 use nydusd::failover::{HolderClient, HolderStatus, Takeover};
 
-use super::{Daemon, Inner, Process, Serves, process};
+use super::{Daemon, Inner, Process, Scope, process};
 use crate::meta::Kind;
 use crate::mountinfo::is_mounted;
 
 /// How often the holder is polled for a successor.
-const ASK_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How often a call is retried after nydusd died during it.
-const REPEATS: usize = 5;
+const MAX_RETRIES: usize = 5;
 
 /// How long the API of a running nydusd may be unresponsive before another nydusd is started.
-const API_LIMIT: Duration = Duration::from_secs(15);
+const API_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How long a holder may take to exit.
-const STOP_LIMIT: Duration = Duration::from_secs(2);
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Inner {
     /// Waits for the successor of a dead daemon, and adopts it. Returns false if no holder has its mount.
-    pub(super) async fn succeeded(&self, daemon: &Daemon) -> bool {
-        let mut silent = None;
+    pub(super) async fn adopt_successor(&self, daemon: &Daemon) -> bool {
+        let mut unresponsive_since = None;
         loop {
-            let status = ask(daemon, HolderClient::status).await;
+            let status = query_holder(daemon, HolderClient::status).await;
             let process = match &status {
                 Some(status) => status.pid.filter(|_| status.serving).and_then(Process::find),
                 // A holder exits when it gives up. One that died is replaced by the running nydusd.
@@ -63,11 +63,11 @@ impl Inner {
                 return true;
             }
             if status.is_some() && process.is_none() {
-                silent = None;
-            } else if silent.get_or_insert_with(tokio::time::Instant::now).elapsed() > API_LIMIT {
+                unresponsive_since = None;
+            } else if unresponsive_since.get_or_insert_with(tokio::time::Instant::now).elapsed() > API_TIMEOUT {
                 return false;
             }
-            tokio::time::sleep(ASK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -78,9 +78,9 @@ impl Inner {
         call: impl Fn(Client) -> F,
     ) -> Result<(), ClientError> {
         let mut result = call(daemon.client()).await;
-        for _ in 0..REPEATS {
+        for _ in 0..MAX_RETRIES {
             let died = matches!(&result, Err(ClientError::Connect { .. } | ClientError::Broken { .. }));
-            if !died || !self.succeeded(daemon).await {
+            if !died || !self.adopt_successor(daemon).await {
                 break;
             }
             result = call(daemon.client()).await;
@@ -89,7 +89,7 @@ impl Inner {
     }
 
     /// Logs the containers whose mount has lost its server.
-    pub(super) fn name_the_lost(&self, daemon: &Daemon) {
+    pub(super) fn log_lost_containers(&self, daemon: &Daemon) {
         if !is_mounted(&daemon.mountpoint).unwrap_or(false) {
             return;
         }
@@ -122,33 +122,33 @@ impl Inner {
 /// Forgets and returns the images that a successor does not serve. The next container on one of them retries the mount.
 fn forget_lost(daemon: &Daemon, info: &DaemonInfo) -> Vec<u64> {
     let is_served = |image: u64| {
-        let mountpoint = if daemon.serves == Serves::All { format!("/{image}") } else { "/".to_owned() };
+        let mountpoint = if daemon.serves == Scope::All { format!("/{image}") } else { "/".to_owned() };
         info.backend_collection.as_ref().is_none_or(|mounts| mounts.contains_key(&mountpoint))
     };
     daemon.lock().mounted.extract_if(|image, _| !is_served(*image)).map(|(image, _)| image).collect()
 }
 
 /// Stops a daemon's holder and kills its nydusd, so that no successor takes over.
-pub(super) async fn let_go(daemon: &Daemon) {
-    let begun = tokio::time::Instant::now();
-    while begun.elapsed() < STOP_LIMIT {
-        let Some(status) = ask(daemon, HolderClient::close).await else { return };
+pub(super) async fn stop_holder(daemon: &Daemon) {
+    let started = tokio::time::Instant::now();
+    while started.elapsed() < STOP_TIMEOUT {
+        let Some(status) = query_holder(daemon, HolderClient::close).await else { return };
         if let Some(process) = status.pid.and_then(Process::find) {
             let killed = kill(Pid::from_raw(process.pid()), Signal::SIGKILL);
             tracing::debug!(daemon = daemon.name, pid = process.pid(), ?killed, "killing unused nydusd");
         }
-        tokio::time::sleep(ASK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     tracing::warn!(daemon = daemon.name, "nydus-holder did not stop in time");
 }
 
 /// Sends a request to a daemon's holder; `None` if there is no holder.
-pub(super) async fn ask(
+pub(super) async fn query_holder(
     daemon: &Daemon,
-    question: impl FnOnce(&HolderClient) -> std::io::Result<HolderStatus> + Send + 'static,
+    request: impl FnOnce(&HolderClient) -> std::io::Result<HolderStatus> + Send + 'static,
 ) -> Option<HolderStatus> {
     let holder = HolderClient::of(&daemon.socket);
-    match tokio::task::spawn_blocking(move || question(&holder)).await {
+    match tokio::task::spawn_blocking(move || request(&holder)).await {
         Ok(Ok(status)) => Some(status),
         Ok(Err(error)) => {
             tracing::debug!(daemon = daemon.name, %error, "nydus-holder unreachable");

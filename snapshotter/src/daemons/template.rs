@@ -14,7 +14,7 @@ use nydus_registry::registry::{Reference, host_of};
 use nydusd::config::{ConfigError, Dialect, Template};
 use serde_json::{Value, json};
 
-use crate::auth::credentials::{self, Found};
+use crate::auth::credentials::{self, ResolvedCredential};
 use crate::auth::keychain::Keychain;
 use crate::labels::{self, Labels, PullSecret};
 
@@ -58,7 +58,7 @@ pub enum ConfigureError {
 
 /// nydusd's configuration for one image.
 #[derive(Debug)]
-pub struct Filled {
+pub struct ImageConfig {
     /// The JSON document.
     pub text: String,
     /// The image's reference, if known.
@@ -80,7 +80,7 @@ pub fn fill(
     skip_verify: bool,
     keychain: &Keychain,
     earlier: Option<&Path>,
-) -> Result<Filled, ConfigureError> {
+) -> Result<ImageConfig, ConfigureError> {
     let layer = labels::parse(labels)?;
     template.set_id(&format!("/{image}"));
     template.set_work_dir(work_dir);
@@ -93,11 +93,11 @@ pub fn fill(
         let foreign = set_repository(&mut template, &reference, skip_verify);
         let secret = layer.secret.clone().or_else(|| keychain.find(&reference));
         let earlier = earlier.and_then(|path| Template::load(path).ok());
-        let earlier = earlier.filter(|before| foreign.as_ref() != Some(&account(before)));
+        let earlier = earlier.filter(|before| foreign.as_ref() != Some(&credential_fields(before)));
         authenticate(&mut template, secret.as_ref(), &reference, keychain, earlier.as_ref());
     }
     template.config()?;
-    Ok(Filled { text: template.to_json(), image: layer.image })
+    Ok(ImageConfig { text: template.to_json(), image: layer.image })
 }
 
 /// Points the backend section at the repository of `image`. Removes and returns the template's credential if it is for another registry.
@@ -110,7 +110,7 @@ pub(crate) fn set_repository(
         "docker.io" => "index.docker.io",
         other => other,
     };
-    let foreign = take_foreign_account(template, host);
+    let foreign = take_foreign_credential(template, host);
     template.set_backend("host", host);
     template.set_backend("repo", image.repository());
     if skip_verify {
@@ -134,7 +134,7 @@ pub(crate) fn with_local_backend(template: &Template, table: Value) -> Result<Te
 
 /// Removes the credential of the backend section.
 pub(crate) fn remove_credential(template: &mut Template) {
-    ACCOUNT.iter().for_each(|key| template.remove_backend(key));
+    CREDENTIAL_KEYS.iter().for_each(|key| template.remove_backend(key));
 }
 
 fn authenticate(
@@ -146,33 +146,33 @@ fn authenticate(
 ) {
     if secret.is_none()
         && let Some(before) = earlier
-        && account(before) != [None, None]
+        && credential_fields(before) != [None, None]
     {
-        for (key, value) in ACCOUNT.into_iter().zip(account(before)) {
+        for (key, value) in CREDENTIAL_KEYS.into_iter().zip(credential_fields(before)) {
             match value {
                 Some(value) => template.set_backend(key, value),
                 None => template.remove_backend(key),
             }
         }
     } else if let Some(found) =
-        credentials::find_soon(secret, image.registry()).or_else(|| keychain.provided_soon(image))
+        credentials::find_for_mount(secret, image.registry()).or_else(|| keychain.provided_for_mount(image))
     {
         set_credential(template, &found);
     }
 }
 
 /// The keys of the backend section that hold a credential.
-const ACCOUNT: [&str; 2] = ["auth", "registry_token"];
+const CREDENTIAL_KEYS: [&str; 2] = ["auth", "registry_token"];
 
-fn account(template: &Template) -> [Option<String>; 2] {
+fn credential_fields(template: &Template) -> [Option<String>; 2] {
     let text = |key| template.backend(key)?.as_str().filter(|text| !text.is_empty()).map(str::to_owned);
-    ACCOUNT.map(text)
+    CREDENTIAL_KEYS.map(text)
 }
 
 /// Removes and returns the template's credential if the template names another registry than `host`, which must not receive it.
-fn take_foreign_account(template: &mut Template, host: &str) -> Option<[Option<String>; 2]> {
+fn take_foreign_credential(template: &mut Template, host: &str) -> Option<[Option<String>; 2]> {
     let own = template.backend("host")?.as_str().filter(|host| !host.is_empty()).map(host_of)?;
-    let foreign = account(template);
+    let foreign = credential_fields(template);
     if own == host_of(host) || foreign == [None, None] {
         return None;
     }
@@ -181,19 +181,19 @@ fn take_foreign_account(template: &mut Template, host: &str) -> Option<[Option<S
 }
 
 /// Whether the template has a credential but no `host`. It is then sent to the registry of every image that has no other.
-pub fn account_for_all(template: &Template) -> bool {
+pub fn has_unscoped_credential(template: &Template) -> bool {
     let named = template.backend("host").and_then(|host| host.as_str()).is_some_and(|host| !host.is_empty());
-    !named && account(template) != [None, None]
+    !named && credential_fields(template) != [None, None]
 }
 
 /// Writes a credential into the backend section.
-pub fn set_credential(template: &mut Template, found: &Found) {
+pub fn set_credential(template: &mut Template, found: &ResolvedCredential) {
     match found {
-        Found::Basic { user, password } => {
+        ResolvedCredential::Basic { user, password } => {
             template.remove_backend("registry_token");
             template.set_backend("auth", STANDARD.encode(format!("{user}:{password}")));
         }
-        Found::Token(token) => {
+        ResolvedCredential::Token(token) => {
             template.remove_backend("auth");
             template.set_backend("registry_token", token.as_str());
         }
@@ -201,11 +201,11 @@ pub fn set_credential(template: &mut Template, found: &Found) {
 }
 
 /// Reads the credential of the backend section.
-pub fn credential(template: &Template) -> Option<Found> {
+pub fn credential(template: &Template) -> Option<ResolvedCredential> {
     let text = |key| template.backend(key)?.as_str().filter(|text| !text.is_empty());
     match (text("auth").map(Credential::from_auth), text("registry_token")) {
-        (Some(Ok(Credential::Basic { user, password })), _) => Some(Found::Basic { user, password }),
-        (_, token) => token.map(|token| Found::Token(token.to_owned())),
+        (Some(Ok(Credential::Basic { user, password })), _) => Some(ResolvedCredential::Basic { user, password }),
+        (_, token) => token.map(|token| ResolvedCredential::Token(token.to_owned())),
     }
 }
 
@@ -215,7 +215,7 @@ pub fn credential(template: &Template) -> Option<Found> {
 /// If the file cannot be written.
 pub fn write(path: &Path, text: &str) -> Result<(), ConfigureError> {
     let failed = |source| ConfigureError::Io { path: path.to_path_buf(), source };
-    let directory = path.parent().expect("a file of ours has a directory");
+    let directory = path.parent().expect("the path has a parent");
     fs::DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(failed)?;
     // The rename is atomic: a kill leaves the old file or the new one.
     let fresh = path.with_extension("json.new");
@@ -250,24 +250,24 @@ mod tests {
     }
 
     #[test]
-    fn the_guides_template_gets_what_the_image_says_and_keeps_the_rest() {
+    fn fill_changes_only_image_fields() {
         let config = filled(GUIDE, &labels("reg.example:5000/a/b:1", Some(("me", "pw"))), None);
-        let mut want: Value = serde_json::from_str(GUIDE).expect("JSON");
-        want["device"]["id"] = json!("/7");
-        want["device"]["cache"]["config"]["work_dir"] = json!("/cache");
-        want["fs_prefetch"]["prefetch_all"] = json!(false);
-        let backend = &mut want["device"]["backend"]["config"];
+        let mut expected: Value = serde_json::from_str(GUIDE).expect("JSON");
+        expected["device"]["id"] = json!("/7");
+        expected["device"]["cache"]["config"]["work_dir"] = json!("/cache");
+        expected["fs_prefetch"]["prefetch_all"] = json!(false);
+        let backend = &mut expected["device"]["backend"]["config"];
         backend["host"] = json!("reg.example:5000");
         backend["repo"] = json!("a/b");
         backend["auth"] = json!("bWU6cHc=");
         for mirror in backend["mirrors"].as_array_mut().expect("a list") {
             mirror["headers"]["X-Dragonfly-Registry"] = json!("https://reg.example:5000");
         }
-        assert_eq!(config, want);
+        assert_eq!(config, expected);
     }
 
     #[test]
-    fn the_hub_is_asked_at_its_index_and_the_scheme_is_the_templates() {
+    fn docker_hub_uses_index_host() {
         let http = GUIDE.replace(r#""scheme":"https""#, r#""scheme":"http""#);
         let config = filled(&http, &labels("docker.io/library/busybox:1", Some(("", "token"))), None);
         let backend = &config["device"]["backend"]["config"];
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_without_a_reference_needs_a_backend_that_does_not_ask() {
+    fn registry_backend_requires_reference() {
         let template = Template::parse(GUIDE).expect("a template");
         let error = fill(template, 7, &Labels::new(), Path::new("/cache"), false, &Keychain::default(), None)
             .expect_err("no registry is known");
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn an_account_that_the_template_names_with_a_registry_is_for_that_one_alone() {
+    fn template_credential_stays_with_its_host() {
         let with = |more: &str| GUIDE.replace(r#""scheme":"https""#, &format!(r#""scheme":"https",{more}"#));
         let dir = tempfile::tempdir().expect("a directory");
         let earlier = dir.path().join("config.json");
@@ -298,16 +298,16 @@ mod tests {
         let (own, all) = (with(r#""host":"h.invalid","auth":"dTpw""#), with(r#""auth":"dTpw""#));
         assert_eq!(auth(&own, "h.invalid/a:1"), Some(json!("dTpw")));
         assert_eq!(auth(&own, "other.invalid/a:1"), None);
-        assert_eq!(auth(&all, "other.invalid/a:1"), Some(json!("dTpw")), "it is for those who have no other");
-        assert!(account_for_all(&Template::parse(&all).expect("a template")));
-        assert!(!account_for_all(&Template::parse(&own).expect("a template")));
+        assert_eq!(auth(&all, "other.invalid/a:1"), Some(json!("dTpw")), "it is the fallback for all registries");
+        assert!(has_unscoped_credential(&Template::parse(&all).expect("a template")));
+        assert!(!has_unscoped_credential(&Template::parse(&own).expect("a template")));
         // An earlier release stored it for every image.
         write(&earlier, &with(r#""host":"other.invalid","auth":"dTpw""#)).expect("written");
         assert_eq!(auth(&own, "other.invalid/a:1"), None);
     }
 
     #[test]
-    fn after_a_reboot_the_credentials_of_the_earlier_mount_are_used() {
+    fn remount_reuses_earlier_credential() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("deep/config.json");
         let template = Template::parse(GUIDE).expect("a template");

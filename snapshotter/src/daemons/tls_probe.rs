@@ -20,28 +20,28 @@ use crate::daemons::template::MIRROR_HEADER;
 use crate::labels::{self, Labels};
 
 /// How long a container waits for the probe. A later result applies to the next container.
-const PATIENCE: Duration = Duration::from_millis(500);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Whether a registry lacks TLS and no mirror serves it.
-type Answer = Shared<BoxFuture<'static, bool>>;
+type ProbeResult = Shared<BoxFuture<'static, bool>>;
 
 /// Probes registries for TLS, and caches the results.
-pub struct Plain {
+pub struct TlsProbe {
     /// False if the template allows plain HTTP or uses a proxy.
-    matters: bool,
+    enabled: bool,
     mirrors: Vec<Mirror>,
-    asked: Mutex<HashMap<String, Answer>>,
+    results: Mutex<HashMap<String, ProbeResult>>,
     pools: Pools,
-    patience: Duration,
+    timeout: Duration,
 }
 
-impl fmt::Debug for Plain {
+impl fmt::Debug for TlsProbe {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Plain").field("matters", &self.matters).finish_non_exhaustive()
+        f.debug_struct("TlsProbe").field("enabled", &self.enabled).finish_non_exhaustive()
     }
 }
 
-impl Plain {
+impl TlsProbe {
     /// Creates a probe for the registries that `template` reaches.
     pub fn new(template: &Template, skip_verify: bool) -> Self {
         let text = |key: &str| template.backend(key).and_then(|value| value.as_str()).unwrap_or_default();
@@ -50,34 +50,34 @@ impl Plain {
         let mirrors =
             template.backend("mirrors").and_then(|list| serde_json::from_value(list.clone()).ok()).unwrap_or_default();
         let proxy = template.backend("proxy").and_then(|proxy| proxy.get("url")?.as_str()).unwrap_or_default();
-        let matters =
+        let enabled =
             template.backend_kind() == "registry" && text("scheme") != "http" && !skip_verify && proxy.is_empty();
-        Self { matters, mirrors, asked: Mutex::default(), pools: Pools::default(), patience: PATIENCE }
+        Self { enabled, mirrors, results: Mutex::default(), pools: Pools::default(), timeout: PROBE_TIMEOUT }
     }
 
     /// Starts to probe the registry of an image, and returns its host and the pending result.
-    pub fn ask(&self, image: &str) -> Option<(String, Answer)> {
-        let reference: Reference = image.parse().ok().filter(|_| self.matters)?;
+    pub fn ask(&self, image: &str) -> Option<(String, ProbeResult)> {
+        let reference: Reference = image.parse().ok().filter(|_| self.enabled)?;
         let host = reference.host().to_owned();
-        let mut asked = self.asked.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(answer) = asked.get(&host) {
-            return Some((host, answer.clone()));
+        let mut results = self.results.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(result) = results.get(&host) {
+            return Some((host, result.clone()));
         }
         let task = tokio::spawn(is_unreadable(host.clone(), self.mirrors.clone(), self.pools.clone()));
-        let answer = task.map(|ended| ended.unwrap_or(false)).boxed().shared();
-        asked.insert(host.clone(), answer.clone());
-        Some((host, answer))
+        let result = task.map(|ended| ended.unwrap_or(false)).boxed().shared();
+        results.insert(host.clone(), result.clone());
+        Some((host, result))
     }
 
     /// Returns the reason if the image with these labels is unreadable for lack of TLS.
     pub async fn refuses(&self, labels: &Labels) -> Option<String> {
         let image = labels.get(labels::IMAGE_REF).or_else(|| labels.get(labels::STARGZ_REF))?;
-        let (host, answer) = self.ask(image)?;
-        if !tokio::time::timeout(self.patience, answer).await.unwrap_or(false) {
+        let (host, result) = self.ask(image)?;
+        if !tokio::time::timeout(self.timeout, result).await.unwrap_or(false) {
             return None;
         }
         // The user may fix the registry or the mirror before the next attempt.
-        self.asked.lock().unwrap_or_else(PoisonError::into_inner).remove(&host);
+        self.results.lock().unwrap_or_else(PoisonError::into_inner).remove(&host);
         Some(format!(
             "registry {host} has no TLS: set device.backend.config.scheme to \"http\" in the nydusd template and \
              restart the snapshotter, or add the registry to the mirror with an http:// url"
@@ -145,23 +145,23 @@ async fn is_plain(host: String, pools: Pools) -> bool {
 mod tests {
     use super::*;
 
-    fn plain(config: &str) -> Plain {
+    fn probe_for(config: &str) -> TlsProbe {
         let text = format!(
             r#"{{"device":{{"backend":{{"type":"registry","config":{config}}},"cache":{{"type":"blobcache"}}}},"mode":"direct"}}"#
         );
-        Plain::new(&Template::parse(&text).expect("a template"), false)
+        TlsProbe::new(&Template::parse(&text).expect("a template"), false)
     }
 
     #[test]
-    fn it_matters_only_where_nydusd_asks_registries_by_tls_itself() {
-        assert!(plain("{}").matters && plain(r#"{"scheme":"https","mirrors":[]}"#).matters);
+    fn probe_only_applies_to_direct_tls() {
+        assert!(probe_for("{}").enabled && probe_for(r#"{"scheme":"https","mirrors":[]}"#).enabled);
         for config in [r#"{"scheme":"http"}"#, r#"{"skip_verify":true}"#, r#"{"proxy":{"url":"http://p:1"}}"#] {
-            assert!(!plain(config).matters, "{config}");
+            assert!(!probe_for(config).enabled, "{config}");
         }
     }
 
     #[tokio::test]
-    async fn behind_a_mirror_a_registry_without_tls_is_refused_only_if_the_mirror_rejects_it() {
+    async fn mirror_decides_on_plain_registry() {
         use axum::http::StatusCode;
         let serve = async |status: StatusCode, body: &'static str| {
             let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bound");
@@ -179,19 +179,20 @@ mod tests {
         ] {
             let shipped = include_str!("../../../config/nydusd-config.json");
             let template = Template::parse(&shipped.replace("127.0.0.1:4001", &serve(status, body).await));
-            let probe = Plain { patience: Duration::from_secs(60), ..Plain::new(&template.expect("valid"), false) };
+            let probe =
+                TlsProbe { timeout: Duration::from_secs(60), ..TlsProbe::new(&template.expect("valid"), false) };
             assert_eq!(probe.refuses(&labels).await.is_some(), refused, "{status} {body}");
         }
     }
 
     #[tokio::test]
-    async fn a_registry_without_tls_is_refused_with_the_fix_and_asked_again_later() {
+    async fn plain_registry_is_rejected_and_reprobed() {
         use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bound");
         let host = listener.local_addr().expect("it listens").to_string();
         let serving = tokio::spawn(async move {
-            let mut questions = 0;
-            while questions < 2 {
+            let mut requests = 0;
+            while requests < 2 {
                 let (mut stream, _) = listener.accept().await.expect("a caller");
                 let mut head = [0; 1024];
                 let read = stream.read(&mut head).await.expect("a request");
@@ -200,17 +201,17 @@ mod tests {
                     .write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\nconnection: close\r\n\r\n")
                     .await
                     .expect("sent");
-                questions += 1;
+                requests += 1;
             }
         });
         let labels: Labels = [(labels::IMAGE_REF.to_owned(), format!("{host}/a/b:1"))].into();
-        let registries = Plain { patience: Duration::from_secs(60), ..plain("{}") };
+        let registries = TlsProbe { timeout: Duration::from_secs(60), ..probe_for("{}") };
         for _ in 0..2 {
             let reason = registries.refuses(&labels).await.expect("refused");
             assert!(reason.contains(&host) && reason.contains("scheme"), "{reason}");
         }
         serving.await.expect("asked twice");
-        assert_eq!(plain(r#"{"scheme":"http"}"#).refuses(&labels).await, None);
+        assert_eq!(probe_for(r#"{"scheme":"http"}"#).refuses(&labels).await, None);
         assert_eq!(registries.refuses(&Labels::new()).await, None);
     }
 }

@@ -11,7 +11,7 @@ use nydus_registry::input;
 use nydusd::api::types::BuildInfo;
 use nydusd::failover::{self, HolderClient};
 
-use super::successor::ask;
+use super::successor::query_holder;
 use super::{Daemon, Daemons, Inner, spawn};
 
 impl Daemons {
@@ -24,13 +24,12 @@ impl Daemons {
         version(&program).await?;
         // Set first, so that a daemon that starts meanwhile runs it.
         let previous = self.inner.set_program(program.clone());
-        let all: Vec<_> =
-            self.inner.daemons.lock().expect("no code panics while it holds this lock").values().cloned().collect();
+        let all: Vec<_> = self.inner.daemons.lock().expect("not poisoned").values().cloned().collect();
         for daemon in all {
             // A dead daemon has a holder, too; one that is being started has none yet.
-            if ask(&daemon, HolderClient::status).await.is_none() {
-                let _turn = daemon.turn.read().await;
-                if !daemon.alive() && !self.inner.succeeded(&daemon).await {
+            if query_holder(&daemon, HolderClient::status).await.is_none() {
+                let _guard = daemon.op_lock.read().await;
+                if !daemon.alive() && !self.inner.adopt_successor(&daemon).await {
                     continue;
                 }
             }
@@ -47,15 +46,15 @@ impl Daemons {
 impl Inner {
     /// Returns the program for new daemons.
     pub(super) fn program(&self) -> PathBuf {
-        self.program.lock().expect("no code panics while it holds this lock").clone()
+        self.program.lock().expect("not poisoned").clone()
     }
 
     fn set_program(&self, program: PathBuf) -> PathBuf {
-        std::mem::replace(&mut self.program.lock().expect("no code panics while it holds this lock"), program)
+        std::mem::replace(&mut self.program.lock().expect("not poisoned"), program)
     }
 
     /// Replaces an adopted daemon if the installed program differs or the daemon does not respond.
-    pub(super) async fn keep_up_to_date(&self, daemon: &Daemon) {
+    pub(super) async fn upgrade_if_outdated(&self, daemon: &Daemon) {
         let program = self.program();
         let installed = match version(&program).await {
             Ok(installed) => installed,
@@ -69,7 +68,7 @@ impl Inner {
         }
         let from = running.map_or_else(|error| format!("unknown ({error})"), |running| running.to_string());
         let to = installed.to_string();
-        if ask(daemon, HolderClient::status).await.is_none() {
+        if query_holder(daemon, HolderClient::status).await.is_none() {
             tracing::info!(
                 daemon = daemon.name,
                 from,
@@ -86,11 +85,11 @@ impl Inner {
     }
 
     /// Stops an outdated daemon once it has no image. The next image starts the installed program.
-    pub(super) async fn retire(&self, daemon: &Daemon) {
+    pub(super) async fn stop_if_outdated(&self, daemon: &Daemon) {
         if !daemon.lock().outdated {
             return;
         }
-        let _turn = daemon.turn.write().await;
+        let _guard = daemon.op_lock.write().await;
         if !self.is_used(daemon) && std::mem::take(&mut daemon.lock().outdated) {
             tracing::info!(daemon = daemon.name, "stopping outdated nydusd: its last image was removed");
             spawn::stop(daemon).await;
@@ -106,7 +105,7 @@ impl Inner {
         let (holder, program) = (HolderClient::of(&daemon.socket), program.to_path_buf());
         let replaced = tokio::task::spawn_blocking(move || holder.upgrade(&program)).await;
         replaced.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
-        if self.succeeded(daemon).await { Ok(()) } else { Err("nydusd exited after the upgrade".to_owned()) }
+        if self.adopt_successor(daemon).await { Ok(()) } else { Err("nydusd exited after the upgrade".to_owned()) }
     }
 }
 
@@ -138,7 +137,7 @@ impl Version {
     }
 
     /// Parses the output of `nydusd --version`.
-    fn read(text: &str) -> Option<Self> {
+    fn parse(text: &str) -> Option<Self> {
         let field =
             |name: &str| text.lines().find_map(|line| line.split_once(name)).map(|(_, value)| value.trim().to_owned());
         Some(Self { release: field("Version:")?, commit: field("Git Commit:")?, built: field("Build Time:")? })
@@ -154,11 +153,11 @@ impl std::fmt::Display for Version {
 async fn version(program: &Path) -> Result<Version, String> {
     const TIMEOUT: Duration = Duration::from_secs(10);
     let mut command = Command::new(program);
-    let said = tokio::task::spawn_blocking(move || input::run(command.arg("--version"), &[], TIMEOUT)).await;
-    let said = said.unwrap_or_else(|error| Err(error.into()));
-    let said = said.map_err(|error| format!("{}: {error}", program.display()))?;
-    let text = String::from_utf8_lossy(&said.stdout);
-    Version::read(&text)
+    let output = tokio::task::spawn_blocking(move || input::run(command.arg("--version"), &[], TIMEOUT)).await;
+    let output = output.unwrap_or_else(|error| Err(error.into()));
+    let output = output.map_err(|error| format!("{}: {error}", program.display()))?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    Version::parse(&text)
         .ok_or_else(|| format!("unexpected output of {} --version: {:?}", program.display(), text.trim()))
 }
 
@@ -167,9 +166,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_program_says_of_itself_what_its_api_says() {
-        let said = Version::read(&format!("nydusd {}", nydusd::build::VERSION)).expect("it has all three");
-        assert_eq!(said, Version::of(&nydusd::build::info()));
-        assert_eq!(Version::read("Version: v1"), None);
+    fn version_output_matches_api() {
+        let output = Version::parse(&format!("nydusd {}", nydusd::build::VERSION)).expect("it has all three");
+        assert_eq!(output, Version::of(&nydusd::build::info()));
+        assert_eq!(Version::parse("Version: v1"), None);
     }
 }

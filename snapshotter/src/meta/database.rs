@@ -13,7 +13,7 @@ use redb::{ReadTransaction, ReadableDatabase, WriteTransaction};
 use crate::status::SnapshotError;
 
 /// How long to wait for another process, which may be exiting, to close the database.
-const WAIT_FOR_RECORDS: Duration = Duration::from_secs(4);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(4);
 
 type Result<T> = std::result::Result<T, SnapshotError>;
 
@@ -29,52 +29,52 @@ impl Database {
         Ok(Self { path: path.to_path_buf(), open: RwLock::new(Some(open(path)?)) })
     }
 
-    /// Runs `act` in a read transaction.
-    pub(super) fn read<T>(&self, act: impl FnOnce(&ReadTransaction) -> Result<T>) -> Result<T> {
-        self.with(|db| act(&db.begin_read()?))
+    /// Runs `work` in a read transaction.
+    pub(super) fn read<T>(&self, work: impl FnOnce(&ReadTransaction) -> Result<T>) -> Result<T> {
+        self.with(|db| work(&db.begin_read()?))
     }
 
-    /// Runs `act` in a write transaction, and commits if it succeeds.
-    pub(super) fn write<T>(&self, act: impl FnOnce(&WriteTransaction) -> Result<T>) -> Result<T> {
+    /// Runs `work` in a write transaction, and commits if it succeeds.
+    pub(super) fn write<T>(&self, work: impl FnOnce(&WriteTransaction) -> Result<T>) -> Result<T> {
         self.with(|db| {
             let txn = db.begin_write()?;
             // Dropping the transaction rolls it back.
-            let answer = act(&txn)?;
+            let result = work(&txn)?;
             txn.commit()?;
-            Ok(answer)
+            Ok(result)
         })
     }
 
-    fn with<T>(&self, act: impl FnOnce(&redb::Database) -> Result<T>) -> Result<T> {
-        let mut held = self.open.read().unwrap_or_else(PoisonError::into_inner);
-        if held.is_none() {
-            drop(held);
+    fn with<T>(&self, work: impl FnOnce(&redb::Database) -> Result<T>) -> Result<T> {
+        let mut guard = self.open.read().unwrap_or_else(PoisonError::into_inner);
+        if guard.is_none() {
+            drop(guard);
             let mut closed = self.open.write().unwrap_or_else(PoisonError::into_inner);
             if closed.is_none() {
                 *closed = Some(open(&self.path)?);
                 tracing::info!(path = %self.path.display(), "snapshot database reopened");
             }
             drop(closed);
-            held = self.open.read().unwrap_or_else(PoisonError::into_inner);
+            guard = self.open.read().unwrap_or_else(PoisonError::into_inner);
         }
-        let Some(db) = held.as_ref() else {
+        let Some(db) = guard.as_ref() else {
             return Err(SnapshotError::Unavailable(
                 "repeated I/O errors on the snapshot database: check its disk".to_owned(),
             ));
         };
-        let answer = act(db);
-        let failed = matches!(&answer, Err(SnapshotError::Records(error))
+        let result = work(db);
+        let failed = matches!(&result, Err(SnapshotError::Records(error))
             if matches!(**error, redb::Error::Io(_) | redb::Error::PreviousIo | redb::Error::LockPoisoned(_)));
-        drop(held);
+        drop(guard);
         if failed {
             *self.open.write().unwrap_or_else(PoisonError::into_inner) = None;
         }
-        answer
+        result
     }
 }
 
 fn open(path: &Path) -> Result<redb::Database> {
-    let begun = Instant::now();
+    let started = Instant::now();
     // The labels in it contain pull secrets.
     private::tighten(path);
     let created = private::options().write(true).create(true).truncate(false).open(path);
@@ -82,7 +82,7 @@ fn open(path: &Path) -> Result<redb::Database> {
     loop {
         match redb::Database::create(path) {
             Ok(db) => return Ok(db),
-            Err(redb::DatabaseError::DatabaseAlreadyOpen) if begun.elapsed() < WAIT_FOR_RECORDS => {
+            Err(redb::DatabaseError::DatabaseAlreadyOpen) if started.elapsed() < OPEN_TIMEOUT => {
                 std::thread::sleep(Duration::from_millis(100));
             }
             Err(redb::DatabaseError::DatabaseAlreadyOpen) => {

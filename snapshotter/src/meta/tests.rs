@@ -129,11 +129,11 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn the_records_behave_as_a_map_would(calls in calls()) {
+    fn database_matches_model(calls in calls()) {
         let (dir, mut meta) = open();
         let mut model = Model::default();
         for call in calls {
-            let (got, want) = match call {
+            let (got, expected) = match call {
                 Call::Create { key, parent, view, fails } => {
                     let kind = if view { Kind::View } else { Kind::Active };
                     let (key, parent) = (name(key), parent.map(name).unwrap_or_default());
@@ -149,14 +149,14 @@ proptest! {
                 Call::Update { key, value } => {
                     let wanted: Labels = [("v".to_owned(), value.to_string())].into();
                     let got = outcome(meta.update(&name(key), &wanted, &["labels.v".to_owned()]));
-                    let want = match model.rows.get_mut(&name(key)) {
+                    let expected = match model.rows.get_mut(&name(key)) {
                         Some((.., labels)) => {
                             labels.extend(wanted);
                             Ok(())
                         }
                         None => Err(Code::NotFound),
                     };
-                    (got, want)
+                    (got, expected)
                 }
                 Call::Supply { target, leftover, parent } => {
                     // Targets have separate names: the database fails if both candidate names are taken, and the model would not.
@@ -171,7 +171,7 @@ proptest! {
                     (Ok(()), Ok(()))
                 }
             };
-            prop_assert_eq!(got, want);
+            prop_assert_eq!(got, expected);
             let mut rows: Vec<_> = meta.list().expect("listed").into_iter().map(|(_, r)| (r.kind, r.parent, r.labels)).collect();
             let mut wanted: Vec<_> = model.rows.values().cloned().collect();
             rows.sort_by(|a, b| format!("{a:?}").cmp(&format!("{b:?}")));
@@ -190,7 +190,7 @@ proptest! {
 }
 
 #[test]
-fn a_record_that_was_never_made_leaves_nothing() {
+fn failed_create_leaves_no_record() {
     let (_dir, meta) = open();
     let failed = meta.create("k", "", Kind::Active, &Labels::new(), |_| Err(SnapshotError::Unavailable("no".into())));
     assert!(matches!(failed, Err(SnapshotError::Unavailable(_))));
@@ -200,7 +200,7 @@ fn a_record_that_was_never_made_leaves_nothing() {
 }
 
 #[test]
-fn the_time_of_a_change_moves_even_if_the_clock_does_not() {
+fn update_time_always_increases() {
     let (_dir, meta) = open();
     let mut last = meta.create("k", "", Kind::Active, &Labels::new(), |_| Ok(())).expect("created").updated;
     for _ in 0..20 {
@@ -211,7 +211,7 @@ fn the_time_of_a_change_moves_even_if_the_clock_does_not() {
 }
 
 #[test]
-fn an_image_without_its_snapshot_is_not_recorded_and_a_forgotten_one_leaves_garbage() {
+fn instance_needs_snapshot_and_leaves_garbage() {
     let (_dir, meta) = open();
     let record = meta.create("k", "", Kind::Active, &Labels::new(), |_| Ok(())).expect("created");
     let mut instance = Instance {
@@ -239,14 +239,14 @@ fn an_image_without_its_snapshot_is_not_recorded_and_a_forgotten_one_leaves_garb
 }
 
 #[test]
-fn two_processes_cannot_have_the_records() {
+fn second_open_is_rejected() {
     let (dir, _meta) = open();
     let error = Meta::open(&dir.path().join("m.redb")).expect_err("taken");
     assert!(error.to_string().contains("another snapshotter"), "{error}");
 }
 
 #[test]
-fn the_mark_of_an_indexed_layer_is_ours_alone() {
+fn update_cannot_change_stargz_label() {
     let (_dir, meta) = open();
     let marked: Labels = [(labels::STARGZ_LAYER.to_owned(), "true".to_owned())].into();
     meta.supply("sha256:a", "k", "", &marked, |_| Ok(())).expect("supplied");

@@ -19,15 +19,15 @@ use crate::usage::Usage;
 #[derive(Debug)]
 pub struct Cache {
     directory: PathBuf,
-    ours: bool,
+    exclusive: bool,
     deleted: AtomicU64,
     failed: AtomicU64,
 }
 
 impl Cache {
-    /// Manages `directory`, which is `ours` if no other program writes to it.
-    pub fn new(directory: PathBuf, ours: bool) -> Self {
-        Self { directory, ours, deleted: AtomicU64::new(0), failed: AtomicU64::new(0) }
+    /// Manages `directory`, which is `exclusive` if no other program writes to it.
+    pub fn new(directory: PathBuf, exclusive: bool) -> Self {
+        Self { directory, exclusive, deleted: AtomicU64::new(0), failed: AtomicU64::new(0) }
     }
 
     /// Returns the numbers of deleted files and of failed deletions since the start.
@@ -61,18 +61,18 @@ impl Cache {
         // Under the database lock, an image that is about to be mounted has either recorded its blobs, or opens their files only after the
         // deletion.
         meta.frozen(|frozen| {
-            let Some(wanted) = wanted(frozen) else {
+            let Some(in_use) = in_use(frozen) else {
                 tracing::warn!("cache cleanup skipped: cannot list the blobs of a mounted image");
                 return Vec::new();
             };
             let garbage: HashSet<&str> = frozen.garbage.iter().map(String::as_str).collect();
-            if !self.ours && garbage.is_empty() {
+            if !self.exclusive && garbage.is_empty() {
                 return Vec::new();
             }
             let mut failed = HashSet::new();
             for (name, entry) in self.files() {
                 let Some(blob) = blob_of(&name) else { continue };
-                if wanted.contains(blob) || !(self.ours || garbage.contains(blob)) {
+                if in_use.contains(blob) || !(self.exclusive || garbage.contains(blob)) {
                     continue;
                 }
                 match fs::remove_file(entry.path()) {
@@ -98,13 +98,13 @@ impl Cache {
 }
 
 /// Returns the IDs of the blobs in use; `None` if those of an image are unknown.
-fn wanted(frozen: &Frozen) -> Option<HashSet<String>> {
-    let mut wanted: HashSet<String> =
+fn in_use(frozen: &Frozen) -> Option<HashSet<String>> {
+    let mut in_use: HashSet<String> =
         frozen.records.iter().filter_map(|record| labels::data_blob(&record.labels)).collect();
     for instance in &frozen.instances {
-        wanted.extend(instance.blobs.clone()?);
+        in_use.extend(instance.blobs.clone()?);
     }
-    Some(wanted)
+    Some(in_use)
 }
 
 /// Returns the blob ID in a cache file's name: 64 hex digits and an optional suffix.
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn only_blobs_that_nobody_wants_are_deleted() {
+    fn only_unused_blobs_are_deleted() {
         let root = tempfile::tempdir().expect("a directory");
         let meta = Meta::open(&root.path().join("m.redb")).expect("opened");
         let dir = root.path().join("cache");
@@ -174,18 +174,18 @@ mod tests {
 
         let foreign = Cache::new(dir.clone(), false);
         foreign.reclaim(&meta).expect("reclaimed");
-        assert_eq!(names(&dir).len(), 7, "what others may have put there stays");
+        assert_eq!(names(&dir).len(), 7, "foreign files stay");
 
-        let ours = Cache::new(dir.clone(), true);
-        ours.reclaim(&meta).expect("reclaimed");
-        let mut want = kept.to_vec();
-        want.sort();
-        assert_eq!(names(&dir), want);
-        assert_eq!(ours.counts(), (3, 0));
+        let exclusive = Cache::new(dir.clone(), true);
+        exclusive.reclaim(&meta).expect("reclaimed");
+        let mut expected = kept.to_vec();
+        expected.sort();
+        assert_eq!(names(&dir), expected);
+        assert_eq!(exclusive.counts(), (3, 0));
     }
 
     #[test]
-    fn in_a_shared_directory_only_what_we_wanted_once_goes() {
+    fn shared_directory_keeps_foreign_blobs() {
         let root = tempfile::tempdir().expect("a directory");
         let meta = Meta::open(&root.path().join("m.redb")).expect("opened");
         let dir = root.path().join("cache");
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_with_unknown_blobs_keeps_everything() {
+    fn unknown_blobs_prevent_cleanup() {
         let root = tempfile::tempdir().expect("a directory");
         let meta = Meta::open(&root.path().join("m.redb")).expect("opened");
         touch(root.path(), &[id('c')]);

@@ -39,7 +39,7 @@ impl Inner {
         }
         if let Some((user, group)) = owner {
             std::os::unix::fs::lchown(&upper, Some(user), Some(group))
-                .map_err(SnapshotError::io("giving away", &upper))?;
+                .map_err(SnapshotError::io("changing the owner of", &upper))?;
         }
         Ok(())
     }
@@ -61,17 +61,17 @@ impl Inner {
     }
 
     /// Mounts the layers below a snapshot with the ID mapping of its user namespace, if it has one.
-    pub(super) fn show_layers(&self, id: u64, layer: &Layer, chain: &Chain) -> Result<()> {
+    pub(super) fn mount_idmapped(&self, id: u64, layer: &Layer, chain: &Chain) -> Result<()> {
         let (Some(map), Some(first)) = (&layer.id_map, chain.local.first()) else { return Ok(()) };
         if self.layout.upper_for(id, *first).is_dir() {
             return Ok(());
         }
-        let place = self.layout.ids_of(id);
+        let path = self.layout.ids_of(id);
         // A kill or a reboot may have left the mountpoint.
-        self.hide_layers(id)?;
-        fs::create_dir_all(&place).map_err(SnapshotError::io("creating", &place))?;
+        self.unmount_idmapped(id)?;
+        fs::create_dir_all(&path).map_err(SnapshotError::io("creating", &path))?;
         let owners = Owners::parse(&map.users, &map.groups).expect("it was read from these labels");
-        owners.mount(&self.layout.snapshots(), &place).map_err(|error| {
+        owners.mount(&self.layout.snapshots(), &path).map_err(|error| {
             SnapshotError::Unimplemented(format!(
                 "ID-mapped mount of {} failed ({error}): it needs Linux 5.19 and file system support; remove \
                  \"remap-ids\" from the capabilities of containerd's proxy plugin, so that containerd maps the \
@@ -81,41 +81,41 @@ impl Inner {
         })
     }
 
-    fn hide_layers(&self, id: u64) -> Result<()> {
-        hide(&self.layout.ids_of(id))
+    fn unmount_idmapped(&self, id: u64) -> Result<()> {
+        unmount(&self.layout.ids_of(id))
     }
 
-    pub(super) fn hide_layers_or_warn(&self, id: u64) {
-        if let Err(error) = self.hide_layers(id) {
+    pub(super) fn unmount_idmapped_or_warn(&self, id: u64) {
+        if let Err(error) = self.unmount_idmapped(id) {
             tracing::warn!(id, error = error.full_text(), "cannot unmount the layers of a removed snapshot");
         }
     }
 
     /// Renames a snapshot's directory for removal, so that a partly removed one is never used. Returns the new path.
-    fn set_aside(&self, id: u64) -> Result<PathBuf> {
+    fn move_to_trash(&self, id: u64) -> Result<PathBuf> {
         let top = self.layout.snapshot(id);
-        let doomed = self.layout.snapshots().join(format!("rm-{id}"));
-        match fs::rename(&top, &doomed) {
+        let trash = self.layout.snapshots().join(format!("rm-{id}"));
+        match fs::rename(&top, &trash) {
             Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {
-                remove_tree(&doomed)?;
-                fs::rename(&top, &doomed).map_err(SnapshotError::io("removing", &top))?;
+                remove_tree(&trash)?;
+                fs::rename(&top, &trash).map_err(SnapshotError::io("removing", &top))?;
             }
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 return Err(SnapshotError::io("removing", &top)(error));
             }
             _ => {}
         }
-        Ok(doomed)
+        Ok(trash)
     }
 
-    pub(super) fn set_aside_or_warn(&self, id: u64) {
-        if let Err(error) = self.set_aside(id) {
+    pub(super) fn move_to_trash_or_warn(&self, id: u64) {
+        if let Err(error) = self.move_to_trash(id) {
             tracing::warn!(id, error = error.full_text(), "cannot delete the files of a removed snapshot");
         }
     }
 
     pub(super) fn discard(&self, id: u64) -> Result<()> {
-        remove_tree(&self.set_aside(id)?)
+        remove_tree(&self.move_to_trash(id)?)
     }
 
     pub(super) fn discard_or_warn(&self, id: u64) {
@@ -127,12 +127,12 @@ impl Inner {
     /// Removes directories without a record.
     pub(super) fn sweep(&self) -> Result<()> {
         let snapshots = self.layout.snapshots();
-        let mut doomed = Vec::new();
+        let mut trash = Vec::new();
         let mut failed = None;
         self.meta.frozen(|frozen| {
-            hide_orphans(&self.layout.ids(), &frozen.records);
+            unmount_orphans(&self.layout.ids(), &frozen.records);
             match orphans(&snapshots, &frozen.records) {
-                Ok(found) => doomed = found,
+                Ok(found) => trash = found,
                 Err(error) => failed = Some(error),
             }
             Vec::new()
@@ -140,7 +140,7 @@ impl Inner {
         if let Some(error) = failed {
             return Err(SnapshotError::io("reading", &snapshots)(error));
         }
-        for path in doomed {
+        for path in trash {
             if let Err(error) = remove_tree(&path) {
                 tracing::warn!(path = %path.display(), error = error.full_text(), "cannot delete unused directory");
             }
@@ -150,25 +150,25 @@ impl Inner {
 }
 
 /// Unmounts and removes a directory below `ids/`. Never recursively: the mount contains all snapshots.
-fn hide(place: &Path) -> Result<()> {
-    match umount2(place, MntFlags::MNT_DETACH) {
+fn unmount(path: &Path) -> Result<()> {
+    match umount2(path, MntFlags::MNT_DETACH) {
         // Missing, or not mounted.
         Ok(()) | Err(Errno::ENOENT | Errno::EINVAL) => {}
-        Err(error) => return Err(SnapshotError::io("unmounting", place)(error.into())),
+        Err(error) => return Err(SnapshotError::io("unmounting", path)(error.into())),
     }
-    match fs::remove_dir(place) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(SnapshotError::io("removing", place)(error)),
+    match fs::remove_dir(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(SnapshotError::io("removing", path)(error)),
         _ => Ok(()),
     }
 }
 
 /// Unmounts the ID-mapped layers of snapshots without a record.
-pub(super) fn hide_orphans(ids: &Path, records: &[Record]) {
+pub(super) fn unmount_orphans(ids: &Path, records: &[Record]) {
     // The directory may be missing if no user namespace was ever used.
     for entry in fs::read_dir(ids).into_iter().flatten().flatten() {
         let id = entry.file_name().to_str().and_then(|name| name.parse::<u64>().ok());
         if id.is_some_and(|id| records.iter().all(|record| record.id != id))
-            && let Err(error) = hide(&entry.path())
+            && let Err(error) = unmount(&entry.path())
         {
             tracing::warn!(error = error.full_text(), "cannot unmount the layers of a removed snapshot");
         }
@@ -186,12 +186,12 @@ fn orphans(snapshots: &Path, records: &[Record]) -> io::Result<Vec<PathBuf>> {
         match number {
             Some(id) if known.contains(&id) => {}
             Some(id) => {
-                let doomed = snapshots.join(format!("rm-{id}"));
-                if doomed.exists() {
+                let trash = snapshots.join(format!("rm-{id}"));
+                if trash.exists() {
                     found.push(entry.path());
                 } else {
-                    match fs::rename(entry.path(), &doomed) {
-                        Ok(()) => found.push(doomed),
+                    match fs::rename(entry.path(), &trash) {
+                        Ok(()) => found.push(trash),
                         // A concurrent removal renamed it first.
                         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                         Err(error) => return Err(error),

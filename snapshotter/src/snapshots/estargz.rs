@@ -21,14 +21,14 @@ use nydusd::config::{ConfigError, Template};
 
 use crate::auth::keychain::Keychain;
 use crate::daemons::template::{self, ConfigureError};
-use crate::labels::{Labels, Table};
+use crate::labels::{Labels, Toc};
 
 /// The limit for one layer, during which containerd's call waits. After it, the layer is unpacked.
-const LIMIT: Duration = Duration::from_secs(10);
+const INDEX_TIMEOUT: Duration = Duration::from_secs(10);
 /// The limit for one request.
-const READ_LIMIT: Duration = Duration::from_secs(6);
+const READ_TIMEOUT: Duration = Duration::from_secs(6);
 /// Bytes read from the end of a layer: the footer and, if it is small enough, the TOC.
-const TAIL: u64 = 256 << 10;
+const TAIL_SIZE: u64 = 256 << 10;
 
 /// A layer cannot be indexed, and is unpacked instead.
 #[derive(Debug, thiserror::Error)]
@@ -52,7 +52,7 @@ pub enum IndexError {
     #[error("{0}")]
     Builder(String),
     /// Indexing timed out.
-    #[error("fetching its table of contents timed out after {} s", LIMIT.as_secs())]
+    #[error("fetching its table of contents timed out after {} s", INDEX_TIMEOUT.as_secs())]
     Late,
     /// A file cannot be written.
     #[error("writing {}", path.display())]
@@ -84,11 +84,11 @@ pub struct Indexer {
 
 /// A new bootstrap, which is deleted on drop unless it was moved.
 #[derive(Debug)]
-pub struct Fresh {
+pub struct TempBootstrap {
     directory: PathBuf,
 }
 
-impl Fresh {
+impl TempBootstrap {
     fn new(scratch: &Path) -> Result<Self, IndexError> {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let name = format!("{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
@@ -113,7 +113,7 @@ impl Fresh {
     }
 }
 
-impl Drop for Fresh {
+impl Drop for TempBootstrap {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir_all(&self.directory) {
             tracing::debug!(path = %self.directory.display(), %error, "cannot delete unused file");
@@ -126,37 +126,42 @@ impl Indexer {
     ///
     /// # Errors
     /// If the layer cannot be loaded lazily and must be unpacked.
-    pub async fn index(&self, table: &Table, labels: &Labels, below: Option<PathBuf>) -> Result<Fresh, IndexError> {
+    pub async fn index(
+        &self,
+        table: &Toc,
+        labels: &Labels,
+        below: Option<PathBuf>,
+    ) -> Result<TempBootstrap, IndexError> {
         let work = async {
             let builder = self.builder.as_ref().ok_or(IndexError::NoBuilder)?;
             let (json, data_size) = self.fetch(table, labels).await?;
-            let fresh = Fresh::new(&self.scratch)?;
-            let toc = fresh.directory.join(estargz::TOC_NAME);
+            let temp = TempBootstrap::new(&self.scratch)?;
+            let toc = temp.directory.join(estargz::TOC_NAME);
             tokio::fs::write(&toc, json).await.map_err(|source| IndexError::Io { path: toc.clone(), source })?;
             let mut command = tokio::process::Command::new(builder);
             command.args(["create", "--log-level", "warn", "--type", "estargztoc-ref", "--blob-id", &table.layer]);
-            command.arg("--blob-data-size").arg(format!("{data_size:x}")).arg("--bootstrap").arg(fresh.bootstrap());
-            command.arg("-D").arg(&fresh.directory);
+            command.arg("--blob-data-size").arg(format!("{data_size:x}")).arg("--bootstrap").arg(temp.bootstrap());
+            command.arg("-D").arg(&temp.directory);
             if let Some(below) = below {
                 command.arg("--parent-bootstrap").arg(below);
             }
             command.arg(&toc).stdin(Stdio::null()).stdout(Stdio::null()).kill_on_drop(true);
-            let ended = command.output().await.map_err(|source| IndexError::Io { path: builder.clone(), source })?;
-            if ended.status.success() { Ok(fresh) } else { Err(IndexError::Builder(said(&ended.stderr))) }
+            let output = command.output().await.map_err(|source| IndexError::Io { path: builder.clone(), source })?;
+            if output.status.success() { Ok(temp) } else { Err(IndexError::Builder(error_summary(&output.stderr))) }
         };
-        tokio::time::timeout(LIMIT, work).await.unwrap_or(Err(IndexError::Late))
+        tokio::time::timeout(INDEX_TIMEOUT, work).await.unwrap_or(Err(IndexError::Late))
     }
 
     /// Returns the TOC and the offset at which the layer's data ends.
-    async fn fetch(&self, table: &Table, labels: &Labels) -> Result<(Vec<u8>, u64), IndexError> {
+    async fn fetch(&self, table: &Toc, labels: &Labels) -> Result<(Vec<u8>, u64), IndexError> {
         let filled =
             template::fill(self.template.clone(), 0, labels, &self.work_dir, self.skip_verify, &self.keychain, None)?;
         let config = nydusd::config::parse(&filled.text)?.config;
-        let options = RouteOptions { deadline: READ_LIMIT, ..RouteOptions::default() };
+        let options = RouteOptions { deadline: READ_TIMEOUT, ..RouteOptions::default() };
         let route = Route::open(&config.backend, options)?;
         let blob = table.layer.parse().expect("64 hexadecimal digits name a blob");
         let size = route.size(&blob).await?;
-        let tail_at = size.saturating_sub(TAIL);
+        let tail_at = size.saturating_sub(TAIL_SIZE);
         let tail = route.read(&blob, tail_at..size, Urgency::Demand).await?;
         let footer_at = tail.len().saturating_sub(usize::try_from(FOOTER_SIZE).expect("51"));
         let toc_at = estargz::toc_position(&tail[footer_at..], size)?;
@@ -171,7 +176,7 @@ impl Indexer {
 }
 
 /// Condenses the error output of `nydus-image` into one line.
-fn said(stderr: &[u8]) -> String {
+fn error_summary(stderr: &[u8]) -> String {
     let text = String::from_utf8_lossy(stderr);
     let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
     let from = lines.iter().position(|line| line.starts_with("Error:")).unwrap_or(0);

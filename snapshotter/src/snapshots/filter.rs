@@ -28,21 +28,21 @@ pub struct FilterError {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Test {
+enum Operator {
     Present,
     Equal(String),
-    Differs(String),
+    NotEqual(String),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Part {
+struct Condition {
     field: Vec<String>,
-    test: Test,
+    test: Operator,
 }
 
 /// Alternative filters, each a list of conditions that must all hold.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Filters(Vec<Vec<Part>>);
+pub struct Filters(Vec<Vec<Condition>>);
 
 impl Filters {
     /// Parses the filters of a request.
@@ -52,7 +52,7 @@ impl Filters {
     pub fn parse<S: AsRef<str>>(filters: &[S]) -> Result<Self, FilterError> {
         let read = |filter: &S| {
             let filter = filter.as_ref();
-            Reader { rest: filter }.filter().map_err(|why| FilterError { filter: filter.to_owned(), why })
+            Parser { rest: filter }.filter().map_err(|why| FilterError { filter: filter.to_owned(), why })
         };
         Ok(Self(filters.iter().map(read).collect::<Result<_, _>>()?))
     }
@@ -63,7 +63,7 @@ impl Filters {
     }
 }
 
-impl Part {
+impl Condition {
     fn holds(&self, subject: Subject<'_>) -> bool {
         let value = match self.field.split_first() {
             Some((first, rest)) => match first.as_str() {
@@ -76,20 +76,20 @@ impl Part {
             None => None,
         };
         match &self.test {
-            Test::Present => value.is_some(),
-            Test::Equal(want) => value == Some(want),
+            Operator::Present => value.is_some(),
+            Operator::Equal(expected) => value == Some(expected),
             // As in containerd, an absent field counts as the empty string here.
-            Test::Differs(other) => value.unwrap_or_default() != other,
+            Operator::NotEqual(other) => value.unwrap_or_default() != other,
         }
     }
 }
 
-struct Reader<'a> {
+struct Parser<'a> {
     rest: &'a str,
 }
 
-impl Reader<'_> {
-    fn filter(mut self) -> Result<Vec<Part>, &'static str> {
+impl Parser<'_> {
+    fn filter(mut self) -> Result<Vec<Condition>, &'static str> {
         let mut parts = Vec::new();
         if self.rest.is_empty() {
             return Ok(parts);
@@ -105,21 +105,21 @@ impl Reader<'_> {
         }
     }
 
-    fn part(&mut self) -> Result<Part, &'static str> {
+    fn part(&mut self) -> Result<Condition, &'static str> {
         let mut field = vec![self.name()?];
         while self.take(".") {
             field.push(self.name()?);
         }
         let test = if self.take("==") {
-            Test::Equal(self.value()?)
+            Operator::Equal(self.value()?)
         } else if self.take("!=") {
-            Test::Differs(self.value()?)
+            Operator::NotEqual(self.value()?)
         } else if self.rest.starts_with("~=") {
             return Err("regular expressions are not supported");
         } else {
-            Test::Present
+            Operator::Present
         };
-        Ok(Part { field, test })
+        Ok(Condition { field, test })
     }
 
     fn take(&mut self, token: &str) -> bool {
@@ -204,7 +204,7 @@ fn number(chars: &mut std::str::Chars<'_>, count: usize) -> Option<u32> {
 mod tests {
     use super::*;
 
-    fn admitted(filters: &[&str]) -> Result<bool, FilterError> {
+    fn matched(filters: &[&str]) -> Result<bool, FilterError> {
         let labels: Labels = [("containerd.io/snapshot.ref", "sha256:ab"), ("odd\"key", "x y"), ("a.b", "dotted")]
             .map(|(key, value)| (key.to_owned(), value.to_owned()))
             .into();
@@ -213,15 +213,15 @@ mod tests {
     }
 
     #[test]
-    fn the_filter_of_the_remote_protocol_finds_its_layer() {
+    fn remote_snapshot_filter_matches() {
         let filter = r#"labels."containerd.io/snapshot.ref"==sha256:ab,parent=="""#;
-        assert_eq!(admitted(&[filter]), Ok(true));
-        assert_eq!(admitted(&[&filter.replace("sha256:ab", "sha256:ac")]), Ok(false));
-        assert_eq!(admitted(&[&filter.replace(r#"parent=="""#, r#"parent=="x""#)]), Ok(false));
+        assert_eq!(matched(&[filter]), Ok(true));
+        assert_eq!(matched(&[&filter.replace("sha256:ab", "sha256:ac")]), Ok(false));
+        assert_eq!(matched(&[&filter.replace(r#"parent=="""#, r#"parent=="x""#)]), Ok(false));
     }
 
     #[test]
-    fn conditions_mean_what_containerd_means() {
+    fn conditions_match_like_containerd() {
         let table: &[(&[&str], bool)] = &[
             (&[], true),
             (&[""], true),
@@ -240,23 +240,23 @@ mod tests {
             (&["labels.a.b==dotted"], true),
             (&["labels"], false),
         ];
-        for (filters, want) in table {
-            assert_eq!(admitted(filters), Ok(*want), "{filters:?}");
+        for (filters, expected) in table {
+            assert_eq!(matched(filters), Ok(*expected), "{filters:?}");
         }
     }
 
     #[test]
-    fn what_cannot_be_read_is_an_error() {
+    fn malformed_filter_is_rejected() {
         for filter in
             ["==x", "kind==", "kind==a b", r#"name=="x"#, r#"name=="\q""#, "name~=x", "kind=active", ",", "kind==a,"]
         {
-            admitted(&[filter]).expect_err(filter);
+            matched(&[filter]).expect_err(filter);
         }
     }
 
     proptest::proptest! {
         #[test]
-        fn no_text_makes_the_reader_panic(filter in ".{0,60}") {
+        fn arbitrary_filter_never_panics(filter in ".{0,60}") {
             let _ = Filters::parse(&[filter]);
         }
     }

@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn plain_snapshots_are_mounted_as_by_containerds_overlayfs() {
+    fn plain_mounts_match_containerd() {
         let table = [
             (mounts(1, Kind::Active, &[], None), "bind /r/snapshots/1/fs rw,rbind"),
             (mounts(1, Kind::View, &[], None), "bind /r/snapshots/1/fs ro,rbind"),
@@ -150,13 +150,13 @@ mod tests {
                 "overlay overlay index=off,lowerdir=/r/snapshots/2/fs:/r/snapshots/1/fs",
             ),
         ];
-        for (got, want) in table {
-            assert_eq!(got, want);
+        for (got, expected) in table {
+            assert_eq!(got, expected);
         }
     }
 
     #[test]
-    fn an_image_is_the_lowest_directory_and_lies_outside_the_snapshots() {
+    fn image_is_lowest_directory() {
         let table = [
             (
                 mounts(9, Kind::Active, &[], Some(4)),
@@ -175,13 +175,13 @@ mod tests {
                 "overlay overlay index=off,xino=on,workdir=/r/snapshots/9/work,upperdir=/r/snapshots/9/fs,lowerdir=/r/snapshots/7/fs:/r/snapshots/6/fs:/r/mnt/4",
             ),
         ];
-        for (got, want) in table {
-            assert_eq!(got, want);
+        for (got, expected) in table {
+            assert_eq!(got, expected);
         }
     }
 
     #[test]
-    fn as_many_layers_as_containerd_takes_fit_a_page_when_named_from_the_root() {
+    fn max_layers_fit_one_page() {
         // containerd changes to the common parent of the lower directories, RAFS included, and uses relative paths.
         let root = format!("/{}", "r".repeat(69));
         let local: Vec<u64> = (1_000_000_000..).take(127).collect();
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn volatile_and_kernel_options_reach_overlays_only() {
+    fn options_apply_only_to_overlays() {
         let layout = Layout::new("/r");
         let subject = Subject { id: 2, kind: Kind::Active, volatile: true, id_map: None };
         let overlay = Overlay { index_off: false, userxattr: true };
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_namespace_has_directories_of_its_own() {
+    fn user_namespace_uses_mapped_directories() {
         let map = IdMap { users: "0:5:9".into(), groups: "0:6:9".into(), root_user: 5, root_group: 6 };
         let subject = Subject { id: 2, kind: Kind::Active, volatile: false, id_map: Some(&map) };
         let lower = |subject, local: &[u64], image| {

@@ -2,7 +2,7 @@
 //!
 //! Prepare, View and Mounts all find the image with [`chain`], so they agree on the layers below a container.
 
-use crate::labels::{Content, Layer, Table};
+use crate::labels::{Content, Layer, Toc};
 use crate::meta::{Ancestor, Kind};
 use crate::snapshots::mounts::Chain;
 
@@ -19,7 +19,7 @@ pub enum Plan {
         /// The requested chain ID.
         target: String,
         /// The table of contents.
-        table: Table,
+        table: Toc,
         /// The snapshot with the bootstrap of the layers below.
         below: Option<u64>,
     },
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_of_layer_has_its_plan() {
+    fn each_layer_kind_has_plan() {
         let supply = Ok(Plan::Supply { target: "sha256:c".to_owned() });
         let table = [
             ("plain layer", Kind::Active, layer(&[TARGET]), vec![F, F], unpack(&[2, 1])),
@@ -169,13 +169,13 @@ mod tests {
             ("view of a data layer", Kind::View, layer(&[]), vec![D, D], Err(Refusal::DataOnly)),
             ("view asked for with data labels", Kind::View, layer(&[TARGET, DATA]), vec![F], unpack(&[1])),
         ];
-        for (name, kind, layer, contents, want) in table {
-            assert_eq!(create(kind, &layer, &ancestors(&contents)), want, "{name}");
+        for (name, kind, layer, contents, expected) in table {
+            assert_eq!(create(kind, &layer, &ancestors(&contents)), expected, "{name}");
         }
     }
 
     #[test]
-    fn an_existing_snapshot_is_mounted_on_what_it_was_prepared_on() {
+    fn mount_plan_matches_create_plan() {
         for contents in [vec![], vec![F], vec![B, D], vec![F, B, D], vec![F, F]] {
             let below = ancestors(&contents);
             for kind in [Kind::Active, Kind::View] {
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_namespace_changes_no_plan() {
+    fn user_namespace_keeps_plan() {
         let mapped = layer(&[(labels::UID_MAP, "0:1:9"), (labels::GID_MAP, "0:1:9")]);
         assert_eq!(create(Kind::Active, &mapped, &ancestors(&[B, D])), serve(&[], 2));
         assert_eq!(create(Kind::Active, &mapped, &ancestors(&[F, B, D])), serve(&[3], 2));

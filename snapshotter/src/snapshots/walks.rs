@@ -17,11 +17,11 @@ pub(super) struct Walks(Mutex<HashMap<u64, Arc<OnceCell<Usage>>>>);
 impl Walks {
     /// Joins the running walk of the snapshot `id`, or starts `walk`.
     pub(super) async fn join(&self, id: u64, walk: impl Future<Output = Result<Usage>>) -> Result<Usage> {
-        let under_way = Arc::clone(self.lock().entry(id).or_default());
-        let found = under_way.get_or_try_init(|| walk).await.copied();
+        let running = Arc::clone(self.lock().entry(id).or_default());
+        let found = running.get_or_try_init(|| walk).await.copied();
         // Later callers need a fresh result.
         let mut all = self.lock();
-        if all.get(&id).is_some_and(|known| Arc::ptr_eq(known, &under_way)) {
+        if all.get(&id).is_some_and(|known| Arc::ptr_eq(known, &running)) {
             all.remove(&id);
         }
         found
@@ -39,10 +39,10 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn questions_asked_while_one_is_answered_join_it_and_later_ones_do_not() {
+    async fn concurrent_calls_share_one_walk() {
         let (walks, walked) = (Walks::default(), AtomicU64::new(0));
         let (end, ended) = tokio::sync::watch::channel(false);
-        let ask = |id| {
+        let call = |id| {
             let mut ended = ended.clone();
             let walked = &walked;
             walks.join(id, async move {
@@ -51,13 +51,13 @@ mod tests {
                 Ok(Usage { size, inodes: 1 })
             })
         };
-        let all = futures::future::join_all([ask(1), ask(1), ask(2), ask(1)]);
+        let all = futures::future::join_all([call(1), call(1), call(2), call(1)]);
         let (all, ()) = tokio::join!(all, async {
             end.send_replace(true);
         });
         let sizes: Vec<u64> = all.into_iter().map(|usage| usage.expect("walked").size).collect();
         assert_eq!(sizes, [1, 1, 2, 1]);
-        assert_eq!(ask(1).await.expect("walked").size, 3);
+        assert_eq!(call(1).await.expect("walked").size, 3);
         assert!(walks.lock().is_empty());
     }
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use sha2::{Digest, Sha256};
 use tonic::Code;
 
-use crate::bed::{Bed, code, labels, localfs_template, mounted};
+use crate::fixture::{Fixture, code, labels, localfs_template, mounted};
 
 const TARGET: &str = "containerd.io/snapshot.ref";
 pub(crate) const LAYERS: [&str; 2] = [
@@ -61,15 +61,15 @@ impl Golden {
         let manifest = fs::read_to_string(self.image().join("mount.jsonl")).expect("read");
         let mut files = 0;
         for line in manifest.lines() {
-            let want: serde_json::Value = serde_json::from_str(line).expect("JSON");
-            let hex = want["path_hex"].as_str().expect("text");
+            let expected: serde_json::Value = serde_json::from_str(line).expect("JSON");
+            let hex = expected["path_hex"].as_str().expect("text");
             let bytes: Vec<u8> =
                 (0..hex.len() / 2).map(|i| u8::from_str_radix(&hex[2 * i..2 * i + 2], 16).expect("hex")).collect();
             let path = at.join(Path::new(<std::ffi::OsStr as std::os::unix::ffi::OsStrExt>::from_bytes(&bytes)));
             let found = path.symlink_metadata().unwrap_or_else(|error| panic!("{}: {error}", path.display()));
-            let mode = u32::from_str_radix(want["mode"].as_str().expect("text"), 8).expect("octal");
+            let mode = u32::from_str_radix(expected["mode"].as_str().expect("text"), 8).expect("octal");
             assert_eq!(found.mode() & 0o7777, mode & 0o7777, "{}", path.display());
-            if let Some(sum) = want["sha256"].as_str().filter(|_| found.is_file()) {
+            if let Some(sum) = expected["sha256"].as_str().filter(|_| found.is_file()) {
                 let got = Sha256::digest(fs::read(&path).expect("read"));
                 let got: String = got.iter().map(|byte| format!("{byte:02x}")).collect();
                 assert_eq!(got, sum, "{}", path.display());
@@ -81,33 +81,36 @@ impl Golden {
 }
 
 /// Pulls the golden image as containerd does.
-pub(crate) async fn pull(bed: &mut Bed, golden: &Golden, namespace: &str) -> String {
-    pull_as(bed, golden, namespace, &[]).await
+pub(crate) async fn pull(fixture: &mut Fixture, golden: &Golden, namespace: &str) -> String {
+    pull_as(fixture, golden, namespace, &[]).await
 }
 
 /// Pulls the golden image with additional labels on every layer.
-pub(crate) async fn pull_as(bed: &mut Bed, golden: &Golden, namespace: &str, further: &[(&str, &str)]) -> String {
+pub(crate) async fn pull_as(fixture: &mut Fixture, golden: &Golden, namespace: &str, extra: &[(&str, &str)]) -> String {
     let mut parent = String::new();
     for (number, blob) in LAYERS.iter().enumerate() {
         let target = format!("sha256:chain{number}");
-        let mut ask = labels(&[
+        let mut layer_labels = labels(&[
             (TARGET, &target),
             ("containerd.io/snapshot/nydus-blob", "true"),
             ("containerd.io/snapshot/cri.layer-digest", &format!("sha256:{blob}")),
         ]);
-        ask.extend(labels(further));
-        assert_eq!(code(bed.prepare(&format!("{namespace}/x{number}"), &parent, ask).await), Code::AlreadyExists);
+        layer_labels.extend(labels(extra));
+        assert_eq!(
+            code(fixture.prepare(&format!("{namespace}/x{number}"), &parent, layer_labels).await),
+            Code::AlreadyExists
+        );
         parent = target;
     }
     let mut boot = labels(&[(TARGET, "sha256:top"), ("containerd.io/snapshot/nydus-bootstrap", "true")]);
-    boot.extend(labels(further));
+    boot.extend(labels(extra));
     let key = format!("{namespace}/extract");
-    let mounts = bed.prepare(&key, &parent, boot.clone()).await.expect("prepared");
+    let mounts = fixture.prepare(&key, &parent, boot.clone()).await.expect("prepared");
     let at = mounted(&mounts);
     fs::create_dir(at.path().join("image")).expect("made");
     fs::copy(golden.image().join("bootstrap"), at.path().join("image/image.boot")).expect("copied");
     drop(at);
     let name = format!("{namespace}/sha256:top");
-    bed.commit(&name, &key, boot).await.expect("committed");
+    fixture.commit(&name, &key, boot).await.expect("committed");
     name
 }

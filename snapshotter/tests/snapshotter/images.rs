@@ -6,7 +6,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::bed::{self, Bed, code, mounted, signal};
+use crate::fixture::{self, Fixture, code, mounted, signal};
 use crate::golden::{Golden, LAYERS, pull};
 use nix::sys::signal::Signal;
 use tonic::Code;
@@ -16,32 +16,32 @@ fn none() -> HashMap<String, String> {
 }
 
 /// Starts a snapshotter for the golden image, or skips the test.
-async fn ready(flags: &[&str]) -> Option<(Bed, Golden)> {
-    let nydusd = bed::nydusd()?;
+async fn ready(flags: &[&str]) -> Option<(Fixture, Golden)> {
+    let nydusd = fixture::nydusd()?;
     let golden = Golden::unpack()?;
-    let bed = Bed::new(&nydusd, &golden.template(), flags).await;
-    Some((bed, golden))
+    let fixture = Fixture::new(&nydusd, &golden.template(), flags).await;
+    Some((fixture, golden))
 }
 
 async fn eventually(what: &str, limit: Duration, mut check: impl FnMut() -> bool) {
-    let begun = Instant::now();
+    let started = Instant::now();
     while !check() {
-        assert!(begun.elapsed() < limit, "{what}: not within {limit:?}");
+        assert!(started.elapsed() < limit, "{what}: not within {limit:?}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
 #[tokio::test]
-async fn a_container_sees_the_image_and_writes_beside_it() {
-    let Some((mut bed, golden)) = ready(&[]).await else { return };
-    let image = pull(&mut bed, &golden, "one").await;
-    let rafs = bed.root().join("mnt/3");
+async fn container_reads_image_and_writes_upper() {
+    let Some((mut fixture, golden)) = ready(&[]).await else { return };
+    let image = pull(&mut fixture, &golden, "one").await;
+    let rafs = fixture.root().join("mnt/3");
     eventually("a pulled image is mounted before a container asks for it", Duration::from_secs(60), || {
         fs::read_dir(&rafs).is_ok_and(|mut files| files.next().is_some())
     })
     .await;
-    assert_eq!(bed.nydusds().len(), 1);
-    let mounts = bed.prepare("c", &image, none()).await.expect("prepared");
+    assert_eq!(fixture.nydusds().len(), 1);
+    let mounts = fixture.prepare("c", &image, none()).await.expect("prepared");
     assert!(mounts[0].options.contains(&format!("lowerdir={}", rafs.display())), "{mounts:?}");
     let at = mounted(&mounts);
     golden.compare(at.path());
@@ -49,28 +49,31 @@ async fn a_container_sees_the_image_and_writes_beside_it() {
     assert!(!rafs.join("new").exists());
     drop(at);
 
-    let config = bed.root().join("config/shared/3/config.json");
+    let config = fixture.root().join("config/shared/3/config.json");
     assert_eq!(config.metadata().expect("written").permissions().mode() & 0o777, 0o600);
     let text = fs::read_to_string(config).expect("read");
     let config: serde_json::Value = serde_json::from_str(&text).expect("JSON");
     assert_eq!(config["device"]["id"], "/3");
-    assert_eq!(config["device"]["cache"]["config"]["work_dir"], bed.root().join("cache").to_string_lossy().as_ref());
+    assert_eq!(
+        config["device"]["cache"]["config"]["work_dir"],
+        fixture.root().join("cache").to_string_lossy().as_ref()
+    );
 
-    let view = mounted(&bed.view("v", &image).await.expect("viewed"));
+    let view = mounted(&fixture.view("v", &image).await.expect("viewed"));
     golden.compare(view.path());
     fs::write(view.path().join("y"), "").expect_err("a view is read-only");
     drop(view);
-    assert_eq!(bed.nydusds().len(), 1, "one daemon for all");
-    assert!(bed.root().join("logs/shared/nydusd.log").exists());
+    assert_eq!(fixture.nydusds().len(), 1, "one daemon for all");
+    assert!(fixture.root().join("logs/shared/nydusd.log").exists());
 }
 
 #[tokio::test]
-async fn a_second_image_and_many_containers_at_once_share_the_daemon() {
-    let Some((mut bed, golden)) = ready(&[]).await else { return };
-    let one = pull(&mut bed, &golden, "one").await;
-    let two = pull(&mut bed, &golden, "two").await;
+async fn concurrent_containers_share_daemon() {
+    let Some((mut fixture, golden)) = ready(&[]).await else { return };
+    let one = pull(&mut fixture, &golden, "one").await;
+    let two = pull(&mut fixture, &golden, "two").await;
     let calls = (0..12).map(|number| {
-        let mut client = bed.client.clone();
+        let mut client = fixture.client.clone();
         let parent = if number % 2 == 0 { one.clone() } else { two.clone() };
         async move {
             let request = containerd_snapshots::api::snapshots::v1::PrepareSnapshotRequest {
@@ -83,33 +86,35 @@ async fn a_second_image_and_many_containers_at_once_share_the_daemon() {
         }
     });
     futures::future::join_all(calls).await;
-    assert_eq!(bed.nydusds().len(), 1);
+    assert_eq!(fixture.nydusds().len(), 1);
     for key in ["c0", "c1"] {
-        golden.compare(mounted(&bed.mounts(key).await.expect("mounts")).path());
+        golden.compare(mounted(&fixture.mounts(key).await.expect("mounts")).path());
     }
 }
 
 #[tokio::test]
-async fn layers_above_an_image_are_stacked_on_it() {
-    let Some((mut bed, golden)) = ready(&[]).await else { return };
-    let image = pull(&mut bed, &golden, "one").await;
+async fn local_layers_stack_on_image() {
+    let Some((mut fixture, golden)) = ready(&[]).await else { return };
+    let image = pull(&mut fixture, &golden, "one").await;
     for (name, parent) in [("first", image.as_str()), ("second", "first")] {
         let key = format!("{name}-key");
-        let at = mounted(&bed.prepare(&key, parent, none()).await.expect("prepared"));
+        let at = mounted(&fixture.prepare(&key, parent, none()).await.expect("prepared"));
         fs::write(at.path().join(name), name).expect("written");
         drop(at);
-        bed.commit(name, &key, none()).await.expect("committed");
+        fixture.commit(name, &key, none()).await.expect("committed");
     }
-    for mounts in
-        [bed.prepare("c", "second", none()).await, bed.view("v", "second").await, bed.view("w", "first").await]
-    {
+    for mounts in [
+        fixture.prepare("c", "second", none()).await,
+        fixture.view("v", "second").await,
+        fixture.view("w", "first").await,
+    ] {
         let at = mounted(&mounts.expect("given"));
         golden.compare(at.path());
         assert_eq!(fs::read_to_string(at.path().join("first")).expect("read"), "first");
     }
-    bed.kill();
-    bed.start().await;
-    let at = mounted(&bed.mounts("c").await.expect("mounts"));
+    fixture.kill();
+    fixture.start().await;
+    let at = mounted(&fixture.mounts("c").await.expect("mounts"));
     assert_eq!(fs::read_to_string(at.path().join("second")).expect("read"), "second");
 
     // A hard link copies the file up, and the kernel finds the new name's inode number by a file handle.
@@ -121,238 +126,239 @@ async fn layers_above_an_image_are_stacked_on_it() {
 }
 
 #[tokio::test]
-async fn a_restarted_snapshotter_adopts_the_living_daemon() {
-    let Some((mut bed, golden)) = ready(&[]).await else { return };
-    let image = pull(&mut bed, &golden, "one").await;
-    let mounts = bed.prepare("c", &image, none()).await.expect("prepared");
+async fn restart_adopts_running_daemon() {
+    let Some((mut fixture, golden)) = ready(&[]).await else { return };
+    let image = pull(&mut fixture, &golden, "one").await;
+    let mounts = fixture.prepare("c", &image, none()).await.expect("prepared");
     let at = mounted(&mounts);
-    let before = bed.nydusds();
+    let before = fixture.nydusds();
     assert_eq!(before.len(), 1);
     for gentle in [true, false] {
         if gentle {
-            bed.stop().await;
+            fixture.stop().await;
         } else {
-            bed.kill();
+            fixture.kill();
         }
         golden.compare(at.path());
-        bed.start().await;
-        assert_eq!(bed.nydusds(), before);
-        assert_eq!(bed.mounts("c").await.expect("mounts"), mounts);
+        fixture.start().await;
+        assert_eq!(fixture.nydusds(), before);
+        assert_eq!(fixture.mounts("c").await.expect("mounts"), mounts);
         golden.compare(at.path());
     }
-    let again = bed.prepare("d", &image, none()).await.expect("prepared");
+    let again = fixture.prepare("d", &image, none()).await.expect("prepared");
     golden.compare(mounted(&again).path());
-    assert_eq!(bed.nydusds(), before);
+    assert_eq!(fixture.nydusds(), before);
 }
 
 #[tokio::test]
-async fn a_dead_daemon_is_replaced_and_new_containers_work() {
-    let Some((mut bed, golden)) = ready(&[]).await else { return };
-    let image = pull(&mut bed, &golden, "one").await;
-    let old = mounted(&bed.prepare("c", &image, none()).await.expect("prepared"));
+async fn dead_daemon_is_replaced() {
+    let Some((mut fixture, golden)) = ready(&[]).await else { return };
+    let image = pull(&mut fixture, &golden, "one").await;
+    let old = mounted(&fixture.prepare("c", &image, none()).await.expect("prepared"));
     for round in 0..3 {
-        let before = bed.nydusds();
+        let before = fixture.nydusds();
         signal(before[0], Signal::SIGKILL);
-        let root = bed.root();
+        let root = fixture.root();
         eventually("the dead mount answers with an error", Duration::from_secs(60), || {
             fs::read_dir(old.path()).is_err() || fs::read(old.path().join("deep")).is_err()
         })
         .await;
         eventually("a new daemon mounts the image", Duration::from_secs(60), || {
-            fs::read_dir(root.join("mnt/3")).is_ok_and(|entries| entries.count() > 0) && bed.nydusds() != before
+            fs::read_dir(root.join("mnt/3")).is_ok_and(|entries| entries.count() > 0) && fixture.nydusds() != before
         })
         .await;
-        let fresh = mounted(&bed.prepare(&format!("d{round}"), &image, none()).await.expect("prepared"));
+        let fresh = mounted(&fixture.prepare(&format!("d{round}"), &image, none()).await.expect("prepared"));
         golden.compare(fresh.path());
     }
-    assert_eq!(bed.nydusds().len(), 1);
+    assert_eq!(fixture.nydusds().len(), 1);
     drop(old);
-    golden.compare(mounted(&bed.mounts("c").await.expect("mounts")).path());
+    golden.compare(mounted(&fixture.mounts("c").await.expect("mounts")).path());
 }
 
 #[tokio::test]
-async fn after_a_reboot_an_existing_container_gets_its_image_back() {
-    let Some((mut bed, golden)) = ready(&[]).await else { return };
-    let image = pull(&mut bed, &golden, "one").await;
-    let mounts = bed.prepare("c", &image, none()).await.expect("prepared");
-    bed.kill();
-    for pid in bed.nydusds() {
+async fn reboot_remounts_image() {
+    let Some((mut fixture, golden)) = ready(&[]).await else { return };
+    let image = pull(&mut fixture, &golden, "one").await;
+    let mounts = fixture.prepare("c", &image, none()).await.expect("prepared");
+    fixture.kill();
+    for pid in fixture.nydusds() {
         signal(pid, Signal::SIGKILL);
     }
     // Simulates a kill between deleting an image's record and its configuration.
-    let unused = bed.root().join("config/shared/63");
+    let unused = fixture.root().join("config/shared/63");
     fs::create_dir(&unused).expect("made");
     fs::write(unused.join("config.json"), "{}").expect("written");
-    bed.start().await;
-    assert!(!unused.exists() && bed.root().join("config/shared/3/config.json").exists());
+    fixture.start().await;
+    assert!(!unused.exists() && fixture.root().join("config/shared/3/config.json").exists());
     // The image is remounted without a request.
-    let rafs = bed.root().join("mnt/3");
+    let rafs = fixture.root().join("mnt/3");
     eventually("mounting", Duration::from_secs(60), || fs::read_dir(&rafs).is_ok_and(|found| found.count() > 0)).await;
-    assert_eq!(bed.mounts("c").await.expect("mounts"), mounts);
+    assert_eq!(fixture.mounts("c").await.expect("mounts"), mounts);
     golden.compare(mounted(&mounts).path());
-    assert_eq!(bed.nydusds().len(), 1);
+    assert_eq!(fixture.nydusds().len(), 1);
 }
 
 #[tokio::test]
-async fn after_a_reboot_requests_are_served_before_any_image_is_mounted() {
-    let Some((mut bed, golden)) = ready(&[]).await else { return };
-    let image = pull(&mut bed, &golden, "one").await;
-    bed.prepare("c", &image, none()).await.expect("prepared");
-    bed.kill();
-    for pid in bed.nydusds() {
+async fn requests_are_served_during_recovery() {
+    let Some((mut fixture, golden)) = ready(&[]).await else { return };
+    let image = pull(&mut fixture, &golden, "one").await;
+    fixture.prepare("c", &image, none()).await.expect("prepared");
+    fixture.kill();
+    for pid in fixture.nydusds() {
         signal(pid, Signal::SIGKILL);
     }
     // A nydusd that starts only once a file exists.
-    let (may, slow) = (bed.dir.path().join("may-begin"), bed.dir.path().join("slow"));
-    let nydusd = bed::nydusd().expect("it was there");
+    let (may, slow) = (fixture.dir.path().join("may-begin"), fixture.dir.path().join("slow"));
+    let nydusd = fixture::nydusd().expect("it was there");
     let script = format!(
         "#!/bin/sh\nwhile [ ! -e '{}' ]; do sleep 0.05; done\nexec '{}' \"$@\"\n",
         may.display(),
         nydusd.display()
     );
     fs::write(&slow, script).expect("written");
-    fs::set_permissions(&slow, fs::Permissions::from_mode(0o755)).expect("made a program");
-    bed.use_nydusd(&slow);
-    bed.start().await;
-    bed.prepare("plain", "", none()).await.expect("an image without nydusd");
-    assert!(!bed.log().contains("cannot restart nydusd"), "requests waited for nydusd");
+    fs::set_permissions(&slow, fs::Permissions::from_mode(0o755)).expect("made executable");
+    fixture.use_nydusd(&slow);
+    fixture.start().await;
+    fixture.prepare("plain", "", none()).await.expect("an image without nydusd");
+    assert!(!fixture.log().contains("cannot restart nydusd"), "requests waited for nydusd");
     fs::write(may, "").expect("written");
-    golden.compare(mounted(&bed.mounts("c").await.expect("mounts")).path());
+    golden.compare(mounted(&fixture.mounts("c").await.expect("mounts")).path());
 }
 
 #[tokio::test]
-async fn removing_an_image_unmounts_it_and_reclaims_its_cache() {
-    let Some((mut bed, golden)) = ready(&[]).await else { return };
-    let image = pull(&mut bed, &golden, "one").await;
-    let other = pull(&mut bed, &golden, "two").await;
+async fn removal_unmounts_and_reclaims_cache() {
+    let Some((mut fixture, golden)) = ready(&[]).await else { return };
+    let image = pull(&mut fixture, &golden, "one").await;
+    let other = pull(&mut fixture, &golden, "two").await;
     for (key, parent) in [("c", &image), ("d", &other)] {
-        let at = mounted(&bed.prepare(key, parent, none()).await.expect("prepared"));
+        let at = mounted(&fixture.prepare(key, parent, none()).await.expect("prepared"));
         golden.compare(at.path());
     }
-    let cached = |bed: &Bed| {
-        let entries = fs::read_dir(bed.root().join("cache")).expect("there").flatten();
+    let cached = |fixture: &Fixture| {
+        let entries = fs::read_dir(fixture.root().join("cache")).expect("there").flatten();
         entries.filter(|entry| LAYERS.iter().any(|blob| entry.file_name().to_string_lossy().starts_with(blob))).count()
     };
-    assert!(cached(&bed) >= 2);
-    let usage = bed.usage("sha256:chain0").await.expect("measured");
+    assert!(cached(&fixture) >= 2);
+    let usage = fixture.usage("sha256:chain0").await.expect("measured");
     assert!(usage.size > 100_000, "a data layer uses what is cached of it: {usage:?}");
     for key in ["c", "one/sha256:top"] {
-        bed.remove(key).await.expect("removed");
+        fixture.remove(key).await.expect("removed");
     }
     // Upstream's nydusd keeps an empty directory there.
-    assert!(fs::read_dir(bed.root().join("mnt/3")).map_or(true, |entries| entries.count() == 0), "unmounted");
-    assert!(!bed.root().join("config/shared/3").exists());
-    assert!(cached(&bed) >= 2, "the other image uses the same blobs");
-    golden.compare(mounted(&bed.mounts("d").await.expect("mounts")).path());
+    assert!(fs::read_dir(fixture.root().join("mnt/3")).map_or(true, |entries| entries.count() == 0), "unmounted");
+    assert!(!fixture.root().join("config/shared/3").exists());
+    assert!(cached(&fixture) >= 2, "the other image uses the same blobs");
+    golden.compare(mounted(&fixture.mounts("d").await.expect("mounts")).path());
     for key in ["d", "two/sha256:top", "sha256:chain1", "sha256:chain0"] {
-        bed.remove(key).await.expect("removed");
+        fixture.remove(key).await.expect("removed");
     }
-    bed.cleanup().await.expect("cleaned up");
-    assert_eq!(cached(&bed), 0, "nobody uses them any more");
-    assert_eq!(bed.directories(), Vec::<String>::new());
+    fixture.cleanup().await.expect("cleaned up");
+    assert_eq!(cached(&fixture), 0, "unused blobs are deleted");
+    assert_eq!(fixture.directories(), Vec::<String>::new());
     // The image can be pulled again.
-    let image = pull(&mut bed, &golden, "one").await;
-    golden.compare(mounted(&bed.prepare("c", &image, none()).await.expect("prepared")).path());
+    let image = pull(&mut fixture, &golden, "one").await;
+    golden.compare(mounted(&fixture.prepare("c", &image, none()).await.expect("prepared")).path());
 }
 
 #[tokio::test]
-async fn a_root_behind_a_symbolic_link_keeps_its_daemon_over_a_restart() {
-    let Some(nydusd) = bed::nydusd() else { return };
+async fn symlinked_root_keeps_daemon_across_restart() {
+    let Some(nydusd) = fixture::nydusd() else { return };
     let Some(golden) = Golden::unpack() else { return };
-    let mut bed = Bed::unstarted(&nydusd, &golden.template(), &[]);
+    let mut fixture = Fixture::unstarted(&nydusd, &golden.template(), &[]);
     // As long as the roots of distributions, for which socket paths exceed the address limit.
-    let name = "d".repeat(89 - bed.dir.path().as_os_str().len());
-    fs::create_dir(bed.dir.path().join(&name)).expect("made");
-    std::os::unix::fs::symlink(name, bed.root()).expect("linked");
-    bed.start().await;
-    let image = pull(&mut bed, &golden, "one").await;
-    let at = mounted(&bed.prepare("c", &image, none()).await.expect("prepared"));
-    let before = bed.nydusds();
-    bed.kill();
-    bed.start().await;
-    assert_eq!(bed.nydusds(), before, "{}", bed.log());
+    let name = "d".repeat(89 - fixture.dir.path().as_os_str().len());
+    fs::create_dir(fixture.dir.path().join(&name)).expect("made");
+    std::os::unix::fs::symlink(name, fixture.root()).expect("linked");
+    fixture.start().await;
+    let image = pull(&mut fixture, &golden, "one").await;
+    let at = mounted(&fixture.prepare("c", &image, none()).await.expect("prepared"));
+    let before = fixture.nydusds();
+    fixture.kill();
+    fixture.start().await;
+    assert_eq!(fixture.nydusds(), before, "{}", fixture.log());
     golden.compare(at.path());
 }
 
 #[tokio::test]
-async fn each_image_can_have_its_own_daemon() {
-    let Some((mut bed, golden)) = ready(&["--daemon-mode", "dedicated"]).await else { return };
-    let one = pull(&mut bed, &golden, "one").await;
-    let two = pull(&mut bed, &golden, "two").await;
+async fn dedicated_mode_runs_daemon_per_image() {
+    let Some((mut fixture, golden)) = ready(&["--daemon-mode", "dedicated"]).await else { return };
+    let one = pull(&mut fixture, &golden, "one").await;
+    let two = pull(&mut fixture, &golden, "two").await;
     for (key, image) in [("c", &one), ("d", &two)] {
-        golden.compare(mounted(&bed.prepare(key, image, none()).await.expect("prepared")).path());
+        golden.compare(mounted(&fixture.prepare(key, image, none()).await.expect("prepared")).path());
     }
-    let both = bed.nydusds();
+    let both = fixture.nydusds();
     assert_eq!(both.len(), 2);
-    bed.kill();
-    bed.start().await;
-    assert_eq!(bed.nydusds(), both);
+    fixture.kill();
+    fixture.start().await;
+    assert_eq!(fixture.nydusds(), both);
     signal(both[0], Signal::SIGKILL);
-    eventually("it is replaced", Duration::from_secs(60), || bed.nydusds().len() == 2 && bed.nydusds() != both).await;
+    eventually("it is replaced", Duration::from_secs(60), || fixture.nydusds().len() == 2 && fixture.nydusds() != both)
+        .await;
     for key in ["c", "d"] {
-        golden.compare(mounted(&bed.mounts(key).await.expect("mounts")).path());
+        golden.compare(mounted(&fixture.mounts(key).await.expect("mounts")).path());
     }
     for key in ["c", "one/sha256:top"] {
-        bed.remove(key).await.expect("removed");
+        fixture.remove(key).await.expect("removed");
     }
-    eventually("its daemon ends", Duration::from_secs(60), || bed.nydusds().len() == 1).await;
-    golden.compare(mounted(&bed.mounts("d").await.expect("mounts")).path());
+    eventually("its daemon ends", Duration::from_secs(60), || fixture.nydusds().len() == 1).await;
+    golden.compare(mounted(&fixture.mounts("d").await.expect("mounts")).path());
 }
 
 #[tokio::test]
-async fn a_broken_image_fails_by_itself() {
-    let Some((mut bed, golden)) = ready(&[]).await else { return };
-    let image = pull(&mut bed, &golden, "one").await;
-    let boot = bed.root().join("snapshots/3/fs/image/image.boot");
+async fn broken_image_fails_cleanly() {
+    let Some((mut fixture, golden)) = ready(&[]).await else { return };
+    let image = pull(&mut fixture, &golden, "one").await;
+    let boot = fixture.root().join("snapshots/3/fs/image/image.boot");
     fs::write(&boot, "rubbish").expect("written");
-    let error = bed.prepare("c", &image, none()).await.expect_err("there is nothing to mount");
+    let error = fixture.prepare("c", &image, none()).await.expect_err("there is nothing to mount");
     assert!(error.message().contains("image.boot"), "{error}");
-    assert_eq!(code(bed.stat("c").await), Code::NotFound, "a failed call leaves no record");
+    assert_eq!(code(fixture.stat("c").await), Code::NotFound, "a failed call leaves no record");
     fs::copy(golden.image().join("bootstrap"), &boot).expect("copied");
-    golden.compare(mounted(&bed.prepare("c", &image, none()).await.expect("good again")).path());
+    golden.compare(mounted(&fixture.prepare("c", &image, none()).await.expect("good again")).path());
 }
 
 #[tokio::test]
-async fn without_a_daemon_plain_snapshots_work_and_images_are_unavailable() {
-    if !bed::may_mount() {
+async fn plain_snapshots_work_without_daemon() {
+    if !fixture::may_mount() {
         return;
     }
     let Some(golden) = Golden::unpack() else { return };
-    let mut bed = Bed::new(Path::new("/bin/false"), &golden.template(), &[]).await;
-    let image = pull(&mut bed, &golden, "one").await;
-    assert_eq!(code(bed.prepare("c", &image, none()).await), Code::Unavailable);
-    bed.prepare("p", "", none()).await.expect("prepared");
-    bed.kill();
-    bed.start().await;
-    bed.remove("p").await.expect("removed");
+    let mut fixture = Fixture::new(Path::new("/bin/false"), &golden.template(), &[]).await;
+    let image = pull(&mut fixture, &golden, "one").await;
+    assert_eq!(code(fixture.prepare("c", &image, none()).await), Code::Unavailable);
+    fixture.prepare("p", "", none()).await.expect("prepared");
+    fixture.kill();
+    fixture.start().await;
+    fixture.remove("p").await.expect("removed");
 }
 
 #[tokio::test]
-async fn a_daemon_that_does_not_answer_is_unavailable_in_time_and_replaced_at_the_next_start() {
-    let Some((mut bed, golden)) = ready(&[]).await else { return };
-    let one = pull(&mut bed, &golden, "one").await;
-    bed.prepare("c", &one, none()).await.expect("prepared");
-    let stuck = bed.nydusds();
+async fn hung_daemon_times_out_and_is_replaced() {
+    let Some((mut fixture, golden)) = ready(&[]).await else { return };
+    let one = pull(&mut fixture, &golden, "one").await;
+    fixture.prepare("c", &one, none()).await.expect("prepared");
+    let stuck = fixture.nydusds();
     signal(stuck[0], Signal::SIGSTOP);
-    let two = pull(&mut bed, &golden, "two").await;
-    assert_eq!(code(bed.prepare("d", &two, none()).await), Code::Unavailable);
-    bed.prepare("p", "", none()).await.expect("plain snapshots do not wait for it");
-    bed.kill();
+    let two = pull(&mut fixture, &golden, "two").await;
+    assert_eq!(code(fixture.prepare("d", &two, none()).await), Code::Unavailable);
+    fixture.prepare("p", "", none()).await.expect("plain snapshots do not wait for it");
+    fixture.kill();
     // The kernel resumes a stopped process whose parent has exited, and kills it unless it ignores SIGHUP (as under nohup).
     signal(stuck[0], Signal::SIGSTOP);
-    bed.start().await;
+    fixture.start().await;
     for (key, image) in [("e", &one), ("f", &two)] {
-        golden.compare(mounted(&bed.prepare(key, image, none()).await.expect("prepared")).path());
+        golden.compare(mounted(&fixture.prepare(key, image, none()).await.expect("prepared")).path());
     }
-    assert!(!bed.nydusds().contains(&stuck[0]), "what does not answer is replaced before images are mounted");
+    assert!(!fixture.nydusds().contains(&stuck[0]), "a hung daemon is replaced before images are mounted");
 }
 
 #[tokio::test]
-async fn an_image_removed_right_after_a_kill_leaves_no_mount() {
-    let Some((mut bed, golden)) = ready(&[]).await else { return };
+async fn removal_after_kill_leaves_no_mount() {
+    let Some((mut fixture, golden)) = ready(&[]).await else { return };
     for round in 0..3 {
-        let image = pull(&mut bed, &golden, &format!("r{round}")).await;
-        let mut client = bed.client.clone();
+        let image = pull(&mut fixture, &golden, &format!("r{round}")).await;
+        let mut client = fixture.client.clone();
         let parent = image.clone();
         let asked = tokio::spawn(async move {
             let request = containerd_snapshots::api::snapshots::v1::PrepareSnapshotRequest {
@@ -364,30 +370,30 @@ async fn an_image_removed_right_after_a_kill_leaves_no_mount() {
             client.prepare(request).await.is_ok()
         });
         tokio::time::sleep(Duration::from_millis(30 * (round + 1))).await;
-        bed.kill();
-        let answered = asked.await.expect("it ends when nobody answers");
-        bed.start().await;
-        let known = bed.stat("c").await.is_ok();
-        assert!(known || !answered, "what was answered is recorded");
+        fixture.kill();
+        let acked = asked.await.expect("the task ends with the server");
+        fixture.start().await;
+        let known = fixture.stat("c").await.is_ok();
+        assert!(known || !acked, "an acknowledged call is recorded");
         if known {
-            bed.remove("c").await.expect("removed");
+            fixture.remove("c").await.expect("removed");
         }
-        bed.remove(&image).await.expect("removed");
-        bed.cleanup().await.expect("cleaned up");
-        let left = fs::read_dir(bed.root().join("mnt")).expect("there").count();
+        fixture.remove(&image).await.expect("removed");
+        fixture.cleanup().await.expect("cleaned up");
+        let left = fs::read_dir(fixture.root().join("mnt")).expect("there").count();
         assert_eq!(left, 0, "round {round}: an image is still mounted");
     }
 }
 
 #[tokio::test]
-async fn a_user_namespace_sees_the_owners_of_the_image() {
-    let Some((mut bed, golden)) = ready(&[]).await else { return };
-    let image = pull(&mut bed, &golden, "one").await;
-    let plain = mounted(&bed.prepare("plain", &image, none()).await.expect("prepared"));
+async fn user_namespace_maps_lazy_image() {
+    let Some((mut fixture, golden)) = ready(&[]).await else { return };
+    let image = pull(&mut fixture, &golden, "one").await;
+    let plain = mounted(&fixture.prepare("plain", &image, none()).await.expect("prepared"));
     let (users, groups) = ("0:100000:10,10:300000:65526", "0:200000:65536");
     let map =
-        bed::labels(&[("containerd.io/snapshot/uidmapping", users), ("containerd.io/snapshot/gidmapping", groups)]);
-    let mounts = bed.prepare("mapped", &image, map.clone()).await.expect("prepared");
+        fixture::labels(&[("containerd.io/snapshot/uidmapping", users), ("containerd.io/snapshot/gidmapping", groups)]);
+    let mounts = fixture.prepare("mapped", &image, map.clone()).await.expect("prepared");
     let mapped = mounted(&mounts);
     // Unmapped IDs become the overflow ID.
     let outer = |id: u32, first: u32| if id < 65536 { first + id } else { 65534 };
@@ -407,37 +413,37 @@ async fn a_user_namespace_sees_the_owners_of_the_image() {
     assert!(looked > 10, "only {looked} entries were compared");
 
     // Layers on top of the image get the same mapping.
-    let at = mounted(&bed.prepare("more", &image, none()).await.expect("prepared"));
+    let at = mounted(&fixture.prepare("more", &image, none()).await.expect("prepared"));
     fs::write(at.path().join("added"), "").expect("written");
     drop(at);
-    bed.commit("topped", "more", none()).await.expect("committed");
-    let topped = mounted(&bed.prepare("t", "topped", map.clone()).await.expect("prepared"));
+    fixture.commit("topped", "more", none()).await.expect("committed");
+    let topped = mounted(&fixture.prepare("t", "topped", map.clone()).await.expect("prepared"));
     let owner = |name: &str| topped.path().join(name).metadata().expect("there").uid();
     assert_eq!([owner("added"), owner("")], [100_000; 2]);
     drop(topped);
 
     // The mapping is the same after a restart and for another container.
-    bed.kill();
-    bed.start().await;
-    assert_eq!(bed.mounts("mapped").await.expect("mounts"), mounts);
-    let other = mounted(&bed.prepare("other", &image, map).await.expect("prepared"));
+    fixture.kill();
+    fixture.start().await;
+    assert_eq!(fixture.mounts("mapped").await.expect("mounts"), mounts);
+    let other = mounted(&fixture.prepare("other", &image, map).await.expect("prepared"));
     assert_eq!(other.path().metadata().expect("there").uid(), 100_000);
 }
 
 #[tokio::test]
-async fn images_and_records_are_private_in_a_root_that_all_may_enter() {
-    let (Some(nydusd), Some(golden)) = (bed::nydusd(), Golden::unpack()) else { return };
+async fn state_is_private_in_shared_root() {
+    let (Some(nydusd), Some(golden)) = (fixture::nydusd(), Golden::unpack()) else { return };
     for mode in ["shared", "dedicated"] {
-        let mut bed = Bed::unstarted(&nydusd, &golden.template(), &["--daemon-mode", mode]);
-        let root = bed.root();
+        let mut fixture = Fixture::unstarted(&nydusd, &golden.template(), &["--daemon-mode", mode]);
+        let root = fixture.root();
         fs::create_dir(&root).expect("made");
         fs::write(root.join("metadata.redb"), "").expect("written");
         for (name, mode) in [("", 0o755), ("metadata.redb", 0o644)] {
             fs::set_permissions(root.join(name), fs::Permissions::from_mode(mode)).expect("set");
         }
-        bed.start().await;
-        let image = pull(&mut bed, &golden, "one").await;
-        golden.compare(mounted(&bed.prepare("c", &image, none()).await.expect("prepared")).path());
+        fixture.start().await;
+        let image = pull(&mut fixture, &golden, "one").await;
+        golden.compare(mounted(&fixture.prepare("c", &image, none()).await.expect("prepared")).path());
 
         assert_eq!(root.metadata().expect("there").mode() & 0o777, 0o755, "the root may be shared");
         for name in ["metadata.redb", "mnt", "snapshots", "config", "logs", "cache"] {

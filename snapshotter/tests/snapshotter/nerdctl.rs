@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::fs;
 
-use crate::bed::{self, Bed, mounted};
+use crate::fixture::{self, Fixture, mounted};
 use crate::golden::Golden;
 use tonic::{Code, Status};
 
@@ -37,10 +37,10 @@ fn code<T>(answer: Result<T, Status>) -> Code {
 }
 
 #[tokio::test]
-async fn every_call_of_nerdctls_pull_run_and_remove_is_answered_as_it_needs() {
-    let Some(nydusd) = bed::nydusd() else { return };
+async fn nerdctl_session_replays() {
+    let Some(nydusd) = fixture::nydusd() else { return };
     let Some(golden) = Golden::unpack() else { return };
-    let mut bed = Bed::new(&nydusd, &golden.template(), &[]).await;
+    let mut fixture = Fixture::new(&nydusd, &golden.template(), &[]).await;
     let mut step = String::new();
     let mut seen = 0;
     for line in CALLS.lines() {
@@ -58,7 +58,7 @@ async fn every_call_of_nerdctls_pull_run_and_remove_is_answered_as_it_needs() {
         let got = match call.as_str() {
             "Prepare" => {
                 let extracts = labels.contains_key("containerd.io/snapshot.ref");
-                let answer = bed.prepare(&key, &parent, labels).await;
+                let answer = fixture.prepare(&key, &parent, labels).await;
                 if let Ok(mounts) = &answer {
                     let at = mounted(mounts);
                     match (extracts, bootstrap) {
@@ -77,32 +77,32 @@ async fn every_call_of_nerdctls_pull_run_and_remove_is_answered_as_it_needs() {
                 }
                 code(answer)
             }
-            "View" => code(bed.view(&key, &parent).await),
-            "Mounts" => code(bed.mounts(&key).await),
-            "Commit" => code(bed.commit(&name, &key, labels).await),
-            "Remove" => code(bed.remove(&key).await),
-            "Stat" => code(bed.stat(&key).await),
-            "Cleanup" => code(bed.cleanup().await),
+            "View" => code(fixture.view(&key, &parent).await),
+            "Mounts" => code(fixture.mounts(&key).await),
+            "Commit" => code(fixture.commit(&name, &key, labels).await),
+            "Remove" => code(fixture.remove(&key).await),
+            "Stat" => code(fixture.stat(&key).await),
+            "Cleanup" => code(fixture.cleanup().await),
             "List" => {
                 let filters: Vec<&str> = filters.iter().map(String::as_str).collect();
-                let found = bed.list(&filters).await.expect("listed");
+                let found = fixture.list(&filters).await.expect("listed");
                 // After `AlreadyExists` containerd takes the first match, and fails the pull without one.
                 assert!(filters.is_empty() || found.len() == 1, "{step}: {filters:?} finds {found:?}");
                 Code::Ok
             }
             other => panic!("{step}: {other} is not replayed"),
         };
-        let want = match answer.as_str() {
+        let expected = match answer.as_str() {
             "" | "OK" => Code::Ok,
             "ALREADY_EXISTS" => Code::AlreadyExists,
             other => panic!("{other} is not expected of any answer"),
         };
-        assert_eq!(got, want, "{step}: {line}\n{}", bed.log());
+        assert_eq!(got, expected, "{step}: {line}\n{}", fixture.log());
         seen += 1;
     }
     assert!(seen > 40, "the fixture holds {seen} calls");
-    assert_eq!(bed.list(&[]).await.expect("listed"), [], "everything was removed");
-    assert_eq!(bed.directories(), Vec::<String>::new());
-    let mounts = fs::read_dir(bed.root().join("mnt")).expect("there").count();
+    assert_eq!(fixture.list(&[]).await.expect("listed"), [], "everything was removed");
+    assert_eq!(fixture.directories(), Vec::<String>::new());
+    let mounts = fs::read_dir(fixture.root().join("mnt")).expect("there").count();
     assert_eq!(mounts, 0, "no image is mounted any more");
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
-use crate::bed::{self, Bed, labels, mounted};
+use crate::fixture::{self, Fixture, labels, mounted};
 use crate::golden::{Golden, pull_as};
 use axum::Router;
 use axum::body::Body;
@@ -37,7 +37,7 @@ impl Registry {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bound");
         let host = listener.local_addr().expect("bound").to_string();
         let registry = Self { host, current: Arc::new(AtomicUsize::new(1)), blobs };
-        let router = Router::new().fallback(answer).with_state(registry.clone());
+        let router = Router::new().fallback(handle).with_state(registry.clone());
         tokio::spawn(async move { axum::serve(listener, router).await });
         registry
     }
@@ -58,17 +58,17 @@ impl Registry {
     }
 }
 
-async fn answer(State(registry): State<Registry>, request: Request) -> Response {
-    let shown = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok()).unwrap_or_default();
+async fn handle(State(registry): State<Registry>, request: Request) -> Response {
+    let authorization = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let current = registry.current.load(SeqCst);
     let reply = Response::builder();
     let path = request.uri().path();
     if path == "/token" {
-        let right = shown == format!("Basic {}", auth(current));
+        let right = authorization == format!("Basic {}", auth(current));
         let body = if right { format!(r#"{{"token":"token-{current}","expires_in":300}}"#) } else { "{}".to_owned() };
         return reply.status(if right { 200 } else { 401 }).body(Body::from(body)).expect("a reply");
     }
-    if shown != format!("Bearer token-{current}") {
+    if authorization != format!("Bearer token-{current}") {
         let challenge = format!(
             r#"Bearer realm="http://{}/token",service="golden",scope="repository:team/golden:pull""#,
             registry.host
@@ -97,10 +97,10 @@ fn files(at: &Path) -> Vec<PathBuf> {
     let mut waiting = vec![at.to_path_buf()];
     while let Some(directory) = waiting.pop() {
         for entry in fs::read_dir(directory).expect("read").flatten() {
-            let kind = entry.file_type().expect("told");
+            let kind = entry.file_type().expect("stat");
             if kind.is_dir() {
                 waiting.push(entry.path());
-            } else if kind.is_file() && entry.metadata().expect("told").len() > 0 {
+            } else if kind.is_file() && entry.metadata().expect("stat").len() > 0 {
                 found.push(entry.path());
             }
         }
@@ -114,70 +114,70 @@ fn readable(files: &[PathBuf]) -> usize {
     files.iter().take_while(|file| fs::read(file).is_ok()).count()
 }
 
-async fn off_the_runtime<T: Send + 'static>(act: impl FnOnce() -> T + Send + 'static) -> T {
+async fn blocking<T: Send + 'static>(act: impl FnOnce() -> T + Send + 'static) -> T {
     tokio::task::spawn_blocking(act).await.expect("no panic")
 }
 
 /// Starts a snapshotter that is logged in with the first password, or skips the test.
-async fn ready(flags: &[&str]) -> Option<(Bed, Golden, Registry)> {
-    let nydusd = bed::nydusd()?;
+async fn ready(flags: &[&str]) -> Option<(Fixture, Golden, Registry)> {
+    let nydusd = fixture::nydusd()?;
     let golden = Golden::unpack()?;
     let registry = Registry::start(golden.blobs()).await;
-    let bed = Bed::new(&nydusd, &registry.template(), flags).await;
-    let docker = bed.dir.path().join("docker");
+    let fixture = Fixture::new(&nydusd, &registry.template(), flags).await;
+    let docker = fixture.dir.path().join("docker");
     fs::create_dir(&docker).expect("made");
     fs::write(docker.join("config.json"), registry.docker_config(1)).expect("written");
-    Some((bed, golden, registry))
+    Some((fixture, golden, registry))
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_daemon_of_one_image_asks_for_its_image() {
-    let Some((mut bed, golden, registry)) = ready(&["--daemon-mode", "dedicated"]).await else { return };
+async fn dedicated_daemon_renews_credential() {
+    let Some((mut fixture, golden, registry)) = ready(&["--daemon-mode", "dedicated"]).await else { return };
     let reference = registry.image();
     let named = [("containerd.io/snapshot/cri.image-ref", reference.as_str())];
-    let image = pull_as(&mut bed, &golden, "one", &named).await;
-    let at = mounted(&bed.prepare("c", &image, labels(&[])).await.expect("prepared"));
+    let image = pull_as(&mut fixture, &golden, "one", &named).await;
+    let at = mounted(&fixture.prepare("c", &image, labels(&[])).await.expect("prepared"));
     registry.current.store(2, SeqCst);
-    fs::write(bed.dir.path().join("docker/config.json"), registry.docker_config(2)).expect("written");
+    fs::write(fixture.dir.path().join("docker/config.json"), registry.docker_config(2)).expect("written");
     let whole = at.path().to_path_buf();
-    off_the_runtime(move || golden.compare(&whole)).await;
+    blocking(move || golden.compare(&whole)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mount_outlives_the_credential_that_it_was_made_with() {
-    let Some((mut bed, golden, registry)) = ready(&[]).await else { return };
-    let docker = bed.dir.path().join("docker");
+async fn mount_outlives_its_credential() {
+    let Some((mut fixture, golden, registry)) = ready(&[]).await else { return };
+    let docker = fixture.dir.path().join("docker");
     let reference = registry.image();
     let named = [("containerd.io/snapshot/cri.image-ref", reference.as_str())];
-    let image = pull_as(&mut bed, &golden, "one", &named).await;
-    let at = mounted(&bed.prepare("c", &image, labels(&[])).await.expect("prepared"));
+    let image = pull_as(&mut fixture, &golden, "one", &named).await;
+    let at = mounted(&fixture.prepare("c", &image, labels(&[])).await.expect("prepared"));
     let all = files(at.path());
     assert!(fs::read(&all[0]).is_ok(), "the first credential is good");
 
     // Revoked and not yet replaced: each read fails, and the failure is not cached.
     registry.current.store(2, SeqCst);
     let waiting = all.clone();
-    let begun = Instant::now();
-    let before = off_the_runtime(move || readable(&waiting)).await;
+    let started = Instant::now();
+    let before = blocking(move || readable(&waiting)).await;
     assert!(before < all.len(), "everything was read with a revoked credential");
-    assert!(begun.elapsed() < Duration::from_secs(30), "a refusal is told before the deadline");
-    assert!(bed.log().contains("log in again"), "nobody is told what to do:\n{}", bed.log());
+    assert!(started.elapsed() < Duration::from_secs(30), "a rejection is reported before the deadline");
+    assert!(fixture.log().contains("log in again"), "the log names no fix:\n{}", fixture.log());
 
     // Replaced in Docker's configuration: reads on the same mount succeed.
     fs::write(docker.join("config.json"), registry.docker_config(2)).expect("written");
     let (cold, rest) = (all[before].clone(), all[before..].to_vec());
-    assert!(off_the_runtime(move || fs::read(cold).is_ok()).await, "the current credential is not used");
-    let config = bed.root().join("config/shared/3/config.json");
+    assert!(blocking(move || fs::read(cold).is_ok()).await, "the current credential is not used");
+    let config = fixture.root().join("config/shared/3/config.json");
     assert!(
         fs::read_to_string(&config).expect("read").contains(&auth(2)),
         "a restarted nydusd would begin with the old"
     );
-    assert_eq!(config.metadata().expect("told").permissions().mode() & 0o777, 0o600);
+    assert_eq!(config.metadata().expect("stat").permissions().mode() & 0o777, 0o600);
 
     // Revoked again, and another pull of the repository brings a new one in its labels.
     registry.current.store(3, SeqCst);
     let waiting = rest.clone();
-    let again = off_the_runtime(move || readable(&waiting)).await;
+    let again = blocking(move || readable(&waiting)).await;
     assert!(again < rest.len(), "nothing was cold any more");
     let secret = password(3);
     let pulled = [
@@ -186,14 +186,14 @@ async fn a_mount_outlives_the_credential_that_it_was_made_with() {
         ("containerd.io/snapshot/pullusername", "puller"),
         ("containerd.io/snapshot/pullsecret", &secret),
     ];
-    bed.prepare("two/extract", "", labels(&pulled)).await.expect("prepared");
+    fixture.prepare("two/extract", "", labels(&pulled)).await.expect("prepared");
     let whole = at.path().to_path_buf();
-    off_the_runtime(move || golden.compare(&whole)).await;
+    blocking(move || golden.compare(&whole)).await;
 
-    let own = bed.root().join("socket/own.sock");
+    let own = fixture.root().join("socket/own.sock");
     assert_eq!(own.metadata().expect("bound").permissions().mode() & 0o077, 0, "only root may ask for credentials");
-    let daemon = fs::read_to_string(bed.root().join("logs/shared/nydusd.log")).expect("read");
+    let daemon = fs::read_to_string(fixture.root().join("logs/shared/nydusd.log")).expect("read");
     for secret in (1..=3).flat_map(|number| [password(number), auth(number), format!("token-{number}")]) {
-        assert!(!bed.log().contains(&secret) && !daemon.contains(&secret), "a secret is in a log");
+        assert!(!fixture.log().contains(&secret) && !daemon.contains(&secret), "a secret is in a log");
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
-use crate::bed::{self, Bed, code, labels, may_mount, mounted, signal};
+use crate::fixture::{self, Fixture, code, labels, may_mount, mounted, signal};
 use crate::golden::{Golden, pull, pull_as};
 use containerd_snapshots::api::snapshots::v1::PrepareSnapshotRequest;
 use containerd_snapshots::api::snapshots::v1::snapshots_client::SnapshotsClient;
@@ -67,35 +67,35 @@ fn any_labels() -> impl Strategy<Value = HashMap<String, String>> {
 }
 
 #[tokio::test]
-async fn no_labels_make_a_snapshot_that_containerd_cannot_use() {
+async fn random_labels_give_usable_snapshots() {
     if !may_mount() {
         return;
     }
-    let mut bed = Bed::plain().await;
-    bed.prepare("base-key", "", labels(&[])).await.expect("prepared");
-    bed.commit("base", "base-key", labels(&[])).await.expect("committed");
+    let mut fixture = Fixture::plain().await;
+    fixture.prepare("base-key", "", labels(&[])).await.expect("prepared");
+    fixture.commit("base", "base-key", labels(&[])).await.expect("committed");
     let mut runner = TestRunner::deterministic();
     let mut met: HashMap<Code, usize> = HashMap::new();
     for round in 0..300 {
         let asked = any_labels().new_tree(&mut runner).expect("a value").current();
         let parent = if round % 3 == 0 { "base" } else { "" };
         let key = format!("key-{round}");
-        let answer = bed.prepare(&key, parent, asked.clone()).await;
+        let answer = fixture.prepare(&key, parent, asked.clone()).await;
         let what = format!("{asked:?} on {parent:?}");
         let got = answer.as_ref().err().map_or(Code::Ok, tonic::Status::code);
         *met.entry(got).or_default() += 1;
         match answer {
             Ok(mounts) => {
-                assert_eq!(bed.mounts(&key).await.expect("mounts"), mounts, "{what}");
-                assert_eq!(bed.stat(&key).await.expect("known").labels, asked, "{what}");
+                assert_eq!(fixture.mounts(&key).await.expect("mounts"), mounts, "{what}");
+                assert_eq!(fixture.stat(&key).await.expect("known").labels, asked, "{what}");
                 // The kernel has no such option: containerd maps owners itself.
                 if !mounts[0].options.iter().any(|option| option.starts_with("uidmap=")) {
                     fs::write(mounted(&mounts).path().join("file"), "x")
                         .unwrap_or_else(|error| panic!("{what}: {error}"));
                 }
-                bed.commit(&format!("name-{round}"), &key, asked.clone()).await.expect("committed");
-                bed.usage(&format!("name-{round}")).await.expect("measured");
-                bed.remove(&format!("name-{round}")).await.expect("removed");
+                fixture.commit(&format!("name-{round}"), &key, asked.clone()).await.expect("committed");
+                fixture.usage(&format!("name-{round}")).await.expect("measured");
+                fixture.remove(&format!("name-{round}")).await.expect("removed");
             }
             Err(status) if status.code() == Code::AlreadyExists => {
                 // containerd then looks the layer up, and fails the pull if it is missing.
@@ -103,11 +103,11 @@ async fn no_labels_make_a_snapshot_that_containerd_cannot_use() {
                 let filter = format!("labels.\"containerd.io/snapshot.ref\"=={target:?},parent=={parent:?}");
                 // Go and Rust escape some characters differently, so only targets without those are checked.
                 if target.chars().all(|c| c.is_ascii_graphic() && c != '\'') {
-                    let found = bed.list(&[&filter]).await.unwrap_or_else(|error| panic!("{filter}: {error}"));
+                    let found = fixture.list(&[&filter]).await.unwrap_or_else(|error| panic!("{filter}: {error}"));
                     assert_eq!(found.len(), 1, "{what}");
                 }
-                for info in bed.list(&["name!=base"]).await.expect("listed") {
-                    bed.remove(&info.name).await.expect("removed");
+                for info in fixture.list(&["name!=base"]).await.expect("listed") {
+                    fixture.remove(&info.name).await.expect("removed");
                 }
             }
             Err(status) => {
@@ -117,29 +117,29 @@ async fn no_labels_make_a_snapshot_that_containerd_cannot_use() {
         }
     }
     for code in [Code::Ok, Code::AlreadyExists, Code::InvalidArgument] {
-        assert!(met.contains_key(&code), "{code:?} was never met: {met:?}");
+        assert!(met.contains_key(&code), "{code:?} never occurred: {met:?}");
     }
-    bed.cleanup().await.expect("cleaned up");
-    assert_eq!(bed.directories().len(), 1, "only the base is left");
-    assert!(!bed.log().contains("panicked"));
+    fixture.cleanup().await.expect("cleaned up");
+    assert_eq!(fixture.directories().len(), 1, "only the base is left");
+    assert!(!fixture.log().contains("panicked"));
 }
 
 #[tokio::test]
-async fn a_name_that_is_empty_is_refused() {
-    let mut bed = Bed::plain().await;
-    assert_eq!(code(bed.prepare("", "", labels(&[])).await), Code::InvalidArgument);
-    assert_eq!(code(bed.view("", "").await), Code::InvalidArgument);
-    bed.prepare("key", "", labels(&[])).await.expect("prepared");
-    assert_eq!(code(bed.commit("", "key", labels(&[])).await), Code::InvalidArgument);
-    assert_eq!(bed.list(&[]).await.expect("listed").len(), 1);
+async fn empty_name_is_rejected() {
+    let mut fixture = Fixture::plain().await;
+    assert_eq!(code(fixture.prepare("", "", labels(&[])).await), Code::InvalidArgument);
+    assert_eq!(code(fixture.view("", "").await), Code::InvalidArgument);
+    fixture.prepare("key", "", labels(&[])).await.expect("prepared");
+    assert_eq!(code(fixture.commit("", "key", labels(&[])).await), Code::InvalidArgument);
+    assert_eq!(fixture.list(&[]).await.expect("listed").len(), 1);
 }
 
 /// A wrapper that delays the start of nydusd until it is released.
-struct Held {
+struct DelayedNydusd {
     dir: tempfile::TempDir,
 }
 
-impl Held {
+impl DelayedNydusd {
     fn new(nydusd: &Path) -> Self {
         let dir = tempfile::tempdir().expect("a directory");
         let [asked, free] = ["asked", "free"].map(|name| dir.path().join(name).display().to_string());
@@ -147,10 +147,10 @@ impl Held {
             "#!/bin/sh\n: > {asked}\nwhile [ ! -e {free} ]; do sleep 0.02; done\nexec {} \"$@\"\n",
             nydusd.display()
         );
-        let held = Self { dir };
-        fs::write(held.program(), script).expect("written");
-        fs::set_permissions(held.program(), fs::Permissions::from_mode(0o755)).expect("set");
-        held
+        let delayed = Self { dir };
+        fs::write(delayed.program(), script).expect("written");
+        fs::set_permissions(delayed.program(), fs::Permissions::from_mode(0o755)).expect("set");
+        delayed
     }
 
     fn program(&self) -> PathBuf {
@@ -158,17 +158,17 @@ impl Held {
     }
 
     /// Waits until the wrapper runs.
-    async fn asked(&self) {
+    async fn wait_for_start(&self) {
         while !self.dir.path().join("asked").exists() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
 
-    fn let_go(&self) {
+    fn release(&self) {
         fs::write(self.dir.path().join("free"), "").expect("written");
     }
 
-    fn hold_again(&self) {
+    fn reset(&self) {
         for name in ["asked", "free"] {
             fs::remove_file(self.dir.path().join(name)).expect("removed");
         }
@@ -176,33 +176,33 @@ impl Held {
 }
 
 #[tokio::test]
-async fn a_caller_that_hangs_up_leaves_nothing_under_its_key_and_its_repeat_joins() {
-    let Some(nydusd) = bed::nydusd() else { return };
+async fn cancelled_prepare_leaves_key_free() {
+    let Some(nydusd) = fixture::nydusd() else { return };
     let Some(golden) = Golden::unpack() else { return };
-    let held = Held::new(&nydusd);
-    let mut bed = Bed::new(&held.program(), &golden.template(), &[]).await;
-    let image = pull(&mut bed, &golden, "one").await;
-    let give_up = async |key: &str, mut client: SnapshotsClient<Channel>| {
+    let delayed = DelayedNydusd::new(&nydusd);
+    let mut fixture = Fixture::new(&delayed.program(), &golden.template(), &[]).await;
+    let image = pull(&mut fixture, &golden, "one").await;
+    let cancel = async |key: &str, mut client: SnapshotsClient<Channel>| {
         tokio::select! {
             answer = client.prepare(request(key, &image)) => panic!("{answer:?} without a daemon"),
-            () = held.asked() => {}
+            () = delayed.wait_for_start() => {}
         }
     };
-    give_up("c", bed.client.clone()).await;
-    let let_go = async {
+    cancel("c", fixture.client.clone()).await;
+    let release = async {
         // The retry usually arrives before the daemon starts.
         tokio::time::sleep(Duration::from_millis(200)).await;
-        held.let_go();
+        delayed.release();
     };
-    let (mounts, ()) = tokio::join!(bed.prepare("c", &image, labels(&[])), let_go);
-    let mounts = mounts.expect("the repeat succeeds");
+    let (mounts, ()) = tokio::join!(fixture.prepare("c", &image, labels(&[])), release);
+    let mounts = mounts.expect("the retry succeeds");
     golden.compare(mounted(&mounts).path());
-    assert_eq!(bed.nydusds().len(), 1, "the repeat joined the start of the daemon");
+    assert_eq!(fixture.nydusds().len(), 1, "the retry joined the start of the daemon");
 
     // A cancelled call without a retry leaves nothing.
-    held.hold_again();
-    let killed = bed.nydusds();
-    let holder = nydusd::failover::HolderClient::of(&bed.root().join("socket/shared/api.sock"));
+    delayed.reset();
+    let killed = fixture.nydusds();
+    let holder = nydusd::failover::HolderClient::of(&fixture.root().join("socket/shared/api.sock"));
     holder.close().expect("no other nydusd takes over");
     for pid in &killed {
         signal(*pid, Signal::SIGKILL);
@@ -212,25 +212,25 @@ async fn a_caller_that_hangs_up_leaves_nothing_under_its_key_and_its_repeat_join
     while killed.iter().any(|pid| Process::find(*pid).is_some()) {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    give_up("d", bed.client.clone()).await;
-    held.let_go();
-    while !bed.log().contains("cancelled by the caller") {
+    cancel("d", fixture.client.clone()).await;
+    delayed.release();
+    while !fixture.log().contains("cancelled by the caller") {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    assert_eq!(code(bed.stat("d").await), Code::NotFound);
-    assert_eq!(bed.directories().len(), 4, "two layers, the bootstrap, one container");
+    assert_eq!(code(fixture.stat("d").await), Code::NotFound);
+    assert_eq!(fixture.directories().len(), 4, "two layers, the bootstrap, one container");
 }
 
 #[tokio::test]
-async fn one_key_asked_for_many_times_at_once_is_one_snapshot() {
-    let Some(nydusd) = bed::nydusd() else { return };
+async fn concurrent_prepares_create_one_snapshot() {
+    let Some(nydusd) = fixture::nydusd() else { return };
     let Some(golden) = Golden::unpack() else { return };
-    let mut bed = Bed::new(&nydusd, &golden.template(), &[]).await;
-    let image = pull(&mut bed, &golden, "one").await;
+    let mut fixture = Fixture::new(&nydusd, &golden.template(), &[]).await;
+    let image = pull(&mut fixture, &golden, "one").await;
     for parent in ["", image.as_str()] {
         let key = format!("same-{}", parent.len());
         let calls = (0..10).map(|_| {
-            let mut client = bed.client.clone();
+            let mut client = fixture.client.clone();
             let request = request(&key, parent);
             async move { client.prepare(request).await.map(drop) }
         });
@@ -239,15 +239,15 @@ async fn one_key_asked_for_many_times_at_once_is_one_snapshot() {
             answers.into_iter().map(|answer| answer.err().map_or(Code::Ok, |status| status.code())).collect();
         assert_eq!(codes.iter().filter(|code| **code == Code::Ok).count(), 1, "{codes:?}");
         assert_eq!(codes.iter().filter(|code| **code == Code::AlreadyExists).count(), 9, "{codes:?}");
-        bed.mounts(&key).await.expect("mounts");
+        fixture.mounts(&key).await.expect("mounts");
     }
-    assert_eq!(bed.directories().len(), 5);
+    assert_eq!(fixture.directories().len(), 5);
 }
 
 #[tokio::test]
-async fn cleanup_beside_other_calls_takes_nothing_away() {
-    let mut bed = Bed::plain().await;
-    let mut client = bed.client.clone();
+async fn concurrent_cleanup_keeps_live_snapshots() {
+    let mut fixture = Fixture::plain().await;
+    let mut client = fixture.client.clone();
     let cleaning = tokio::spawn(async move {
         for _ in 0..60 {
             client
@@ -258,41 +258,41 @@ async fn cleanup_beside_other_calls_takes_nothing_away() {
     });
     for number in 0..60 {
         let key = format!("k{number}");
-        let mounts = bed.prepare(&key, "", labels(&[])).await.expect("prepared");
+        let mounts = fixture.prepare(&key, "", labels(&[])).await.expect("prepared");
         fs::write(Path::new(&mounts[0].source).join("file"), &key).expect("its directory is there");
-        bed.commit(&format!("n{number}"), &key, labels(&[])).await.expect("committed");
+        fixture.commit(&format!("n{number}"), &key, labels(&[])).await.expect("committed");
         if number % 3 == 0 {
-            bed.remove(&format!("n{number}")).await.expect("removed");
+            fixture.remove(&format!("n{number}")).await.expect("removed");
         }
     }
     cleaning.await.expect("no panic");
-    bed.cleanup().await.expect("cleaned up");
-    assert_eq!(bed.directories().len(), bed.list(&[]).await.expect("listed").len());
+    fixture.cleanup().await.expect("cleaned up");
+    assert_eq!(fixture.directories().len(), fixture.list(&[]).await.expect("listed").len());
 }
 
 #[tokio::test]
-async fn only_mounts_wait_for_a_daemon_that_hangs() {
-    let Some(nydusd) = bed::nydusd() else { return };
+async fn only_mounts_wait_for_hung_daemon() {
+    let Some(nydusd) = fixture::nydusd() else { return };
     let Some(golden) = Golden::unpack() else { return };
-    let mut bed = Bed::new(&nydusd, &golden.template(), &[]).await;
-    let image = pull(&mut bed, &golden, "one").await;
-    bed.prepare("c", &image, labels(&[])).await.expect("prepared");
-    let stuck = bed.nydusds();
+    let mut fixture = Fixture::new(&nydusd, &golden.template(), &[]).await;
+    let image = pull(&mut fixture, &golden, "one").await;
+    fixture.prepare("c", &image, labels(&[])).await.expect("prepared");
+    let stuck = fixture.nydusds();
     signal(stuck[0], Signal::SIGSTOP);
     // nydusd is stopped until SIGCONT below, so a call that waited for it would hang.
-    bed.stat("c").await.expect("known");
-    bed.list(&[]).await.expect("listed");
-    bed.usage("c").await.expect("measured");
-    bed.usage("sha256:chain0").await.expect("measured");
-    bed.commit("done", "c", labels(&[])).await.expect("committed");
-    bed.remove("done").await.expect("removed");
-    bed.remove(&image).await.expect("removed");
-    bed.cleanup().await.expect("cleaned up");
+    fixture.stat("c").await.expect("known");
+    fixture.list(&[]).await.expect("listed");
+    fixture.usage("c").await.expect("measured");
+    fixture.usage("sha256:chain0").await.expect("measured");
+    fixture.commit("done", "c", labels(&[])).await.expect("committed");
+    fixture.remove("done").await.expect("removed");
+    fixture.remove(&image).await.expect("removed");
+    fixture.cleanup().await.expect("cleaned up");
     signal(stuck[0], Signal::SIGCONT);
-    let begun = Instant::now();
-    while fs::read_dir(bed.root().join("mnt")).expect("there").count() > 0 {
-        bed.cleanup().await.expect("cleaned up");
-        assert!(begun.elapsed() < Duration::from_secs(60), "the image is still mounted");
+    let started = Instant::now();
+    while fs::read_dir(fixture.root().join("mnt")).expect("there").count() > 0 {
+        fixture.cleanup().await.expect("cleaned up");
+        assert!(started.elapsed() < Duration::from_secs(60), "the image is still mounted");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
@@ -304,11 +304,11 @@ fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn a_caller_whose_authority_is_the_path_of_the_socket_is_answered() {
+async fn socket_path_authority_is_accepted() {
     const PATH: &[u8] = b"/containerd.services.snapshots.v1.Snapshots/Stat";
     const AUTHORITY: &[u8] = b"run%2Fcontainerd-nydus%2Fs.sock";
-    let bed = Bed::plain().await;
-    let mut connection = UnixStream::connect(bed.root().with_file_name("s.sock")).await.expect("connected");
+    let fixture = Fixture::plain().await;
+    let mut connection = UnixStream::connect(fixture.root().with_file_name("s.sock")).await.expect("connected");
     let text = |name: &[u8], value: &[u8]| {
         let length = |text: &[u8]| [u8::try_from(text.len()).expect("a short text")];
         [&[0x40][..], &length(name), name, &length(value), value].concat()
@@ -343,8 +343,8 @@ async fn a_caller_whose_authority_is_the_path_of_the_socket_is_answered() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_prefetch_the_registry_is_not_asked_until_something_is_read() {
-    let Some(nydusd) = bed::nydusd() else { return };
+async fn registry_is_idle_until_first_read() {
+    let Some(nydusd) = fixture::nydusd() else { return };
     let Some(golden) = Golden::unpack() else { return };
     // A registry that accepts connections and never responds.
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bound");
@@ -352,28 +352,28 @@ async fn without_prefetch_the_registry_is_not_asked_until_something_is_read() {
     let connected = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&connected);
     tokio::spawn(async move {
-        let mut held = Vec::new();
+        let mut open = Vec::new();
         while let Ok((connection, _)) = listener.accept().await {
             count.fetch_add(1, SeqCst);
-            held.push(connection);
+            open.push(connection);
         }
     });
     let template = r#"{"device":{"backend":{"type":"registry","config":{"scheme":"http"}},
         "cache":{"type":"blobcache","config":{}}},"mode":"direct","read_deadline":5,"startup_prefetch":false}"#;
-    let mut bed = Bed::new(&nydusd, template, &[]).await;
+    let mut fixture = Fixture::new(&nydusd, template, &[]).await;
     let reference = format!("{host}/team/golden:1");
     let named = [("containerd.io/snapshot/cri.image-ref", reference.as_str())];
-    let image = pull_as(&mut bed, &golden, "one", &named).await;
-    let mounts = bed.prepare("c", &image, labels(&[])).await.expect("prepared");
-    bed.view("v", &image).await.expect("viewed");
-    bed.mounts("c").await.expect("mounts");
-    bed.stat("c").await.expect("known");
-    bed.list(&[]).await.expect("listed");
-    bed.usage("sha256:chain0").await.expect("measured");
-    bed.prepare("e", &image, labels(&[])).await.expect("prepared");
-    bed.commit("done", "e", labels(&[])).await.expect("committed");
-    bed.remove("done").await.expect("removed");
-    assert_eq!(connected.load(SeqCst), 0, "somebody asked the registry");
+    let image = pull_as(&mut fixture, &golden, "one", &named).await;
+    let mounts = fixture.prepare("c", &image, labels(&[])).await.expect("prepared");
+    fixture.view("v", &image).await.expect("viewed");
+    fixture.mounts("c").await.expect("mounts");
+    fixture.stat("c").await.expect("known");
+    fixture.list(&[]).await.expect("listed");
+    fixture.usage("sha256:chain0").await.expect("measured");
+    fixture.prepare("e", &image, labels(&[])).await.expect("prepared");
+    fixture.commit("done", "e", labels(&[])).await.expect("committed");
+    fixture.remove("done").await.expect("removed");
+    assert_eq!(connected.load(SeqCst), 0, "the registry was contacted");
     let at = mounted(&mounts);
     let path = at.path().to_path_buf();
     let read = tokio::task::spawn_blocking(move || {

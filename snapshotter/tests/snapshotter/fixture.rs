@@ -19,7 +19,7 @@ use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Code, Status};
 
 /// A snapshotter process and its client.
-pub(crate) struct Bed {
+pub(crate) struct Fixture {
     pub(crate) dir: tempfile::TempDir,
     pub(crate) client: SnapshotsClient<Channel>,
     child: Option<Child>,
@@ -41,16 +41,16 @@ pub(crate) fn labels(pairs: &[(&str, &str)]) -> HashMap<String, String> {
     pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
 }
 
-impl Bed {
+impl Fixture {
     /// Starts a snapshotter without a working nydusd.
     pub(crate) async fn plain() -> Self {
         Self::new(Path::new("/bin/true"), &localfs_template(Path::new("/nonexistent")), &[]).await
     }
 
     pub(crate) async fn new(nydusd: &Path, template: &str, flags: &[&str]) -> Self {
-        let mut bed = Self::unstarted(nydusd, template, flags);
-        bed.start().await;
-        bed
+        let mut fixture = Self::unstarted(nydusd, template, flags);
+        fixture.start().await;
+        fixture
     }
 
     /// Prepares everything but the process, so that a test can set up the root first.
@@ -92,13 +92,13 @@ impl Bed {
         command.env("DOCKER_CONFIG", self.dir.path().join("docker")).envs(self.environment.iter().cloned());
         command.stdin(Stdio::null()).stdout(log.try_clone().expect("cloned")).stderr(log);
         self.child = Some(command.spawn().expect("the program was built for this test"));
-        let begun = Instant::now();
+        let started = Instant::now();
         // A new client each time, because an old connection may be in backoff.
         self.client = connect(&self.dir.path().join("s.sock"));
         while self.list(&[]).await.is_err() {
-            let ended = self.child.as_mut().expect("just started").try_wait().expect("it is ours");
+            let ended = self.child.as_mut().expect("just started").try_wait().expect("a child process");
             assert!(ended.is_none(), "it ended with {ended:?}:\n{}", self.log());
-            assert!(begun.elapsed() < Duration::from_secs(120), "it does not serve:\n{}", self.log());
+            assert!(started.elapsed() < Duration::from_secs(120), "it does not serve:\n{}", self.log());
             tokio::time::sleep(Duration::from_millis(20)).await;
             self.client = connect(&self.dir.path().join("s.sock"));
         }
@@ -119,8 +119,8 @@ impl Bed {
     /// Sends SIGKILL.
     pub(crate) fn kill(&mut self) {
         let mut child = self.child.take().expect("it runs");
-        child.kill().expect("it is ours");
-        child.wait().expect("it is ours");
+        child.kill().expect("a child process");
+        child.wait().expect("a child process");
     }
 
     /// Sends SIGTERM. The wait is async, because the client's connection must run to complete the shutdown.
@@ -128,7 +128,7 @@ impl Bed {
         let mut child = self.child.take().expect("it runs");
         signal(i32::try_from(child.id()).expect("small"), Signal::SIGTERM);
         let status = loop {
-            if let Some(status) = child.try_wait().expect("it is ours") {
+            if let Some(status) = child.try_wait().expect("a child process") {
                 break status;
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -178,7 +178,7 @@ impl Bed {
 
     pub(crate) async fn stat(&mut self, key: &str) -> Result<Info, Status> {
         let answer = self.client.stat(StatSnapshotRequest { snapshotter: String::new(), key: key.into() }).await?;
-        Ok(answer.into_inner().info.expect("an answer holds what was asked for"))
+        Ok(answer.into_inner().info.expect("the response has the info"))
     }
 
     pub(crate) async fn update(&mut self, info: Info, fields: &[&str]) -> Result<Info, Status> {
@@ -188,7 +188,7 @@ impl Bed {
         mask.paths = paths;
         request.update_mask = Some(mask);
         let answer = self.client.update(request).await?;
-        Ok(answer.into_inner().info.expect("an answer holds what was asked for"))
+        Ok(answer.into_inner().info.expect("the response has the info"))
     }
 
     pub(crate) async fn usage(&mut self, key: &str) -> Result<UsageResponse, Status> {
@@ -237,7 +237,7 @@ impl Bed {
     }
 }
 
-impl Drop for Bed {
+impl Drop for Fixture {
     fn drop(&mut self) {
         if let Some(mut child) = self.child.take() {
             let _ = child.kill();

@@ -9,21 +9,22 @@ const TEMPLATE: &str = r#"{"device":{"backend":{"type":"localfs","config":{"dir"
 /// Runs the snapshotter with a configuration file and flags. `DIR` in both stands for a new directory.
 fn start(file: &str, flags: &[&str]) -> (tempfile::TempDir, Output) {
     let dir = tempfile::tempdir().expect("a directory");
-    let place = |text: &str| text.replace("DIR", dir.path().to_str().expect("text"));
+    let expand = |text: &str| text.replace("DIR", dir.path().to_str().expect("text"));
     fs::write(dir.path().join("template.json"), TEMPLATE).expect("written");
     let config = dir.path().join("config.toml");
-    fs::write(&config, place(file)).expect("written");
+    fs::write(&config, expand(file)).expect("written");
     let mut command = Command::new(env!("CARGO_BIN_EXE_containerd-nydus-grpc"));
     command.arg("--config").arg(&config).args(["--nydusd", "/bin/true"]);
     command.arg("--nydusd-config").arg(dir.path().join("template.json"));
     // clap accepts each flag once, so a case's own value replaces the default.
     for (flag, value) in [("--root", "=DIR/root"), ("--address", "=DIR/s.sock"), ("--log-to-stdout", "")] {
-        let said = flags.iter().any(|given| given.starts_with(flag)) || file.contains(&format!("\n{} =", &flag[2..]));
-        if !said {
-            command.arg(place(&format!("{flag}{value}")));
+        let overridden =
+            flags.iter().any(|given| given.starts_with(flag)) || file.contains(&format!("\n{} =", &flag[2..]));
+        if !overridden {
+            command.arg(expand(&format!("{flag}{value}")));
         }
     }
-    command.args(flags.iter().map(|flag| place(flag)));
+    command.args(flags.iter().map(|flag| expand(flag)));
     // The process should exit; `timeout` stops it if it starts to serve.
     let output = Command::new("timeout").arg("20").arg(command.get_program()).args(command.get_args()).output();
     (dir, output.expect("run"))
@@ -36,7 +37,7 @@ fn left_behind(dir: &Path) -> Vec<String> {
 }
 
 #[test]
-fn what_cannot_be_followed_is_told_with_its_place_and_nothing_is_begun() {
+fn invalid_config_fails_without_side_effects() {
     let table: &[(&str, &[&str], &[&str])] = &[
         ("", &[], &["config.toml", "version"]),
         ("version = 1\nroot = ", &[], &["config.toml", "line 2"]),
@@ -68,7 +69,7 @@ fn what_cannot_be_followed_is_told_with_its_place_and_nothing_is_begun() {
 }
 
 #[test]
-fn what_is_in_the_way_is_told_before_anything_serves() {
+fn unusable_path_or_address_fails_start() {
     let long = format!("--address=DIR/{}", "x".repeat(120));
     let table: &[(&str, &[&str], &[&str])] = &[
         ("version = 1", &["--root=/proc/nowhere"], &["/proc/nowhere"]),
@@ -89,7 +90,7 @@ fn what_is_in_the_way_is_told_before_anything_serves() {
 }
 
 #[test]
-fn a_template_that_cannot_be_followed_stops_the_start_and_names_file_and_key() {
+fn invalid_template_error_names_file_and_key() {
     let dir = tempfile::tempdir().expect("a directory");
     let template = dir.path().join("template.json");
     for (text, parts) in [
@@ -113,10 +114,13 @@ fn a_template_that_cannot_be_followed_stops_the_start_and_names_file_and_key() {
             .arg(&template)
             .output()
             .expect("run");
-        let told = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(output.status.code(), Some(1), "{text}: {told}");
-        assert!(parts.iter().all(|part| told.contains(part)), "{text}: {told}");
-        assert!(!told.contains("hunter2") && told.lines().count() == 1 && output.stdout.is_empty(), "{text}: {told}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(1), "{text}: {stderr}");
+        assert!(parts.iter().all(|part| stderr.contains(part)), "{text}: {stderr}");
+        assert!(
+            !stderr.contains("hunter2") && stderr.lines().count() == 1 && output.stdout.is_empty(),
+            "{text}: {stderr}"
+        );
         assert!(!dir.path().join("s.sock").exists());
     }
 }
