@@ -7,7 +7,7 @@ pub use crate::api::{authority, grpc, image_service, metrics, system_api};
 #[deprecated = "moved to `auth`"]
 pub use crate::auth::{keychain, providers};
 #[deprecated = "moved to `snapshots`"]
-pub use crate::snapshots::{cache, filter, mounts, overlay};
+pub use crate::snapshots::{cache, filter, overlay};
 
 /// See [`crate::daemons::bootstrap`].
 #[deprecated = "moved to `daemons::bootstrap`"]
@@ -25,12 +25,38 @@ pub mod configure {
 #[deprecated = "moved to `auth::credentials`"]
 pub mod credentials {
     pub use crate::auth::credentials::{ResolvedCredential as Found, *};
+
+    /// Returns the credential in the labels, or else that of Docker's configuration for `registry`.
+    pub fn find(from_labels: Option<&crate::labels::PullSecret>, registry: &str) -> Option<Found> {
+        from_labels.map(Found::from).or_else(|| find_other(&[], registry, &[])).or_else(|| {
+            tracing::warn!(
+                registry,
+                "no credentials in the pull's labels or Docker's configuration; accessing the registry anonymously"
+            );
+            None
+        })
+    }
 }
 
 /// See [`crate::snapshots::estargz`].
 #[deprecated = "moved to `snapshots::estargz`"]
 pub mod estargz {
     pub use crate::snapshots::estargz::{TempBootstrap as Fresh, *};
+}
+
+/// See [`crate::snapshots::mounts`].
+#[deprecated = "moved to `snapshots::mounts`"]
+pub mod mounts {
+    use crate::daemons::Lower;
+    use crate::layout::Layout;
+    pub use crate::snapshots::mounts::*;
+
+    /// Returns the mounts of `subject` on `chain`.
+    pub fn of(subject: Subject<'_>, chain: &Chain, layout: &Layout, overlay: Overlay) -> Vec<Mount> {
+        let rafs = |id| subject.id_map.and_then(|map| layout.mapped(id, map)).unwrap_or_else(|| layout.rafs(id));
+        let image = chain.image.map(|id| Lower { directory: rafs(id), xino: true, empty: None });
+        on(subject, &chain.local, image.as_ref(), layout, overlay)
+    }
 }
 
 /// See [`crate::daemons::tls_probe`].
@@ -50,4 +76,12 @@ pub mod plan {
 #[deprecated = "moved to `api::server`"]
 pub mod server {
     pub use crate::api::server::{activated_listener as passed, *};
+}
+
+impl crate::daemons::Daemons {
+    /// Runs [`Self::begin_recovery`] and the future that it returns.
+    #[deprecated = "use `begin_recovery`"]
+    pub async fn recover(&self) {
+        self.begin_recovery().await.await;
+    }
 }

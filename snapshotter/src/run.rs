@@ -37,6 +37,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(25);
 ///
 /// # Errors
 /// Like [`serve_all`].
+#[deprecated = "use `serve_all`"]
 pub async fn serve(config: Config) -> Result<()> {
     serve_all(config.into()).await
 }

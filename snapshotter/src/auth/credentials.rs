@@ -49,18 +49,6 @@ impl From<&PullSecret> for ResolvedCredential {
     }
 }
 
-/// Returns the credential for `registry`, a host as written in image references. May block on a credential helper.
-pub fn find(from_labels: Option<&PullSecret>, registry: &str) -> Option<ResolvedCredential> {
-    let found = from_labels.map(ResolvedCredential::from).or_else(|| from_docker(registry));
-    if found.is_none() {
-        tracing::warn!(
-            registry,
-            "no credentials in the pull's labels or Docker's configuration; accessing the registry anonymously"
-        );
-    }
-    found
-}
-
 /// Resolves the credential for a mount. The result of a slow helper is left to [`find_other`].
 pub(crate) fn find_for_mount(from_labels: Option<&PullSecret>, registry: &str) -> Option<ResolvedCredential> {
     from_labels.map(ResolvedCredential::from).or_else(|| lookup_with_timeout(registry, LOOKUP_TIMEOUT, from_docker))
@@ -138,9 +126,9 @@ mod tests {
     #[test]
     fn labels_give_password_or_token() {
         let expected = ResolvedCredential::Basic { user: "me".into(), password: "s".into() };
-        assert_eq!(find(Some(&named("s")), "r.example"), Some(expected));
+        assert_eq!(find_for_mount(Some(&named("s")), "r.example"), Some(expected));
         let token = PullSecret { user: String::new(), secret: "t".into() };
-        assert_eq!(find(Some(&token), "r.example"), Some(ResolvedCredential::Token("t".into())));
+        assert_eq!(find_for_mount(Some(&token), "r.example"), Some(ResolvedCredential::Token("t".into())));
     }
 
     #[test]

@@ -24,11 +24,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_RESTART_DELAY: Duration = Duration::from_secs(5);
 
 impl Daemons {
-    /// Runs [`Daemons::begin_recovery`] and the future that it returns.
-    pub async fn recover(&self) {
-        self.begin_recovery().await.await;
-    }
-
     /// Locks the daemons of the previous run. The returned future adopts or restarts them, and mounts every recorded image.
     ///
     /// Requests may be served as soon as this returns: each waits until its daemon is recovered, and then only for its own image.

@@ -54,13 +54,6 @@ pub struct Subject<'a> {
     pub id_map: Option<&'a IdMap>,
 }
 
-/// Returns the mounts of `subject` on `chain`.
-pub fn of(subject: Subject<'_>, chain: &Chain, layout: &Layout, overlay: Overlay) -> Vec<Mount> {
-    let rafs = |id| subject.id_map.and_then(|map| layout.mapped(id, map)).unwrap_or_else(|| layout.rafs(id));
-    let image = chain.image.map(|id| Lower { directory: rafs(id), xino: true, empty: None });
-    on(subject, &chain.local, image.as_ref(), layout, overlay)
-}
-
 /// Returns the mounts of `subject` on the `local` snapshots, the topmost first, and an image below them.
 pub(crate) fn on(
     subject: Subject<'_>,
@@ -120,6 +113,11 @@ fn text(path: &Path) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn of(subject: Subject<'_>, chain: &Chain, layout: &Layout, overlay: Overlay) -> Vec<Mount> {
+        #[expect(deprecated, reason = "it builds the lower directory without a daemon")]
+        crate::mounts::of(subject, chain, layout, overlay)
+    }
 
     const KERNEL: Overlay = Overlay { index_off: true, userxattr: false };
 
