@@ -6,9 +6,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
-use crate::fixture::{self, Fixture, code, labels, may_mount, mounted};
+use crate::fixture::{self, Fixture, code, labels, mounted};
 use containerd_snapshots::api::snapshots::v1::Kind;
 use containerd_snapshots::api::types::Mount;
+use nydus_test_support::needs::{self, Need};
 use tonic::Code;
 
 const TARGET: &str = "containerd.io/snapshot.ref";
@@ -31,7 +32,7 @@ async fn layer(fixture: &mut Fixture, name: &str, parent: &str) {
 
 #[tokio::test]
 async fn layers_stack_and_writes_stay_private() {
-    if !may_mount() {
+    if !needs::met(&[Need::Root]) {
         return;
     }
     let mut fixture = Fixture::plain().await;
@@ -191,7 +192,7 @@ async fn usage_counts_inodes_once_and_survives_commit() {
 
 #[tokio::test]
 async fn snapshot_root_inherits_owner() {
-    if !may_mount() {
+    if !needs::met(&[Need::Root]) {
         return;
     }
     let mut fixture = Fixture::plain().await;
@@ -296,7 +297,7 @@ async fn snapshots_survive_kill() {
 
 #[tokio::test]
 async fn volatile_snapshot_can_be_remounted() {
-    if !may_mount() {
+    if !needs::met(&[Need::Root]) {
         return;
     }
     let mut fixture = Fixture::plain().await;
@@ -397,7 +398,7 @@ async fn random_kills_keep_state_consistent() {
 
 #[tokio::test]
 async fn user_namespace_maps_plain_image() {
-    if !may_mount() {
+    if !needs::met(&[Need::Root]) {
         return;
     }
     let mut fixture = Fixture::plain().await;

@@ -6,9 +6,10 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::fixture::{Fixture, labels, localfs_template, may_mount, mounted};
+use crate::fixture::{Fixture, labels, localfs_template, mounted};
 use containerd_snapshots::api::snapshots::v1::{Info, Kind};
 use nydus_test_support::disk::Disk;
+use nydus_test_support::needs::{self, Need};
 use tonic::{Code, Status};
 
 /// Debian's path of libfaketime.
@@ -16,24 +17,13 @@ const FAKETIME: &str = "faketime/libfaketimeMT.so.1";
 
 /// Starts a snapshotter whose root is a separate disk.
 async fn fixture_on_disk() -> Option<(Fixture, Disk)> {
-    if !may_mount() || !has("mkfs.ext4") {
+    if !needs::met(&[Need::Root, Need::Program("mkfs.ext4")]) {
         return None;
     }
     let mut fixture = Fixture::unstarted(Path::new("/bin/true"), &localfs_template(Path::new("/nonexistent")), &[]);
     let disk = Disk::mount(&fixture.root(), 16).expect("mounted");
     fixture.start().await;
     Some((fixture, disk))
-}
-
-fn has(program: &str) -> bool {
-    let paths = std::env::var_os("PATH").unwrap_or_default();
-    let found =
-        std::env::split_paths(&paths).chain(["/usr/sbin".into(), "/sbin".into()]).any(|dir| dir.join(program).exists());
-    if !found {
-        assert!(std::env::var_os("CI").is_none(), "this test needs {program}, and in CI nothing may be skipped");
-        println!("skipped: needs {program}");
-    }
-    found
 }
 
 /// Commits a layer with one file, as containerd does.
@@ -161,7 +151,7 @@ impl Drop for FaultInjection {
 
 #[tokio::test]
 async fn slow_disk_delays_commit_not_remove() {
-    if !may_mount() || !has("strace") {
+    if !needs::met(&[Need::Root, Need::Program("strace")]) {
         return;
     }
     let mut fixture = Fixture::plain().await;
@@ -183,7 +173,7 @@ async fn slow_disk_delays_commit_not_remove() {
 
 #[tokio::test]
 async fn io_errors_keep_acked_snapshots() {
-    if !may_mount() || !has("strace") {
+    if !needs::met(&[Need::Root, Need::Program("strace")]) {
         return;
     }
     let mut fixture = Fixture::plain().await;
@@ -253,10 +243,10 @@ async fn power_cut_keeps_acked_snapshots() {
 async fn clock_jump_changes_only_timestamps() {
     let library = ["/usr/lib/x86_64-linux-gnu", "/usr/lib/aarch64-linux-gnu"].map(|dir| Path::new(dir).join(FAKETIME));
     let Some(library) = library.into_iter().find(|path| path.exists()) else {
-        has("faketime");
+        needs::skip(FAKETIME);
         return;
     };
-    if !may_mount() {
+    if !needs::met(&[Need::Root]) {
         return;
     }
     let mut fixture = Fixture::unstarted(Path::new("/bin/true"), &localfs_template(Path::new("/nonexistent")), &[]);
@@ -292,7 +282,7 @@ async fn clock_jump_changes_only_timestamps() {
 
 #[tokio::test]
 async fn sync_remove_waits_for_deletion() {
-    if !may_mount() || !has("strace") {
+    if !needs::met(&[Need::Root, Need::Program("strace")]) {
         return;
     }
     let mut fixture = Fixture::unstarted(Path::new("/bin/true"), &localfs_template(Path::new("/nonexistent")), &[]);

@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
+use nydus_test_support::needs::{self, Need};
 use nydusd::failover::HolderClient;
 
 use super::fixture::{self, Fixture, labels, mounted, signal};
-use super::golden::{Golden, pull};
+use super::golden::{Golden, pull, ready};
 
 /// Waits for a nydusd process that is not in `old`.
 async fn wait_for_new_nydusd(fixture: &Fixture, old: &[i32]) {
@@ -21,9 +22,7 @@ async fn wait_for_new_nydusd(fixture: &Fixture, old: &[i32]) {
 
 #[tokio::test]
 async fn container_survives_kills() {
-    let Some(nydusd) = fixture::nydusd() else { return };
-    let Some(golden) = Golden::unpack() else { return };
-    let mut fixture = Fixture::new(&nydusd, &golden.template(), &[]).await;
+    let Some((mut fixture, golden)) = ready(&[]).await else { return };
     let image = pull(&mut fixture, &golden, "one").await;
     let container = mounted(&fixture.prepare("c", &image, labels(&[])).await.expect("prepared"));
     for (nydusd, snapshotter) in [(true, false), (true, true), (false, true), (true, true)] {
@@ -50,9 +49,7 @@ async fn container_survives_kills() {
 
 #[tokio::test]
 async fn live_successor_survives_holder_death() {
-    let Some(nydusd) = fixture::nydusd() else { return };
-    let Some(golden) = Golden::unpack() else { return };
-    let mut fixture = Fixture::new(&nydusd, &golden.template(), &[]).await;
+    let Some((mut fixture, golden)) = ready(&[]).await else { return };
     let image = pull(&mut fixture, &golden, "one").await;
     let container = mounted(&fixture.prepare("c", &image, labels(&[])).await.expect("prepared"));
     let (old, snapshotter) = (fixture.nydusds(), fixture.pid());
@@ -79,9 +76,7 @@ async fn live_successor_survives_holder_death() {
 
 #[tokio::test]
 async fn death_during_adoption_fails_over() {
-    let Some(nydusd) = fixture::nydusd() else { return };
-    let Some(golden) = Golden::unpack() else { return };
-    let mut fixture = Fixture::new(&nydusd, &golden.template(), &[]).await;
+    let Some((mut fixture, golden)) = ready(&[]).await else { return };
     let image = pull(&mut fixture, &golden, "one").await;
     let container = mounted(&fixture.prepare("c", &image, labels(&[])).await.expect("prepared"));
     let old = fixture.nydusds();
@@ -100,7 +95,7 @@ async fn death_during_adoption_fails_over() {
 #[tokio::test]
 async fn holderless_nydusd_serves_until_unused() {
     let Some(nydusd) = fixture::nydusd() else { return };
-    let Some(golden) = Golden::unpack() else { return };
+    let golden = Golden::unpack();
     let programs = tempfile::tempdir().expect("a directory");
     let program = |name: &str, text: &str| {
         let path = programs.path().join(name);
@@ -139,9 +134,7 @@ async fn holderless_nydusd_serves_until_unused() {
 
 #[tokio::test]
 async fn lost_containers_are_logged() {
-    let Some(nydusd) = fixture::nydusd() else { return };
-    let Some(golden) = Golden::unpack() else { return };
-    let mut fixture = Fixture::new(&nydusd, &golden.template(), &[]).await;
+    let Some((mut fixture, golden)) = ready(&[]).await else { return };
     let image = pull(&mut fixture, &golden, "one").await;
     let _lost = mounted(&fixture.prepare("some-container", &image, labels(&[])).await.expect("prepared"));
     let (old, holders) = (fixture.nydusds(), fixture.holders());
@@ -159,10 +152,8 @@ async fn lost_containers_are_logged() {
 
 #[tokio::test]
 async fn activated_socket_is_used_and_kept() {
-    let (program, path) = ("systemd-socket-activate", std::env::var_os("PATH").unwrap_or_default());
-    if !std::env::split_paths(&path).any(|dir| dir.join(program).exists()) {
-        assert!(std::env::var_os("CI").is_none(), "this test needs {program}, and in CI nothing may be skipped");
-        println!("skipped: there is no {program}");
+    let program = "systemd-socket-activate";
+    if !needs::met(&[Need::Program(program)]) {
         return;
     }
     let mut fixture = Fixture::plain().await;
@@ -193,7 +184,7 @@ async fn activated_socket_is_used_and_kept() {
 #[tokio::test]
 async fn policy_none_restarts_on_demand() {
     let Some(nydusd) = fixture::nydusd() else { return };
-    let Some(golden) = Golden::unpack() else { return };
+    let golden = Golden::unpack();
     let mut fixture = Fixture::unstarted(&nydusd, &golden.template(), &[]);
     fixture.configure("[daemon]\nrecover_policy = \"none\"");
     fixture.start().await;
@@ -209,7 +200,7 @@ async fn policy_none_restarts_on_demand() {
 #[tokio::test]
 async fn restart_and_api_upgrade_nydusd() {
     let Some(nydusd) = fixture::nydusd() else { return };
-    let Some(golden) = Golden::unpack() else { return };
+    let golden = Golden::unpack();
     let mut fixture = Fixture::unstarted(&nydusd, &golden.template(), &[]);
     let (socket, newer) = (fixture.dir.path().join("system.sock"), fixture.dir.path().join("newer"));
     another_build(&nydusd, &newer);
@@ -244,7 +235,7 @@ async fn restart_and_api_upgrade_nydusd() {
 #[tokio::test]
 async fn upgrade_replaces_dead_or_broken_nydusd() {
     let Some(nydusd) = fixture::nydusd() else { return };
-    let Some(golden) = Golden::unpack() else { return };
+    let golden = Golden::unpack();
     let mut fixture = Fixture::unstarted(&nydusd, &golden.template(), &[]);
     let [socket, old, new] = ["system.sock", "old", "new"].map(|name| fixture.dir.path().join(name));
     [&old, &new].iter().for_each(|program| another_build(&nydusd, program));
@@ -270,9 +261,7 @@ async fn upgrade_replaces_dead_or_broken_nydusd() {
 
 #[tokio::test]
 async fn shutdown_stops_only_unused_nydusd() {
-    let Some(nydusd) = fixture::nydusd() else { return };
-    let Some(golden) = Golden::unpack() else { return };
-    let mut fixture = Fixture::new(&nydusd, &golden.template(), &[]).await;
+    let Some((mut fixture, golden)) = ready(&[]).await else { return };
     let image = pull(&mut fixture, &golden, "one").await;
     fixture.view("v", &image).await.expect("mounted");
     fixture.stop().await;

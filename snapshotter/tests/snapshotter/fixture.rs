@@ -15,6 +15,7 @@ use containerd_snapshots::api::types::Mount;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use nydus_test_support::needs::{self, Need};
 use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Code, Status};
 
@@ -256,6 +257,7 @@ impl Drop for Fixture {
                 let _ = umount2(path, MntFlags::MNT_DETACH);
             }
         }
+        #[expect(clippy::print_stdout, reason = "the test runner shows the logs of a failed test")]
         if std::thread::panicking() {
             println!("the program's log:\n{}", self.log());
             let logs = self.root().join("logs");
@@ -316,29 +318,13 @@ pub(crate) fn mounted(mounts: &[Mount]) -> Mounted {
     at
 }
 
-pub(crate) fn may_mount() -> bool {
-    let root = nix::unistd::geteuid().is_root();
-    if !root {
-        println!("skipped: mounting needs root");
-    }
-    root
-}
-
 /// Returns `NYDUSD` or the nydusd next to the snapshotter, or skips the test if it cannot mount images.
 pub(crate) fn nydusd() -> Option<PathBuf> {
     let named = std::env::var_os("NYDUSD").map(PathBuf::from);
     let beside = Path::new(env!("CARGO_BIN_EXE_containerd-nydus-grpc")).with_file_name("nydusd");
     let found = named.into_iter().chain([beside]).find(|path| path.exists());
     if found.is_none() {
-        println!("skipped: there is no nydusd beside the tests (cargo build -p nydusd), and NYDUSD names none");
+        needs::skip("nydusd next to the snapshotter (cargo build --workspace), or in NYDUSD");
     }
-    found.filter(|_| may_mount() && fuse())
-}
-
-fn fuse() -> bool {
-    let there = Path::new("/dev/fuse").exists();
-    if !there {
-        println!("skipped: there is no /dev/fuse");
-    }
-    there
+    found.filter(|_| needs::met(&[Need::Root, Need::Fuse]))
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use sha2::{Digest, Sha256};
 use tonic::Code;
 
-use crate::fixture::{Fixture, code, labels, localfs_template, mounted};
+use crate::fixture::{self, Fixture, code, labels, localfs_template, mounted};
 
 const TARGET: &str = "containerd.io/snapshot.ref";
 pub(crate) const LAYERS: [&str; 2] = [
@@ -21,12 +21,9 @@ pub(crate) struct Golden {
 }
 
 impl Golden {
-    pub(crate) fn unpack() -> Option<Self> {
+    pub(crate) fn unpack() -> Self {
         let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fixtures/upstream.tar.zst");
-        let Ok(file) = fs::File::open(&archive) else {
-            println!("skipped: there is no {}", archive.display());
-            return None;
-        };
+        let file = fs::File::open(archive).expect("the fixture is in the repository");
         let dir = tempfile::tempdir().expect("a directory");
         let mut tar = tar::Archive::new(zstd::Decoder::new(file).expect("zstd"));
         for entry in tar.entries().expect("a tar") {
@@ -41,7 +38,7 @@ impl Golden {
             let from = golden.image().join(format!("layer{}/blobs/{blob}", number + 1));
             fs::copy(from, golden.blobs().join(blob)).expect("copied");
         }
-        Some(golden)
+        golden
     }
 
     pub(crate) fn image(&self) -> PathBuf {
@@ -113,4 +110,12 @@ pub(crate) async fn pull_as(fixture: &mut Fixture, golden: &Golden, namespace: &
     let name = format!("{namespace}/sha256:top");
     fixture.commit(&name, &key, boot).await.expect("committed");
     name
+}
+
+/// Starts a snapshotter for the golden image, or skips the test.
+pub(crate) async fn ready(flags: &[&str]) -> Option<(Fixture, Golden)> {
+    let nydusd = fixture::nydusd()?;
+    let golden = Golden::unpack();
+    let fixture = Fixture::new(&nydusd, &golden.template(), flags).await;
+    Some((fixture, golden))
 }

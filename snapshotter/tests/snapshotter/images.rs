@@ -7,20 +7,13 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::fixture::{self, Fixture, code, mounted, signal};
-use crate::golden::{Golden, LAYERS, pull};
+use crate::golden::{Golden, LAYERS, pull, ready};
 use nix::sys::signal::Signal;
+use nydus_test_support::needs::{self, Need};
 use tonic::Code;
 
 fn none() -> HashMap<String, String> {
     HashMap::new()
-}
-
-/// Starts a snapshotter for the golden image, or skips the test.
-async fn ready(flags: &[&str]) -> Option<(Fixture, Golden)> {
-    let nydusd = fixture::nydusd()?;
-    let golden = Golden::unpack()?;
-    let fixture = Fixture::new(&nydusd, &golden.template(), flags).await;
-    Some((fixture, golden))
 }
 
 async fn eventually(what: &str, limit: Duration, mut check: impl FnMut() -> bool) {
@@ -263,7 +256,7 @@ async fn removal_unmounts_and_reclaims_cache() {
 #[tokio::test]
 async fn symlinked_root_keeps_daemon_across_restart() {
     let Some(nydusd) = fixture::nydusd() else { return };
-    let Some(golden) = Golden::unpack() else { return };
+    let golden = Golden::unpack();
     let mut fixture = Fixture::unstarted(&nydusd, &golden.template(), &[]);
     // As long as the roots of distributions, for which socket paths exceed the address limit.
     let name = "d".repeat(89 - fixture.dir.path().as_os_str().len());
@@ -320,10 +313,10 @@ async fn broken_image_fails_cleanly() {
 
 #[tokio::test]
 async fn plain_snapshots_work_without_daemon() {
-    if !fixture::may_mount() {
+    if !needs::met(&[Need::Root]) {
         return;
     }
-    let Some(golden) = Golden::unpack() else { return };
+    let golden = Golden::unpack();
     let mut fixture = Fixture::new(Path::new("/bin/false"), &golden.template(), &[]).await;
     let image = pull(&mut fixture, &golden, "one").await;
     assert_eq!(code(fixture.prepare("c", &image, none()).await), Code::Unavailable);
@@ -432,7 +425,8 @@ async fn user_namespace_maps_lazy_image() {
 
 #[tokio::test]
 async fn state_is_private_in_shared_root() {
-    let (Some(nydusd), Some(golden)) = (fixture::nydusd(), Golden::unpack()) else { return };
+    let Some(nydusd) = fixture::nydusd() else { return };
+    let golden = Golden::unpack();
     for mode in ["shared", "dedicated"] {
         let mut fixture = Fixture::unstarted(&nydusd, &golden.template(), &["--daemon-mode", mode]);
         let root = fixture.root();

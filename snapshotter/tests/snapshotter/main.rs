@@ -1,6 +1,4 @@
 //! Tests of the snapshotter's executable, as containerd, nerdctl and operators use it.
-#![expect(clippy::print_stdout, reason = "a test that is skipped says why")]
-
 mod bad_config;
 mod conformance;
 mod disk_faults;

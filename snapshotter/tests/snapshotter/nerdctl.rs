@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 use std::fs;
 
-use crate::fixture::{self, Fixture, mounted};
-use crate::golden::Golden;
+use crate::fixture::mounted;
+use crate::golden::ready;
 use tonic::{Code, Status};
 
 const CALLS: &str = include_str!("fixtures/nerdctl-2.3.5.jsonl");
@@ -38,9 +38,7 @@ fn code<T>(answer: Result<T, Status>) -> Code {
 
 #[tokio::test]
 async fn nerdctl_session_replays() {
-    let Some(nydusd) = fixture::nydusd() else { return };
-    let Some(golden) = Golden::unpack() else { return };
-    let mut fixture = Fixture::new(&nydusd, &golden.template(), &[]).await;
+    let Some((mut fixture, golden)) = ready(&[]).await else { return };
     let mut step = String::new();
     let mut seen = 0;
     for line in CALLS.lines() {

@@ -121,7 +121,7 @@ async fn blocking<T: Send + 'static>(act: impl FnOnce() -> T + Send + 'static) -
 /// Starts a snapshotter that is logged in with the first password, or skips the test.
 async fn ready(flags: &[&str]) -> Option<(Fixture, Golden, Registry)> {
     let nydusd = fixture::nydusd()?;
-    let golden = Golden::unpack()?;
+    let golden = Golden::unpack();
     let registry = Registry::start(golden.blobs()).await;
     let fixture = Fixture::new(&nydusd, &registry.template(), flags).await;
     let docker = fixture.dir.path().join("docker");

@@ -8,12 +8,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
-use crate::fixture::{self, Fixture, code, labels, may_mount, mounted, signal};
-use crate::golden::{Golden, pull, pull_as};
+use crate::fixture::{self, Fixture, code, labels, mounted, signal};
+use crate::golden::{Golden, pull, pull_as, ready};
 use containerd_snapshots::api::snapshots::v1::PrepareSnapshotRequest;
 use containerd_snapshots::api::snapshots::v1::snapshots_client::SnapshotsClient;
 use nix::sys::signal::Signal;
 use nydus_snapshotter::daemons::Process;
+use nydus_test_support::needs::{self, Need};
 use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 use proptest::test_runner::TestRunner;
@@ -68,7 +69,7 @@ fn any_labels() -> impl Strategy<Value = HashMap<String, String>> {
 
 #[tokio::test]
 async fn random_labels_give_usable_snapshots() {
-    if !may_mount() {
+    if !needs::met(&[Need::Root]) {
         return;
     }
     let mut fixture = Fixture::plain().await;
@@ -178,7 +179,7 @@ impl DelayedNydusd {
 #[tokio::test]
 async fn cancelled_prepare_leaves_key_free() {
     let Some(nydusd) = fixture::nydusd() else { return };
-    let Some(golden) = Golden::unpack() else { return };
+    let golden = Golden::unpack();
     let delayed = DelayedNydusd::new(&nydusd);
     let mut fixture = Fixture::new(&delayed.program(), &golden.template(), &[]).await;
     let image = pull(&mut fixture, &golden, "one").await;
@@ -223,9 +224,7 @@ async fn cancelled_prepare_leaves_key_free() {
 
 #[tokio::test]
 async fn concurrent_prepares_create_one_snapshot() {
-    let Some(nydusd) = fixture::nydusd() else { return };
-    let Some(golden) = Golden::unpack() else { return };
-    let mut fixture = Fixture::new(&nydusd, &golden.template(), &[]).await;
+    let Some((mut fixture, golden)) = ready(&[]).await else { return };
     let image = pull(&mut fixture, &golden, "one").await;
     for parent in ["", image.as_str()] {
         let key = format!("same-{}", parent.len());
@@ -272,9 +271,7 @@ async fn concurrent_cleanup_keeps_live_snapshots() {
 
 #[tokio::test]
 async fn only_mounts_wait_for_hung_daemon() {
-    let Some(nydusd) = fixture::nydusd() else { return };
-    let Some(golden) = Golden::unpack() else { return };
-    let mut fixture = Fixture::new(&nydusd, &golden.template(), &[]).await;
+    let Some((mut fixture, golden)) = ready(&[]).await else { return };
     let image = pull(&mut fixture, &golden, "one").await;
     fixture.prepare("c", &image, labels(&[])).await.expect("prepared");
     let stuck = fixture.nydusds();
@@ -345,7 +342,7 @@ async fn socket_path_authority_is_accepted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn registry_is_idle_until_first_read() {
     let Some(nydusd) = fixture::nydusd() else { return };
-    let Some(golden) = Golden::unpack() else { return };
+    let golden = Golden::unpack();
     // A registry that accepts connections and never responds.
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bound");
     let host = listener.local_addr().expect("bound").to_string();
