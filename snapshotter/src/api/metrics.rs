@@ -1,14 +1,23 @@
 //! Prometheus metrics, with upstream's names where the meaning is the same.
 
-use std::fmt::Write as _;
-use std::sync::Mutex;
+use std::panic::AssertUnwindSafe;
 use std::time::{Duration, Instant};
+
+use prometheus_client::encoding::text::encode;
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
+use prometheus_client::metrics::histogram::Histogram;
+use prometheus_client::registry::Registry;
 
 use crate::daemons::Report;
 use crate::snapshots::cache::Cache;
 
+/// The content type of [`Metrics::text`].
+pub(super) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+
 /// Upper bounds of the buckets, in milliseconds.
-const BOUNDS: [u64; 10] = [1, 5, 10, 50, 100, 500, 1_000, 5_000, 10_000, 20_000];
+const BOUNDS: [f64; 10] = [1.0, 5.0, 10.0, 50.0, 100.0, 500.0, 1_000.0, 5_000.0, 10_000.0, 20_000.0];
 
 /// An operation whose duration is recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,104 +32,81 @@ pub enum Operation {
     Cleanup,
 }
 
-const OPERATIONS: [(Operation, &str); 4] = [
-    (Operation::Prepare, "PREPARE"),
-    (Operation::Mounts, "MOUNTS"),
-    (Operation::Remove, "REMOVE"),
-    (Operation::Cleanup, "CLEANUP"),
-];
+type Label = [(&'static str, &'static str); 1];
 
-#[derive(Debug, Default, Clone, Copy)]
-struct Histogram {
-    buckets: [u64; BOUNDS.len()],
-    count: u64,
-    sum: f64,
+impl Operation {
+    fn label(self) -> Label {
+        let name = match self {
+            Self::Prepare => "PREPARE",
+            Self::Mounts => "MOUNTS",
+            Self::Remove => "REMOVE",
+            Self::Cleanup => "CLEANUP",
+        };
+        [("snapshot_operation", name)]
+    }
 }
 
 /// The metrics that accumulate between scrapes.
 #[derive(Debug)]
 pub struct Metrics {
     started: Instant,
-    durations: Mutex<[Histogram; OPERATIONS.len()]>,
+    /// The wrapper keeps this public type unwind-safe: the library's locks do not poison.
+    durations: AssertUnwindSafe<Family<Label, Histogram>>,
 }
 
 impl Default for Metrics {
     fn default() -> Self {
-        Self { started: Instant::now(), durations: Mutex::default() }
+        let durations: Family<_, _> = Family::new_with_constructor(|| Histogram::new(BOUNDS));
+        // Every series exists from the first scrape on.
+        for operation in [Operation::Prepare, Operation::Mounts, Operation::Remove, Operation::Cleanup] {
+            drop(durations.get_or_create(&operation.label()));
+        }
+        Self { started: Instant::now(), durations: AssertUnwindSafe(durations) }
     }
 }
 
 impl Metrics {
     /// Records the duration of an operation.
     pub fn took(&self, operation: Operation, duration: Duration) {
-        let mut durations = self.durations.lock().expect("not poisoned");
-        let index = OPERATIONS.iter().position(|(known, _)| *known == operation).expect("every operation is listed");
-        let histogram = &mut durations[index];
-        let millis = duration.as_secs_f64() * 1_000.0;
-        for (bucket, bound) in histogram.buckets.iter_mut().zip(BOUNDS) {
-            if millis <= bound as f64 {
-                *bucket += 1;
-            }
-        }
-        histogram.count += 1;
-        histogram.sum += millis;
+        self.durations.get_or_create(&operation.label()).observe(duration.as_secs_f64() * 1_000.0);
     }
 
     /// Returns all metrics as OpenMetrics text.
     pub fn text(&self, daemons: &[Report], cache: &Cache, process: Usage) -> String {
-        let mut text = String::new();
-        let durations = *self.durations.lock().expect("not poisoned");
-        let name = "snapshotter_snapshot_operation_elapsed_milliseconds";
-        head(&mut text, name, "histogram", "Duration of snapshot operations, in milliseconds.");
-        for ((_, operation), histogram) in OPERATIONS.iter().zip(durations) {
-            for (bucket, bound) in histogram.buckets.iter().zip(BOUNDS) {
-                line(
-                    &mut text,
-                    &format!("{name}_bucket{{snapshot_operation=\"{operation}\",le=\"{bound}\"}}"),
-                    *bucket as f64,
-                );
-            }
-            let labels = format!("{{snapshot_operation=\"{operation}\",le=\"+Inf\"}}");
-            line(&mut text, &format!("{name}_bucket{labels}"), histogram.count as f64);
-            line(&mut text, &format!("{name}_sum{{snapshot_operation=\"{operation}\"}}"), histogram.sum);
-            line(&mut text, &format!("{name}_count{{snapshot_operation=\"{operation}\"}}"), histogram.count as f64);
-        }
+        let mut registry = Registry::default();
+        let help = "Duration of snapshot operations, in milliseconds";
+        registry.register("snapshotter_snapshot_operation_elapsed_milliseconds", help, self.durations.clone());
         let running = daemons.iter().filter(|daemon| daemon.pid.is_some()).count();
         let images: usize = daemons.iter().map(|daemon| daemon.images.len()).sum();
+        for (name, help, value) in [
+            ("nydusd_counts", "Running nydusd processes", running as u64),
+            ("nydusd_images", "Mounted images", images as u64),
+            ("snapshotter_cache_usage_kilobytes", "Disk usage of the chunk cache", cache.total() / 1024),
+            ("snapshotter_memory_usage_kilobytes", "Resident memory", process.memory_kb),
+            ("snapshotter_thread_counts", "Threads", process.threads),
+            ("snapshotter_fd_counts", "Open descriptors", process.descriptors),
+        ] {
+            registry.register(name, help, ConstGauge::new(value));
+        }
+        let uptime = ConstGauge::new(self.started.elapsed().as_secs_f64());
+        registry.register("snapshotter_run_time_seconds", "Time since the start", uptime);
+        // The encoder appends `_total` to the names of counters.
         let (deleted, failed) = cache.counts();
-        let single = [
-            ("nydusd_counts", "gauge", "Running nydusd processes.", running as f64),
-            ("nydusd_images", "gauge", "Mounted images.", images as f64),
-            (
-                "snapshotter_cache_usage_kilobytes",
-                "gauge",
-                "Disk usage of the chunk cache.",
-                (cache.total() / 1024) as f64,
-            ),
-            ("snapshotter_cache_blobs_deleted_total", "counter", "Cache files deleted.", deleted as f64),
-            (
-                "snapshotter_cache_blob_deletion_errors_total",
-                "counter",
-                "Cache files that could not be deleted.",
-                failed as f64,
-            ),
-            ("snapshotter_run_time_seconds", "gauge", "Time since the start.", self.started.elapsed().as_secs_f64()),
-            ("snapshotter_memory_usage_kilobytes", "gauge", "Resident memory.", process.memory_kb as f64),
-            ("snapshotter_thread_counts", "gauge", "Threads.", process.threads as f64),
-            ("snapshotter_fd_counts", "gauge", "Open descriptors.", process.descriptors as f64),
-        ];
-        for (name, kind, help, value) in single {
-            head(&mut text, name, kind, help);
-            line(&mut text, name, value);
-        }
-        head(&mut text, "nydusd_rss_kilobytes", "gauge", "Resident memory of each nydusd.");
+        registry.register("snapshotter_cache_blobs_deleted", "Cache files deleted", ConstCounter::new(deleted));
+        let help = "Cache files that could not be deleted";
+        registry.register("snapshotter_cache_blob_deletion_errors", help, ConstCounter::new(failed));
+        let memory = Family::<_, Gauge>::default();
         for daemon in daemons {
-            if let Some(pid) = daemon.pid {
-                let memory = Usage::of(&pid.to_string()).memory_kb as f64;
-                line(&mut text, &format!("nydusd_rss_kilobytes{{daemon_id=\"{}\"}}", daemon.name), memory);
-            }
+            let Some(pid) = daemon.pid else { continue };
+            let resident = Usage::of(&pid.to_string()).memory_kb.cast_signed();
+            memory.get_or_create(&[("daemon_id", daemon.name.clone())]).set(resident);
         }
-        text
+        registry.register("nydusd_rss_kilobytes", "Resident memory of each nydusd", memory);
+
+        let mut text = String::new();
+        encode(&mut text, &registry).expect("writing to a string cannot fail");
+        // The encoder writes `le="5.0"`, which Prometheus 2 stores as a different series than `le="5"`.
+        BOUNDS.iter().fold(text, |text, bound| text.replace(&format!("le=\"{bound}.0\""), &format!("le=\"{bound}\"")))
     }
 }
 
@@ -148,16 +134,6 @@ impl Usage {
     }
 }
 
-fn head(text: &mut String, name: &str, kind: &str, help: &str) {
-    let written = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}");
-    debug_assert!(written.is_ok(), "writing to a string cannot fail");
-}
-
-fn line(text: &mut String, name: &str, value: f64) {
-    let written = writeln!(text, "{name} {value}");
-    debug_assert!(written.is_ok(), "writing to a string cannot fail");
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -167,14 +143,26 @@ mod tests {
         let metrics = Metrics::default();
         metrics.took(Operation::Mounts, Duration::from_millis(7));
         metrics.took(Operation::Mounts, Duration::from_secs(60));
-        let text = metrics.text(&[], &Cache::new("/nonexistent".into(), true), Usage::of("self"));
+        let (pid, path) = (Some(std::process::id().cast_signed()), std::path::PathBuf::new());
+        let daemon = Report { name: "shared".into(), pid, socket: path.clone(), mountpoint: path, images: vec![1, 2] };
+        let text = metrics.text(&[daemon], &Cache::new("/nonexistent".into(), true), Usage::of("self"));
         for line in text.lines().filter(|line| !line.starts_with('#')) {
             let (name, value) = line.rsplit_once(' ').expect("two words");
             assert!(!name.is_empty());
             value.parse::<f64>().expect("a number");
         }
+        for sample in [
+            "snapshotter_snapshot_operation_elapsed_milliseconds_count{snapshot_operation=\"CLEANUP\"} 0\n",
+            "snapshotter_cache_blobs_deleted_total 0\n",
+            "snapshotter_cache_blob_deletion_errors_total 0\n",
+            "nydusd_counts 1\n",
+            "nydusd_images 2\n",
+            "nydusd_rss_kilobytes{daemon_id=\"shared\"} ",
+        ] {
+            assert!(text.contains(&format!("\n{sample}")), "{sample} is missing in {text}");
+        }
         let bucket = |le: &str| {
-            let name = format!("_bucket{{snapshot_operation=\"MOUNTS\",le=\"{le}\"}} ");
+            let name = format!("_bucket{{le=\"{le}\",snapshot_operation=\"MOUNTS\"}} ");
             text.lines().find_map(|line| line.split_once(&name).map(|(_, value)| value.to_owned())).expect("there")
         };
         assert_eq!(

@@ -13,7 +13,7 @@ use axum::routing::{get, put};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::api::metrics::{Metrics, Usage};
+use crate::api::metrics::{CONTENT_TYPE, Metrics, Usage};
 use crate::daemons::Daemons;
 use crate::layout::Layout;
 use crate::meta::Meta;
@@ -134,7 +134,7 @@ async fn show_metrics(State(sources): State<Sources>) -> Response {
     })
     .await;
     match text {
-        Ok(text) => ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], text).into_response(),
+        Ok(text) => ([(header::CONTENT_TYPE, CONTENT_TYPE)], text).into_response(),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
     }
 }
