@@ -125,11 +125,8 @@ impl Providers {
             if match_images.is_empty() || match_images.iter().any(String::is_empty) {
                 return Err(invalid(format!("`matchImages` of provider {name} is empty")));
             }
-            if parse_duration(default_cache_duration).is_none() {
-                let why =
-                    format!("`defaultCacheDuration` of provider {name} is `{default_cache_duration}`: write 12h or 0s");
-                return Err(invalid(why));
-            }
+            parse_duration("defaultCacheDuration", default_cache_duration)
+                .map_err(|why| invalid(format!("provider {name}: {why}")))?;
         }
         Ok(Self { all: read.providers, programs: programs.to_owned(), cache: Mutex::default() })
     }
@@ -173,16 +170,27 @@ impl Providers {
             }
         };
         let accounts = response.auth.unwrap_or_default();
-        let ttl = response.cache_duration.as_deref().and_then(parse_duration);
-        let ttl = ttl.or_else(|| parse_duration(&provider.default_cache_duration)).unwrap_or_default();
+        let ttl = response.cache_duration.and_then(|text| {
+            parse_duration("cacheDuration", &text)
+                .inspect_err(|why| {
+                    tracing::warn!(provider = provider.name, why, "using the provider's defaultCacheDuration");
+                })
+                .ok()
+        });
+        let ttl = ttl
+            .or_else(|| parse_duration("defaultCacheDuration", &provider.default_cache_duration).ok())
+            .unwrap_or_default();
         let key = match response.cache_key_type.as_str() {
             "Image" => image,
             "Registry" => registry,
             "Global" => "",
             _ => return accounts,
         };
-        if !accounts.is_empty() && !ttl.is_zero() {
-            let cache = CacheEntry { accounts: accounts.clone(), expires: Instant::now() + ttl };
+        if !accounts.is_empty()
+            && !ttl.is_zero()
+            && let Some(expires) = Instant::now().checked_add(ttl)
+        {
+            let cache = CacheEntry { accounts: accounts.clone(), expires };
             self.cache().insert((index, key.to_owned()), cache);
         }
         accounts
@@ -238,29 +246,26 @@ fn glob(pattern: &str, word: &str) -> bool {
     (0..=rest.len()).filter(|at| rest.is_char_boundary(*at)).any(|at| glob(after, &rest[at..]))
 }
 
-/// Reads a length of time as Go writes it: `1h30m`, `0s`, `0`.
-fn parse_duration(text: &str) -> Option<Duration> {
-    let mut rest = text.trim();
-    if rest == "0" {
-        return Some(Duration::ZERO);
-    }
-    let mut all = None::<f64>;
-    while !rest.is_empty() {
-        let index = rest.find(|character: char| !character.is_ascii_digit() && character != '.')?;
-        let (digits, after) = rest.split_at(index);
-        let unit = after.find(|character: char| character.is_ascii_digit()).unwrap_or(after.len());
-        let (unit, after) = after.split_at(unit);
-        let seconds = match unit {
-            "h" => 3600.0,
-            "m" => 60.0,
-            "s" => 1.0,
-            "ms" => 1e-3,
-            _ => return None,
-        };
-        all = Some(all.unwrap_or(0.0) + digits.parse::<f64>().ok()? * seconds);
-        rest = after;
-    }
-    Duration::try_from_secs_f64(all?).ok()
+/// Parses the value of `key`, a duration in Go's format.
+fn parse_duration(key: &str, text: &str) -> Result<Duration, String> {
+    let is_number = |character: char| character.is_ascii_digit() || character == '.';
+    // humantime rejects some of Go's fractions: `.5s`, `1.s`, and inexact ones such as `0.001h`. So it parses the units, and
+    // each number scales its unit.
+    let sum = || {
+        let (mut rest, mut seconds) = (text.trim(), None);
+        if rest == "0" {
+            return Some(Duration::ZERO);
+        }
+        while !rest.is_empty() {
+            let (number, after) = rest.split_at(rest.find(|character| !is_number(character))?);
+            let (unit, after) = after.split_at(after.find(is_number).unwrap_or(after.len()));
+            let unit = humantime::parse_duration(&format!("1{unit}")).ok()?;
+            *seconds.get_or_insert(0.0) += number.parse::<f64>().ok()? * unit.as_secs_f64();
+            rest = after;
+        }
+        Duration::try_from_secs_f64(seconds?).ok()
+    };
+    sum().ok_or_else(|| format!("invalid `{key}` {text:?}: use a duration such as 12h, 1h30m or 0s"))
 }
 
 #[cfg(test)]
@@ -287,12 +292,18 @@ mod tests {
 
     #[test]
     fn go_durations_parse() {
-        for (text, seconds) in [("12h", Some(43_200.0)), ("1h30m", Some(5400.0)), ("1.5s", Some(1.5)), ("0", Some(0.0))]
-        {
-            assert_eq!(parse_duration(text).map(|time| time.as_secs_f64()), seconds, "{text}");
+        let whole =
+            [("12h", 43_200_000), ("1h", 3_600_000), ("1h30m", 5_400_000), ("500ms", 500), (" 0s ", 0), ("0", 0)];
+        let fractions = [("1.5h", 5_400_000), ("1.5s", 1500), (".5s", 500), ("1.s", 1000), ("0.001h", 3600)];
+        for (text, millis) in whole.into_iter().chain(fractions) {
+            assert_eq!(parse_duration("key", text), Ok(Duration::from_millis(millis)), "{text}");
         }
-        for bad in ["", "12", "h", "5 days", "-1s"] {
-            assert_eq!(parse_duration(bad), None, "{bad}");
+        for text in ["100us", "100µs", "100000ns"] {
+            assert_eq!(parse_duration("key", text), Ok(Duration::from_micros(100)), "{text}");
+        }
+        for bad in ["", "12", "h", "1h30", "5 eons", "-1s", "1..5s", "99999999999999999999h"] {
+            let error = parse_duration("key", bad).expect_err(bad);
+            assert!(error.contains("`key`") && error.contains("1h30m"), "{error}");
         }
     }
 
