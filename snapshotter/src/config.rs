@@ -144,9 +144,6 @@ impl From<Config> for Settings {
 
 impl Settings {
     /// Like [`Config::load`].
-    ///
-    /// # Errors
-    /// If a key or flag is invalid.
     pub fn load(cli: &Cli) -> Result<(Self, Vec<String>), ConfigError> {
         let Some(path) = &cli.config else { return Config::resolve(cli, Table::new()) };
         let text = input::read_text(path, input::MAX_CONFIG)
@@ -155,9 +152,6 @@ impl Settings {
     }
 
     /// Like [`Config::parse`].
-    ///
-    /// # Errors
-    /// If a key or flag is invalid.
     pub fn parse(text: &str, path: &Path, cli: &Cli) -> Result<(Self, Vec<String>), ConfigError> {
         let table: Table = from_toml(text)
             .map_err(|source| ConfigError::Syntax { path: path.to_owned(), source: Box::new(source) })?;
@@ -170,17 +164,11 @@ impl Settings {
 
 impl Config {
     /// Reads the file that `cli` names, if any, and applies the flags. Warnings are returned because the log is not open yet.
-    ///
-    /// # Errors
-    /// If a key or flag is invalid.
     pub fn load(cli: &Cli) -> Result<(Self, Vec<String>), ConfigError> {
         Settings::load(cli).map(|(settings, warnings)| (settings.config, warnings))
     }
 
     /// Like [`Config::load`], from a file's text. `path` is used in messages.
-    ///
-    /// # Errors
-    /// If a key or flag is invalid.
     pub fn parse(text: &str, path: &Path, cli: &Cli) -> Result<(Self, Vec<String>), ConfigError> {
         Settings::parse(text, path, cli).map(|(settings, warnings)| (settings.config, warnings))
     }

@@ -239,9 +239,6 @@ impl Meta {
     }
 
     /// Stores the disk usage of a committed snapshot, if it still exists.
-    ///
-    /// # Errors
-    /// If the database cannot be written.
     pub fn measured(&self, id: u64, usage: Usage) -> Result<()> {
         self.write(|txn| {
             let Some(name) = txn.open_table(NAMES)?.get(id)?.map(|name| name.value().to_owned()) else { return Ok(()) };
@@ -267,9 +264,6 @@ impl Meta {
     }
 
     /// Returns all snapshots, sorted by key.
-    ///
-    /// # Errors
-    /// If the database cannot be read.
     pub fn list(&self) -> Result<Vec<(String, Record)>> {
         self.db.read(|txn| {
             let table = txn.open_table(SNAPSHOTS)?;
@@ -324,9 +318,6 @@ impl Meta {
     }
 
     /// Removes an image's record, and marks its blobs as candidates for deletion.
-    ///
-    /// # Errors
-    /// If the database cannot be written.
     pub fn forget_instance(&self, id: u64) -> Result<()> {
         self.write(|txn| {
             let mut instances = txn.open_table(INSTANCES)?;
@@ -341,9 +332,6 @@ impl Meta {
     }
 
     /// Returns the record with this ID.
-    ///
-    /// # Errors
-    /// If the database cannot be read.
     pub fn by_id(&self, id: u64) -> Result<Option<Record>> {
         self.db.read(|txn| {
             let Some(name) = txn.open_table(NAMES)?.get(id)?.map(|name| name.value().to_owned()) else {
@@ -354,9 +342,6 @@ impl Meta {
     }
 
     /// Returns the image of a bootstrap snapshot.
-    ///
-    /// # Errors
-    /// If the database cannot be read.
     pub fn instance(&self, id: u64) -> Result<Option<Instance>> {
         self.db.read(|txn| {
             let table = txn.open_table(INSTANCES)?;
@@ -365,9 +350,6 @@ impl Meta {
     }
 
     /// Returns all images.
-    ///
-    /// # Errors
-    /// If the database cannot be read.
     pub fn instances(&self) -> Result<Vec<Instance>> {
         self.db.read(|txn| {
             let table = txn.open_table(INSTANCES)?;
@@ -377,9 +359,6 @@ impl Meta {
 
     /// Runs `work` under the write lock, so that no snapshot or image is recorded meanwhile. The blobs that it returns are removed from the
     /// garbage table.
-    ///
-    /// # Errors
-    /// If the database cannot be accessed.
     pub fn frozen(&self, work: impl FnOnce(&Frozen) -> Vec<String>) -> Result<()> {
         self.write(|txn| {
             let mut frozen = Frozen::default();

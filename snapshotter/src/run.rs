@@ -34,9 +34,6 @@ use crate::snapshots::overlay;
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// Like [`serve_all`], with defaults for the settings that [`Config`] lacks.
-///
-/// # Errors
-/// Like [`serve_all`].
 #[deprecated = "use `serve_all`"]
 pub async fn serve(config: Config) -> Result<()> {
     serve_all(config.into()).await

@@ -25,9 +25,6 @@ impl std::ops::AddAssign for Usage {
 }
 
 /// Returns the disk usage of `root`. Files that vanish during the walk are skipped.
-///
-/// # Errors
-/// If a directory cannot be read.
 pub fn of(root: &Path) -> io::Result<Usage> {
     let mut usage = Usage::default();
     let mut seen = HashSet::new();

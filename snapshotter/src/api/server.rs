@@ -43,9 +43,6 @@ pub struct SocketOwner {
 }
 
 /// Listens on `path`. Creates its directory and replaces a stale socket.
-///
-/// # Errors
-/// See [`BindError`].
 pub async fn bind(path: &Path, owner: SocketOwner) -> Result<UnixListener, BindError> {
     let failed = |source| BindError::Io { path: path.to_path_buf(), source };
     if let Some(directory) = path.parent() {

@@ -103,9 +103,6 @@ impl std::fmt::Debug for Providers {
 
 impl Providers {
     /// Reads kubelet's YAML or JSON configuration. `programs` is the directory of the providers.
-    ///
-    /// # Errors
-    /// If the file is unreadable or invalid.
     pub fn load(file: &Path, programs: &Path) -> Result<Self, ProvidersError> {
         let invalid = |why: String| ProvidersError::Odd { path: file.to_owned(), why };
         let text = input::read_text(file, input::MAX_CONFIG)

@@ -59,9 +59,6 @@ pub struct BootstrapFile {
 /// Finds the bootstrap in `upper`, the directory of a bootstrap snapshot.
 ///
 /// A committed snapshot is immutable, so the file can be incomplete only after a power cut.
-///
-/// # Errors
-/// If the bootstrap is missing or incomplete.
 pub fn find(upper: &Path) -> Result<BootstrapFile, BootstrapError> {
     for relative in PATHS {
         let path = upper.join(relative);

@@ -20,9 +20,6 @@ use crate::status::SnapshotError;
 impl Daemons {
     /// Returns the backend section of the image that the daemon `name` has at `mountpoint`, with a credential that was not rejected if
     /// there is one; `None` if there is no such image.
-    ///
-    /// # Errors
-    /// If the database or the configuration cannot be accessed.
     pub async fn backend(&self, name: String, mountpoint: String) -> Result<Option<Value>, SnapshotError> {
         let inner = self.inner.clone();
         let work = tokio::task::spawn_blocking(move || inner.backend(&name, &mountpoint));

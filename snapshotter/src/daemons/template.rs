@@ -210,9 +210,6 @@ pub fn credential(template: &Template) -> Option<ResolvedCredential> {
 }
 
 /// Writes a configuration file that only its owner can read.
-///
-/// # Errors
-/// If the file cannot be written.
 pub fn write(path: &Path, text: &str) -> Result<(), ConfigureError> {
     let failed = |source| ConfigureError::Io { path: path.to_path_buf(), source };
     let directory = path.parent().expect("the path has a parent");

@@ -103,9 +103,6 @@ impl TempBootstrap {
     }
 
     /// Moves the bootstrap to `place`.
-    ///
-    /// # Errors
-    /// If the sync or the rename fails.
     pub fn put(&self, place: &Path) -> io::Result<()> {
         // A crash must not leave a partial bootstrap under the final name.
         fs::File::open(self.bootstrap())?.sync_all()?;

@@ -27,9 +27,6 @@ fn in_user_namespace() -> bool {
 ///
 /// The marker warns that data may be missing after a crash, which a container that chose `volatile` accepted. With the marker its snapshot
 /// could never be mounted again, even without `volatile`.
-///
-/// # Errors
-/// If the marker cannot be removed.
 pub fn forget_volatile(upper: &Path, work: &Path) -> io::Result<()> {
     let mark = work.join("work/incompat/volatile");
     if !mark.exists() || is_upper_of_a_mount(upper)? {

@@ -88,9 +88,6 @@ pub fn create(kind: Kind, layer: &Layer, ancestors: &[Ancestor]) -> Result<Plan,
 }
 
 /// Plans the mounts of an existing snapshot.
-///
-/// # Errors
-/// Like [`create`].
 pub fn mount(kind: Kind, _layer: &Layer, ancestors: &[Ancestor]) -> Result<Plan, Refusal> {
     let chain = chain(ancestors);
     match chain.image {
