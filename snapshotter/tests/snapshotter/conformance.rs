@@ -1,12 +1,11 @@
 //! The behavior that containerd's snapshotter test suite expects, over the real socket.
 
-use std::collections::HashMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
-use crate::fixture::{self, Fixture, code, labels, mounted};
+use crate::fixture::{self, Fixture, code, labels, mounted, none, request};
 use containerd_snapshots::api::snapshots::v1::Kind;
 use containerd_snapshots::api::types::Mount;
 use nydus_test_support::needs::{self, Need};
@@ -14,10 +13,6 @@ use tonic::Code;
 
 const TARGET: &str = "containerd.io/snapshot.ref";
 const DATA: &str = "containerd.io/snapshot/nydus-blob";
-
-fn none() -> HashMap<String, String> {
-    HashMap::new()
-}
 
 /// Commits a layer with the files `name` and `top`, which both contain the name.
 async fn layer(fixture: &mut Fixture, name: &str, parent: &str) {
@@ -342,28 +337,16 @@ async fn random_kills_keep_state_consistent() {
     for round in 0..8_u64 {
         let mut client = fixture.client.clone();
         let busy = tokio::spawn(async move {
-            use containerd_snapshots::api::snapshots::v1::{
-                CommitSnapshotRequest, PrepareSnapshotRequest, RemoveSnapshotRequest,
-            };
+            use containerd_snapshots::api::snapshots::v1::{CommitSnapshotRequest, RemoveSnapshotRequest};
             for number in 0.. {
                 let snapshotter = String::new;
                 let key = format!("{round}-{number}");
-                let prepare = PrepareSnapshotRequest {
-                    snapshotter: snapshotter(),
-                    key: key.clone(),
-                    parent: "base".to_owned(),
-                    labels: HashMap::new(),
-                };
-                if client.prepare(prepare).await.is_err() {
+                if client.prepare(request(&key, "base")).await.is_err() {
                     return;
                 }
                 let name = format!("{key}-done");
-                let commit = CommitSnapshotRequest {
-                    snapshotter: snapshotter(),
-                    name: name.clone(),
-                    key,
-                    labels: HashMap::new(),
-                };
+                let commit =
+                    CommitSnapshotRequest { snapshotter: snapshotter(), name: name.clone(), key, labels: none() };
                 if client.commit(commit).await.is_err() {
                     return;
                 }

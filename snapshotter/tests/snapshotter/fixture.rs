@@ -42,6 +42,15 @@ pub(crate) fn labels(pairs: &[(&str, &str)]) -> HashMap<String, String> {
     pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
 }
 
+pub(crate) fn none() -> HashMap<String, String> {
+    HashMap::new()
+}
+
+/// Returns a Prepare request without labels.
+pub(crate) fn request(key: &str, parent: &str) -> PrepareSnapshotRequest {
+    PrepareSnapshotRequest { key: key.into(), parent: parent.into(), ..Default::default() }
+}
+
 impl Fixture {
     /// Starts a snapshotter without a working nydusd.
     pub(crate) async fn plain() -> Self {
@@ -143,18 +152,12 @@ impl Fixture {
         parent: &str,
         labels: HashMap<String, String>,
     ) -> Result<Vec<Mount>, Status> {
-        let request =
-            PrepareSnapshotRequest { snapshotter: String::new(), key: key.into(), parent: parent.into(), labels };
+        let request = PrepareSnapshotRequest { labels, ..request(key, parent) };
         Ok(self.client.prepare(request).await?.into_inner().mounts)
     }
 
     pub(crate) async fn view(&mut self, key: &str, parent: &str) -> Result<Vec<Mount>, Status> {
-        let request = ViewSnapshotRequest {
-            snapshotter: String::new(),
-            key: key.into(),
-            parent: parent.into(),
-            labels: HashMap::new(),
-        };
+        let request = ViewSnapshotRequest { key: key.into(), parent: parent.into(), ..Default::default() };
         Ok(self.client.view(request).await?.into_inner().mounts)
     }
 

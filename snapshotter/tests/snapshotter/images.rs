@@ -1,20 +1,15 @@
 //! The golden image, served by a real nydusd from a `localfs` backend.
 
-use std::collections::HashMap;
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::fixture::{self, Fixture, code, mounted, signal};
+use crate::fixture::{self, Fixture, code, mounted, none, request, signal};
 use crate::golden::{Golden, LAYERS, pull, ready};
 use nix::sys::signal::Signal;
 use nydus_test_support::needs::{self, Need};
 use tonic::Code;
-
-fn none() -> HashMap<String, String> {
-    HashMap::new()
-}
 
 async fn eventually(what: &str, limit: Duration, mut check: impl FnMut() -> bool) {
     let started = Instant::now();
@@ -68,15 +63,7 @@ async fn concurrent_containers_share_daemon() {
     let calls = (0..12).map(|number| {
         let mut client = fixture.client.clone();
         let parent = if number % 2 == 0 { one.clone() } else { two.clone() };
-        async move {
-            let request = containerd_snapshots::api::snapshots::v1::PrepareSnapshotRequest {
-                snapshotter: String::new(),
-                key: format!("c{number}"),
-                parent,
-                labels: HashMap::new(),
-            };
-            client.prepare(request).await.expect("prepared")
-        }
+        async move { client.prepare(request(&format!("c{number}"), &parent)).await.expect("prepared") }
     });
     futures::future::join_all(calls).await;
     assert_eq!(fixture.nydusds().len(), 1);
@@ -353,15 +340,7 @@ async fn removal_after_kill_leaves_no_mount() {
         let image = pull(&mut fixture, &golden, &format!("r{round}")).await;
         let mut client = fixture.client.clone();
         let parent = image.clone();
-        let asked = tokio::spawn(async move {
-            let request = containerd_snapshots::api::snapshots::v1::PrepareSnapshotRequest {
-                snapshotter: String::new(),
-                key: "c".to_owned(),
-                parent,
-                labels: HashMap::new(),
-            };
-            client.prepare(request).await.is_ok()
-        });
+        let asked = tokio::spawn(async move { client.prepare(request("c", &parent)).await.is_ok() });
         tokio::time::sleep(Duration::from_millis(30 * (round + 1))).await;
         fixture.kill();
         let acked = asked.await.expect("the task ends with the server");

@@ -8,9 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
-use crate::fixture::{self, Fixture, code, labels, mounted, signal};
+use crate::fixture::{self, Fixture, code, labels, mounted, request, signal};
 use crate::golden::{Golden, pull, pull_as, ready};
-use containerd_snapshots::api::snapshots::v1::PrepareSnapshotRequest;
 use containerd_snapshots::api::snapshots::v1::snapshots_client::SnapshotsClient;
 use nix::sys::signal::Signal;
 use nydus_snapshotter::daemons::Process;
@@ -22,15 +21,6 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use tonic::Code;
 use tonic::transport::Channel;
-
-fn request(key: &str, parent: &str) -> PrepareSnapshotRequest {
-    PrepareSnapshotRequest {
-        snapshotter: String::new(),
-        key: key.to_owned(),
-        parent: parent.to_owned(),
-        labels: HashMap::new(),
-    }
-}
 
 /// Generates mostly known labels, with valid and invalid values.
 fn any_labels() -> impl Strategy<Value = HashMap<String, String>> {
