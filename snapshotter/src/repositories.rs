@@ -17,25 +17,25 @@ use serde::Deserialize;
 use tokio::net::UnixStream;
 use tokio::sync::{Mutex, Notify, watch};
 
+use crate::auth::keychain::Keychain;
 use crate::containerd::{Containerd, Image, Target, sockets};
-use crate::keychain::Keychain;
 use crate::labels::{self, Content};
 use crate::meta::{Kind, Location, Meta, Repository};
 use crate::status::{SnapshotError, full_text};
 
-/// How long a caller waits for a scan; then it goes on with what is recorded.
-const PATIENCE: Duration = Duration::from_secs(1);
-/// First and longest pause between attempts to reach containerd, which calls its snapshotters before it listens.
-const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
-/// Documents that are read for one image.
+/// How long a caller waits for a scan before it uses the recorded state.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(1);
+/// First and longest delay between attempts to reach containerd, which calls its snapshotters before it listens.
+const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
+/// The limit of indexes, manifests and configurations that are read for one image.
 const MAX_DOCUMENTS: usize = 256;
 
-/// What the configuration says about containerd's socket.
+/// The configured candidates for containerd's socket.
 #[derive(Debug, Default)]
 pub(crate) struct Address {
-    /// The only one to be used.
+    /// If set, no other socket is used.
     pub(crate) configured: Option<PathBuf>,
-    /// Used if no other is found: where kubelet's pulls are passed on.
+    /// The target of the image service proxy, used if no other socket is found.
     pub(crate) fallback: Option<PathBuf>,
 }
 
@@ -68,24 +68,24 @@ pub(crate) struct Repositories {
     caller: watch::Sender<Option<i32>>,
     /// Locked while a scan runs.
     scanner: Mutex<Scanner>,
-    /// Whether the log has a warning since the last scan that succeeded.
+    /// Whether a warning was logged since the last successful scan.
     warned: AtomicBool,
-    /// Whether a call has waited for containerd's location; no other one does.
+    /// Whether a call has waited for containerd's location; only the first does.
     awaited: AtomicBool,
 }
 
 #[derive(Default)]
 struct Scanner {
-    /// When the last scan began, and what became of it.
+    /// The start time and result of the last scan.
     last: Option<(Instant, Result<Containerd, Arc<ScanError>>)>,
     /// The caller at that time.
     caller: Option<i32>,
-    /// The chain IDs of each image that it saw.
+    /// The chain IDs of each scanned image.
     chains: HashMap<Target, BTreeSet<String>>,
 }
 
 /// A snapshot with a bootstrap.
-struct Lazy {
+struct LazySnapshot {
     id: u64,
     chain: String,
     /// The repository in the snapshot's labels. It needs a record only for kubelet's secret.
@@ -99,8 +99,8 @@ impl Repositories {
         Self { meta, keychain, address, caller, scanner, warned, awaited }
     }
 
-    /// Notes the process behind a new connection, if it is containerd.
-    pub(crate) fn note_caller(&self, stream: &UnixStream) {
+    /// Records the process behind a new connection, if it is containerd.
+    pub(crate) fn record_caller(&self, stream: &UnixStream) {
         match stream.peer_cred().map(|peer| peer.pid()) {
             Ok(Some(pid)) if sockets::is_containerd(pid) => {
                 self.caller.send_if_modified(|caller| caller.replace(pid) != Some(pid));
@@ -115,7 +115,7 @@ impl Repositories {
         self.address.get_or_init(|| address);
         async move {
             let mut callers = self.caller.subscribe();
-            let mut pause = RETRY.0;
+            let mut delay = RETRY_DELAYS.0;
             loop {
                 let session = async {
                     let Err(error) = self.follow_events().await;
@@ -123,11 +123,11 @@ impl Repositories {
                     if matches!(*error, ScanError::NoSocket) && self.caller.borrow().is_none() {
                         std::future::pending::<()>().await;
                     }
-                    tokio::time::sleep(pause).await;
+                    tokio::time::sleep(delay).await;
                 };
                 tokio::select! {
-                    () = session => pause = (pause * 2).min(RETRY.1),
-                    _ = callers.changed() => pause = RETRY.0,
+                    () = session => delay = (delay * 2).min(RETRY_DELAYS.1),
+                    _ = callers.changed() => delay = RETRY_DELAYS.0,
                 }
             }
         }
@@ -136,7 +136,7 @@ impl Repositories {
     async fn follow_events(&self) -> Result<std::convert::Infallible, Arc<ScanError>> {
         let containerd = self.scan().await?;
         let changed = Notify::new();
-        // For what changed before the subscription began.
+        // Covers the changes before the subscription began.
         changed.notify_one();
         let scans = async {
             loop {
@@ -152,7 +152,7 @@ impl Repositories {
         }
     }
 
-    /// Brings the records up to date if containerd answers soon: a pull may have ended just now.
+    /// Updates the records, unless containerd is slow: a pull may have just ended.
     pub(crate) async fn refresh(self: &Arc<Self>) {
         let this = self.clone();
         let scan = tokio::spawn(async move {
@@ -165,12 +165,12 @@ impl Repositories {
                 );
             }
         });
-        if tokio::time::timeout(PATIENCE, scan).await.is_err() {
+        if tokio::time::timeout(SCAN_TIMEOUT, scan).await.is_err() {
             tracing::debug!("containerd is slow; using the recorded sources of images");
         }
     }
 
-    /// Returns where containerd's content store has its blobs. containerd's first call may come before that is known.
+    /// Returns the blob directory of containerd's content store. containerd's first call may arrive before it is known.
     pub(crate) async fn blob_directory(self: &Arc<Self>) -> Result<Option<PathBuf>, SnapshotError> {
         let mut location = self.blocking(Meta::containerd).await?;
         if location.is_none() && self.caller.borrow().is_some() && !self.awaited.swap(true, Ordering::Relaxed) {
@@ -182,11 +182,11 @@ impl Repositories {
 
     /// Scans once; concurrent callers share a scan that began after their call.
     async fn scan(&self) -> Result<Containerd, Arc<ScanError>> {
-        let came = Instant::now();
+        let called = Instant::now();
         let mut scanner = self.scanner.lock().await;
         let (began, caller) = (Instant::now(), *self.caller.borrow());
         let connected = match &scanner.last {
-            Some((last, outcome)) if *last >= came => return outcome.clone(),
+            Some((last, outcome)) if *last >= called => return outcome.clone(),
             Some((_, Ok(containerd))) if scanner.caller == caller => Some(containerd.clone()),
             _ => None,
         };
@@ -204,7 +204,7 @@ impl Repositories {
         outcome
     }
 
-    /// Finds containerd, and records where: after a restart of the snapshotter it calls only when it needs a snapshot.
+    /// Finds containerd and records its location, because after a restart of the snapshotter it calls only when it needs a snapshot.
     async fn connect(&self, caller: Option<i32>) -> Result<Containerd, ScanError> {
         let recorded = self.blocking(Meta::containerd).await?;
         let address = self.address.get();
@@ -221,7 +221,7 @@ impl Repositories {
             groups.extend(address.and_then(|address| Some(vec![address.fallback.clone()?])));
         }
         for group in groups.into_iter().filter(|group| !group.is_empty()) {
-            // Side by side: containerd's other sockets accept the connection and never answer.
+            // Concurrently, because containerd's other sockets accept the connection and never respond.
             match futures::future::select_ok(group.into_iter().map(|socket| Box::pin(probe(socket)))).await {
                 Ok(((containerd, location), _)) => {
                     if recorded.as_ref() != Some(&location) {
@@ -259,7 +259,7 @@ impl Repositories {
                 Some(ids) => ids.clone(),
                 None => chain_ids(containerd, target).await?,
             };
-            // Without any, the pull may still be fetching them.
+            // An empty result is not cached: the pull may still be fetching the documents.
             if !ids.is_empty() {
                 chains.insert(target.clone(), ids.clone());
             }
@@ -267,7 +267,7 @@ impl Repositories {
         }
 
         let mut changed = Vec::new();
-        for Lazy { id, chain, implied, repositories: before } in snapshots {
+        for LazySnapshot { id, chain, implied, repositories: before } in snapshots {
             let mut repositories = before.clone();
             for (image, reference) in names.get(&chain).into_iter().flatten() {
                 let (name, secret) = (name_of(reference), self.keychain.find(reference));
@@ -293,10 +293,12 @@ impl Repositories {
 
     async fn blocking<T: Send + 'static>(
         &self,
-        act: impl FnOnce(&Meta) -> Result<T, SnapshotError> + Send + 'static,
+        work: impl FnOnce(&Meta) -> Result<T, SnapshotError> + Send + 'static,
     ) -> Result<T, SnapshotError> {
         let meta = self.meta.clone();
-        tokio::task::spawn_blocking(move || act(&meta)).await.map_err(|error| SnapshotError::Task(error.to_string()))?
+        tokio::task::spawn_blocking(move || work(&meta))
+            .await
+            .map_err(|error| SnapshotError::Task(error.to_string()))?
     }
 }
 
@@ -313,7 +315,7 @@ pub(crate) fn name_of(image: &Reference) -> String {
     format!("{}/{}", image.registry(), image.repository())
 }
 
-fn lazy_snapshots(meta: &Meta) -> Result<Vec<Lazy>, SnapshotError> {
+fn lazy_snapshots(meta: &Meta) -> Result<Vec<LazySnapshot>, SnapshotError> {
     let mut found = Vec::new();
     for (name, record) in meta.list()? {
         let content = labels::content(&record.labels);
@@ -324,7 +326,7 @@ fn lazy_snapshots(meta: &Meta) -> Result<Vec<Lazy>, SnapshotError> {
         let chain = record.labels.get(labels::TARGET).map_or_else(|| name.rsplit('/').next(), |id| Some(id.as_str()));
         // An eStargz layer may be below the images of other repositories, and never be mounted itself.
         let own = labels::reference(&record.labels).filter(|_| content == Content::Bootstrap);
-        found.push(Lazy {
+        found.push(LazySnapshot {
             id: record.id,
             chain: chain.unwrap_or_default().to_owned(),
             implied: own.as_ref().map(name_of),
@@ -391,7 +393,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_counts_only_if_the_image_was_pulled_by_it() {
+    fn only_pulled_names_count() {
         let labels = [("r.example", "a/b,c"), ("docker.io", "library/app"), ("::1", "d")];
         let labels =
             labels.map(|(host, pulled)| (format!("containerd.io/distribution.source.{host}"), pulled.to_owned()));

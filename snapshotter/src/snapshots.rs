@@ -1,11 +1,16 @@
-//! Carries plans out: records, directories, and images that must be mounted first.
+//! The snapshot operations: carries out each [`plan`] on the database, the directories and the daemons.
 //!
-//! Each call is one transaction of the records ([`Meta`]); directories are made before it commits and removed after, so that a
-//! kill at any moment leaves at most a directory without a record, which [`Snapshots::cleanup`] removes. What blocks runs on
-//! threads that may block.
+//! Each call is one database transaction ([`Meta`]). Directories are created before the commit and removed after it, so a kill leaves at
+//! most a directory without a record, which [`Snapshots::cleanup`] removes. Blocking work runs on tokio's blocking threads.
 
+pub mod cache;
 mod directories;
+pub mod estargz;
+pub mod filter;
 mod imports;
+pub mod mounts;
+pub mod overlay;
+pub mod plan;
 mod walks;
 
 use std::fs;
@@ -18,24 +23,22 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use crate::bootstrap;
-use crate::cache::Cache;
-use crate::daemons::Daemons;
-use crate::estargz::{Fresh, Indexer};
-use crate::filter::{Filters, Subject as Filtered};
-use crate::labels::{self, Content, IdMap, Labels, Layer, Table};
+use crate::daemons::{Daemons, Lower, bootstrap};
+use crate::labels::{self, Content, IdMap, Labels, Layer, Toc};
 use crate::layout::Layout;
-use crate::meta::{Kind, Meta, Record};
-use crate::mounts::{self, Chain, Lower, Mount, Overlay, Subject};
-use crate::overlay;
-use crate::plan::{self, Ancestor, Plan};
+use crate::meta::{Ancestor, Kind, Meta, Record};
 use crate::status::{SnapshotError, full_text};
 use crate::usage::{self, Usage};
+use cache::Cache;
 use directories::make_directory;
+use estargz::{Indexer, TempBootstrap};
+use filter::{Filters, Subject as FilterSubject};
+use mounts::{Chain, Mount, Overlay, Subject};
+use plan::Plan;
 use walks::Walks;
 
-/// How long a call waits for images to be unmounted; that goes on without it.
-const RELEASE_LIMIT: Duration = Duration::from_secs(3);
+/// How long a call waits for unmounts, which then continue in the background.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
 type Result<T> = std::result::Result<T, SnapshotError>;
 
@@ -53,20 +56,20 @@ struct Inner {
     always_volatile: bool,
     daemons: Daemons,
     cache: Arc<Cache>,
-    /// `None`: layers with a table of contents are unpacked like any other.
+    /// If `None`, eStargz layers are unpacked.
     indexer: Option<Indexer>,
     walks: Walks,
-    /// Trees are removed one after another, in the order in which they were asked to go. [`Snapshots::cleanup`] comes last in it.
-    removing: Mutex<()>,
-    /// Whether [`Snapshots::remove`] waits for that.
-    waits: AtomicBool,
+    /// Serializes the removal of directory trees in request order. [`Snapshots::cleanup`] queues behind pending removals.
+    removal_lock: Mutex<()>,
+    /// Whether [`Snapshots::remove`] waits for the removal.
+    sync_remove: AtomicBool,
 }
 
-/// Who owns a directory.
+/// UID and GID of a directory.
 type Owner = (u32, u32);
 
 impl Snapshots {
-    /// Puts the parts together.
+    /// Creates the snapshot store from its components.
     pub fn new(
         meta: Arc<Meta>,
         layout: Layout,
@@ -76,20 +79,21 @@ impl Snapshots {
         cache: Arc<Cache>,
         indexer: Option<Indexer>,
     ) -> Self {
-        let (walks, removing, waits) = Default::default();
-        let inner = Inner { meta, layout, overlay, always_volatile, daemons, cache, indexer, walks, removing, waits };
+        let (walks, removal_lock, sync_remove) = Default::default();
+        let inner =
+            Inner { meta, layout, overlay, always_volatile, daemons, cache, indexer, walks, removal_lock, sync_remove };
         Self { inner: Arc::new(inner) }
     }
 
-    /// Says whether [`Snapshots::remove`] ends only when the space is free.
+    /// Sets whether [`Snapshots::remove`] waits until the disk space is free.
     pub fn wait_for_removals(&self, wait: bool) {
-        self.inner.waits.store(wait, Ordering::Relaxed);
+        self.inner.sync_remove.store(wait, Ordering::Relaxed);
     }
 
-    /// Creates a view or active snapshot and tells how to mount it; creates nothing once its caller is `gone`.
+    /// Creates a view or active snapshot and returns its mounts. Creates nothing once `gone` is cancelled.
     ///
     /// # Errors
-    /// `AlreadyExists` also when the layer was supplied without a download. See [`Meta::create`] and [`Daemons::serve`].
+    /// `AlreadyExists` also signals a layer that needs no download. See [`Meta::create`] and [`Daemons::serve`].
     pub async fn create(
         &self,
         kind: Kind,
@@ -98,8 +102,8 @@ impl Snapshots {
         labels: Labels,
         gone: CancellationToken,
     ) -> Result<Vec<Mount>> {
-        not_empty("key", &key)?;
-        // Only what we made ourselves is marked so.
+        check_not_empty("key", &key)?;
+        // Only the snapshotter may set this label.
         let mut labels = labels;
         labels.remove(labels::STARGZ_LAYER);
         let mut layer = labels::parse(&labels).map_err(|error| SnapshotError::InvalidArgument(error.to_string()))?;
@@ -108,7 +112,7 @@ impl Snapshots {
         }
         match (&layer.target, &layer.image) {
             (Some(_), Some(image)) => self.inner.daemons.expect(image),
-            (Some(_), None) => advise(),
+            (Some(_), None) => warn_missing_labels(),
             (None, _) if parent.is_empty() => self.refuse_bare_blob(&key).await?,
             (None, _) => {}
         }
@@ -120,10 +124,10 @@ impl Snapshots {
         }
         let (mut plan, mut ancestors) = self.plan(kind, &key, &parent, &layer).await?;
         if let Plan::Index { target, table, below } = &plan {
-            if let Some(fresh) = self.index(table, &labels, *below).await {
+            if let Some(temp) = self.index(table, &labels, *below).await {
                 labels.insert(labels::STARGZ_LAYER.to_owned(), "true".to_owned());
                 let target = target.clone();
-                self.blocking(move |inner| inner.supply(&target, &key, &parent, &labels, Some(&fresh))).await?;
+                self.blocking(move |inner| inner.supply(&target, &key, &parent, &labels, Some(&temp))).await?;
                 unreachable!("supplying a layer always ends in AlreadyExists")
             }
             layer.table = None;
@@ -144,7 +148,7 @@ impl Snapshots {
             let owner = inner.root_owner(&layer, &chain, served)?;
             let record = inner.meta.create(&key, &parent, kind, &labels, |id| {
                 let made = inner.make_directories(id, kind == Kind::Active, owner);
-                let made = made.and_then(|()| inner.show_layers(id, &layer, &chain)).and_then(|()| {
+                let made = made.and_then(|()| inner.mount_idmapped(id, &layer, &chain)).and_then(|()| {
                     if gone.is_cancelled() {
                         let text = format!("request for snapshot {key:?} was cancelled by the caller");
                         return Err(SnapshotError::Unavailable(text));
@@ -152,7 +156,7 @@ impl Snapshots {
                     Ok(())
                 });
                 if made.is_err() {
-                    inner.hide_layers_or_warn(id);
+                    inner.unmount_idmapped_or_warn(id);
                     inner.discard_or_warn(id);
                 }
                 made
@@ -162,10 +166,10 @@ impl Snapshots {
         .await
     }
 
-    /// Tells how to mount a view or active snapshot that exists, bringing its image back if need be.
+    /// Returns the mounts of an existing view or active snapshot, and remounts its image if necessary.
     ///
     /// # Errors
-    /// `NotFound`, `FailedPrecondition` for a committed snapshot, or what [`Daemons::serve`] gave.
+    /// `NotFound`, `FailedPrecondition` for a committed snapshot, or the error of [`Daemons::serve`].
     pub async fn mounts(&self, key: String) -> Result<Vec<Mount>> {
         let (record, layer, plan, ancestors) = self.blocking(move |inner| inner.existing(&key)).await?;
         let (chain, served) = match plan {
@@ -176,7 +180,7 @@ impl Snapshots {
         let (served, lower) = served.unzip();
         self.blocking(move |inner| {
             inner.restore_directories(&record, &layer, &chain, served)?;
-            inner.show_layers(record.id, &layer, &chain)?;
+            inner.mount_idmapped(record.id, &layer, &chain)?;
             overlay::forget_volatile(&inner.layout.upper(record.id), &inner.layout.work(record.id))
                 .map_err(SnapshotError::io("clearing", inner.layout.work(record.id)))?;
             Ok(inner.mounts(&record, &layer, &chain, lower.as_ref()))
@@ -189,12 +193,12 @@ impl Snapshots {
         self.blocking(move |inner| inner.plan(kind, &key, &parent, &layer)).await
     }
 
-    /// Makes the bootstrap of a layer of its table of contents; says in one line why there is none.
-    async fn index(&self, table: &Table, labels: &Labels, below: Option<u64>) -> Option<Fresh> {
+    /// Builds the bootstrap of an eStargz layer, or logs why that failed.
+    async fn index(&self, table: &Toc, labels: &Labels, below: Option<u64>) -> Option<TempBootstrap> {
         let indexer = self.inner.indexer.as_ref()?;
-        let below = below.map(|below| self.inner.layout.upper(below).join(bootstrap::PLACE));
+        let below = below.map(|below| self.inner.layout.upper(below).join(bootstrap::PATH));
         match indexer.index(table, labels, below).await {
-            Ok(fresh) => Some(fresh),
+            Ok(temp) => Some(temp),
             Err(error) => {
                 tracing::warn!(
                     layer = table.layer,
@@ -213,13 +217,13 @@ impl Snapshots {
         Ok((owner, self.inner.daemons.lower(image, layer.id_map.as_ref(), covered).await?))
     }
 
-    /// Turns an active snapshot into a committed one. What it uses is measured afterwards, because containerd holds its
-    /// own database locked meanwhile.
+    /// Commits an active snapshot. Its disk usage is measured in the background, because containerd holds its database lock during the
+    /// call.
     ///
     /// # Errors
     /// See [`Meta::commit`].
     pub async fn commit(&self, name: String, key: String, labels: Labels) -> Result<()> {
-        not_empty("name", &name)?;
+        check_not_empty("name", &name)?;
         let mut labels = labels;
         labels.remove(labels::STARGZ_LAYER);
         let record = self.blocking(move |inner| inner.meta.commit(&name, &key, &labels)).await?;
@@ -239,8 +243,8 @@ impl Snapshots {
         Ok(())
     }
 
-    /// Removes a snapshot, what it has on disk, and the image that it was the bootstrap of. The space becomes free afterwards, unless
-    /// [`Snapshots::wait_for_removals`] says otherwise: containerd lets nothing else happen while it collects garbage.
+    /// Removes a snapshot and its files, and unmounts its image if it is a bootstrap. Unless [`Snapshots::wait_for_removals`] is set, the
+    /// space is freed in the background, because containerd blocks other operations while it collects garbage.
     ///
     /// # Errors
     /// See [`Meta::remove`].
@@ -249,19 +253,19 @@ impl Snapshots {
         let content = labels::content(&record.labels);
         if content.is_image() {
             let daemons = self.inner.daemons.clone();
-            in_time(async move { daemons.release(record.id).await }).await;
+            wait_for_release(async move { daemons.release(record.id).await }).await;
         }
-        // The record is gone, so the call succeeded, and an error now would make containerd give up its round of garbage
-        // collection. What is left goes at the next cleanup.
+        // The record is gone, so the call has succeeded, and an error would abort containerd's garbage collection. The next cleanup removes
+        // any leftovers.
         self.blocking(move |inner| {
-            inner.hide_layers_or_warn(record.id);
-            inner.set_aside_or_warn(record.id);
+            inner.unmount_idmapped_or_warn(record.id);
+            inner.move_to_trash_or_warn(record.id);
             Ok(())
         })
         .await?;
         let snapshots = self.clone();
         let freed = tokio::spawn(async move {
-            let _turn = snapshots.inner.removing.lock().await;
+            let _guard = snapshots.inner.removal_lock.lock().await;
             let freed = snapshots.blocking(move |inner| {
                 inner.discard_or_warn(record.id);
                 if content == Content::Files { Ok(()) } else { inner.cache.reclaim(&inner.meta) }
@@ -270,13 +274,13 @@ impl Snapshots {
                 tracing::warn!(error = error.full_text(), "cannot delete unused cached blobs");
             }
         });
-        if self.inner.waits.load(Ordering::Relaxed) {
+        if self.inner.sync_remove.load(Ordering::Relaxed) {
             freed.await.map_err(|error| SnapshotError::Task(error.to_string()))?;
         }
         Ok(())
     }
 
-    /// What is recorded about a snapshot.
+    /// Returns the record of a snapshot.
     ///
     /// # Errors
     /// `NotFound`.
@@ -292,23 +296,28 @@ impl Snapshots {
         self.blocking(move |inner| inner.meta.update(&key, &labels, &fields)).await
     }
 
-    /// Every snapshot that one of the filters admits, by key.
+    /// Returns the snapshots that match one of the filters, sorted by key.
     ///
     /// # Errors
-    /// `InvalidArgument` for a filter that cannot be read.
+    /// `InvalidArgument` for an invalid filter.
     pub async fn list(&self, filters: Vec<String>) -> Result<Vec<(String, Record)>> {
         let filters = Filters::parse(&filters).map_err(|error| SnapshotError::InvalidArgument(error.to_string()))?;
         let mut all = self.blocking(|inner| inner.meta.list()).await?;
         all.retain(|(name, record)| {
-            filters.admit(Filtered { kind: record.kind.name(), name, parent: &record.parent, labels: &record.labels })
+            filters.admit(FilterSubject {
+                kind: record.kind.name(),
+                name,
+                parent: &record.parent,
+                labels: &record.labels,
+            })
         });
         Ok(all)
     }
 
-    /// What a snapshot itself uses, without its parents; for a data layer what of its blob is cached.
+    /// Returns the disk usage of a snapshot without its parents; for a data layer, that of its cached blob.
     ///
     /// # Errors
-    /// `NotFound`, or a directory that cannot be read.
+    /// `NotFound`, or an unreadable directory.
     pub async fn usage(&self, key: String) -> Result<Usage> {
         let record = self.stat(key).await?;
         let mut usage = match (record.kind, record.usage) {
@@ -324,19 +333,19 @@ impl Snapshots {
         Ok(usage)
     }
 
-    /// Measures a committed snapshot, once for all who ask meanwhile.
+    /// Measures a committed snapshot. Concurrent callers share one walk.
     async fn measured(&self, id: u64) -> Result<Usage> {
         self.inner.walks.join(id, self.blocking(move |inner| inner.measure(id))).await
     }
 
-    /// Removes what no record wants: directories, mounted images, cached blobs. Their space is free when it ends.
+    /// Removes unreferenced directories, mounts and cached blobs. Their space is free when it returns.
     ///
     /// # Errors
-    /// When the records or the directory of snapshots cannot be read.
+    /// If the database or the directory of snapshots cannot be read.
     pub async fn cleanup(&self) -> Result<()> {
         let daemons = self.inner.daemons.clone();
-        in_time(async move { daemons.release_orphans().await }).await;
-        let _turn = self.inner.removing.lock().await;
+        wait_for_release(async move { daemons.release_orphans().await }).await;
+        let _guard = self.inner.removal_lock.lock().await;
         self.blocking(|inner| {
             inner.sweep()?;
             inner.cache.reclaim(&inner.meta)
@@ -344,10 +353,10 @@ impl Snapshots {
         .await
     }
 
-    /// Unmounts what user namespaces see of layers; [`Snapshots::mounts`] brings it back.
+    /// Unmounts all ID-mapped layers. [`Snapshots::mounts`] mounts them again.
     pub async fn hide_all(&self) {
         let hidden = self.blocking(|inner| {
-            directories::hide_orphans(&inner.layout.ids(), &[]);
+            directories::unmount_orphans(&inner.layout.ids(), &[]);
             Ok(())
         });
         if let Err(error) = hidden.await {
@@ -355,9 +364,9 @@ impl Snapshots {
         }
     }
 
-    async fn blocking<T: Send + 'static>(&self, act: impl FnOnce(&Inner) -> Result<T> + Send + 'static) -> Result<T> {
+    async fn blocking<T: Send + 'static>(&self, work: impl FnOnce(&Inner) -> Result<T> + Send + 'static) -> Result<T> {
         let inner = self.inner.clone();
-        let task = tokio::task::spawn_blocking(move || act(&inner));
+        let task = tokio::task::spawn_blocking(move || work(&inner));
         task.await.map_err(|error| SnapshotError::Task(error.to_string()))?
     }
 }
@@ -366,7 +375,7 @@ impl Inner {
     fn plan(&self, kind: Kind, key: &str, parent: &str, layer: &Layer) -> Result<(Plan, Vec<Record>)> {
         let (ancestors, records): (Vec<Ancestor>, Vec<Record>) = self.meta.ancestors(parent)?.into_iter().unzip();
         let plan = plan::create(kind, layer, &ancestors).map_err(refused)?;
-        // Checked again when the record is made; here it spares mounting an image in vain.
+        // Checked again in the transaction; this check avoids a needless mount.
         if !matches!(plan, Plan::Supply { .. }) && self.meta.stat(key).is_ok() {
             return Err(SnapshotError::AlreadyExists(key.to_owned()));
         }
@@ -391,8 +400,8 @@ impl Inner {
         Ok((record, layer, plan, records))
     }
 
-    /// Whether containerd has mapped the owners already, as it does where the proxy plugin is not said to be capable of `remap-ids`:
-    /// in a snapshot of its own, whose root belongs to the namespace's. Its labels are the same then.
+    /// Whether containerd has already mapped the IDs, as it does if the proxy plugin lacks the capability `remap-ids`. The labels are the
+    /// same then, but the parent is a separate snapshot whose root belongs to the namespace's root.
     fn is_mapped(&self, parent: &str, map: &IdMap) -> Result<bool> {
         let ancestors = self.meta.ancestors(parent)?;
         let Some((_, record)) = ancestors.first().filter(|(_, record)| !record.labels.contains_key(labels::TARGET))
@@ -404,15 +413,21 @@ impl Inner {
         Ok(root != (0, 0) && found.is_ok_and(|found| (found.uid(), found.gid()) == root))
     }
 
-    /// Commits a layer that needs no download, with its bootstrap if it has one of its own, and says so by the error that
-    /// containerd waits for.
-    fn supply(&self, target: &str, key: &str, parent: &str, labels: &Labels, bootstrap: Option<&Fresh>) -> Result<()> {
+    /// Commits a layer that needs no download, with its bootstrap if it has one, and returns the `AlreadyExists` that containerd expects.
+    fn supply(
+        &self,
+        target: &str,
+        key: &str,
+        parent: &str,
+        labels: &Labels,
+        bootstrap: Option<&TempBootstrap>,
+    ) -> Result<()> {
         let make = |id| {
             self.make_directories(id, false, None)?;
-            let Some(fresh) = bootstrap else { return Ok(()) };
-            let place = self.layout.upper(id).join(bootstrap::PLACE);
-            make_directory(place.parent().expect("it is below the snapshot"), 0o755)?;
-            fresh.put(&place).map_err(SnapshotError::io("placing", &place))
+            let Some(temp) = bootstrap else { return Ok(()) };
+            let path = self.layout.upper(id).join(bootstrap::PATH);
+            make_directory(path.parent().expect("it is below the snapshot"), 0o755)?;
+            temp.put(&path).map_err(SnapshotError::io("placing", &path))
         };
         let leftover = self.meta.supply(target, key, parent, labels, make)?;
         if let Some(id) = leftover {
@@ -432,8 +447,8 @@ impl Inner {
         mounts::on(subject, &chain.local, image, &self.layout, self.overlay)
     }
 
-    /// Who owns the root of a snapshot. The root of its mount is our directory, so it needs its owner from below, as in
-    /// containerd: from the uppermost layer with files, else from the image that nydusd serves.
+    /// Returns the owner for a snapshot's root. The mount's root is the upper directory, so, as in containerd, it inherits the owner of the
+    /// topmost local layer, or else of the image.
     fn root_owner(&self, layer: &Layer, chain: &Chain, served: Option<Owner>) -> Result<Option<Owner>> {
         if let Some(map) = &layer.id_map {
             return Ok(Some((map.root_user, map.root_group)));
@@ -445,7 +460,7 @@ impl Inner {
                 "lower layer {} is missing, possibly after a power cut: remove the image and pull it again",
                 below.display()
             ))),
-            Err(error) => Err(SnapshotError::io("looking at", &below)(error)),
+            Err(error) => Err(SnapshotError::io("inspecting", &below)(error)),
         }
     }
 
@@ -461,18 +476,18 @@ impl Inner {
     }
 }
 
-/// Waits for unmounting, but no longer than a call may take. A nydusd that is being started, or does not answer, is not a
-/// reason to let containerd wait: what stays mounted goes at a later cleanup.
-async fn in_time(release: impl Future<Output = ()> + Send + 'static) {
-    if tokio::time::timeout(RELEASE_LIMIT, tokio::spawn(release)).await.is_err() {
+/// Waits briefly for an unmount, so that a starting or unresponsive nydusd does not block containerd. A later cleanup removes what stays
+/// mounted.
+async fn wait_for_release(release: impl Future<Output = ()> + Send + 'static) {
+    if tokio::time::timeout(RELEASE_TIMEOUT, tokio::spawn(release)).await.is_err() {
         tracing::warn!("unmounting unused images is slow; continuing in the background");
     }
 }
 
-/// Says once what containerd lacks when it pulls a layer without a word about its image.
-fn advise() {
-    static SAID: Once = Once::new();
-    SAID.call_once(|| {
+/// Warns once that containerd pulls layers without the image reference.
+fn warn_missing_labels() {
+    static WARNED: Once = Once::new();
+    WARNED.call_once(|| {
         tracing::warn!(
             "image pulled without the labels for lazy loading, or loaded from an archive: eStargz layers are unpacked, \
              and a Nydus image depends on containerd's content store and image records. For pulls, set \
@@ -482,8 +497,8 @@ fn advise() {
     });
 }
 
-/// Refuses a name that could not be told from "no parent".
-fn not_empty(what: &str, name: &str) -> Result<()> {
+/// Rejects the empty name, which means "no parent".
+fn check_not_empty(what: &str, name: &str) -> Result<()> {
     match name {
         "" => Err(SnapshotError::InvalidArgument(format!("the {what} of a snapshot must not be empty"))),
         _ => Ok(()),

@@ -1,6 +1,4 @@
-//! How much disk a directory uses.
-//!
-//! Counted as containerd counts: allocated blocks, each inode once however many names it has.
+//! Measures the disk usage of a directory as containerd does: allocated blocks, with hard links counted once.
 
 use std::collections::HashSet;
 use std::fs;
@@ -26,10 +24,7 @@ impl std::ops::AddAssign for Usage {
     }
 }
 
-/// Walks `root` and adds up what it uses. What vanishes meanwhile is not counted.
-///
-/// # Errors
-/// When a directory cannot be read.
+/// Returns the disk usage of `root`. Files that vanish during the walk are skipped.
 pub fn of(root: &Path) -> io::Result<Usage> {
     let mut usage = Usage::default();
     let mut seen = HashSet::new();
@@ -63,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_with_two_names_counts_once() {
+    fn hard_links_count_once() {
         let dir = tempfile::tempdir().expect("a directory");
         let one = dir.path().join("one");
         fs::write(&one, vec![7; 100_000]).expect("written");
@@ -76,14 +71,14 @@ mod tests {
     }
 
     #[test]
-    fn a_link_is_counted_and_not_followed() {
+    fn symlinks_are_not_followed() {
         let dir = tempfile::tempdir().expect("a directory");
         std::os::unix::fs::symlink("/", dir.path().join("root")).expect("linked");
         assert_eq!(of(dir.path()).expect("walked").inodes, 2);
     }
 
     #[test]
-    fn what_is_not_there_uses_nothing() {
+    fn missing_directory_uses_nothing() {
         assert_eq!(of(Path::new("/nonexistent/x")).expect("nothing to walk"), Usage::default());
     }
 }

@@ -1,7 +1,7 @@
-//! A process that is known by more than its number.
+//! Identifies a process by its ID and start time.
 //!
-//! Numbers are used again. A number with the moment of its start is not, so a daemon that we adopt, and whose parent we are
-//! not, can be watched without ever mistaking a stranger for it.
+//! Process IDs are reused. With the start time, an adopted daemon, which is not a child of the snapshotter, is never confused with another
+//! process.
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
@@ -9,36 +9,36 @@ use std::path::Path;
 
 use nydusd::failover::{HOLDER_NAME, holder_socket};
 
-/// A process of this machine.
+/// A process on this machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Process {
     pid: i32,
-    /// Clock ticks after boot.
+    /// In clock ticks since boot.
     started: u64,
 }
 
 impl Process {
-    /// The process with this number, if there is one that has not ended.
+    /// Returns the process with this ID, unless it has exited.
     pub fn find(pid: i32) -> Option<Self> {
-        let (state, started) = look(pid)?;
-        (!ended(state)).then_some(Self { pid, started })
+        let (state, started) = read_stat(pid)?;
+        (!has_exited(state)).then_some(Self { pid, started })
     }
 
-    /// Its number.
+    /// Returns the process ID.
     pub fn pid(&self) -> i32 {
         self.pid
     }
 
-    /// Whether it still runs. A process that nobody has waited for has ended.
+    /// Whether the process is running. A zombie is not.
     pub fn alive(&self) -> bool {
-        look(self.pid).is_some_and(|(state, started)| started == self.started && !ended(state))
+        read_stat(self.pid).is_some_and(|(state, started)| started == self.started && !has_exited(state))
     }
 }
 
 /// Whether there is a nydusd with this API socket, or a holder that starts one.
 pub(super) fn serves(socket: &Path) -> bool {
     let (socket, holder) = (socket.as_os_str().as_bytes(), holder_socket(socket));
-    let is_ours = |line: &[u8]| {
+    let is_match = |line: &[u8]| {
         let words: Vec<&[u8]> = line.split(|byte| *byte == 0).collect();
         words.windows(2).any(|pair| match pair {
             [b"--apisock", value] => *value == socket,
@@ -47,18 +47,18 @@ pub(super) fn serves(socket: &Path) -> bool {
         })
     };
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
-    // One that has ended has no command line.
-    processes.map(|process| process.path().join("cmdline")).any(|line| fs::read(line).is_ok_and(|line| is_ours(&line)))
+    // A zombie has no command line.
+    processes.map(|process| process.path().join("cmdline")).any(|line| fs::read(line).is_ok_and(|line| is_match(&line)))
 }
 
-fn ended(state: char) -> bool {
+fn has_exited(state: char) -> bool {
     matches!(state, 'Z' | 'X' | 'x')
 }
 
-/// State and start of a process.
-fn look(pid: i32) -> Option<(char, u64)> {
+/// Returns the state and start time of a process.
+fn read_stat(pid: i32) -> Option<(char, u64)> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The command's name is in parentheses and may hold anything; the rest follows the last one.
+    // The command name is in parentheses and may contain any character; the fields follow the last `)`.
     let mut fields = stat[stat.rfind(')')? + 1..].split_ascii_whitespace();
     let state = fields.next()?.chars().next()?;
     let started = fields.nth(18)?.parse().ok()?;
@@ -70,23 +70,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_is_alive_until_it_ends_even_if_nobody_waits_for_it() {
+    fn zombie_is_not_alive() {
         let mut child = std::process::Command::new("sleep").arg("60").spawn().expect("sleep is on every machine");
         let pid = i32::try_from(child.id()).expect("process numbers are small");
         let process = Process::find(pid).expect("just started");
         assert!(process.alive());
-        child.kill().expect("it is ours");
+        child.kill().expect("a child process");
         while process.alive() {
             std::thread::yield_now();
         }
         // Still a zombie: it was not waited for.
         assert_eq!(Process::find(pid), None);
-        child.wait().expect("it is ours");
+        child.wait().expect("a child process");
     }
 
     #[test]
-    fn a_number_used_again_is_another_process() {
-        let me = Process::find(i32::try_from(std::process::id()).expect("small")).expect("we run");
+    fn reused_pid_is_different_process() {
+        let me = Process::find(i32::try_from(std::process::id()).expect("small")).expect("this process runs");
         assert!(me.alive());
         assert!(!Process { started: me.started + 1, ..me }.alive());
     }

@@ -1,4 +1,4 @@
-//! Finding daemons that run already, and noticing those that die.
+//! Adopts running daemons at startup, and restarts those that die.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -12,24 +12,21 @@ use nydusd::api::types::DaemonState;
 use nydusd::failover::HolderClient;
 use tokio::sync::OwnedRwLockWriteGuard;
 
-use super::successor::ask;
-use super::{Daemon, Daemons, Inner, Mode, Process, Recovery, SHARED, ServeError, Serves};
+use super::successor::query_holder;
+use super::{Daemon, Daemons, Inner, Mode, Process, Recovery, SHARED, Scope, ServeError};
 use crate::meta::Instance;
+use crate::mountinfo::is_mounted;
 
-/// How often a daemon's process is looked at. With the start of a daemon, a dead one is replaced well within five seconds.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// How often a daemon's process is checked. Including its start, a dead daemon is replaced well within five seconds.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Longest pause between attempts to start a daemon that does not want to.
-const LONGEST_PAUSE: Duration = Duration::from_secs(5);
+/// The longest delay between attempts to restart a daemon.
+const MAX_RESTART_DELAY: Duration = Duration::from_secs(5);
 
 impl Daemons {
-    /// Adopts daemons that run, starts those that should, and has every recorded image mounted.
-    pub async fn recover(&self) {
-        self.begin_recovery().await.await;
-    }
-
-    /// Begins [`Daemons::recover`]; what this returns does the rest. Requests may be served as soon as this is over: whoever wants an
-    /// image waits until its daemon is found, and then for this image alone.
+    /// Locks the daemons of the previous run. The returned future adopts or restarts them, and mounts every recorded image.
+    ///
+    /// Requests may be served as soon as this returns: each waits until its daemon is recovered, and then only for its own image.
     pub async fn begin_recovery(&self) -> BoxFuture<'static, ()> {
         let inner = &self.inner;
         let instances = match inner.meta.instances() {
@@ -44,15 +41,15 @@ impl Daemons {
         };
         inner.sweep(&instances);
         let mut names: BTreeSet<String> = instances.into_iter().map(|instance| instance.daemon).collect();
-        inner.settle_mode(&names);
+        inner.select_mode(&names);
         if inner.layout.api_socket(SHARED).exists() {
             names.insert(SHARED.to_owned());
         }
         let mut daemons = Vec::new();
         for name in names {
             let daemon = inner.daemon(&name);
-            let turn = daemon.turn.clone().write_owned().await;
-            daemons.push(inner.clone().recover_one(daemon, turn));
+            let op_lock = daemon.op_lock.clone().write_owned().await;
+            daemons.push(inner.clone().recover_one(daemon, op_lock));
         }
         let daemons = futures::future::join_all(daemons);
         let all = self.clone();
@@ -66,9 +63,9 @@ impl Daemons {
 }
 
 impl Inner {
-    /// Removes the configurations of images that no record names: a predecessor was killed just before or after there was one.
+    /// Removes the configurations of unrecorded images, which a kill just before or after the record's lifetime leaves.
     fn sweep(&self, instances: &[Instance]) {
-        // Directories that have no number are not ours.
+        // The snapshotter creates only numeric names.
         let unused = |image: &str, daemon: &str| {
             let recorded = |id| instances.iter().any(|instance| instance.daemon == daemon && instance.id == id);
             image.parse().is_ok_and(|id: u64| !recorded(id))
@@ -81,15 +78,15 @@ impl Inner {
                     tracing::warn!(path = %path.display(), %error, "cannot delete unused nydusd configuration");
                 }
                 if daemon != SHARED {
-                    // A daemon of one image has nothing else there; what holds something stays.
+                    // A dedicated daemon's directory is now empty. If it is not, it stays.
                     let _ = std::fs::remove_dir(&directory);
                 }
             }
         }
     }
 
-    /// Images of one mode lie where daemons of the other would mount, so the mode changes only when none are left.
-    fn settle_mode(&self, names: &BTreeSet<String>) {
+    /// The mountpoints of the two modes overlap, so the mode changes only when no image of the old one is left.
+    fn select_mode(&self, names: &BTreeSet<String>) {
         let used = match names.iter().next().map(String::as_str) {
             None => return,
             Some(SHARED) => Mode::Shared,
@@ -97,37 +94,37 @@ impl Inner {
         };
         if used != self.settings.mode {
             tracing::warn!(wanted = ?self.settings.mode, ?used, "daemon_mode change postponed until all images of the old mode are removed");
-            *self.mode.lock().expect("no code panics while it holds this lock") = used;
+            *self.mode.lock().expect("not poisoned") = used;
         }
     }
 
-    async fn recover_one(self: Arc<Self>, daemon: Arc<Daemon>, turn: OwnedRwLockWriteGuard<()>) {
+    async fn recover_one(self: Arc<Self>, daemon: Arc<Daemon>, op_lock: OwnedRwLockWriteGuard<()>) {
         match self.adopt(&daemon).await {
             Some(process) => {
                 tracing::info!(daemon = daemon.name, pid = process.pid(), "adopted running nydusd");
                 daemon.lock().process = Some(process);
-                if daemon.serves == Serves::All && self.mode() == Mode::Dedicated {
-                    // It has no image, and daemons of one image mount where it does.
+                if daemon.serves == Scope::All && self.mode() == Mode::Dedicated {
+                    // It has no image, and its mount covers the mountpoints of dedicated daemons.
                     super::spawn::stop(&daemon).await;
                     return;
                 }
                 if self.settings.recovery == Recovery::None {
-                    // It was started when the policy was another one.
-                    ask(&daemon, HolderClient::close).await;
+                    // It may have been started under another policy.
+                    query_holder(&daemon, HolderClient::close).await;
                 }
-                drop(turn);
+                drop(op_lock);
                 self.watch(&daemon);
                 self.clone().mount_recorded(daemon.clone()).await;
-                self.keep_up_to_date(&daemon).await;
-                self.retire(&daemon).await;
+                self.upgrade_if_outdated(&daemon).await;
+                self.stop_if_outdated(&daemon).await;
             }
             None => {
-                // Its holder may be restarting a program that cannot serve, and the installed one may be the repair.
-                if ask(&daemon, HolderClient::status).await.is_some() {
-                    self.keep_up_to_date(&daemon).await;
+                // Its holder may be restarting a broken program, which the installed one may fix.
+                if query_holder(&daemon, HolderClient::status).await.is_some() {
+                    self.upgrade_if_outdated(&daemon).await;
                 }
-                if let Err(error) = self.revive(&daemon, turn).await {
-                    // Plain images must work all the same; whoever wants this daemon's images will start it or hear why.
+                if let Err(error) = self.restart(&daemon, op_lock).await {
+                    // Plain images must still work. A request for one of this daemon's images retries the start and returns the error.
                     tracing::error!(daemon = daemon.name, %error, "cannot restart nydusd");
                     self.watch(&daemon);
                 }
@@ -135,18 +132,17 @@ impl Inner {
         }
     }
 
-    /// The process behind a daemon's socket, if it serves.
+    /// Returns the process behind a daemon's socket, if it is usable.
     async fn adopt(&self, daemon: &Daemon) -> Option<Process> {
         let pid = daemon.server().await?;
         let state = daemon.client().info().await.map(|info| info.state);
         if matches!(state, Err(ClientError::Connect { .. } | ClientError::Broken { .. })) {
-            // It died under the question, and may have a successor.
+            // It died during the request, and may have a successor.
             return None;
         }
-        let usable =
-            matches!(state, Ok(DaemonState::Running)) && super::spawn::is_mounted(&daemon.mountpoint).unwrap_or(false);
+        let usable = matches!(state, Ok(DaemonState::Running)) && is_mounted(&daemon.mountpoint).unwrap_or(false);
         if !usable {
-            // It listens on our socket, so it is ours, whatever ails it.
+            // It listens on a socket below the root, so it belongs to this snapshotter and may be stopped.
             let why = match state {
                 Ok(DaemonState::Running) => "its mount is gone".to_owned(),
                 Ok(state) => format!("its state is {state:?}"),
@@ -160,9 +156,13 @@ impl Inner {
         Process::find(pid)
     }
 
-    /// Starts a dead daemon again with all its images; `turn` is the daemon's.
-    async fn revive(self: &Arc<Self>, daemon: &Arc<Daemon>, turn: OwnedRwLockWriteGuard<()>) -> Result<(), ServeError> {
-        if let Serves::One(image) = daemon.serves {
+    /// Restarts a dead daemon with all its images. `op_lock` holds the daemon's `op_lock`.
+    async fn restart(
+        self: &Arc<Self>,
+        daemon: &Arc<Daemon>,
+        op_lock: OwnedRwLockWriteGuard<()>,
+    ) -> Result<(), ServeError> {
+        if let Scope::One(image) = daemon.serves {
             let Some(record) = self.meta.by_id(image)? else {
                 super::spawn::stop(daemon).await;
                 return Ok(());
@@ -178,12 +178,12 @@ impl Inner {
             return Ok(());
         }
         self.start(daemon).await?;
-        drop(turn);
+        drop(op_lock);
         self.clone().mount_recorded(daemon.clone()).await;
         Ok(())
     }
 
-    /// Looks after a daemon from now on.
+    /// Starts to monitor a daemon, unless it is monitored already.
     pub(super) fn watch(self: &Arc<Self>, daemon: &Arc<Daemon>) {
         {
             let mut state = daemon.lock();
@@ -197,27 +197,27 @@ impl Inner {
             let closing = inner.closing.clone();
             tokio::select! {
                 () = closing.cancelled() => {}
-                () = inner.look_after(&daemon) => {}
+                () = inner.supervise(&daemon) => {}
             }
             daemon.lock().watched = false;
         });
     }
 
-    async fn look_after(self: &Arc<Self>, daemon: &Arc<Daemon>) {
-        let mut pause = LOOK_EVERY;
+    async fn supervise(self: &Arc<Self>, daemon: &Arc<Daemon>) {
+        let mut delay = POLL_INTERVAL;
         loop {
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(delay).await;
             if daemon.alive() {
-                pause = LOOK_EVERY;
+                delay = POLL_INTERVAL;
                 continue;
             }
-            let turn = daemon.turn.clone().write_owned().await;
+            let op_lock = daemon.op_lock.clone().write_owned().await;
             let wanted = self.is_used(daemon);
             if daemon.alive() {
                 continue;
             }
             if !wanted {
-                // Stopped because its last image went, or never needed: the next image starts it.
+                // It has no image; the next image starts it.
                 return;
             }
             if self.settings.recovery == Recovery::None {
@@ -227,25 +227,25 @@ impl Inner {
                 );
                 return;
             }
-            if self.succeeded(daemon).await {
-                pause = LOOK_EVERY;
+            if self.adopt_successor(daemon).await {
+                delay = POLL_INTERVAL;
                 continue;
             }
-            if pause == LOOK_EVERY {
+            if delay == POLL_INTERVAL {
                 tracing::warn!(daemon = daemon.name, "nydusd died; restarting it");
             }
-            match self.revive(daemon, turn).await {
-                Ok(()) => pause = LOOK_EVERY,
+            match self.restart(daemon, op_lock).await {
+                Ok(()) => delay = POLL_INTERVAL,
                 Err(error) => {
-                    pause = (pause * 2).min(LONGEST_PAUSE);
-                    tracing::error!(daemon = daemon.name, %error, again_in = ?pause, "cannot restart nydusd");
+                    delay = (delay * 2).min(MAX_RESTART_DELAY);
+                    tracing::error!(daemon = daemon.name, %error, again_in = ?delay, "cannot restart nydusd");
                 }
             }
         }
     }
 }
 
-/// Returns the directories in a directory, none if it cannot be read.
+/// Returns the names of the subdirectories; none if the directory cannot be read.
 fn directories_in(directory: &Path) -> Vec<String> {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let directories = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));

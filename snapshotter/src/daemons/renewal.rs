@@ -1,29 +1,25 @@
-//! The current pull credential of a mounted image, for a nydusd whose registry refuses the one that it has.
+//! Renews the pull credential of a mounted image.
 //!
-//! nydusd asks only after a refusal, so what the image's configuration file holds is what was refused. Another credential is
-//! looked for among those that kubelet pulled with, in the labels of later pulls of the same repository and in docker's
-//! configuration; it goes into the file, which
-//! a restarted nydusd reads, and into the answer. Once all are refused the memory of refusals ends, because a registry
-//! may believe again what it did not.
+//! nydusd sends this request only after a rejection, so the credential in the image's configuration file is the rejected one. Its
+//! replacement comes from kubelet's pull secrets, the labels of later pulls of the repository, or Docker's configuration. It is returned,
+//! and written to the file for a restarted nydusd. Once all credentials are rejected, the list of rejections is cleared, because a registry
+//! may accept one again.
 
 use nydus_registry::registry::Reference;
 use nydusd::config::Template;
 use serde_json::{Value, json};
 
 use super::{Daemons, Inner, ServeError};
-use crate::configure;
-use crate::credentials;
+use crate::auth::credentials;
+use crate::daemons::template;
 use crate::labels::{self, PullSecret};
 use crate::meta::{Instance, Record};
 use crate::repositories::name_of;
 use crate::status::SnapshotError;
 
 impl Daemons {
-    /// Returns the backend section of the image that the daemon `name` has at `mountpoint`, with a credential that was not
-    /// refused if there is one; `None` if there is no such image.
-    ///
-    /// # Errors
-    /// When records or configuration cannot be read or written.
+    /// Returns the backend section of the image that the daemon `name` has at `mountpoint`, with a credential that was not rejected if
+    /// there is one; `None` if there is no such image.
     pub async fn backend(&self, name: String, mountpoint: String) -> Result<Option<Value>, SnapshotError> {
         let inner = self.inner.clone();
         let work = tokio::task::spawn_blocking(move || inner.backend(&name, &mountpoint));
@@ -39,25 +35,25 @@ impl Inner {
         let file = self.layout.image_config(name, image);
         let failed = |error: ServeError| error.status(image);
         let mut template =
-            Template::load(&file).map_err(|error| failed(configure::ConfigureError::from(error).into()))?;
+            Template::load(&file).map_err(|error| failed(template::ConfigureError::from(error).into()))?;
         let reference = instance.image.and_then(|image| image.parse::<Reference>().ok());
         if template.backend_kind() == "registry"
             && let Some(reference) = reference
         {
-            let refused = self.refused(image, configure::credential(&template));
+            let refused = self.record_rejection(image, template::credential(&template));
             let mut pulls = self.pulls_of(&reference)?;
-            // It may be of the same pull as a label, and never of an older one.
+            // kubelet's secret is never older than those in labels.
             pulls.splice(0..0, self.settings.keychain.find(&reference));
             let found = credentials::find_other(&pulls, reference.registry(), &refused);
             let provided = || self.settings.keychain.provided(&reference).filter(|found| !refused.contains(found));
             match found.or_else(provided) {
                 Some(found) => {
-                    configure::set_credential(&mut template, &found);
-                    configure::write(&file, &template.to_json()).map_err(|error| failed(error.into()))?;
+                    template::set_credential(&mut template, &found);
+                    template::write(&file, &template.to_json()).map_err(|error| failed(error.into()))?;
                     tracing::info!(image, %reference, "rejected pull credential replaced");
                 }
                 None => {
-                    self.refusals().remove(&image);
+                    self.rejected_credentials().remove(&image);
                     tracing::warn!(
                         image, %reference,
                         "registry rejected the pull credential, and no other was found: log in again as root, or pull \
@@ -71,7 +67,7 @@ impl Inner {
 
     /// Returns the image that the daemon `name` has at `mountpoint`.
     pub(super) fn image_at(&self, name: &str, mountpoint: &str) -> Result<Option<(Instance, Record)>, SnapshotError> {
-        // A daemon of one image has it at its root.
+        // A dedicated daemon mounts its image at its root.
         let number = mountpoint.trim_matches('/');
         let number = if number.is_empty() { name.strip_prefix("image-").unwrap_or_default() } else { number };
         let Ok(image) = number.parse::<u64>() else { return Ok(None) };
@@ -79,19 +75,25 @@ impl Inner {
         Ok(instance.zip(self.meta.by_id(image)?))
     }
 
-    /// Remembers that `credential` was refused; returns all that were.
-    fn refused(&self, image: u64, credential: Option<credentials::Found>) -> Vec<credentials::Found> {
-        let mut all = self.refusals();
+    /// Records that `credential` was rejected, and returns all rejected ones.
+    fn record_rejection(
+        &self,
+        image: u64,
+        credential: Option<credentials::ResolvedCredential>,
+    ) -> Vec<credentials::ResolvedCredential> {
+        let mut all = self.rejected_credentials();
         let refused = all.entry(image).or_default();
         refused.extend(credential.filter(|found| !refused.contains(found)));
         refused.clone()
     }
 
-    fn refusals(&self) -> std::sync::MutexGuard<'_, std::collections::HashMap<u64, Vec<credentials::Found>>> {
-        self.refusals.lock().expect("no code panics while it holds this lock")
+    fn rejected_credentials(
+        &self,
+    ) -> std::sync::MutexGuard<'_, std::collections::HashMap<u64, Vec<credentials::ResolvedCredential>>> {
+        self.rejected_credentials.lock().expect("not poisoned")
     }
 
-    /// The secrets that came with pulls of the same repository, the latest first.
+    /// Returns the secrets of all pulls of the same repository, the latest first.
     pub(super) fn pulls_of(&self, reference: &Reference) -> Result<Vec<PullSecret>, SnapshotError> {
         let mut pulls = Vec::new();
         let name = name_of(reference);

@@ -1,9 +1,9 @@
-//! The sources of an image besides the repository in its labels: the other repositories that it was pulled from, and
-//! containerd's content store.
+//! The sources of an image besides the repository in its labels: the other repositories that it was pulled from, and containerd's content
+//! store.
 //!
-//! nydusd asks for them when a read fails or stalls, so they are in no configuration file, and a running container gains
-//! those that come later. Each repository gets the backend section that it would have had as the first. Its credential is a
-//! separate question, asked only if it is used.
+//! nydusd requests them when a read fails or stalls. They are in no configuration file, so a running container also gains sources that
+//! appear later. Each repository gets the backend section that it would have as the primary source. Its credential is requested separately,
+//! and only if the repository is used.
 
 use std::collections::HashMap;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -15,8 +15,8 @@ use nydusd::config::Template;
 use serde_json::{Value, json};
 
 use super::{Daemons, Inner, ServeError};
-use crate::configure::{self, ConfigureError};
-use crate::credentials::{self, Found};
+use crate::auth::credentials::{self, ResolvedCredential};
+use crate::daemons::template::{self, ConfigureError};
 use crate::labels::{self, Content, Labels, PullSecret};
 use crate::layout::Layout;
 use crate::meta::{Meta, Record, Repository};
@@ -27,20 +27,20 @@ type Result<T, E = SnapshotError> = std::result::Result<T, E>;
 
 /// The credentials that nydusd has tried, by image and repository.
 #[derive(Default)]
-pub(super) struct Offers(Mutex<HashMap<(u64, String), Vec<Found>>>);
+pub(super) struct TriedCredentials(Mutex<HashMap<(u64, String), Vec<ResolvedCredential>>>);
 
-impl Offers {
+impl TriedCredentials {
     pub(super) fn forget(&self, image: u64) {
         self.lock().retain(|(of, _), _| *of != image);
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<(u64, String), Vec<Found>>> {
-        self.0.lock().expect("no code panics while it holds this lock")
+    fn lock(&self) -> MutexGuard<'_, HashMap<(u64, String), Vec<ResolvedCredential>>> {
+        self.0.lock().expect("not poisoned")
     }
 }
 
 /// Another repository of an image.
-struct Remote {
+struct RemoteSource {
     reference: Reference,
     secret: Option<PullSecret>,
     /// The eStargz layers that it shares; `None` if it has the whole image.
@@ -59,8 +59,8 @@ impl Daemons {
         Ok(Some(self.inner.alternatives(record).await?.into()))
     }
 
-    /// Returns the backend section of one of those repositories with its first credential, or with the next if the last was
-    /// `refused`; `None` if the image has no such repository.
+    /// Returns the backend section of one of those repositories with its first credential, or with the next if the last was `refused`;
+    /// `None` if the image has no such repository.
     pub(crate) async fn credential(
         &self,
         name: String,
@@ -68,12 +68,12 @@ impl Daemons {
         repository: String,
         refused: bool,
     ) -> Result<Option<Value>> {
-        let answer = move |inner: &Inner| {
+        let lookup = move |inner: &Inner| {
             let Some((_, record)) = inner.image_at(&name, &mountpoint)? else { return Ok(None) };
             let remote = inner.remotes(&record)?.into_iter().find(|remote| name_of(&remote.reference) == repository);
-            remote.map(|remote| inner.offer(record.id, remote, refused)).transpose()
+            remote.map(|remote| inner.next_credential(record.id, remote, refused)).transpose()
         };
-        self.inner.blocking(answer).await
+        self.inner.blocking(lookup).await
     }
 }
 
@@ -87,14 +87,14 @@ impl Inner {
         self.blocking(move |inner| {
             let mut sections = Vec::new();
             let blobs = inner.meta.instance(record.id)?.and_then(|instance| instance.blobs).unwrap_or_default();
-            if let Some(Local { table, blobs }) = Local::keep(&inner.meta, &inner.layout, record.id, &blobs)?
+            if let Some(LocalBlobs { table, blobs }) = LocalBlobs::link(&inner.meta, &inner.layout, record.id, &blobs)?
                 && !blobs.is_empty()
             {
                 sections.push(json!({"type": "localfs", "config": table, "blobs": blobs}));
             }
-            for Remote { reference, blobs, .. } in inner.remotes(&record)? {
+            for RemoteSource { reference, blobs, .. } in inner.remotes(&record)? {
                 let mut template = inner.template_for(&reference);
-                configure::remove_credential(&mut template);
+                template::remove_credential(&mut template);
                 let (config, repository) = (template.backend_table(), name_of(&reference));
                 sections.push(json!({"type": "registry", "config": config, "blobs": blobs, "repository": repository}));
             }
@@ -103,8 +103,8 @@ impl Inner {
         .await
     }
 
-    /// Returns the repositories of an image, but for the one that it is mounted with.
-    fn remotes(&self, record: &Record) -> Result<Vec<Remote>> {
+    /// Returns the repositories of an image, except the one that it is mounted with.
+    fn remotes(&self, record: &Record) -> Result<Vec<RemoteSource>> {
         let mounted = self.meta.instance(record.id)?.and_then(|instance| instance.image?.parse().ok());
         let mounted = mounted.as_ref().map(name_of);
         let mut layers = vec![record.clone()];
@@ -112,7 +112,7 @@ impl Inner {
         if indexed {
             layers.extend(self.meta.ancestors(&record.parent)?.into_iter().map(|(_, layer)| layer));
         }
-        let mut remotes: Vec<Remote> = Vec::new();
+        let mut remotes: Vec<RemoteSource> = Vec::new();
         for layer in layers {
             let mut repositories = self.meta.repositories(layer.id)?;
             let labelled = labels::reference(&layer.labels);
@@ -124,7 +124,11 @@ impl Inner {
                     known.blobs.iter_mut().for_each(|known| known.extend(blobs.iter().flatten().cloned()));
                 } else if mounted.as_ref() != Some(&name) {
                     let invalid = |error| SnapshotError::Image(format!("invalid recorded repository: {error}"));
-                    remotes.push(Remote { reference: name.parse().map_err(invalid)?, secret, blobs: blobs.clone() });
+                    remotes.push(RemoteSource {
+                        reference: name.parse().map_err(invalid)?,
+                        secret,
+                        blobs: blobs.clone(),
+                    });
                 }
             }
         }
@@ -133,23 +137,23 @@ impl Inner {
 
     fn template_for(&self, repository: &Reference) -> Template {
         let mut template = self.template.clone();
-        configure::set_repository(&mut template, repository, self.settings.skip_verify);
+        template::set_repository(&mut template, repository, self.settings.skip_verify);
         template
     }
 
-    /// Picks a credential of the repository itself, in the order of a mount. Once all are refused it begins again, because a
-    /// registry may accept later what it did not.
-    fn offer(&self, image: u64, remote: Remote, refused: bool) -> Result<Value> {
-        let Remote { reference, secret, .. } = remote;
+    /// Picks a credential for the repository, in the same order as a mount. Starts over once all are rejected, because a registry may
+    /// accept one again.
+    fn next_credential(&self, image: u64, remote: RemoteSource, refused: bool) -> Result<Value> {
+        let RemoteSource { reference, secret, .. } = remote;
         let mut template = self.template_for(&reference);
         let mut pulls = Vec::from_iter(self.settings.keychain.find(&reference));
         pulls.extend(secret.into_iter().chain(self.pulls_of(&reference)?));
         let key = (image, name_of(&reference));
-        let mut tried = self.offers.lock().remove(&key).filter(|_| refused).unwrap_or_default();
-        let untried = |found: &Found| !tried.contains(found);
+        let mut tried = self.tried_credentials.lock().remove(&key).filter(|_| refused).unwrap_or_default();
+        let untried = |found: &ResolvedCredential| !tried.contains(found);
         let found = credentials::find_other(&pulls, reference.registry(), &tried)
             .or_else(|| self.settings.keychain.provided(&reference).filter(untried))
-            .or_else(|| configure::credential(&template).filter(untried));
+            .or_else(|| template::credential(&template).filter(untried));
         match found {
             Some(found) => tried.push(found),
             None if refused => {
@@ -164,31 +168,31 @@ impl Inner {
             None => {}
         }
         if let Some(found) = tried.last() {
-            configure::set_credential(&mut template, found);
+            template::set_credential(&mut template, found);
         }
-        self.offers.lock().insert(key, tried);
+        self.tried_credentials.lock().insert(key, tried);
         Ok(json!({"type": "registry", "config": template.backend_table()}))
     }
 
     async fn blocking<T: Send + 'static>(
         self: &Arc<Self>,
-        act: impl FnOnce(&Self) -> Result<T> + Send + 'static,
+        work: impl FnOnce(&Self) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let inner = self.clone();
-        tokio::task::spawn_blocking(move || act(&inner))
+        tokio::task::spawn_blocking(move || work(&inner))
             .await
             .map_err(|error| SnapshotError::Task(error.to_string()))?
     }
 }
 
 /// Whether the template needs a repository that the labels do not name, as after a load from an archive.
-pub(super) fn is_unnamed(template: &Template, labels: &Labels) -> bool {
+pub(super) fn lacks_reference(template: &Template, labels: &Labels) -> bool {
     template.backend_kind() == "registry" && labels::parse(labels).is_ok_and(|layer| layer.image.is_none())
 }
 
 /// Returns the template and labels with which such an image is mounted: from containerd's content store if that has all its
 /// `blobs`, else from the first repository that it was pulled from.
-pub(super) fn of_unnamed(
+pub(super) fn resolve_source(
     template: Template,
     meta: &Meta,
     layout: &Layout,
@@ -196,10 +200,10 @@ pub(super) fn of_unnamed(
     blobs: Option<&[String]>,
 ) -> Result<(Template, Labels), ServeError> {
     if let Some(blobs) = blobs
-        && let Some(local) = Local::keep(meta, layout, image, blobs)?
+        && let Some(local) = LocalBlobs::link(meta, layout, image, blobs)?
         && local.blobs.len() == blobs.len()
     {
-        return Ok((configure::with_local_backend(&template, local.table)?, Labels::new()));
+        return Ok((template::with_local_backend(&template, local.table)?, Labels::new()));
     }
     let Repository { name, secret } =
         meta.repositories(image)?.into_iter().next().ok_or(ConfigureError::NoReference)?;
@@ -211,16 +215,16 @@ pub(super) fn of_unnamed(
 }
 
 /// The blobs of an image that are on this node.
-struct Local {
+struct LocalBlobs {
     /// The table of a `localfs` backend.
     table: Value,
     blobs: Vec<String>,
 }
 
-impl Local {
-    /// Finds `blobs` in containerd's content store, if its place is known, and links them into the image's snapshot:
-    /// containerd deletes them with the image's name, also under a running container.
-    fn keep(meta: &Meta, layout: &Layout, image: u64, blobs: &[String]) -> Result<Option<Self>> {
+impl LocalBlobs {
+    /// Finds `blobs` in containerd's content store, if its location is known, and hard-links them into the image's snapshot: containerd
+    /// deletes them with the image's name, even under a running container.
+    fn link(meta: &Meta, layout: &Layout, image: u64, blobs: &[String]) -> Result<Option<Self>> {
         let Some(store) = meta.containerd()?.and_then(|location| location.blobs) else { return Ok(None) };
         let links = layout.snapshot(image).join("blobs");
         let mut found = Vec::new();

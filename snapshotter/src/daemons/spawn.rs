@@ -1,4 +1,4 @@
-//! Starting and stopping one nydusd.
+//! Starts and stops one nydusd.
 
 use std::fs;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
@@ -16,26 +16,25 @@ use nydusd::backend_source::BACKEND_SOURCE;
 use nydusd::{activation, failover};
 use tokio::process::Command;
 
-use super::{Daemon, Inner, Process, Recovery, ServeError, Serves, successor};
-use crate::bootstrap;
+use super::{Daemon, Inner, Process, Recovery, Scope, ServeError, successor};
+use crate::daemons::bootstrap;
+use crate::mountinfo::is_mounted;
 
-/// How long a daemon may take until it serves.
-const START_LIMIT: Duration = Duration::from_secs(10);
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often it is asked meanwhile.
-const ASK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How long a daemon may take to end when told to.
-const STOP_LIMIT: Duration = Duration::from_secs(5);
+/// How long a daemon may take to exit after SIGTERM.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Inner {
-    /// Starts a daemon whose process is gone, removing what its predecessor left. The caller has the daemon's turn.
+    /// Starts a daemon whose process is gone, and removes its stale mount and socket. The caller holds its `op_lock`.
     pub(super) async fn start(self: &Arc<Self>, daemon: &Arc<Daemon>) -> Result<(), ServeError> {
-        if self.succeeded(daemon).await {
+        if self.adopt_successor(daemon).await {
             self.watch(daemon);
             return Ok(());
         }
-        self.name_the_lost(daemon);
+        self.log_lost_containers(daemon);
         {
             let mut state = daemon.lock();
             state.process = None;
@@ -45,7 +44,7 @@ impl Inner {
         let log = self.layout.daemon_log(&daemon.name);
         private_directory(&daemon.mountpoint)?;
         for file in [&log, &daemon.socket] {
-            private_directory(file.parent().expect("a file of ours has a directory"))?;
+            private_directory(file.parent().expect("the path has a parent"))?;
         }
         private_directory(&self.settings.work_dir)?;
         let output =
@@ -54,8 +53,8 @@ impl Inner {
 
         let program = self.program();
         let mut command = Command::new(&program);
-        // At shutdown systemd spares processes whose names begin so: nydusd ends once the containers that read through it have ended, and its
-        // mount is gone.
+        // At shutdown systemd spares processes whose name starts with `@`. nydusd exits once the containers that read through it have
+        // exited and its mount is gone.
         let mut name = std::ffi::OsString::from("@");
         name.push(&program);
         command.arg0(name).arg("fuse");
@@ -67,7 +66,7 @@ impl Inner {
         if self.settings.log_rotation > 0 {
             command.arg("--log-rotation-size").arg(self.settings.log_rotation.to_string());
         }
-        if let Serves::One(image) = daemon.serves {
+        if let Scope::One(image) = daemon.serves {
             let found = bootstrap::find(&self.layout.upper(image))?;
             command.arg("--bootstrap").arg(found.path);
             command.arg("--config").arg(self.layout.image_config(&daemon.name, image));
@@ -81,14 +80,14 @@ impl Inner {
             Recovery::Restart => command.env(failover::VARIABLE, failover::ON),
             Recovery::None => command.env_remove(failover::VARIABLE),
         };
-        // A group of its own: a terminal's interrupt is for us, and containers must outlive us.
+        // A separate process group: Ctrl-C must stop only the snapshotter, because containers outlive it.
         command.stdin(Stdio::null()).stdout(output).stderr(errors).process_group(0);
         let failed = |why: String| ServeError::Start { program: program.clone(), why };
         let mut child = command.spawn().map_err(|error| failed(error.to_string()))?;
         let pid =
             child.id().and_then(|pid| i32::try_from(pid).ok()).ok_or_else(|| failed("it exited immediately".into()))?;
 
-        let begun = tokio::time::Instant::now();
+        let started = tokio::time::Instant::now();
         let client = daemon.client().with_timeout(Duration::from_secs(1));
         loop {
             if let Ok(Some(status)) = child.try_wait() {
@@ -96,18 +95,18 @@ impl Inner {
             }
             match client.info().await {
                 Ok(info) if info.state == DaemonState::Running => break,
-                _ if begun.elapsed() < START_LIMIT => tokio::time::sleep(ASK_EVERY).await,
+                _ if started.elapsed() < START_TIMEOUT => tokio::time::sleep(POLL_INTERVAL).await,
                 _ => {
-                    successor::let_go(daemon).await;
+                    successor::stop_holder(daemon).await;
                     let ended = child.kill().await;
                     tracing::debug!(?ended, pid, "killing nydusd, which did not become ready");
-                    return Err(failed(format!("not ready after {} s; {}", START_LIMIT.as_secs(), last_line(&log))));
+                    return Err(failed(format!("not ready after {} s; {}", START_TIMEOUT.as_secs(), last_line(&log))));
                 }
             }
         }
         daemon.lock().process = Process::find(pid);
         tracing::info!(daemon = daemon.name, pid, "nydusd started");
-        // Somebody must wait for it, or it stays a zombie.
+        // Reaps the child, which would otherwise stay a zombie.
         tokio::spawn(async move {
             let ended = child.wait().await;
             tracing::debug!(pid, ?ended, "nydusd stopped");
@@ -117,7 +116,7 @@ impl Inner {
     }
 }
 
-/// Ends a daemon that nobody needs any more, with its mount. The caller has the daemon's turn.
+/// Stops an unused daemon and removes its mount. The caller holds its `op_lock`.
 pub(super) async fn stop(daemon: &Daemon) {
     let process = {
         let mut state = daemon.lock();
@@ -125,30 +124,30 @@ pub(super) async fn stop(daemon: &Daemon) {
         state.process.take()
     };
     if let Some(process) = process.filter(Process::alive) {
-        // Else the signal would be a pause if a container is left.
-        successor::ask(daemon, failover::HolderClient::close).await;
+        // With a holder, SIGTERM only pauses the service if a container is left.
+        successor::query_holder(daemon, failover::HolderClient::close).await;
         let error = kill(Pid::from_raw(process.pid()), Signal::SIGTERM).err().map(tracing::field::display);
         tracing::info!(daemon = daemon.name, pid = process.pid(), error, "stopping nydusd");
-        let begun = tokio::time::Instant::now();
-        while process.alive() && begun.elapsed() < STOP_LIMIT {
-            tokio::time::sleep(ASK_EVERY).await;
+        let started = tokio::time::Instant::now();
+        while process.alive() && started.elapsed() < STOP_TIMEOUT {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         if process.alive() {
-            successor::let_go(daemon).await;
+            successor::stop_holder(daemon).await;
             let killed = kill(Pid::from_raw(process.pid()), Signal::SIGKILL);
             tracing::warn!(daemon = daemon.name, ?killed, "nydusd did not stop in time and was killed");
         }
     }
-    // One that died just now may have a successor.
-    successor::let_go(daemon).await;
+    // A daemon that has just died may have a successor.
+    successor::stop_holder(daemon).await;
     if let Err(error) = clear(daemon) {
         tracing::warn!(daemon = daemon.name, %error, "cannot clean up after stopped nydusd");
     }
 }
 
-/// Removes the mount and the socket of a daemon that is dead and has no successor. Containers keep what they have open, which fails from now on.
+/// Removes the mount and socket of a dead daemon without a successor. Files that containers have open return errors from then on.
 pub(super) fn clear(daemon: &Daemon) -> Result<(), ServeError> {
-    // A mount may lie on a mount, after a start that was killed halfway.
+    // Mounts may be stacked after an interrupted start.
     while is_mounted(&daemon.mountpoint).map_err(ServeError::io("reading the mounts for", &daemon.mountpoint))? {
         umount2(&daemon.mountpoint, MntFlags::MNT_DETACH)
             .map_err(|error| ServeError::io("unmounting", &daemon.mountpoint)(error.into()))?;
@@ -160,39 +159,11 @@ pub(super) fn clear(daemon: &Daemon) -> Result<(), ServeError> {
     }
 }
 
-/// Whether something is mounted exactly there. A dead FUSE mount cannot be asked by `stat`, so the table is read.
-pub(crate) fn is_mounted(path: &Path) -> io::Result<bool> {
-    let mounts = fs::read_to_string("/proc/self/mountinfo")?;
-    let path = path.to_string_lossy();
-    Ok(mounts.lines().filter_map(|line| line.split(' ').nth(4)).any(|mounted| unescape(mounted) == path))
-}
-
-/// Undoes the octal escapes of the mount table.
-fn unescape(text: &str) -> String {
-    let mut plain = Vec::with_capacity(text.len());
-    let mut bytes = text.as_bytes();
-    while let Some((&byte, rest)) = bytes.split_first() {
-        bytes = rest;
-        let code = (byte == b'\\').then(|| rest.get(..3)).flatten();
-        match code
-            .and_then(|digits| std::str::from_utf8(digits).ok())
-            .and_then(|digits| u8::from_str_radix(digits, 8).ok())
-        {
-            Some(code) => {
-                plain.push(code);
-                bytes = &rest[3..];
-            }
-            None => plain.push(byte),
-        }
-    }
-    String::from_utf8_lossy(&plain).into_owned()
-}
-
 fn private_directory(path: &Path) -> Result<(), ServeError> {
     private::create_dir(path).map_err(ServeError::io("creating", path))
 }
 
-/// What a log ends with, to go into an error.
+/// Describes the last line of a log, for an error message.
 fn last_line(log: &Path) -> String {
     const TAIL: u64 = 2048;
     let mut end = Vec::new();
@@ -207,18 +178,5 @@ fn last_line(log: &Path) -> String {
     match end.lines().rev().find(|line| !line.trim().is_empty()) {
         Some(line) => format!("its log {} ends with: {}", log.display(), line.trim()),
         None => format!("its log {} is empty", log.display()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_mount_table_is_read_with_its_escapes() {
-        assert_eq!(unescape(r"/a\040b\134c"), r"/a b\c");
-        assert_eq!(unescape(r"/a\9"), r"/a\9");
-        assert!(is_mounted(Path::new("/proc")).expect("readable"));
-        assert!(!is_mounted(Path::new("/proc/self")).expect("readable"));
     }
 }

@@ -1,7 +1,7 @@
-//! The file of the records, opened anew after its disk failed.
+//! The database file, which is reopened after an I/O error.
 //!
-//! After an error of the disk the library refuses everything until the file is opened again. A disk that was full for a minute
-//! must not need a restart, so the next call opens the file again: what was committed is there, what was under way is not.
+//! After an I/O error redb rejects all operations until the file is reopened. A disk that was briefly full must not require a restart, so
+//! the next call reopens it. Committed transactions survive, and unfinished ones are lost.
 
 use std::path::{Path, PathBuf};
 use std::sync::{PoisonError, RwLock};
@@ -12,79 +12,77 @@ use redb::{ReadTransaction, ReadableDatabase, WriteTransaction};
 
 use crate::status::SnapshotError;
 
-/// How long another process may hold the records before we give up: it may be on its way out.
-const WAIT_FOR_RECORDS: Duration = Duration::from_secs(4);
+/// How long to wait for another process, which may be exiting, to close the database.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(4);
 
 type Result<T> = std::result::Result<T, SnapshotError>;
 
-/// The records' file.
 #[derive(Debug)]
 pub(super) struct Database {
     path: PathBuf,
-    /// Absent after a failure.
+    /// `None` after an I/O error.
     open: RwLock<Option<redb::Database>>,
 }
 
 impl Database {
-    /// Opens or creates the file.
     pub(super) fn open(path: &Path) -> Result<Self> {
         Ok(Self { path: path.to_path_buf(), open: RwLock::new(Some(open(path)?)) })
     }
 
-    /// Looks at one moment of the records.
-    pub(super) fn read<T>(&self, act: impl FnOnce(&ReadTransaction) -> Result<T>) -> Result<T> {
-        self.with(|db| act(&db.begin_read()?))
+    /// Runs `work` in a read transaction.
+    pub(super) fn read<T>(&self, work: impl FnOnce(&ReadTransaction) -> Result<T>) -> Result<T> {
+        self.with(|db| work(&db.begin_read()?))
     }
 
-    /// Changes the records; without an answer from `act` nothing is changed.
-    pub(super) fn write<T>(&self, act: impl FnOnce(&WriteTransaction) -> Result<T>) -> Result<T> {
+    /// Runs `work` in a write transaction, and commits if it succeeds.
+    pub(super) fn write<T>(&self, work: impl FnOnce(&WriteTransaction) -> Result<T>) -> Result<T> {
         self.with(|db| {
             let txn = db.begin_write()?;
-            // Without a commit the transaction is undone when dropped.
-            let answer = act(&txn)?;
+            // Dropping the transaction rolls it back.
+            let result = work(&txn)?;
             txn.commit()?;
-            Ok(answer)
+            Ok(result)
         })
     }
 
-    fn with<T>(&self, act: impl FnOnce(&redb::Database) -> Result<T>) -> Result<T> {
-        let mut held = self.open.read().unwrap_or_else(PoisonError::into_inner);
-        if held.is_none() {
-            drop(held);
+    fn with<T>(&self, work: impl FnOnce(&redb::Database) -> Result<T>) -> Result<T> {
+        let mut guard = self.open.read().unwrap_or_else(PoisonError::into_inner);
+        if guard.is_none() {
+            drop(guard);
             let mut closed = self.open.write().unwrap_or_else(PoisonError::into_inner);
             if closed.is_none() {
                 *closed = Some(open(&self.path)?);
                 tracing::info!(path = %self.path.display(), "snapshot database reopened");
             }
             drop(closed);
-            held = self.open.read().unwrap_or_else(PoisonError::into_inner);
+            guard = self.open.read().unwrap_or_else(PoisonError::into_inner);
         }
-        let Some(db) = held.as_ref() else {
+        let Some(db) = guard.as_ref() else {
             return Err(SnapshotError::Unavailable(
                 "repeated I/O errors on the snapshot database: check its disk".to_owned(),
             ));
         };
-        let answer = act(db);
-        let failed = matches!(&answer, Err(SnapshotError::Records(error))
+        let result = work(db);
+        let failed = matches!(&result, Err(SnapshotError::Records(error))
             if matches!(**error, redb::Error::Io(_) | redb::Error::PreviousIo | redb::Error::LockPoisoned(_)));
-        drop(held);
+        drop(guard);
         if failed {
             *self.open.write().unwrap_or_else(PoisonError::into_inner) = None;
         }
-        answer
+        result
     }
 }
 
 fn open(path: &Path) -> Result<redb::Database> {
-    let begun = Instant::now();
-    // Labels in it hold pull secrets.
+    let started = Instant::now();
+    // The labels in it contain pull secrets.
     private::tighten(path);
     let created = private::options().write(true).create(true).truncate(false).open(path);
     drop(created.map_err(SnapshotError::io("opening", path))?);
     loop {
         match redb::Database::create(path) {
             Ok(db) => return Ok(db),
-            Err(redb::DatabaseError::DatabaseAlreadyOpen) if begun.elapsed() < WAIT_FOR_RECORDS => {
+            Err(redb::DatabaseError::DatabaseAlreadyOpen) if started.elapsed() < OPEN_TIMEOUT => {
                 std::thread::sleep(Duration::from_millis(100));
             }
             Err(redb::DatabaseError::DatabaseAlreadyOpen) => {

@@ -11,7 +11,7 @@ fn open() -> (tempfile::TempDir, Meta) {
     (dir, meta)
 }
 
-/// What somebody may ask, over a handful of names so that they meet.
+/// An operation on the database. Names come from a small set, so that they collide.
 #[derive(Debug, Clone)]
 enum Call {
     Create { key: u8, parent: Option<u8>, view: bool, fails: bool },
@@ -37,7 +37,7 @@ fn calls() -> impl Strategy<Value = Vec<Call>> {
     prop::collection::vec(call, 0..40)
 }
 
-/// The same rules on a map.
+/// The reference model.
 #[derive(Debug, Default)]
 struct Model {
     rows: BTreeMap<String, (Kind, String, Labels)>,
@@ -102,7 +102,7 @@ impl Model {
         let fits = |row: &(Kind, String, Labels)| {
             row.0 == Kind::Committed && row.1 == parent && row.2.get(labels::TARGET).map(String::as_str) == Some(target)
         };
-        // Whatever it is called, there must be exactly one afterwards; its name is not the model's business.
+        // Exactly one such layer exists afterwards; the model does not predict its name.
         self.rows = without;
         if !self.rows.values().any(fits) {
             let free = !self.rows.contains_key(target);
@@ -129,11 +129,11 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn the_records_behave_as_a_map_would(calls in calls()) {
+    fn database_matches_model(calls in calls()) {
         let (dir, mut meta) = open();
         let mut model = Model::default();
         for call in calls {
-            let (got, want) = match call {
+            let (got, expected) = match call {
                 Call::Create { key, parent, view, fails } => {
                     let kind = if view { Kind::View } else { Kind::Active };
                     let (key, parent) = (name(key), parent.map(name).unwrap_or_default());
@@ -149,17 +149,17 @@ proptest! {
                 Call::Update { key, value } => {
                     let wanted: Labels = [("v".to_owned(), value.to_string())].into();
                     let got = outcome(meta.update(&name(key), &wanted, &["labels.v".to_owned()]));
-                    let want = match model.rows.get_mut(&name(key)) {
+                    let expected = match model.rows.get_mut(&name(key)) {
                         Some((.., labels)) => {
                             labels.extend(wanted);
                             Ok(())
                         }
                         None => Err(Code::NotFound),
                     };
-                    (got, want)
+                    (got, expected)
                 }
                 Call::Supply { target, leftover, parent } => {
-                    // A fixed name that is taken by a stranger twice is refused; a map has room for any name.
+                    // Targets have separate names: the database fails if both candidate names are taken, and the model would not.
                     let (target, leftover) = (format!("t{target}"), name(leftover));
                     let parent = parent.map(name).filter(|parent| *parent != leftover).unwrap_or_default();
                     let got = outcome(meta.supply(&target, &leftover, &parent, &labelled(&target), |_| Ok(())));
@@ -171,7 +171,7 @@ proptest! {
                     (Ok(()), Ok(()))
                 }
             };
-            prop_assert_eq!(got, want);
+            prop_assert_eq!(got, expected);
             let mut rows: Vec<_> = meta.list().expect("listed").into_iter().map(|(_, r)| (r.kind, r.parent, r.labels)).collect();
             let mut wanted: Vec<_> = model.rows.values().cloned().collect();
             rows.sort_by(|a, b| format!("{a:?}").cmp(&format!("{b:?}")));
@@ -190,7 +190,7 @@ proptest! {
 }
 
 #[test]
-fn a_record_that_was_never_made_leaves_nothing() {
+fn failed_create_leaves_no_record() {
     let (_dir, meta) = open();
     let failed = meta.create("k", "", Kind::Active, &Labels::new(), |_| Err(SnapshotError::Unavailable("no".into())));
     assert!(matches!(failed, Err(SnapshotError::Unavailable(_))));
@@ -200,7 +200,7 @@ fn a_record_that_was_never_made_leaves_nothing() {
 }
 
 #[test]
-fn the_time_of_a_change_moves_even_if_the_clock_does_not() {
+fn update_time_always_increases() {
     let (_dir, meta) = open();
     let mut last = meta.create("k", "", Kind::Active, &Labels::new(), |_| Ok(())).expect("created").updated;
     for _ in 0..20 {
@@ -211,7 +211,7 @@ fn the_time_of_a_change_moves_even_if_the_clock_does_not() {
 }
 
 #[test]
-fn an_image_without_its_snapshot_is_not_recorded_and_a_forgotten_one_leaves_garbage() {
+fn instance_needs_snapshot_and_leaves_garbage() {
     let (_dir, meta) = open();
     let record = meta.create("k", "", Kind::Active, &Labels::new(), |_| Ok(())).expect("created");
     let mut instance = Instance {
@@ -239,14 +239,14 @@ fn an_image_without_its_snapshot_is_not_recorded_and_a_forgotten_one_leaves_garb
 }
 
 #[test]
-fn two_processes_cannot_have_the_records() {
+fn second_open_is_rejected() {
     let (dir, _meta) = open();
     let error = Meta::open(&dir.path().join("m.redb")).expect_err("taken");
     assert!(error.to_string().contains("another snapshotter"), "{error}");
 }
 
 #[test]
-fn the_mark_of_an_indexed_layer_is_ours_alone() {
+fn update_cannot_change_stargz_label() {
     let (_dir, meta) = open();
     let marked: Labels = [(labels::STARGZ_LAYER.to_owned(), "true".to_owned())].into();
     meta.supply("sha256:a", "k", "", &marked, |_| Ok(())).expect("supplied");

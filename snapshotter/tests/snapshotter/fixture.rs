@@ -1,4 +1,4 @@
-//! The real program on a real socket, in a directory of its own.
+//! Runs the snapshotter's executable on a real socket in a temporary directory.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -15,21 +15,22 @@ use containerd_snapshots::api::types::Mount;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use nydus_test_support::needs::{self, Need};
 use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Code, Status};
 
-/// What every test starts from: the program runs and serves.
-pub(crate) struct Bed {
+/// A snapshotter process and its client.
+pub(crate) struct Fixture {
     pub(crate) dir: tempfile::TempDir,
     pub(crate) client: SnapshotsClient<Channel>,
     child: Option<Child>,
     nydusd: PathBuf,
     flags: Vec<String>,
-    /// Further variables for the program.
+    /// Additional environment variables for the snapshotter.
     pub(crate) environment: Vec<(String, String)>,
 }
 
-/// A template that finds blobs in a directory.
+/// Returns a template that reads blobs from a directory.
 pub(crate) fn localfs_template(blobs: &Path) -> String {
     format!(
         r#"{{"device":{{"backend":{{"type":"localfs","config":{{"dir":"{}"}}}},"cache":{{"type":"blobcache","config":{{}}}}}},"mode":"direct","digest_validate":false,"enable_xattr":true}}"#,
@@ -41,19 +42,28 @@ pub(crate) fn labels(pairs: &[(&str, &str)]) -> HashMap<String, String> {
     pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
 }
 
-impl Bed {
-    /// For images without nydusd.
+pub(crate) fn none() -> HashMap<String, String> {
+    HashMap::new()
+}
+
+/// Returns a Prepare request without labels.
+pub(crate) fn request(key: &str, parent: &str) -> PrepareSnapshotRequest {
+    PrepareSnapshotRequest { key: key.into(), parent: parent.into(), ..Default::default() }
+}
+
+impl Fixture {
+    /// Starts a snapshotter without a working nydusd.
     pub(crate) async fn plain() -> Self {
         Self::new(Path::new("/bin/true"), &localfs_template(Path::new("/nonexistent")), &[]).await
     }
 
     pub(crate) async fn new(nydusd: &Path, template: &str, flags: &[&str]) -> Self {
-        let mut bed = Self::unstarted(nydusd, template, flags);
-        bed.start().await;
-        bed
+        let mut fixture = Self::unstarted(nydusd, template, flags);
+        fixture.start().await;
+        fixture
     }
 
-    /// Everything but the program itself, so that its root can be something special.
+    /// Prepares everything but the process, so that a test can set up the root first.
     pub(crate) fn unstarted(nydusd: &Path, template: &str, flags: &[&str]) -> Self {
         let dir = tempfile::Builder::new().prefix("snap-").tempdir().expect("a directory");
         std::fs::write(dir.path().join("template.json"), template).expect("written");
@@ -67,19 +77,19 @@ impl Bed {
         self.dir.path().join("r")
     }
 
-    /// Gives the program a configuration file with these tables. To be called once.
+    /// Adds a configuration file with these tables. Call it at most once.
     pub(crate) fn configure(&mut self, tables: &str) {
         let path = self.dir.path().join("config.toml");
         std::fs::write(&path, format!("version = 1\n{tables}\n")).expect("written");
         self.flags.extend(["--config".to_owned(), path.display().to_string()]);
     }
 
-    /// Has the next start use another nydusd.
+    /// Sets the nydusd for the next start.
     pub(crate) fn use_nydusd(&mut self, nydusd: &Path) {
         self.nydusd = nydusd.to_path_buf();
     }
 
-    /// Starts the program and waits until it serves.
+    /// Starts the snapshotter and waits until it serves.
     pub(crate) async fn start(&mut self) {
         assert!(self.child.is_none(), "it runs already");
         let log =
@@ -88,23 +98,22 @@ impl Bed {
         command.arg("--root").arg(self.root()).arg("--address").arg(self.dir.path().join("s.sock"));
         command.arg("--nydusd-config").arg(self.dir.path().join("template.json")).arg("--nydusd").arg(&self.nydusd);
         command.args(["--log-to-stdout", "--log-level", "debug"]).args(&self.flags);
-        // Whoever runs the tests may have accounts of their own.
+        // Isolates the test from the user's own credentials.
         command.env("DOCKER_CONFIG", self.dir.path().join("docker")).envs(self.environment.iter().cloned());
         command.stdin(Stdio::null()).stdout(log.try_clone().expect("cloned")).stderr(log);
         self.child = Some(command.spawn().expect("the program was built for this test"));
-        let begun = Instant::now();
-        // A new client each time: an old connection may be waiting before it tries again.
+        let started = Instant::now();
+        // A new client each time, because an old connection may be in backoff.
         self.client = connect(&self.dir.path().join("s.sock"));
         while self.list(&[]).await.is_err() {
-            let ended = self.child.as_mut().expect("just started").try_wait().expect("it is ours");
+            let ended = self.child.as_mut().expect("just started").try_wait().expect("a child process");
             assert!(ended.is_none(), "it ended with {ended:?}:\n{}", self.log());
-            assert!(begun.elapsed() < Duration::from_secs(120), "it does not serve:\n{}", self.log());
+            assert!(started.elapsed() < Duration::from_secs(120), "it does not serve:\n{}", self.log());
             tokio::time::sleep(Duration::from_millis(20)).await;
             self.client = connect(&self.dir.path().join("s.sock"));
         }
     }
 
-    /// Forgets the connection.
     pub(crate) fn reconnect(&mut self) {
         self.client = connect(&self.dir.path().join("s.sock"));
     }
@@ -117,19 +126,19 @@ impl Bed {
         i32::try_from(self.child.as_ref().expect("it runs").id()).expect("small")
     }
 
-    /// Ends the program without a chance to tidy up.
+    /// Sends SIGKILL.
     pub(crate) fn kill(&mut self) {
         let mut child = self.child.take().expect("it runs");
-        child.kill().expect("it is ours");
-        child.wait().expect("it is ours");
+        child.kill().expect("a child process");
+        child.wait().expect("a child process");
     }
 
-    /// Ends the program as a service manager does. Our connection must go on meanwhile, to hear that it is closed.
+    /// Sends SIGTERM. The wait is async, because the client's connection must run to complete the shutdown.
     pub(crate) async fn stop(&mut self) {
         let mut child = self.child.take().expect("it runs");
         signal(i32::try_from(child.id()).expect("small"), Signal::SIGTERM);
         let status = loop {
-            if let Some(status) = child.try_wait().expect("it is ours") {
+            if let Some(status) = child.try_wait().expect("a child process") {
                 break status;
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -143,18 +152,12 @@ impl Bed {
         parent: &str,
         labels: HashMap<String, String>,
     ) -> Result<Vec<Mount>, Status> {
-        let request =
-            PrepareSnapshotRequest { snapshotter: String::new(), key: key.into(), parent: parent.into(), labels };
+        let request = PrepareSnapshotRequest { labels, ..request(key, parent) };
         Ok(self.client.prepare(request).await?.into_inner().mounts)
     }
 
     pub(crate) async fn view(&mut self, key: &str, parent: &str) -> Result<Vec<Mount>, Status> {
-        let request = ViewSnapshotRequest {
-            snapshotter: String::new(),
-            key: key.into(),
-            parent: parent.into(),
-            labels: HashMap::new(),
-        };
+        let request = ViewSnapshotRequest { key: key.into(), parent: parent.into(), ..Default::default() };
         Ok(self.client.view(request).await?.into_inner().mounts)
     }
 
@@ -179,7 +182,7 @@ impl Bed {
 
     pub(crate) async fn stat(&mut self, key: &str) -> Result<Info, Status> {
         let answer = self.client.stat(StatSnapshotRequest { snapshotter: String::new(), key: key.into() }).await?;
-        Ok(answer.into_inner().info.expect("an answer holds what was asked for"))
+        Ok(answer.into_inner().info.expect("the response has the info"))
     }
 
     pub(crate) async fn update(&mut self, info: Info, fields: &[&str]) -> Result<Info, Status> {
@@ -189,7 +192,7 @@ impl Bed {
         mask.paths = paths;
         request.update_mask = Some(mask);
         let answer = self.client.update(request).await?;
-        Ok(answer.into_inner().info.expect("an answer holds what was asked for"))
+        Ok(answer.into_inner().info.expect("the response has the info"))
     }
 
     pub(crate) async fn usage(&mut self, key: &str) -> Result<UsageResponse, Status> {
@@ -211,7 +214,7 @@ impl Bed {
         Ok(all)
     }
 
-    /// Numbers of the snapshot directories on disk.
+    /// Returns the names of the snapshot directories.
     pub(crate) fn directories(&self) -> Vec<String> {
         let entries = std::fs::read_dir(self.root().join("snapshots")).expect("it is there");
         let mut names: Vec<String> =
@@ -220,7 +223,7 @@ impl Bed {
         names
     }
 
-    /// Processes that would start another nydusd for this root.
+    /// Returns the holder processes of this root.
     pub(crate) fn holders(&self) -> Vec<i32> {
         let root = self.root().to_string_lossy().into_owned();
         let processes = std::fs::read_dir("/proc").expect("mounted").flatten();
@@ -231,20 +234,20 @@ impl Bed {
         holders.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
     }
 
-    /// Processes of nydusd that serve this root.
+    /// Returns the nydusd processes of this root.
     pub(crate) fn nydusds(&self) -> Vec<i32> {
         let root = self.dir.path().to_string_lossy().into_owned();
         crate::procfs::find(|words| words.contains(&"--apisock") && words.iter().any(|word| word.contains(&root)))
     }
 }
 
-impl Drop for Bed {
+impl Drop for Fixture {
     fn drop(&mut self) {
         if let Some(mut child) = self.child.take() {
             let _ = child.kill();
             let _ = child.wait();
         }
-        // One that dies alone gets a successor, and one that loses its holder another holder.
+        // Stop nydusd first, because it and its holder restart each other.
         let daemons = self.nydusds();
         daemons.iter().for_each(|pid| signal(*pid, Signal::SIGSTOP));
         for pid in self.holders().into_iter().chain(daemons) {
@@ -257,6 +260,7 @@ impl Drop for Bed {
                 let _ = umount2(path, MntFlags::MNT_DETACH);
             }
         }
+        #[expect(clippy::print_stdout, reason = "the test runner shows the logs of a failed test")]
         if std::thread::panicking() {
             println!("the program's log:\n{}", self.log());
             let logs = self.root().join("logs");
@@ -268,7 +272,7 @@ impl Drop for Bed {
     }
 }
 
-/// Connects when it is first used.
+/// Connects at the first call.
 fn connect(socket: &Path) -> SnapshotsClient<Channel> {
     let socket = socket.to_path_buf();
     let channel = Endpoint::from_static("http://socket")
@@ -284,7 +288,7 @@ pub(crate) fn code<T: std::fmt::Debug>(answer: Result<T, Status>) -> Code {
     answer.expect_err("it must fail").code()
 }
 
-/// Something mounted for as long as this lives.
+/// A mount that is detached on drop.
 pub(crate) struct Mounted(pub(crate) tempfile::TempDir);
 
 impl Mounted {
@@ -299,7 +303,7 @@ impl Drop for Mounted {
     }
 }
 
-/// Mounts what a call answered, as containerd does.
+/// Mounts the result of a call, as containerd does.
 pub(crate) fn mounted(mounts: &[Mount]) -> Mounted {
     let [one] = mounts else { panic!("one mount is expected: {mounts:?}") };
     let at = Mounted(tempfile::Builder::new().prefix("snap-mnt-").tempdir().expect("a directory"));
@@ -317,30 +321,13 @@ pub(crate) fn mounted(mounts: &[Mount]) -> Mounted {
     at
 }
 
-/// Whether this test can run; prints why not.
-pub(crate) fn may_mount() -> bool {
-    let root = nix::unistd::geteuid().is_root();
-    if !root {
-        println!("skipped: mounting needs root");
-    }
-    root
-}
-
-/// A nydusd to test with: `NYDUSD`, or the one built beside us; prints why there is none.
+/// Returns `NYDUSD` or the nydusd next to the snapshotter, or skips the test if it cannot mount images.
 pub(crate) fn nydusd() -> Option<PathBuf> {
     let named = std::env::var_os("NYDUSD").map(PathBuf::from);
     let beside = Path::new(env!("CARGO_BIN_EXE_containerd-nydus-grpc")).with_file_name("nydusd");
     let found = named.into_iter().chain([beside]).find(|path| path.exists());
     if found.is_none() {
-        println!("skipped: there is no nydusd beside the tests (cargo build -p nydusd), and NYDUSD names none");
+        needs::skip("nydusd next to the snapshotter (cargo build --workspace), or in NYDUSD");
     }
-    found.filter(|_| may_mount() && fuse())
-}
-
-fn fuse() -> bool {
-    let there = Path::new("/dev/fuse").exists();
-    if !there {
-        println!("skipped: there is no /dev/fuse");
-    }
-    there
+    found.filter(|_| needs::met(&[Need::Root, Need::Fuse]))
 }

@@ -1,12 +1,12 @@
-//! eStargz layers, read lazily where they lie in the registry.
+//! Indexes eStargz layers for lazy loading.
 //!
-//! Such a layer ends in a table of contents of its own. When containerd prepares one, footer and table are read with two or
-//! three requests, by the way that nydusd will read the chunks, and `nydus-image` makes a bootstrap of the table and the
-//! bootstrap of the layers below. That is a process of its own: a table is a stranger, and what it costs ends with the
-//! process. Every layer's bootstrap is that of the image up to it, so the uppermost is all that nydusd needs.
+//! An eStargz layer ends in a table of contents (TOC). When containerd prepares the layer, footer and TOC are read with two or three
+//! requests, through the backend that nydusd will use. `nydus-image` then builds a bootstrap from the TOC and the bootstrap of the layers
+//! below. It runs as a separate process, because the TOC is untrusted and the resources that it takes end with the process. Each bootstrap
+//! describes the image up to its layer, so nydusd needs only the topmost.
 //!
-//! Only tables are believed that the layer's annotation in the manifest names by their digest; the table names the digests of
-//! all chunks. A layer that cannot be served is unpacked like any other, and one line says why.
+//! A TOC must match the digest in the layer's manifest annotation, and has the digests of all chunks. A layer that cannot be indexed is
+//! unpacked as usual, with one log line for the reason.
 
 use std::fs;
 use std::io;
@@ -19,76 +19,76 @@ use nydus_rafs::estargz::{self, EstargzError, FOOTER_SIZE};
 use nydus_registry::{Route, RouteOptions, SourceError, Urgency};
 use nydusd::config::{ConfigError, Template};
 
-use crate::configure::{self, ConfigureError};
-use crate::keychain::Keychain;
-use crate::labels::{Labels, Table};
+use crate::auth::keychain::Keychain;
+use crate::daemons::template::{self, ConfigureError};
+use crate::labels::{Labels, Toc};
 
-/// How long a layer may take until it is unpacked instead: a call of containerd waits.
-const LIMIT: Duration = Duration::from_secs(10);
-/// How long one request may take of that.
-const READ_LIMIT: Duration = Duration::from_secs(6);
-/// What is read with the footer, in the hope that the table is in it.
-const TAIL: u64 = 256 << 10;
+/// The limit for one layer, during which containerd's call waits. After it, the layer is unpacked.
+const INDEX_TIMEOUT: Duration = Duration::from_secs(10);
+/// The limit for one request.
+const READ_TIMEOUT: Duration = Duration::from_secs(6);
+/// Bytes read from the end of a layer: the footer and, if it is small enough, the TOC.
+const TAIL_SIZE: u64 = 256 << 10;
 
-/// Why a layer is unpacked instead.
+/// A layer cannot be indexed, and is unpacked instead.
 #[derive(Debug, thiserror::Error)]
 pub enum IndexError {
-    /// Nobody can make bootstraps.
+    /// `nydus-image` was not found.
     #[error("nydus-image not found next to the snapshotter or on PATH: set --nydus-image")]
     NoBuilder,
     /// The registry of the image is not known.
     #[error(transparent)]
     Configure(#[from] ConfigureError),
-    /// The template does not say where layers come from.
+    /// The template is invalid.
     #[error(transparent)]
     Template(#[from] ConfigError),
-    /// Its end cannot be read.
+    /// The end of the layer cannot be read.
     #[error("its table of contents cannot be read")]
     Source(#[from] SourceError),
-    /// Its table cannot be used.
+    /// The TOC is invalid.
     #[error(transparent)]
     Table(#[from] EstargzError),
-    /// The table describes what cannot be served.
+    /// `nydus-image` rejected the TOC.
     #[error("{0}")]
     Builder(String),
-    /// It took too long.
-    #[error("fetching its table of contents timed out after {} s", LIMIT.as_secs())]
+    /// Indexing timed out.
+    #[error("fetching its table of contents timed out after {} s", INDEX_TIMEOUT.as_secs())]
     Late,
     /// A file cannot be written.
     #[error("writing {}", path.display())]
     Io {
         /// The file.
         path: PathBuf,
-        /// The system's answer.
+        /// The cause.
         #[source]
         source: io::Error,
     },
 }
 
-/// Makes bootstraps of tables of contents.
+/// Builds bootstraps from TOCs.
 #[derive(Debug, Clone)]
 pub struct Indexer {
-    /// The program that makes them, if there is one.
+    /// The `nydus-image` program, if it was found.
     pub builder: Option<PathBuf>,
-    /// How nydusd reads layers.
+    /// nydusd's configuration template.
     pub template: Template,
-    /// Where blobs are cached; the template needs it to be complete.
+    /// The blob cache directory, which a valid configuration needs.
     pub work_dir: PathBuf,
-    /// Whether registries' certificates go unchecked.
+    /// Whether to skip the verification of registry certificates.
     pub skip_verify: bool,
-    /// What kubelet pulled with.
+    /// kubelet's pull secrets.
     pub keychain: Keychain,
-    /// A directory for files that live as long as a call; on the file system of the snapshots.
+    /// A directory for temporary files, on the file system of the snapshots.
     pub scratch: PathBuf,
 }
 
-/// A bootstrap that goes with this value, unless it is taken.
+/// A new bootstrap, which is deleted on drop unless it was moved.
 #[derive(Debug)]
-pub struct Fresh {
+pub struct TempBootstrap {
     directory: PathBuf,
 }
 
-impl Fresh {
+impl TempBootstrap {
     fn new(scratch: &Path) -> Result<Self, IndexError> {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let name = format!("{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
@@ -103,17 +103,14 @@ impl Fresh {
     }
 
     /// Moves the bootstrap to `place`.
-    ///
-    /// # Errors
-    /// When the file system refuses.
     pub fn put(&self, place: &Path) -> io::Result<()> {
-        // A kill of the machine must not leave half a bootstrap under its name.
+        // A crash must not leave a partial bootstrap under the final name.
         fs::File::open(self.bootstrap())?.sync_all()?;
         fs::rename(self.bootstrap(), place)
     }
 }
 
-impl Drop for Fresh {
+impl Drop for TempBootstrap {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir_all(&self.directory) {
             tracing::debug!(path = %self.directory.display(), %error, "cannot delete unused file");
@@ -122,41 +119,46 @@ impl Drop for Fresh {
 }
 
 impl Indexer {
-    /// Makes the bootstrap of the layer with this `table`, laid on the image whose bootstrap is `below`.
+    /// Builds the bootstrap of the layer with this TOC, on top of the bootstrap `below`.
     ///
     /// # Errors
-    /// When it cannot be served; then it is to be unpacked.
-    pub async fn index(&self, table: &Table, labels: &Labels, below: Option<PathBuf>) -> Result<Fresh, IndexError> {
+    /// If the layer cannot be loaded lazily and must be unpacked.
+    pub async fn index(
+        &self,
+        table: &Toc,
+        labels: &Labels,
+        below: Option<PathBuf>,
+    ) -> Result<TempBootstrap, IndexError> {
         let work = async {
             let builder = self.builder.as_ref().ok_or(IndexError::NoBuilder)?;
             let (json, data_size) = self.fetch(table, labels).await?;
-            let fresh = Fresh::new(&self.scratch)?;
-            let toc = fresh.directory.join(estargz::TOC_NAME);
+            let temp = TempBootstrap::new(&self.scratch)?;
+            let toc = temp.directory.join(estargz::TOC_NAME);
             tokio::fs::write(&toc, json).await.map_err(|source| IndexError::Io { path: toc.clone(), source })?;
             let mut command = tokio::process::Command::new(builder);
             command.args(["create", "--log-level", "warn", "--type", "estargztoc-ref", "--blob-id", &table.layer]);
-            command.arg("--blob-data-size").arg(format!("{data_size:x}")).arg("--bootstrap").arg(fresh.bootstrap());
-            command.arg("-D").arg(&fresh.directory);
+            command.arg("--blob-data-size").arg(format!("{data_size:x}")).arg("--bootstrap").arg(temp.bootstrap());
+            command.arg("-D").arg(&temp.directory);
             if let Some(below) = below {
                 command.arg("--parent-bootstrap").arg(below);
             }
             command.arg(&toc).stdin(Stdio::null()).stdout(Stdio::null()).kill_on_drop(true);
-            let ended = command.output().await.map_err(|source| IndexError::Io { path: builder.clone(), source })?;
-            if ended.status.success() { Ok(fresh) } else { Err(IndexError::Builder(said(&ended.stderr))) }
+            let output = command.output().await.map_err(|source| IndexError::Io { path: builder.clone(), source })?;
+            if output.status.success() { Ok(temp) } else { Err(IndexError::Builder(error_summary(&output.stderr))) }
         };
-        tokio::time::timeout(LIMIT, work).await.unwrap_or(Err(IndexError::Late))
+        tokio::time::timeout(INDEX_TIMEOUT, work).await.unwrap_or(Err(IndexError::Late))
     }
 
-    /// Reads the table of contents, and tells where the layer's data ends.
-    async fn fetch(&self, table: &Table, labels: &Labels) -> Result<(Vec<u8>, u64), IndexError> {
+    /// Returns the TOC and the offset at which the layer's data ends.
+    async fn fetch(&self, table: &Toc, labels: &Labels) -> Result<(Vec<u8>, u64), IndexError> {
         let filled =
-            configure::fill(self.template.clone(), 0, labels, &self.work_dir, self.skip_verify, &self.keychain, None)?;
+            template::fill(self.template.clone(), 0, labels, &self.work_dir, self.skip_verify, &self.keychain, None)?;
         let config = nydusd::config::parse(&filled.text)?.config;
-        let options = RouteOptions { deadline: READ_LIMIT, ..RouteOptions::default() };
+        let options = RouteOptions { deadline: READ_TIMEOUT, ..RouteOptions::default() };
         let route = Route::open(&config.backend, options)?;
         let blob = table.layer.parse().expect("64 hexadecimal digits name a blob");
         let size = route.size(&blob).await?;
-        let tail_at = size.saturating_sub(TAIL);
+        let tail_at = size.saturating_sub(TAIL_SIZE);
         let tail = route.read(&blob, tail_at..size, Urgency::Demand).await?;
         let footer_at = tail.len().saturating_sub(usize::try_from(FOOTER_SIZE).expect("51"));
         let toc_at = estargz::toc_position(&tail[footer_at..], size)?;
@@ -170,8 +172,8 @@ impl Indexer {
     }
 }
 
-/// What a program said of its failure, in one line.
-fn said(stderr: &[u8]) -> String {
+/// Condenses the error output of `nydus-image` into one line.
+fn error_summary(stderr: &[u8]) -> String {
     let text = String::from_utf8_lossy(stderr);
     let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
     let from = lines.iter().position(|line| line.starts_with("Error:")).unwrap_or(0);

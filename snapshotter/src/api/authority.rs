@@ -1,8 +1,8 @@
-//! Callers whose `:authority` is no authority.
+//! Accepts gRPC clients that send an invalid `:authority`.
 //!
-//! gRPC's C core, which programs in C++ and Python use, writes the path of a Unix socket there with `%2F` for each slash. The HTTP
-//! library below tonic resets such a call as malformed. Nobody here reads the authority, so on the way in its percent signs
-//! become dots; lengths stay, and so do all other bytes.
+//! gRPC's C core, which C++ and Python programs use, sends the path of a Unix socket with `%2F` for each slash. The HTTP library below
+//! tonic resets such a call as malformed. The server ignores the authority, so its percent signs are replaced by dots on input. All lengths
+//! and other bytes are unchanged.
 
 use std::collections::VecDeque;
 use std::io::{self, Read as _};
@@ -13,35 +13,35 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::UnixStream;
 use tonic::transport::server::{Connected, UdsConnectInfo};
 
-/// Bytes with which a client opens a connection, before its first frame.
-const PREFACE: usize = 24;
+/// The connection preface, which precedes a client's first frame.
+const PREFACE_LEN: usize = 24;
 
-/// Bytes before a frame's payload: 3 of length, type, flags, 4 of stream.
-const HEAD: usize = 9;
+/// A frame header: length (3 bytes), type, flags, stream (4 bytes).
+const FRAME_HEADER_LEN: usize = 9;
 
-/// Longest payload, in bytes, that a client may send unless it is told otherwise, which our server never does.
-const LONGEST: usize = 1 << 14;
+/// HTTP/2's default limit for a frame's payload, which this server never raises.
+const MAX_FRAME_SIZE: usize = 1 << 14;
 
-/// The frame type HEADERS, and its flags that put bytes before the header block.
+/// The frame type HEADERS, and its flags that add bytes before the header block.
 const HEADERS: u8 = 1;
 const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
 
-/// Place of `:authority` in the static table of headers (RFC 7541, appendix A).
-const AUTHORITY: usize = 1;
+/// Index of `:authority` in the static table (RFC 7541, appendix A).
+const AUTHORITY_INDEX: usize = 1;
 
-/// A connection from any gRPC client.
+/// A client connection whose `:authority` headers are sanitized.
 #[derive(Debug)]
 pub struct Connection {
     inner: UnixStream,
-    frames: Frames,
-    mended: VecDeque<u8>,
+    frames: FrameParser,
+    output: VecDeque<u8>,
 }
 
 impl Connection {
-    /// Serves the caller behind `inner`.
+    /// Wraps an accepted connection.
     pub fn new(inner: UnixStream) -> Self {
-        Self { inner, frames: Frames::default(), mended: VecDeque::new() }
+        Self { inner, frames: FrameParser::default(), output: VecDeque::new() }
     }
 }
 
@@ -56,16 +56,16 @@ impl Connected for Connection {
 impl AsyncRead for Connection {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        while this.mended.is_empty() {
-            let mut space = [0; 4096];
-            let mut space = ReadBuf::new(&mut space);
-            ready!(Pin::new(&mut this.inner).poll_read(cx, &mut space))?;
-            if space.filled().is_empty() {
+        while this.output.is_empty() {
+            let mut scratch = [0; 4096];
+            let mut scratch = ReadBuf::new(&mut scratch);
+            ready!(Pin::new(&mut this.inner).poll_read(cx, &mut scratch))?;
+            if scratch.filled().is_empty() {
                 return Poll::Ready(Ok(()));
             }
-            this.frames.mend(space.filled(), &mut this.mended);
+            this.frames.sanitize(scratch.filled(), &mut this.output);
         }
-        let read = this.mended.read(buf.initialize_unfilled())?;
+        let read = this.output.read(buf.initialize_unfilled())?;
         buf.advance(read);
         Poll::Ready(Ok(()))
     }
@@ -85,57 +85,58 @@ impl AsyncWrite for Connection {
     }
 }
 
-/// What has been seen of a client's frames.
+/// Parser state for a client's frames.
 #[derive(Debug)]
-struct Frames {
-    /// Bytes that go by unread.
-    pass: usize,
-    /// A frame's head, or a HEADERS frame, that has not come whole.
-    held: Vec<u8>,
+struct FrameParser {
+    /// Bytes to forward without parsing.
+    passthrough: usize,
+    /// An incomplete frame header or HEADERS frame.
+    buffered: Vec<u8>,
 }
 
-impl Default for Frames {
+impl Default for FrameParser {
     fn default() -> Self {
-        Self { pass: PREFACE, held: Vec::new() }
+        Self { passthrough: PREFACE_LEN, buffered: Vec::new() }
     }
 }
 
-impl Frames {
-    /// Moves `read` to `mended`, but for the start of a frame whose rest has to come first.
-    fn mend(&mut self, mut read: &[u8], mended: &mut VecDeque<u8>) {
+impl FrameParser {
+    /// Appends `read` to `output`, but buffers an incomplete frame header or HEADERS frame.
+    fn sanitize(&mut self, mut read: &[u8], output: &mut VecDeque<u8>) {
         while !read.is_empty() {
-            if self.pass > 0 {
-                mended.extend(take(&mut read, &mut self.pass));
+            if self.passthrough > 0 {
+                output.extend(take(&mut read, &mut self.passthrough));
                 continue;
             }
-            let mut missing = self.whole() - self.held.len();
-            self.held.extend(take(&mut read, &mut missing));
-            if self.held.len() < self.whole() {
+            let mut missing = self.needed_len() - self.buffered.len();
+            self.buffered.extend(take(&mut read, &mut missing));
+            if self.buffered.len() < self.needed_len() {
                 continue;
             }
-            if self.held[3] == HEADERS {
-                let flags = self.held[4];
-                mend_headers(flags, &mut self.held[HEAD..]);
+            if self.buffered[3] == HEADERS {
+                let flags = self.buffered[4];
+                sanitize_headers(flags, &mut self.buffered[FRAME_HEADER_LEN..]);
             }
-            self.pass = HEAD + self.payload() - self.held.len();
-            mended.extend(self.held.drain(..));
+            self.passthrough = FRAME_HEADER_LEN + self.payload() - self.buffered.len();
+            output.extend(self.buffered.drain(..));
         }
     }
 
-    /// Bytes of the frame's payload, once its head is there.
+    /// Requires a complete frame header.
     fn payload(&self) -> usize {
-        self.held[..3].iter().fold(0, |length, &byte| length << 8 | usize::from(byte))
+        self.buffered[..3].iter().fold(0, |length, &byte| length << 8 | usize::from(byte))
     }
 
-    /// Bytes to hold before they can go on.
-    fn whole(&self) -> usize {
+    /// Returns how many bytes must be buffered before they can be forwarded.
+    fn needed_len(&self) -> usize {
         // A longer frame ends the connection anyway.
-        let headers = self.held.len() >= HEAD && self.held[3] == HEADERS && self.payload() <= LONGEST;
-        if headers { HEAD + self.payload() } else { HEAD }
+        let headers =
+            self.buffered.len() >= FRAME_HEADER_LEN && self.buffered[3] == HEADERS && self.payload() <= MAX_FRAME_SIZE;
+        if headers { FRAME_HEADER_LEN + self.payload() } else { FRAME_HEADER_LEN }
     }
 }
 
-/// Takes as many bytes as there are, but no more than are `wanted`.
+/// Takes up to `wanted` bytes, and subtracts them from it.
 fn take<'a>(read: &mut &'a [u8], wanted: &mut usize) -> &'a [u8] {
     let (taken, rest) = read.split_at(read.len().min(*wanted));
     *read = rest;
@@ -143,8 +144,8 @@ fn take<'a>(read: &mut &'a [u8], wanted: &mut usize) -> &'a [u8] {
     taken
 }
 
-/// Mends a HEADERS frame's payload. What cannot be followed is left to those who decode it.
-fn mend_headers(flags: u8, payload: &mut [u8]) {
+/// Sanitizes a HEADERS payload. Malformed input is left to the HTTP library.
+fn sanitize_headers(flags: u8, payload: &mut [u8]) {
     let before = usize::from(flags & PADDED != 0) + if flags & PRIORITY != 0 { 5 } else { 0 };
     let mut at = before;
     while let Some(header) = Header::find(payload, at) {
@@ -161,9 +162,8 @@ fn mend_headers(flags: u8, payload: &mut [u8]) {
 
 /// One entry of a header block (RFC 7541, section 6).
 struct Header {
-    /// Where the value lies if this is `:authority`, written out and not in Huffman's code.
+    /// The range of the value, if this is a literal `:authority` without Huffman coding.
     authority: Option<std::ops::Range<usize>>,
-    /// Where the next entry begins.
     end: usize,
 }
 
@@ -182,24 +182,24 @@ impl Header {
         }
         let (named, at) = match index {
             0 => {
-                let name = Text::find(block, at)?;
+                let name = StringLiteral::find(block, at)?;
                 (!name.huffman && block[name.range.clone()] == *b":authority", name.range.end)
             }
-            index => (index == AUTHORITY, at),
+            index => (index == AUTHORITY_INDEX, at),
         };
-        let value = Text::find(block, at)?;
+        let value = StringLiteral::find(block, at)?;
         let end = value.range.end;
         Some(Self { authority: (named && !value.huffman).then_some(value.range), end })
     }
 }
 
 /// A string of a header block (RFC 7541, section 5.2).
-struct Text {
+struct StringLiteral {
     huffman: bool,
     range: std::ops::Range<usize>,
 }
 
-impl Text {
+impl StringLiteral {
     fn find(block: &[u8], at: usize) -> Option<Self> {
         let huffman = block.get(at)? & 0x80 != 0;
         let (length, start) = integer(block, at, 7)?;
@@ -208,15 +208,15 @@ impl Text {
     }
 }
 
-/// The integer in the low `prefix` bits at `at` and after them, and where it ends (RFC 7541, section 5.1).
+/// Decodes the integer with a `prefix`-bit prefix at `at`, and returns it with its end (RFC 7541, section 5.1).
 fn integer(block: &[u8], mut at: usize, prefix: u32) -> Option<(usize, usize)> {
-    let most = (1 << prefix) - 1;
-    let mut value = usize::from(*block.get(at)?) & most;
+    let max = (1 << prefix) - 1;
+    let mut value = usize::from(*block.get(at)?) & max;
     at += 1;
-    if value < most {
+    if value < max {
         return Some((value, at));
     }
-    // Nothing in a frame is longer than three such bytes say.
+    // Three continuation bytes cover any length within a frame.
     for shift in [0, 7, 14] {
         let byte = usize::from(*block.get(at)?);
         at += 1;
@@ -234,26 +234,27 @@ mod tests {
 
     use proptest::prelude::*;
 
-    use super::{Frames, HEADERS, LONGEST, PADDED, PREFACE, PRIORITY};
+    use super::{FrameParser, HEADERS, MAX_FRAME_SIZE, PADDED, PREFACE_LEN, PRIORITY};
 
     fn frame(kind: u8, flags: u8, payload: &[u8]) -> Vec<u8> {
         let length = u32::try_from(payload.len()).expect("a short payload");
         [&length.to_be_bytes()[1..], &[kind, flags, 0, 0, 0, 1], payload].concat()
     }
 
-    fn mend(pieces: impl IntoIterator<Item = Vec<u8>>) -> Vec<u8> {
-        let (mut frames, mut mended) = (Frames::default(), VecDeque::new());
-        for piece in pieces {
-            frames.mend(&piece, &mut mended);
+    fn sanitize(parts: impl IntoIterator<Item = Vec<u8>>) -> Vec<u8> {
+        let (mut frames, mut output) = (FrameParser::default(), VecDeque::new());
+        for part in parts {
+            frames.sanitize(&part, &mut output);
         }
-        mended.into()
+        output.into()
     }
 
-    fn opened(frames: &[u8]) -> Vec<u8> {
-        [&[b'%'; PREFACE], frames].concat()
+    fn with_preface(frames: &[u8]) -> Vec<u8> {
+        [&[b'%'; PREFACE_LEN], frames].concat()
     }
 
-    /// `:path` by name, `:authority` as `start` writes its name, `:method POST` by index and a header that has a percent sign.
+    /// A header block: a literal `:path`, `:authority` with its name encoded as `start`, an indexed `:method POST`, and a header with a
+    /// percent sign.
     fn block(start: &[u8], authority: &[u8]) -> Vec<u8> {
         [
             &b"\x40\x05:path\x02/%"[..],
@@ -266,46 +267,47 @@ mod tests {
     }
 
     #[test]
-    fn percent_signs_of_an_authority_become_dots_and_nothing_else_changes() {
+    fn only_authority_is_sanitized() {
         for start in [&b"\x40\x0a:authority"[..], b"\x41", b"\x01", b"\x11"] {
             for (flags, before) in [(4, &b""[..]), (4 | PADDED, b"\x00"), (4 | PRIORITY, b"%%%%\x10")] {
                 let sent = [before, &block(start, b"run%2Fs.sock")].concat();
                 let got = [before, &block(start, b"run.2Fs.sock")].concat();
-                let (sent, got) = (opened(&frame(HEADERS, flags, &sent)), opened(&frame(HEADERS, flags, &got)));
-                assert_eq!(mend([sent]), got, "{start:?} with flags {flags}");
+                let (sent, got) =
+                    (with_preface(&frame(HEADERS, flags, &sent)), with_preface(&frame(HEADERS, flags, &got)));
+                assert_eq!(sanitize([sent]), got, "{start:?} with flags {flags}");
             }
         }
     }
 
     proptest! {
         #[test]
-        fn pieces_make_no_difference(cuts in proptest::collection::vec(1_usize..40, 1..60)) {
+        fn split_input_gives_same_output(cuts in proptest::collection::vec(1_usize..40, 1..60)) {
             let sent: Vec<u8> = [
-                opened(&frame(4, 0, &[b'%'; 12])),
+                with_preface(&frame(4, 0, &[b'%'; 12])),
                 frame(HEADERS, 4, &block(b"\x41", b"a%2Fb")),
                 frame(0, 1, &[b'%'; 300]),
                 frame(HEADERS, 4, &block(b"\x41", b"c%2Fd")),
             ]
             .concat();
             let mut rest = &sent[..];
-            let pieces: Vec<Vec<u8>> = cuts
+            let parts: Vec<Vec<u8>> = cuts
                 .iter()
                 .map(|&cut| {
-                    let (piece, after) = rest.split_at(cut.min(rest.len()));
+                    let (part, after) = rest.split_at(cut.min(rest.len()));
                     rest = after;
-                    piece.to_vec()
+                    part.to_vec()
                 })
                 .collect();
             let tail = rest.to_vec();
-            prop_assert_eq!(mend(pieces.into_iter().chain([tail])), mend([sent]));
+            prop_assert_eq!(sanitize(parts.into_iter().chain([tail])), sanitize([sent]));
         }
 
         #[test]
-        fn whatever_a_frame_holds_is_passed_on_in_its_length(
+        fn any_frame_keeps_its_length(
             kind in 0_u8..10, flags: u8, payload in proptest::collection::vec(any::<u8>(), 0..200)
         ) {
-            let sent = opened(&frame(kind, flags, &payload));
-            let got = mend([sent.clone()]);
+            let sent = with_preface(&frame(kind, flags, &payload));
+            let got = sanitize([sent.clone()]);
             prop_assert_eq!(got.len(), sent.len());
             if kind != HEADERS {
                 prop_assert_eq!(got, sent);
@@ -314,8 +316,8 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_longer_than_any_may_be_is_not_kept() {
-        let sent = opened(&frame(HEADERS, 4, &vec![0; LONGEST + 1]));
-        assert_eq!(mend([sent[..PREFACE + 100].to_vec()]).len(), PREFACE + 100);
+    fn oversized_frame_is_not_buffered() {
+        let sent = with_preface(&frame(HEADERS, 4, &vec![0; MAX_FRAME_SIZE + 1]));
+        assert_eq!(sanitize([sent[..PREFACE_LEN + 100].to_vec()]).len(), PREFACE_LEN + 100);
     }
 }

@@ -1,4 +1,4 @@
-//! Unix sockets to be served on.
+//! Creates the listening sockets.
 
 use std::fs;
 use std::io;
@@ -10,49 +10,46 @@ use std::time::{Duration, Instant};
 
 use tokio::net::{TcpListener, UnixListener};
 
-/// How long a predecessor that is on its way out may keep a socket.
-const WAIT_FOR_SOCKET: Duration = Duration::from_secs(4);
+/// How long to wait for a previous process, which may be exiting, to close a socket.
+const SOCKET_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Why a socket cannot be served on.
+/// A socket cannot be bound.
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
-    /// Something else has the path.
+    /// The path is another kind of file.
     #[error("{} exists and is not a socket: remove it or choose another address", .0.display())]
     NotASocket(PathBuf),
-    /// Somebody serves there.
+    /// Another process listens on the path.
     #[error("another process listens on {}: stop it or choose another address", .0.display())]
     Taken(PathBuf),
-    /// The system refused.
+    /// A system call failed.
     #[error("could not listen on {}", path.display())]
     Io {
-        /// Where.
+        /// The socket.
         path: PathBuf,
-        /// Its answer.
+        /// The cause.
         #[source]
         source: io::Error,
     },
 }
 
-/// Who may connect.
+/// The user and group that may connect.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SocketOwner {
-    /// Owner of the socket file; ours if absent.
+    /// Owner of the socket file; by default the process's.
     pub user: Option<u32>,
-    /// Group of the socket file; ours if absent.
+    /// Group of the socket file; by default the process's.
     pub group: Option<u32>,
 }
 
-/// Listens on `path`, making its directory and removing a socket that nobody serves.
-///
-/// # Errors
-/// See [`BindError`].
+/// Listens on `path`. Creates its directory and replaces a stale socket.
 pub async fn bind(path: &Path, owner: SocketOwner) -> Result<UnixListener, BindError> {
     let failed = |source| BindError::Io { path: path.to_path_buf(), source };
     if let Some(directory) = path.parent() {
-        // Searchable for the `uid` and `gid` of the socket, and writable by the owner alone whatever the umask.
+        // Searchable for the `uid` and `gid` of the socket, and writable only by the owner regardless of the umask.
         fs::DirBuilder::new().recursive(true).mode(0o755).create(directory).map_err(failed)?;
     }
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         match fs::symlink_metadata(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => break,
@@ -64,13 +61,13 @@ pub async fn bind(path: &Path, owner: SocketOwner) -> Result<UnixListener, BindE
             fs::remove_file(path).map_err(failed)?;
             break;
         }
-        if begun.elapsed() > WAIT_FOR_SOCKET {
+        if started.elapsed() > SOCKET_TIMEOUT {
             return Err(BindError::Taken(path.to_path_buf()));
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     let listener = nydus_registry::private::listen(path).and_then(UnixListener::from_std).map_err(failed)?;
-    // Whoever may connect may have directories mounted as root: nobody but the owner, whatever the umask.
+    // A client can have directories mounted as root, so only the owner may connect, regardless of the umask.
     fs::set_permissions(path, fs::Permissions::from_mode(0o700)).map_err(failed)?;
     if owner != SocketOwner::default() {
         fs::set_permissions(path, fs::Permissions::from_mode(0o770)).map_err(failed)?;
@@ -79,17 +76,20 @@ pub async fn bind(path: &Path, owner: SocketOwner) -> Result<UnixListener, BindE
     Ok(listener)
 }
 
-/// Takes the socket that a service manager passed for `path`; none if there is none. It is the manager's, and not to be removed.
+/// Returns the socket that systemd passed for `path`, if any. Its file belongs to systemd and must not be removed.
 ///
 /// # Errors
-/// When a socket was passed for another path.
-pub fn passed(path: &Path, sockets: Vec<std::os::unix::net::UnixListener>) -> io::Result<Option<UnixListener>> {
-    let place = |socket: &std::os::unix::net::UnixListener| {
+/// If sockets were passed only for other paths.
+pub fn activated_listener(
+    path: &Path,
+    sockets: Vec<std::os::unix::net::UnixListener>,
+) -> io::Result<Option<UnixListener>> {
+    let path_of = |socket: &std::os::unix::net::UnixListener| {
         Ok::<_, io::Error>(socket.local_addr()?.as_pathname().map(Path::to_path_buf))
     };
     let mut others = Vec::new();
     for socket in sockets {
-        let at = place(&socket)?.unwrap_or_default();
+        let at = path_of(&socket)?.unwrap_or_default();
         if at == path || at.canonicalize().is_ok_and(|at| path.canonicalize().is_ok_and(|path| path == at)) {
             socket.set_nonblocking(true)?;
             return UnixListener::from_std(socket).map(Some);
@@ -109,14 +109,14 @@ pub fn passed(path: &Path, sockets: Vec<std::os::unix::net::UnixListener>) -> io
     ))
 }
 
-/// Listens on `host:port`; on all addresses if there is only `:port`, as Go programs write it.
+/// Listens on `host:port`, or on all addresses for `:port`, as in Go.
 ///
 /// # Errors
-/// When the system refuses.
+/// If the address is invalid or unavailable.
 pub async fn bind_tcp(address: &str) -> io::Result<TcpListener> {
     let Some(port) = address.strip_prefix(':') else { return TcpListener::bind(address).await };
     let port: u16 = port.parse().map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "invalid port number"))?;
-    // As a rule that takes callers by IPv4, too; without IPv6 there is only that.
+    // An IPv6 socket usually accepts IPv4 too. Without IPv6, fall back to IPv4.
     match TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).await {
         Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
             TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await
@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_port_alone_means_all_addresses() {
+    async fn bare_port_binds_all_addresses() {
         let listener = bind_tcp(":0").await.expect("bound");
         let port = listener.local_addr().expect("it listens").port();
         tokio::net::TcpStream::connect(("127.0.0.1", port)).await.expect("reached by IPv4");
@@ -140,26 +140,26 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_socket_that_was_passed_is_used_for_its_own_path_alone() {
+    async fn activated_socket_must_match_path() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("s.sock");
         let listen = || std::os::unix::net::UnixListener::bind(&path).expect("bound");
-        assert!(passed(&path, vec![listen()]).expect("it fits").is_some());
+        assert!(activated_listener(&path, vec![listen()]).expect("it fits").is_some());
         fs::remove_file(&path).expect("removed");
-        let error = passed(&dir.path().join("other"), vec![listen()]).expect_err("it is another one");
+        let error = activated_listener(&dir.path().join("other"), vec![listen()]).expect_err("it is another one");
         assert!(error.to_string().contains("ListenStream"), "{error}");
-        assert!(passed(&path, Vec::new()).expect("none").is_none());
+        assert!(activated_listener(&path, Vec::new()).expect("none").is_none());
     }
 
     #[tokio::test]
-    async fn a_stale_socket_is_replaced_and_anything_else_is_not() {
+    async fn only_stale_socket_is_replaced() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("deep/er/s.sock");
         drop(bind(&path, SocketOwner::default()).await.expect("bound"));
         assert!(path.exists(), "a dropped listener leaves its file");
-        let living = bind(&path, SocketOwner::default()).await.expect("bound again");
+        let live = bind(&path, SocketOwner::default()).await.expect("bound again");
         assert!(matches!(bind(&path, SocketOwner::default()).await, Err(BindError::Taken(_))));
-        drop(living);
+        drop(live);
         let file = dir.path().join("file");
         fs::write(&file, "precious").expect("written");
         assert!(matches!(bind(&file, SocketOwner::default()).await, Err(BindError::NotASocket(_))));

@@ -1,8 +1,7 @@
-//! kubelet's image service, passed on to containerd unchanged, for the credentials that pass by.
+//! Proxies the CRI image service to containerd, to capture kubelet's pull secrets.
 //!
-//! kubelet (`--image-service-endpoint`) and crictl are pointed at our socket; of every pull the image and its credential are
-//! taken down. Only the fields that matter are named here, with the numbers of the published CRI; everything goes on as the
-//! bytes that came.
+//! kubelet (`--image-service-endpoint`) and crictl connect to the snapshotter's socket. Requests are forwarded byte for byte. The messages
+//! declare only the fields that are used, with the numbers of the published CRI.
 
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -18,10 +17,10 @@ use tonic::server::NamedService;
 use tonic::transport::{Body, Channel, Endpoint, Uri};
 use tonic::{Code, Status};
 
-use crate::keychain::Keychain;
+use crate::auth::keychain::Keychain;
 use crate::labels::PullSecret;
 
-/// The longest request that is read; a pull is a few kilobytes.
+/// In bytes. A pull request has a few kilobytes.
 const MAX_REQUEST: usize = 1 << 20;
 
 #[derive(Clone, PartialEq, Message)]
@@ -52,7 +51,7 @@ struct Auth {
     registry_token: String,
 }
 
-/// The service in one of the versions that CRI has had; they differ in nothing that passes here.
+/// The image service of CRI v1, or of v1alpha2 if `ALPHA`. The fields used here are the same in both.
 #[derive(Debug, Clone)]
 pub struct ImageService<const ALPHA: bool> {
     containerd: Channel,
@@ -68,7 +67,7 @@ impl NamedService for ImageService<true> {
 }
 
 impl<const ALPHA: bool> ImageService<ALPHA> {
-    /// Passes calls on to containerd's `socket`, which is connected to when it is first needed.
+    /// Forwards calls to containerd's `socket`, and connects at the first call.
     pub fn new(socket: PathBuf, keychain: Keychain) -> Self {
         let connector = tower::service_fn(move |_: Uri| tokio::net::UnixStream::connect(socket.clone()));
         let containerd = Endpoint::from_static("http://containerd").connect_with_connector_lazy(connector);
@@ -87,21 +86,27 @@ impl<const ALPHA: bool> Service<Request<Body>> for ImageService<ALPHA> {
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let (channel, keychain) = (self.containerd.clone(), self.keychain.clone());
-        Box::pin(async move { Ok(pass(channel, &keychain, request).await.unwrap_or_else(|status| status.to_http())) })
+        Box::pin(
+            async move { Ok(forward(channel, &keychain, request).await.unwrap_or_else(|status| status.to_http())) },
+        )
     }
 }
 
-async fn pass(mut channel: Channel, keychain: &Keychain, request: Request<Body>) -> Result<Response<BoxBody>, Status> {
+async fn forward(
+    mut channel: Channel,
+    keychain: &Keychain,
+    request: Request<Body>,
+) -> Result<Response<BoxBody>, Status> {
     let (parts, mut body) = request.into_parts();
     let mut bytes = Vec::new();
-    while let Some(piece) = body.data().await {
-        bytes.extend_from_slice(&piece.map_err(|error| Status::new(Code::Cancelled, error.to_string()))?);
+    while let Some(chunk) = body.data().await {
+        bytes.extend_from_slice(&chunk.map_err(|error| Status::new(Code::Cancelled, error.to_string()))?);
         if bytes.len() > MAX_REQUEST {
             return Err(Status::new(Code::ResourceExhausted, format!("request exceeds {MAX_REQUEST} bytes")));
         }
     }
     if parts.uri.path().ends_with("/PullImage") {
-        note(keychain, &bytes);
+        capture_secret(keychain, &bytes);
     }
     let request = Request::from_parts(parts, boxed(Body::from(bytes)));
     let failed = |error: tonic::transport::Error| {
@@ -117,9 +122,9 @@ fn boxed(body: Body) -> BoxBody {
     body.map_err(|error| Status::from_error(Box::new(error))).boxed_unsync()
 }
 
-/// Takes down the credential of a pull.
-fn note(keychain: &Keychain, frame: &[u8]) {
-    // Five bytes come before a message: whether it is compressed, and its length.
+/// Stores the credential of a pull in the keychain.
+fn capture_secret(keychain: &Keychain, frame: &[u8]) {
+    // A gRPC message has a five-byte prefix: the compression flag and the length.
     let Some(([0, ..], message)) = frame.split_at_checked(5) else { return };
     let Ok(PullImage { image: Some(image), auth: Some(auth) }) = PullImage::decode(message) else { return };
     let (Ok(reference), Some(secret)) = (image.image.parse::<Reference>(), secret(auth)) else { return };
@@ -153,12 +158,12 @@ mod tests {
         let mut frame = vec![0];
         frame.extend(u32::try_from(message.len()).expect("short").to_be_bytes());
         frame.extend(message);
-        note(&keychain, &frame);
+        capture_secret(&keychain, &frame);
         keychain.find(&"r.example/a:2".parse().expect("a reference"))
     }
 
     #[test]
-    fn every_form_of_a_pull_secret_is_taken_down() {
+    fn pull_secret_forms_are_captured() {
         let kept = |user: &str, secret: &str| Some(PullSecret { user: user.to_owned(), secret: secret.to_owned() });
         let text = str::to_owned;
         let named = Auth { username: text("u"), password: text("p:q"), ..Auth::default() };
@@ -172,8 +177,8 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn no_bytes_make_the_reader_panic(frame in proptest::collection::vec(proptest::num::u8::ANY, 0..80)) {
-            note(&Keychain::default(), &frame);
+        fn arbitrary_request_never_panics(frame in proptest::collection::vec(proptest::num::u8::ANY, 0..80)) {
+            capture_secret(&Keychain::default(), &frame);
         }
     }
 }

@@ -1,10 +1,9 @@
-//! containerd's snapshots service on [`Snapshots`].
+//! containerd's snapshots service, which translates between the wire types and [`Snapshots`].
 //!
-//! Only translation: strings and maps become our types, our answers become theirs. Each call runs as a task of its own, so a
-//! client that hangs up in the middle does not stop it halfway. Work on the local disk takes as long as the disk does: containerd
-//! would give up a pull or a round of garbage collection for an answer that comes too early. Only nydusd is waited for with a limit
-//! ([`Daemons::serve`](crate::daemons::Daemons::serve)). A snapshot whose caller is gone is not created any more, so that a repeat
-//! does not find a stranger under its key.
+//! Each call runs as a separate task, so a client that disconnects does not interrupt it. Disk operations have no timeout, because an early
+//! error makes containerd abort a pull or a garbage collection. Only the wait for nydusd is limited
+//! ([`Daemons::serve`](crate::daemons::Daemons::serve)). A snapshot is not created once its caller has disconnected, so that a retry finds
+//! its key free.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -17,10 +16,10 @@ use futures::Stream;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
+use crate::api::metrics::{Metrics, Operation};
 use crate::meta::{Kind, Record};
-use crate::metrics::{Metrics, Operation};
-use crate::mounts::Mount;
 use crate::snapshots::Snapshots;
+use crate::snapshots::mounts::Mount;
 use crate::status::SnapshotError;
 
 type Result<T> = std::result::Result<T, SnapshotError>;
@@ -38,29 +37,29 @@ impl Service {
         Self { snapshots, metrics }
     }
 
-    /// Runs a call to its end, whatever becomes of the caller.
+    /// Runs a call to completion, even if the caller disconnects.
     async fn run<T, F>(&self, span: tracing::Span, operation: Option<Operation>, call: F) -> Result<T>
     where
         T: Send + 'static,
         F: Future<Output = Result<T>> + Send + 'static,
     {
-        let begun = Instant::now();
+        let started = Instant::now();
         let metrics = Arc::clone(&self.metrics);
-        // What became of it is said and counted where it ends: its caller may be gone by then.
-        let whole = async move {
-            let answer = call.await;
+        // Logged and counted inside the task, because the caller may be gone when it ends.
+        let task = async move {
+            let result = call.await;
             if let Some(operation) = operation {
-                metrics.took(operation, begun.elapsed());
+                metrics.took(operation, started.elapsed());
             }
-            tell(&answer, begun);
-            answer
+            log_result(&result, started);
+            result
         };
-        match tokio::spawn(whole.instrument(span.clone())).await {
-            Ok(answer) => answer,
+        match tokio::spawn(task.instrument(span.clone())).await {
+            Ok(result) => result,
             Err(error) => {
-                let answer = Err(SnapshotError::Task(error.to_string()));
-                span.in_scope(|| tell(&answer, begun));
-                answer
+                let result = Err(SnapshotError::Task(error.to_string()));
+                span.in_scope(|| log_result(&result, started));
+                result
             }
         }
     }
@@ -79,10 +78,10 @@ impl Service {
         let snapshots = self.snapshots.clone();
         let labels = labels.into_iter().collect();
         let gone = CancellationToken::new();
-        // Dropped when the caller hangs up.
+        // Dropped when the caller disconnects.
         let _waiting = gone.clone().drop_guard();
         let call = async move { snapshots.create(kind, key, parent, labels, gone).await };
-        Ok(self.run(span, Some(Operation::Prepare), call).await?.into_iter().map(wire).collect())
+        Ok(self.run(span, Some(Operation::Prepare), call).await?.into_iter().map(to_wire).collect())
     }
 }
 
@@ -93,18 +92,18 @@ impl ctd::Snapshotter for Service {
 
     async fn stat(&self, key: String) -> Result<ctd::Info> {
         let snapshots = self.snapshots.clone();
-        let asked = key.clone();
+        let owned_key = key.clone();
         let span = tracing::debug_span!("stat", key);
-        let record = self.run(span, None, async move { snapshots.stat(asked).await }).await?;
+        let record = self.run(span, None, async move { snapshots.stat(owned_key).await }).await?;
         Ok(info(key, record))
     }
 
-    async fn update(&self, wanted: ctd::Info, fields: Option<Vec<String>>) -> Result<ctd::Info> {
+    async fn update(&self, requested: ctd::Info, fields: Option<Vec<String>>) -> Result<ctd::Info> {
         let snapshots = self.snapshots.clone();
-        let name = wanted.name.clone();
+        let name = requested.name.clone();
         let span = tracing::debug_span!("update", name);
-        let labels = wanted.labels.into_iter().collect();
-        let call = async move { snapshots.update(wanted.name, labels, fields.unwrap_or_default()).await };
+        let labels = requested.labels.into_iter().collect();
+        let call = async move { snapshots.update(requested.name, labels, fields.unwrap_or_default()).await };
         Ok(info(name, self.run(span, None, call).await?))
     }
 
@@ -120,7 +119,7 @@ impl ctd::Snapshotter for Service {
         let snapshots = self.snapshots.clone();
         let span = tracing::info_span!("mounts", key);
         let mounts = self.run(span, Some(Operation::Mounts), async move { snapshots.mounts(key).await }).await?;
-        Ok(mounts.into_iter().map(wire).collect())
+        Ok(mounts.into_iter().map(to_wire).collect())
     }
 
     async fn prepare(&self, key: String, parent: String, labels: HashMap<String, String>) -> Result<Vec<WireMount>> {
@@ -158,17 +157,17 @@ impl ctd::Snapshotter for Service {
     }
 }
 
-/// Logs how a call that began at `begun` ended.
-fn tell<T>(answer: &Result<T>, begun: Instant) {
-    match answer {
-        Ok(_) => tracing::debug!(took = ?begun.elapsed(), "done"),
-        // These are how the protocol works, not failures.
+/// Logs the result and duration of a call.
+fn log_result<T>(result: &Result<T>, started: Instant) {
+    match result {
+        Ok(_) => tracing::debug!(took = ?started.elapsed(), "done"),
+        // These are part of the protocol, not failures.
         Err(
             error @ (SnapshotError::NotFound(_)
             | SnapshotError::AlreadyExists(_)
             | SnapshotError::FailedPrecondition(_)),
-        ) => tracing::debug!(took = ?begun.elapsed(), answer = %error, "done"),
-        Err(error) => tracing::warn!(took = ?begun.elapsed(), error = error.full_text(), "snapshot operation failed"),
+        ) => tracing::debug!(took = ?started.elapsed(), answer = %error, "done"),
+        Err(error) => tracing::warn!(took = ?started.elapsed(), error = error.full_text(), "snapshot operation failed"),
     }
 }
 
@@ -187,6 +186,6 @@ fn info(name: String, record: Record) -> ctd::Info {
     }
 }
 
-fn wire(mount: Mount) -> WireMount {
+fn to_wire(mount: Mount) -> WireMount {
     WireMount { r#type: mount.kind.to_owned(), source: mount.source, target: String::new(), options: mount.options }
 }

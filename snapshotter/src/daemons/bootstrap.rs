@@ -1,4 +1,4 @@
-//! The metadata file that containerd unpacked into a bootstrap snapshot.
+//! Finds and checks the bootstrap that containerd unpacked into a snapshot.
 
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
@@ -6,90 +6,85 @@ use std::path::{Path, PathBuf};
 use nydus_rafs::bootstrap::{Bootstrap, FormatError, HEAD_SIZE, MAX_SIZE};
 use nydus_registry::input;
 
-/// Where it usually is.
-pub const PLACE: &str = "image/image.boot";
+/// The usual path of a bootstrap in its layer.
+pub const PATH: &str = "image/image.boot";
 
-/// Where it may be.
-const PLACES: [&str; 2] = [PLACE, "image.boot"];
+const PATHS: [&str; 2] = [PATH, "image.boot"];
 
-/// Where a version 6 superblock begins, and how.
-const V6_AT: usize = 1024;
+/// Offset and magic number of a RAFS v6 superblock.
+const V6_MAGIC_OFFSET: usize = 1024;
 const V6_MAGIC: [u8; 4] = 0xE0F5_E1E2_u32.to_le_bytes();
 
-/// How a version 5 superblock begins.
 const V5_MAGIC: [u8; 4] = 0x5241_4653_u32.to_le_bytes();
 
-/// Version 6 files are made of blocks of this size.
-const V6_BLOCK: u64 = 4096;
+/// The size of a v6 bootstrap is a multiple of this.
+const V6_BLOCK_SIZE: u64 = 4096;
 
-/// Why a snapshot has no metadata to mount.
+/// A snapshot has no mountable bootstrap.
 #[derive(Debug, thiserror::Error)]
 pub enum BootstrapError {
-    /// There is none.
+    /// The file does not exist.
     #[error("there is neither image/image.boot nor image.boot in {}: remove the image and pull it again", in_dir.display())]
     Missing {
-        /// Where it was looked for.
+        /// The directory that was searched.
         in_dir: PathBuf,
     },
-    /// There is something else.
+    /// The file is not a complete bootstrap.
     #[error("{} is not a complete RAFS bootstrap ({why}): remove the image and pull it again", path.display())]
     Incomplete {
         /// The file.
         path: PathBuf,
-        /// What is wrong.
+        /// The failed check.
         why: &'static str,
     },
-    /// It cannot be read.
+    /// The file cannot be read.
     #[error("reading {}: {source}", path.display())]
     Io {
         /// The file.
         path: PathBuf,
-        /// The system's answer.
+        /// The cause.
         source: io::Error,
     },
 }
 
-/// A bootstrap that looks complete.
+/// A bootstrap that passed the checks.
 #[derive(Debug)]
-pub struct Found {
+pub struct BootstrapFile {
     /// The file.
     pub path: PathBuf,
-    /// Ids of its blobs; `None` if our reader cannot tell.
+    /// The IDs of its blobs; `None` if they cannot be parsed.
     pub blobs: Option<Vec<String>>,
 }
 
-/// Finds the bootstrap below `upper`, the files of a bootstrap snapshot.
+/// Finds the bootstrap in `upper`, the directory of a bootstrap snapshot.
 ///
-/// The snapshot is committed, so nobody writes the file any more; it can be incomplete only after a power cut.
-///
-/// # Errors
-/// When there is none, or not a whole one.
-pub fn find(upper: &Path) -> Result<Found, BootstrapError> {
-    for place in PLACES {
-        let path = upper.join(place);
+/// A committed snapshot is immutable, so the file can be incomplete only after a power cut.
+pub fn find(upper: &Path) -> Result<BootstrapFile, BootstrapError> {
+    for relative in PATHS {
+        let path = upper.join(relative);
         let resolved = match path.canonicalize() {
             Ok(resolved) => resolved,
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => continue,
             Err(source) => return Err(BootstrapError::Io { path, source }),
         };
         let top = upper.canonicalize().map_err(|source| BootstrapError::Io { path: upper.to_owned(), source })?;
-        // The layer is untrusted, and its links are followed as root on the host.
+        // The layer is untrusted, and its symlinks are followed as root on the host.
         if !resolved.starts_with(top) {
             return Err(BootstrapError::Incomplete { path, why: "it is a link that leaves its layer" });
         }
         let blobs = blobs(&path)?;
-        return Ok(Found { path, blobs });
+        return Ok(BootstrapFile { path, blobs });
     }
     Err(BootstrapError::Missing { in_dir: upper.to_path_buf() })
 }
 
-/// Checks kind, size and magic of a bootstrap, and reads no more of it than the list of its blobs needs.
+/// Checks file type, size and magic number, and reads only as much as the blob table needs.
 fn blobs(path: &Path) -> Result<Option<Vec<String>>, BootstrapError> {
     let failed = |source| BootstrapError::Io { path: path.to_owned(), source };
     let (file, size) = input::open(path).map_err(failed)?;
     let (mut file, mut bytes) = (file.take(size), Vec::new());
     file.by_ref().take(HEAD_SIZE).read_to_end(&mut bytes).map_err(failed)?;
-    complete(&bytes, size).map_err(|why| BootstrapError::Incomplete { path: path.to_owned(), why })?;
+    check_header(&bytes, size).map_err(|why| BootstrapError::Incomplete { path: path.to_owned(), why })?;
     let list =
         |bytes: &[u8]| Bootstrap::open(bytes).map(|boot| boot.blobs().iter().map(|blob| blob.id.to_string()).collect());
     let mut blobs = list(&bytes);
@@ -98,19 +93,23 @@ fn blobs(path: &Path) -> Result<Option<Vec<String>>, BootstrapError> {
         file.read_to_end(&mut bytes).map_err(failed)?;
         blobs = list(&bytes);
     }
-    // What our reader does not know yet is for nydusd to judge; then only the cache is kept longer.
+    // nydusd may support a format that this parser does not. Unknown blobs only delay cache cleanup.
     Ok(blobs
         .inspect_err(|error| tracing::debug!(path = %path.display(), %error, "cannot list the blobs of an image"))
         .ok())
 }
 
-/// Judges a file of `size` bytes by its beginning.
-fn complete(bytes: &[u8], size: u64) -> Result<(), &'static str> {
+/// Checks a file's size and first bytes.
+fn check_header(bytes: &[u8], size: u64) -> Result<(), &'static str> {
     if size > MAX_SIZE {
         return Err("it is larger than the limit of 2 GiB");
     }
-    if bytes.get(V6_AT..V6_AT + 4) == Some(&V6_MAGIC) {
-        return if size.is_multiple_of(V6_BLOCK) { Ok(()) } else { Err("its size is not a multiple of 4096 bytes") };
+    if bytes.get(V6_MAGIC_OFFSET..V6_MAGIC_OFFSET + 4) == Some(&V6_MAGIC) {
+        return if size.is_multiple_of(V6_BLOCK_SIZE) {
+            Ok(())
+        } else {
+            Err("its size is not a multiple of 4096 bytes")
+        };
     }
     match bytes.get(..4) {
         Some(start) if start == V5_MAGIC => Ok(()),
@@ -127,12 +126,12 @@ mod tests {
 
     fn v6(len: usize) -> Vec<u8> {
         let mut bytes = vec![0; len];
-        bytes[V6_AT..V6_AT + 4].copy_from_slice(&V6_MAGIC);
+        bytes[V6_MAGIC_OFFSET..V6_MAGIC_OFFSET + 4].copy_from_slice(&V6_MAGIC);
         bytes
     }
 
     #[test]
-    fn both_places_are_looked_at() {
+    fn both_paths_are_searched() {
         let dir = tempfile::tempdir().expect("a directory");
         assert!(matches!(find(dir.path()), Err(BootstrapError::Missing { .. })));
         fs::write(dir.path().join("image.boot"), v6(8192)).expect("written");
@@ -143,31 +142,31 @@ mod tests {
     }
 
     #[test]
-    fn kind_size_and_magic_are_checked_first() {
-        let refusal = |make: &dyn Fn(&Path) -> io::Result<()>| {
+    fn type_size_and_magic_are_checked() {
+        let error_for = |make: &dyn Fn(&Path) -> io::Result<()>| {
             let dir = tempfile::tempdir().expect("a directory");
             make(&dir.path().join("image.boot")).expect("made");
             find(dir.path()).err().map(|error| error.to_string()).unwrap_or_default()
         };
         let sparse = |head: &[u8], size| {
-            refusal(&|path| {
+            error_for(&|path| {
                 fs::write(path, head).and_then(|()| fs::File::options().write(true).open(path)?.set_len(size))
             })
         };
         assert!(sparse(&[], MAX_SIZE).contains("no RAFS v5 or v6 superblock"));
         assert!(sparse(&v6(4096), MAX_SIZE + 4096).contains("limit of 2 GiB"));
         assert_eq!(sparse(&v6(4096), MAX_SIZE), "");
-        assert!(refusal(&|path| std::os::unix::fs::symlink("/dev/zero", path)).contains("leaves its layer"));
-        let pipe = refusal(&|path| Ok(nix::unistd::mkfifo(path, nix::sys::stat::Mode::S_IRWXU)?));
+        assert!(error_for(&|path| std::os::unix::fs::symlink("/dev/zero", path)).contains("leaves its layer"));
+        let pipe = error_for(&|path| Ok(nix::unistd::mkfifo(path, nix::sys::stat::Mode::S_IRWXU)?));
         assert!(pipe.contains("not a regular file"));
         let inside = |path: &Path| {
             fs::write(path.with_file_name("real"), v6(4096)).and_then(|()| std::os::unix::fs::symlink("real", path))
         };
-        assert_eq!(refusal(&inside), "");
+        assert_eq!(error_for(&inside), "");
     }
 
     #[test]
-    fn half_a_bootstrap_is_refused() {
+    fn truncated_bootstrap_is_rejected() {
         for bytes in [vec![], vec![1, 2, 3, 4, 5], v6(8191), v6(8192)[..1026].to_vec()] {
             let dir = tempfile::tempdir().expect("a directory");
             fs::write(dir.path().join("image.boot"), bytes).expect("written");

@@ -1,78 +1,60 @@
-//! What containerd is told to mount for a snapshot.
+//! Computes the mounts that containerd receives for a snapshot, without I/O.
 //!
-//! Pure: a snapshot, the chain below it and what the kernel wants give the mounts. Plain images get exactly what containerd's
-//! own overlayfs would give them. Images served by nydusd get the same overlay with the RAFS mount as lowest directory, and
-//! with the same options: `index=off` is what lets an overlay be mounted again after its RAFS was mounted anew. `xino=on` makes one
-//! file system of the two, in which files have the device of their directories and keep their inode numbers. For a user
-//! namespace the directories below are others, where files have the owners that it sees ([`Layout::upper_for`],
-//! [`Layout::mapped`]); so any containerd can mount them.
+//! Plain images get the same mounts as from containerd's overlayfs snapshotter. Lazy images get the same overlay with the RAFS mount as the
+//! lowest directory. `index=off` allows an overlay to be mounted again after its RAFS was remounted. With `xino=on`, files have the same
+//! device as their directories and keep their inode numbers. For a user namespace the lower directories are already ID-mapped
+//! ([`Layout::upper_for`], [`Layout::mapped`]), so any containerd can mount them.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
+use crate::daemons::Lower;
 use crate::labels::IdMap;
 use crate::layout::Layout;
 use crate::meta::Kind;
 
-/// One mount, in containerd's words.
+/// A mount, as in containerd's API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mount {
     /// The type for `mount(2)`, or `bind`.
     pub kind: &'static str,
-    /// What to mount.
+    /// The mount source.
     pub source: String,
     /// Options, in order.
     pub options: Vec<String>,
 }
 
-/// What lies below a snapshot.
+/// The layers below a snapshot.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Chain {
-    /// Snapshots with files of their own, the uppermost first.
+    /// The snapshots with local files, the topmost first.
     pub local: Vec<u64>,
     /// The bootstrap snapshot whose RAFS mount is below them all.
     pub image: Option<u64>,
 }
 
-/// What overlayfs wants on this machine.
+/// The overlayfs options that this machine needs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Overlay {
-    /// The kernel knows the inode index; it must be off, or directories cannot be shared by mounts.
+    /// The kernel supports the inode index. It must be off, or mounts cannot share directories.
     pub index_off: bool,
-    /// Overlay attributes must be in the user namespace.
+    /// Overlay xattrs must use the `user.` namespace.
     pub userxattr: bool,
 }
 
 /// A snapshot to mount.
 #[derive(Debug, Clone, Copy)]
 pub struct Subject<'a> {
-    /// Its number.
+    /// Its ID.
     pub id: u64,
-    /// Whether it is written or only looked at.
+    /// Its kind.
     pub kind: Kind,
     /// Whether syncing may be skipped.
     pub volatile: bool,
-    /// Mapping of owners.
+    /// The ID mapping of its user namespace.
     pub id_map: Option<&'a IdMap>,
 }
 
-/// The directory that shows the image of a snapshot.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Lower {
-    pub(crate) directory: PathBuf,
-    /// Whether its inode numbers are fit for `xino=on`.
-    pub(crate) xino: bool,
-    /// What goes above local layers, so that copied-up files keep their numbers ([`nydusd::fuse::identity::EMPTY_DIRECTORY`]).
-    pub(crate) empty: Option<PathBuf>,
-}
-
-/// The mounts of `subject` on `chain`.
-pub fn of(subject: Subject<'_>, chain: &Chain, layout: &Layout, overlay: Overlay) -> Vec<Mount> {
-    let rafs = |id| subject.id_map.and_then(|map| layout.mapped(id, map)).unwrap_or_else(|| layout.rafs(id));
-    let image = chain.image.map(|id| Lower { directory: rafs(id), xino: true, empty: None });
-    on(subject, &chain.local, image.as_ref(), layout, overlay)
-}
-
-/// The mounts of `subject` on `local` snapshots, the uppermost first, and an image below them.
+/// Returns the mounts of `subject` on the `local` snapshots, the topmost first, and an image below them.
 pub(crate) fn on(
     subject: Subject<'_>,
     local: &[u64],
@@ -93,7 +75,7 @@ pub(crate) fn on(
     match (&lowers[..], active) {
         ([], _) => return vec![bind(text(&layout.upper(subject.id)), active, options)],
         ([only], false) if image.is_none() => return vec![bind(only.clone(), false, options)],
-        // An overlay without an upper needs two lowers; our own directory is empty.
+        // An overlay without an upper directory needs two lower ones; the snapshot's own is empty.
         ([_], false) => lowers.push(text(&layout.upper(subject.id))),
         _ => {}
     }
@@ -124,13 +106,18 @@ fn bind(source: String, writable: bool, mut options: Vec<String>) -> Mount {
 }
 
 fn text(path: &Path) -> String {
-    // The root is checked to be UTF-8 when the configuration is read; below it everything is ours.
+    // The root was checked to be UTF-8, and the snapshotter chooses all names below it.
     path.to_string_lossy().into_owned()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn of(subject: Subject<'_>, chain: &Chain, layout: &Layout, overlay: Overlay) -> Vec<Mount> {
+        #[expect(deprecated, reason = "it builds the lower directory without a daemon")]
+        crate::mounts::of(subject, chain, layout, overlay)
+    }
 
     const KERNEL: Overlay = Overlay { index_off: true, userxattr: false };
 
@@ -143,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn plain_snapshots_are_mounted_as_by_containerds_overlayfs() {
+    fn plain_mounts_match_containerd() {
         let table = [
             (mounts(1, Kind::Active, &[], None), "bind /r/snapshots/1/fs rw,rbind"),
             (mounts(1, Kind::View, &[], None), "bind /r/snapshots/1/fs ro,rbind"),
@@ -161,13 +148,13 @@ mod tests {
                 "overlay overlay index=off,lowerdir=/r/snapshots/2/fs:/r/snapshots/1/fs",
             ),
         ];
-        for (got, want) in table {
-            assert_eq!(got, want);
+        for (got, expected) in table {
+            assert_eq!(got, expected);
         }
     }
 
     #[test]
-    fn an_image_is_the_lowest_directory_and_lies_outside_the_snapshots() {
+    fn image_is_lowest_directory() {
         let table = [
             (
                 mounts(9, Kind::Active, &[], Some(4)),
@@ -186,14 +173,14 @@ mod tests {
                 "overlay overlay index=off,xino=on,workdir=/r/snapshots/9/work,upperdir=/r/snapshots/9/fs,lowerdir=/r/snapshots/7/fs:/r/snapshots/6/fs:/r/mnt/4",
             ),
         ];
-        for (got, want) in table {
-            assert_eq!(got, want);
+        for (got, expected) in table {
+            assert_eq!(got, expected);
         }
     }
 
     #[test]
-    fn as_many_layers_as_containerd_takes_fit_a_page_when_named_from_the_root() {
-        // containerd goes to the directory that all lower ones share, ours included, and names them from there.
+    fn max_layers_fit_one_page() {
+        // containerd changes to the common parent of the lower directories, RAFS included, and uses relative paths.
         let root = format!("/{}", "r".repeat(69));
         let local: Vec<u64> = (1_000_000_000..).take(127).collect();
         for image in [None, Some(u64::from(u32::MAX))] {
@@ -208,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn volatile_and_kernel_options_reach_overlays_only() {
+    fn options_apply_only_to_overlays() {
         let layout = Layout::new("/r");
         let subject = Subject { id: 2, kind: Kind::Active, volatile: true, id_map: None };
         let overlay = Overlay { index_off: false, userxattr: true };
@@ -223,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_namespace_has_directories_of_its_own() {
+    fn user_namespace_uses_mapped_directories() {
         let map = IdMap { users: "0:5:9".into(), groups: "0:6:9".into(), root_user: 5, root_group: 6 };
         let subject = Subject { id: 2, kind: Kind::Active, volatile: false, id_map: Some(&map) };
         let lower = |subject, local: &[u64], image| {

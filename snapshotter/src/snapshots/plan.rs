@@ -1,51 +1,40 @@
-//! What is to be done for a new or existing snapshot. Pure.
+//! Plans the operations on a new or existing snapshot, without I/O.
 //!
-//! One function, [`chain`], looks for the image among the ancestors; Prepare, View and Mounts all ask it, so they cannot
-//! disagree about what is below a container.
+//! Prepare, View and Mounts all find the image with [`chain`], so they agree on the layers below a container.
 
-use crate::labels::{Content, Layer, Table};
-use crate::meta::Kind;
-use crate::mounts::Chain;
+use crate::labels::{Content, Layer, Toc};
+use crate::meta::{Ancestor, Kind};
+use crate::snapshots::mounts::Chain;
 
-/// A committed snapshot below the one in question.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ancestor {
-    /// Its number.
-    pub id: u64,
-    /// What it holds.
-    pub content: Content,
-}
-
-/// What a call leads to.
+/// The action that a call needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Plan {
-    /// The layer is supplied without a download: commit it as this chain id.
+    /// Skip the download, and commit the layer under its chain ID.
     Supply {
-        /// The chain id that containerd asked for.
+        /// The requested chain ID.
         target: String,
     },
-    /// The layer has a table of contents of its own: supply it with the bootstrap that is made of that, or else mount it
-    /// as any other.
+    /// Commit the layer with a bootstrap built from its table of contents, or unpack it if that fails.
     Index {
-        /// The chain id that containerd asked for.
+        /// The requested chain ID.
         target: String,
-        /// The table.
-        table: Table,
+        /// The table of contents.
+        table: Toc,
         /// The snapshot with the bootstrap of the layers below.
         below: Option<u64>,
     },
-    /// Plain directories.
+    /// Mount local directories only.
     Unpack(Chain),
     /// The image in [`Chain::image`] must be mounted first.
     Serve {
-        /// Everything below the snapshot.
+        /// The layers below the snapshot.
         chain: Chain,
         /// The bootstrap snapshot, the same as in `chain`.
         image: u64,
     },
 }
 
-/// Why there is no plan.
+/// A request cannot be served.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// A view of a data layer, which has no files.
@@ -53,15 +42,15 @@ pub enum Refusal {
         "a data layer of a nydus image has no files of its own: only the topmost layer, its bootstrap, can be viewed"
     )]
     DataOnly,
-    /// A user namespace that an image cannot be shown to. Not returned any more: all can.
+    /// Never returned; kept for compatibility.
     #[error("the owners of a lazily loaded image cannot be mapped into a user namespace")]
     MappedImage,
 }
 
-/// What is below a snapshot, given its ancestors from the uppermost down.
+/// Returns the layers below a snapshot, given its ancestors with the topmost first.
 ///
-/// The nearest bootstrap is the image; layers above it keep their files, everything below it is part of the image. Data
-/// layers have no files and are left out.
+/// The nearest bootstrap is the image, which includes everything below it. Layers above it keep their files. Data layers have no files and
+/// are omitted.
 pub fn chain(ancestors: &[Ancestor]) -> Chain {
     let mut chain = Chain::default();
     for ancestor in ancestors {
@@ -77,10 +66,10 @@ pub fn chain(ancestors: &[Ancestor]) -> Chain {
     chain
 }
 
-/// Decides about a new snapshot of `kind` with these labels on these ancestors.
+/// Plans a new snapshot of `kind`.
 ///
 /// # Errors
-/// When no mount could show what was asked for.
+/// For a view of a data layer.
 pub fn create(kind: Kind, layer: &Layer, ancestors: &[Ancestor]) -> Result<Plan, Refusal> {
     if let (Kind::Active, Content::Data, Some(target)) = (kind, layer.content, &layer.target) {
         return Ok(Plan::Supply { target: target.clone() });
@@ -89,7 +78,7 @@ pub fn create(kind: Kind, layer: &Layer, ancestors: &[Ancestor]) -> Result<Plan,
         (kind, layer.content, &layer.target, &layer.table)
     {
         let below = ancestors.first();
-        // Files that were unpacked cannot lie below an image.
+        // Unpacked layers cannot be below a lazy image.
         if below.is_none_or(|below| below.content == Content::Indexed) {
             let below = below.map(|below| below.id);
             return Ok(Plan::Index { target: target.clone(), table: table.clone(), below });
@@ -98,10 +87,7 @@ pub fn create(kind: Kind, layer: &Layer, ancestors: &[Ancestor]) -> Result<Plan,
     mount(kind, layer, ancestors)
 }
 
-/// Decides about the mounts of a snapshot that exists.
-///
-/// # Errors
-/// As [`create`].
+/// Plans the mounts of an existing snapshot.
 pub fn mount(kind: Kind, _layer: &Layer, ancestors: &[Ancestor]) -> Result<Plan, Refusal> {
     let chain = chain(ancestors);
     match chain.image {
@@ -124,7 +110,7 @@ mod tests {
     }
 
     fn ancestors(contents: &[Content]) -> Vec<Ancestor> {
-        // The uppermost has the highest number.
+        // The topmost has the highest ID.
         let top = contents.len() as u64;
         contents.iter().zip(0..).map(|(content, depth)| Ancestor { id: top - depth, content: *content }).collect()
     }
@@ -153,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_of_layer_has_its_plan() {
+    fn each_layer_kind_has_plan() {
         let supply = Ok(Plan::Supply { target: "sha256:c".to_owned() });
         let table = [
             ("plain layer", Kind::Active, layer(&[TARGET]), vec![F, F], unpack(&[2, 1])),
@@ -180,13 +166,13 @@ mod tests {
             ("view of a data layer", Kind::View, layer(&[]), vec![D, D], Err(Refusal::DataOnly)),
             ("view asked for with data labels", Kind::View, layer(&[TARGET, DATA]), vec![F], unpack(&[1])),
         ];
-        for (name, kind, layer, contents, want) in table {
-            assert_eq!(create(kind, &layer, &ancestors(&contents)), want, "{name}");
+        for (name, kind, layer, contents, expected) in table {
+            assert_eq!(create(kind, &layer, &ancestors(&contents)), expected, "{name}");
         }
     }
 
     #[test]
-    fn an_existing_snapshot_is_mounted_on_what_it_was_prepared_on() {
+    fn mount_plan_matches_create_plan() {
         for contents in [vec![], vec![F], vec![B, D], vec![F, B, D], vec![F, F]] {
             let below = ancestors(&contents);
             for kind in [Kind::Active, Kind::View] {
@@ -196,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_namespace_changes_no_plan() {
+    fn user_namespace_keeps_plan() {
         let mapped = layer(&[(labels::UID_MAP, "0:1:9"), (labels::GID_MAP, "0:1:9")]);
         assert_eq!(create(Kind::Active, &mapped, &ancestors(&[B, D])), serve(&[], 2));
         assert_eq!(create(Kind::Active, &mapped, &ancestors(&[F, B, D])), serve(&[3], 2));

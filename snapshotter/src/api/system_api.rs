@@ -1,5 +1,4 @@
-//! What may be asked: by operators, metrics over TCP and the daemons over a unix socket; by our own daemons, the current
-//! backend of an image, credentials included, over a socket that only root reaches.
+//! The HTTP endpoints: metrics over TCP, the system API over a Unix socket, and the backends of images for nydusd over a root-only socket.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -14,45 +13,45 @@ use axum::routing::{get, put};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::cache::Cache;
+use crate::api::metrics::{CONTENT_TYPE, Metrics, Usage};
 use crate::daemons::Daemons;
 use crate::layout::Layout;
 use crate::meta::Meta;
-use crate::metrics::{Metrics, Usage};
+use crate::snapshots::cache::Cache;
 use crate::status::SnapshotError;
 
-/// What the answers are made of.
+/// The state that the handlers read.
 #[derive(Debug, Clone)]
 pub struct Sources {
     /// The daemons.
     pub daemons: Daemons,
-    /// The records.
+    /// The snapshot database.
     pub meta: Arc<Meta>,
-    /// The places.
+    /// The paths.
     pub layout: Layout,
-    /// The counters.
+    /// The metrics.
     pub metrics: Arc<Metrics>,
-    /// The cached blobs, counted only.
+    /// The blob cache, for its metrics.
     pub cache: Arc<Cache>,
 }
 
-/// Answers `GET /v1/metrics`.
+/// Serves `GET /v1/metrics`.
 pub fn metrics(sources: Sources) -> Router {
     Router::new().route("/v1/metrics", get(show_metrics)).with_state(sources)
 }
 
-/// Answers `GET /api/v1/daemons` and `PUT /api/v1/daemons/upgrade`, and says of the rest of that API that it is not there.
+/// Serves `GET /api/v1/daemons`, `PUT /api/v1/daemons/upgrade` and the metrics. The rest of upstream's API returns 501.
 pub fn system(sources: Sources) -> Router {
     Router::new()
         .route("/api/v1/daemons", get(show_daemons))
         .route("/api/v1/daemons/upgrade", put(upgrade))
         .route("/v1/metrics", get(show_metrics))
-        .fallback(async |uri: Uri| refuse(&uri))
+        .fallback(async |uri: Uri| unknown_route(&uri))
         .with_state(sources)
 }
 
-/// Answers `GET /api/v1/daemons/ID/backend` and the routes below it. The answers hold credentials, so this is not for the system API's socket,
-/// which may belong to others.
+/// Serves `GET /api/v1/daemons/ID/backend` and the routes below it. The responses contain credentials, so this must not use the system
+/// API's socket, which other users may own.
 pub fn private(daemons: Daemons) -> Router {
     Router::new()
         .route("/api/v1/daemons/{id}/backend", get(show_backend))
@@ -67,7 +66,7 @@ async fn show_backend(
     Query(query): Query<BTreeMap<String, String>>,
 ) -> Response {
     let mountpoint = query.get("mountpoint").cloned().unwrap_or_default();
-    about_image(daemons.backend(id, mountpoint).await)
+    image_response(daemons.backend(id, mountpoint).await)
 }
 
 #[derive(Deserialize)]
@@ -80,7 +79,7 @@ async fn show_alternatives(
     Path(id): Path<String>,
     Query(query): Query<AlternativesQuery>,
 ) -> Response {
-    about_image(daemons.alternatives(id, query.mountpoint).await)
+    image_response(daemons.alternatives(id, query.mountpoint).await)
 }
 
 #[derive(Deserialize)]
@@ -95,37 +94,37 @@ async fn show_credential(
     Path(id): Path<String>,
     Query(query): Query<CredentialQuery>,
 ) -> Response {
-    about_image(daemons.credential(id, query.mountpoint, query.repository, query.refused).await)
+    image_response(daemons.credential(id, query.mountpoint, query.repository, query.refused).await)
 }
 
-fn about_image(answer: Result<Option<Value>, SnapshotError>) -> Response {
-    match answer {
+fn image_response(result: Result<Option<Value>, SnapshotError>) -> Response {
+    match result {
         Ok(Some(section)) => axum::Json(section).into_response(),
-        Ok(None) => problem(StatusCode::NOT_FOUND, "this daemon serves no such image"),
-        Err(error) => problem(StatusCode::INTERNAL_SERVER_ERROR, &error.full_text()),
+        Ok(None) => error_response(StatusCode::NOT_FOUND, "this daemon serves no such image"),
+        Err(error) => error_response(StatusCode::INTERNAL_SERVER_ERROR, &error.full_text()),
     }
 }
 
-/// What is to serve in the place of what runs; as the replaced program's clients say it.
+/// The body of an upgrade request, in upstream's format.
 #[derive(Debug, Deserialize)]
-struct Upgrade {
+struct UpgradeRequest {
     nydusd_path: PathBuf,
 }
 
-/// Answers `PUT /api/v1/daemons/upgrade`: nothing, once all daemons are replaced.
+/// Responds with an empty body once all daemons are replaced.
 async fn upgrade(State(sources): State<Sources>, body: Bytes) -> Response {
-    let wanted: Upgrade = match nydus_registry::text::from_json(&body) {
-        Ok(wanted) => wanted,
+    let request: UpgradeRequest = match nydus_registry::text::from_json(&body) {
+        Ok(request) => request,
         Err(error) => {
-            return problem(
+            return error_response(
                 StatusCode::BAD_REQUEST,
                 &format!("invalid body, expected {{\"nydusd_path\": PATH}}: {error}"),
             );
         }
     };
-    match sources.daemons.upgrade(&wanted.nydusd_path).await {
+    match sources.daemons.upgrade(&request.nydusd_path).await {
         Ok(()) => StatusCode::OK.into_response(),
-        Err(error) => problem(StatusCode::INTERNAL_SERVER_ERROR, &error),
+        Err(error) => error_response(StatusCode::INTERNAL_SERVER_ERROR, &error),
     }
 }
 
@@ -135,7 +134,7 @@ async fn show_metrics(State(sources): State<Sources>) -> Response {
     })
     .await;
     match text {
-        Ok(text) => ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], text).into_response(),
+        Ok(text) => ([(header::CONTENT_TYPE, CONTENT_TYPE)], text).into_response(),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
     }
 }
@@ -144,7 +143,7 @@ async fn show_daemons(State(sources): State<Sources>) -> Response {
     let list = tokio::task::spawn_blocking(move || daemons(&sources)).await;
     match list {
         Ok(list) => axum::Json(list).into_response(),
-        Err(error) => problem(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
+        Err(error) => error_response(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
     }
 }
 
@@ -181,14 +180,14 @@ fn daemons(sources: &Sources) -> Value {
     sources.daemons.report().into_iter().map(describe).collect()
 }
 
-fn refuse(uri: &Uri) -> Response {
+fn unknown_route(uri: &Uri) -> Response {
     let known = uri.path().starts_with("/api/v1/daemons") || uri.path() == "/api/v1/prefetch";
     if known {
-        return problem(StatusCode::NOT_IMPLEMENTED, "this call is not supported yet");
+        return error_response(StatusCode::NOT_IMPLEMENTED, "this call is not supported yet");
     }
-    problem(StatusCode::NOT_FOUND, "unknown route; GET /api/v1/daemons lists the daemons")
+    error_response(StatusCode::NOT_FOUND, "unknown route; GET /api/v1/daemons lists the daemons")
 }
 
-fn problem(status: StatusCode, message: &str) -> Response {
+fn error_response(status: StatusCode, message: &str) -> Response {
     (status, axum::Json(json!({ "code": "Unknown", "message": message }))).into_response()
 }

@@ -1,12 +1,12 @@
-//! containerd's filters, as List gets them.
+//! containerd's filter syntax, as used by List.
 //!
-//! `kind==active,labels."a/b"==c` is one filter: its parts must all hold. Several filters are alternatives; none means
-//! everything. containerd finds the layers it was told "already exist" by such a filter, so this must be right. A part is a
-//! field alone (present), or `==`, `!=` with a value, bare or quoted as in Go.
+//! All conditions of a filter such as `kind==active,labels."a/b"==c` must hold. Several filters are alternatives, and none matches
+//! everything. A condition is a field alone (present), or `==` or `!=` with a value, bare or quoted as in Go. Pulls depend on this:
+//! containerd finds a layer by such a filter after Prepare returned `AlreadyExists`.
 
 use crate::labels::Labels;
 
-/// What a filter looks at.
+/// The fields that a filter can test.
 #[derive(Debug, Clone, Copy)]
 pub struct Subject<'a> {
     /// `active`, `view` or `committed`.
@@ -19,7 +19,7 @@ pub struct Subject<'a> {
     pub labels: &'a Labels,
 }
 
-/// Why a filter cannot be read.
+/// A filter is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("filter {filter:?} is not valid: {why}")]
 pub struct FilterError {
@@ -28,42 +28,42 @@ pub struct FilterError {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Test {
+enum Operator {
     Present,
     Equal(String),
-    Differs(String),
+    NotEqual(String),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Part {
+struct Condition {
     field: Vec<String>,
-    test: Test,
+    test: Operator,
 }
 
-/// Alternatives, each of parts that must all hold.
+/// Alternative filters, each a list of conditions that must all hold.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Filters(Vec<Vec<Part>>);
+pub struct Filters(Vec<Vec<Condition>>);
 
 impl Filters {
-    /// Reads the filters of a request.
+    /// Parses the filters of a request.
     ///
     /// # Errors
-    /// When one of them is malformed or uses a regular expression.
+    /// If one is malformed or uses a regular expression.
     pub fn parse<S: AsRef<str>>(filters: &[S]) -> Result<Self, FilterError> {
         let read = |filter: &S| {
             let filter = filter.as_ref();
-            Reader { rest: filter }.filter().map_err(|why| FilterError { filter: filter.to_owned(), why })
+            Parser { rest: filter }.filter().map_err(|why| FilterError { filter: filter.to_owned(), why })
         };
         Ok(Self(filters.iter().map(read).collect::<Result<_, _>>()?))
     }
 
-    /// Whether `subject` is asked for.
+    /// Whether `subject` matches.
     pub fn admit(&self, subject: Subject<'_>) -> bool {
         self.0.is_empty() || self.0.iter().any(|parts| parts.iter().all(|part| part.holds(subject)))
     }
 }
 
-impl Part {
+impl Condition {
     fn holds(&self, subject: Subject<'_>) -> bool {
         let value = match self.field.split_first() {
             Some((first, rest)) => match first.as_str() {
@@ -76,20 +76,20 @@ impl Part {
             None => None,
         };
         match &self.test {
-            Test::Present => value.is_some(),
-            Test::Equal(want) => value == Some(want),
-            // As in containerd: a field that is absent is the empty string here.
-            Test::Differs(other) => value.unwrap_or_default() != other,
+            Operator::Present => value.is_some(),
+            Operator::Equal(expected) => value == Some(expected),
+            // As in containerd, an absent field counts as the empty string here.
+            Operator::NotEqual(other) => value.unwrap_or_default() != other,
         }
     }
 }
 
-struct Reader<'a> {
+struct Parser<'a> {
     rest: &'a str,
 }
 
-impl Reader<'_> {
-    fn filter(mut self) -> Result<Vec<Part>, &'static str> {
+impl Parser<'_> {
+    fn filter(mut self) -> Result<Vec<Condition>, &'static str> {
         let mut parts = Vec::new();
         if self.rest.is_empty() {
             return Ok(parts);
@@ -105,21 +105,21 @@ impl Reader<'_> {
         }
     }
 
-    fn part(&mut self) -> Result<Part, &'static str> {
+    fn part(&mut self) -> Result<Condition, &'static str> {
         let mut field = vec![self.name()?];
         while self.take(".") {
             field.push(self.name()?);
         }
         let test = if self.take("==") {
-            Test::Equal(self.value()?)
+            Operator::Equal(self.value()?)
         } else if self.take("!=") {
-            Test::Differs(self.value()?)
+            Operator::NotEqual(self.value()?)
         } else if self.rest.starts_with("~=") {
             return Err("regular expressions are not supported");
         } else {
-            Test::Present
+            Operator::Present
         };
-        Ok(Part { field, test })
+        Ok(Condition { field, test })
     }
 
     fn take(&mut self, token: &str) -> bool {
@@ -155,7 +155,7 @@ impl Reader<'_> {
         Ok(value.to_owned())
     }
 
-    /// A string as Go's `%q` writes it.
+    /// Parses a string in the format of Go's `%q`.
     fn quoted(&mut self) -> Result<String, &'static str> {
         let mut text = Vec::new();
         let mut chars = self.rest.chars();
@@ -195,7 +195,7 @@ fn escape(chars: &mut std::str::Chars<'_>, text: &mut Vec<u8>) -> Option<()> {
     Some(())
 }
 
-/// Exactly `count` hexadecimal digits.
+/// Parses exactly `count` hex digits.
 fn number(chars: &mut std::str::Chars<'_>, count: usize) -> Option<u32> {
     (0..count).try_fold(0, |value, _| Some(value << 4 | chars.next()?.to_digit(16)?))
 }
@@ -204,7 +204,7 @@ fn number(chars: &mut std::str::Chars<'_>, count: usize) -> Option<u32> {
 mod tests {
     use super::*;
 
-    fn admitted(filters: &[&str]) -> Result<bool, FilterError> {
+    fn matched(filters: &[&str]) -> Result<bool, FilterError> {
         let labels: Labels = [("containerd.io/snapshot.ref", "sha256:ab"), ("odd\"key", "x y"), ("a.b", "dotted")]
             .map(|(key, value)| (key.to_owned(), value.to_owned()))
             .into();
@@ -213,15 +213,15 @@ mod tests {
     }
 
     #[test]
-    fn the_filter_of_the_remote_protocol_finds_its_layer() {
+    fn remote_snapshot_filter_matches() {
         let filter = r#"labels."containerd.io/snapshot.ref"==sha256:ab,parent=="""#;
-        assert_eq!(admitted(&[filter]), Ok(true));
-        assert_eq!(admitted(&[&filter.replace("sha256:ab", "sha256:ac")]), Ok(false));
-        assert_eq!(admitted(&[&filter.replace(r#"parent=="""#, r#"parent=="x""#)]), Ok(false));
+        assert_eq!(matched(&[filter]), Ok(true));
+        assert_eq!(matched(&[&filter.replace("sha256:ab", "sha256:ac")]), Ok(false));
+        assert_eq!(matched(&[&filter.replace(r#"parent=="""#, r#"parent=="x""#)]), Ok(false));
     }
 
     #[test]
-    fn conditions_mean_what_containerd_means() {
+    fn conditions_match_like_containerd() {
         let table: &[(&[&str], bool)] = &[
             (&[], true),
             (&[""], true),
@@ -240,23 +240,23 @@ mod tests {
             (&["labels.a.b==dotted"], true),
             (&["labels"], false),
         ];
-        for (filters, want) in table {
-            assert_eq!(admitted(filters), Ok(*want), "{filters:?}");
+        for (filters, expected) in table {
+            assert_eq!(matched(filters), Ok(*expected), "{filters:?}");
         }
     }
 
     #[test]
-    fn what_cannot_be_read_is_an_error() {
+    fn malformed_filter_is_rejected() {
         for filter in
             ["==x", "kind==", "kind==a b", r#"name=="x"#, r#"name=="\q""#, "name~=x", "kind=active", ",", "kind==a,"]
         {
-            admitted(&[filter]).expect_err(filter);
+            matched(&[filter]).expect_err(filter);
         }
     }
 
     proptest::proptest! {
         #[test]
-        fn no_text_makes_the_reader_panic(filter in ".{0,60}") {
+        fn arbitrary_filter_never_panics(filter in ".{0,60}") {
             let _ = Filters::parse(&[filter]);
         }
     }

@@ -1,0 +1,162 @@
+//! Resolves the credential for a registry.
+//!
+//! The sources, in order, are the labels of the pull, kubelet's pull secrets ([`super::keychain`]) and Docker's configuration. Without a
+//! match, access is anonymous. If the registry rejects a credential, nydusd requests one that was not rejected yet, so a mount need not
+//! wait for a slow credential helper.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::time::Duration;
+
+use nydus_registry::credentials::{Credential, IDENTITY};
+
+use crate::labels::PullSecret;
+
+/// How long a mount waits for a credential helper or provider.
+pub(super) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A credential in one of the two forms that nydusd accepts.
+#[derive(Clone, PartialEq, Eq)]
+pub enum ResolvedCredential {
+    /// Basic authentication.
+    Basic {
+        /// The user name.
+        user: String,
+        /// The password.
+        password: String,
+    },
+    /// A bearer token.
+    Token(String),
+}
+
+impl std::fmt::Debug for ResolvedCredential {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Basic { .. } => "Basic(..)",
+            Self::Token(_) => "Token(..)",
+        })
+    }
+}
+
+impl From<&PullSecret> for ResolvedCredential {
+    fn from(PullSecret { user, secret }: &PullSecret) -> Self {
+        if user.is_empty() {
+            Self::Token(secret.clone())
+        } else {
+            Self::Basic { user: user.clone(), password: secret.clone() }
+        }
+    }
+}
+
+/// Resolves the credential for a mount. The result of a slow helper is left to [`find_other`].
+pub(crate) fn find_for_mount(from_labels: Option<&PullSecret>, registry: &str) -> Option<ResolvedCredential> {
+    from_labels.map(ResolvedCredential::from).or_else(|| lookup_with_timeout(registry, LOOKUP_TIMEOUT, from_docker))
+}
+
+/// Runs a lookup for `registry` with a timeout. Returns `None` at once while an earlier lookup is overdue.
+pub(super) fn lookup_with_timeout(
+    registry: &str,
+    timeout: Duration,
+    lookup: impl FnOnce(&str) -> Option<ResolvedCredential> + Send + 'static,
+) -> Option<ResolvedCredential> {
+    static OVERDUE: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    fn overdue() -> MutexGuard<'static, BTreeSet<String>> {
+        OVERDUE.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+    if overdue().contains(registry) {
+        return None;
+    }
+    let (sender, receiver) = mpsc::channel();
+    let (name, done) = (registry.to_owned(), Arc::new(AtomicBool::new(false)));
+    let done_flag = done.clone();
+    std::thread::spawn(move || {
+        let found = lookup(&name);
+        let mut overdue = overdue();
+        done_flag.store(true, Ordering::Relaxed);
+        overdue.remove(&name);
+        drop(overdue);
+        // The receiver is gone after a timeout.
+        drop(sender.send(found));
+    });
+    receiver.recv_timeout(timeout).unwrap_or_else(|_| {
+        let mut overdue = overdue();
+        if !done.load(Ordering::Relaxed) {
+            tracing::warn!(
+                registry,
+                "credential helper timed out; mounting without its credential, and retrying it if the registry \
+             denies access"
+            );
+            overdue.insert(registry.to_owned());
+        }
+        None
+    })
+}
+
+/// Returns the first credential that is not in `refused`: from `pulls` in order, then from Docker's current configuration.
+///
+/// May block on a credential helper.
+pub fn find_other(pulls: &[PullSecret], registry: &str, refused: &[ResolvedCredential]) -> Option<ResolvedCredential> {
+    let fresh = |found: &ResolvedCredential| !refused.contains(found);
+    pulls.iter().map(ResolvedCredential::from).find(fresh).or_else(|| from_docker(registry).filter(fresh))
+}
+
+fn from_docker(registry: &str) -> Option<ResolvedCredential> {
+    match Credential::from_docker_config(registry) {
+        Ok(Credential::Basic { user, password }) => return Some(ResolvedCredential::Basic { user, password }),
+        Ok(Credential::Bearer(token)) => return Some(ResolvedCredential::Token(token)),
+        // nydusd exchanges it for access tokens.
+        Ok(Credential::Identity(token)) => {
+            return Some(ResolvedCredential::Basic { user: IDENTITY.to_owned(), password: token });
+        }
+        Ok(Credential::Anonymous) => {}
+        Err(error) => tracing::warn!(registry, %error, "cannot read credentials from Docker's configuration"),
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn named(secret: &str) -> PullSecret {
+        PullSecret { user: "me".into(), secret: secret.into() }
+    }
+
+    #[test]
+    fn labels_give_password_or_token() {
+        let expected = ResolvedCredential::Basic { user: "me".into(), password: "s".into() };
+        assert_eq!(find_for_mount(Some(&named("s")), "r.example"), Some(expected));
+        let token = PullSecret { user: String::new(), secret: "t".into() };
+        assert_eq!(find_for_mount(Some(&token), "r.example"), Some(ResolvedCredential::Token("t".into())));
+    }
+
+    #[test]
+    fn hung_helper_delays_one_mount() {
+        static RELEASE: Mutex<()> = Mutex::new(());
+        fn hangs(_: &str) -> Option<ResolvedCredential> {
+            drop(RELEASE.lock());
+            Some(ResolvedCredential::Token("late".into()))
+        }
+        let quick: fn(&str) -> Option<ResolvedCredential> = |_| Some(ResolvedCredential::Token("t".into()));
+        let forever = Duration::from_secs(600);
+        let hanging = RELEASE.lock().expect("not poisoned");
+        assert_eq!(lookup_with_timeout("hangs.example", Duration::from_millis(10), hangs), None);
+        assert_eq!(lookup_with_timeout("hangs.example", forever, hangs), None, "the next one does not wait at all");
+        assert_eq!(lookup_with_timeout("other.example", forever, quick), quick(""));
+        drop(hanging);
+        // After the helper has exited, lookups run again.
+        while lookup_with_timeout("hangs.example", forever, quick).is_none() {
+            std::thread::yield_now();
+        }
+    }
+
+    #[test]
+    fn rejected_credentials_are_skipped() {
+        let pulls = [named("new"), named("old")];
+        let [new, old] = [ResolvedCredential::from(&pulls[0]), ResolvedCredential::from(&pulls[1])];
+        assert_eq!(find_other(&pulls, "r.invalid", &[]), Some(new.clone()));
+        assert_eq!(find_other(&pulls, "r.invalid", std::slice::from_ref(&new)), Some(old.clone()));
+        assert_eq!(find_other(&pulls, "r.invalid", &[new, old]), None);
+    }
+}
