@@ -5,6 +5,7 @@
 //! and written to the file for a restarted nydusd. Once all credentials are rejected, the list of rejections is cleared, because a registry
 //! may accept one again.
 
+use nydus_registry::BackendKind;
 use nydus_registry::registry::Reference;
 use nydusd::config::Template;
 use serde_json::{Value, json};
@@ -37,7 +38,7 @@ impl Inner {
         let mut template =
             Template::load(&file).map_err(|error| failed(template::ConfigureError::from(error).into()))?;
         let reference = instance.image.and_then(|image| image.parse::<Reference>().ok());
-        if template.backend_kind() == "registry"
+        if template.backend_type() == Some(BackendKind::Registry)
             && let Some(reference) = reference
         {
             let refused = self.record_rejection(image, template::credential(&template));

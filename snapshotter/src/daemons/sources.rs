@@ -10,6 +10,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::{fs, io};
 
+use nydus_registry::BackendKind;
 use nydus_registry::registry::Reference;
 use nydusd::config::Template;
 use serde_json::{Value, json};
@@ -80,7 +81,7 @@ impl Daemons {
 impl Inner {
     /// Returns the backend sections of an image's other sources, the local one first.
     pub(super) async fn alternatives(self: &Arc<Self>, record: Record) -> Result<Vec<Value>> {
-        if self.template.backend_kind() != "registry" {
+        if self.template.backend_type() != Some(BackendKind::Registry) {
             return Ok(Vec::new());
         }
         self.repositories.refresh().await;
@@ -187,7 +188,8 @@ impl Inner {
 
 /// Whether the template needs a repository that the labels do not name, as after a load from an archive.
 pub(super) fn lacks_reference(template: &Template, labels: &Labels) -> bool {
-    template.backend_kind() == "registry" && labels::parse(labels).is_ok_and(|layer| layer.image.is_none())
+    template.backend_type() == Some(BackendKind::Registry)
+        && labels::parse(labels).is_ok_and(|layer| layer.image.is_none())
 }
 
 /// Returns the template and labels with which such an image is mounted: from containerd's content store if that has all its

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use nydus_registry::BackendKind;
 use nydus_registry::Credential;
 use nydus_registry::registry::{Reference, host_of};
 use nydusd::config::{ConfigError, Dialect, Template};
@@ -86,7 +87,7 @@ pub fn fill(
     template.set_work_dir(work_dir);
     // nydusd's default would fetch whole images; the tools that write templates rely on this override.
     template.default_prefetch_all(false);
-    if template.backend_kind() == "registry" {
+    if template.backend_type() == Some(BackendKind::Registry) {
         let text = layer.image.clone().ok_or(ConfigureError::NoReference)?;
         let bad = |why: String| ConfigureError::BadReference { text: text.clone(), why };
         let reference: Reference = text.parse().map_err(|error| bad(format!("{error}")))?;

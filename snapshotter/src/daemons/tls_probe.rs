@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
+use nydus_registry::BackendKind;
 use nydus_registry::config::Mirror;
 use nydus_registry::http::{Pools, Timeouts, Tls};
 use nydus_registry::registry::{Client, ClientOptions, Reference, RegistryError, Scheme, headers};
@@ -50,8 +51,10 @@ impl TlsProbe {
         let mirrors =
             template.backend("mirrors").and_then(|list| serde_json::from_value(list.clone()).ok()).unwrap_or_default();
         let proxy = template.backend("proxy").and_then(|proxy| proxy.get("url")?.as_str()).unwrap_or_default();
-        let enabled =
-            template.backend_kind() == "registry" && text("scheme") != "http" && !skip_verify && proxy.is_empty();
+        let enabled = template.backend_type() == Some(BackendKind::Registry)
+            && text("scheme") != "http"
+            && !skip_verify
+            && proxy.is_empty();
         Self { enabled, mirrors, results: Mutex::default(), pools: Pools::default(), timeout: PROBE_TIMEOUT }
     }
 
