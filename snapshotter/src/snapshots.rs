@@ -21,6 +21,7 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use tokio::sync::Mutex;
+use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::daemons::{Daemons, Lower, bootstrap};
@@ -39,6 +40,11 @@ use walks::Walks;
 
 /// How long a call waits for unmounts, which then continue in the background.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long a call waits for nydusd to close unused blobs, which are then deleted in the background.
+const RECLAIM_TIMEOUT: Duration = Duration::from_secs(1);
+/// The pause doubles from 10 ms, which adds up to five minutes. After that the next cleanup tries again.
+const RECLAIM_RETRIES: u32 = 15;
 
 type Result<T> = std::result::Result<T, SnapshotError>;
 
@@ -63,6 +69,7 @@ struct Inner {
     removal_lock: Mutex<()>,
     /// Whether [`Snapshots::remove`] waits for the removal.
     sync_remove: AtomicBool,
+    reclaim_retries: Mutex<Option<AbortHandle>>,
 }
 
 /// UID and GID of a directory.
@@ -79,9 +86,20 @@ impl Snapshots {
         cache: Arc<Cache>,
         indexer: Option<Indexer>,
     ) -> Self {
-        let (walks, removal_lock, sync_remove) = Default::default();
-        let inner =
-            Inner { meta, layout, overlay, always_volatile, daemons, cache, indexer, walks, removal_lock, sync_remove };
+        let (walks, removal_lock, sync_remove, reclaim_retries) = Default::default();
+        let inner = Inner {
+            meta,
+            layout,
+            overlay,
+            always_volatile,
+            daemons,
+            cache,
+            indexer,
+            walks,
+            removal_lock,
+            sync_remove,
+            reclaim_retries,
+        };
         Self { inner: Arc::new(inner) }
     }
 
@@ -266,10 +284,14 @@ impl Snapshots {
         let snapshots = self.clone();
         let freed = tokio::spawn(async move {
             let _guard = snapshots.inner.removal_lock.lock().await;
-            let freed = snapshots.blocking(move |inner| {
-                inner.discard_or_warn(record.id);
-                if content == Content::Files { Ok(()) } else { inner.cache.reclaim(&inner.meta) }
-            });
+            let freed = async {
+                let discard = move |inner: &Inner| {
+                    inner.discard_or_warn(record.id);
+                    Ok(())
+                };
+                snapshots.blocking(discard).await?;
+                if content == Content::Files { Ok(()) } else { snapshots.reclaim_cache().await }
+            };
             if let Err(error) = freed.await {
                 tracing::warn!(error = error.full_text(), "cannot delete unused cached blobs");
             }
@@ -346,11 +368,37 @@ impl Snapshots {
         let daemons = self.inner.daemons.clone();
         wait_for_release(async move { daemons.release_orphans().await }).await;
         let _guard = self.inner.removal_lock.lock().await;
-        self.blocking(|inner| {
-            inner.sweep()?;
-            inner.cache.reclaim(&inner.meta)
-        })
-        .await
+        self.blocking(Inner::sweep).await?;
+        self.reclaim_cache().await
+    }
+
+    /// Deletes unused blobs. After an unmount nydusd keeps them open until its fetches have ended and the files are synced.
+    async fn reclaim_cache(&self) -> Result<()> {
+        let reclaim = |inner: &Inner| inner.cache.try_reclaim(&inner.meta);
+        if self.blocking(reclaim).await? {
+            return Ok(());
+        }
+        let weak = Arc::downgrade(&self.inner);
+        let retries = tokio::spawn(async move {
+            for retry in 0..RECLAIM_RETRIES {
+                tokio::time::sleep(Duration::from_millis(10 << retry)).await;
+                let Some(inner) = weak.upgrade() else { return };
+                match (Self { inner }).blocking(reclaim).await {
+                    Ok(false) => {}
+                    Ok(true) => return,
+                    Err(error) => {
+                        return tracing::warn!(error = error.full_text(), "cannot delete unused cached blobs");
+                    }
+                }
+            }
+        });
+        if let Some(earlier) = self.inner.reclaim_retries.lock().await.replace(retries.abort_handle()) {
+            earlier.abort();
+        }
+        if tokio::time::timeout(RECLAIM_TIMEOUT, retries).await.is_err() {
+            tracing::debug!("unused blobs are still open; deleting them in the background");
+        }
+        Ok(())
     }
 
     /// Unmounts all ID-mapped layers. [`Snapshots::mounts`] mounts them again.

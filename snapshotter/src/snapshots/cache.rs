@@ -1,14 +1,15 @@
 //! Deletes unused blobs from nydusd's cache.
 //!
-//! Cache files are named `<blob id>` plus a suffix. A blob is in use while a mounted image or a recorded data layer refers to it. In a
-//! directory below the root, all other blobs are deleted. A directory elsewhere may be shared with other programs, so there only blobs that
-//! this snapshotter once used are deleted.
+//! A blob is in use while a mounted image or a recorded data layer refers to it. In a directory below the root, all other blobs are deleted.
+//! A directory elsewhere may be shared with other programs, so there only blobs that this snapshotter once used are deleted. File names
+//! and locks are left to [`nydusd::cache`].
 
 use std::collections::HashSet;
-use std::fs;
-use std::os::unix::fs::MetadataExt;
+use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
+
+use nydusd::cache::{self, CacheError};
 
 use crate::labels;
 use crate::meta::{Frozen, Meta};
@@ -37,27 +38,26 @@ impl Cache {
 
     /// Returns the disk usage of one blob's files.
     pub fn usage(&self, blob: &str) -> Usage {
-        let mut usage = Usage::default();
-        for (name, entry) in self.files() {
-            if blob_of(&name) == Some(blob)
-                && let Ok(found) = entry.metadata()
-            {
-                usage += Usage { size: found.blocks() * 512, inodes: 1 };
-            }
-        }
-        usage
+        let files = self.blobs().into_iter().find(|files| files.blob == blob);
+        files.map_or_else(Usage::default, |files| Usage { size: files.bytes, inodes: files.files.len() as u64 })
     }
 
-    /// Returns the disk usage of all files, in bytes.
+    /// Returns the disk usage of all blobs, in bytes.
     pub fn total(&self) -> u64 {
-        self.files().filter_map(|(_, entry)| entry.metadata().ok()).map(|found| found.blocks() * 512).sum()
+        self.blobs().iter().map(|files| files.bytes).sum()
     }
 
-    /// Deletes the files of unused blobs.
+    /// Deletes the files of unused blobs, except those that a nydusd has open.
     ///
     /// # Errors
     /// If the database cannot be read. A failed deletion is retried by the next call.
     pub fn reclaim(&self, meta: &Meta) -> Result<(), SnapshotError> {
+        self.try_reclaim(meta).map(drop)
+    }
+
+    /// Like [`Self::reclaim`]; returns `false` if an unused blob was still open.
+    pub(super) fn try_reclaim(&self, meta: &Meta) -> Result<bool, SnapshotError> {
+        let mut is_complete = true;
         // Under the database lock, an image that is about to be mounted has either recorded its blobs, or opens their files only after the
         // deletion.
         meta.frozen(|frozen| {
@@ -69,31 +69,39 @@ impl Cache {
             if !self.exclusive && garbage.is_empty() {
                 return Vec::new();
             }
-            let mut failed = HashSet::new();
-            for (name, entry) in self.files() {
-                let Some(blob) = blob_of(&name) else { continue };
-                if in_use.contains(blob) || !(self.exclusive || garbage.contains(blob)) {
+            let mut remaining = HashSet::new();
+            for files in self.blobs() {
+                let blob = files.blob.as_str();
+                if in_use.contains(blob) || !files.is_named_by_digest() || !(self.exclusive || garbage.contains(blob)) {
                     continue;
                 }
-                match fs::remove_file(entry.path()) {
-                    Ok(()) => {
-                        self.deleted.fetch_add(1, Ordering::Relaxed);
-                        tracing::debug!(file = name, "unused cache file deleted");
+                match files.remove() {
+                    Ok(true) => {
+                        self.deleted.fetch_add(files.files.len() as u64, Ordering::Relaxed);
+                        tracing::debug!(blob, "unused cache files deleted");
+                        continue;
                     }
+                    Ok(false) => is_complete = false,
                     Err(error) => {
                         self.failed.fetch_add(1, Ordering::Relaxed);
-                        tracing::warn!(file = name, %error, "cannot delete unused cache file");
-                        failed.insert(blob.to_owned());
+                        tracing::warn!(blob, %error, "cannot delete unused cache file");
                     }
                 }
+                remaining.insert(files.blob);
             }
-            frozen.garbage.iter().filter(|blob| !failed.contains(*blob)).cloned().collect()
-        })
+            frozen.garbage.iter().filter(|blob| !remaining.contains(*blob)).cloned().collect()
+        })?;
+        Ok(is_complete)
     }
 
-    fn files(&self) -> impl Iterator<Item = (String, fs::DirEntry)> {
-        let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
-        entries.filter_map(|entry| Some((entry.file_name().into_string().ok()?, entry)))
+    fn blobs(&self) -> Vec<cache::Usage> {
+        cache::usage(&self.directory).unwrap_or_else(|error| {
+            // nydusd creates the directory at its first mount.
+            if !matches!(&error, CacheError::Directory { source, .. } if source.kind() == ErrorKind::NotFound) {
+                tracing::warn!(%error, "cannot list the cache");
+            }
+            Vec::new()
+        })
     }
 }
 
@@ -107,15 +115,10 @@ fn in_use(frozen: &Frozen) -> Option<HashSet<String>> {
     Some(in_use)
 }
 
-/// Returns the blob ID in a cache file's name: 64 hex digits and an optional suffix.
-fn blob_of(name: &str) -> Option<&str> {
-    let id = name.get(..64)?;
-    let hex = id.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-    (hex && (name.len() == 64 || name[64..].starts_with('.'))).then_some(id)
-}
-
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use crate::labels::Labels;
     use crate::meta::{Instance, Kind, Stage};

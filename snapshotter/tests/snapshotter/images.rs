@@ -229,11 +229,17 @@ async fn removal_unmounts_and_reclaims_cache() {
     assert!(!fixture.root().join("config/shared/3").exists());
     assert!(cached(&fixture) >= 2, "the other image uses the same blobs");
     golden.compare(mounted(&fixture.mounts("d").await.expect("mounts")).path());
+    // A second nydusd that shares the directory holds this lock.
+    let copy = fixture.root().join(format!("cache/{}.blob.data.1", LAYERS[0]));
+    let lock = fs::File::create(&copy).expect("created");
+    lock.lock().expect("locked");
     for key in ["d", "two/sha256:top", "sha256:chain1", "sha256:chain0"] {
         fixture.remove(key).await.expect("removed");
     }
     fixture.cleanup().await.expect("cleaned up");
-    assert_eq!(cached(&fixture), 0, "unused blobs are deleted");
+    assert!(copy.exists(), "an open blob stays");
+    drop(lock);
+    eventually("unused blobs are deleted", Duration::from_secs(60), || cached(&fixture) == 0).await;
     assert_eq!(fixture.directories(), Vec::<String>::new());
     // The image can be pulled again.
     let image = pull(&mut fixture, &golden, "one").await;
