@@ -1,8 +1,11 @@
-# The developer's door. `make demo` and `make test` need only Rust and root on Debian 12: they install the rest.
+# `make demo` and `make test` need only Rust and root on Debian 12: they install the rest.
 
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 PROGRAMS := containerd-nydus-grpc nydus-overlayfs nydusd nydusctl nydus-image nydusify nydus-p2p
 PORTABLE := $(TARGET)/$(shell uname -m)-unknown-linux-gnu/release
+# Programs written against these crates at this commit must keep compiling.
+RELEASED := d2a6b1c
+LIBRARIES := nydus-rafs nydus-registry nydus-scheduler nydus-backend nydusd nydus-snapshotter nydus-convert
 DEMONSTRATED := containerd-nydus-grpc nydusd nydusify nydus-p2p shoal-demo
 
 .PHONY: help setup build portable deb dist demo test test-all soak bench check clean
@@ -69,6 +72,7 @@ check:
 	cargo test --workspace --doc
 	RUSTDOCFLAGS='-D warnings' cargo doc --workspace --no-deps
 	@if command -v cargo-deny >/dev/null; then cargo deny check; else echo 'cargo-deny is not installed: skipped'; fi
+	@if command -v cargo-semver-checks >/dev/null; then cargo semver-checks --baseline-rev $(RELEASED) --release-type minor $(LIBRARIES:%=-p %); else echo 'cargo-semver-checks is not installed: skipped'; fi
 	@if command -v typos >/dev/null; then typos; else echo 'typos is not installed: skipped'; fi
 	@if command -v cargo-machete >/dev/null; then cargo machete; else echo 'cargo-machete is not installed: skipped'; fi
 
