@@ -1,28 +1,25 @@
-//! What the C library's allocator keeps for later.
+//! Tuning of glibc's malloc, to limit the freed memory that it retains.
 
 #![expect(unsafe_code, reason = "the allocator is asked through the C library")]
 
-/// Pools of free memory. One per thread, as the library would have it, is a buffer of every size in each of them; and each thread
-/// has a few small blocks of its own in any case.
+/// By default each thread has an arena, and each arena retains buffers of every size. Threads still cache a few small blocks.
 #[cfg(target_env = "gnu")]
 const ARENAS: libc::c_int = 1;
 
-/// From this many bytes on a block is given back as soon as it is freed; chunks of 1 MiB are not, for what is fetched anew from the
-/// kernel is zeroed page by page (0.3 s for 300 MB of them). The library's own limit grows with what was freed, up to
-/// 32 MiB: then the tables of a layer, which grow with every file, leave holes of their earlier sizes behind.
+/// Blocks of this size or more are unmapped when freed. Chunks of 1 MiB stay below it, because the kernel zeroes new mappings page by page
+/// (0.3 s for 300 MB). glibc's dynamic threshold grows up to 32 MiB, and then a layer's growing tables fragment the heap.
 #[cfg(target_env = "gnu")]
 const LARGE: libc::c_int = 3 << 19;
 
-/// How much may be free at the end of a pool.
+/// Free bytes that may remain at the top of an arena.
 #[cfg(target_env = "gnu")]
 const FREE: libc::c_int = 1 << 20;
 
-/// Keeps the allocator from hoarding: each layer is worked on by other threads, and what one needed none needs again.
+/// Limits the freed memory that malloc retains: each layer runs on new threads, which would not reuse it.
 ///
-/// To be called before there are other threads.
+/// Call this before starting any thread.
 pub fn be_modest() {
-    // SAFETY: `mallopt` takes two integers and touches no memory of ours; no other thread allocates yet. What it
-    // refuses stays as it was.
+    // SAFETY: `mallopt` takes two integers and no pointer, and no other thread allocates yet. A rejected setting has no effect.
     #[cfg(target_env = "gnu")]
     unsafe {
         libc::mallopt(libc::M_ARENA_MAX, ARENAS);
@@ -31,16 +28,15 @@ pub fn be_modest() {
     }
 }
 
-/// The bootstrap, in bytes, of a tree that is large enough.
+/// The bootstrap size, in bytes, from which trimming is worth its milliseconds.
 const LARGE_TREE: u64 = 8 << 20;
 
-/// Gives back what is free amid what is not: to be called when a tree was dropped, whose names lie everywhere. What a small
-/// one leaves, told by the length of its bootstrap, is not worth the milliseconds.
+/// Releases free heap pages after a tree was dropped, if its bootstrap of `bootstrap` bytes shows that it was large.
 pub fn give_back(bootstrap: u64) {
     if bootstrap < LARGE_TREE {
         return;
     }
-    // SAFETY: `malloc_trim` takes an integer and locks what it looks at.
+    // SAFETY: `malloc_trim` takes an integer and locks the arenas that it trims.
     #[cfg(target_env = "gnu")]
     unsafe {
         libc::malloc_trim(0);

@@ -1,4 +1,4 @@
-//! From a tree and the blobs that hold its files to a bootstrap.
+//! Writing the bootstrap of a tree and its blobs.
 
 use std::collections::HashMap;
 use std::io::{self, Read, Seek as _};
@@ -15,27 +15,27 @@ use crate::pack::Recipe;
 /// A blob that a tree refers to.
 #[derive(Debug, Clone)]
 pub struct Blob<'c> {
-    /// What the bootstrap says of it.
+    /// Its entry in the blob table.
     pub info: BlobInfo,
     /// Its chunks.
     pub chunks: &'c [Chunk],
 }
 
-/// Which of the optional things a bootstrap says.
+/// Optional features of a bootstrap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Style {
-    /// Owners are left out, so that readers report their own.
+    /// Omits owners, so that readers report their own.
     pub repeatable: bool,
     /// The blob is a raw tar.
     pub tarfs: bool,
-    /// Extended attributes are announced whether there are any or not, as established tools do when they merge.
+    /// Sets the xattr flag even without extended attributes, as upstream's merge does.
     pub merged: bool,
 }
 
 /// Bootstraps up to this many bytes are kept in memory.
 const IN_MEMORY: usize = 1 << 20;
 
-/// A bootstrap that is written. A large one lies in a file without a name.
+/// A serialized bootstrap. A large one is spooled to an unnamed file.
 #[derive(Debug)]
 pub struct Written {
     file: SpooledTempFile,
@@ -48,26 +48,18 @@ impl Written {
         self.len
     }
 
-    /// Returns false: there always is a superblock.
+    /// Returns false: a bootstrap always has a superblock.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Reads it from its beginning.
-    ///
-    /// # Errors
-    ///
-    /// From the system.
+    /// Returns a reader positioned at the start.
     pub fn read(&mut self) -> io::Result<impl Read> {
         self.file.rewind()?;
         Ok((&mut self.file).take(self.len))
     }
 
-    /// Returns its SHA-256.
-    ///
-    /// # Errors
-    ///
-    /// From the system.
+    /// Returns the SHA-256 of the bootstrap.
     pub fn digest(&mut self) -> io::Result<Digest> {
         let mut hashing = Hashing::new(io::sink());
         io::copy(&mut self.read()?, &mut hashing)?;
@@ -75,7 +67,7 @@ impl Written {
     }
 }
 
-/// Writes the bootstrap of a tree; `prefetch` lists the paths that a node shall fetch first. If it is large, it goes into `dir`.
+/// Writes the bootstrap of a tree, with `prefetch` as its prefetch table. A large one is spooled in `dir`.
 ///
 /// # Errors
 ///
@@ -105,16 +97,15 @@ pub fn write(
     Ok(Written { file, len })
 }
 
-/// Gives a blob that was made with its bootstrap inside the name that it has now.
+/// Sets the final ID of a blob that was built with an inlined bootstrap.
 pub fn named(info: BlobInfo, id: BlobId) -> BlobInfo {
     BlobInfo { id, features: info.features & !features::INLINED_FS_META, ..info }
 }
 
-/// Numbers the blobs of a tree by their first use and returns the old numbers in the new order.
+/// Renumbers the blobs of a tree by first use, and returns the old numbers in the new order.
 ///
-/// `same` maps old numbers to the one that stands for them, for layers that made the same blob. Those of `first` come
-/// first, used or not; else blobs that no file uses are not in the result. Files are met as the format visits them: those
-/// of a directory, then its directories.
+/// `same` maps each old number to a canonical one, for layers that produced the same blob. The blobs in `first` come first, used or not;
+/// other unused blobs are dropped. Files are visited in the format's order: those of a directory, then its subdirectories.
 pub fn number_blobs(tree: &mut Tree, same: &[u16], first: &[u16]) -> Vec<u16> {
     let mut order = first.to_vec();
     let mut new: HashMap<u16, u16> = (0..).zip(first).map(|(position, &old)| (old, position)).collect();
@@ -150,7 +141,7 @@ pub fn number_blobs(tree: &mut Tree, same: &[u16], first: &[u16]) -> Vec<u16> {
     order
 }
 
-/// Returns every node that has a name, once.
+/// Returns every node that is reachable from the root, once.
 pub(crate) fn nodes(tree: &Tree) -> Vec<NodeId> {
     let mut found = vec![Tree::ROOT];
     let mut seen = std::collections::HashSet::from([Tree::ROOT]);

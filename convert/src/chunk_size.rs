@@ -1,4 +1,4 @@
-//! Sizes of chunks and batches as the command line gives them.
+//! Chunk and batch sizes from the command line.
 
 use std::str::FromStr;
 
@@ -6,7 +6,7 @@ use std::str::FromStr;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ChunkSize(u32);
 
-/// Text that is no chunk size.
+/// An invalid chunk size.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid chunk size: {0} (expected a power of two from 0x1000 to 0x1000000)")]
 pub struct InvalidChunkSize(String);
@@ -41,17 +41,17 @@ fn power_of_two(text: &str) -> Option<u32> {
     number(text).filter(|number| number.is_power_of_two() && (0x1000..=0x100_0000).contains(number))
 }
 
-/// Below which number of bytes small files are packed together: nothing, or a power of two from 4 KiB to 16 MiB.
+/// The size below which small files are batched: none, or a power of two from 4 KiB to 16 MiB.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct BatchSize(Option<u32>);
 
-/// Text that is no batch size.
+/// An invalid batch size.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid batch size: {0} (expected 0, or a power of two from 0x1000 to 0x1000000)")]
 pub struct InvalidBatchSize(String);
 
 impl BatchSize {
-    /// Returns the size in bytes, if files are to be packed together.
+    /// Returns the size in bytes, if batching is enabled.
     pub fn bytes(self) -> Option<u32> {
         self.0
     }

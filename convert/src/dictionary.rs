@@ -1,4 +1,4 @@
-//! Chunks that blobs of other images hold already, so that a new blob need not hold them again.
+//! Chunk dictionaries: chunks in the blobs of other images, which a new blob need not store again.
 
 use std::collections::HashMap;
 
@@ -11,50 +11,50 @@ mod common;
 
 pub use common::{Common, Gathering};
 
-/// Why an image cannot be a dictionary for another.
+/// An error in using an image as a chunk dictionary.
 #[derive(Debug, thiserror::Error)]
 pub enum DictionaryError {
     /// Its tables cannot be read.
     #[error(transparent)]
     Format(#[from] FormatError),
-    /// Its chunks do not fit.
+    /// Its chunk settings differ.
     #[error("its {what} is {found}, expected {wanted}: build image and dictionary with the same settings")]
     Unlike {
-        /// What differs.
+        /// The setting.
         what: &'static str,
-        /// In the dictionary.
+        /// The dictionary's value.
         found: String,
-        /// In the image to build, or in the images before.
+        /// The value of the new image, or of the images added earlier.
         wanted: String,
     },
-    /// A blob of it cannot be found by others.
+    /// One of its blobs still has the placeholder ID.
     #[error("its blob has no ID: rename the bootstrap, or the blob that contains it, to the blob's digest")]
     Nameless,
-    /// There is none.
+    /// No image was given.
     #[error("a dictionary needs at least one image")]
     Empty,
 }
 
-/// Blobs that exist, and where their chunks are.
+/// Existing blobs and an index of their chunks.
 ///
-/// Bodies and layers name blob 0 for the blob that is being made, and `n + 1` for blob `n` of the dictionary.
+/// In a layer's chunk references, blob 0 is the blob being built and `n + 1` is blob `n` of the dictionary.
 #[derive(Debug, Default)]
 pub struct Dictionary {
     blobs: Vec<KnownBlob>,
-    /// By digest and number of plain bytes.
+    /// Keyed by digest and plain length.
     chunks: HashMap<(Digest, u64), ChunkRef>,
 }
 
-/// A blob that exists.
+/// A blob of the dictionary.
 #[derive(Debug, Clone)]
 pub struct KnownBlob {
-    /// What a bootstrap says of it.
+    /// Its entry in the blob table.
     pub info: BlobInfo,
-    /// Its chunks, as far as the image that brought it refers to them.
+    /// The chunks that the dictionary's image refers to.
     pub chunks: Vec<Chunk>,
 }
 
-/// Refuses an image whose chunks are no use to what `recipe` makes.
+/// Checks that an image has the RAFS version and chunk size of `recipe`.
 fn fits<B: AsRef<[u8]>>(image: &Bootstrap<B>, recipe: Recipe) -> Result<(), DictionaryError> {
     let pairs = [
         ("RAFS version", u32::from(image.version()), u32::from(recipe.version.number())),
@@ -69,11 +69,11 @@ fn fits<B: AsRef<[u8]>>(image: &Bootstrap<B>, recipe: Recipe) -> Result<(), Dict
 }
 
 impl Dictionary {
-    /// Adds the blobs of an image that are not known yet.
+    /// Adds the blobs of an image that are not in the dictionary yet.
     ///
     /// # Errors
     ///
-    /// If the image is of another kind than what `recipe` makes.
+    /// If the image's RAFS version or chunk size differs from `recipe`.
     pub fn add<B: AsRef<[u8]>>(&mut self, image: &Bootstrap<B>, recipe: Recipe) -> Result<(), DictionaryError> {
         fits(image, recipe)?;
         for (index, info) in image.blobs().iter().enumerate() {
@@ -105,13 +105,13 @@ impl Dictionary {
         &self.blobs
     }
 
-    /// Returns the number of a blob in bodies and layers.
+    /// Returns the number of a blob in a layer's chunk references.
     pub fn find(&self, info: &BlobInfo) -> Option<u16> {
         let position = self.blobs.iter().position(|blob| blob.info.id == info.id)?;
         u16::try_from(position + 1).ok()
     }
 
-    /// Returns where a chunk is.
+    /// Looks up a chunk.
     pub fn get(&self, digest: Digest, plain_len: usize) -> Option<ChunkRef> {
         self.chunks.get(&(digest, plain_len as u64)).copied()
     }

@@ -1,7 +1,7 @@
-//! What a start of an image needs: a list of files, or of parts of them, as observers of starts write it.
+//! The list of files, or byte ranges of files, that an image reads at startup.
 //!
-//! JSON, `{"version": "v1", "files": [{"path": "/a", "ranges": [[offset, size], …]}]}`, without ranges for a whole file; or, as older
-//! tools have it, one absolute path a line.
+//! The format is JSON, `{"version": "v1", "files": [{"path": "/a", "ranges": [[offset, size], …]}]}`, where a file without ranges is read
+//! whole. Older tools write one absolute path per line.
 
 use std::io;
 use std::ops::Range;
@@ -10,26 +10,26 @@ use std::path::PathBuf;
 use nydus_registry::text::{decode, from_json};
 use serde::Deserialize;
 
-/// Why a list cannot be taken.
+/// An error in parsing a file list.
 #[derive(Debug, thiserror::Error)]
 pub enum HotError {
-    /// It is not JSON of this form.
+    /// The JSON has another shape.
     #[error("the list is not JSON of the form {{\"version\":\"v1\",\"files\":[{{\"path\":\"/a\"}}]}}")]
     Form(#[from] serde_json::Error),
-    /// It is of a kind that nobody knew.
+    /// The version is unknown.
     #[error("unsupported prefetch file version: {0} (expected v1)")]
     Version(String),
-    /// It cannot be read.
+    /// The lines cannot be read.
     #[error("the list cannot be read as lines")]
     Lines(#[from] io::Error),
 }
 
-/// A file that is needed.
+/// A file to prefetch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hot {
     /// Its absolute path.
     pub path: PathBuf,
-    /// Which bytes of it; all of them if nothing is said.
+    /// The byte ranges, or `None` for the whole file.
     pub ranges: Option<Vec<Range<u64>>>,
 }
 
@@ -46,11 +46,7 @@ struct File {
 }
 
 impl Hot {
-    /// Reads a list; an empty one names nothing, and relative paths are warned about and left out.
-    ///
-    /// # Errors
-    ///
-    /// If it has neither form.
+    /// Parses a list in either format. Relative paths are skipped with a warning.
     pub fn list(text: &[u8]) -> Result<Vec<Self>, HotError> {
         // Paths need not be UTF-8.
         let decoded = decode(text);
@@ -77,7 +73,7 @@ impl Hot {
         Ok(list)
     }
 
-    /// Returns whether any of these bytes of the file is needed.
+    /// Returns whether `bytes` overlaps the ranges to prefetch.
     pub fn needs(&self, bytes: &Range<u64>) -> bool {
         let overlaps = |range: &Range<u64>| range.start.max(bytes.start) < range.end.min(bytes.end);
         self.ranges.as_ref().is_none_or(|ranges| ranges.iter().any(overlaps))

@@ -1,4 +1,4 @@
-//! The commands of `nydus-image`: images in files.
+//! The commands of `nydus-image`, which work on local files.
 
 mod cache;
 pub mod check;
@@ -29,22 +29,18 @@ use nydus_rafs::blob::section::{self, SectionError};
 use nydus_rafs::{BlobId, Bootstrap, bootstrap};
 use nydus_registry::input;
 
-/// Reads the bootstrap at `path`, or that at the end of the blob at `path`.
-///
-/// # Errors
-///
-/// If there is none, or it is damaged.
+/// Opens a bootstrap file, or the bootstrap inlined in a blob.
 pub fn open(path: &Path) -> anyhow::Result<Bootstrap<Vec<u8>>> {
     let context = || format!("reading {}", path.display());
     let mut image = Bootstrap::open(read(path).with_context(context)?).with_context(context)?;
-    // A bootstrap inside its blob is named by the blob's file.
+    // An inlined bootstrap takes its blob's ID from the file name.
     if let Some(id) = stem(path).and_then(|name| name.parse::<BlobId>().ok()) {
         image.name_inlined_blob(&id);
     }
     Ok(image)
 }
 
-/// Reads a bootstrap, and nothing else of a blob around it.
+/// Reads a bootstrap without reading the rest of a blob that contains it.
 pub(crate) fn read(path: &Path) -> anyhow::Result<Vec<u8>> {
     fn extract(mut file: impl Read + Seek, size: u64) -> anyhow::Result<Vec<u8>> {
         match section::read_bootstrap(&mut file) {
@@ -64,7 +60,7 @@ pub(crate) fn read(path: &Path) -> anyhow::Result<Vec<u8>> {
     extract(file, size)
 }
 
-/// Returns a file's name up to the first dot: bootstraps of layers are named by their blobs.
+/// Returns the file name up to the first dot: a layer's bootstrap is named after its blob.
 fn stem(path: &Path) -> Option<&str> {
     path.file_name()?.to_str()?.split('.').next()
 }

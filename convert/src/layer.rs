@@ -1,13 +1,11 @@
-//! One layer: the entries of a tar put one after the other into a tree.
+//! Builds the tree of one layer from the entries of its tar.
 //!
-//! The tree is what the directory would be into which containerd unpacks this layer alone, whiteouts included, because
-//! an image must show the same files whichever snapshotter serves it. That is why a name whose directories
-//! are links lands behind the links, why a later entry replaces an earlier one of the same name, why `..` stops
-//! at the root, and why an entry that containerd cannot unpack is refused here too, by name and position.
+//! The tree equals the directory that containerd would unpack this layer into, whiteouts included, because an image must show the same
+//! files with every snapshotter. So symbolic links in parent directories are followed, a later entry replaces an earlier one, `..` stops at
+//! the root, and an entry that containerd cannot unpack is rejected with its name and offset.
 //!
-//! Whiteouts stay in the tree as empty files named `.wh.*`; [`crate::overlay`] acts on them. Directories that the tar does not
-//! list but needs are *implied*: they are in the tree with mode 0755 and remembered in [`Layer::implied`], for they
-//! take the attributes of the same directory in the layers below.
+//! Whiteouts stay in the tree as empty `.wh.*` files, which [`crate::overlay`] applies. Parent directories that the tar does not list are
+//! *implied*: they get mode 0755 and are recorded in [`Layer::implied`], because they inherit attributes from the lower layers.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -28,23 +26,22 @@ pub mod stream;
 
 pub use builder::LayerBuilder;
 
-/// Marks an implied directory in the bootstrap of a single layer, so that a later merge can tell.
+/// Marks an implied directory in a layer's bootstrap, for a later merge.
 pub(crate) const IMPLIED_XATTR: &str = "trusted.nydus.implied";
 
-/// How strict the rules are.
+/// The rules by which a tar is unpacked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rules {
-    /// The lowest layer of an image: a whiteout removes what the layer itself brought so far.
+    /// The lowest layer of an image: a whiteout removes earlier entries of the same layer.
     Lowest,
     /// A layer with others below.
     Upper,
-    /// A tar on its own: everything that can be kept is kept, attributes that containerd drops too.
+    /// A standalone tar: keeps as much as possible, including attributes that containerd drops.
     Alone,
 }
 
-/// Returns what a directory is that nobody lists, where it is made in another. As the kernel has it, that one's group is handed
-/// down if its set-group-ID bit is set, and so is its default access control list; the bit itself is not, for containerd
-/// sets the permissions.
+/// Returns an implied directory created in `parent`. As in the kernel, it inherits the default ACL, and the group if `parent` is setgid. It
+/// does not inherit the setgid bit, because containerd sets the mode.
 pub(crate) fn made_in(parent: &Node) -> Node {
     let gid = if parent.stat.permissions & 0o2000 != 0 { parent.stat.gid } else { 0 };
     let stat = Stat { permissions: 0o755, gid, ..Stat::default() };
@@ -53,29 +50,29 @@ pub(crate) fn made_in(parent: &Node) -> Node {
     Node { stat, xattrs: xattrs.into(), kind: NodeKind::Directory(BTreeMap::new()), implied: true }
 }
 
-/// Why a layer cannot be unpacked.
+/// An error in unpacking a layer.
 #[derive(Debug, thiserror::Error)]
 pub enum LayerError {
     /// It is not a readable tar.
     #[error(transparent)]
     Tar(#[from] TarError),
-    /// One of its entries has no place.
+    /// An entry cannot be unpacked.
     #[error("entry `{name}` at byte {at} cannot be unpacked")]
     Entry {
         /// The entry's name.
         name: String,
         /// Position of its header in the uncompressed archive.
         at: u64,
-        /// What is wrong.
+        /// The cause.
         #[source]
         why: Refusal,
     },
 }
 
-/// What is wrong with an entry.
+/// The reason why an entry cannot be unpacked.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// Its path leads nowhere.
+    /// Its path cannot be resolved.
     #[error(transparent)]
     Path(#[from] PathError),
     /// A component of its name is too long.
@@ -93,13 +90,13 @@ pub enum Refusal {
     /// A hard link to a directory.
     #[error("it is a hard link to a directory")]
     DirectoryLink,
-    /// A whiteout of nothing, of `.` or of `..`.
+    /// A whiteout of the empty name, `.` or `..`.
     #[error("it is a whiteout without a usable name")]
     Whiteout,
-    /// A whiteout of what the same layer brings, or a second one.
+    /// A duplicate whiteout, or a whiteout of an entry in the same layer.
     #[error("it is a duplicate whiteout, or a whiteout of an entry in the same layer")]
     WhiteoutOfOwn,
-    /// An extended attribute that no Linux file system takes.
+    /// An extended attribute that no Linux file system accepts.
     #[error(
         "it has an extended attribute without a name, with one of more than 255 bytes or a value of more than 65,535"
     )]
@@ -107,24 +104,24 @@ pub enum Refusal {
     /// A type that containerd does not unpack.
     #[error("it has type `{0}`, which containerd does not unpack; write the archive in pax format without it")]
     Kind(char),
-    /// A directory whose time cannot be set at the end.
+    /// A directory that is gone when its mtime is set at the end.
     #[error("it is a directory that a later entry removes")]
     Lost,
 }
 
-/// How much of an implied directory comes from below.
+/// What an implied directory inherits from the lower layers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Implied {
-    /// Everything.
+    /// All attributes.
     All,
-    /// Extended attributes only: the layer listed the directory after something in it.
+    /// Extended attributes only: the layer lists the directory after one of its entries.
     Xattrs {
-        /// The first node that was made after that.
+        /// The first node created after the directory was listed.
         since: NodeId,
     },
 }
 
-/// Which entries of a layer are whiteouts.
+/// The whiteout format of a layer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Whiteouts {
     /// Names that begin with `.wh.`.
@@ -133,31 +130,26 @@ pub enum Whiteouts {
     Overlayfs,
     /// None: every entry is kept.
     None,
-    /// Those of an unpacked tar in an overlay mount: the tar's are names, but the mount hides such devices as well.
+    /// An unpacked tar in an overlay mount: `.wh.` names, and character devices 0:0, which the mount hides too.
     Unpacked,
 }
 
 /// A layer's tree.
 #[derive(Debug)]
 pub struct Layer {
-    /// The files, whiteouts among them.
+    /// The files, including whiteouts.
     pub tree: Tree,
-    /// Which of them are whiteouts.
+    /// The whiteout format.
     pub whiteouts: Whiteouts,
-    /// Directories that the layer needs and does not (or not first) list.
+    /// Directories that the layer uses without listing them first.
     pub implied: BTreeMap<NodeId, Implied>,
-    /// Regular files by the number of their body; one that was replaced has no name any more.
+    /// Regular files by body number. A replaced file is no longer reachable from the root.
     pub bodies: Vec<NodeId>,
-    /// What the tree does not tell of how it came to be.
     pub(crate) making: Making,
 }
 
 impl Layer {
-    /// Takes the tree of a layer's or image's own bootstrap; its files refer to blobs by their place in the image.
-    ///
-    /// # Errors
-    ///
-    /// If the bootstrap is damaged.
+    /// Loads the tree of a bootstrap. Its files refer to blobs by their index in that bootstrap.
     pub fn of_image<B: AsRef<[u8]>>(image: &Bootstrap<B>) -> Result<Self, FormatError> {
         let mut layer = Self {
             tree: Tree::read(image)?,
@@ -184,7 +176,7 @@ impl Layer {
         }
     }
 
-    /// Gives the file that holds body `body` its next chunk. There is none for what only calls itself a file: `.`, say.
+    /// Appends a chunk to the file with this body. Ignores bodies without a file, such as that of an entry named `.`.
     pub(crate) fn place_chunk(&mut self, body: BodyId, chunk: ChunkRef) {
         let Some(&id) = self.bodies.get(body.0) else { return };
         if let NodeKind::Regular { chunks, .. } = &mut self.tree.node_mut(id).kind {
@@ -192,7 +184,7 @@ impl Layer {
         }
     }
 
-    /// Takes the marks away again.
+    /// Removes the marks of [`Self::mark_implied`].
     pub fn unmark_implied(&mut self) {
         for &id in self.implied.keys() {
             self.tree.node_mut(id).xattrs.remove(OsStr::new(IMPLIED_XATTR));

@@ -1,9 +1,8 @@
-//! Makes RAFS images.
+//! Builds RAFS images.
 //!
-//! [`tar`] reads a layer, [`layer`] puts its entries into a tree, [`pack`] makes its file bodies into a blob, and
-//! [`overlay`] lays the trees of all layers on one another; [`bootstrap`] writes the tree, and [`verify`] compares what
-//! was made with where it came from. `nydus-image` does this for files ([`image`]), `nydusify` for images in
-//! registries ([`nydusify`]).
+//! [`tar`] reads a layer, [`layer`] builds its tree, [`pack`] writes its file contents to a blob, and [`overlay`] merges the trees of all
+//! layers. [`bootstrap`] writes the merged tree, and [`verify`] compares the result with its source. `nydus-image` does this for local
+//! files ([`image`]), `nydusify` for images in registries ([`nydusify`]).
 #![deny(unsafe_code)]
 
 pub mod allocator;

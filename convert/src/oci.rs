@@ -1,6 +1,6 @@
-//! The documents of an image in a registry, as far as a converter reads and writes them.
+//! The OCI documents that the converter reads and writes.
 //!
-//! Only what is needed is typed; the image configuration stays JSON, because all of it but two lists must survive.
+//! Only the needed parts are typed. The image configuration stays JSON, because all of it but two lists must be preserved.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,9 +19,9 @@ pub mod names {
     pub const OCI_CONFIG: &str = "application/vnd.oci.image.config.v1+json";
     /// OCI layer, gzip.
     pub const OCI_LAYER_GZIP: &str = "application/vnd.oci.image.layer.v1.tar+gzip";
-    /// Configuration of a nydus image beside its original in one index.
+    /// Configuration of a Nydus image that shares an index with its original.
     pub const NYDUS_CONFIG: &str = "application/vnd.nydus.image.config.v1+json";
-    /// What such an index says that its nydus manifests are.
+    /// Artifact type of the Nydus manifests in such an index.
     pub const NYDUS_MANIFEST: &str = "application/vnd.nydus.image.manifest.v1+json";
     /// Docker manifest.
     pub const DOCKER_MANIFEST: &str = "application/vnd.docker.distribution.manifest.v2+json";
@@ -29,7 +29,7 @@ pub mod names {
     pub const DOCKER_INDEX: &str = "application/vnd.docker.distribution.manifest.list.v2+json";
     /// Docker image configuration.
     pub const DOCKER_CONFIG: &str = "application/vnd.docker.container.image.v1+json";
-    /// Docker layer; archives say this of bare tars.
+    /// Uncompressed Docker layer, as in archives.
     pub const DOCKER_LAYER: &str = "application/vnd.docker.image.rootfs.diff.tar";
     /// Docker layer, gzip.
     pub const DOCKER_LAYER_GZIP: &str = "application/vnd.docker.image.rootfs.diff.tar.gzip";
@@ -37,11 +37,11 @@ pub mod names {
     pub const NYDUS_BLOB: &str = "application/vnd.oci.image.layer.nydus.blob.v1";
     /// Marks a blob layer.
     pub const ANNOTATION_BLOB: &str = "containerd.io/snapshot/nydus-blob";
-    /// On a blob layer that refers to an original one: that one's digest.
+    /// On a blob layer: the digest of the original layer that it references.
     pub const ANNOTATION_REF: &str = "containerd.io/snapshot/nydus-ref";
     /// Marks the bootstrap layer.
     pub const ANNOTATION_BOOTSTRAP: &str = "containerd.io/snapshot/nydus-bootstrap";
-    /// On the bootstrap layer: the blob, in hexadecimal, that holds what a start needs.
+    /// On the bootstrap layer: the ID of the prefetch blob.
     pub const ANNOTATION_PREFETCH_BLOB: &str = "containerd.io/snapshot/nydus-separated-blob-with-prefetch-files";
     /// RAFS version, on the bootstrap layer and the manifest.
     pub const ANNOTATION_FS_VERSION: &str = "containerd.io/snapshot/nydus-fs-version";
@@ -49,7 +49,7 @@ pub mod names {
     pub const ANNOTATION_SOURCE_DIGEST: &str = "containerd.io/snapshot/nydus-source-digest";
     /// Name of the source image.
     pub const ANNOTATION_SOURCE_REFERENCE: &str = "containerd.io/snapshot/nydus-source-reference";
-    /// What made the image.
+    /// Version of the builder.
     pub const ANNOTATION_BUILDER: &str = "containerd.io/snapshot/nydus-builder-version";
 }
 
@@ -64,7 +64,7 @@ pub struct Descriptor {
     pub digest: String,
     /// Size in bytes.
     pub size: u64,
-    /// Other places to get it from.
+    /// Alternative download URLs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub urls: Vec<String>,
     /// Annotations.
@@ -86,7 +86,7 @@ fn null_is_empty<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<An
 }
 
 impl Descriptor {
-    /// Names `size` bytes with this digest.
+    /// Creates a descriptor from a digest and size.
     pub fn new(media_type: &str, digest: &str, size: u64) -> Self {
         Self {
             media_type: media_type.to_owned(),
@@ -99,18 +99,18 @@ impl Descriptor {
         }
     }
 
-    /// Names these bytes.
+    /// Creates the descriptor of `bytes`.
     pub fn of(media_type: &str, bytes: &[u8]) -> Self {
         let digest = format!("sha256:{}", Algorithm::Sha256.digest(bytes));
         Self::new(media_type, &digest, bytes.len() as u64)
     }
 
-    /// Returns whether this names a list of manifests.
+    /// Returns whether this describes an index.
     pub fn is_index(&self) -> bool {
         self.media_type == names::OCI_INDEX || self.media_type == names::DOCKER_INDEX
     }
 
-    /// Returns whether the registry need not have it: the bytes lie elsewhere, as those of Windows' own layers did.
+    /// Returns whether this is a foreign layer, as in old Windows images, which the registry need not hold.
     pub fn is_foreign(&self) -> bool {
         self.media_type.contains("foreign") || self.media_type.contains("nondistributable")
     }
@@ -176,14 +176,14 @@ pub struct Index {
     pub annotations: Annotations,
 }
 
-/// What a manifest is for.
+/// The platform of a manifest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Platform {
-    /// Processor, as Go names it.
+    /// CPU architecture, by its Go name.
     pub architecture: String,
     /// Operating system.
     pub os: String,
-    /// Processor variant.
+    /// CPU variant.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub variant: Option<String>,
     /// Operating system version.
@@ -194,7 +194,7 @@ pub struct Platform {
     pub os_features: Vec<String>,
 }
 
-/// Text that names no platform.
+/// An invalid platform.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid platform `{0}`: expected a form like `linux/amd64` or `linux/arm64/v8`")]
 pub struct InvalidPlatform(String);
@@ -220,7 +220,7 @@ impl FromStr for Platform {
             os_features: Vec::new(),
         };
         let platform = match parts[..] {
-            // One word is an operating system or a processor.
+            // A single word is an operating system or an architecture.
             [os @ ("linux" | "windows" | "darwin" | "macos" | "freebsd")] => of(os, &host.architecture, None),
             [architecture] if is_architecture(architecture) => of(&host.os, architecture, None),
             [os, architecture] => of(os, architecture, None),
@@ -261,7 +261,7 @@ impl Platform {
         }
     }
 
-    /// Returns the same platform as containerd names it.
+    /// Normalizes the platform as containerd does.
     #[must_use]
     pub fn normalized(&self) -> Self {
         let os = match self.os.to_ascii_lowercase().as_str() {
@@ -288,18 +288,18 @@ impl Platform {
         Self { architecture: architecture.to_owned(), os, variant, ..self.clone() }
     }
 
-    /// Returns whether `offered` serves who asks for this platform.
+    /// Returns whether an image for `offered` runs on this platform.
     pub fn accepts(&self, offered: &Self) -> bool {
         self.distance(offered).is_some()
     }
 
-    /// Returns how far `offered` is from what who asks for this platform wants most; none if it does not run there.
+    /// Ranks `offered` for this platform, lower being better; `None` if it does not run here.
     pub(crate) fn distance(&self, offered: &Self) -> Option<u32> {
         let (wanted, offered) = (self.normalized(), offered.normalized());
         if wanted.os != offered.os || wanted.architecture != offered.architecture {
             return None;
         }
-        // A processor runs what is made for its predecessors.
+        // A CPU runs code for earlier variants.
         let generation = |platform: &Self| match &platform.variant {
             Some(variant) => variant.strip_prefix('v')?.parse::<u32>().ok(),
             None if platform.architecture == "arm64" => Some(8),
@@ -307,7 +307,7 @@ impl Platform {
         };
         match (generation(&wanted), generation(&offered)) {
             (Some(wanted), Some(offered)) if offered <= wanted => Some(wanted - offered),
-            // Who names none takes what there is, if need be.
+            // Without a requested variant, any variant is the last resort.
             _ if self.variant.is_none() => Some(u32::MAX),
             _ => (wanted.variant == offered.variant).then_some(0),
         }

@@ -1,13 +1,11 @@
-//! Layers to one tree: what an overlay mount of the unpacked layers shows.
+//! Merges layers into the tree that an overlay mount would show.
 //!
-//! Layers are laid one on the other from the lowest up. A whiteout takes a name away, an opaque directory hides what
-//! lies below it, a directory on a directory brings its own attributes and adds its entries, and anything else
-//! replaces. Two things follow the programs that do this for real rather than the OCI text: an opaque *root* hides
-//! nothing (the kernel merges the roots of all layers), and the root itself is 0755 and owned by root (its
-//! entry in a layer is not unpacked).
+//! Layers are applied from the lowest up. A whiteout removes a name, an opaque directory hides the lower entries, a directory over a
+//! directory replaces the attributes and adds its entries, and anything else replaces the lower entry. Two rules follow the implementations
+//! rather than the OCI specification: an opaque *root* hides nothing (the kernel merges the roots of all layers), and the root is 0755 and
+//! owned by root (its tar entry is not unpacked).
 //!
-//! A file that had several names in its layer keeps their count when an upper layer hides some of them: an overlay mount
-//! shows the count of the file below.
+//! As in an overlay mount, a hard-linked file keeps its link count when an upper layer hides some of its names.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsStr;
@@ -26,14 +24,14 @@ mod implied;
 /// The tree of an image, with the origin of each regular file's bytes.
 #[derive(Debug)]
 pub struct Merged {
-    /// The files. Chunk references name blobs by the position of their layer; those of the dictionary follow the layers.
+    /// The files. A chunk's blob number is the index of its layer; the dictionary's blobs follow the layers.
     pub tree: Tree,
-    /// The regular files that hold the bodies of each layer; one that an upper layer hides has no name any more.
+    /// The node of each body, by layer. A hidden file is no longer reachable from the root.
     pub bodies: Vec<Vec<NodeId>>,
 }
 
 impl Merged {
-    /// Returns what each node holds, where `bodies` are the digests of the bodies of each layer.
+    /// Returns the content digest of each node, given the digests of each layer's bodies.
     pub fn contents<'b>(&self, bodies: &'b [Vec<BodyDigest>]) -> Contents<'b> {
         let mut contents = vec![None; self.tree.len()];
         for (nodes, digests) in self.bodies.iter().zip(bodies) {
@@ -45,7 +43,7 @@ impl Merged {
     }
 }
 
-/// Layers that cannot be laid on one another.
+/// An implied directory that cannot be resolved in a lower layer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "layer {layer} (counted from 0) needs the directory `{path}` without listing it, and it cannot be looked up in layer {below}"
@@ -55,19 +53,19 @@ pub struct MergeError {
     pub layer: usize,
     /// The directory.
     pub path: String,
-    /// The layer in which something that is no directory is in the way.
+    /// The lower layer in which the path cannot be resolved.
     pub below: usize,
-    /// What is in the way.
+    /// The cause.
     #[source]
     pub source: PathError,
 }
 
-/// Lays `layers`, lowest first, one on the other.
+/// Merges `layers`, lowest first.
 ///
 /// # Errors
 ///
-/// If a directory that a layer does not list leads, in a layer below, through something that is none: containerd stops
-/// there as well. Listing the directory in its layer helps.
+/// If the path of an implied directory crosses a non-directory in a lower layer. containerd fails there too. Listing the directory in its
+/// layer avoids the error.
 pub fn merge(mut layers: Vec<Layer>) -> Result<Merged, MergeError> {
     if let Some(lowest) = layers.first_mut() {
         drop_whiteouts(lowest);
@@ -107,7 +105,7 @@ pub fn merge(mut layers: Vec<Layer>) -> Result<Merged, MergeError> {
     Ok(merged)
 }
 
-/// Makes the lowest layer the tree on which the others are laid. `links` gets the files of several names, with their number.
+/// Makes the lowest layer the base tree, and records the link counts of its hard-linked files in `links`.
 fn adopt(lowest: Layer, count: usize, links: &mut HashMap<NodeId, u32>) -> Merged {
     let Layer { mut tree, bodies, .. } = lowest;
     links.extend((0..).zip(count_names(&tree)).filter(|&(_, names)| names > 1).map(|(id, names)| (NodeId(id), names)));
@@ -122,17 +120,17 @@ fn adopt(lowest: Layer, count: usize, links: &mut HashMap<NodeId, u32>) -> Merge
     Merged { tree, bodies: vec![bodies] }
 }
 
-/// Makes a node of layer `index` of `count` layers one of an image.
+/// Prepares a node of layer `index`, of `count` layers, for the merged tree.
 fn settle(node: &mut Node, index: usize, count: usize) {
     node.implied = false;
     if !node.xattrs.is_empty() {
-        // What an overlay mount does not show.
+        // An overlay mount hides these.
         node.xattrs.retain(|name, _| !name.as_bytes().starts_with(b"trusted.overlay."));
     }
     renumber(&mut node.kind, index, count);
 }
 
-/// Has the chunks of a file name blobs as [`Merged`] does: those of layer `index` of `count` layers.
+/// Converts the blob numbers of a file in layer `index`, of `count` layers, to those of [`Merged`].
 fn renumber(kind: &mut NodeKind, index: usize, count: usize) {
     if let NodeKind::Regular { chunks, .. } = kind {
         for chunk in chunks {
@@ -142,7 +140,7 @@ fn renumber(kind: &mut NodeKind, index: usize, count: usize) {
     }
 }
 
-/// Takes whiteouts out of the lowest layer: where nothing lies below, unpacking leaves nothing of them.
+/// Removes the whiteouts of the lowest layer, where they have nothing to hide.
 fn drop_whiteouts(layer: &mut Layer) {
     let (tree, whiteouts) = (&mut layer.tree, layer.whiteouts);
     for dir in crate::bootstrap::nodes(tree) {
@@ -155,7 +153,7 @@ fn drop_whiteouts(layer: &mut Layer) {
     }
 }
 
-/// Returns how many names each node has, by its number.
+/// Returns the number of names of each node, indexed by node.
 fn count_names(tree: &Tree) -> Vec<u32> {
     let mut names = vec![0; tree.len()];
     let mut open = vec![Tree::ROOT];
@@ -170,15 +168,14 @@ fn count_names(tree: &Tree) -> Vec<u32> {
     names
 }
 
-/// The laying of a layer whose nodes are in the tree already on what has names in it.
+/// Applies a layer whose nodes were already appended to the tree.
 struct Laying<'m> {
     tree: &'m mut Tree,
-    /// What hides in the layer.
     whiteouts: Whiteouts,
 }
 
 impl Laying<'_> {
-    /// Lays the entries of directory `upper` of the layer on directory `lower` of the image.
+    /// Applies the layer's directory `upper` to the image's directory `lower`.
     fn lay(&mut self, upper: NodeId, lower: NodeId, root: bool) {
         let entries = std::mem::take(self.children(upper));
         let opaque = self.whiteouts != Whiteouts::None && entries.contains_key(OsStr::from_bytes(OPAQUE));
@@ -210,7 +207,7 @@ impl Laying<'_> {
         }
     }
 
-    /// Takes whiteouts out of a directory below which there is nothing to hide.
+    /// Removes the whiteouts from a directory that has no lower counterpart.
     fn strip(&mut self, dir: NodeId) {
         let mut entries = std::mem::take(self.children(dir));
         entries.retain(|name, &mut id| hidden(name, self.tree.node(id), self.whiteouts).is_none());
@@ -230,14 +227,14 @@ impl Laying<'_> {
     }
 }
 
-/// Returns the name that an entry hides, if hiding is what it is for: an empty name if it only marks its directory.
+/// Returns the name that a whiteout hides, an empty name for an opaque marker, and `None` for other entries.
 fn hidden<'n>(name: &'n OsStr, node: &Node, whiteouts: Whiteouts) -> Option<&'n OsStr> {
     let by_device = matches!(whiteouts, Whiteouts::Overlayfs | Whiteouts::Unpacked);
     let by_name = matches!(whiteouts, Whiteouts::Oci | Whiteouts::Unpacked);
     match node.kind {
         NodeKind::Directory(_) => None,
         NodeKind::CharDevice(0) if by_device => Some(name),
-        // Those who read overlayfs's own attribute put this name in its place.
+        // The directory reader converts overlayfs's opaque xattr to this name.
         _ if name.as_bytes() == OPAQUE && whiteouts != Whiteouts::None => Some(OsStr::new("")),
         _ if by_name => name.as_bytes().strip_prefix(WHITEOUT).map(OsStr::from_bytes),
         _ => None,

@@ -1,20 +1,16 @@
-//! File bodies to a blob: cut, name, compress, append.
+//! Packs file contents into a blob: split, hash, compress, append.
 //!
-//! The thread that reads the tar cuts bodies into chunks and hands them to a [`Pool`] that all layers share, small ones
-//! several at a time: waking a thread costs as much as compressing a few kilobytes. A
-//! worker names each chunk (its digest) and compresses it. The reading thread takes the results back in the order in
-//! which it handed them out and appends them to the blob, so the blob does not depend on which worker was quick, is written
-//! forwards only, and no lock is held anywhere while bytes are worked on.
+//! The thread that reads the tar splits bodies into chunks and submits them to a [`Pool`] that all layers share. Small chunks are submitted
+//! in groups, because waking a thread costs as much as compressing a few kilobytes. Workers hash and compress the chunks. The reading
+//! thread appends the results in submission order, so the blob is deterministic, is written sequentially, and no lock is held while data is
+//! processed.
 //!
-//! The pool serves the weightiest layer first: it takes longest, and what remains to be done for the last layer to
-//! end (its push) can then be small.
+//! The pool serves the heaviest layer first: it takes longest, and the upload of the layer that ends last is then small.
 //!
-//! A chunk whose digest the blob or a [`Dictionary`] already holds is not stored again. Workers know what was handed out
-//! before them and skip compressing such a chunk; the reading thread has the last word. Small chunks that are to be
-//! packed together are compressed together, by the reading thread.
+//! A chunk that is already in the blob or the [`Dictionary`] is not stored again. Workers skip compressing probable duplicates, and the
+//! reading thread makes the final decision. It also compresses batches of small chunks.
 //!
-//! Memory: the reading thread waits for the oldest result once [`Packer`] has `depth` jobs under way, so a layer
-//! holds at most [`chunks_in_memory`] bytes, plain and compressed.
+//! Once a [`Packer`] has `depth` jobs in flight it waits for the oldest, so a layer holds at most [`chunks_in_memory`] bytes.
 
 use std::borrow::Cow;
 use std::collections::{HashMap, VecDeque};
@@ -35,55 +31,55 @@ mod pool;
 use pool::Job;
 pub use pool::Pool;
 
-/// Chunks are handed out together up to this many bytes.
+/// A job is submitted once it has this many bytes.
 const TOGETHER: usize = 256 << 10;
 
-/// And up to this number of them.
+/// A job is submitted once it has this many chunks.
 const MANY: usize = 256;
 
-/// Why a blob cannot be written.
+/// An error in writing a blob.
 #[derive(Debug, thiserror::Error)]
 pub enum PackError {
-    /// Its bytes could not be written.
+    /// A write failed.
     #[error("could not write chunk {chunk} of the blob")]
     Write {
         /// Number of the chunk.
         chunk: usize,
-        /// What failed.
+        /// The cause.
         #[source]
         source: io::Error,
     },
     /// The pool is gone.
     #[error("the worker threads have stopped")]
     Stopped,
-    /// There is nothing to make a key of.
+    /// No random bytes are available for the key.
     #[error("cannot get random bytes for the encryption key")]
     Key(#[source] getrandom::Error),
 }
 
-/// How chunks are named and compressed.
+/// The settings for chunking, hashing and compression.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Recipe {
     /// The version of the format.
     pub version: Version,
     /// The compressor.
     pub compressor: Compressor,
-    /// The digest.
+    /// The digest algorithm.
     pub algorithm: Algorithm,
     /// The size of all chunks of a file but the last: a power of two from 4 KiB to 16 MiB.
     pub chunk_size: u32,
-    /// Whether plain addresses are multiples of 4 KiB; those of version 6 always are.
+    /// Aligns plain offsets to 4 KiB; RAFS v6 always does.
     pub aligned: bool,
-    /// Below which number of bytes small files are packed together, if at all; version 6 only.
+    /// The size in bytes below which small files are batched; RAFS v6 only.
     pub batch_size: Option<u32>,
     /// Whether chunks are encrypted; version 6 only.
     pub encrypt: bool,
-    /// How the compressor searches, if it is zstd.
+    /// The match finder settings of zstd.
     pub search: Search,
 }
 
 impl Default for Recipe {
-    /// What established builders do when they are not told otherwise.
+    /// Returns upstream's defaults.
     fn default() -> Self {
         Self {
             version: Version::V6,
@@ -99,7 +95,7 @@ impl Default for Recipe {
 }
 
 impl Recipe {
-    /// Returns how the chunks of an image were made, as far as its superblock says.
+    /// Returns the settings in an image's superblock.
     pub fn of<B: AsRef<[u8]>>(image: &Bootstrap<B>) -> Self {
         Self {
             version: Version::from_number(image.version()).unwrap_or_default(),
@@ -110,7 +106,7 @@ impl Recipe {
         }
     }
 
-    /// Returns the options of a blob of this form; one that is encrypted gets a key of its own.
+    /// Returns the blob writer's options, with a new key if the blob is encrypted.
     pub(crate) fn options(self, form: Form) -> Result<Options, PackError> {
         let cipher = if self.encrypt { Some(random_cipher().map_err(PackError::Key)?) } else { None };
         Ok(Options {
@@ -130,7 +126,7 @@ fn random_cipher() -> Result<Cipher, getrandom::Error> {
     Ok(cipher)
 }
 
-/// A chunk that was worked on.
+/// A hashed and compressed chunk.
 struct Done {
     digest: Digest,
     crc32: u32,
@@ -140,30 +136,30 @@ struct Done {
 }
 
 enum Stored {
-    /// As compressed, or as it is where compression does not make it smaller.
+    /// Compressed, or plain if compression does not shrink it.
     Bytes(Codec, Vec<u8>),
-    /// As it is, to be compressed with others.
+    /// Plain, to be compressed in a batch.
     Small(Vec<u8>),
-    /// As it is: an earlier chunk of the blob seems to have the same bytes.
+    /// Plain: probably a duplicate of an earlier chunk in this blob.
     Earlier(Vec<u8>),
-    /// A blob that exists has them.
+    /// In a blob of the dictionary.
     Known(ChunkRef),
 }
 
-/// A chunk as it was read.
+/// A chunk before processing.
 struct Plain {
     number: usize,
     bytes: Vec<u8>,
-    /// Whether it is to be packed together with others.
+    /// Whether it goes into a batch.
     small: bool,
 }
 
-/// What all jobs of a packer share.
+/// The state that all jobs of a packer share.
 struct Shared {
     recipe: Recipe,
     dictionary: Arc<Dictionary>,
     seen: Seen,
-    /// Buffers of whole chunks that were worked on: a new one would be zeroed, and costs as much as a tenth of inflating it.
+    /// Reusable full-size buffers. Zeroing a new one costs a tenth as much as inflating it.
     spare: Mutex<Vec<Vec<u8>>>,
 }
 
@@ -179,14 +175,13 @@ struct Seen(Mutex<Digests>);
 
 #[derive(Debug, Default)]
 struct Digests {
-    /// By their [`beginning`] the first chunks that the blob has, or that wait in it to be packed together. Whether it is
-    /// the same digest the blob tells: to have all of them twice would be half of what a blob of small files takes.
+    /// The first appended chunk for each digest prefix. The blob writer has the full digests; a second copy would be half the memory of a
+    /// blob of small files.
     appended: HashMap<u64, ChunkIndex>,
-    /// Of those handed out since, each with the lowest number that has it.
+    /// Digests of submitted chunks, with the lowest sequence number of each.
     under_way: HashMap<Digest, usize>,
 }
 
-/// Returns the first bytes of a digest.
 fn beginning(digest: Digest) -> u64 {
     let [a, b, c, d, e, f, g, h, ..] = digest.0;
     u64::from_le_bytes([a, b, c, d, e, f, g, h])
@@ -197,7 +192,7 @@ impl Seen {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes a digest; tells whether a chunk with a lower number seems to have it.
+    /// Records a digest, and returns whether a chunk with a lower sequence number probably has it.
     fn is_earlier(&self, digest: Digest, number: usize) -> bool {
         let mut digests = self.lock();
         if digests.appended.contains_key(&beginning(digest)) {
@@ -211,12 +206,11 @@ impl Seen {
         false
     }
 
-    /// Returns the one chunk of the blob that may have this digest.
+    /// Returns the only appended chunk that may have this digest.
     fn appended(&self, digest: Digest) -> Option<ChunkIndex> {
         self.lock().appended.get(&beginning(digest)).copied()
     }
 
-    /// Notes that a chunk is in the blob.
     fn append(&self, digest: Digest, chunk: ChunkIndex) {
         let mut digests = self.lock();
         digests.under_way.remove(&digest);
@@ -224,7 +218,7 @@ impl Seen {
     }
 }
 
-/// Names and compresses a chunk.
+/// Hashes and compresses a chunk.
 fn process(shared: &Shared, Plain { number, bytes: plain, small }: Plain) -> Done {
     let digest = shared.recipe.algorithm.digest(&plain);
     let crc32 = crc32c::crc32c(&plain);
@@ -241,7 +235,7 @@ fn process(shared: &Shared, Plain { number, bytes: plain, small }: Plain) -> Don
     Done { digest, crc32, plain_len, small, stored }
 }
 
-/// Compresses a chunk, unless it is to be packed together with others; returns its buffer as well, if nothing needs it any more.
+/// Compresses a chunk unless it goes into a batch. Also returns its buffer if that is free for reuse.
 fn store(recipe: Recipe, plain: Vec<u8>, small: bool) -> (Stored, Option<Vec<u8>>) {
     if small {
         return (Stored::Small(plain), None);
@@ -252,34 +246,33 @@ fn store(recipe: Recipe, plain: Vec<u8>, small: bool) -> (Stored, Option<Vec<u8>
     }
 }
 
-/// Returns how many jobs a packer has under way at most: one for each worker, and what keeps it busy while one is written.
+/// Returns a packer's limit of jobs in flight: one per worker, plus two that keep the workers busy during writes.
 fn depth(threads: usize) -> usize {
     threads + 2
 }
 
-/// Returns how many bytes of chunks a packer holds at most, each plain and, once compressed, stored.
+/// Returns the most bytes of plain and compressed chunks that a packer holds.
 pub fn chunks_in_memory(threads: usize, chunk_size: u32) -> u64 {
     let job = u64::from(chunk_size) + TOGETHER as u64;
     2 * job * (depth(threads) as u64 + 1)
 }
 
-/// What the bytes of a body are known by, if it has any: the digests of the pieces of the file, taken from the bytes of the
-/// layer, folded into one by [`fold`]. Half of it tells one file from another that takes its place by mistake; each chunk is
-/// known by a whole one.
+/// The digest of a file's contents, or `None` if it is empty: its chunk digests, combined by [`fold`]. 128 bits suffice to detect files
+/// that were swapped by mistake; each chunk is verified with its full digest.
 pub type BodyDigest = Option<[u8; 16]>;
 
-/// The bodies of a layer, packed.
+/// The packed bodies of a layer.
 #[derive(Debug)]
 pub struct Packed<W> {
-    /// What each holds, in the order in which they came.
+    /// The digest of each body, in order.
     pub bodies: Vec<BodyDigest>,
-    /// As [`Packer::placed`], what was not taken yet.
+    /// The remaining results of [`Packer::placed`].
     pub placed: Vec<(BodyId, ChunkRef)>,
     /// The blob.
     pub blob: BlobWriter<W>,
 }
 
-/// Folds the digest of the next piece of a file into that of the pieces before it.
+/// Combines the digest of a file's next chunk with that of the preceding chunks.
 pub fn fold(algorithm: Algorithm, before: BodyDigest, piece: Digest) -> BodyDigest {
     let folded = match before {
         None => piece,
@@ -293,18 +286,18 @@ pub struct Packer<'p, W> {
     pool: &'p Pool,
     shared: Arc<Shared>,
     blob: BlobWriter<W>,
-    /// What the pool serves first.
+    /// The priority in the pool.
     weight: u64,
-    /// Chunks that are handed out together, of these bodies, and their bytes.
+    /// The chunks of the next job, their bodies, and their total size.
     gathered: Vec<Plain>,
     owners: Vec<BodyId>,
     bytes: usize,
     under_way: VecDeque<(Vec<BodyId>, Receiver<Vec<Done>>)>,
-    /// How many chunks came so far.
+    /// The sequence number of the next chunk.
     came: usize,
     bodies: Vec<BodyDigest>,
     placed: Vec<(BodyId, ChunkRef)>,
-    /// Whether the body that was begun last has one chunk.
+    /// Whether the current body has only one chunk.
     single: bool,
 }
 
@@ -315,11 +308,11 @@ impl<W: std::fmt::Debug> std::fmt::Debug for Packer<'_, W> {
 }
 
 impl<'p, W: Write> Packer<'p, W> {
-    /// Begins a blob of this form that is written to `out` and holds nothing that `dictionary` does.
+    /// Starts a blob that is written to `out` and omits the chunks in `dictionary`.
     ///
     /// # Errors
     ///
-    /// If the blob is to be encrypted and there are no random bytes for its key.
+    /// If no random bytes are available for an encryption key.
     pub fn new(
         pool: &'p Pool,
         recipe: Recipe,
@@ -345,21 +338,21 @@ impl<'p, W: Write> Packer<'p, W> {
         })
     }
 
-    /// Has the pool serve this blob before lighter ones.
+    /// Sets the blob's priority in the pool; higher weights go first.
     #[must_use]
     pub fn weighing(mut self, weight: u64) -> Self {
         self.weight = weight;
         self
     }
 
-    /// Begins the next body, of `size` bytes.
+    /// Starts the next body, of `size` bytes.
     pub fn begin(&mut self, size: u64) -> BodyId {
         self.bodies.push(None);
         self.single = size <= u64::from(self.shared.recipe.chunk_size);
         BodyId(self.bodies.len() - 1)
     }
 
-    /// Returns a buffer of `len` bytes for [`Self::push`], with anything in it.
+    /// Returns a buffer of `len` bytes with arbitrary contents, for [`Self::push`].
     pub fn buffer(&self, len: usize) -> Vec<u8> {
         let spare = (len == self.shared.recipe.chunk_size as usize).then(|| self.shared.spare().pop());
         spare.flatten().unwrap_or_else(|| vec![0; len])
@@ -404,11 +397,7 @@ impl<'p, W: Write> Packer<'p, W> {
         Ok(())
     }
 
-    /// Asks that all that was pushed so far be read ahead: version 5 can say so of the first bytes of a blob.
-    ///
-    /// # Errors
-    ///
-    /// As [`Self::push`].
+    /// Marks all data pushed so far for readahead, which RAFS v5 supports for a prefix of the blob.
     pub fn mark_read_ahead(&mut self) -> Result<(), PackError> {
         self.drain()?;
         self.blob.mark_read_ahead();
@@ -423,17 +412,12 @@ impl<'p, W: Write> Packer<'p, W> {
         Ok(())
     }
 
-    /// Returns the chunks whose place is known by now and was not told before, those of a body in the order of the file; blobs
-    /// are numbered as [`Dictionary`] says.
+    /// Drains the chunks whose position became known since the last call, in file order. Blobs are numbered as in [`Dictionary`].
     pub fn placed(&mut self) -> impl Iterator<Item = (BodyId, ChunkRef)> {
         self.placed.drain(..)
     }
 
-    /// Writes what is under way.
-    ///
-    /// # Errors
-    ///
-    /// As [`Self::push`].
+    /// Writes the chunks in flight and returns the result.
     pub fn finish(mut self) -> Result<Packed<W>, PackError> {
         self.drain()?;
         let Self { bodies, placed, blob, .. } = self;
@@ -449,7 +433,7 @@ impl<'p, W: Write> Packer<'p, W> {
         Ok(())
     }
 
-    /// Gives a body its next chunk.
+    /// Appends a processed chunk to its body.
     fn take(&mut self, body: BodyId, done: Done) -> Result<(), PackError> {
         let digest = done.digest;
         let same = |chunk: &ChunkIndex| self.blob.chunks()[chunk.0 as usize].digest == Some(digest);
@@ -468,7 +452,7 @@ impl<'p, W: Write> Packer<'p, W> {
         let number = self.blob.chunks().len();
         let crc32 = Some(done.crc32);
         let stored = match done.stored {
-            // It only begins like that of the earlier one.
+            // Only the digest prefix matched.
             Stored::Earlier(plain) => store(self.shared.recipe, plain, done.small).0,
             stored => stored,
         };

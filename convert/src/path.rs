@@ -1,8 +1,7 @@
-//! Paths inside a tree, and where they lead when some of their directories are symbolic links.
+//! Path resolution inside a tree.
 //!
-//! A name in a layer never leaves the root: `..` stops there, and links are followed inside the tree only. The rule for
-//! links is that of the program which unpacks layers elsewhere: all links of a path are replaced by their text at once,
-//! `..` is then taken away as text, and this is repeated until no link is left.
+//! A path never leaves the root: `..` stops there, and symbolic links are followed inside the tree. Links are resolved as in containerd:
+//! all links of a path are replaced by their targets, `..` is removed lexically, and this repeats until no link is left.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
@@ -12,21 +11,21 @@ use nydus_rafs::{NodeId, NodeKind, Tree};
 /// A path as its components, from the root.
 pub(crate) type Parts = Vec<OsString>;
 
-/// The most links that one path may lead through.
+/// The limit of symbolic links in one path.
 const LINKS: usize = 255;
 
-/// Why a path leads nowhere.
+/// An error in resolving a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PathError {
-    /// Links that lead to each other.
+    /// A loop of symbolic links.
     #[error("its path leads through more than 255 symbolic links")]
     TooManyLinks,
-    /// Something on the way is no directory.
+    /// A parent is not a directory.
     #[error("its path leads through something that is not a directory")]
     NotADirectory,
 }
 
-/// Splits a path as written into components: no empty ones, no `.`, and `..` taken away as text, never above the root.
+/// Splits a path into components, removing empty ones, `.` and `..` lexically. Never leaves the root.
 pub(crate) fn clean(path: &[u8]) -> Parts {
     let mut parts = Parts::new();
     push_clean(&mut parts, path);
@@ -45,8 +44,7 @@ fn push_clean(parts: &mut Parts, path: &[u8]) {
     }
 }
 
-/// Returns the path that `parts` lead to once all links, the last one too, are followed. What does not exist is kept
-/// as written.
+/// Resolves all symbolic links in `parts`, including the last component. Missing components are kept.
 pub(crate) fn resolve(tree: &Tree, parts: Parts) -> Result<Parts, PathError> {
     let mut parts = parts;
     let mut walked = 0;
@@ -81,29 +79,26 @@ pub(crate) fn resolve(tree: &Tree, parts: Parts) -> Result<Parts, PathError> {
     }
 }
 
-/// What is at a path.
+/// The result of [`find`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Found {
-    /// This node.
     Node(NodeId),
-    /// Nothing.
     Nothing,
-    /// A whiteout.
     Whiteout,
-    /// Something on the way is a link.
+    /// A parent is a symbolic link.
     BehindLink,
-    /// Something on the way is neither a directory nor a link.
+    /// A parent is neither a directory nor a link.
     NotADirectory,
 }
 
-/// Returns what is at a path, without following links.
+/// Looks up a path without following links.
 pub(crate) fn find(tree: &Tree, parts: &[OsString]) -> Found {
     let mut id = Tree::ROOT;
     for (at, part) in parts.iter().enumerate() {
         match &tree.node(id).kind {
             NodeKind::Directory(children) => match children.get(part.as_os_str()) {
                 Some(&child) => id = child,
-                // A whiteout is a device there: found itself, and no way to what would be below.
+                // An unpacked whiteout is a device, so it can be found but not traversed.
                 None if children.contains_key(whiteout_of(part).as_os_str()) => {
                     return if at + 1 == parts.len() { Found::Whiteout } else { Found::NotADirectory };
                 }

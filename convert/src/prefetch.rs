@@ -1,7 +1,7 @@
-//! Which files a node shall fetch first: patterns as builders take them on standard input.
+//! Prefetch patterns, as builders read them from standard input.
 //!
-//! One absolute path per line; it stands for itself and everything below. A pattern below an earlier one adds nothing
-//! and is dropped. What does not exist in the image is ignored when the bootstrap is written.
+//! Each line is an absolute path, which includes everything below it. A pattern below an earlier one is dropped. Paths that are not in the
+//! image are ignored when the bootstrap is written.
 
 use std::ffi::OsString;
 use std::io::{self, BufRead};
@@ -10,7 +10,7 @@ use std::path::PathBuf;
 
 use nydus_registry::{input, text};
 
-/// Parses patterns, one a line; relative ones are warned about and left out.
+/// Parses one pattern per line. Relative paths are skipped with a warning.
 ///
 /// # Errors
 ///

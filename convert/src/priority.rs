@@ -1,14 +1,13 @@
-//! Which threads get a processor first.
+//! CPU priority of threads.
 
 #![expect(unsafe_code, reason = "priorities of threads are set through the C library")]
 
-/// Steps of niceness: a thread that is so much nicer gets a tenth of what the other gets, and all that nobody else wants.
+/// A thread that is this much nicer gets a tenth of a competing thread's CPU time, and all idle time.
 const BEHIND: libc::c_int = 10;
 
-/// Has the calling thread stand back behind all others, for as long as it lives.
+/// Permanently lowers the priority of the calling thread.
 pub(crate) fn stand_back() {
-    // SAFETY: `nice` takes an integer and touches no memory. Linux applies it to the calling thread alone, and what it
-    // refuses stays as it was.
+    // SAFETY: `nice` takes an integer and no pointer. Linux applies it to the calling thread only, and a failure has no effect.
     unsafe {
         libc::nice(BEHIND);
     }

@@ -1,10 +1,11 @@
-//! Predicts which files the first start of an image reads, so that a node can fetch them before the program asks.
+//! Predicts the files that an image reads at its first start, so that a node can prefetch them.
 //!
-//! The image's configuration names the command. From there files refer to files: a script to its interpreter and the programs that it runs,
-//! an executable to its shared libraries, a module to its imports. References are followed depth first, which is about the order of a real
-//! start. For a Python program that imports numpy and flask, the files found hold 98 % of the bytes that its start reads, and three quarters of their bytes are read.
+//! The prediction starts at the image's command and follows references: from a script to its interpreter and the programs that it runs,
+//! from an executable to its shared libraries, and from a module to its imports. The walk is depth first, which approximates the order of a
+//! real start. For a Python program that imports numpy and flask, the prediction covers 98 % of the bytes read, and three quarters of the
+//! predicted bytes are read.
 //!
-//! The result is the image's prefetch table: a hint. A wrong guess costs a fetch.
+//! The result becomes the prefetch table. It is only a hint: a wrong guess costs a fetch.
 
 mod command;
 mod files;
@@ -22,25 +23,25 @@ pub use command::Command;
 use files::Files;
 use python::Python;
 
-/// References in one file, and files that wait to be looked at for one prediction.
+/// The limits of references per file, and of queued references.
 const MOST_REFERENCES: usize = 4000;
 const MOST_WAITING: usize = 5 * MOST_REFERENCES;
-/// References that are followed for one prediction.
+/// The limit of references followed per prediction.
 const MOST_FOLLOWED: usize = 100_000;
-/// Files of one prediction.
+/// The limit of predicted files.
 const MOST_FILES: usize = 2000;
-/// Bytes of all of them, uncompressed.
+/// The limit of their total uncompressed size.
 const MOST_BYTES: u64 = 192 << 20;
-/// Of larger files starts read small parts, and a prefetch table names whole files.
+/// Larger files are skipped: a start reads little of them, and the prefetch table lists whole files.
 const LARGEST: u64 = 48 << 20;
-/// Directories in which libraries are looked up.
+/// The limit of library search directories.
 const MOST_DIRECTORIES: usize = 64;
-/// Scripts and modules are read up to here.
+/// Larger scripts and modules are not scanned.
 const TEXT: u64 = 1 << 20;
 
 /// Reads parts of the tree's files.
 pub trait Contents {
-    /// Returns the bytes of a file from `range`, up to its end; `None` if they cannot be read.
+    /// Reads `range` of a file, clipped to its size; `None` on failure.
     fn read(&mut self, file: NodeId, range: Range<u64>) -> Option<Vec<u8>>;
 }
 
@@ -79,11 +80,11 @@ enum Reference {
     Directory(PathBuf),
     /// A shared library, looked up in these directories first.
     Library { name: PathBuf, search: Vec<PathBuf> },
-    /// A Python module, as named in a file of this directory.
+    /// A Python module, imported by a file in the directory `from`.
     Module { name: String, level: usize, from: PathBuf },
-    /// A JavaScript module, as named in a file of this directory.
+    /// A JavaScript module, imported by a file in the directory `from`.
     Script { name: String, from: PathBuf },
-    /// A file that is not read itself, but whose references count: the source of a compiled module.
+    /// The source of a compiled module: its references are followed, but it is not prefetched.
     Source(PathBuf),
 }
 
@@ -93,13 +94,13 @@ struct Walk<'t> {
     seen: HashSet<(NodeId, bool)>,
     order: Vec<PathBuf>,
     bytes: u64,
-    /// The next one is the last.
+    /// A stack.
     todo: Vec<Reference>,
     followed: HashSet<Reference>,
-    /// Where libraries were found to lie.
+    /// The library search path so far.
     libraries: Vec<PathBuf>,
     python: Option<Python>,
-    /// A dynamically linked program was met.
+    /// Whether a dynamically linked program was seen.
     dynamic: bool,
 }
 
@@ -156,21 +157,21 @@ impl Walk<'_> {
         self.command.path.iter().find_map(|directory| executable(directory.join(name)))
     }
 
-    /// Finds a shared library as the dynamic linker does, as far as directories tell.
+    /// Finds a shared library in the dynamic linker's directories.
     fn shared_object(&mut self, name: &Path, search: Vec<PathBuf>) -> Option<PathBuf> {
         if self.libraries.is_empty() {
             self.libraries = self.files.linker_directories();
         }
         let candidates = search.iter().chain(&self.libraries).map(|directory| directory.join(name));
         let found = candidates.into_iter().find(|path| self.files.is_file(path));
-        // What lies beside a library needs its neighbours, too.
+        // A library's dependencies are often in the same directories.
         let new = search.into_iter().filter(|directory| !self.libraries.contains(directory));
         let new: Vec<PathBuf> = new.take(MOST_DIRECTORIES.saturating_sub(self.libraries.len())).collect();
         self.libraries.extend(new);
         found
     }
 
-    /// Takes a file, if it is `read`, and what it refers to.
+    /// Queues the references of a file, and adds the file itself to the prediction if it is `read`.
     fn open(&mut self, path: &Path, read: bool) {
         let Some((id, real)) = self.files.find(path) else { return };
         let NodeKind::Regular { size, .. } = &self.files.tree.node(id).kind else { return };
@@ -219,7 +220,7 @@ impl Walk<'_> {
         references
     }
 
-    /// What an executable or a shared library needs.
+    /// Returns the dependencies of an executable or shared library.
     fn linked(&mut self, real: &Path, id: NodeId) -> Vec<Reference> {
         let directory = real.parent().unwrap_or(Path::new("/"));
         let contents = &mut *self.files.contents;
@@ -238,7 +239,7 @@ impl Walk<'_> {
         references
     }
 
-    /// What Python imports before the program; nothing if this is no Python, or not the first.
+    /// Returns the imports of Python's own startup if this is the first Python interpreter seen.
     fn python(&mut self, invoked: &Path, real: &Path) -> Vec<Reference> {
         let name = real.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let Some(version) = python::version(name).filter(|_| self.python.is_none()) else { return Vec::new() };
@@ -247,7 +248,7 @@ impl Walk<'_> {
     }
 }
 
-/// Returns what a program opens by names that it makes up itself, relative to its own directory.
+/// Returns the files that a known program opens by computed names, relative to its directory.
 fn companions(program: &str) -> &'static [&'static str] {
     match program {
         "java" => &[

@@ -1,16 +1,14 @@
-//! Reading a tar stream, as layers come: forwards, once, and from strangers.
+//! A streaming reader for untrusted tars.
 //!
-//! A tar is a row of 512-byte blocks. Each entry is a header block, blocks of data, and whatever extension
-//! headers went before it: a pax header (`x`) with records such as `path=` or `SCHILY.xattr.user.a=`, or GNU's
-//! long name and long link (`L`, `K`). [`Archive::next_entry`] folds these into one [`Entry`]; the bytes of the
-//! entry are then read from the archive itself, with the holes of sparse files filled in.
+//! A tar is a sequence of 512-byte blocks. An entry has a header block and data blocks, and may be preceded by extension headers: a pax
+//! header (`x`) with records such as `path=` or `SCHILY.xattr.user.a=`, or GNU's long name and long link (`L`, `K`).
+//! [`Archive::next_entry`] combines these into one [`Entry`]. Its data is then read from the archive, with the holes of sparse files filled
+//! in.
 //!
-//! What is accepted is what Go's `archive/tar` accepts, since containerd unpacks with it: links and directories
-//! carry no data whatever their size field says, a V7 entry whose name ends in `/` is a directory, a global pax
-//! header changes no entry (but see `Global`), and the end may be two zero blocks, one, or none. pax records are cut by
-//! their own length, because a value may hold newlines (a file capability often does).
-//! Contiguous files and old GNU sparse files are read as the files they are; [`crate::layer`] refuses them where
-//! containerd does.
+//! The reader accepts what Go's `archive/tar` accepts, since containerd uses that: links and directories have no data regardless of their
+//! size field, a V7 entry whose name ends in `/` is a directory, a global pax header changes no entry (but see `Global`), and the archive
+//! may end with two zero blocks, one, or none. pax records are split by their length, because values such as file capabilities may contain
+//! newlines. Contiguous files and old GNU sparse files are read as regular files; [`crate::layer`] rejects them where containerd does.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -31,18 +29,18 @@ use sparse::Expander;
 /// The size of a block, and so of a header.
 pub const BLOCK: usize = 512;
 
-/// The largest extension header that is read: 1 MiB, the limit of the program that unpacks layers elsewhere.
+/// The size limit of an extension header, as in Go's `archive/tar`.
 const EXTENSION_LIMIT: u64 = 1 << 20;
 
-/// Why a tar cannot be read.
+/// An error in reading a tar.
 #[derive(Debug, thiserror::Error)]
 pub enum TarError {
-    /// The bytes could not be had.
+    /// The underlying reader failed.
     #[error("could not read the archive at byte {at}")]
     Read {
         /// Position in the uncompressed archive.
         at: u64,
-        /// What failed.
+        /// The cause.
         #[source]
         source: io::Error,
     },
@@ -51,18 +49,18 @@ pub enum TarError {
     Truncated {
         /// Position in the uncompressed archive.
         at: u64,
-        /// What the end fell into.
+        /// The structure that is cut off.
         what: &'static str,
     },
-    /// A header makes no sense.
+    /// A header is invalid.
     #[error("the header at byte {at} is not a tar header: {why}")]
     Header {
         /// Position of the header in the uncompressed archive.
         at: u64,
-        /// What is wrong.
+        /// The cause.
         why: String,
     },
-    /// An entry of a type that has no place in a file system.
+    /// An entry has a type that cannot be unpacked.
     #[error("entry `{name}` at byte {at} has type `{kind}`, which cannot be unpacked")]
     Kind {
         /// The entry's name.
@@ -74,7 +72,7 @@ pub enum TarError {
     },
 }
 
-/// What an entry makes.
+/// The type of an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EntryKind {
     /// A regular file; its bytes follow.
@@ -98,7 +96,7 @@ pub enum EntryKind {
 pub struct Entry {
     /// The name, as written.
     pub path: Vec<u8>,
-    /// What it makes.
+    /// The type.
     pub kind: EntryKind,
     /// Target of a link, as written.
     pub link: Vec<u8>,
@@ -110,15 +108,15 @@ pub struct Entry {
     pub gid: i64,
     /// Seconds of the modification time.
     pub mtime: i64,
-    /// Nanoseconds of the modification time, counted upwards.
+    /// Nanoseconds of the modification time, non-negative even before 1970.
     pub mtime_nsec: u32,
     /// Major and minor number of a device.
     pub device: (u32, u32),
-    /// Bytes that the file holds, holes included; 0 unless it is regular.
+    /// The file size including holes; 0 unless the file is regular.
     pub size: u64,
     /// Extended attributes, full names.
     pub xattrs: BTreeMap<OsString, Vec<u8>>,
-    /// The type as the header tells it; several mean the same kind.
+    /// The header's type flag; several flags map to the same kind.
     pub flag: u8,
     /// Position of its header in the uncompressed archive.
     pub at: u64,
@@ -131,7 +129,7 @@ impl Entry {
     }
 }
 
-/// A global pax header. It is no entry, and yet containerd makes way for one of its name before it finds that out.
+/// A global pax header. containerd prepares its path as for an entry, before it notices the type.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Global {
     /// The name, as written.
@@ -153,7 +151,7 @@ pub struct Archive<R> {
 }
 
 impl<R: Read> Archive<R> {
-    /// Begins to read; nothing is read yet.
+    /// Creates a reader without reading anything.
     pub fn new(input: R) -> Self {
         let input = Counted::new(input);
         Self { input, body: None, stored_left: 0, padding: 0, finished: false, globals: Vec::new() }
@@ -190,7 +188,7 @@ impl<R: Read> Archive<R> {
                     let body = self.extension(&block, at)?;
                     let own = Records::parse(&body).map_err(bad)?;
                     self.globals.push(Global { path: own.path.unwrap_or_else(|| block.path()), at });
-                    // What was said before it was said of it.
+                    // Preceding extension headers applied to the global header.
                     (records, long_name, long_link) = Default::default();
                 }
                 b'L' => long_name = Some(until_nul(self.extension(&block, at)?)),
@@ -200,12 +198,12 @@ impl<R: Read> Archive<R> {
         }
     }
 
-    /// Returns the global headers that were passed since this was last asked.
+    /// Returns the global headers seen since the last call.
     pub(crate) fn take_globals(&mut self) -> Vec<Global> {
         std::mem::take(&mut self.globals)
     }
 
-    /// Reads whatever follows the end of the archive, so that digests of the whole stream can be taken.
+    /// Reads the input to its end, so that the whole stream can be hashed.
     pub fn drain(&mut self) -> Result<(), TarError> {
         self.skip_body()?;
         let mut sink = [0; 16 * 1024];
@@ -213,12 +211,12 @@ impl<R: Read> Archive<R> {
         Ok(())
     }
 
-    /// Returns the underlying reader; what is read from it by others is missing here.
+    /// Returns the underlying reader. Reading from it skips bytes of the archive.
     pub(crate) fn input_mut(&mut self) -> &mut R {
         &mut self.input.inner
     }
 
-    /// Returns whether the bytes of the current entry lie in the archive as they are, without holes.
+    /// Returns whether the current entry is stored without holes.
     pub(crate) fn is_whole(&self) -> bool {
         self.body.as_ref().is_none_or(Expander::is_whole)
     }
@@ -235,7 +233,7 @@ impl<R: Read> Archive<R> {
         Ok(())
     }
 
-    /// Passes over `len` bytes of the current entry, which must be whole.
+    /// Skips `len` bytes of the current entry, which must not be sparse.
     pub(crate) fn skip_part(&mut self, mut len: u64) -> Result<(), TarError> {
         let mut sink = [0; 16 * 1024];
         while len > 0 {
@@ -246,7 +244,7 @@ impl<R: Read> Archive<R> {
         Ok(())
     }
 
-    /// Gives the underlying reader back.
+    /// Returns the underlying reader.
     pub fn into_inner(self) -> R {
         self.input.inner
     }
@@ -363,7 +361,7 @@ impl<R: Read> Archive<R> {
         })
     }
 
-    /// Reads the header's own map of an old GNU sparse file and the blocks that continue it.
+    /// Reads the map of an old GNU sparse file from its header and continuation blocks.
     fn old_sparse_map(&mut self, block: &Block, at: u64) -> Result<sparse::Map, TarError> {
         let bad = |why: String| TarError::Header { at, why };
         let mut map = sparse::Map::new(block.sparse_real_size().map_err(bad)?);

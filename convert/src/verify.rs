@@ -1,10 +1,8 @@
-//! The made image against its source, entry by entry and byte by byte.
+//! Compares a converted image with its source, entry by entry and byte by byte.
 //!
-//! What is checked is what a node will read: the bootstrap as it was pushed, opened by the reader, and every chunk of
-//! every blob as it was pushed, decoded and checked against the bootstrap's digest by the only door through which
-//! nydusd lets bytes pass. What it is compared with comes from the source alone: the merged tree, and for each file a
-//! digest folded from its pieces while the layer's tar was read. Where a piece went, and whether it was stored once or
-//! twice, is not part of that digest; so a file whose chunks were mixed up is found even if each chunk is sound.
+//! The image is read as a node would read it: the pushed bootstrap is opened, and every pushed chunk is decoded and verified by the code
+//! that nydusd uses. The expected values come from the source alone: the merged tree, and a digest of each file computed while the tar was
+//! read. That digest does not depend on the position or deduplication of chunks, so it detects valid chunks in the wrong file.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -23,7 +21,7 @@ mod inventory;
 pub use inventory::{Contents, Inventory};
 use inventory::{Entry, Records, What};
 
-/// What differs, or why it cannot be told.
+/// A difference between an image and its source, or an error in comparing them.
 #[derive(Debug, thiserror::Error)]
 pub enum VerifyError {
     /// The bootstrap cannot be read.
@@ -31,30 +29,30 @@ pub enum VerifyError {
     Metadata {
         /// The entry.
         path: String,
-        /// What is wrong.
+        /// The cause.
         #[source]
         source: FormatError,
     },
-    /// An entry is not as in the source.
+    /// An entry differs from the source.
     #[error("`{path}` has {what} {found} and the source has {wanted}")]
     Differs {
         /// The entry.
         path: String,
-        /// What differs.
+        /// The attribute.
         what: &'static str,
-        /// In the made image.
+        /// The image's value.
         found: String,
-        /// In the source.
+        /// The source's value.
         wanted: String,
     },
-    /// A chunk is not what the bootstrap says.
+    /// A chunk does not match the bootstrap.
     #[error("chunk {chunk} of blob {blob} is corrupt")]
     Chunk {
         /// The blob.
         blob: String,
         /// The chunk.
         chunk: u32,
-        /// What is wrong.
+        /// The cause.
         #[source]
         source: ChunkError,
     },
@@ -63,44 +61,39 @@ pub enum VerifyError {
     Blob {
         /// The blob.
         blob: String,
-        /// What failed.
+        /// The cause.
         #[source]
         source: io::Error,
     },
     /// The image's tables contradict each other.
     #[error("could not read the tables of the image")]
     Tables(#[source] FormatError),
-    /// What the source holds cannot be read.
+    /// The source's file list cannot be read.
     #[error("could not read the source's file list in the work directory")]
     Inventory(#[source] io::Error),
 }
 
-/// What is compared.
+/// The attributes to compare.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rigour {
-    /// Everything.
+    /// All attributes.
     Everything,
-    /// All but times and the root directory's attributes, which established builders do not keep and established checkers do not
-    /// look at.
+    /// All but times and the root's attributes, which upstream's builder does not keep and its checker ignores.
     Established,
 }
 
-/// A blob whose stored bytes were read back, and its chunks: those that have a digest match it.
+/// The chunks of a blob that was read back. Those with a digest were verified.
 #[derive(Debug)]
 pub struct Sound(Arc<ChunkTable>);
 
 impl Sound {
-    /// Returns digest and number of plain bytes of a chunk.
+    /// Returns the digest and plain length of a chunk.
     fn get(&self, extent: &Extent) -> Option<(Digest, u64)> {
         let chunk = self.0.at(extent.chunk, extent.plain.start)?;
         Some((chunk.digest?, chunk.plain_len()))
     }
 
-    /// Checks that image `image` has each chunk of its blob `blob` where it was checked, with the same digest.
-    ///
-    /// # Errors
-    ///
-    /// The first that it has elsewhere.
+    /// Checks that each chunk of blob number `blob` in `image` has the position and digest that were verified.
     pub fn is_named_by<B: AsRef<[u8]>>(&self, image: &Bootstrap<B>, blob: u16) -> Result<(), VerifyError> {
         let mut wrong = None;
         let shown = image.visit_chunks(blob, |named| {
@@ -117,9 +110,9 @@ impl Sound {
     }
 }
 
-/// Tells whether a chunk that an image names lies where the blob's own table has it.
+/// Returns whether the bootstrap and the blob's own table agree on a chunk's position.
 fn same_place(named: &Chunk, own: &Chunk) -> bool {
-    // Of a part of something larger the bootstrap does not tell where it is stored.
+    // The bootstrap has no stored range for members of a batch or gzip stream.
     own.container.is_some() || (&own.plain, &own.stored, own.codec) == (&named.plain, &named.stored, named.codec)
 }
 
@@ -128,13 +121,10 @@ fn elsewhere(info: &BlobInfo, chunk: &Chunk) -> VerifyError {
     VerifyError::Blob { blob: info.id.to_string(), source: io::Error::new(io::ErrorKind::InvalidData, why) }
 }
 
-/// Checks that the chunks of blob `info` that an image names are those of the blob's own table (from the bytes that
-/// `TableLocation::with_header` names): some daemons go by one, some by the other. Returns
-/// `named`, with what only the other knows if they are parts of something larger.
+/// Checks the bootstrap's chunks, `named`, against the blob's own `table`, since daemons may use either. `table` holds the bytes of
+/// `TableLocation::with_header`.
 ///
-/// # Errors
-///
-/// If the two contradict each other.
+/// Returns `named`, with the context from `table` for members of batches and gzip streams.
 pub fn chunks(info: &BlobInfo, named: Arc<ChunkTable>, table: &[u8]) -> Result<Arc<ChunkTable>, VerifyError> {
     let (mut found, mut parts, mut wrong) = (0, false, None);
     let shown = BlobTable::visit(info, table, |own| {
@@ -150,7 +140,7 @@ pub fn chunks(info: &BlobInfo, named: Arc<ChunkTable>, table: &[u8]) -> Result<A
         return Err(elsewhere(info, chunk));
     }
     if found < named.all().len() {
-        // Of each that it does name there is one, or else the image itself names it twice.
+        // Either a chunk is missing from the table, or the bootstrap lists one twice.
         let own = BlobTable::read(info, table).map_err(VerifyError::Tables)?;
         let own = ChunkTable::new(own.chunks().to_vec());
         let missing = named.all().iter().find(|chunk| own.at(chunk.index, chunk.plain.start).is_none());
@@ -165,7 +155,7 @@ pub fn chunks(info: &BlobInfo, named: Arc<ChunkTable>, table: &[u8]) -> Result<A
     Ok(Arc::new(joined.map_err(VerifyError::Tables)?))
 }
 
-/// Reads blob `info` from its first byte on, decodes every one of `table` that the image refers to and checks it.
+/// Reads a blob from its start, and decodes and verifies every referenced chunk of `table`.
 ///
 /// # Errors
 ///
@@ -179,7 +169,7 @@ pub fn check_blob(info: &BlobInfo, table: Arc<ChunkTable>, mut stored: impl Read
     let mut buffer = Vec::new();
     for together in chunks.chunk_by(|one, other| one.stored == other.stored) {
         let first = together[0];
-        // What is fed to inflate from one point of a gzip stream may reach into what is fed from the next.
+        // The stored ranges of adjacent gzip seek points may overlap.
         let shared = usize::try_from(at.saturating_sub(first.stored.start)).unwrap_or(usize::MAX);
         let len = usize::try_from(first.stored.end - first.stored.start).unwrap_or(usize::MAX);
         if shared > buffer.len().min(len) {
@@ -208,13 +198,9 @@ fn skip(from: &mut impl Read, len: u64) -> io::Result<()> {
     if skipped == len { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
 }
 
-/// Compares the whole image with its source; `sound` holds what [`check_blob`] found for each of the image's blobs.
+/// Compares an image with its source, and fails at the first difference. `sound` holds the result of [`check_blob`] for each blob.
 ///
-/// Returns how many entries were compared.
-///
-/// # Errors
-///
-/// The first difference.
+/// Returns the number of entries compared.
 pub fn compare<B: AsRef<[u8]>>(
     image: &Bootstrap<B>,
     sound: &[Sound],
@@ -235,7 +221,7 @@ struct Comparison<'c, B> {
     source: Records<'c>,
     algorithm: Algorithm,
     rigour: Rigour,
-    /// Which inode the names of a file of several names led to.
+    /// The inode of each hard-linked source node.
     seen: HashMap<usize, Ino>,
     entries: u64,
 }
@@ -313,7 +299,7 @@ impl<B: AsRef<[u8]>> Comparison<'_, B> {
                         Some(before) if before != ino => {
                             return Err(differs(path, "inode", ino.0, before.0));
                         }
-                        // The same inode: its bytes were compared under the first name.
+                        // The contents were compared under the first name.
                         Some(_) => return Ok(()),
                         None => {}
                     }

@@ -1,12 +1,11 @@
-//! Inflating a gzip stream and noting where it can be entered again.
+//! Inflates a gzip stream and records its seek points.
 //!
-//! Deflate can be entered between two of its blocks by whoever knows the 32 KiB of plain bytes before. [`Indexer`] hands
-//! the plain bytes out and remembers the last such place; [`Indexer::begin_chunk`] and [`Indexer::end_chunk`] tell it what
-//! of them a file holds, and it makes a [`Point`] of the place where the reach of the last one would get too long. A
-//! point reaches to the end of its last chunk, over the headers between files.
+//! Inflating can resume at a deflate block boundary, given the preceding 32 KiB of output. [`Indexer`] returns the plain bytes and
+//! remembers the last boundary. [`Indexer::begin_chunk`] and [`Indexer::end_chunk`] mark file data, and a new [`Point`] starts when the
+//! current one would get too long. A point extends to the end of its last chunk, including the tar headers in between.
 //!
-//! The stream may have several members; checksums of all of them are checked. Bytes are inflated only as they are asked
-//! for, so that the place of the input is that of the output.
+//! The stream may have several members, whose checksums are all verified. Bytes are inflated only on demand, so that the input position
+//! corresponds to the output position.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -19,18 +18,18 @@ use miniz_oxide::inflate::core::{DecompressorOxide, decompress};
 use nydus_rafs::blob::table::Point;
 use nydus_rafs::{Codec, Container};
 
-/// How far back deflate looks.
+/// The size of deflate's window.
 const WINDOW: usize = 32 << 10;
-/// Plain bytes that are kept; the window is moved to the front when they are full.
+/// The output buffer. When it is full, the window moves to the front.
 const BUFFER: usize = 256 << 10;
-/// Stored bytes that are read at once.
+/// The input buffer.
 const INPUT: usize = 64 << 10;
-/// What a point aims at: numbers of established builders, which hold for every chunk size.
+/// The target sizes of a point: upstream's values, for every chunk size.
 const MIN_STORED: u64 = 512 << 10;
 const MAX_STORED: u64 = 1 << 20;
 const MAX_PLAIN: u64 = 2 << 20;
 
-/// A place between two blocks.
+/// A deflate block boundary.
 #[derive(Debug, Clone, Default)]
 struct Boundary {
     stored: u64,
@@ -68,7 +67,7 @@ pub(crate) struct Indexer<R> {
     ended: bool,
     member: Member,
     inflater: Box<DecompressorOxide>,
-    /// What was inflated, the last [`WINDOW`] bytes of it at least.
+    /// Inflated bytes, including at least the last [`WINDOW`].
     plain: Vec<u8>,
     filled: usize,
     /// Position of the next plain byte.
@@ -77,7 +76,7 @@ pub(crate) struct Indexer<R> {
     crc: flate2::Crc,
     last_byte: u8,
     boundary: Boundary,
-    /// The boundary as it was when the chunk began, and where that was.
+    /// The stored and plain positions at the start of the current chunk.
     chunk: Option<(u64, u64)>,
     open: Option<Open>,
     points: Vec<Arc<Container>>,
@@ -128,7 +127,7 @@ impl<R: Read> Indexer<R> {
         self.open = Some(Open { stored_end: from.stored, plain_end: from.plain, from });
     }
 
-    /// Ends the chunk; returns how it is found again and which bytes of the stream were read for it.
+    /// Ends the chunk, and returns its codec and the stored range that was consumed for it.
     pub(crate) fn end_chunk(&mut self) -> (Codec, std::ops::Range<u64>) {
         let (stored, plain) = self.chunk.take().expect("a chunk was begun");
         let open = self.open.as_mut().expect("a point was opened for the chunk");
@@ -150,13 +149,13 @@ impl<R: Read> Indexer<R> {
         })));
     }
 
-    /// Returns what was wrapped and the points.
+    /// Returns the underlying reader and the points.
     pub(crate) fn finish(mut self) -> (R, Vec<Arc<Container>>) {
         self.close();
         (self.input, self.points)
     }
 
-    /// Makes sure that there are unused stored bytes; false at the end.
+    /// Refills the input buffer if it is empty. Returns false at the end.
     fn refill(&mut self) -> io::Result<bool> {
         while self.used == self.stored.len() && !self.ended {
             self.stored.resize(INPUT, 0);
@@ -224,7 +223,7 @@ impl<R: Read> Indexer<R> {
         Ok(())
     }
 
-    /// Remembers that the stream can be entered here.
+    /// Records the current position as a block boundary.
     fn note(&mut self, bits: u8, window: Vec<u8>) {
         let byte = if bits == 0 { 0 } else { self.last_byte };
         self.boundary = Boundary { stored: self.at, plain: self.plain_at, bits, byte, window };
@@ -243,7 +242,7 @@ impl<R: Read> Indexer<R> {
         Ok(())
     }
 
-    /// Inflates up to `wanted` bytes; 0 where something else came first.
+    /// Inflates into `into`. May return 0 before the end, for example at a block boundary.
     fn inflate(&mut self, into: &mut [u8]) -> io::Result<usize> {
         if self.filled == self.plain.len() {
             self.plain.copy_within(BUFFER - WINDOW.., 0);

@@ -1,11 +1,11 @@
-//! Wrong hands: what both programs say of flags and files that cannot be.
+//! The error messages of both programs for invalid flags and files.
 
 use std::process::{Command, Output};
 
 fn run(program: &str, line: &str) -> Output {
     let arguments = line.split_whitespace();
     let mut command = Command::new(program);
-    // What the environment of the tests says shall not answer for the flags.
+    // Keeps inherited environment variables from setting flags.
     for name in ["SOURCE", "TARGET", "FS_VERSION", "WORK_DIR", "LOG_LEVEL", "LOG_FILE", "NYDUS_IMAGE"] {
         command.env_remove(name);
     }
@@ -16,7 +16,7 @@ fn said(output: &Output) -> String {
     format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
 }
 
-/// Each line fails, and what is said holds all of the words.
+/// Asserts that each command line fails with output that contains all of its words.
 fn refuses(program: &str, table: &[(&str, &[&str])]) {
     for (line, words) in table {
         let output = run(program, line);
@@ -101,7 +101,7 @@ fn flags_of_the_replaced_program_that_mean_nothing_here_are_named_in_one_warning
 #[test]
 fn nydusify_takes_flags_and_variables_as_programs_in_go_do() {
     let program = env!("CARGO_BIN_EXE_nydusify");
-    // What is wrong is named last, so all else was taken.
+    // An error about the last flag shows that the others were accepted.
     for line in [
         "convert --source a --target b --oci=true --merge-platform=false --work-dir /dev/null/x",
         "convert -source a -target=b -oci=1 -target-insecure -work-dir /dev/null/x",

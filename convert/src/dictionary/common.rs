@@ -1,10 +1,9 @@
-//! A dictionary made of images: the blobs that hold what several of them have in common.
+//! Generates a dictionary from the chunks that several images share.
 //!
-//! What two images share, the next one of their kind will probably have too. A blob is worth naming if it holds such
-//! chunks and no blob named before holds them; whoever fetches it has all of its chunks, so that all are named.
+//! A chunk that two images share is probably in the next similar image too. A blob is selected if it holds shared chunks that no blob
+//! selected earlier holds. All of its chunks are then listed, since a node that fetches the blob has them all.
 //!
-//! The result is an image like any other, in which every chunk is a file: `/<blob>/<number>`. Any reader can
-//! check it, and any builder finds the chunks in it that it looks for.
+//! The result is an ordinary image with one file per chunk, `/<blob>/<number>`, so any reader can check it and any builder can use it.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -20,23 +19,22 @@ use super::{DictionaryError, KnownBlob, fits};
 use crate::bootstrap::{self, Blob, Style, Written};
 use crate::pack::Recipe;
 
-/// Blobs that are not named: parts of original layers, what lies elsewhere, and those of dictionaries that the established
-/// builder made, for it does not say how large they are.
+/// Features of blobs that are never selected: original layers, external data, and upstream's dictionary blobs, which have no size.
 const UNUSABLE: u32 =
     features::ZRAN | features::SEPARATE | features::TARFS | features::EXTERNAL | features::CHUNKDICT_GENERATED;
 
-/// An image of version 6 has no more blobs.
+/// The limit of RAFS v6.
 const MOST: usize = 254;
 
-/// The chunks of images, by the blob that holds them.
+/// Collects the chunks of images, by blob.
 #[derive(Debug, Default)]
 pub struct Gathering {
     recipe: Option<Recipe>,
     images: usize,
-    /// In the order in which they were met.
+    /// In the order of first use.
     blobs: Vec<(BlobInfo, BTreeMap<ChunkIndex, Chunk>)>,
     by_id: HashMap<BlobId, usize>,
-    /// By digest and number of plain bytes: how many images have the chunk, and the last of them.
+    /// By digest and plain length: the number of images with the chunk, and the last of them.
     holders: HashMap<(Digest, u64), (usize, usize)>,
 }
 
@@ -45,7 +43,7 @@ impl Gathering {
     ///
     /// # Errors
     ///
-    /// If it cannot be read, or is of another kind than those before.
+    /// If it cannot be read, or its chunk settings differ from those of earlier images.
     pub fn add<B: AsRef<[u8]>>(&mut self, image: &Bootstrap<B>) -> Result<(), DictionaryError> {
         fits(image, *self.recipe.get_or_insert_with(|| Recipe::of(image)))?;
         self.images += 1;
@@ -73,7 +71,7 @@ impl Gathering {
         Ok(())
     }
 
-    /// Chooses the blobs; all of them if there is one image only.
+    /// Selects the blobs. With a single image, all of its chunks count as shared.
     ///
     /// # Errors
     ///
@@ -114,17 +112,17 @@ impl Gathering {
     }
 }
 
-/// Blobs with what images have in common.
+/// The blobs selected for a dictionary.
 #[derive(Debug)]
 pub struct Common {
-    /// How their chunks were made.
+    /// The settings of their chunks.
     pub recipe: Recipe,
     /// The blobs.
     pub blobs: Vec<KnownBlob>,
 }
 
 impl Common {
-    /// Writes the bootstrap of the image that names them; if it is large, into `dir`.
+    /// Writes the dictionary's bootstrap. A large one is spooled in `dir`.
     ///
     /// # Errors
     ///

@@ -1,4 +1,4 @@
-//! `nydus-image create --blob-cache-dir`: a blob in the form in which a daemon's cache holds it.
+//! `nydus-image create --blob-cache-dir`: writes a blob in the format of nydusd's cache.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -9,8 +9,9 @@ use nydus_rafs::blob::table::BlobTable;
 use nydus_rafs::verified::Decoder;
 use nydus_rafs::{BlobInfo, Chunk, ChunkTable};
 
-/// Spreads the chunks of a blob over `<id>.blob.data`, at their plain addresses, and keeps its chunk table in
-/// `<id>.blob.meta`. The chunks lie in `data`, the table in `object`; the same file, unless the blob is an original layer.
+/// Writes the chunks to `<id>.blob.data` at their plain offsets, and the chunk table to `<id>.blob.meta`.
+///
+/// `data` holds the chunks and `object` the table. They are the same file unless the blob is an original layer.
 pub(super) fn keep(dir: &Path, data: &File, object: &File, info: &BlobInfo, chunks: &[Chunk]) -> anyhow::Result<()> {
     let (data_path, meta_path) = (dir.join(format!("{}.blob.data", info.id)), dir.join(BlobTable::file_name(&info.id)));
     let context = || format!("writing {}", data_path.display());

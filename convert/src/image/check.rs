@@ -1,4 +1,4 @@
-//! `nydus-image check`: whether a bootstrap can be read, and which blobs it refers to.
+//! `nydus-image check`: validates a bootstrap and lists its blobs.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -11,11 +11,7 @@ use nydus_rafs::{BlobId, BlobInfo, Compressor, Tree, Version};
 use super::open;
 use super::report::{Report, Trace};
 
-/// Checks a bootstrap: every inode, name and chunk list is read. Prints what it refers to.
-///
-/// # Errors
-///
-/// If anything in it cannot be read.
+/// Reads every inode, name and chunk list of a bootstrap, and prints its blobs.
 pub fn check(path: &Path, verbose: bool, out: &mut impl Write, json: Option<&PathBuf>) -> anyhow::Result<()> {
     let begun = Instant::now();
     let image = open(path)?;

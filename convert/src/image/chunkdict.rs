@@ -1,4 +1,4 @@
-//! `nydus-image chunkdict generate`: the bootstraps of images to one that names the blobs worth sharing.
+//! `nydus-image chunkdict generate`: builds a chunk dictionary from the bootstraps of images.
 
 use std::path::PathBuf;
 use std::time::Instant;
@@ -11,24 +11,24 @@ use super::output::BootstrapFile;
 use super::report::{Report, Trace};
 use crate::dictionary::Gathering;
 
-/// What to make a dictionary of.
+/// The arguments of [`generate`].
 #[derive(Debug, Clone, Default)]
 pub struct Request {
     /// The bootstraps of the images.
     pub sources: Vec<PathBuf>,
-    /// Where the result goes; named by its digest in `blob_dir` otherwise.
+    /// The output file. Without it, the result is stored in `blob_dir` under its digest.
     pub bootstrap: Option<PathBuf>,
-    /// A directory for the result.
+    /// The output directory.
     pub blob_dir: Option<PathBuf>,
-    /// What is fetched first by who mounts the dictionary.
+    /// The dictionary's prefetch patterns.
     pub prefetch: Vec<PathBuf>,
 }
 
-/// Makes a dictionary.
+/// Generates a dictionary.
 ///
 /// # Errors
 ///
-/// If a source cannot be read, the sources are of several kinds, or the result cannot be written.
+/// If a source cannot be read, the sources have different chunk settings, or the result cannot be written.
 pub fn generate(request: &Request) -> anyhow::Result<Report> {
     let begun = Instant::now();
     let mut trace = Trace::default();
@@ -61,7 +61,7 @@ mod tests {
     use crate::layer::Whiteouts;
     use crate::pack::Recipe;
 
-    /// Makes an image of these files, and returns its bootstrap and the name of its blob.
+    /// Builds an image of these files, and returns its bootstrap and blob ID.
     fn image(dir: &Path, name: &str, version: Version, files: &[(&str, &[u8])]) -> anyhow::Result<(PathBuf, String)> {
         let (tree, out) = (dir.join(format!("{name}-files")), dir.join(name));
         fs::create_dir(&tree)?;

@@ -1,7 +1,7 @@
-//! `nydus-image compact`: drops what no file of an image refers to, and makes one blob of several small ones.
+//! `nydus-image compact`: drops unreferenced chunks and merges small blobs.
 //!
-//! Chunks are taken as they are stored, each compared with its digest. Blobs whose chunks do not stand alone (batched and
-//! encrypted ones, original layers) and those of a dictionary stay what they are.
+//! Chunks are verified and copied as stored. Dictionary blobs are left unchanged, and so are blobs whose chunks cannot be copied
+//! individually: batched and encrypted blobs, and original layers.
 
 use std::collections::{HashMap, HashSet};
 use std::path::Path;
@@ -21,10 +21,10 @@ use super::report::{Report, Trace};
 use super::rewrite::Rewriting;
 use crate::bootstrap::Blob;
 
-/// Plain addresses of aligned chunks are multiples of this.
+/// The alignment of plain offsets.
 const PAGE: u64 = 4096;
 
-/// A chunk of such a blob cannot be read without what is around it.
+/// Features of blobs whose chunks cannot be copied individually.
 const FIXED: u32 = features::BATCH
     | features::ENCRYPTED
     | features::ZRAN
@@ -33,16 +33,16 @@ const FIXED: u32 = features::BATCH
     | features::EXTERNAL
     | features::CHUNKDICT_GENERATED;
 
-/// What is worth the trouble.
+/// The thresholds of compaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Blobs of which files use fewer percent are made anew; 0 for none.
+    /// Blobs with a lower percentage in use are rewritten; 0 disables this.
     pub min_used_ratio: u64,
-    /// Smaller blobs are put together, in bytes.
+    /// Blobs below this many bytes are merged.
     pub compact_blob_size: u64,
-    /// What is put together has no more bytes than this.
+    /// The maximum size of a merged blob, in bytes.
     pub max_compact_size: u64,
-    /// With fewer blobs than this nothing is done.
+    /// Images with fewer blobs are skipped.
     pub layers_to_compact: usize,
 }
 
@@ -52,27 +52,26 @@ impl Default for Limits {
     }
 }
 
-/// A blob as far as the decision about it goes.
+/// The properties of a blob that [`plan`] needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Candidate {
     /// Stored bytes that files use.
     used: u64,
     /// All stored bytes of its chunks.
     size: u64,
-    /// What must be equal in blobs that are put together; `None` for those that stay as they are.
+    /// Compressor and digest algorithm, which merged blobs must share; `None` if the blob cannot be rewritten.
     kind: Option<(u32, u32)>,
 }
 
-/// What becomes of a blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fate {
     Keep,
     Drop,
-    /// Its chunks go into the new blob that takes the place of this one.
+    /// Its chunks move into the new blob that replaces the blob with this index.
     Into(usize),
 }
 
-/// Decides what becomes of each blob.
+/// Decides the action for each blob.
 fn plan(blobs: &[Candidate], limits: Limits) -> Vec<Fate> {
     if blobs.len() < limits.layers_to_compact {
         return vec![Fate::Keep; blobs.len()];
@@ -106,22 +105,22 @@ fn plan(blobs: &[Candidate], limits: Limits) -> Vec<Fate> {
     fates
 }
 
-/// Where blobs come from and go to.
+/// The arguments of [`compact`].
 #[derive(Debug)]
 pub struct Request<'r> {
-    /// Where the blobs are.
+    /// The backend that holds the blobs.
     pub backend: &'r Config,
-    /// Where new ones go, each under its digest.
+    /// The directory for new blobs, which are named by digest.
     pub blob_dir: &'r Path,
-    /// Where the new bootstrap goes.
+    /// The file for the new bootstrap.
     pub output: &'r Path,
-    /// The bootstrap of an image whose blobs stay as they are.
+    /// The bootstrap of an image whose blobs are left unchanged.
     pub dictionary: Option<&'r Path>,
-    /// What is worth the trouble.
+    /// The thresholds.
     pub limits: Limits,
 }
 
-/// Compacts an image; returns nothing if that would change nothing.
+/// Compacts an image. Returns `None` if there is nothing to do.
 ///
 /// # Errors
 ///
@@ -142,7 +141,7 @@ pub fn compact(image: Bootstrap<Vec<u8>>, request: &Request<'_>) -> anyhow::Resu
         let used = own.iter().map(|chunk| chunk.stored.end - chunk.stored.start).sum();
         let fixed = info.features & FIXED != 0 || shared.contains(&info.id);
         let kind = (!fixed).then_some((info.compressor.code(), info.algorithm.code()));
-        // The table is not what a blob is for.
+        // The chunk table does not count as data.
         let size = info.table.as_ref().map_or(info.stored_size, |table| table.stored.start);
         candidates.push(Candidate { used, size: size.max(used), kind });
         chunks.push(own);

@@ -1,4 +1,4 @@
-//! What the files of an image hold, read from its blobs.
+//! Reads the file contents of an image from its blobs.
 
 use std::io::Write;
 use std::ops::Range;
@@ -12,17 +12,17 @@ use nydus_rafs::verified::Decoder;
 use nydus_rafs::{BlobId, BlobInfo, Bootstrap, Chunk, ChunkTable, Extent, Ino};
 use nydus_registry::{Config, Route, RouteOptions, Urgency};
 
-/// How much of a raw tar is read at once, in bytes.
+/// The read size for raw tars, in bytes.
 const PIECE: usize = 1 << 20;
 
-/// An image with its blobs at hand.
+/// An image with access to its blobs.
 pub(super) struct Contents {
     pub(super) image: Bootstrap<Vec<u8>>,
     route: Route,
     runtime: tokio::runtime::Runtime,
     /// The chunks of each blob.
     tables: Vec<ChunkTable>,
-    /// The stored bytes that were fetched last: small files share them.
+    /// The last stored range that was fetched; small files often share one.
     last: Option<Fetched>,
 }
 
@@ -34,7 +34,7 @@ struct Fetched {
 }
 
 impl Contents {
-    /// Reads the chunk tables that the bootstrap cannot do without.
+    /// Opens the backend and reads the chunk tables that the bootstrap lacks.
     pub(super) fn open(image: Bootstrap<Vec<u8>>, backend: &Config) -> anyhow::Result<Self> {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         let route = {
@@ -50,7 +50,7 @@ impl Contents {
         Ok(contents)
     }
 
-    /// Returns the chunks that files refer to, with what must be known to decode them.
+    /// Returns the referenced chunks, with the context needed to decode them.
     fn table(&self, index: u16) -> anyhow::Result<ChunkTable> {
         match self.image.blobs()[usize::from(index)].has(features::CHUNK_INFO_V2) {
             true => self.whole_table(index),
@@ -58,7 +58,7 @@ impl Contents {
         }
     }
 
-    /// Returns all chunks of a blob; those that files refer to have a digest. A blob without a table has no others.
+    /// Returns all chunks of a blob; only referenced ones have a digest. Without a table, only the referenced ones are known.
     fn whole_table(&self, index: u16) -> anyhow::Result<ChunkTable> {
         let info: &BlobInfo = &self.image.blobs()[usize::from(index)];
         let named = self.image.chunks(index)?;
@@ -71,7 +71,7 @@ impl Contents {
         Ok(self.runtime.block_on(self.route.read(blob, stored, Urgency::Demand))?)
     }
 
-    /// Writes all bytes of a file to `out`; each chunk is compared with its digest, where it has one.
+    /// Writes a file's contents to `out`, verifying each chunk that has a digest.
     pub(super) fn copy(&mut self, ino: Ino, out: &mut impl Write) -> anyhow::Result<()> {
         let extents: Vec<Extent> = self.image.extents(ino, 0..u64::MAX)?.collect::<Result<_, _>>()?;
         for extent in extents {
@@ -81,8 +81,7 @@ impl Contents {
         Ok(())
     }
 
-    /// Shows all plain bytes of a blob with the place of the first: those of chunks that no file refers to as well. Each chunk is
-    /// compared with its digest, where the image names it.
+    /// Visits all plain bytes of a blob with their offsets, including unreferenced chunks. Verifies each chunk that has a digest.
     pub(super) fn blob(
         &mut self,
         index: u16,
@@ -90,7 +89,7 @@ impl Contents {
     ) -> anyhow::Result<()> {
         let info = &self.image.blobs()[usize::from(index)];
         if info.has(features::TARFS) {
-            // The tar itself, headers and all.
+            // The whole tar, including its headers.
             let (id, end) = (info.id.clone(), info.plain_size);
             for at in (0..end).step_by(PIECE) {
                 show(at, &self.read(&id, at..end.min(at + PIECE as u64))?)?;
@@ -103,15 +102,15 @@ impl Contents {
         Ok(())
     }
 
-    /// Returns a chunk that a file refers to.
+    /// Looks up a referenced chunk.
     pub(super) fn chunk_at(&self, place: ChunkRef) -> Option<Chunk> {
         let chunks = self.tables.get(usize::from(place.blob))?.all();
-        // Most blobs have their chunks in the order of their numbers.
+        // In most blobs the chunks are sorted by index.
         let at = chunks.binary_search_by_key(&place.chunk, |chunk| chunk.index).ok();
         at.map_or_else(|| chunks.iter().find(|chunk| chunk.index == place.chunk), |at| chunks.get(at)).cloned()
     }
 
-    /// Returns the bytes of a chunk as they are stored and as they are read, once they were compared with its digest.
+    /// Fetches and verifies a chunk, and returns its stored and plain bytes.
     pub(super) fn fetch(&mut self, blob: u16, chunk: &Chunk) -> anyhow::Result<(Bytes, Vec<u8>)> {
         let plain = self.decode(blob, chunk)?;
         let fetched = self.last.as_ref().context("a chunk that was fetched")?;

@@ -1,4 +1,4 @@
-//! Chunks of an image's blobs on their way into another blob: as they are stored, where they stand alone there too.
+//! Copies chunks of an image into a new blob, without recompressing them where possible.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -13,19 +13,19 @@ use nydus_rafs::{Algorithm, BlobInfo, Chunk, ChunkIndex, Codec, Compressor, Dige
 use super::contents::Contents;
 use super::output::{BlobPlace, Output, keep_blob, open_blob};
 
-/// A blob that is made of chunks of others.
+/// Builds a blob from the chunks of other blobs.
 pub(super) struct Copy<'c> {
     from: &'c mut Contents,
     to: BlobWriter<BufWriter<Output>>,
     dir: PathBuf,
     compressor: Compressor,
     algorithm: Algorithm,
-    /// By digest and number of plain bytes: what the blob holds.
+    /// The chunks written so far, by digest and plain length.
     known: HashMap<(Digest, usize), ChunkIndex>,
 }
 
 impl<'c> Copy<'c> {
-    /// Begins a blob that will lie in `dir` under its digest.
+    /// Starts a blob that is stored in `dir` under its digest.
     pub(super) fn begin(from: &'c mut Contents, options: Options, dir: &Path) -> anyhow::Result<Self> {
         let (out, _) = open_blob(&BlobPlace::Directory(dir.to_owned()))?;
         let (compressor, algorithm) = (options.compressor, options.algorithm);
@@ -33,7 +33,7 @@ impl<'c> Copy<'c> {
         Ok(Self { from, to, dir: dir.to_owned(), compressor, algorithm, known: HashMap::new() })
     }
 
-    /// Appends a chunk once it was compared with its digest, unless it is there already; returns its place.
+    /// Verifies a chunk and appends it unless it is a duplicate. Returns its index.
     pub(super) fn take(&mut self, from: ChunkRef) -> anyhow::Result<ChunkIndex> {
         let id = &self.from.image.blobs()[usize::from(from.blob)].id;
         let named = format!("chunk {} of blob {id}", from.chunk.0);
@@ -58,7 +58,7 @@ impl<'c> Copy<'c> {
         Ok(index)
     }
 
-    /// Ends the blob; returns what a bootstrap says of it.
+    /// Finishes the blob and returns its blob table entry and chunks.
     pub(super) fn finish(self) -> anyhow::Result<(BlobInfo, Vec<Chunk>)> {
         const WRITING: &str = "writing the blob";
         let mut sealed = self.to.seal().context(WRITING)?;

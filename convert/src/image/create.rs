@@ -1,4 +1,4 @@
-//! `nydus-image create`: a directory or tar to a blob and a bootstrap.
+//! `nydus-image create`: builds a blob and a bootstrap from a directory or tar.
 
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, BufWriter, Write};
@@ -23,66 +23,66 @@ use crate::overlay;
 use crate::pack::{Packer, Pool, Recipe};
 use crate::source::directory;
 
-/// What to make an image from.
+/// The type of the source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Source {
     /// A directory.
     Directory(Whiteouts),
     /// A tar, compressed or not.
     Tar,
-    /// A tar or gzip stream whose files stay where they are; what is made is a chunk table.
+    /// A tar or gzip stream that is referenced in place; only a chunk table is built.
     Reference,
     /// A tar that is mounted as it is.
     RawTar,
-    /// The table of contents of an eStargz layer, whose files stay where they are.
+    /// The table of contents of an eStargz layer, which is referenced in place.
     Toc {
-        /// Where the layer's chunks end, in bytes.
+        /// The offset at which the layer's chunks end.
         data_size: u64,
-        /// The chunk size that the image shall have; that of the layer, or of its parent, otherwise.
+        /// The image's chunk size; by default that of the layer or its parent.
         chunk_size: Option<u32>,
-        /// Whether what is made is an image. It is a layer for a later merge otherwise, which keeps its whiteouts.
+        /// Builds an image, rather than a layer that keeps its whiteouts for a later merge.
         image: bool,
     },
 }
 
-/// What is made of the patterns of files that are needed first.
+/// How prefetch patterns are stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum PrefetchPolicy {
-    /// Nothing.
+    /// They are not stored.
     #[default]
     None,
-    /// They come first in the blob, and the bootstrap lists them.
+    /// The files come first in the blob, and the bootstrap lists them.
     Table,
-    /// They come first in the blob, and the bootstrap tells how far to read ahead (version 5 only).
+    /// The files come first in the blob, and the bootstrap records the readahead size (RAFS v5 only).
     ReadAhead,
 }
 
-/// What to make, and how.
+/// The arguments of [`create`].
 #[derive(Debug, Clone)]
 pub struct Request {
-    /// The kind of source.
+    /// The type of the source.
     pub source: Source,
-    /// The source.
+    /// The path of the source.
     pub path: PathBuf,
-    /// Where the blob goes.
+    /// The destination of the blob.
     pub blob: BlobPlace,
-    /// Where the bootstrap goes.
+    /// The destination of the bootstrap.
     pub bootstrap: BootstrapPlace,
     /// Whether the blob ends with a table of contents.
     pub toc: bool,
-    /// The blob's id, if it shall not be its digest.
+    /// The blob's ID; by default its digest.
     pub blob_id: Option<BlobId>,
-    /// How chunks are made.
+    /// The chunk settings.
     pub recipe: Recipe,
-    /// What is fetched first.
+    /// The prefetch patterns.
     pub prefetch: Vec<PathBuf>,
-    /// What is made of that.
+    /// How the patterns are stored.
     pub prefetch_policy: PrefetchPolicy,
-    /// Whether owners are left out.
+    /// Omits owners.
     pub repeatable: bool,
-    /// The bootstrap of the image on which the source is laid.
+    /// The bootstrap of the lower image.
     pub parent: Option<PathBuf>,
-    /// The bootstrap of an image whose chunks need not be stored again.
+    /// The bootstrap of a chunk dictionary.
     pub dictionary: Option<PathBuf>,
 }
 
@@ -96,7 +96,7 @@ impl Request {
         }
     }
 
-    /// Returns where a bootstrap too large for memory lies until it is where it belongs.
+    /// Returns the directory for spooling a large bootstrap.
     fn spool_dir(&self) -> PathBuf {
         match (&self.bootstrap, &self.blob) {
             (BootstrapPlace::File(path), _) | (BootstrapPlace::Inline, BlobPlace::File(path)) => beside(path),
@@ -106,14 +106,14 @@ impl Request {
     }
 }
 
-/// The image below, as a layer.
+/// The lower image, as a layer.
 struct Parent {
     layer: Layer,
-    /// How many blobs it has; they are the first of the dictionary.
+    /// The number of its blobs, which come first in the dictionary.
     blobs: usize,
 }
 
-/// A blob whose chunks are complete, and the tree of its files.
+/// A layer's tree and its sealed blob.
 struct Packed<W> {
     layer: Layer,
     sealed: Option<Sealed<W>>,
@@ -121,11 +121,7 @@ struct Packed<W> {
     chunks: Vec<Chunk>,
 }
 
-/// Makes an image.
-///
-/// # Errors
-///
-/// If the source cannot be read or the result cannot be written.
+/// Builds an image.
 pub fn create(request: &Request) -> anyhow::Result<Report> {
     let begun = Instant::now();
     let mut trace = Trace::default();
@@ -169,7 +165,7 @@ pub fn create(request: &Request) -> anyhow::Result<Report> {
         }
         _ => read(request, &dictionary, lowest, BufWriter::with_capacity(256 << 10, out))?,
     };
-    // Nobody asks any more which body was whose.
+    // The mapping from bodies to nodes is no longer needed.
     layer.bodies = Vec::new();
     trace.took("build_tree", begun.elapsed());
 
@@ -201,7 +197,7 @@ pub fn create(request: &Request) -> anyhow::Result<Report> {
         let finished = boot.read().and_then(|boot| sealed.finish_from(boot, len));
         let Finished { out, size, builder_id, .. } = finished.context("writing the blob")?;
         let out = out.into_inner().map_err(io::IntoInnerError::into_error).context("writing the blob")?;
-        // A bootstrap inside the blob could not know the blob's name, nor that of the object with the chunk table.
+        // An inlined bootstrap has a placeholder for the ID of the blob, or of the object with the chunk table.
         let name = if request.source == Source::Reference || inline || info.is_none() {
             builder_id.into()
         } else {
@@ -234,7 +230,7 @@ pub fn create(request: &Request) -> anyhow::Result<Report> {
     Ok(Report::new(bootstrap_path.as_deref(), &ids, request.recipe.version, request.recipe.compressor, trace))
 }
 
-/// Takes the image below, and adds its blobs to the dictionary.
+/// Loads the lower image and adds its blobs to the dictionary.
 fn parent(
     path: &Path,
     image: &Bootstrap<Vec<u8>>,
@@ -244,7 +240,7 @@ fn parent(
     let context = || format!("using {} as parent", path.display());
     dictionary.add(image, recipe).with_context(context)?;
     let mut layer = Layer::of_image(image).with_context(context)?;
-    // Whatever it holds by now is meant to be seen.
+    // The parent is already merged, so none of its entries is a whiteout.
     layer.whiteouts = Whiteouts::None;
     for id in bootstrap::nodes(&layer.tree) {
         if let NodeKind::Regular { chunks, .. } = &mut layer.tree.node_mut(id).kind {
@@ -254,10 +250,10 @@ fn parent(
     Ok(Parent { layer, blobs: image.blobs().len() })
 }
 
-/// Lays the new layer on its parent, if it has one, and numbers the blobs that files use. Without a parent implied
-/// directories are marked, if a later merge shall find them `marked`.
+/// Merges the new layer onto its parent, if any, and renumbers the blobs in use. Without a parent, `marked` marks the implied directories
+/// for a later merge.
 ///
-/// Returns the tree and, in their order, the blobs as bodies number them.
+/// Returns the tree and the old blob numbers in the new order.
 fn lay(
     mut layer: Layer,
     parent: Option<Parent>,
@@ -280,7 +276,7 @@ fn lay(
     let mut tree = overlay::merge(vec![parent.layer, layer])?.tree;
     let root = tree.node_mut(Tree::ROOT);
     (root.stat, root.xattrs) = (stat, xattrs);
-    // Two layers, the second of which has the own blob; the dictionary's follow.
+    // Blobs 0 and 1 belong to the two layers, 1 being the new blob; the dictionary's follow.
     let same: Vec<u16> = (0..known + 2).collect();
     let first: Vec<u16> = (2..).take(parent.blobs).collect();
     let order = bootstrap::number_blobs(&mut tree, &same, &first);

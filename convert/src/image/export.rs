@@ -1,4 +1,4 @@
-//! `nydus-image export --block`: an image and its blobs as one device that the kernel's EROFS mounts.
+//! `nydus-image export --block`: writes an image and its blobs as one EROFS block device.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -12,11 +12,11 @@ use super::contents::Contents;
 use super::output::write_in_place;
 use super::verity::Verity;
 
-/// Writes the device to `output`, and behind it what dm-verity needs, if that is wanted.
+/// Writes the device to `output`, followed by a dm-verity hash tree if `verity` is set.
 ///
 /// # Errors
 ///
-/// If the image is not one of version 6, the image or a blob is damaged or missing, or the device cannot be written.
+/// If the image is not RAFS v6, the image or a blob is damaged or missing, or the device cannot be written.
 pub fn export(
     image: Bootstrap<Vec<u8>>,
     backend: &Config,
@@ -34,12 +34,12 @@ pub fn export(
     })
 }
 
-/// Puts bootstrap and blobs where they belong, and returns the number of bytes.
+/// Writes the bootstrap and the blobs at their offsets, and returns the device size.
 fn lay_out(contents: &mut Contents, device: &Device, file: &File) -> anyhow::Result<u64> {
     const WRITING: &str = "writing the device";
     let bootstrap = contents.image.bytes();
     file.write_all_at(bootstrap, 0).context(WRITING)?;
-    // Bootstraps end at a page, whatever the blocks are.
+    // Bootstraps are padded to a page, regardless of the block size.
     let end = (bootstrap.len() as u64).next_multiple_of(4096);
     let size = device.blobs.iter().map(|range| range.end).fold(end, u64::max);
     if file.metadata().context(WRITING)?.is_file() {

@@ -1,6 +1,6 @@
-//! `nydus-image inspect`: looking around in a bootstrap, at a prompt or one question at a time.
+//! `nydus-image inspect`: queries a bootstrap, interactively or one command at a time.
 //!
-//! Words and forms are those that scripts expect: tables and the prefetch list as JSON, files as text.
+//! The output has the format that scripts expect: tables and the prefetch list as JSON, files as text.
 
 use std::ffi::OsStr;
 use std::fmt::Write as _;
@@ -12,7 +12,7 @@ use nydus_rafs::{Bootstrap, FormatError, Ino, Kind, NodeId, NodeKind, Tree};
 use nydus_registry::input::MAX_LIST;
 use serde_json::{Value, json};
 
-/// What can be asked.
+/// The list of commands.
 pub const HELP: &str = "
     stats:              Count the inodes
     ls:                 Files of the current directory
@@ -25,13 +25,13 @@ pub const HELP: &str = "
     exit:               Leave
 ";
 
-/// A question that is none.
+/// An invalid command.
 #[derive(Debug, thiserror::Error)]
 pub enum Unclear {
-    /// Not a command.
+    /// The command is unknown.
     #[error("Unsupported command: {0}")]
     Command(String),
-    /// A command that makes no sense alone.
+    /// The command works only interactively.
     #[error("{0} is not supported in inspect request mode")]
     Request(String),
     /// An argument is missing or wrong.
@@ -39,7 +39,7 @@ pub enum Unclear {
     Argument(String),
 }
 
-/// A bootstrap, and where in it one is.
+/// A bootstrap and the current directory in it.
 #[derive(Debug)]
 pub struct Inspector {
     image: Bootstrap<Vec<u8>>,
@@ -47,16 +47,16 @@ pub struct Inspector {
 }
 
 impl Inspector {
-    /// Begins at the root.
+    /// Starts in the root directory.
     pub fn new(image: Bootstrap<Vec<u8>>) -> Self {
         Self { image, here: PathBuf::from("/") }
     }
 
-    /// Answers one question: text first, then JSON; `null` where the answer is text.
+    /// Runs one command and returns its text output followed by its JSON output, which is `null` for text commands.
     ///
     /// # Errors
     ///
-    /// [`Unclear`] if it is none, and whatever is wrong with the bootstrap.
+    /// [`Unclear`] for an invalid command, or an error of the bootstrap.
     pub fn request(&mut self, line: &str) -> anyhow::Result<String> {
         if matches!(line.trim(), "help" | "exit" | "q" | "") {
             return Err(Unclear::Request(line.trim().to_owned()).into());
@@ -66,7 +66,7 @@ impl Inspector {
         Ok(text)
     }
 
-    /// Asks for questions until there are no more, or one is to leave.
+    /// Runs commands from `input` until `exit` or the end of input.
     ///
     /// # Errors
     ///
@@ -125,7 +125,7 @@ impl Inspector {
         }
     }
 
-    /// Returns a path from the root; `..` goes up.
+    /// Resolves a path against the current directory.
     fn resolve(&self, to: &str) -> PathBuf {
         let mut path = if to.starts_with('/') { PathBuf::from("/") } else { self.here.clone() };
         for part in to.split('/') {
@@ -263,7 +263,7 @@ impl Inspector {
         Ok(text)
     }
 
-    /// Returns all paths with their inodes, in the order of directories.
+    /// Returns all paths with their inodes, depth first.
     fn paths(&self) -> Result<Vec<(PathBuf, Ino)>, FormatError> {
         let reading = nydus_rafs::tree::Reading::of(&self.image)?;
         let inos: std::collections::HashMap<NodeId, Ino> = reading.nodes.iter().map(|(&ino, &id)| (id, ino)).collect();

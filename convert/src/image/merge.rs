@@ -1,4 +1,4 @@
-//! `nydus-image merge`: the bootstraps of layers, lowest first, to the bootstrap of an image.
+//! `nydus-image merge`: merges the bootstraps of layers into that of an image.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -17,7 +17,7 @@ use crate::layer::Layer;
 use crate::overlay;
 use crate::pack::Recipe;
 
-/// Layers that cannot be in one image.
+/// Layers whose settings conflict.
 #[derive(Debug, thiserror::Error)]
 #[error("Inconsistent RAFS Filesystem: Inconsistent configuration of {what}: {one} vs {other}")]
 pub struct Incompatible {
@@ -26,20 +26,20 @@ pub struct Incompatible {
     other: String,
 }
 
-/// What to merge, and how. Lists are empty or have one value for each source.
+/// The arguments of [`merge`]. Each list of blob properties is empty or has one value per source.
 #[derive(Debug, Clone, Default)]
 pub struct Request {
     /// The bootstraps, lowest first.
     pub sources: Vec<PathBuf>,
-    /// Where the result goes; named by its digest in `blob_dir` otherwise.
+    /// The output file. Without it, the result is stored in `blob_dir` under its digest.
     pub bootstrap: Option<PathBuf>,
-    /// A directory for the result.
+    /// The output directory.
     pub blob_dir: Option<PathBuf>,
-    /// What is fetched first.
+    /// The prefetch patterns.
     pub prefetch: Vec<PathBuf>,
-    /// Names of the blobs; of the objects with the chunk tables where these are separate.
+    /// Digests of the blobs, or of the objects with the chunk tables where these are separate.
     pub blob_digests: Vec<String>,
-    /// Names of the blobs.
+    /// IDs of the blobs.
     pub original_blob_ids: Vec<String>,
     /// Sizes of the blobs, or of the objects with the chunk tables.
     pub blob_sizes: Vec<u64>,
@@ -47,9 +47,9 @@ pub struct Request {
     pub toc_digests: Vec<String>,
     /// Sizes of the tables of contents.
     pub toc_sizes: Vec<u32>,
-    /// The bootstrap of the image on which the layers are laid.
+    /// The bootstrap of the lower image.
     pub parent: Option<PathBuf>,
-    /// The bootstrap of an image whose blobs layers may refer to besides their own.
+    /// The bootstrap of the chunk dictionary that the layers were built with.
     pub dictionary: Option<PathBuf>,
 }
 
@@ -59,16 +59,16 @@ struct Part {
     blob: Option<KnownBlob>,
 }
 
-/// What all layers have in common.
+/// Returns the settings that all layers must share.
 fn common(image: &Bootstrap<Vec<u8>>) -> (Recipe, Flags) {
     (Recipe::of(image), image.flags())
 }
 
-/// Merges.
+/// Merges the layers.
 ///
 /// # Errors
 ///
-/// [`Incompatible`] if the layers cannot be in one image, and whatever reading and writing brings.
+/// [`Incompatible`] if their settings conflict, or an error in reading or writing.
 pub fn merge(request: &Request) -> anyhow::Result<Report> {
     let begun = Instant::now();
     let mut trace = Trace::default();
@@ -130,7 +130,7 @@ pub fn merge(request: &Request) -> anyhow::Result<Report> {
     Ok(Report::new(Some(&path), &ids, recipe.version, recipe.compressor, trace))
 }
 
-/// Takes a layer out of its bootstrap; its files refer to blobs as [`Dictionary`] numbers them.
+/// Loads a layer from its bootstrap, with blobs numbered as in [`Dictionary`].
 fn part(image: &Bootstrap<Vec<u8>>, infos: &[BlobInfo], dictionary: &Dictionary) -> anyhow::Result<Part> {
     let mut layer = Layer::of_image(image)?;
     let mut blob = None;
@@ -167,7 +167,7 @@ fn compatible(one: Recipe, one_flags: Flags, other: Recipe, other_flags: Flags) 
         ("tarfs_mode", tarfs(other_flags), tarfs(one_flags)),
         ("version", other.version.number().to_string(), one.version.number().to_string()),
     ];
-    // The older form names one digest and one compressor for all blobs.
+    // RAFS v5 has one digest algorithm and one compressor for all blobs.
     let of_v5 = [
         ("digester", format!("{:?}", other.algorithm), format!("{:?}", one.algorithm)),
         ("compressor", format!("{:?}", other.compressor), format!("{:?}", one.compressor)),
@@ -197,7 +197,7 @@ impl Request {
         Ok(())
     }
 
-    /// Names the blobs of a source, all but those of the dictionary.
+    /// Completes the blob entries of a source, except those of the dictionary.
     fn names(&self, index: usize, infos: &[BlobInfo], dictionary: &Dictionary) -> anyhow::Result<Vec<BlobInfo>> {
         let name = |info: &BlobInfo| match dictionary.find(info) {
             Some(_) => Ok(info.clone()),
@@ -206,7 +206,7 @@ impl Request {
         infos.iter().map(name).collect()
     }
 
-    /// Gives a blob what only the caller knows: its name, size and table of contents.
+    /// Completes a blob entry with the ID, size and table of contents from the request.
     fn name(&self, index: usize, info: BlobInfo) -> anyhow::Result<BlobInfo> {
         let separate = info.has(features::SEPARATE);
         let mut info = info.clone();

@@ -1,7 +1,7 @@
-//! `nydus-image optimize`: copies what a start of an image needs into a small blob of its own, and has the files refer to it.
+//! `nydus-image optimize`: copies the chunks that an image reads at startup into a separate blob, and points the files to it.
 //!
-//! A daemon fetches that blob first, in few requests. Whatever is copied is compared with its digest; original layers, batches and
-//! encrypted blobs are decoded, and what was encrypted is so again with a key of its own.
+//! nydusd fetches that blob first, in few requests. Every copied chunk is verified. Chunks of original layers, batches and encrypted blobs
+//! are decoded, and encrypted data is encrypted again with a new key.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -24,20 +24,20 @@ use crate::bootstrap::Blob;
 use crate::hot::Hot;
 use crate::pack::Recipe;
 
-/// What to optimize for, and where the result goes.
+/// The arguments of [`optimize`].
 #[derive(Debug)]
 pub struct Request<'r> {
-    /// Where the blobs are.
+    /// The backend that holds the blobs.
     pub backend: &'r Config,
-    /// What is needed, in order.
+    /// The files to prefetch, in order.
     pub hot: &'r [Hot],
-    /// Where the new blob goes, under its digest.
+    /// The directory for the new blob, which is named by digest.
     pub blob_dir: &'r Path,
-    /// Where the new bootstrap goes.
+    /// The file for the new bootstrap.
     pub output: &'r Path,
 }
 
-/// Optimizes an image. The new blob is the last of the image; there is none if that would bring nothing.
+/// Optimizes an image. The new blob is the image's last, and is omitted if it would not help.
 ///
 /// # Errors
 ///
@@ -50,7 +50,7 @@ pub fn optimize(image: Bootstrap<Vec<u8>>, request: &Request<'_>) -> anyhow::Res
     }
     let mut rewriting = Rewriting::of(&image)?;
     let (mut wanted, whole) = wanted(&rewriting, request.hot);
-    // What such a blob holds already stays there.
+    // Chunks that are already in a prefetch blob stay there.
     wanted
         .retain(|from| image.blobs().get(usize::from(from.blob)).is_none_or(|blob| !blob.has(features::PREFETCH_BLOB)));
     let mut blobs: Vec<(BlobInfo, Vec<Chunk>)> = Vec::new();
@@ -84,7 +84,7 @@ pub fn optimize(image: Bootstrap<Vec<u8>>, request: &Request<'_>) -> anyhow::Res
             blobs.push((info, chunks));
         }
     }
-    // Whoever else has the same bytes finds them there, too.
+    // Other files with the same chunks use the new blob too.
     rewriting.place(|from| Some(places.get(&from).copied().unwrap_or(from)))?;
     rewriting.prefetch_first(whole);
     let slots: Vec<Blob<'_>> = blobs.iter().map(|(info, chunks)| Blob { info: info.clone(), chunks }).collect();
@@ -95,13 +95,13 @@ pub fn optimize(image: Bootstrap<Vec<u8>>, request: &Request<'_>) -> anyhow::Res
     Ok(Report::new(Some(&path), &ids, rewriting.recipe.version, rewriting.recipe.compressor, trace))
 }
 
-/// Returns how the new blob is made: as the image says, but for original layers, whose compressor is none for chunks.
+/// Returns the settings of the new blob: the image's, with zstd instead of gzip, which only original layers use.
 fn recipe(image: Recipe, encrypt: bool, aligned: bool) -> Recipe {
     let compressor = if image.compressor == Compressor::Gzip { Compressor::Zstd } else { image.compressor };
     Recipe { compressor, encrypt, aligned: aligned || image.version == Version::V6, ..image }
 }
 
-/// Returns the chunks that are needed, each once and in the order of the list, and the files that are needed whole.
+/// Returns the chunks to prefetch, deduplicated and in list order, and the files that are listed whole.
 fn wanted(image: &Rewriting, hot: &[Hot]) -> (Vec<ChunkRef>, Vec<PathBuf>) {
     let (mut wanted, mut seen, mut whole) = (Vec::new(), std::collections::HashSet::new(), Vec::new());
     let chunk_size = u64::from(image.recipe.chunk_size);

@@ -1,4 +1,4 @@
-//! Where blobs and bootstraps go: files, pipes, directories in which a blob gets its name once that is known.
+//! Destinations of blobs and bootstraps: files, pipes, and directories in which a file is named by its digest.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -9,35 +9,35 @@ use nydus_rafs::BlobId;
 
 use crate::bootstrap::Written;
 
-/// Where the bootstrap goes.
+/// The destination of a bootstrap.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BootstrapPlace {
-    /// Into the blob.
+    /// Inside the blob.
     Inline,
-    /// Into this file.
+    /// This file.
     File(PathBuf),
-    /// Into the directory of the blobs, named by its digest.
+    /// The blob directory, under its digest.
     Directory,
 }
 
-/// Where the blob goes.
+/// The destination of a blob.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BlobPlace {
-    /// Into this file, which may be a pipe.
+    /// This file or pipe.
     File(PathBuf),
-    /// Into this directory, named by its id.
+    /// This directory, under its ID.
     Directory(PathBuf),
-    /// Into this directory, in the form in which a daemon's cache holds it.
+    /// This directory, in the format of nydusd's cache.
     Cache(PathBuf),
-    /// Nowhere: only its table and digests matter.
+    /// Discarded: only its table and digests are needed.
     Nowhere,
 }
 
 /// An open blob.
 pub(super) enum Output {
-    /// A file under its own name, or a pipe.
+    /// A file at its final path, or a pipe.
     Named(File),
-    /// A file of the blob directory that gets its name at the end.
+    /// A temporary file in the blob directory, renamed at the end.
     Unnamed(tempfile::NamedTempFile),
     Nowhere,
 }
@@ -60,15 +60,15 @@ impl Write for Output {
     }
 }
 
-/// Opens a file to be written from its beginning, or a pipe.
+/// Opens a file or pipe for sequential writing.
 pub(super) fn open_stream(path: &Path) -> anyhow::Result<File> {
-    // A pipe can be neither truncated nor sought; whoever made it reads what we write.
+    // A pipe cannot be created or truncated.
     let pipe = fs::metadata(path).is_ok_and(|metadata| !metadata.is_file());
     let file = File::options().write(true).create(!pipe).truncate(!pipe).open(path);
     file.with_context(|| format!("opening {}", path.display()))
 }
 
-/// Returns where something too large for memory lies until it goes to `path`: beside it, unless that is a pipe.
+/// Returns the directory for temporary files on their way to `path`: its parent, or the system's if `path` is a pipe or device.
 pub(super) fn beside(path: &Path) -> PathBuf {
     match fs::metadata(path).is_ok_and(|metadata| !metadata.is_file()) {
         true => std::env::temp_dir(),
@@ -99,17 +99,16 @@ pub(super) fn keep_blob(out: Output, dir: Option<&Path>, id: &BlobId, wrote: boo
     Ok(())
 }
 
-/// Where a bootstrap goes that is a file of its own.
+/// The destination of a bootstrap that is not inlined.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum BootstrapFile<'p> {
-    /// Into this file.
     Named(&'p Path),
-    /// Into this directory, named by its digest.
+    /// This directory, under its digest.
     In(&'p Path),
 }
 
 impl<'p> BootstrapFile<'p> {
-    /// Takes what `--bootstrap` and `--blob-dir` say.
+    /// Chooses between `--bootstrap` and `--blob-dir`.
     pub(super) fn named(file: Option<&'p Path>, dir: Option<&'p Path>) -> anyhow::Result<Self> {
         match (file, dir) {
             (Some(path), _) => Ok(Self::Named(path)),
@@ -118,7 +117,7 @@ impl<'p> BootstrapFile<'p> {
         }
     }
 
-    /// Returns where it lies, if it is too large for memory, until it is complete.
+    /// Returns the directory for spooling a large bootstrap.
     pub(super) fn spool_dir(self) -> PathBuf {
         match self {
             Self::Named(path) => beside(path),
@@ -126,7 +125,7 @@ impl<'p> BootstrapFile<'p> {
         }
     }
 
-    /// Puts it there and returns its path.
+    /// Writes the bootstrap and returns its path.
     pub(super) fn keep(self, boot: &mut Written) -> anyhow::Result<PathBuf> {
         let context = "reading the bootstrap back";
         let path = match self {
@@ -138,7 +137,7 @@ impl<'p> BootstrapFile<'p> {
     }
 }
 
-/// Writes a file so that under its name there is all of it or what was there before.
+/// Replaces a file atomically. A pipe or device is written directly.
 pub(super) fn write_whole(path: &Path, mut bytes: impl Read) -> anyhow::Result<()> {
     let context = || format!("writing {}", path.display());
     if fs::metadata(path).is_ok_and(|metadata| !metadata.is_file()) {
@@ -151,8 +150,7 @@ pub(super) fn write_whole(path: &Path, mut bytes: impl Read) -> anyhow::Result<(
     Ok(())
 }
 
-/// Has a file written at any place of it, so that under its name there is all of it or what was there before; what is no
-/// file, a device, is written as it is.
+/// Like [`write_whole`], for a writer that needs random access.
 pub(super) fn write_in_place<T>(path: &Path, write: impl FnOnce(&File) -> anyhow::Result<T>) -> anyhow::Result<T> {
     let context = || format!("writing {}", path.display());
     if fs::metadata(path).is_ok_and(|metadata| !metadata.is_file()) {
@@ -165,7 +163,7 @@ pub(super) fn write_in_place<T>(path: &Path, write: impl FnOnce(&File) -> anyhow
     Ok(written)
 }
 
-/// Makes a file that is to have this name once it is whole.
+/// Creates a temporary file that can be renamed to `path`.
 fn fresh(path: &Path) -> io::Result<tempfile::NamedTempFile> {
     let permissions = std::os::unix::fs::PermissionsExt::from_mode(0o644);
     tempfile::Builder::new().permissions(permissions).tempfile_in(beside(path))

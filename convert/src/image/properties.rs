@@ -1,4 +1,4 @@
-//! Whatever goes into an image comes out of it again, in every form; layers lie on one another as containerd lays them.
+//! Property tests: every image format round-trips a tar, and layers merge as in containerd.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
@@ -17,10 +17,10 @@ use crate::pack::Recipe;
 use crate::tar::Archive;
 use crate::tar::made::{Item, Made, item};
 
-/// What a path is: attributes, the kind without its chunks, what a file holds, and the first name of the same node.
+/// Attributes, xattrs, kind without chunks, contents, and the first path of the same node.
 type Seen = (Stat, BTreeMap<std::ffi::OsString, Vec<u8>>, Option<NodeKind>, Vec<u8>, PathBuf);
 
-/// Reads a tar as a layer on its own.
+/// Lists a tar as a standalone layer.
 fn listing(tar: &[u8]) -> BTreeMap<PathBuf, Seen> {
     let mut archive = Archive::new(tar);
     let mut builder = LayerBuilder::new(Rules::Alone);
@@ -97,7 +97,7 @@ fn dressed(item: impl Strategy<Value = Item>) -> impl Strategy<Value = Item> {
     )
 }
 
-/// An entry that can be placed wherever its parents are directories.
+/// Generates an entry whose name cannot collide with a parent directory.
 fn items() -> impl Strategy<Value = Item> {
     dressed(prop_oneof![
         3 => path().prop_map(|path| item(format!("d/{path}/"), b'5')),
@@ -112,7 +112,7 @@ fn items() -> impl Strategy<Value = Item> {
     ])
 }
 
-/// A tar, some of whose files have a second name.
+/// Generates a tar with some hard links.
 fn tars() -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec((items(), prop::option::of(path())), 0..25).prop_map(|items| {
         let mut all = Vec::new();
@@ -212,10 +212,10 @@ enum Change {
     Opaque,
 }
 
-/// What an overlay of unpacked layers shows: mode and content by path; `None` for directories.
+/// The expected overlay: mode and contents by path, `None` for directories.
 type Shown = BTreeMap<String, (u32, Option<Vec<u8>>)>;
 
-/// Lays a layer on what lies below, one change after the other, as a program that knows nothing of layers would.
+/// The reference model: applies a layer's changes one by one.
 fn apply(shown: &mut Shown, layer: &BTreeMap<String, Change>) {
     let below = |shown: &Shown, path: &str| -> Vec<String> {
         shown.keys().filter(|key| key.starts_with(&format!("{path}/"))).cloned().collect()
@@ -234,7 +234,7 @@ fn apply(shown: &mut Shown, layer: &BTreeMap<String, Change>) {
         }
     }
     for (path, change) in layer {
-        // Directories that are needed and not listed are as they are below.
+        // Implied directories keep the attributes from the lower layers.
         let parts: Vec<&str> = path.split('/').collect();
         let needed = if matches!(change, Change::Opaque) { parts.len() } else { parts.len() - 1 };
         for len in 1..=needed {
@@ -258,8 +258,8 @@ fn apply(shown: &mut Shown, layer: &BTreeMap<String, Change>) {
     }
 }
 
-/// Returns whether a layer needs a directory, without listing it, of a path that leads through a file or a whiteout below:
-/// nobody can tell what attributes it has, and containerd stops there as well.
+/// Returns whether a layer has an implied directory whose path crosses a file or whiteout in a lower layer. Its attributes are undefined,
+/// and containerd fails too.
 fn leads_nowhere(below: &[BTreeMap<String, Change>], layer: &BTreeMap<String, Change>) -> bool {
     let in_the_way = |(at, lower): (usize, &BTreeMap<String, Change>), path: &str| match lower.get(path) {
         Some(Change::File(..)) => true,
@@ -270,7 +270,7 @@ fn leads_nowhere(below: &[BTreeMap<String, Change>], layer: &BTreeMap<String, Ch
     parents.into_iter().any(|parent| below.iter().enumerate().any(|lower| in_the_way(lower, parent)))
 }
 
-/// Layers whose entries do not contradict one another within a layer: what is a file has nothing below it.
+/// Generates layers without internal conflicts: no entry is below a file.
 fn layers() -> impl Strategy<Value = Vec<BTreeMap<String, Change>>> {
     let change = prop_oneof![
         3 => (0u32..0o1000).prop_map(Change::Directory),
@@ -283,7 +283,7 @@ fn layers() -> impl Strategy<Value = Vec<BTreeMap<String, Change>>> {
         layer.retain(|path, _| !names.iter().any(|other| path.starts_with(&format!("{other}/"))));
         layer
     });
-    // A second draw adds what lies below listed directories.
+    // Adds files below the listed directories.
     let deeper = (layer, prop::collection::vec((any::<prop::sample::Index>(), content()), 0..4)).prop_map(
         |(mut layer, files)| {
             let directories: Vec<String> = layer

@@ -1,4 +1,4 @@
-//! What a command tells its caller: the JSON that `-J` writes.
+//! The JSON report that `-J` writes.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -8,20 +8,20 @@ use anyhow::Context as _;
 use nydus_rafs::{BlobId, Compressor, Version};
 use serde::Serialize;
 
-/// The result of a command. The order of the fields is that of the documents that callers know.
+/// The result of a command. The fields are in upstream's order.
 #[derive(Debug, Clone, Serialize)]
 pub struct Report {
     /// Version of the builder.
     pub version: String,
-    /// Where the bootstrap was written, if it is a file of its own.
+    /// The path of the bootstrap, unless it is inlined.
     pub bootstrap: String,
     /// The blobs that files refer to, in the order of the image.
     pub blobs: Vec<String>,
-    /// Always empty: nothing is kept in external blobs.
+    /// Always empty: external blobs are not supported.
     pub external_bootstrap: String,
     /// Always empty.
     pub external_blobs: Vec<String>,
-    /// What it cost.
+    /// Timings and counters.
     pub trace: Trace,
     /// RAFS version.
     pub fs_version: String,
@@ -39,7 +39,7 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// Notes how long a step took.
+    /// Records the duration of a step.
     pub fn took(&mut self, step: &'static str, time: Duration) {
         self.consumed_time.insert(step, time.as_secs_f64());
     }
@@ -61,7 +61,7 @@ pub fn compressor_name(compressor: Compressor) -> &'static str {
 }
 
 impl Report {
-    /// Makes a report.
+    /// Creates a report.
     pub fn new(
         bootstrap: Option<&Path>,
         blobs: &[BlobId],
@@ -81,20 +81,12 @@ impl Report {
         }
     }
 
-    /// Writes the report to `path`, if there is one, over several lines.
-    ///
-    /// # Errors
-    ///
-    /// If the file cannot be written.
+    /// Writes the report to `path`, if given, as pretty-printed JSON.
     pub fn save(&self, path: Option<&PathBuf>) -> anyhow::Result<()> {
         self.put(path, serde_json::to_vec_pretty(self))
     }
 
-    /// Writes the report to `path`, if there is one, in one line.
-    ///
-    /// # Errors
-    ///
-    /// If the file cannot be written.
+    /// Writes the report to `path`, if given, on one line.
     pub fn save_compact(&self, path: Option<&PathBuf>) -> anyhow::Result<()> {
         self.put(path, serde_json::to_vec(self))
     }

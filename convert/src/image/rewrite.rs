@@ -1,4 +1,4 @@
-//! An image taken apart, to be written again over other blobs: every file keeps its attributes and bytes.
+//! Rewrites a bootstrap to refer to other blobs. Every file keeps its attributes and contents.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use nydus_rafs::{Bootstrap, ChunkIndex, Flags, NodeId, NodeKind, Tree};
 use crate::bootstrap::{self, Blob, Style, Written};
 use crate::pack::Recipe;
 
-/// What a bootstrap says besides its blobs.
+/// The contents of a bootstrap, except its blob table.
 pub(super) struct Rewriting {
     pub(super) tree: Tree,
     pub(super) recipe: Recipe,
@@ -19,10 +19,9 @@ pub(super) struct Rewriting {
 }
 
 impl Rewriting {
-    /// Reads an image.
     pub(super) fn of(image: &Bootstrap<Vec<u8>>) -> anyhow::Result<Self> {
         let Reading { mut tree, nodes } = Reading::of(image).context("reading the files of the image")?;
-        // Names that upper layers took away stay in the count of links.
+        // Link counts include names that upper layers removed.
         let mut names: HashMap<NodeId, u32> = HashMap::new();
         for id in bootstrap::nodes(&tree) {
             for &child in tree.children(id).into_iter().flat_map(|children| children.values()) {
@@ -46,7 +45,7 @@ impl Rewriting {
         Ok(Self { tree, recipe: Recipe::of(image), prefetch, style })
     }
 
-    /// Shows every piece of every file, those of a file in their order.
+    /// Visits every chunk reference, in file order within each file.
     pub(super) fn each_chunk(&self, mut show: impl FnMut(ChunkRef)) {
         for id in bootstrap::nodes(&self.tree) {
             if let NodeKind::Regular { chunks, .. } = &self.tree.node(id).kind {
@@ -55,7 +54,7 @@ impl Rewriting {
         }
     }
 
-    /// Has every piece of every file lie elsewhere; fails for pieces of which nobody knows where they are.
+    /// Remaps every chunk reference. Fails for a chunk that `elsewhere` does not map.
     pub(super) fn place(&mut self, elsewhere: impl Fn(ChunkRef) -> Option<ChunkRef>) -> anyhow::Result<()> {
         for id in bootstrap::nodes(&self.tree) {
             if let NodeKind::Regular { chunks, .. } = &mut self.tree.node_mut(id).kind {
@@ -70,8 +69,7 @@ impl Rewriting {
         Ok(())
     }
 
-    /// Has these files fetched before those that were to be fetched first. Everything is not fetched ahead any more: a table
-    /// that names more than the root does not mean it.
+    /// Puts `files` at the front of the prefetch table. Drops the root, which means "everything" only as the sole entry.
     pub(super) fn prefetch_first(&mut self, mut files: Vec<PathBuf>) {
         if !files.is_empty() {
             files.extend(self.prefetch.drain(..).filter(|path| path != Path::new("/")));
@@ -79,13 +77,13 @@ impl Rewriting {
         }
     }
 
-    /// Writes the bootstrap; if it is large, into `dir`.
+    /// Writes the bootstrap. A large one is spooled in `dir`.
     pub(super) fn write(&self, dir: &Path, blobs: &[Blob<'_>]) -> anyhow::Result<Written> {
         Ok(bootstrap::write(dir, &self.tree, blobs, self.recipe, &self.prefetch, self.style)?)
     }
 }
 
-/// Returns where nodes are; the first name of each in the order of the tree.
+/// Returns the first path of each node, in tree order.
 fn paths(tree: &Tree, wanted: &[NodeId]) -> Vec<PathBuf> {
     let mut found: HashMap<NodeId, PathBuf> = HashMap::new();
     let mut open = if wanted.is_empty() { Vec::new() } else { vec![(Tree::ROOT, PathBuf::from("/"))] };
@@ -106,7 +104,7 @@ mod tests {
 
     use super::*;
 
-    /// An image of one file in one chunk, to be fetched whole before it is used.
+    /// Returns an image of one file with one chunk, which prefetches everything.
     fn image() -> anyhow::Result<Bootstrap<Vec<u8>>> {
         let place = ChunkRef { blob: 0, chunk: ChunkIndex(0) };
         let chunk = Chunk {

@@ -1,4 +1,4 @@
-//! `nydus-image stat`: how many files and chunks images have, and how much of one a base image holds already.
+//! `nydus-image stat`: counts the files and chunks of images, and the chunks that an image shares with its base.
 
 use std::collections::{HashMap, HashSet};
 use std::io::Write;
@@ -10,13 +10,13 @@ use serde::Serialize;
 
 use super::open;
 
-/// Plain addresses of chunks are multiples of this.
+/// The alignment of plain offsets.
 const PAGE: u64 = 4096;
 
-/// Chunks by digest and number of plain bytes.
+/// Chunks by digest and plain length.
 type Known = HashSet<(Digest, u64)>;
 
-/// What images hold.
+/// The result of [`stat`].
 #[derive(Debug, Default, Serialize)]
 pub struct Statistics {
     dedup_enabled: bool,
@@ -25,7 +25,7 @@ pub struct Statistics {
     target_image: Counts,
 }
 
-/// What one image, or several together, hold. Names and meanings are those that callers know.
+/// The counters of one or more images, with upstream's names and meanings.
 #[derive(Debug, Default, Serialize)]
 struct Counts {
     dirs: u64,
@@ -36,9 +36,9 @@ struct Counts {
     comp_size: u64,
     uncomp_size: u64,
     padding_size: u64,
-    /// How many chunks there would be with chunks of 4 KiB, 8 KiB and so on to 1 MiB.
+    /// The number of chunks for each chunk size from 4 KiB to 1 MiB.
     chunk_sizes: [u64; 9],
-    /// How many files have a size of so many bits.
+    /// The number of files by the bit length of their size.
     file_sizes: Vec<u64>,
     dedup_chunks: u64,
     dedup_comp_size: u64,
@@ -51,11 +51,7 @@ struct Counts {
     ref_uncomp_size: u64,
 }
 
-/// Counts what is in the bootstraps `base`, and in `target` if there is one.
-///
-/// # Errors
-///
-/// If a bootstrap cannot be read.
+/// Counts the contents of the `base` bootstraps and of `target`.
 pub fn stat(base: &[PathBuf], target: Option<&Path>) -> anyhow::Result<Statistics> {
     let (nothing, mut known) = (Known::new(), Known::new());
     let mut statistics = Statistics { base_image: Counts::new(), target_image: Counts::new(), ..Statistics::default() };
@@ -79,7 +75,7 @@ impl Counts {
         Self { file_sizes: vec![0; 45], ..Self::default() }
     }
 
-    /// Counts an image: its chunks are those of `base`, or its own once each.
+    /// Counts an image. A chunk is shared if it is in `base`, and otherwise counted once as the image's own.
     fn add(&mut self, image: &Bootstrap<Vec<u8>>, base: &Known, own: &mut Known) -> anyhow::Result<()> {
         let tree = Tree::read(image)?;
         let tables: Vec<ChunkTable> =
@@ -96,7 +92,7 @@ impl Counts {
                 }
                 NodeKind::Regular { size, chunks } => {
                     self.files += 1;
-                    // Names of one file share its bytes.
+                    // Hard links share their data.
                     if !counted.insert(id) {
                         continue;
                     }
@@ -173,11 +169,7 @@ impl Counts {
 }
 
 impl Statistics {
-    /// Prints what was counted for people.
-    ///
-    /// # Errors
-    ///
-    /// If `out` cannot be written.
+    /// Prints the statistics as text.
     pub fn print(&self, out: &mut impl Write) -> std::io::Result<()> {
         self.base_image.print("Base Image Statistics", out)?;
         if self.target_enabled {

@@ -1,4 +1,4 @@
-//! `nydus-image unpack`: the files of an image in a tar.
+//! `nydus-image unpack`: writes the files of an image to a tar.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -15,9 +15,9 @@ use super::contents::Contents;
 use crate::layer::IMPLIED_XATTR;
 use crate::tar::write::{self, Header};
 
-/// Writes the files of `image` into a pax tar at `output`, which may be a pipe.
+/// Writes the files of `image` as a pax tar to `output`, which may be a pipe.
 ///
-/// The root has no entry, sockets have none for a tar cannot hold them, and names of one file are hard links to the first.
+/// The root and sockets get no entry. Further names of a file become hard links to the first.
 ///
 /// # Errors
 ///
@@ -36,12 +36,12 @@ pub fn unpack(image: Bootstrap<Vec<u8>>, backend: &Config, output: &Path) -> any
 struct Unpacking {
     contents: Contents,
     out: BufWriter<File>,
-    /// First name of files with several.
+    /// The first path of each hard-linked file.
     names: HashMap<Ino, PathBuf>,
 }
 
 impl Unpacking {
-    /// Writes all below a directory, each directory with all in it before what comes after it.
+    /// Writes everything below a directory, depth first.
     fn directory(&mut self, root: Ino) -> anyhow::Result<()> {
         let mut open = self.children(root, Path::new(""))?;
         while let Some((ino, path)) = open.pop() {
@@ -54,7 +54,7 @@ impl Unpacking {
         Ok(())
     }
 
-    /// Returns the entries of a directory, the last name first.
+    /// Returns the entries of a directory in reverse order.
     fn children(&self, dir: Ino, path: &Path) -> anyhow::Result<Vec<(Ino, PathBuf)>> {
         let mut children = Vec::new();
         for entry in self.contents.image.entries(dir, 0)? {
@@ -71,7 +71,7 @@ impl Unpacking {
         let image = &self.contents.image;
         let mut name = path.as_os_str().as_bytes().to_vec();
         let mut xattrs = image.xattrs(attr.ino)?;
-        // A note to whoever merges layers, not a part of the files.
+        // This marker is for merging, and not an attribute of the file.
         xattrs.retain(|(name, _)| name != IMPLIED_XATTR);
         let mut header = Header {
             mode: u32::from(attr.permissions),

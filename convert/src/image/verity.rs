@@ -1,8 +1,7 @@
-//! The hash tree with which the kernel (dm-verity, format 1, without salt) checks each block of a device as it reads it.
+//! The dm-verity hash tree of a device (format 1, no salt).
 //!
-//! Each block has its SHA-256 in a page of 4,096 bytes, each page its own in a page above, until one page is left: its
-//! digest is the root. The pages lie behind the device, the topmost level first. What a page has left over holds the
-//! digest of a page of zeros, as established tools leave it.
+//! The SHA-256 of each block is stored in a page of 4,096 bytes, and that of each page in the next level, up to a single page whose digest
+//! is the root hash. The levels follow the device, topmost first. As in upstream, unused slots hold the digest of a zero page.
 
 use std::fmt;
 use std::fs::File;
@@ -15,10 +14,10 @@ use nydus_rafs::{Algorithm, Digest};
 const PAGE: u64 = 4096;
 /// Digests in a page.
 const FAN: u64 = PAGE / 32;
-/// How much is read at once, in bytes.
+/// The read size, in bytes.
 const PIECE: u64 = 512 << 10;
 
-/// What who mounts the device has to know. Shown as the options of `veritysetup`, in the words that callers look for.
+/// The parameters of a hash tree. Displays as `veritysetup` options, in the wording that callers match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Verity {
     block: u64,
@@ -38,7 +37,7 @@ impl fmt::Display for Verity {
     }
 }
 
-/// Blocks that lie one after the other.
+/// A run of consecutive blocks.
 #[derive(Debug, Clone, Copy)]
 struct Level {
     at: u64,
@@ -47,7 +46,7 @@ struct Level {
 }
 
 impl Verity {
-    /// Writes the tree of a device of `blocks` blocks behind it.
+    /// Appends the hash tree to a device of `blocks` blocks.
     pub(super) fn append(file: &File, block: u64, blocks: u64) -> io::Result<Self> {
         let at = (block * blocks).next_multiple_of(PAGE);
         let mut sizes = Vec::new();
@@ -70,7 +69,7 @@ impl Verity {
 }
 
 impl Level {
-    /// Writes the digest of each block into pages from byte `to` on.
+    /// Writes the digest of each block into pages that start at offset `to`.
     fn hash(self, file: &File, to: u64) -> io::Result<()> {
         let unused = Algorithm::Sha256.digest(&[0; PAGE as usize]);
         let mut page = Vec::with_capacity(PAGE as usize);

@@ -1,7 +1,6 @@
-//! POSIX access control lists, as far as unpacking a layer changes them: a file made in a directory with a default list
-//! inherits it, and setting permissions changes the list that is there.
+//! The effects of unpacking on POSIX ACLs: a new file inherits its directory's default ACL, and `chmod` updates the access ACL.
 //!
-//! The form is that of the kernel's attribute values: a version, then tag, permissions and id of each entry, little-endian.
+//! ACLs are in the kernel's xattr format: a version, then the tag, permissions and ID of each entry, little-endian.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -19,7 +18,7 @@ const OTHER: u16 = 0x20;
 
 type Xattrs = BTreeMap<OsString, Vec<u8>>;
 
-/// Returns the lists of what is made in a directory with the attributes `parent`, before its permissions are set.
+/// Returns the ACLs that a new file inherits from a directory with the xattrs `parent`, before `chmod`.
 pub(crate) fn inherited(parent: &Xattrs, directory: bool) -> Xattrs {
     let mut lists = Xattrs::new();
     if let Some(default) = parent.get(OsStr::new(DEFAULT)) {
@@ -31,7 +30,7 @@ pub(crate) fn inherited(parent: &Xattrs, directory: bool) -> Xattrs {
     lists
 }
 
-/// Changes the access list as setting the permissions does; one that says no more than they do is not kept.
+/// Updates the access ACL as `chmod` does, and removes it if it is equivalent to the mode.
 pub(crate) fn set_permissions(xattrs: &mut Xattrs, permissions: u16) {
     let Some(list) = xattrs.get_mut(OsStr::new(ACCESS)) else { return };
     let (entries, rest) = list.get_mut(HEADER..).unwrap_or_default().as_chunks_mut::<ENTRY>();

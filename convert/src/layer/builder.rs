@@ -1,4 +1,4 @@
-//! Entries to a tree, in the order in which they come.
+//! Applies tar entries to a tree, in archive order.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -12,12 +12,12 @@ use super::{BodyId, Implied, Layer, LayerError, Refusal, Rules, Whiteouts, acl, 
 use crate::path::{self, Found, OPAQUE, Parts, PathError, WHITEOUT};
 use crate::tar::{Entry, EntryKind, Global};
 
-/// A layer in the making.
+/// Builds a [`Layer`].
 #[derive(Debug)]
 pub struct LayerBuilder {
     layer: Layer,
     rules: Rules,
-    /// The directories that were listed: their times are set at the very end, on whatever has the name then.
+    /// The listed directories. Their mtimes are set at the end, on the node that has the path by then.
     listed: Vec<Listed>,
 }
 
@@ -30,7 +30,7 @@ struct Listed {
 }
 
 impl LayerBuilder {
-    /// Begins with an empty root directory, mode 0755, owned by root.
+    /// Starts with an empty root directory, mode 0755, owned by root.
     pub fn new(rules: Rules) -> Self {
         let tree = Tree::new(Stat { permissions: 0o755, ..Stat::default() });
         Self {
@@ -50,7 +50,7 @@ impl LayerBuilder {
     ///
     /// # Errors
     ///
-    /// If a directory that was listed is gone again: its time cannot be set then, and containerd stops there.
+    /// If a listed directory was removed again, so that its mtime cannot be set. containerd fails there too.
     pub fn finish(mut self) -> Result<Layer, LayerError> {
         for Listed { path, at, mtime } in std::mem::take(&mut self.listed) {
             self.set_time(&path, mtime).map_err(|why| LayerError::Entry {
@@ -78,7 +78,7 @@ impl LayerBuilder {
         }
     }
 
-    /// Gives the file that holds body `body` its next chunk.
+    /// Appends a chunk to the file with this body.
     pub(crate) fn place_chunk(&mut self, (body, chunk): (BodyId, ChunkRef)) {
         self.layer.place_chunk(body, chunk);
     }
@@ -89,11 +89,7 @@ impl LayerBuilder {
         entry.kind == EntryKind::Regular && entry.size > 0 && !base.starts_with(WHITEOUT)
     }
 
-    /// Puts an entry into the tree; `body` is the number of its body if [`Self::wants_body`].
-    ///
-    /// # Errors
-    ///
-    /// If it has none there.
+    /// Adds an entry to the tree. `body` is the number of its body if [`Self::wants_body`].
     pub fn add(&mut self, entry: Entry, body: Option<BodyId>) -> Result<(), LayerError> {
         let at = entry.at;
         let name = entry.path.clone();
@@ -101,7 +97,7 @@ impl LayerBuilder {
         self.place(entry, body).map_err(refused)
     }
 
-    /// Does what containerd does for a global header: makes the directories above its name, and removes what has the name.
+    /// Handles global headers as containerd does: creates the parents of each header's name, and removes any entry of that name.
     pub(crate) fn make_way(&mut self, globals: Vec<Global>) -> Result<(), LayerError> {
         if self.rules == Rules::Alone {
             return Ok(());
@@ -117,7 +113,7 @@ impl LayerBuilder {
         let Some((dir, base)) = self.find_place(name)? else { return Ok(()) };
         self.children_mut(dir).remove(base.as_os_str());
         if self.rules == Rules::Upper {
-            // A layer below may have one.
+            // A lower layer may have an entry of this name.
             let kind = NodeKind::Regular { size: 0, chunks: ChunkList::new() };
             let id =
                 self.layer.tree.add(Node { stat: Stat::default(), xattrs: Default::default(), kind, implied: false });
@@ -126,7 +122,7 @@ impl LayerBuilder {
         Ok(())
     }
 
-    /// Returns the directory in which `name` lies, made if need be, and its last part; none for the root.
+    /// Returns the parent directory of `name`, created if needed, and the last component; `None` for the root.
     fn find_place(&mut self, name: &[u8]) -> Result<Option<(NodeId, OsString)>, Refusal> {
         if name.contains(&0) {
             return Err(Refusal::NameWithNul);
@@ -191,7 +187,7 @@ impl LayerBuilder {
             node.stat = stat;
             return Ok(());
         }
-        // What was there is gone before anything else happens, so a link to itself finds nothing.
+        // The old entry is removed first, so a hard link to itself finds no target.
         self.children_mut(dir).remove(base.as_os_str());
         self.children_mut(dir).remove(path::whiteout_of(&base).as_os_str());
         let number = device_number(entry.device);
@@ -219,7 +215,7 @@ impl LayerBuilder {
                 let node = self.layer.tree.node_mut(id);
                 let symlink = matches!(node.kind, NodeKind::Symlink(_));
                 node.stat = Stat { permissions: if symlink { 0o777 } else { stat.permissions }, ..stat };
-                // The change of owner that every header brings takes capabilities away.
+                // Every header causes a `chown`, which clears file capabilities.
                 node.xattrs.remove(OsStr::new("security.capability"));
                 node.xattrs.extend(xattrs);
                 if self.rules != Rules::Alone {
@@ -250,8 +246,7 @@ impl LayerBuilder {
         Ok(())
     }
 
-    /// Returns what a hard link leads to and the directory where that is; nothing if it is a whiteout, of which the link makes
-    /// another.
+    /// Returns the target of a hard link and its directory, or `None` for a whiteout, which the link duplicates.
     fn link_target(&self, link: &[u8]) -> Result<Option<(NodeId, NodeId)>, Refusal> {
         let missing = || Refusal::NoTarget(String::from_utf8_lossy(link).into_owned());
         let (parent, base) = match link.iter().rposition(|&byte| byte == b'/') {
@@ -267,7 +262,7 @@ impl LayerBuilder {
             Found::Node(id) if matches!(self.layer.tree.node(id).kind, NodeKind::Directory(_)) => {
                 Err(Refusal::DirectoryLink)
             }
-            // What stands for a whiteout in the tree is not there under that name.
+            // An unpacked layer has no file with a `.wh.` name.
             Found::Node(_) if self.rules != Rules::Alone && base.starts_with(WHITEOUT) => Err(missing()),
             Found::Node(id) => match path::find(&self.layer.tree, &parts[..parts.len() - 1]) {
                 Found::Node(dir) => Ok(Some((id, dir))),
@@ -298,7 +293,7 @@ impl LayerBuilder {
                 match same_name {
                     _ if self.children(dir).contains_key(hidden.as_os_str()) => return Err(Refusal::WhiteoutOfOwn),
                     None => {}
-                    // A directory that only is named like one leaves no place for it.
+                    // A directory has the `.wh.` name, so the whiteout is stored in overlayfs's format.
                     Some(NodeKind::Directory(_)) => {
                         let id = self.layer.tree.add(overlay_whiteout());
                         self.children_mut(dir).insert(hidden.into(), id);
@@ -316,7 +311,7 @@ impl LayerBuilder {
         Ok(())
     }
 
-    /// Removes what the layer did not list from below an opaque directory of the lowest layer.
+    /// Removes the implied directories below an opaque directory of the lowest layer.
     fn remove_implied(&mut self, dir: NodeId) {
         let implied = &self.layer.implied;
         let is_implied = |id: &NodeId| implied.get(id) == Some(&Implied::All);
@@ -332,7 +327,7 @@ impl LayerBuilder {
         }
     }
 
-    /// Returns the directory at `parts`, made with all above it if need be.
+    /// Returns the directory at `parts`, creating it and its parents if needed.
     fn ensure_directory(&mut self, parts: Parts) -> Result<NodeId, Refusal> {
         let mut dir = Tree::ROOT;
         for part in parts {
@@ -341,7 +336,7 @@ impl LayerBuilder {
                 Some(&id) => match self.layer.tree.node(id).kind {
                     NodeKind::Directory(_) => id,
                     _ => match part.as_bytes().strip_prefix(WHITEOUT) {
-                        // A whiteout is not there under its own name, so a directory may be.
+                        // An unpacked whiteout does not occupy its `.wh.` name, so a directory may have it.
                         Some(hidden) if self.rules == Rules::Upper && part.as_bytes() != OPAQUE => {
                             let hidden = OsStr::from_bytes(hidden).to_owned();
                             let whiteout = self.layer.tree.add(overlay_whiteout());
@@ -387,7 +382,7 @@ impl LayerBuilder {
             0..9_223_372_036 => (entry.mtime, entry.mtime_nsec),
             _ => (0, 0),
         };
-        // Owner -1 means "leave it": root made the file.
+        // For `chown`, -1 means unchanged, and root created the file.
         let owner = |id: i64| {
             let low = u32::try_from(id & 0xffff_ffff).expect("32 bits");
             if low == u32::MAX && self.rules != Rules::Alone { 0 } else { low }
@@ -396,7 +391,7 @@ impl LayerBuilder {
         Stat { permissions, uid: owner(entry.uid), gid: owner(entry.gid), mtime, mtime_nsec, hidden_links: 0 }
     }
 
-    /// Returns the attributes that are kept: those that a kernel would take, and `trusted.*` only for a tar on its own.
+    /// Returns the xattrs to keep: those that the kernel accepts, and `trusted.*` only for a standalone tar.
     fn xattrs(&self, entry: &Entry) -> Result<BTreeMap<OsString, Vec<u8>>, Refusal> {
         let mut kept = BTreeMap::new();
         for (name, value) in &entry.xattrs {
@@ -420,7 +415,7 @@ impl LayerBuilder {
     }
 }
 
-/// A whiteout as overlayfs has it, under the hidden name itself.
+/// Returns an overlayfs whiteout, which has the name of the hidden entry.
 fn overlay_whiteout() -> Node {
     Node { stat: Stat::default(), xattrs: Default::default(), kind: NodeKind::CharDevice(0), implied: false }
 }

@@ -1,11 +1,9 @@
-//! A layer whose files stay where they are, known from its own table of contents: an eStargz layer.
+//! Builds a layer from an eStargz table of contents, without reading the layer itself.
 //!
-//! Nothing but the table is read. It names for each chunk the gzip member in which it begins and its digest; what
-//! is made is the layer's tree and the place of every chunk. Only layers in which each chunk has a member and a digest of its
-//! own, and all chunks of a file but the last have the same size, can be described so. The members of which a table does not
-//! speak hold tar headers.
+//! The table gives each chunk's digest and the gzip member in which it starts. This works only if each chunk has its own member and digest,
+//! and all chunks of a file but the last have the same size. Members that the table does not mention hold tar headers.
 //!
-//! The table's times are whole seconds, and it does not list the file that it is itself.
+//! The table's times are whole seconds, and the table does not list itself.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsString;
@@ -22,38 +20,38 @@ use super::reference::{PAGE, Raw};
 use super::{BodyId, LayerBuilder, LayerError, Rules};
 use crate::tar::{Entry, EntryKind};
 
-/// The sizes that chunks of an image may have.
+/// The valid chunk sizes of an image.
 const CHUNK_SIZES: std::ops::RangeInclusive<u64> = 4096..=16 << 20;
-/// What builders of such layers cut files into when they are not told otherwise.
+/// The default chunk size of eStargz builders.
 const USUAL_CHUNK_SIZE: u64 = 4 << 20;
 /// More entries than any layer has.
 const MAX_ENTRIES: usize = 1 << 20;
 /// Chunks of one blob are numbered with 24 bits.
 const MAX_CHUNKS: usize = 0xff_ffff;
 
-/// Why a layer cannot be described by its table of contents.
+/// An error in using a table of contents.
 #[derive(Debug, thiserror::Error)]
 pub enum EstargzError {
-    /// It is no table of contents.
+    /// The JSON is invalid.
     #[error("the table of contents is not valid")]
     Json(#[from] serde_json::Error),
-    /// It is one of another kind.
+    /// The version is unknown.
     #[error("the table of contents has version {0}, and only version 1 is known")]
     Version(i64),
-    /// An entry makes no sense.
+    /// An entry is invalid.
     #[error("`{name}`, entry {number} of the table of contents, {why}")]
     Entry {
         /// Its name.
         name: String,
         /// Its number, from 0.
         number: usize,
-        /// What is wrong.
+        /// The cause.
         why: String,
     },
     /// An entry cannot be unpacked.
     #[error(transparent)]
     Layer(#[from] LayerError),
-    /// Its chunks cannot be those of the image.
+    /// The chunk size differs from the image's.
     #[error("its files are cut into chunks of {found} bytes, the image has {wanted}")]
     ChunkSize {
         /// The layer's.
@@ -61,10 +59,10 @@ pub enum EstargzError {
         /// The image's.
         wanted: u64,
     },
-    /// A chunk size that no image has.
+    /// The chunk size is not valid for RAFS.
     #[error("its files are cut into chunks of {0} bytes, not a power of two from 4,096 to 16,777,216")]
     Uneven(u64),
-    /// There are too many.
+    /// There are too many chunks.
     #[error("it has more than 16,777,215 chunks")]
     TooMany,
 }
@@ -76,7 +74,7 @@ struct Document {
     entries: Vec<TocEntry>,
 }
 
-/// Reads entries until there are too many: a few bytes would promise more memory than there is.
+/// Deserializes at most [`MAX_ENTRIES`] entries: an entry needs far more memory than JSON.
 fn bounded<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<TocEntry>, D::Error> {
     struct Entries;
     impl<'de> Visitor<'de> for Entries {
@@ -100,7 +98,6 @@ fn bounded<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<TocEntry>, D::Error
     from.deserialize_seq(Entries)
 }
 
-/// An entry as it is in the table.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct TocEntry {
@@ -123,7 +120,6 @@ struct TocEntry {
     chunk_digest: String,
 }
 
-/// A chunk of a file, as the table tells it.
 #[derive(Debug)]
 struct Part {
     at: u64,
@@ -131,29 +127,28 @@ struct Part {
     digest: Digest,
 }
 
-/// A file and its parts.
 #[derive(Debug)]
 struct Item {
     entry: Entry,
     parts: Vec<Part>,
 }
 
-/// A table of contents that was understood.
+/// A parsed table of contents.
 #[derive(Debug)]
 pub struct Toc {
     items: Vec<Item>,
-    /// What the files with several chunks are cut into, if there are any.
+    /// The chunk size of files with several chunks, if there are any.
     cut: Option<u64>,
-    /// The largest file of one chunk.
+    /// The size of the largest single-chunk file.
     largest: u64,
 }
 
 impl Toc {
-    /// Understands a table of contents, JSON.
+    /// Parses the JSON of a table of contents.
     ///
     /// # Errors
     ///
-    /// If it is not valid, or the layer's chunks cannot be read by themselves.
+    /// If it is invalid, or the layer's chunks cannot be read individually.
     pub fn parse(json: &[u8]) -> Result<Self, EstargzError> {
         let document: Document = nydus_registry::text::from_json(json)?;
         if document.version != 1 {
@@ -192,7 +187,7 @@ impl Toc {
         Ok(toc)
     }
 
-    /// Notes into what a file is cut.
+    /// Records and checks the chunk sizes of a file.
     fn measure(&mut self, parts: &[Part]) -> Result<(), String> {
         if let [part] = parts {
             self.largest = self.largest.max(part.len);
@@ -213,11 +208,11 @@ impl Toc {
         }
     }
 
-    /// Returns the size of the chunks of an image with this layer, in bytes; `wanted` is that of the layers below.
+    /// Returns the chunk size for an image with this layer, in bytes. `wanted` is that of the lower layers.
     ///
     /// # Errors
     ///
-    /// If the layer cannot be in such an image, or in none.
+    /// If the layer's chunks do not fit `wanted`, or any valid chunk size.
     pub fn chunk_size(&self, wanted: Option<u32>) -> Result<u32, EstargzError> {
         if let Some(cut) = self.cut.filter(|cut| !cut.is_power_of_two() || !CHUNK_SIZES.contains(cut)) {
             return Err(EstargzError::Uneven(cut));
@@ -238,13 +233,13 @@ impl Toc {
         u32::try_from(size).ok().filter(|_| CHUNK_SIZES.contains(&size)).ok_or(EstargzError::Uneven(size))
     }
 
-    /// Makes the layer: blob `id`, whose chunks end before byte `data_size`.
+    /// Builds the layer for blob `id`, whose chunks end at offset `data_size`.
     ///
     /// # Errors
     ///
-    /// If an entry cannot be unpacked or a chunk lies where it cannot.
+    /// If an entry cannot be unpacked or a chunk is out of range.
     pub fn layer(self, rules: Rules, id: BlobId, data_size: u64) -> Result<Raw, EstargzError> {
-        // A member ends where the next begins of which the table speaks.
+        // A member ends at the next offset in the table.
         let mut begins: Vec<u64> = self.items.iter().flat_map(|item| &item.parts).map(|part| part.at).collect();
         begins.sort_unstable();
         let end = |at: u64| begins.get(begins.partition_point(|&begin| begin <= at)).copied().unwrap_or(data_size);
@@ -304,7 +299,7 @@ impl Toc {
 }
 
 impl TocEntry {
-    /// Reads it as the header of a tar entry.
+    /// Converts the entry to a tar header.
     fn entry(&self, number: usize) -> Result<Entry, String> {
         let kind = match &*self.kind {
             "dir" => EntryKind::Directory,
@@ -344,7 +339,7 @@ impl TocEntry {
         })
     }
 
-    /// Reads it as a chunk that begins `begin` bytes into a file of `size` bytes.
+    /// Converts the entry to a chunk at offset `begin` of a file of `size` bytes.
     fn part(&self, begin: u64, size: u64) -> Result<Part, String> {
         let left = size.checked_sub(begin).filter(|&left| left > 0).ok_or("has a chunk after its end")?;
         if self.chunk_offset != begin {
@@ -365,7 +360,7 @@ impl TocEntry {
     }
 }
 
-/// Reads a time of RFC 3339: seconds since 1970 and nanoseconds.
+/// Parses an RFC 3339 time into seconds since 1970 and nanoseconds.
 fn instant(text: &str) -> Option<(i64, u32)> {
     let number = |from: usize, to: usize| -> Option<i64> {
         let digits = text.get(from..to).filter(|digits| digits.bytes().all(|digit| digit.is_ascii_digit()))?;

@@ -1,8 +1,8 @@
-//! Where and when things of a layer were made, as far as the tree does not show it.
+//! Records where and when the nodes of a layer were created, which the final tree does not show.
 //!
-//! What is made in a directory inherits the default access control list that the directory has *then*. Of an implied
-//! directory only the layers below know that list, so it is handed down when the layers are merged; by then a file may have
-//! other names, or have lost the one under which it was made, and its directory may have been listed with a list of its own.
+//! A new node inherits the default ACL that its directory has *at that time*. An implied directory gets its ACL from the lower layers, so
+//! inheritance is applied at merge time. By then a file may have gained or lost names, and its directory may have been listed with another
+//! ACL.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
@@ -11,58 +11,55 @@ use nydus_rafs::NodeId;
 
 use super::acl;
 
-/// The exceptions; whatever is not in here was made where it is, in a directory that kept its default list.
+/// Holds only the exceptions. Any other node was created in its current directory, whose default ACL did not change.
 #[derive(Debug, Default)]
 pub(crate) struct Making {
-    /// The directory in which a file was made that has got hard links.
+    /// The original directory of each hard-linked file.
     linked: BTreeMap<NodeId, NodeId>,
-    /// The first node after a directory got a default list that it was not made with.
+    /// For each directory that got a default ACL after its creation, the first node created after that.
     listed: BTreeMap<NodeId, NodeId>,
-    /// What an entry gave an access list; if that said no more than the permissions, the tree has none of it.
+    /// Nodes with an explicit access ACL. The tree omits such an ACL if it is equivalent to the mode.
     settled: BTreeSet<NodeId>,
-    /// What got the time of a directory that once had its name.
+    /// Nodes that got the mtime of a listed directory that once had their path.
     timed: BTreeSet<NodeId>,
 }
 
 impl Making {
-    /// Notes that a hard link is made to `file`, by a name in `dir`.
+    /// Records a hard link to `file`, whose existing name is in `dir`.
     pub(crate) fn link(&mut self, file: NodeId, dir: NodeId) {
         self.linked.entry(file).or_insert(dir);
     }
 
-    /// Notes that `dir`, made before, gets a default list; `next` is the number of the node that will be made next.
+    /// Records that the existing `dir` gets a default ACL. `next` is the next node to be created.
     pub(crate) fn list(&mut self, dir: NodeId, next: NodeId) {
         self.listed.entry(dir).or_insert(next);
     }
 
-    /// Notes the attributes that an entry gives `node`.
+    /// Records whether an entry sets an access ACL on `node`.
     pub(crate) fn give(&mut self, node: NodeId, xattrs: &BTreeMap<OsString, Vec<u8>>) {
         if xattrs.contains_key(OsStr::new(acl::ACCESS)) {
             self.settled.insert(node);
         }
     }
 
-    /// Returns whether an entry gave `node` an access list.
     pub(crate) fn is_settled(&self, node: NodeId) -> bool {
         self.settled.contains(&node)
     }
 
-    /// Notes that `node` got the time of a listed directory.
+    /// Records that `node` got the mtime of a listed directory.
     pub(crate) fn time(&mut self, node: NodeId) {
         self.timed.insert(node);
     }
 
-    /// Returns whether it did.
     pub(crate) fn is_timed(&self, node: NodeId) -> bool {
         self.timed.contains(&node)
     }
 
-    /// Returns whether the default list of `dir` came when it was there already.
     pub(crate) fn was_listed(&self, dir: NodeId) -> bool {
         self.listed.contains_key(&dir)
     }
 
-    /// Returns what was made in `dir` before that had a default list of its own, given what has a name there.
+    /// Returns the nodes created in `dir` before it got its own default ACL. `names` are its current children.
     pub(crate) fn made_in(&self, dir: NodeId, names: impl Iterator<Item = NodeId>) -> Vec<NodeId> {
         let strangers = self.linked.iter().filter(|&(_, &made)| made == dir).map(|(&file, _)| file);
         let own = names.filter(|file| !self.linked.contains_key(file));

@@ -1,7 +1,6 @@
-//! A layer whose files stay where they are: in the original tar or gzip stream.
+//! Indexes a layer whose data stays in the original tar or gzip stream.
 //!
-//! The layer is read as when it is packed, but its bytes are only named. What is made is a chunk table: where in the
-//! stream each chunk is, and for a gzip stream the points at which it can be entered.
+//! The result is a chunk table: the position of each chunk in the stream and, for gzip, the seek points.
 
 use std::collections::HashMap;
 use std::io::{self, BufRead as _, BufReader, Read};
@@ -19,24 +18,24 @@ use crate::pack::{BodyDigest, fold};
 use crate::tar::{Archive, TarError};
 use crate::zran::Indexer;
 
-/// Plain addresses of chunks are multiples of this.
+/// The alignment of plain offsets.
 pub(super) const PAGE: u64 = 4096;
 
-/// Why a layer cannot be referred to.
+/// An error in indexing a layer.
 #[derive(Debug, thiserror::Error)]
 pub enum ReferenceError {
     /// It cannot be read.
     #[error(transparent)]
     Layer(#[from] StreamError),
-    /// A sparse file: its holes are nowhere in the stream.
+    /// A sparse file, whose holes are not in the stream.
     #[error("`{0}` is a sparse file, which cannot be referenced: convert the layer instead")]
     Sparse(String),
-    /// It is compressed with something that cannot be entered in the middle.
+    /// The layer is compressed with zstd, which has no seek points.
     #[error(
         "it is compressed with zstd: only gzip layers and plain tars can be referred to; convert the layer instead"
     )]
     Zstd,
-    /// Raw tars are not compressed.
+    /// A raw tar is required, but the layer is compressed.
     #[error("it is compressed: tar-tarfs needs an uncompressed tar")]
     Compressed,
     /// Chunks too large for the table.
@@ -56,20 +55,20 @@ impl From<super::LayerError> for ReferenceError {
     }
 }
 
-/// What is made of a layer.
+/// An indexed layer.
 #[derive(Debug)]
 pub struct Referred {
     /// The tree; its files refer to blob 0.
     pub layer: Layer,
-    /// What the files hold.
+    /// The digests of the file contents.
     pub bodies: Vec<BodyDigest>,
-    /// The chunk table in the making.
+    /// The contents of the chunk table.
     pub reference: Reference,
     /// Digest of the tar.
     pub tar: Digest,
 }
 
-/// Where the plain bytes of a tar come from.
+/// The uncompressed tar.
 enum Stream<R> {
     Gzip(Box<Indexer<R>>),
     Plain(R),
@@ -84,11 +83,7 @@ impl<R: Read> Read for Stream<R> {
     }
 }
 
-/// Reads the layer `input`, a gzip stream or a tar, to its end.
-///
-/// # Errors
-///
-/// If it is neither, is damaged, or holds what cannot be referred to.
+/// Indexes a gzip stream or tar, reading it to its end.
 pub fn read(input: impl Read, rules: Rules, chunk_size: u32) -> Result<Referred, ReferenceError> {
     if chunk_size > MAX_CHUNK_V2 {
         return Err(ReferenceError::ChunkSize(chunk_size));
@@ -121,7 +116,7 @@ pub fn read(input: impl Read, rules: Rules, chunk_size: u32) -> Result<Referred,
     Ok(Referred { layer, bodies, reference, tar })
 }
 
-/// Reads what is left and returns digest and size of all.
+/// Drains the input and returns its digest and size.
 fn finish<R: Read>(mut input: BufReader<Hashing<R>>) -> Result<(Digest, u64), ReferenceError> {
     io::copy(&mut input, &mut io::sink()).map_err(|source| TarError::Read { at: 0, source })?;
     let hashing = input.into_inner();
@@ -129,22 +124,18 @@ fn finish<R: Read>(mut input: BufReader<Hashing<R>>) -> Result<(Digest, u64), Re
     Ok((hashing.finish().1, size))
 }
 
-/// A layer that is a blob as it is.
+/// A layer that is used as a blob unchanged.
 #[derive(Debug)]
 pub struct Raw {
     /// The tree; its files refer to blob 0.
     pub layer: Layer,
-    /// What a bootstrap says of the blob; `None` if it holds no data.
+    /// The blob table entry; `None` if the layer has no data.
     pub info: Option<BlobInfo>,
-    /// Where the files are in it.
+    /// The blob's chunks.
     pub chunks: Vec<Chunk>,
 }
 
-/// Reads the tar `input` to its end, to be mounted as it is.
-///
-/// # Errors
-///
-/// If it is compressed, damaged, or holds what cannot be referred to.
+/// Indexes an uncompressed tar that is mounted as it is, reading it to its end.
 pub fn read_raw(input: impl Read, rules: Rules, chunk_size: u32) -> Result<Raw, ReferenceError> {
     let mut input = BufReader::with_capacity(256 << 10, Hashing::new(input));
     let start = input.fill_buf().map_err(|source| TarError::Read { at: 0, source })?;
@@ -183,7 +174,7 @@ struct Reading<R> {
 }
 
 impl<R: Read> Reading<R> {
-    /// Reads all entries; `named` tells whether chunks get digests, and so are found again.
+    /// Reads all entries. With `named`, chunks are hashed and deduplicated.
     fn layer(&mut self, rules: Rules, named: bool) -> Result<(Layer, Vec<BodyDigest>), ReferenceError> {
         let mut builder = LayerBuilder::new(rules);
         loop {
@@ -246,7 +237,7 @@ impl<R: Read> Reading<R> {
         Ok(index)
     }
 
-    /// Nothing is named or found again in a raw tar: the kernel reads it as it is.
+    /// Chunks of a raw tar are neither hashed nor deduplicated: the kernel reads the tar directly.
     fn raw_chunk(&mut self, len: u64) -> Result<ChunkIndex, ReferenceError> {
         let at = self.archive.position();
         self.archive.skip_part(len)?;
@@ -270,7 +261,7 @@ impl<R: Read> Reading<R> {
     }
 }
 
-/// Gives chunks of a gzip stream the points that they are read through, to be read as a node reads them.
+/// Attaches the seek points to the chunks of a gzip stream, so that they can be decoded.
 pub fn with_points(chunks: &[Chunk], points: &[Arc<Container>]) -> Vec<Chunk> {
     let place = |chunk: &Chunk| {
         let mut chunk = chunk.clone();

@@ -1,4 +1,4 @@
-//! The bytes of a layer to its tree and the data of its blob, in one pass.
+//! Turns the bytes of a layer into its tree and blob data, in one pass.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 
@@ -9,16 +9,16 @@ use super::{Layer, LayerBuilder, LayerError, Rules};
 use crate::pack::{BodyDigest, PackError, Packed, Packer};
 use crate::tar::{Archive, TarError};
 
-/// How much is decoded at once, in bytes: a decoder that is asked for a header of 512 does little else than begin and end.
+/// The decompression buffer, in bytes. Reading 512-byte headers directly from a decoder is mostly call overhead.
 const PIECE: usize = 128 << 10;
 
-/// Why a layer cannot be made into a blob.
+/// An error in converting a layer to a blob.
 #[derive(Debug, thiserror::Error)]
 pub enum StreamError {
-    /// The layer is at fault.
+    /// The layer is invalid.
     #[error(transparent)]
     Layer(#[from] LayerError),
-    /// The blob is.
+    /// The blob cannot be written.
     #[error(transparent)]
     Pack(#[from] PackError),
 }
@@ -29,8 +29,7 @@ impl From<TarError> for StreamError {
     }
 }
 
-/// Reads the tar `input` to its very end, packs the bodies of its files, and returns the tree, the digests of the bodies and the
-/// blob.
+/// Reads the tar `input` to its end and packs its files. Returns the tree, the digests of the file contents, and the blob.
 ///
 /// The tree's files refer to blobs as [`crate::dictionary::Dictionary`] numbers them.
 ///
@@ -51,7 +50,7 @@ pub fn pack_tar<R: Read, W: Write>(
         let Some(entry) = entry else { break };
         let size = entry.size;
         let body = LayerBuilder::wants_body(&entry).then(|| packer.begin(size));
-        // Placed first: an entry that is refused is refused before its bytes are worked on.
+        // Adds the entry first, so that an invalid one fails before its data is processed.
         builder.add(entry, body)?;
         let Some(body) = body else { continue };
         let mut left = size;
@@ -70,7 +69,7 @@ pub fn pack_tar<R: Read, W: Write>(
     Ok((builder.finish()?, bodies, blob))
 }
 
-/// How a layer is compressed, as its first bytes say; what manifests say is sometimes wrong.
+/// The compression of a layer, detected from its first bytes because manifests are sometimes wrong.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Packing {
     /// gzip, of one member or several.
@@ -82,7 +81,7 @@ pub enum Packing {
 }
 
 impl Packing {
-    /// Tells from the first bytes.
+    /// Detects the compression from the first bytes.
     pub fn of(start: &[u8]) -> Self {
         match start {
             [0x1f, 0x8b, 0x08, ..] => Self::Gzip,
@@ -93,10 +92,6 @@ impl Packing {
     }
 
     /// Returns a reader of the tar inside `input`.
-    ///
-    /// # Errors
-    ///
-    /// If the decoder cannot be made.
     pub fn open<'r>(self, input: impl BufRead + Send + 'r) -> io::Result<Box<dyn Read + Send + 'r>> {
         Ok(match self {
             Self::Gzip => Box::new(flate2::bufread::MultiGzDecoder::new(input)),
@@ -106,7 +101,7 @@ impl Packing {
     }
 }
 
-/// A reader or writer that takes the SHA-256 of what passes.
+/// A reader or writer that computes the SHA-256 of its data.
 #[derive(Debug)]
 pub struct Hashing<T> {
     inner: T,
@@ -120,22 +115,22 @@ impl<T> Hashing<T> {
         Self { inner, hash: Sha256::default(), len: 0 }
     }
 
-    /// Returns what was wrapped, for looking at; bytes that pass it directly are not seen here.
+    /// Returns the inner value. Bytes that bypass the wrapper are not hashed.
     pub(crate) fn inner_mut(&mut self) -> &mut T {
         &mut self.inner
     }
 
-    /// Returns how many bytes passed.
+    /// Returns the number of bytes hashed.
     pub fn len(&self) -> u64 {
         self.len
     }
 
-    /// Returns whether nothing passed yet.
+    /// Returns whether no byte was hashed yet.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Returns what was wrapped, and the digest.
+    /// Returns the inner value and the digest.
     pub fn finish(self) -> (T, nydus_rafs::Digest) {
         (self.inner, self.hash.finish())
     }

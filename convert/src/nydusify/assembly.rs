@@ -1,4 +1,4 @@
-//! Layers to the image's bootstrap layer.
+//! Merges converted layers and packs the image's bootstrap layer.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -25,41 +25,40 @@ use crate::pack::Recipe;
 use crate::startup;
 use crate::verify::Inventory;
 
-/// A blob of the image, whichever layers have it.
+/// A blob of the image, which several layers may share.
 struct ImageBlob {
     info: BlobInfo,
     chunks: Arc<ChunkTable>,
-    /// Digest of the object that was made for it, and the object; nothing for a blob of the dictionary.
+    /// The digest and spool file of the new blob; `None` for a dictionary blob.
     made: Option<(Digest, Arc<File>)>,
 }
 
-/// An image of which only the bootstrap was missing.
+/// The result of [`merge`].
 #[derive(Debug)]
 pub(super) struct Merge {
     pub(super) bundle: bundle::Bundle<Arc<File>>,
     /// The blobs of the dictionary that the image uses.
     pub(super) known: Vec<BlobInfo>,
-    /// What the source holds, if somebody is to compare with it.
+    /// The source's file list, if the image is to be verified.
     pub(super) source: Option<Inventory>,
 }
 
-/// What a node shall fetch first.
+/// The source of the prefetch table.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Prefetch<'p> {
-    /// These paths.
     Paths(&'p [PathBuf]),
-    /// What this command reads when it starts.
+    /// The files that this command reads at startup.
     Startup(&'p startup::Command),
 }
 
-/// The image's files in the blobs that were just made.
+/// Reads the image's files from the spooled blobs.
 struct Spooled<'m> {
     tree: &'m Tree,
     blobs: &'m [ImageBlob],
     chunk_size: u64,
     /// The last chunk that was read: headers are read in small parts.
     last: Option<(ChunkRef, Vec<u8>)>,
-    /// For the blob of this number.
+    /// A blob number and its decoder.
     decoder: (u16, Decoder),
 }
 
@@ -99,7 +98,7 @@ impl startup::Contents for Spooled<'_> {
     }
 }
 
-/// Lays the layers on one another and writes the bootstrap layer to `out`.
+/// Merges the layers and writes the bootstrap layer to `out`.
 pub(super) fn merge(
     made: Vec<Made>,
     dictionary: &Dictionary,
@@ -113,7 +112,7 @@ pub(super) fn merge(
     let mut bodies = Vec::new();
     let mut blobs: Vec<Option<ImageBlob>> = Vec::new();
     let mut by_digest: HashMap<Digest, u16> = HashMap::new();
-    // Which blob a layer's chunks are in: two layers may have made the same one.
+    // The blob number of each layer: two layers may produce the same blob.
     let mut blob_of = Vec::new();
     for (index, made) in made.into_iter().enumerate() {
         let Made { layer, bodies: layer_bodies, info, chunks, file, digest, .. } = made;
@@ -172,13 +171,13 @@ pub(super) fn merge(
     let bundle = bundle::pack_into(out, members)
         .with_context(|| format!("packing the bootstrap layer in the work directory {}", work_dir.display()))?;
     let (known, made): (Vec<_>, Vec<_>) = used.into_iter().partition(|blob| blob.made.is_none());
-    // The system needs milliseconds to forget a large file, and the image waits for nothing but what follows.
+    // Closing a large unnamed file takes milliseconds, so it is done off the critical path.
     tokio::task::spawn_blocking(move || drop(made));
     let known = known.into_iter().map(|blob| blob.info).collect();
     Ok(Merge { bundle, known, source })
 }
 
-/// Gives a blob the name that only its digest tells; one that refers to a layer is named by the layer.
+/// Records a blob's digest: as its ID, or as its meta digest if the ID is that of a referenced layer.
 pub(super) fn named(info: BlobInfo, digest: Digest) -> BlobInfo {
     let info = match info.has(features::SEPARATE) {
         true => BlobInfo { meta_digest: digest, ..info },
@@ -188,7 +187,7 @@ pub(super) fn named(info: BlobInfo, digest: Digest) -> BlobInfo {
     bootstrap::named(info, id)
 }
 
-/// Returns the file that the bootstrap layer has for a blob's chunk table, and its name there; the table lies in `object`.
+/// Reads a blob's chunk table from `object`, and returns its file name and contents for the bootstrap layer.
 pub(super) fn table_file(info: &BlobInfo, object: &File) -> anyhow::Result<(String, Vec<u8>)> {
     let range = info.table.as_ref().context("a blob without a chunk table")?.with_header();
     let mut stored = vec![0; usize::try_from(range.end - range.start)?];

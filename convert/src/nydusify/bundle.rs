@@ -1,7 +1,7 @@
-//! The bootstrap layer: a small tar that a snapshotter unpacks before it mounts.
+//! The bootstrap layer: a small tar that the snapshotter unpacks before mounting.
 //!
-//! It holds `image/image.boot` and for each blob `image/<digest>.blob.meta`, the blob's chunk table as nydusd keeps it
-//! in its cache, so that a first read need not fetch it. Same input, same bytes: no times, no owners.
+//! It holds `image/image.boot` and, for each blob, `image/<digest>.blob.meta`: the chunk table in nydusd's cache format, which saves the
+//! first read a request. The tar is reproducible: it has no times or owners.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -24,17 +24,15 @@ pub(super) const BOOTSTRAP: &str = "image/image.boot";
 pub(super) struct Member<'m> {
     pub(super) name: String,
     pub(super) len: u64,
-    /// Gives that many bytes.
+    /// Yields `len` bytes.
     pub(super) bytes: Box<dyn Read + 'm>,
 }
 
 impl<'m> Member<'m> {
-    /// Takes bytes.
     pub(super) fn new(name: String, bytes: Vec<u8>) -> Self {
         Self { name, len: bytes.len() as u64, bytes: Box::new(io::Cursor::new(bytes)) }
     }
 
-    /// Takes a bootstrap.
     pub(super) fn bootstrap(boot: &'m mut Written) -> anyhow::Result<Self> {
         let (name, len) = (BOOTSTRAP.to_owned(), boot.len());
         Ok(Self { name, len, bytes: Box::new(boot.read().context("reading the bootstrap back")?) })
@@ -44,7 +42,7 @@ impl<'m> Member<'m> {
 /// A packed bundle.
 #[derive(Debug)]
 pub(super) struct Bundle<W> {
-    /// What the gzip stream was written to.
+    /// The writer of the gzip stream.
     pub(super) out: W,
     /// Digest of the gzip stream.
     pub(super) digest: Digest,
@@ -52,19 +50,18 @@ pub(super) struct Bundle<W> {
     pub(super) diff_id: Digest,
 }
 
-/// Packs the members into a file in `work_dir` that has no name.
+/// Packs the members into an unnamed file in `work_dir`.
 pub(super) fn pack_in(work_dir: &Path, members: Vec<Member<'_>>) -> anyhow::Result<Bundle<Arc<File>>> {
     let trouble = || format!("packing the bootstrap layer in the work directory {}", work_dir.display());
     Spool::new(work_dir).and_then(|out| pack_into(out, members)).with_context(trouble)
 }
 
-/// Packs the members into a file that somebody may read already.
+/// Packs the members into a spool file, which may already have readers.
 pub(super) fn pack_into(out: Spool, members: Vec<Member<'_>>) -> io::Result<Bundle<Arc<File>>> {
     let Bundle { out, digest, diff_id } = pack(members, out)?;
     Ok(Bundle { out: out.end()?, digest, diff_id })
 }
 
-/// Packs the members.
 fn pack<W: Write>(members: Vec<Member<'_>>, out: W) -> io::Result<Bundle<W>> {
     let mut tar = Hashing::new(Gzip::new(Hashing::new(out))?);
     let block = |name: &str, mode, size, kind| {
@@ -86,7 +83,7 @@ fn pack<W: Write>(members: Vec<Member<'_>>, out: W) -> io::Result<Bundle<W>> {
     Ok(Bundle { out, digest, diff_id })
 }
 
-/// The largest size that eleven octal digits tell.
+/// The largest size that fits in eleven octal digits.
 const MAX_OCTAL: u64 = 0o777_7777_7777;
 
 /// Appends the header of an entry; its name has at most 100 bytes.
@@ -113,7 +110,7 @@ pub(super) fn header(tar: &mut Vec<u8>, name: &str, mode: u32, size: u64, kind: 
     tar.extend_from_slice(&block);
 }
 
-/// Takes `image/image.boot` out of a bundle.
+/// Extracts `image/image.boot` from a bundle.
 pub(super) fn bootstrap(gzip: impl Read) -> anyhow::Result<Vec<u8>> {
     let mut archive = Archive::new(flate2::read::MultiGzDecoder::new(gzip));
     while let Some(entry) = archive.next_entry()? {
@@ -126,7 +123,7 @@ pub(super) fn bootstrap(gzip: impl Read) -> anyhow::Result<Vec<u8>> {
     bail!("the bootstrap layer holds no {BOOTSTRAP}")
 }
 
-/// Takes all files out of a bundle, with their names; beside the bootstrap, their headers and bodies have `limit` bytes at most.
+/// Extracts all files with their names. Apart from the bootstrap, headers and bodies are limited to `limit` bytes in total.
 pub(super) fn members(gzip: impl Read, limit: u64) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
     let mut archive = Archive::new(flate2::read::MultiGzDecoder::new(gzip));
     let (mut members, mut left) = (Vec::new(), limit);

@@ -1,8 +1,7 @@
-//! `nydusify check`: whether an image is one that nodes can run, and shows what its original holds.
+//! `nydusify check`: checks that an image can be run and equals its original.
 //!
-//! Three rules, in this order: the manifest names what a snapshotter looks for; the bootstrap is sound, and the manifest names
-//! all of its blobs; every file is that of the original, read back as a node reads it. The last one needs the original,
-//! which is unpacked by the rules of the conversion.
+//! There are three steps. The manifest must have what the snapshotter needs. The bootstrap must be valid, with all of its blobs in the
+//! manifest. If the original is given, it is unpacked by the conversion's rules, and every file is read back and compared with it.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -25,37 +24,33 @@ use crate::overlay;
 use crate::pack::{Pool, Recipe};
 use crate::verify::{Inventory, Rigour};
 
-/// What to check, and with what.
+/// The arguments of [`check`].
 #[derive(Debug)]
 pub struct Request {
-    /// Where the image lies.
+    /// The location of the image.
     pub place: Place,
-    /// Its name there.
+    /// The image.
     pub target: Reference,
-    /// The original and where it lies, if it is to be compared with.
+    /// The original to compare with, and its location.
     pub source: Option<(Place, Reference)>,
-    /// Which image of an index.
+    /// The platform to select from an index.
     pub wanted: Wanted,
     /// A directory for temporary files.
     pub work_dir: PathBuf,
 }
 
-/// What was found.
+/// The result of a successful check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// A plain image: there is nothing to check.
+    /// Not a Nydus image: there is nothing to check.
     Plain,
-    /// Manifest and bootstrap are sound.
+    /// The manifest and bootstrap are valid.
     Sound,
-    /// So are all files: so many entries were compared.
+    /// The image also equals its source; holds the number of entries compared.
     Same(u64),
 }
 
-/// Checks.
-///
-/// # Errors
-///
-/// The first rule that is broken, or what cannot be read.
+/// Checks an image, and fails at the first violation.
 pub async fn check(request: &Request, progress: &Progress) -> anyhow::Result<Verdict> {
     let place = &request.place;
     let (found, index) = fetch::manifests(place, request.target.target(), &request.wanted, true)
@@ -95,7 +90,7 @@ pub async fn check(request: &Request, progress: &Progress) -> anyhow::Result<Ver
     let at_once = pool.threads();
     let recipe = Recipe {
         version: Version::V6,
-        // Only digests are wanted.
+        // Only the digests are needed.
         compressor: Compressor::None,
         algorithm: boot.flags().algorithm(),
         chunk_size: boot.chunk_size(),
@@ -112,7 +107,7 @@ pub async fn check(request: &Request, progress: &Progress) -> anyhow::Result<Ver
     Ok(Verdict::Same(compared.context("the image differs from the source")?.0))
 }
 
-/// Leaves what the images are made of in `dir`, where people and scripts look for it after a check.
+/// Saves manifests, configurations and bootstraps in `dir`, where scripts expect them after a check.
 async fn leave(place: &Place, found: &[Found], index: Option<&Index>, dir: &Path) -> anyhow::Result<()> {
     let write = |name: &str, bytes: &[u8]| {
         let path = dir.join(name);
@@ -144,14 +139,14 @@ pub(super) fn nydus(found: &Found) -> Option<&Descriptor> {
     found.manifest.layers.last().filter(|layer| layer.annotations.contains_key(names::ANNOTATION_BOOTSTRAP))
 }
 
-/// Returns the blobs that a layer stands for.
+/// Returns the digests of the blobs that a layer provides or refers to.
 fn blobs(layer: &Descriptor) -> impl Iterator<Item = &str> {
     [Some(layer.digest.as_str()), layer.annotations.get(names::ANNOTATION_REF).map(String::as_str)]
         .into_iter()
         .flatten()
 }
 
-/// Checks what a snapshotter looks for, and returns the image's configuration.
+/// Checks what the snapshotter needs in a manifest, and returns the image's configuration.
 async fn manifest(place: &Place, found: &Found) -> anyhow::Result<serde_json::Value> {
     let config = fetch::config(place, &found.manifest.config).await?;
     let layers = &found.manifest.layers;
@@ -167,11 +162,11 @@ async fn manifest(place: &Place, found: &Found) -> anyhow::Result<serde_json::Va
     Ok(config)
 }
 
-/// Compares what containers are run with.
+/// Compares the runtime configurations.
 fn same_run(image: &serde_json::Value, source: &serde_json::Value) -> anyhow::Result<()> {
     let run = |config: &serde_json::Value| {
         let mut run = config.get("config").cloned().unwrap_or_default();
-        // A word for Windows that docker writes or not.
+        // A Windows setting that Docker writes inconsistently.
         run.as_object_mut().map(|run| run.remove("ArgsEscaped"));
         run
     };

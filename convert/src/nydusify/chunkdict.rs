@@ -1,4 +1,4 @@
-//! `nydusify chunkdict generate`: an image that names the blobs which other images have in common.
+//! `nydusify chunkdict generate`: builds a dictionary image from the blobs that images share.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -20,33 +20,33 @@ use crate::dictionary::Gathering;
 use crate::image::report;
 use crate::oci::{Annotations, Descriptor, names};
 
-/// What to make a dictionary of, and where it goes.
+/// The arguments of [`generate`].
 #[derive(Debug, Clone)]
 pub struct Request {
-    /// Nydus images, and where they lie.
+    /// Nydus images and their locations.
     pub sources: Vec<(Place, Reference)>,
-    /// The dictionary; a tag.
+    /// The dictionary; must be a tag.
     pub target: Reference,
-    /// Where it goes.
+    /// The location of the target.
     pub destination: Place,
-    /// Which images of indexes; each of them counts.
+    /// The platforms to select from indexes; each counts as an image.
     pub wanted: Wanted,
-    /// Where blobs lie on their way; must exist.
+    /// An existing directory for temporary files.
     pub work_dir: PathBuf,
 }
 
-/// Makes a dictionary; returns the digest of what the target's tag names.
+/// Generates and pushes a dictionary, and returns its digest.
 ///
 /// # Errors
 ///
-/// If a source is not a nydus image or another kind of it than those before, or if anything cannot be pushed.
+/// If a source is not a Nydus image, the sources have different chunk settings, or a push fails.
 pub async fn generate(request: &Request, progress: &Progress) -> anyhow::Result<String> {
     if request.target.digest().is_some() {
         bail!("the target {} names a digest; name a tag", request.target);
     }
     let mut gathering = Gathering::default();
     let mut model = None;
-    // Where to get a blob that is chosen.
+    // The location of each blob.
     let mut holder: HashMap<BlobId, &Place> = HashMap::new();
     for (place, name) in &request.sources {
         let context = || format!("reading {name}");
@@ -96,7 +96,7 @@ pub async fn generate(request: &Request, progress: &Progress) -> anyhow::Result<
         move || bundle::pack_in(&work_dir, vec![Member::bootstrap(&mut common.write(&work_dir, &[])?)?])
     });
     let bundle = bundle.await.context("the task that writes the bootstrap failed")??;
-    // Of the first image only what it runs on: no container is made of a dictionary.
+    // Keeps only the first image's platform: a dictionary is never run.
     config = json!({ "architecture": config["architecture"], "os": config["os"], "config": {} });
     let docker = media_type == names::DOCKER_MANIFEST;
     let kinds = match docker {

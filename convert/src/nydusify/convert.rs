@@ -1,11 +1,11 @@
-//! `nydusify convert`: an image to a RAFS image, each in a registry or in an OCI layout.
+//! `nydusify convert`: converts an image to RAFS. Source and target are in a registry or an OCI layout.
 //!
-//! The layers of a platform are fetched and converted at the same time, as many as memory allows, the largest first. Each is
-//! pushed while it is made if the target has nothing yet, else once its digest tells whether the target has it; it is read
-//! back and checked while others are still made. Once their
-//! trees are known, [`crate::overlay`] makes one of them, which becomes the bootstrap layer. That is read back too and
-//! compared with the source ([`crate::verify`]), and only then the manifest gets its name. Until that
-//! moment nobody who asks for the target sees anything of this.
+//! The layers of a platform are fetched and converted concurrently, largest first, as many as memory allows. If the target repository is
+//! empty, each blob is uploaded while it is built; otherwise only if its digest is missing there. It is read back and verified while other
+//! layers are converted.
+//!
+//! [`crate::overlay`] then merges the trees into the bootstrap, which is also pushed, read back and compared with the source
+//! ([`crate::verify`]). The manifest is tagged last, so clients never see a partial image.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -37,46 +37,46 @@ use crate::pack::{Pool, Recipe, chunks_in_memory};
 use crate::startup;
 use crate::verify::{Inventory, Rigour};
 
-/// Memory that chunks under way may take, in bytes; trees and the program itself come on top.
+/// The memory budget for chunks in flight, in bytes. Trees and the program itself come on top.
 const CHUNK_MEMORY: u64 = 40 << 20;
 
-/// The most layers worked on at once: more would only make each wait longer. And the most that are pushed at once.
+/// The limit of concurrent conversions, and of concurrent uploads. More would only slow each one down.
 const MAX_LAYERS: u64 = 4;
 
-/// What to convert, and how.
+/// The arguments of [`convert`].
 #[derive(Debug, Clone)]
 pub struct Request {
     /// The source image.
     pub source: Reference,
-    /// Where it lies.
+    /// The location of the source.
     pub origin: Place,
-    /// The target image; a tag.
+    /// The target image; must be a tag.
     pub target: Reference,
-    /// Where it goes.
+    /// The location of the target.
     pub destination: Place,
-    /// Which platforms of an index.
+    /// The platforms to select from an index.
     pub wanted: Wanted,
-    /// How chunks are made.
+    /// The chunk settings.
     pub recipe: Recipe,
-    /// Where spool files go; must exist.
+    /// An existing directory for spool files.
     pub work_dir: PathBuf,
-    /// An image whose chunks need not be stored again.
+    /// The chunk dictionary.
     pub dictionary: Option<Known>,
-    /// Whether layers are referred to where they are rather than packed anew.
+    /// References the original layers instead of repacking them.
     pub refer: bool,
-    /// Whether docker media types become OCI ones.
+    /// Converts Docker media types to OCI ones.
     pub oci: bool,
-    /// Whether the original images stand in the target's index beside the converted ones.
+    /// Lists the original images beside the converted ones in the target's index.
     pub merge_platform: bool,
-    /// Whether manifests refer to the source's as their subject.
+    /// Sets the source manifest as the subject of the converted one.
     pub referrer: bool,
-    /// Paths that a node shall fetch first; if there are none, what the image's command reads when it starts.
+    /// The prefetch patterns. If empty, the startup files are predicted from the image's command.
     pub prefetch: Vec<PathBuf>,
-    /// Whether layers must be, uncompressed, what the source's configuration says, and the pushed image is read back and compared.
+    /// Checks the layers' diff IDs, and reads the pushed image back to compare it with the source.
     pub verify: bool,
 }
 
-/// What a conversion cost.
+/// Sizes and timings of a conversion.
 #[derive(Debug, Clone, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Metrics {
@@ -90,9 +90,9 @@ pub struct Metrics {
     pub conversion_elapsed: u64,
     /// Nanoseconds for everything that was pushed after that.
     pub target_push_elapsed: u64,
-    /// Nanoseconds that nothing but the comparison with the source took, at the end; 0 without one.
+    /// Nanoseconds spent only on verification, at the end; 0 without verification.
     pub verify_elapsed: u64,
-    /// Nanoseconds that the processors spent on it, most of them while layers were still made.
+    /// CPU nanoseconds of verification, most of them overlapped with conversion.
     pub verify_cpu: u64,
 }
 
@@ -100,11 +100,11 @@ fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// Converts an image; returns the digest of what the target's tag names.
+/// Converts and pushes an image, and returns its digest.
 ///
 /// # Errors
 ///
-/// If the source is not a readable image, if anything cannot be pushed, or if what was pushed is not the source.
+/// If the source cannot be read, a push fails, or the pushed image differs from the source.
 pub async fn convert(request: &Request, progress: &Progress, metrics: &mut Metrics) -> anyhow::Result<String> {
     let begun = Instant::now();
     if request.target.digest().is_some() {
@@ -126,8 +126,7 @@ pub async fn convert(request: &Request, progress: &Progress, metrics: &mut Metri
         work_dir: Arc::from(request.work_dir.as_path()),
     };
     let destination = Destination::new(request.destination.clone(), request.target.clone(), &request.origin);
-    // Where a blob may be there already, or nobody could tell the next conversion that it may, it is not sent before its
-    // digest is known.
+    // Uploads start before the digest is known only if the target cannot have the blob yet, and the marker for the next run was written.
     let unfinished = Unfinished::new(&request.work_dir, &request.destination);
     let early = !request.refer && !unfinished.is_noted() && destination.is_new().await && unfinished.note().is_ok();
     let mut manifests = Vec::new();
@@ -156,7 +155,7 @@ pub async fn convert(request: &Request, progress: &Progress, metrics: &mut Metri
             for one in several {
                 destination.put(&one.descriptor.digest, &one.descriptor.media_type, &one.bytes).await?;
             }
-            // The originals come first: who knows no nydus images takes the first of its platform.
+            // The originals come first: clients without Nydus support take the first match for their platform.
             let made = several.iter().map(|one| match request.merge_platform {
                 true => Descriptor { artifact_type: Some(names::NYDUS_MANIFEST.to_owned()), ..one.descriptor.clone() },
                 false => one.descriptor.clone(),
@@ -176,7 +175,7 @@ pub async fn convert(request: &Request, progress: &Progress, metrics: &mut Metri
     Ok(format!("sha256:{}", Algorithm::Sha256.digest(&bytes)))
 }
 
-/// Makes the index of several manifests, with what the source's index says.
+/// Builds an index of `manifests`, with the annotations of the source's index.
 pub(super) fn join(manifests: Vec<Descriptor>, index: Option<Index>, oci: bool) -> anyhow::Result<(String, Bytes)> {
     let docker = index.as_ref().is_some_and(|index| index.media_type == names::DOCKER_INDEX);
     let media_type = if docker && !oci { names::DOCKER_INDEX } else { names::OCI_INDEX };
@@ -200,7 +199,7 @@ struct Image<'r> {
     request: &'r Request,
     workshop: &'r Workshop,
     destination: &'r Destination,
-    /// Whether blobs are sent while they are made.
+    /// Whether blobs are uploaded while they are built.
     early: bool,
     progress: &'r Progress,
 }
@@ -277,14 +276,13 @@ impl Image<'_> {
         let subject = self.request.referrer.then_some(subject);
         let (mut out, bytes) = draft.manifest((media_type, config_type), subject, annotations)?;
         out.platform = descriptor.platform;
-        // What the source's index says of it, that says.
+        // Keeps the annotations from the source's index.
         out.annotations.extend(descriptor.annotations);
         Ok(Converted { descriptor: out, bytes })
     }
 
-    /// Fetches, converts, pushes and checks all layers, several at once and the largest first: while that one is pushed and checked
-    /// the others are made, of which less remains to be done at the end. Each is handed to whoever
-    /// assembles the image as soon as it is made.
+    /// Fetches, converts, pushes and verifies all layers concurrently. The largest goes first, so that its upload and verification overlap
+    /// with the other conversions. Each converted layer is sent to `made` at once.
     async fn layers(
         &self,
         layers: &[Descriptor],
@@ -308,8 +306,7 @@ impl Image<'_> {
         Ok(checked.into_iter().flatten().collect())
     }
 
-    /// Makes the blob of one layer and brings it to the target, while it is made or afterwards; hands the layer over as soon as
-    /// it is made.
+    /// Converts one layer, sends it to `arrived`, and uploads its blob during or after the conversion.
     async fn layer(
         &self,
         layer: &Descriptor,
@@ -322,7 +319,7 @@ impl Image<'_> {
         bar.say("converting");
         let out = self.workshop.spool()?;
         let tail = self.early.then(|| out.tail());
-        // Not given up before the reason is told.
+        // Keeps the sender alive, so that this layer's error is reported before that of the closed channel.
         let mut arrived = Some(arrived);
         let making = async {
             let origin = &self.request.origin;
@@ -330,7 +327,7 @@ impl Image<'_> {
             drop(permit);
             let blob = Pushed::of(&made);
             if let Some(arrived) = arrived.take() {
-                // If nobody waits for it any more, that has failed for a reason of its own.
+                // If the receiver is gone, it reports its own error.
                 drop(arrived.send(made));
             }
             anyhow::Ok(blob)
@@ -349,7 +346,7 @@ impl Image<'_> {
         self.push(layer, blob, begun, &bar).await
     }
 
-    /// Brings a layer's blob to the target, and checks what is there then.
+    /// Finishes the upload of a layer's blob, and verifies it.
     async fn push(
         &self,
         layer: &Descriptor,
@@ -374,7 +371,7 @@ impl Image<'_> {
         Ok(checked)
     }
 
-    /// Waits for all layers, makes and pushes the bootstrap layer, and the image's configuration.
+    /// Waits for all layers, then builds and pushes the bootstrap layer and the configuration.
     async fn assemble(
         &self,
         arriving: Vec<oneshot::Receiver<Made>>,
@@ -417,18 +414,17 @@ impl Image<'_> {
     }
 }
 
-/// What is said when the target holds something else than was meant.
 const NOT_THE_SOURCE: &str = "verification failed: the pushed image differs from the source; nothing was tagged";
 
-/// The blob of a layer on its way.
+/// The blob of a converted layer.
 struct Pushed {
     digest: Digest,
     size: u64,
     file: Arc<File>,
-    /// What the image's bootstrap will say of it, if it has data.
+    /// The blob table entry; `None` if the layer has no data.
     info: Option<BlobInfo>,
     chunks: Arc<ChunkTable>,
-    /// Whether it is nothing without the original layer.
+    /// Whether the data is in the original layer.
     refers: bool,
 }
 
@@ -445,10 +441,10 @@ impl Pushed {
     }
 }
 
-/// An image that is in the target, and whose manifest is missing.
+/// A pushed image that still lacks its manifest.
 struct Assembled {
     draft: Draft,
-    /// What it holds, if it is to be compared.
+    /// The source's file list, if the image is to be verified.
     source: Option<Inventory>,
 }
 
@@ -461,10 +457,10 @@ fn blob_descriptor(made: &Made) -> Descriptor {
     descriptor
 }
 
-/// Returns the digests of the uncompressed layers, which must be as many as the layers.
+/// Returns the diff IDs of a configuration, and checks that there is one per layer.
 pub(super) fn diff_ids(config: &serde_json::Value, layers: usize) -> anyhow::Result<Vec<String>> {
     let listed = config.pointer("/rootfs/diff_ids").and_then(serde_json::Value::as_array);
-    // An image without layers needs no list of them.
+    // An image without layers may omit the list.
     let listed = listed.map_or(&[][..], Vec::as_slice);
     let ids: Option<Vec<String>> = listed.iter().map(|id| id.as_str().map(str::to_owned)).collect();
     let ids = ids.context("rootfs.diff_ids of the image's configuration is not a list of strings")?;

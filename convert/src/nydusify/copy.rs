@@ -1,7 +1,7 @@
-//! `nydusify copy`: images as they are, from one place to another.
+//! `nydusify copy`: copies images unchanged.
 //!
-//! Blobs that the target has are not sent again; those in another repository of the same registry are mounted from
-//! there. A layer that only refers to an original one is useless without it, so that one comes along.
+//! Blobs that the target has are skipped, and those in another repository of the same registry are mounted. A layer that references an
+//! original layer is copied together with it.
 
 use std::path::Path;
 
@@ -15,24 +15,24 @@ use super::progress::Progress;
 use super::push::Destination;
 use crate::oci::{Descriptor, names};
 
-/// What to copy, and where to.
+/// The arguments of [`copy`].
 #[derive(Debug, Clone)]
 pub struct Request {
     /// The source image.
     pub source: Reference,
-    /// Where it lies.
+    /// The location of the source.
     pub origin: Place,
-    /// The target image; a tag.
+    /// The target image; must be a tag.
     pub target: Reference,
-    /// Where it goes.
+    /// The location of the target.
     pub destination: Place,
-    /// Which platforms of an index.
+    /// The platforms to select from an index.
     pub wanted: Wanted,
-    /// Where blobs lie on their way; must exist.
+    /// An existing directory for temporary files.
     pub work_dir: std::path::PathBuf,
 }
 
-/// Copies an image; returns the digest of what the target's tag names.
+/// Copies an image and returns its digest.
 ///
 /// # Errors
 ///
@@ -58,7 +58,7 @@ pub async fn copy(request: &Request, progress: &Progress) -> anyhow::Result<Stri
     Ok(Descriptor::of(&media_type, &bytes).digest)
 }
 
-/// Brings everything that a manifest names.
+/// Copies the layers and configuration of a manifest.
 pub(super) async fn image(
     origin: &Place,
     destination: &Destination,
@@ -72,7 +72,7 @@ pub(super) async fn image(
     destination.push_bytes(&manifest.config.digest, config).await
 }
 
-/// Brings layers, and the original ones that they refer to.
+/// Copies layers, and the original layers that they reference.
 pub(super) async fn layers(
     origin: &Place,
     destination: &Destination,

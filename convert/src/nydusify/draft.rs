@@ -1,4 +1,4 @@
-//! An image whose blobs are in the target, on its way to a manifest.
+//! Pushes the bootstrap layer and configuration of an image, and builds its manifest.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -11,16 +11,15 @@ use super::bundle::Bundle;
 use super::push::{Begun, Destination};
 use crate::oci::{Annotations, Descriptor, Manifest, names};
 
-/// An image that is in the target, and whose manifest is missing.
+/// A pushed image that still lacks its manifest.
 pub(super) struct Draft {
-    /// All layers, the bootstrap's the last.
+    /// All layers; the bootstrap layer is last.
     pub(super) layers: Vec<Descriptor>,
     config: Bytes,
 }
 
 impl Draft {
-    /// Brings what the blobs `layers` lack: the bootstrap layer, of which some may be on its way, and the image's configuration,
-    /// which gets their digests.
+    /// Pushes the bootstrap layer, whose upload may have started, and the configuration with the new diff IDs.
     pub(super) async fn complete(
         destination: &Destination,
         mut layers: Vec<Descriptor>,
@@ -47,7 +46,7 @@ impl Draft {
         Ok(Self { layers, config })
     }
 
-    /// Writes the manifest; `kinds` are its media type and that of the configuration.
+    /// Builds the manifest, given its media type and that of the configuration.
     pub(super) fn manifest(
         self,
         (media_type, config_type): (&str, &str),
@@ -71,8 +70,7 @@ fn extend_config(config: &mut serde_json::Value, mut diff_ids: Vec<String>, boot
     diff_ids.push(bootstrap);
     let object = config.as_object_mut().context("the image's configuration is not an object")?;
     let mut entry = serde_json::json!({ "created_by": "Nydus Converter", "comment": "Nydus Bootstrap Layer" });
-    // nerdctl takes the last entry's time without looking whether there is one. The source's, so that the same source
-    // always makes the same image.
+    // nerdctl reads the last entry's time without checking that it exists. Using the source's time keeps the image reproducible.
     let created = object.get("created").filter(|created| created.is_string()).cloned();
     entry["created"] = created.unwrap_or_else(|| "1970-01-01T00:00:00Z".into());
     match object.entry("history").or_insert_with(|| serde_json::json!([])) {

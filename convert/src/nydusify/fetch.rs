@@ -1,4 +1,4 @@
-//! Documents of the source image, each checked against the digest that named it.
+//! Fetches manifests, indexes and configurations, and verifies their digests.
 
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
@@ -8,15 +8,15 @@ use super::layer::{self, TRIES, pause};
 use super::place::{Place, PlaceError};
 use crate::oci::{Descriptor, Index, Manifest, Platform, names};
 
-/// The largest image configuration that is read. Some carry long histories; none that we know of 1 MiB.
+/// The size limit of an image configuration. Some have long histories, but no known one reaches 1 MiB.
 pub(super) const MAX_CONFIG: u64 = 16 << 20;
 
-/// The most images that are asked for their platform because the index does not say it.
+/// The limit of index entries without a platform whose configuration is fetched.
 const MOST_UNNAMED: usize = 16;
-/// The most indexes within an index that are read.
+/// The limit of nested indexes.
 const MAX_DEPTH: usize = 8;
 
-/// Runs `ask` again while it fails in a way that may pass.
+/// Runs `ask`, and retries transient errors.
 pub(super) async fn persist<T>(what: &str, mut ask: impl AsyncFnMut() -> Result<T, PlaceError>) -> anyhow::Result<T> {
     let mut attempt = 0;
     loop {
@@ -34,17 +34,16 @@ pub(super) async fn persist<T>(what: &str, mut ask: impl AsyncFnMut() -> Result<
     }
 }
 
-/// A manifest of the source with the descriptor that names it.
+/// A manifest and its descriptor.
 #[derive(Debug)]
 pub(super) struct Found {
     pub(super) descriptor: Descriptor,
     pub(super) manifest: Manifest,
-    /// The manifest as it is.
+    /// The raw manifest.
     pub(super) bytes: Bytes,
 }
 
-/// Reads the manifests of an image: one, or those of an index that `wanted` accepts, with those that are converted already
-/// if `nydus` says so.
+/// Reads the manifest of an image, or those of an index that `wanted` selects. Nydus manifests in an index are included if `nydus` is set.
 pub(super) async fn manifests(
     place: &Place,
     target: &str,
@@ -60,7 +59,7 @@ pub(super) async fn manifests(
     let mut index = parse_index(&document.bytes)?;
     for _ in 0..MAX_DEPTH {
         let Some(at) = index.manifests.iter().position(Descriptor::is_index) else { break };
-        // What an inner index lists counts as listed in its place.
+        // Replaces a nested index with its entries.
         let inner = index.manifests.remove(at);
         let digest = inner.digest.as_str();
         let document = persist("reading a nested index", async || place.manifest(digest).await).await?;
@@ -73,7 +72,7 @@ pub(super) async fn manifests(
     if let Some(left) = index.manifests.iter().find(|entry| entry.is_index()) {
         bail!("the source's index has more than {MAX_DEPTH} nested indexes, including {}", left.digest);
     }
-    // Lists of one image, and those that small tools make, may leave it to the image to say what it is for.
+    // Single-image indexes, and those of simple tools, may omit the platform.
     for entry in index.manifests.iter_mut().filter(|entry| entry.platform.is_none()).take(MOST_UNNAMED) {
         entry.platform = platform(place, entry).await;
     }
@@ -91,7 +90,7 @@ pub(super) async fn manifests(
     Ok((found, Some(index)))
 }
 
-/// Returns the platform that an image's own configuration names; none if it is no image.
+/// Returns the platform from an image's configuration; `None` if the entry is not an image.
 async fn platform(place: &Place, entry: &Descriptor) -> Option<Platform> {
     let read = async {
         let document = place.manifest(&entry.digest).await?;
@@ -112,7 +111,7 @@ async fn platform(place: &Place, entry: &Descriptor) -> Option<Platform> {
     }
 }
 
-/// A document that is an index and a manifest is another image to each reader.
+/// Rejects a document that is both an index and a manifest, since clients would disagree on its meaning.
 fn refuse_both(bytes: &[u8]) -> anyhow::Result<()> {
     #[derive(serde::Deserialize)]
     struct Both {
@@ -149,17 +148,17 @@ fn parse(media_type: &str, bytes: &[u8]) -> anyhow::Result<Manifest> {
     Ok(manifest)
 }
 
-/// Which platforms of an index are wanted.
+/// The platforms to select from an index.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Wanted {
-    /// Every one.
+    /// All platforms.
     All,
-    /// These.
+    /// These platforms.
     Platforms(Vec<Platform>),
 }
 
 impl Wanted {
-    /// Takes all, or those that are named, or this machine's.
+    /// Selects all platforms, the `named` ones, or by default the host's.
     pub fn of(all: bool, named: &[Platform]) -> Self {
         match (all, named.is_empty()) {
             (true, _) => Self::All,
@@ -203,7 +202,7 @@ impl Wanted {
                         }
                         bail!("the source has no image for {platform}; it has {}", offered());
                     }
-                    // Of one platform there may be an image of each kind.
+                    // A platform may have both an original and a Nydus image.
                     let accepted = images().filter(|entry| distance(entry) == nearest);
                     for entry in accepted.take(if nydus { usize::MAX } else { 1 }) {
                         if !chosen.contains(entry) {
@@ -217,7 +216,7 @@ impl Wanted {
     }
 }
 
-/// Refuses what is no container image. A configuration of an unknown type is believed if all layers are layers of files.
+/// Rejects artifacts that are not container images. An unknown configuration type is accepted if all layers are file system layers.
 pub(super) fn refuse_artifact(manifest: &Manifest) -> anyhow::Result<()> {
     let kind = manifest.config.media_type.as_str();
     let known = kind == names::OCI_CONFIG || kind == names::DOCKER_CONFIG;

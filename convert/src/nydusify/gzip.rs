@@ -1,5 +1,5 @@
-//! gzip by several threads: pieces of the input are deflated by themselves and joined to one stream, so that whoever knows
-//! only streams of one member reads it, too.
+//! Parallel gzip. Blocks of input are deflated independently and joined into one member, so readers without multi-member support can read
+//! the result.
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
@@ -8,19 +8,19 @@ use std::thread::JoinHandle;
 use flate2::write::DeflateEncoder;
 use flate2::{Compression, Crc};
 
-/// How many bytes a piece has; less costs size, more leaves threads without work.
+/// The input bytes per thread. Smaller blocks compress worse; larger ones leave threads idle.
 const PIECE: usize = 256 << 10;
 
-/// How hard gzip tries: nobody else has anything to do while the last layer of the target is made, and twice the time saves 3 %.
+/// The bootstrap layer is on the critical path, and twice the time would save only 3 %.
 const LEVEL: u32 = 2;
 
 /// The deflate method, no flags, no time, an unknown system (RFC 1952, 2.3).
 const HEADER: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
 
-/// The last block of a deflate stream, without anything in it (RFC 1951, 3.2.6).
+/// An empty final deflate block (RFC 1951, 3.2.6).
 const END: [u8; 2] = [3, 0];
 
-/// Compresses what is written to it. The result depends on the input alone, not on the number of threads.
+/// A gzip writer whose output does not depend on the number of threads.
 #[derive(Debug)]
 pub(super) struct Gzip<W> {
     out: W,
@@ -28,11 +28,11 @@ pub(super) struct Gzip<W> {
     /// The oldest first.
     under_way: VecDeque<JoinHandle<io::Result<Deflated>>>,
     threads: usize,
-    /// Of the plain bytes that were compressed.
+    /// The CRC of the input compressed so far.
     sum: Crc,
 }
 
-/// Blocks that end with a byte, and the sum of what is in them.
+/// Byte-aligned deflate blocks and the CRC of their input.
 #[derive(Debug)]
 struct Deflated {
     blocks: Vec<u8>,
@@ -81,7 +81,7 @@ fn deflate(piece: &[u8]) -> io::Result<Deflated> {
     sum.update(piece);
     let mut encoder = DeflateEncoder::new(Vec::new(), Compression::new(LEVEL));
     encoder.write_all(piece)?;
-    // Not ended: more blocks may follow.
+    // Flushes without a final block, since more may follow.
     encoder.flush()?;
     Ok(Deflated { blocks: std::mem::take(encoder.get_mut()), sum })
 }
@@ -96,7 +96,7 @@ impl<W: Write> Write for Gzip<W> {
         Ok(len)
     }
 
-    /// Does nothing: a piece is written when it is whole.
+    /// Does nothing: only full blocks are written.
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! A chunk dictionary: an image whose blobs are used rather than stored again.
+//! Loads the chunk dictionary of `--chunk-dict`, and copies its blobs to the target.
 
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -15,7 +15,7 @@ use crate::dictionary::Dictionary;
 use crate::oci::{Descriptor, names};
 use crate::pack::Recipe;
 
-/// Where a dictionary is named to be: `bootstrap:registry:IMAGE` or `bootstrap:local:PATH`.
+/// The value of `--chunk-dict`: `bootstrap:registry:IMAGE` or `bootstrap:local:PATH`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Named {
     /// A nydus image.
@@ -38,17 +38,16 @@ impl FromStr for Named {
     }
 }
 
-/// A dictionary that can be read.
+/// A chunk dictionary and its location.
 #[derive(Debug, Clone)]
 pub struct Known {
-    /// What names it.
+    /// The image or file.
     pub named: Named,
-    /// Where its image lies, if it is one.
+    /// The location of the image; `None` for a file.
     pub place: Option<Place>,
 }
 
 impl Known {
-    /// Reads its chunks.
     pub(super) async fn load(&self, recipe: Recipe) -> anyhow::Result<Dictionary> {
         let image = match (&self.named, &self.place) {
             (Named::Image(name), Some(place)) => {
@@ -72,7 +71,7 @@ impl Known {
         Ok(dictionary)
     }
 
-    /// Makes the target have a blob of the dictionary; returns its descriptor.
+    /// Ensures that the target has a blob of the dictionary, and returns its descriptor.
     pub(super) async fn bring(
         &self,
         info: &BlobInfo,

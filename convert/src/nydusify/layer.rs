@@ -1,8 +1,7 @@
-//! One layer of the source to one blob of the target, in one streaming pass.
+//! Converts one source layer to one blob, in a single streaming pass.
 //!
-//! registry -> digest -> gunzip -> digest -> tar -> chunks -> blob file. The blob is spooled to a file in the work
-//! directory, because its name is its digest and because a push that breaks off must be able to start again
-//! without the source. The file has no name, so nothing of it is left behind whatever happens.
+//! registry -> digest -> gunzip -> digest -> tar -> chunks -> blob file. The blob is spooled to the work directory, because its digest is
+//! known only at the end and an interrupted upload must restart without the source. The file is unnamed, so a crash leaves nothing behind.
 
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read};
@@ -29,13 +28,13 @@ use crate::oci::Descriptor;
 use crate::pack::{BodyDigest, Packer, Pool, Recipe};
 use crate::priority;
 
-/// How often a broken transfer is begun again.
+/// Attempts per transfer.
 pub(super) const TRIES: u32 = 5;
 
-/// Bytes of a download that may wait to be worked on.
+/// The limit of downloaded bytes that wait for the consumer.
 const WAITING: u32 = 2 << 20;
 
-/// Returns how long to wait before try number `attempt` (from 1), unless the other side said.
+/// Returns the delay before retry number `attempt` (from 1). The registry's `Retry-After` takes precedence.
 pub(super) fn pause(attempt: u32, asked: Option<Duration>) -> Duration {
     asked.unwrap_or(Duration::from_millis(500 << attempt.min(5))).min(Duration::from_secs(60))
 }
@@ -45,39 +44,38 @@ pub(super) fn pause(attempt: u32, asked: Option<Duration>) -> Duration {
 pub(super) struct Made {
     pub(super) layer: Layer,
     pub(super) bodies: Vec<BodyDigest>,
-    /// What a bootstrap says of the blob; `None` if the layer has no data.
+    /// The blob table entry; `None` if the layer has no data.
     pub(super) info: Option<BlobInfo>,
     pub(super) chunks: Arc<ChunkTable>,
     /// The blob.
     pub(super) file: Arc<File>,
     pub(super) digest: Digest,
     pub(super) size: u64,
-    /// The layer that it refers to, if it does not hold the data itself.
+    /// The digest of the referenced layer, if the data stays there.
     pub(super) original: Option<String>,
 }
 
-/// What all layers of a run share.
+/// The state that all layers of a run share.
 #[derive(Debug, Clone)]
 pub(super) struct Workshop {
     pub(super) pool: Arc<Pool>,
     pub(super) recipe: Recipe,
-    /// Whether layers are referred to where they are.
+    /// References the original layers instead of repacking them.
     pub(super) refer: bool,
-    /// What need not be stored again.
     pub(super) dictionary: Arc<Dictionary>,
     pub(super) work_dir: Arc<Path>,
 }
 
-/// Which layer gets a processor, if several are made.
+/// The CPU priority of a layer's thread.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Turn {
-    /// This one: it takes longest.
+    /// For the largest layer, which takes longest.
     First,
-    /// This one when the others leave any.
+    /// For the other layers.
     Later,
 }
 
-/// Fetches one layer and converts it into `out`. With a `diff_id`, that must be the digest of its bytes uncompressed.
+/// Fetches a layer and converts it into `out`. Checks the uncompressed digest against `diff_id`, if given.
 pub(super) async fn make(
     workshop: &Workshop,
     place: &Place,
@@ -97,7 +95,7 @@ pub(super) async fn make(
     let (original, weight) = (source.digest.clone(), source.size);
     let check = diff_id.is_some();
     let (making, made) = oneshot::channel();
-    // A thread of its own: one that stood back cannot step forward again.
+    // Needs a dedicated thread, because a lowered priority cannot be raised again.
     let work = move || {
         if turn == Turn::Later {
             priority::stand_back();
@@ -106,12 +104,12 @@ pub(super) async fn make(
             true => refer(&workshop, input, out, rules, original),
             false => convert(&workshop, (input, out), stated, (rules, weight), check),
         };
-        // If nobody waits for it any more, that has failed for a reason of its own.
+        // If the receiver is gone, it reports its own error.
         drop(making.send(done));
     };
     std::thread::Builder::new().name("layer".into()).spawn(work).context("starting a thread")?;
     let (fetched, made) = tokio::join!(fetching, made);
-    // A layer that is not what its digest says explains whatever else went wrong.
+    // A download error comes first, since it explains any conversion error.
     fetched.context("the download task failed")??;
     let (made, plain) = made.context("the conversion task failed")??;
     let plain = plain.map(|plain| format!("sha256:{plain}"));
@@ -127,7 +125,7 @@ pub(super) async fn make(
     Ok(made)
 }
 
-/// Downloads a blob piece by piece and checks its digest and size; goes on where a broken transfer stopped.
+/// Streams a blob into `download` and checks its digest and size. Resumes interrupted transfers.
 pub(super) async fn fetch(place: Place, source: Descriptor, download: Download, bar: LayerBar) -> anyhow::Result<()> {
     let mut hash = Sha256::default();
     let mut at = 0;
@@ -145,7 +143,7 @@ pub(super) async fn fetch(place: Place, source: Descriptor, download: Download, 
                         }
                         hash.update(&piece);
                         bar.add(piece.len() as u64);
-                        // A decoder that has seen enough hangs up; the digest still wants the rest.
+                        // The decoder may stop early, but the digest needs all bytes.
                         wanted = wanted && download.send(piece).await;
                     }
                     Ok(None) if at < source.size => {
@@ -172,7 +170,7 @@ pub(super) async fn fetch(place: Place, source: Descriptor, download: Download, 
     Ok(())
 }
 
-/// Downloads a blob as it is into a file without a name.
+/// Downloads a blob into an unnamed file.
 pub(super) async fn keep(place: &Place, blob: &Descriptor, work_dir: &Path) -> anyhow::Result<Arc<File>> {
     let trouble = || format!("writing to the work directory {}", work_dir.display());
     let mut file = tempfile::tempfile_in(work_dir).with_context(trouble)?;
@@ -184,7 +182,7 @@ pub(super) async fn keep(place: &Place, blob: &Descriptor, work_dir: &Path) -> a
     Ok(Arc::new(written.context("the download task failed")?.with_context(trouble)?))
 }
 
-/// Returns how a layer is packed if its media type settles that, as containerd reads media types.
+/// Returns the compression if the media type determines it, by containerd's rules.
 pub(super) fn stated(media_type: &str) -> anyhow::Result<Option<Packing>> {
     let plain = ["application/vnd.oci.image.layer.v1.tar", "application/vnd.oci.image.layer.nondistributable.v1.tar"];
     if plain.contains(&media_type) {
@@ -197,7 +195,7 @@ pub(super) fn stated(media_type: &str) -> anyhow::Result<Option<Packing>> {
     Ok(None)
 }
 
-/// Makes a blob of the layer's files; tells the digest of the layer uncompressed if somebody is to `check` it.
+/// Packs a layer's files into a blob. With `check`, also returns the layer's uncompressed digest.
 fn convert(
     workshop: &Workshop,
     (input, out): (Pieces, Spool),
@@ -228,7 +226,7 @@ fn convert(
     Ok((workshop.finish(layer, bodies, sealed, None)?, plain))
 }
 
-/// Makes a chunk table of the layer, whose files stay where they are.
+/// Builds only a chunk table, which references the original layer.
 fn refer(
     workshop: &Workshop,
     input: Pieces,
@@ -242,7 +240,7 @@ fn refer(
 }
 
 impl Workshop {
-    /// Opens a file without a name in the work directory.
+    /// Creates a spool file in the work directory.
     pub(super) fn spool(&self) -> anyhow::Result<Spool> {
         Spool::new(&self.work_dir)
             .with_context(|| format!("creating a file in the work directory {}", self.work_dir.display()))
@@ -252,7 +250,7 @@ impl Workshop {
         format!("writing to the work directory {} (set by --work-dir)", self.work_dir.display())
     }
 
-    /// Version 5 knows no tables of contents.
+    /// RAFS v5 has no table of contents.
     fn form(&self) -> Form {
         if self.recipe.version == Version::V5 { Form::Inline } else { Form::InlineToc }
     }
@@ -267,7 +265,7 @@ impl Workshop {
             let blobs: Vec<_> = own.into_iter().collect();
             return Ok(write(&layer.tree, &blobs)?);
         }
-        // The image's bootstrap will number the blobs in another way.
+        // Renumbers a copy, because the image's bootstrap numbers the blobs differently.
         let mut tree = layer.tree.clone();
         let same: Vec<u16> = (0..=u16::try_from(known.len()).context("too many blobs")?).collect();
         let mut blobs = Vec::new();
@@ -280,7 +278,7 @@ impl Workshop {
         Ok(write(&tree, &blobs)?)
     }
 
-    /// Adds what the layer's own bootstrap says to its blob.
+    /// Appends the layer's own bootstrap to its blob.
     fn finish(
         &self,
         mut layer: Layer,
@@ -302,15 +300,14 @@ impl Workshop {
     }
 }
 
-/// Makes the two ends of a download.
+/// Creates a channel from a download to a blocking reader.
 pub(super) fn pieces() -> (Download, Pieces) {
     let (sender, receiver) = mpsc::unbounded_channel();
     let room = Arc::new(Semaphore::new(WAITING as usize));
     (Download { sender, room: Arc::clone(&room) }, Pieces { receiver, piece: Bytes::new(), room })
 }
 
-/// The end of a download that the network feeds. What one read of a connection gives has anything from a few bytes to some
-/// 400 KiB, so what waits is bounded by its bytes.
+/// The sending half. It is bounded by bytes, because one network read returns from a few bytes to about 400 KiB.
 #[derive(Debug)]
 pub(super) struct Download {
     sender: mpsc::UnboundedSender<io::Result<Bytes>>,
@@ -318,11 +315,11 @@ pub(super) struct Download {
 }
 
 impl Download {
-    /// Waits for room and sends a piece; tells whether anybody still wants it.
+    /// Waits for capacity and sends `piece`. Returns false if the reader is gone.
     pub(super) async fn send(&self, piece: Bytes) -> bool {
         let len = u32::try_from(piece.len()).unwrap_or(WAITING).min(WAITING);
         tokio::select! {
-            // What is taken is given back by whoever reads the piece.
+            // The reader returns the permits.
             room = self.room.acquire_many(len) => match room {
                 Ok(room) => room.forget(),
                 Err(_) => return false,
@@ -332,13 +329,13 @@ impl Download {
         self.sender.send(Ok(piece)).is_ok()
     }
 
-    /// Ends the download before its time.
+    /// Makes the reader fail.
     fn fail(&self) {
         drop(self.sender.send(Err(io::Error::other("the download failed"))));
     }
 }
 
-/// The download, as the thread that converts reads it.
+/// The receiving half, for a blocking thread.
 #[derive(Debug)]
 pub(super) struct Pieces {
     receiver: mpsc::UnboundedReceiver<io::Result<Bytes>>,

@@ -1,11 +1,10 @@
-//! An OCI layout on disk: a directory, or a tar of one as `docker save` and `ctr images export` write it.
+//! An OCI layout on disk: a directory, or a tar as written by `docker save` and `ctr images export`.
 //!
-//! `oci-layout` says what it is, `index.json` which images it holds, `blobs/sha256/…` are manifests, configurations and
-//! layers alike. Archives of old dockers have neither: their `manifest.json` names a configuration and bare tars, from
-//! which a manifest is made here.
+//! `oci-layout` identifies the format, `index.json` lists the images, and `blobs/sha256/…` holds manifests, configurations and layers.
+//! Archives of old Docker versions have only a `manifest.json` that lists a configuration and bare tars; a manifest is built from it.
 //!
-//! A tar is read once, to know where its members begin; after that they are read where they lie. A compressed one is
-//! unpacked to the work directory first, since nothing in it can be found otherwise.
+//! A tar is scanned once for the offsets of its members, which are then read in place. A compressed tar is not seekable, so it is first
+//! decompressed into the work directory.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -36,53 +35,53 @@ const REF_NAME: &str = "org.opencontainers.image.ref.name";
 /// The largest document that is read: an index, a manifest or a configuration.
 const MAX_DOCUMENT: u64 = 16 << 20;
 
-/// The most bytes of tar headers in an archive: 131,072 files.
+/// The size limit of an archive's tar headers: 131,072 files.
 const MAX_LISTING: usize = 64 << 20;
-/// How much is read at once.
+/// The read size, in bytes.
 const PIECE: u64 = 256 << 10;
 
-/// Why a layout cannot be read or written.
+/// An error in reading or writing a layout.
 #[derive(Debug, thiserror::Error)]
 pub enum LayoutError {
     /// A file cannot be read or written.
     #[error("{what} {}", path.display())]
     File {
-        /// What was tried.
+        /// The operation.
         what: &'static str,
         /// The file.
         path: PathBuf,
-        /// Why not.
+        /// The cause.
         #[source]
         source: io::Error,
     },
-    /// An archive is no tar.
+    /// An archive is not a valid tar.
     #[error("reading the archive {}", path.display())]
     Archive {
         /// The archive.
         path: PathBuf,
-        /// What is wrong.
+        /// The cause.
         #[source]
         source: TarError,
     },
-    /// Something is not in it.
+    /// An entry is missing.
     #[error("{} does not hold {what}", path.display())]
     Missing {
         /// The layout.
         path: PathBuf,
-        /// What was looked for.
+        /// The missing entry.
         what: String,
     },
-    /// A document in it makes no sense.
+    /// A document is invalid.
     #[error("{what} of {} is invalid: {why}", path.display())]
     Document {
         /// The layout.
         path: PathBuf,
-        /// Which document.
+        /// The document.
         what: String,
-        /// What is wrong.
+        /// The cause.
         why: String,
     },
-    /// Several images, and nothing tells which is meant.
+    /// The layout has several images, and the name selects none of them.
     #[error("{} holds several images ({}); name one of them with --source", path.display(), names.join(", "))]
     Several {
         /// The layout.
@@ -90,12 +89,12 @@ pub enum LayoutError {
         /// Their names.
         names: Vec<String>,
     },
-    /// The thread that read or wrote is gone.
+    /// The blocking task was cancelled or panicked.
     #[error("shutting down")]
     Stopped,
 }
 
-/// Bytes within a file.
+/// A byte range of a file.
 #[derive(Debug, Clone)]
 pub(super) struct Span {
     file: Arc<File>,
@@ -131,18 +130,18 @@ impl Span {
         }
     }
 
-    /// Returns the same bytes, but none from byte `end` on.
+    /// Truncates the span to `end` bytes.
     pub(super) fn up_to(mut self, end: u64) -> Self {
         self.range.end = self.range.end.min(self.range.start.saturating_add(end));
         self
     }
 
-    /// Reads some bytes from byte `at` on; none at the end.
+    /// Reads one buffer from offset `at`; empty at the end.
     pub(super) fn piece(&self, at: u64) -> Result<Bytes, LayoutError> {
         self.read_at(at, self.len().saturating_sub(at).min(PIECE))
     }
 
-    /// Reads all bytes from byte `at` on.
+    /// Reads everything from offset `at`.
     pub(super) fn read(&self, at: u64, limit: u64) -> Result<Bytes, LayoutError> {
         let len = self.len().saturating_sub(at);
         if len > limit {
@@ -153,19 +152,19 @@ impl Span {
     }
 }
 
-/// Where the members of an archive begin, and other names for them.
+/// The index of an archive's members.
 #[derive(Debug)]
 struct Members {
     file: Arc<File>,
     spans: HashMap<String, Range<u64>>,
-    /// Symbolic links among them, and digests that are not in a member's name.
+    /// Links, and the digests of members that are not named by digest.
     aliases: HashMap<String, String>,
 }
 
 impl Members {
     fn span(&self, name: &str) -> Option<&Range<u64>> {
         let mut name = name;
-        // A link to a link is possible, a circle of them too.
+        // Links may form chains and cycles.
         for _ in 0..8 {
             match (self.spans.get(name), self.aliases.get(name)) {
                 (Some(span), _) => return Some(span),
@@ -179,7 +178,6 @@ impl Members {
 
 #[derive(Debug)]
 enum State {
-    /// Each blob is a file of its own.
     Directory,
     Archive(Members),
     Writing(Writing),
@@ -189,21 +187,21 @@ enum State {
 #[derive(Debug)]
 pub struct Layout {
     path: PathBuf,
-    /// The image that is meant, when reading.
+    /// The selected image, when reading.
     root: Option<Root>,
     state: Mutex<State>,
 }
 
-/// The document that an image begins with.
+/// The top-level manifest or index of an image.
 #[derive(Debug)]
 struct Root {
     media_type: String,
     digest: String,
-    /// Its bytes, where no member holds them.
+    /// The bytes of a generated manifest.
     made: Option<Bytes>,
 }
 
-/// What `docker save` writes into `manifest.json`, one for each image.
+/// An entry of the `manifest.json` of `docker save`.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Saved {
@@ -219,11 +217,7 @@ fn blob_name(digest: &str) -> String {
 }
 
 impl Layout {
-    /// Opens a layout to read the image that `name` names, or the only one that it holds.
-    ///
-    /// # Errors
-    ///
-    /// [`LayoutError`].
+    /// Opens a layout to read the image `name`, or its only image.
     pub fn open(path: &Path, name: &Reference, work_dir: &Path) -> Result<Self, LayoutError> {
         let file = |source| LayoutError::File { what: "opening", path: path.to_owned(), source };
         let state = if std::fs::metadata(path).map_err(file)?.is_dir() {
@@ -240,17 +234,16 @@ impl Layout {
         Ok(layout)
     }
 
-    /// Returns where it is.
+    /// Returns the path of the layout.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // What it guards is whole between any two statements.
+        // The state is consistent between any two statements.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns a blob.
     pub(super) fn blob(&self, digest: &str) -> Result<Span, LayoutError> {
         self.member(&blob_name(digest))
     }
@@ -283,7 +276,7 @@ impl Layout {
         LayoutError::Document { path: self.path.clone(), what: what.to_owned(), why }
     }
 
-    /// Picks an image of `index.json`.
+    /// Selects an image from `index.json`.
     fn choose(&self, index: Index, name: &Reference) -> Result<Root, LayoutError> {
         let whole = name.to_string();
         let named = |entry: &Descriptor| {
@@ -308,7 +301,7 @@ impl Layout {
         }
     }
 
-    /// Makes a manifest of what an old docker saved.
+    /// Builds a manifest for an archive in Docker's legacy format.
     fn saved(&self, name: &Reference) -> Result<Root, LayoutError> {
         let span = self.member("manifest.json").map_err(|_| LayoutError::Missing {
             path: self.path.clone(),
@@ -343,7 +336,7 @@ impl Layout {
         let mut aliases = vec![(blob_name(&config_digest), image.config.clone())];
         for (layer, diff_id) in image.layers.iter().zip(diff_ids) {
             let span = self.member(layer)?;
-            // Docker writes bare tars, whose digest is the one that the configuration names; others pack them.
+            // Docker writes bare tars, whose digest is the diff ID; other tools compress them.
             let (media_type, digest) = match Packing::of(&span.read_at(0, span.len().min(BLOCK as u64))?) {
                 Packing::Plain => (names::DOCKER_LAYER.to_owned(), diff_id.to_owned()),
                 packing => {
@@ -366,7 +359,7 @@ impl Layout {
         Ok(Root { media_type: names::DOCKER_MANIFEST.to_owned(), digest, made: Some(bytes.into()) })
     }
 
-    /// Reads a manifest or index: the image's own for a tag, else the one of that digest.
+    /// Reads a manifest or index by digest, or that of the selected image for a tag.
     pub(super) fn manifest(&self, target: &str) -> Result<Manifest, LayoutError> {
         let by_digest = target.contains(':');
         let root = self.root.as_ref();
@@ -386,7 +379,7 @@ impl Layout {
     }
 }
 
-/// Finds the members of an archive.
+/// Indexes the members of an archive.
 fn members(path: &Path, work_dir: &Path) -> Result<Members, LayoutError> {
     let failed = |what: &'static str| move |source| LayoutError::File { what, path: path.to_owned(), source };
     let (file, _) = input::open(path).map_err(failed("opening"))?;
@@ -433,7 +426,7 @@ fn members(path: &Path, work_dir: &Path) -> Result<Members, LayoutError> {
     Ok(members)
 }
 
-/// Keeps what is read of a compressed archive, so that unpacking ends where the tar ends or turns out to be none.
+/// Copies a decompressed archive to a file as it is read, so that decompression stops where the tar ends or is invalid.
 struct Unpacking<R> {
     input: R,
     plain: Arc<File>,
@@ -448,7 +441,7 @@ impl<R: io::Read> io::Read for Unpacking<R> {
     }
 }
 
-/// Reads a file from a position of its own.
+/// Reads a shared file with a separate cursor.
 struct Whole {
     file: Arc<File>,
     at: u64,

@@ -1,4 +1,4 @@
-//! `nydusify mount`: an image's files, served by a nydusd of its own until somebody has seen enough.
+//! `nydusify mount`: serves an image with a dedicated nydusd until interrupted.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -14,37 +14,37 @@ use super::fetch::{self, Wanted};
 use super::place::Place;
 use super::readback;
 
-/// How long nydusd may take to end after it was asked to.
+/// The time that nydusd has to exit after SIGTERM.
 const END_LIMIT: Duration = Duration::from_secs(10);
 
-/// What to mount, and how.
+/// The arguments of [`mount`].
 #[derive(Debug)]
 pub struct Request {
-    /// Where the image lies: a repository.
+    /// The location of the image; must be a repository.
     pub place: Place,
-    /// Its name there.
+    /// The image.
     pub target: Reference,
-    /// Which image of an index.
+    /// The platform to select from an index.
     pub wanted: Wanted,
-    /// Where its files shall appear.
+    /// The mountpoint.
     pub mount_path: PathBuf,
-    /// Whether nydusd fetches what is not asked for yet.
+    /// Enables prefetch in nydusd.
     pub prefetch: bool,
-    /// Whether certificates go unchecked.
+    /// Skips certificate verification.
     pub insecure: bool,
-    /// Who we are there.
+    /// The credential for the registry.
     pub credential: Credential,
     /// A directory for the bootstrap and the cache.
     pub work_dir: PathBuf,
-    /// The program.
+    /// The nydusd executable.
     pub nydusd: PathBuf,
 }
 
-/// Mounts, and waits until `enough`.
+/// Mounts the image until `enough` completes.
 ///
 /// # Errors
 ///
-/// If the image cannot be read or mounted, or nydusd ends by itself.
+/// If the image cannot be read or mounted, or nydusd exits early.
 pub async fn mount(request: &Request, enough: impl Future<Output = ()>) -> anyhow::Result<()> {
     let Place::Repository { client, name } = &request.place else { bail!("only images in a registry can be mounted") };
     let (found, _) = fetch::manifests(&request.place, request.target.target(), &request.wanted, true)
@@ -71,7 +71,7 @@ pub async fn mount(request: &Request, enough: impl Future<Output = ()>) -> anyho
     let mut nydusd = tokio::process::Command::new(&request.nydusd);
     nydusd.arg("fuse").arg("--config").arg(&config).arg("--bootstrap").arg(&boot);
     nydusd.arg("--mountpoint").arg(&request.mount_path).arg("--log-level").arg("warn").stdin(Stdio::null());
-    // What ends this program from the terminal would end nydusd at the same time, before it is waited for.
+    // A separate process group keeps Ctrl-C from reaching nydusd directly.
     let mut nydusd = nydusd
         .process_group(0)
         .kill_on_drop(true)
@@ -93,7 +93,7 @@ pub async fn mount(request: &Request, enough: impl Future<Output = ()>) -> anyho
     Ok(())
 }
 
-/// Returns what a daemon is told of a repository.
+/// Returns nydusd's backend configuration for a repository.
 pub(super) async fn backend(
     client: &Client,
     repository: &str,
@@ -108,7 +108,7 @@ pub(super) async fn backend(
     }))
 }
 
-/// Writes a file for our eyes only: the configuration holds the credential.
+/// Writes a file that only its owner can read: the configuration holds the credential.
 fn private(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
     nydus_registry::private::write(path, bytes).with_context(|| format!("writing {}", path.display()))
 }

@@ -1,6 +1,6 @@
-//! `nydusify optimize`: a nydus image with what its start needs in a blob of its own.
+//! `nydusify optimize`: moves the startup files of a Nydus image into a separate blob.
 //!
-//! Of the source's blobs only what is needed is read; they are brought to the target as they are.
+//! Only the needed chunks are read from the source's blobs. The blobs themselves are copied unchanged.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -28,44 +28,44 @@ use crate::image::optimize;
 use crate::oci::{Descriptor, names};
 use crate::pack::Recipe;
 
-/// The list of what a start needs, as the bootstrap layer keeps it.
+/// The path of the file list in the bootstrap layer.
 const LIST: &str = "image/prefetch.files";
 
-/// What to optimize, and for what.
+/// The arguments of [`optimize`].
 #[derive(Debug)]
 pub struct Request {
     /// The source image.
     pub source: Reference,
-    /// Where it lies: a repository.
+    /// The location of the source; must be a repository.
     pub origin: Place,
-    /// Whether its certificate goes unchecked.
+    /// Skips verification of the source's certificate.
     pub insecure: bool,
-    /// Who we are there.
+    /// The credential for the source's registry.
     pub credential: Credential,
-    /// The target image; a tag.
+    /// The target image; must be a tag.
     pub target: Reference,
-    /// Where it goes.
+    /// The location of the target.
     pub destination: Place,
-    /// Which image of an index.
+    /// The platform to select from an index.
     pub wanted: Wanted,
-    /// The list of what a start needs.
+    /// The unparsed list of files to prefetch.
     pub list: Vec<u8>,
-    /// Where files lie on their way; must exist.
+    /// An existing directory for temporary files.
     pub work_dir: PathBuf,
 }
 
-/// What was made of bootstrap and list.
+/// The new bootstrap and prefetch blob.
 struct Optimized {
     bootstrap: Vec<u8>,
     info: BlobInfo,
     file: Arc<File>,
 }
 
-/// Optimizes an image; returns the digest of what the target's tag names.
+/// Optimizes and pushes an image, and returns its digest.
 ///
 /// # Errors
 ///
-/// If the source is not a nydus image or has nothing of the list, or if anything cannot be read or pushed.
+/// If the source is not a Nydus image or has none of the listed files, or a read or push fails.
 pub async fn optimize(request: &Request, progress: &Progress) -> anyhow::Result<String> {
     let hot = Hot::list(&request.list).context("reading the prefetch files")?;
     let Place::Repository { client, name } = &request.origin else {
@@ -119,7 +119,7 @@ pub async fn optimize(request: &Request, progress: &Progress) -> anyhow::Result<
     Ok(descriptor.digest)
 }
 
-/// Makes the new bootstrap and blob in a directory of their own, of which only open files are left.
+/// Builds the new bootstrap and blob in a temporary directory. The blob outlives it as an open file.
 fn build(
     bootstrap: Vec<u8>,
     registry: &serde_json::Value,

@@ -1,4 +1,4 @@
-//! Where an image lies: in a repository of a registry, or in an OCI layout on disk.
+//! The location of an image: a registry repository, or an OCI layout on disk.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -8,12 +8,12 @@ use nydus_registry::registry::{BlobRequest, BlobStream, Client, Manifest, Regist
 
 use super::layout::{Layout, LayoutError, Span};
 
-/// A place that holds images.
+/// A repository or layout that holds images.
 #[derive(Debug, Clone)]
 pub enum Place {
     /// A repository.
     Repository {
-        /// Speaks to the registry.
+        /// The registry client.
         client: Client,
         /// The repository's name.
         name: String,
@@ -22,19 +22,18 @@ pub enum Place {
     Layout(Arc<Layout>),
 }
 
-/// Why something cannot be had from a place, or brought there.
+/// An error in reading from or writing to a location.
 #[derive(Debug, thiserror::Error)]
 pub enum PlaceError {
-    /// The registry says so.
+    /// An error of the registry.
     #[error(transparent)]
     Registry(#[from] RegistryError),
-    /// The layout does.
+    /// An error of the layout.
     #[error(transparent)]
     Layout(#[from] LayoutError),
 }
 
 impl PlaceError {
-    /// Returns what the registry said, if there is one.
     pub(super) fn registry(&self) -> Option<&RegistryError> {
         match self {
             Self::Registry(error) => Some(error),
@@ -42,12 +41,11 @@ impl PlaceError {
         }
     }
 
-    /// Tells whether the same may succeed a little later.
     pub(super) fn is_transient(&self) -> bool {
         self.registry().is_some_and(RegistryError::is_transient)
     }
 
-    /// Returns how long to wait before the next attempt, if the answer says so.
+    /// Returns the registry's `Retry-After`, if any.
     pub(super) fn retry_after(&self) -> Option<std::time::Duration> {
         self.registry().and_then(RegistryError::retry_after)
     }
@@ -87,7 +85,7 @@ impl Place {
         }
     }
 
-    /// Opens a blob, or a part of it.
+    /// Opens a blob, or a range of it.
     pub(super) async fn blob(&self, digest: &str, range: Option<Range<u64>>) -> Result<Reading, PlaceError> {
         match self {
             Self::Repository { client, name } => {
@@ -108,7 +106,7 @@ impl Place {
     }
 }
 
-/// The bytes of a blob as they come.
+/// A streaming reader of a blob.
 #[derive(Debug)]
 pub(super) enum Reading {
     Stream(Box<BlobStream>),
@@ -129,7 +127,7 @@ impl Reading {
         }
     }
 
-    /// Returns all bytes; fails rather than hold more than `limit`.
+    /// Returns all bytes, or fails if there are more than `limit`.
     pub(super) async fn read(self, limit: u64) -> Result<Bytes, PlaceError> {
         match self {
             Self::Stream(stream) => Ok(stream.read(limit).await?),
@@ -138,7 +136,7 @@ impl Reading {
     }
 }
 
-/// Does what waits for a disk where waiting is allowed.
+/// Runs disk I/O on a blocking thread.
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, LayoutError> + Send + 'static,
 ) -> Result<T, LayoutError> {

@@ -1,4 +1,4 @@
-//! What a person sees while layers are on their way: a bar per layer on a terminal, a line per layer elsewhere.
+//! Progress output: a bar per layer on a terminal, otherwise log lines.
 
 use std::io::{self, IsTerminal as _, Write};
 
@@ -48,7 +48,6 @@ pub(super) struct LayerBar {
 }
 
 impl LayerBar {
-    /// A bar that nobody sees.
     pub(super) fn hidden() -> Self {
         Self { bar: ProgressBar::hidden(), name: String::new(), lines: false }
     }

@@ -1,4 +1,4 @@
-//! Blobs and manifests on their way to the target.
+//! Uploads blobs and manifests to the target.
 
 use std::fs::File;
 use std::path::Path;
@@ -16,25 +16,25 @@ use super::place::{Place, blocking};
 use super::spool::{Tail, pieces};
 use crate::oci::{Descriptor, Index, Manifest, names};
 
-/// What is tried where a registry, or a proxy before it, finds a request too large: the largest part, in bytes, then
-/// smaller ones, down to what the strictest proxies take if nobody configures them.
+/// The part sizes to try in turn when a registry or proxy rejects a request as too large. The last is the default limit of the strictest
+/// proxies.
 const PARTS: [u64; 4] = [64 << 20, 16 << 20, 5 << 20, 1 << 20];
-/// How many of them stores take that want every part but the last to have 5 MiB. Only who says that they are too large gets smaller ones.
+/// The number of [`PARTS`] that suit object stores with a minimum part of 5 MiB. Smaller parts are used only after a 413.
 const LARGE: usize = 3;
 
-/// Where blobs go.
+/// The target of a push.
 #[derive(Debug, Clone)]
 pub(super) struct Destination {
     pub(super) place: Place,
-    /// What the image will be called.
+    /// The reference to tag.
     pub(super) name: Reference,
     /// A repository of the same registry that may hold the blob already.
     pub(super) sibling: Option<String>,
-    /// How many of [`PARTS`] were found too large.
+    /// The number of upload sizes that were rejected as too large.
     pub(super) too_large: Arc<AtomicUsize>,
 }
 
-/// A blob that was sent while it was made.
+/// An upload that was streamed while its blob was built.
 #[derive(Debug)]
 pub(super) struct Begun {
     upload: Upload,
@@ -42,7 +42,7 @@ pub(super) struct Begun {
 }
 
 impl Destination {
-    /// Blobs go to `place`; those that lie in another repository of the same registry may be had from there.
+    /// Creates a destination. If `origin` is another repository of the same registry, blobs are mounted from it.
     pub(super) fn new(place: Place, name: Reference, origin: &Place) -> Self {
         let sibling = match (&place, origin) {
             (Place::Repository { client, name }, Place::Repository { client: other, name: sibling })
@@ -58,24 +58,24 @@ impl Destination {
         Self { place, name, sibling, too_large: Arc::default() }
     }
 
-    /// Tells whether the target is a repository with nothing in it yet, so that no blob can be there already.
+    /// Returns whether the target is a repository without tags, which is assumed to have no blobs.
     pub(super) async fn is_new(&self) -> bool {
         let Place::Repository { client, name } = &self.place else { return false };
         match client.has_tags(name).await {
             Ok(any) => !any,
             Err(error) => {
-                // A registry that does not list its tags takes blobs all the same, once they are whole.
+                // Without a tag list, blobs are still uploaded once they are complete.
                 tracing::debug!(%error, "cannot list the target's tags");
                 false
             }
         }
     }
 
-    /// Sends a blob while it is made, before its digest is known; [`Self::end`] gives it its name. Returns nothing where
-    /// that has to wait until it is whole.
+    /// Uploads a blob while it is built; [`Self::end`] commits it under its digest. Returns `None` if the upload must wait for the complete
+    /// blob.
     pub(super) async fn begin(&self, mut tail: Tail) -> Option<Begun> {
         let Place::Repository { client, name } = &self.place else { return None };
-        // An upload that was opened long before its first bytes would look stalled.
+        // An upload opened long before its first byte would look stalled.
         if self.too_large.load(Ordering::Relaxed) > 0 || !tail.is_begun().await {
             return None;
         }
@@ -96,7 +96,7 @@ impl Destination {
         }
     }
 
-    /// Makes the target have the blob, of which some may be there; returns whether it had to be sent.
+    /// Ensures that the target has the blob, continuing `begun` if given. Returns whether it was uploaded.
     pub(super) async fn end(
         &self,
         digest: &str,
@@ -113,7 +113,7 @@ impl Destination {
         }
     }
 
-    /// Makes the target have the blob; returns whether it had to be sent.
+    /// Ensures that the target has the blob. Returns whether it was uploaded.
     pub(super) async fn push(&self, digest: &str, size: u64, file: &Arc<File>) -> anyhow::Result<bool> {
         self.end(digest, size, file, None).await
     }
@@ -136,7 +136,7 @@ impl Destination {
                 Ok(()) => return Ok(true),
                 Err(error) if error.is_transient() => (session, broken) = (Some(upload), Some(error)),
                 Err(error) => {
-                    // A registry, or a proxy before it, may want to hear how long a blob is before it takes any of it.
+                    // A registry or proxy may require a `Content-Length`.
                     tracing::info!(digest, %error, "streaming upload failed; uploading the complete blob");
                     upload.cancel().await;
                 }
@@ -169,11 +169,11 @@ impl Destination {
                     });
                 }
                 tracing::warn!(digest, %error, "uploading the blob in parts of {} bytes", PARTS[tried]);
-                // Another layer may have found out meanwhile.
+                // Another layer may have lowered the part size already.
                 self.too_large.fetch_max(tried + 1, Ordering::Relaxed);
                 continue;
             }
-            // A proxy that finds a request too large may close the connection under it, and its answer is lost.
+            // A proxy may reject a large request by closing the connection, which loses its response.
             if attempt > 0 && matches!(error, RegistryError::Http(HttpError::Broken { .. })) && tried < LARGE {
                 tracing::warn!(digest, %error, "upload interrupted again; uploading the blob in parts of {} bytes", PARTS[tried]);
                 self.too_large.fetch_max(tried + 1, Ordering::Relaxed);
@@ -191,7 +191,7 @@ impl Destination {
         }
     }
 
-    /// Opens an upload, or goes on with `session`, which stays if this breaks off.
+    /// Starts an upload or resumes `session`, which is kept if the transfer is interrupted.
     async fn attempt(
         &self,
         client: &Client,
@@ -235,7 +235,7 @@ impl Destination {
             let at = upload.sent();
             let end = part.map_or(size, |part| size.min(at.saturating_add(part.max(upload.least_part()))));
             let bytes = pieces(Arc::clone(file), at..end);
-            // Of a blob in one piece nobody needs to hear where it begins.
+            // A monolithic upload needs no `Content-Range`.
             match (at, end) == (0, size) {
                 true => upload.stream(Some(size), bytes).await?,
                 false => upload.part(end - at, bytes).await?,
@@ -245,7 +245,7 @@ impl Destination {
         Ok(true)
     }
 
-    /// Makes the target have a blob of the source as it is; returns whether it had to be sent.
+    /// Copies a blob from `origin` unless the target has it or can mount it. Returns whether it was uploaded.
     pub(super) async fn bring(&self, origin: &Place, blob: &Descriptor, work_dir: &Path) -> anyhow::Result<bool> {
         if let Place::Repository { client, name } = &self.place {
             let there = persist("checking for a blob", async || Ok(client.has_blob(name, &blob.digest).await?)).await?;
@@ -258,7 +258,7 @@ impl Destination {
                 });
                 match mounting.await? {
                     Mounted::Done => return Ok(false),
-                    // Begun again below, when its bytes are at hand.
+                    // The upload restarts below, once the blob is downloaded.
                     Mounted::Upload(upload) => upload.cancel().await,
                 }
             }
@@ -267,7 +267,7 @@ impl Destination {
         self.push(&blob.digest, blob.size, &spool).await
     }
 
-    /// Pushes a document that is in memory.
+    /// Pushes a blob from memory.
     pub(super) async fn push_bytes(&self, digest: &str, bytes: Bytes) -> anyhow::Result<()> {
         match &self.place {
             Place::Repository { client, name } => {
@@ -296,8 +296,7 @@ impl Destination {
         }
     }
 
-    /// Makes a manifest findable by its subject: where the registry does not do so itself, in the index under the tag that
-    /// the subject's digest makes.
+    /// Registers a manifest as a referrer of its subject. Without the referrers API, updates the index under the fallback tag.
     pub(super) async fn refer(&self, mut descriptor: Descriptor, bytes: &Bytes) -> anyhow::Result<()> {
         let manifest: Manifest = serde_json::from_slice(bytes).context("reading the new manifest")?;
         let (Place::Repository { client, name }, Some(subject)) = (&self.place, &manifest.subject) else {
@@ -326,7 +325,7 @@ impl Destination {
         self.put(&subject.digest.replace(':', "-"), names::OCI_INDEX, &index).await
     }
 
-    /// Gives a manifest or index the image's name. Nobody who asks for the image sees anything of it before.
+    /// Tags a manifest or index, which makes the image visible.
     pub(super) async fn tag(&self, media_type: &str, bytes: &Bytes) -> anyhow::Result<()> {
         match &self.place {
             Place::Repository { .. } => self.put(self.name.tag().unwrap_or("latest"), media_type, bytes).await,

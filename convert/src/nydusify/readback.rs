@@ -1,8 +1,8 @@
-//! The image read back from where it was brought, and compared with its source.
+//! Reads a pushed image back and compares it with its source.
 //!
-//! A blob can be checked as soon as it has been pushed, while others are still made: [`blob`] reads it whole and checks every chunk
-//! by the digest that it was made with. [`compare`] then takes the bootstrap as it was pushed, finds that it names these chunks
-//! at these places by these digests, and compares its files with the source. Blobs that nobody has checked are read then.
+//! [`blob`] verifies every chunk of a blob as soon as it is pushed, while other layers are still converted. [`compare`] then checks that
+//! the pushed bootstrap has the same chunk positions and digests, and compares its files with the source. It also reads any blob that is
+//! not verified yet.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use super::progress::LayerBar;
 use crate::oci::Descriptor;
 use crate::verify::{self, Inventory, Rigour, Sound, VerifyError};
 
-/// The most that the other files of a bootstrap layer hold together: chunk tables, of 24 bytes a chunk or 32 KiB a gzip restart point.
+/// The size limit of a bootstrap layer's other files: chunk tables, with 24 bytes per chunk or 32 KiB per gzip seek point.
 const MAX_TABLES: u64 = 512 << 20;
 
 type Image = Bootstrap<Vec<u8>>;
@@ -34,7 +34,7 @@ pub(super) async fn bootstrap(place: &Place, layer: &Descriptor) -> anyhow::Resu
         .context("the task that reads the bootstrap failed")??)
 }
 
-/// Reads the bootstrap of an image as it is.
+/// Reads the raw bootstrap of an image.
 pub(super) async fn bootstrap_bytes(place: &Place, layer: &Descriptor) -> anyhow::Result<Vec<u8>> {
     unpacked(place, layer, bundle::bootstrap).await
 }
@@ -53,37 +53,36 @@ async fn unpacked<T: Send + 'static>(
     let fetching = tokio::spawn(layer::fetch(place.clone(), layer.clone(), download, LayerBar::hidden()));
     let unpacking = tokio::task::spawn_blocking(move || unpack(input));
     let (fetched, bytes) = tokio::join!(fetching, unpacking);
-    // A layer that is not what its digest says explains whatever else went wrong.
+    // A download error comes first, since it explains any unpacking error.
     fetched
         .context("the task that reads the bootstrap failed")?
         .with_context(|| format!("reading layer {}", layer.digest))?;
     bytes.context("the task that reads the bootstrap failed")?
 }
 
-/// A blob that was read back and whose chunks are sound.
+/// A blob that was read back and verified.
 #[derive(Debug)]
 pub(super) struct Checked {
     info: BlobInfo,
     sound: Sound,
-    /// What decoding and comparing took of the processors, without what reading did.
+    /// CPU time of decoding and verifying, excluding the download.
     pub(super) cpu: Duration,
 }
 
 impl Checked {
-    /// Returns the blob's name.
     pub(super) fn id(&self) -> &BlobId {
         &self.info.id
     }
 
-    /// Tells whether a bootstrap that describes the blob so leads to what was checked.
+    /// Returns whether `info` describes the blob as it was verified.
     fn is(&self, info: &BlobInfo) -> bool {
         let of = |info: &BlobInfo| (info.table.clone(), info.compressor, info.algorithm, info.cipher.clone());
         of(&self.info) == of(info)
     }
 }
 
-/// Reads everything back that is not among `checked`, `at_once` blobs at a time, and compares the image with the source.
-/// Returns how many entries there are, and what that took of the processors, the checks before included.
+/// Verifies the blobs that are not in `checked`, `at_once` at a time, and compares the image with the source. Returns the number of entries
+/// and the total CPU time, including that of `checked`.
 pub(super) async fn compare(
     place: &Place,
     image: Image,
@@ -122,7 +121,7 @@ pub(super) async fn compare(
     Ok((entries?, before + cpu.into_iter().sum::<Duration>() + comparing))
 }
 
-/// Does what computes where that is allowed, and tells how long the processor was at it.
+/// Runs `work` on a blocking thread and measures its CPU time.
 async fn timed<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> anyhow::Result<(T, Duration)> {
     let spent = || clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map_or(Duration::ZERO, Duration::from);
     let work = move || {
@@ -133,7 +132,7 @@ async fn timed<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> 
     tokio::task::spawn_blocking(work).await.context("the comparison task failed")
 }
 
-/// Reads a blob's own table, from the object that holds it, and joins it with what is known of the chunks.
+/// Fetches a blob's own chunk table and joins it with the bootstrap's chunks.
 async fn own_table(place: &Place, info: &BlobInfo, named: Arc<ChunkTable>) -> anyhow::Result<Arc<ChunkTable>> {
     let Some(table) = &info.table else { return Ok(named) };
     let object = format!("sha256:{}", info.table_object());
@@ -146,7 +145,7 @@ async fn own_table(place: &Place, info: &BlobInfo, named: Arc<ChunkTable>) -> an
     Ok(timed(move || verify::chunks(&info, named, &bytes)).await?.0?)
 }
 
-/// Reads a blob back and checks every chunk that is named.
+/// Reads a blob back and verifies every referenced chunk.
 pub(super) async fn blob(place: &Place, info: &BlobInfo, named: Arc<ChunkTable>) -> anyhow::Result<Checked> {
     let digest = format!("sha256:{}", info.id);
     let table = own_table(place, info, named).await?;

@@ -1,4 +1,4 @@
-//! The file without a name that a blob is written to, and those who read it while it grows.
+//! An unnamed file that a blob is written to, and that can be read while it grows.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -11,48 +11,38 @@ use bytes::{Bytes, BytesMut};
 use futures::{Stream, StreamExt as _, stream};
 use tokio::sync::watch;
 
-/// How much is written and read at once, in bytes. Where all processors are busy each piece waits for its turn.
+/// The size of reads and writes, in bytes. With all CPUs busy, each one incurs a scheduling delay.
 const PIECE: usize = 512 << 10;
 
-/// A blob being written. Nothing of it changes once it is there.
+/// An append-only file for a blob.
 #[derive(Debug)]
 pub(super) struct Spool {
     file: Arc<File>,
-    /// What is not written yet.
     gathered: BytesMut,
     told: watch::Sender<Told>,
 }
 
-/// What the readers of a blob know of it.
+/// The progress that the writer publishes to readers.
 #[derive(Debug, Default)]
 struct Told {
     written: u64,
     whole: bool,
-    /// The end of what was written: whoever is not behind need not read the file.
+    /// The last buffer written, so that a reader that keeps up need not read the file.
     last: Bytes,
 }
 
 impl Spool {
-    /// Makes the file in a directory.
-    ///
-    /// # Errors
-    ///
-    /// Those of making a file.
     pub(super) fn new(directory: &Path) -> io::Result<Self> {
         let file = Arc::new(tempfile::tempfile_in(directory)?);
         Ok(Self { file, gathered: BytesMut::new(), told: watch::Sender::default() })
     }
 
-    /// Returns a reader of what is written from now on as well as before.
+    /// Returns a reader that starts at the beginning and follows the writer.
     pub(super) fn tail(&self) -> Tail {
         Tail { file: Arc::clone(&self.file), told: self.told.subscribe() }
     }
 
-    /// Ends the blob: whoever reads its tail comes to the end now.
-    ///
-    /// # Errors
-    ///
-    /// Those of writing what was not written yet.
+    /// Flushes the blob and signals its end to the readers.
     pub(super) fn end(mut self) -> io::Result<Arc<File>> {
         self.flush()?;
         self.told.send_modify(|told| told.whole = true);
@@ -87,7 +77,7 @@ impl Write for Spool {
     }
 }
 
-/// A blob that may not be whole yet.
+/// A reader of a blob that may still grow.
 #[derive(Debug)]
 pub(super) struct Tail {
     file: Arc<File>,
@@ -95,12 +85,12 @@ pub(super) struct Tail {
 }
 
 impl Tail {
-    /// Waits for the first bytes; tells whether any came.
+    /// Waits for the first bytes, and returns whether there are any.
     pub(super) async fn is_begun(&mut self) -> bool {
         self.told.wait_for(|told| told.whole || told.written > 0).await.is_ok_and(|told| told.written > 0)
     }
 
-    /// Reads all of it, as fast as it is written. Fails where the writer gave up before the end.
+    /// Streams the blob as it is written. Fails if the writer is dropped before the end.
     pub(super) fn pieces(self) -> impl Stream<Item = io::Result<Bytes>> + Send + 'static {
         stream::try_unfold((self, 0), |(mut tail, at)| async move {
             let (end, last) = {
@@ -122,15 +112,14 @@ impl Tail {
     }
 }
 
-/// Reads a range of a file piece by piece, the next while one is sent; its cursor is not moved, so several readers do not
-/// disturb each other.
+/// Streams a range of a file, one buffer ahead. Uses positional reads, so several readers can share the file.
 pub(super) fn pieces(file: Arc<File>, range: Range<u64>) -> impl Stream<Item = io::Result<Bytes>> + Send + 'static {
     let end = range.end;
     stream::iter(range.step_by(PIECE).map(move |at| piece(Arc::clone(&file), at..end.min(at + PIECE as u64))))
         .buffered(2)
 }
 
-/// Reads a piece on a thread that may wait, which begins at once.
+/// Reads a range on a blocking thread, starting immediately.
 fn piece(file: Arc<File>, range: Range<u64>) -> impl Future<Output = io::Result<Bytes>> + Send + 'static {
     let reading = tokio::task::spawn_blocking(move || {
         let mut piece = vec![0; usize::try_from(range.end - range.start).unwrap_or(usize::MAX)];

@@ -1,7 +1,7 @@
-//! The note that blobs were sent to a target whose image has no name yet.
+//! A marker file which records that blobs were uploaded to a target that has no tag yet.
 //!
-//! Whoever finds it knows that blobs may be there although the target looks new, and sends none before its digest told
-//! whether it is. It lies in the work directory and outlives a killed conversion.
+//! The marker is in the work directory and survives a killed conversion. The next conversion then checks each digest before uploading,
+//! although the target looks empty.
 
 use std::fs;
 use std::io;
@@ -17,7 +17,7 @@ use super::place::Place;
 pub(super) struct Unfinished(PathBuf);
 
 impl Unfinished {
-    /// Names the note of conversions to `target`, which need not be there.
+    /// Returns the marker for `target`, without creating it.
     pub(super) fn new(work_dir: &Path, target: &Place) -> Self {
         let name = Algorithm::Sha256.digest(target.to_string().as_bytes());
         Self(work_dir.join(format!("unfinished-{name}")))
@@ -27,16 +27,11 @@ impl Unfinished {
         self.0.exists()
     }
 
-    /// Leaves the note.
-    ///
-    /// # Errors
-    ///
-    /// Those of making a file.
     pub(super) fn note(&self) -> io::Result<()> {
         private::write(&self.0, "")
     }
 
-    /// Takes the note away. If it stays, the next conversion only sends its blobs later than it could.
+    /// Removes the marker. A stale one only delays the uploads of the next conversion.
     pub(super) fn forget(&self) {
         match fs::remove_file(&self.0) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {

@@ -1,9 +1,8 @@
-//! Implied directories, which a layer needs and does not (or not first) list.
+//! Implied directories, which a layer uses without listing them first.
 //!
-//! They take the attributes of the same directory in the nearest layer below that has one, except `trusted.*`; where that
-//! layer has a link there, of what the link leads to in that layer. Where no layer has one, they belong to root, or to the
-//! group of a directory above that hands its group down. A default access control list that comes to a directory so goes on
-//! to what the layer made in it.
+//! They inherit the attributes, except `trusted.*`, of the same directory in the nearest lower layer that has it, following symbolic links
+//! within that layer. Otherwise they belong to root, or to the group of a setgid parent. An inherited default ACL also applies to what the
+//! layer created in the directory.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -15,14 +14,14 @@ use super::MergeError;
 use crate::layer::{Implied, Layer, acl, made_in};
 use crate::path::{self, Found, Parts, PathError};
 
-/// Gives the implied directories of `layer` what they take from the layers below, lowest first.
+/// Gives the implied directories of `layer` their attributes from the layers `below`, which are ordered lowest first.
 pub(super) fn inherit(below: &[Layer], layer: &mut Layer, number: usize) -> Result<(), MergeError> {
     if layer.implied.is_empty() {
         return Ok(());
     }
     let mut places = Vec::new();
     collect(layer, (Tree::ROOT, Tree::ROOT), &mut Parts::new(), &mut places);
-    // What directories were before the layer listed them.
+    // The state of directories before the layer listed them.
     let mut before = BTreeMap::new();
     for Place { id, parent, how, parts } in places {
         let mut found = Looked::Unknown;
@@ -37,7 +36,7 @@ pub(super) fn inherit(below: &[Layer], layer: &mut Layer, number: usize) -> Resu
                 break;
             }
         }
-        // What its parent was when it was made, unless it took from there then what there was to take.
+        // The parent's state when this directory was created, unless it already inherited from that state then.
         let above = match layer.implied.get(&parent) {
             Some(Implied::All) => Some(layer.tree.node(parent)),
             Some(Implied::Xattrs { since }) if id < *since => before.get(&parent),
@@ -81,7 +80,7 @@ pub(super) fn inherit(below: &[Layer], layer: &mut Layer, number: usize) -> Resu
     Ok(())
 }
 
-/// Gives what a layer made in `dir` the default access control list that the directory took from below, as far down as it goes.
+/// Recursively applies an inherited default ACL to the nodes that the layer created in `dir`.
 fn hand_down(layer: &mut Layer, dir: NodeId, default: &[u8]) {
     let Layer { tree, implied, making, .. } = layer;
     let names = tree.children(dir).into_iter().flat_map(BTreeMap::values).copied();
@@ -100,7 +99,7 @@ fn hand_down(layer: &mut Layer, dir: NodeId, default: &[u8]) {
             if !own {
                 node.xattrs.insert(acl::DEFAULT.into(), default.to_vec());
             }
-            // An implied one has its turn by itself.
+            // `inherit` handles implied directories itself.
             if (!own || making.was_listed(made)) && !implied.contains_key(&made) {
                 heirs.push(made);
             }
@@ -111,7 +110,6 @@ fn hand_down(layer: &mut Layer, dir: NodeId, default: &[u8]) {
     }
 }
 
-/// An implied directory.
 struct Place {
     id: NodeId,
     parent: NodeId,
@@ -119,7 +117,7 @@ struct Place {
     parts: Parts,
 }
 
-/// Collects the implied directories from `dir` down, which lies in `parent`: each after those above it.
+/// Collects the implied directories at and below `dir`, parents first.
 fn collect(layer: &Layer, (parent, dir): (NodeId, NodeId), parts: &mut Parts, places: &mut Vec<Place>) {
     if let Some(&how) = layer.implied.get(&dir) {
         places.push(Place { id: dir, parent, how, parts: parts.clone() });
@@ -134,13 +132,11 @@ fn collect(layer: &Layer, (parent, dir): (NodeId, NodeId), parts: &mut Parts, pl
     }
 }
 
-/// What a layer has at a path.
+/// The result of looking up a path in a lower layer.
 enum Looked {
-    /// Nothing.
     Unknown,
-    /// Something that is no directory, and so nothing to take attributes from.
+    /// A whiteout or non-directory, from which nothing is inherited.
     Replaced,
-    /// A directory.
     Directory(Stat, BTreeMap<OsString, Vec<u8>>),
 }
 

@@ -1,6 +1,6 @@
-//! Threads that name and compress chunks, for all layers of all images.
+//! The worker threads that hash and compress chunks for all layers.
 //!
-//! There is no bound on the queue: each [`super::Packer`] bounds what it has under way.
+//! The queue is unbounded, because each [`super::Packer`] limits its jobs in flight.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -12,14 +12,13 @@ use super::PackError;
 
 type Work = Box<dyn FnOnce() + Send>;
 
-/// Something to be done by a worker.
 pub(super) struct Job {
-    /// What is served first, if several wait.
+    /// Higher weights are served first.
     pub(super) weight: u64,
     pub(super) work: Work,
 }
 
-/// The threads.
+/// A pool of worker threads.
 #[derive(Debug)]
 pub struct Pool {
     queue: Arc<Queue>,
@@ -32,7 +31,7 @@ struct Queue {
     changed: Condvar,
 }
 
-/// Jobs by weight, the heaviest first, and then by the order in which they came.
+/// Jobs ordered by descending weight, then by arrival.
 #[derive(Default)]
 struct Waiting {
     jobs: BTreeMap<(Reverse<u64>, u64), Work>,
@@ -51,7 +50,7 @@ impl Queue {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits for a job; `None` once nothing can come any more.
+    /// Waits for a job; `None` once the queue is closed and empty.
     fn next(&self) -> Option<Work> {
         let mut waiting = self.lock();
         loop {
@@ -66,7 +65,7 @@ impl Queue {
     }
 }
 
-/// Held by a thread while it works. One that panics takes all jobs with it, so that nobody waits for them.
+/// Closes the queue and drops all jobs if a worker panics, so that no packer waits forever.
 struct Alive<'q>(&'q Queue);
 
 impl Drop for Alive<'_> {
@@ -83,11 +82,7 @@ impl Drop for Alive<'_> {
 }
 
 impl Pool {
-    /// Starts this many threads.
-    ///
-    /// # Errors
-    ///
-    /// If the system refuses a thread.
+    /// Starts `threads` workers.
     pub fn start(threads: usize) -> io::Result<Self> {
         let mut pool = Self { queue: Arc::default(), threads: Vec::new() };
         for number in 0..threads {
@@ -104,16 +99,12 @@ impl Pool {
         Ok(pool)
     }
 
-    /// Starts as many threads as there are processors to use.
-    ///
-    /// # Errors
-    ///
-    /// If the system refuses a thread.
+    /// Starts one worker per available CPU.
     pub fn for_this_machine() -> io::Result<Self> {
         Self::start(std::thread::available_parallelism().map_or(1, usize::from))
     }
 
-    /// Returns how many threads there are.
+    /// Returns the number of workers.
     pub fn threads(&self) -> usize {
         self.threads.len()
     }
@@ -158,7 +149,7 @@ mod tests {
             panic!("as a test wants it");
         };
         pool.hand_out(Job { weight: 1, work: Box::new(fall) }).unwrap();
-        // It may have happened already.
+        // The worker may have panicked already.
         drop(pool.hand_out(Job { weight: 0, work: Box::new(move || other.send(()).unwrap()) }));
         assert!(answers.recv().is_err(), "the second was served by nobody");
         assert!(pool.hand_out(Job { weight: 0, work: Box::new(|| {}) }).is_err());

@@ -9,7 +9,7 @@ fn chunks() -> Vec<Vec<u8>> {
     (0..400_usize).map(|number| vec![(number % 37) as u8; [10, 3000, 4096, 4096, 2500][number % 5]]).collect()
 }
 
-/// What each body holds, and all its chunks in their order.
+/// The digest of each body, and all chunk references in order.
 type Bodies = (Vec<BodyDigest>, Vec<(BodyId, ChunkRef)>);
 
 fn pack(threads: usize, compressor: Compressor) -> (Bodies, Digest, usize) {
@@ -65,7 +65,7 @@ fn a_chunk_whose_digest_only_begins_like_that_of_another_is_stored() {
         }
         let Packed { bodies, placed, blob } = packer.finish().unwrap();
         let chunks: Vec<u32> = placed.iter().map(|(_, place)| place.chunk.0).collect();
-        // The second of the same bytes is not recognised: the one chunk that may have its digest is another.
+        // The second copy is not deduplicated, because its digest prefix maps to another chunk.
         assert_eq!(chunks, [0, 1, 0, 2]);
         let digest = |place: ChunkRef| blob.chunks()[place.chunk.0 as usize].digest.unwrap();
         let held: Vec<_> = placed.iter().map(|&(_, place)| fold(recipe.algorithm, None, digest(place))).collect();

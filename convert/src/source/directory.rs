@@ -1,7 +1,7 @@
-//! A directory of this machine as a tree, and its files as bodies.
+//! Builds a layer from a local directory.
 //!
-//! The order in which bodies are packed is part of the result: first what prefetch patterns name, then directory by
-//! directory, the files of each before the directories below it. Files of several names are read once.
+//! The order of files in the blob is part of the result: first those that match the prefetch patterns, then each directory's files before
+//! its subdirectories. Hard-linked files are read once.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::{OsStr, OsString};
@@ -20,18 +20,18 @@ use crate::layer::{BodyId, Layer, Whiteouts};
 use crate::pack::{BodyDigest, PackError, Packed, Packer};
 use crate::path::{OPAQUE, WHITEOUT};
 
-/// Marks a directory that hides what lies below it, where whiteouts are overlayfs's.
+/// The xattr that marks an opaque directory in overlayfs.
 const OVERLAY_OPAQUE: &str = "trusted.overlay.opaque";
 
-/// Why a directory cannot be packed.
+/// An error in packing a directory.
 #[derive(Debug, thiserror::Error)]
 pub enum DirectoryError {
-    /// Something in it cannot be read.
+    /// An entry cannot be read.
     #[error("could not read {}", path.display())]
     Read {
-        /// What.
+        /// The entry.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         #[source]
         source: io::Error,
     },
@@ -43,23 +43,19 @@ pub enum DirectoryError {
     Pack(#[from] PackError),
 }
 
-/// What comes first in the blob.
+/// The files that come first in the blob.
 #[derive(Debug, Clone, Copy)]
 pub struct Order<'a> {
     /// Files, or directories with all below them.
     pub prefetch: &'a [PathBuf],
-    /// Whether the blob shall say how far these reach.
+    /// Marks these files for readahead.
     pub read_ahead: bool,
 }
 
-/// Reads the directory `root`, packs its files and returns tree, bodies and blob.
+/// Packs the directory `root`, and returns its tree, the digests of the file contents, and the blob.
 ///
-/// The tree's files refer to blobs as [`crate::dictionary::Dictionary`] numbers them. Whiteouts of the `lowest` layer are
-/// left out, for there is nothing below; those of another stay in the tree in the form that [`crate::overlay`] knows.
-///
-/// # Errors
-///
-/// If something cannot be read or the blob cannot be written.
+/// Blobs are numbered as in [`crate::dictionary::Dictionary`]. The `lowest` layer's whiteouts are dropped; those of other layers stay in
+/// the tree for [`crate::overlay`].
 pub fn pack<W: Write>(
     root: &Path,
     whiteouts: Whiteouts,
@@ -73,7 +69,7 @@ pub fn pack<W: Write>(
         let source = io::Error::from(io::ErrorKind::NotADirectory);
         return Err(DirectoryError::Read { path: root.to_owned(), source });
     }
-    // The time of a root says when somebody made the folder, not what is in it.
+    // The root's mtime only tells when the directory was created, so it is dropped.
     let stat = Stat { mtime: 0, mtime_nsec: 0, ..stat_of(&metadata) };
     let mut reading = Reading { tree: Tree::new(stat), whiteouts, lowest, seen: HashMap::new(), paths: HashMap::new() };
     let xattrs = xattrs_of(root).map_err(|source| DirectoryError::Read { path: root.to_owned(), source })?;
@@ -108,7 +104,7 @@ pub fn pack<W: Write>(
     Ok((layer, bodies, blob))
 }
 
-/// Lists the files at and below `id`, those of a directory before its directories.
+/// Lists the files at and below `id`, each directory's files before its subdirectories.
 fn files(tree: &Tree, id: NodeId, order: &mut Vec<NodeId>) {
     let Some(children) = tree.children(id) else {
         order.push(id);
@@ -147,7 +143,7 @@ struct Reading {
     tree: Tree,
     whiteouts: Whiteouts,
     lowest: bool,
-    /// Device and inode of files of several names.
+    /// Hard-linked files by device and inode.
     seen: HashMap<(u64, u64), NodeId>,
     paths: HashMap<NodeId, PathBuf>,
 }
@@ -247,7 +243,7 @@ fn xattrs_of(path: &Path) -> io::Result<BTreeMap<OsString, Vec<u8>>> {
     };
     let mut xattrs = BTreeMap::new();
     for name in names {
-        // It may be gone by now.
+        // The xattr may have been removed meanwhile.
         if let Some(value) = xattr::get(path, &name)? {
             xattrs.insert(name, value);
         }

@@ -4,26 +4,26 @@ use std::path::PathBuf;
 
 use serde_json::Value;
 
-/// What is run, and where it looks for programs and modules.
+/// A command and its search paths.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Command {
-    /// The words of the command: the entry point with its arguments.
+    /// The entry point and its arguments.
     pub words: Vec<String>,
-    /// Where programs are looked up.
+    /// `PATH`.
     pub path: Vec<PathBuf>,
     /// The working directory.
     pub directory: PathBuf,
     /// The locale that programs load.
     pub locale: Option<String>,
-    /// Where Python looks for modules first.
+    /// `PYTHONPATH`.
     pub python_path: Vec<PathBuf>,
 }
 
-/// Where programs are looked up if the image does not say.
+/// The default if the image sets no `PATH`.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 impl Command {
-    /// Reads it from an OCI or Docker image configuration; `None` if the image names no command.
+    /// Reads the command from an OCI or Docker image configuration; `None` if there is none.
     pub fn of(config: &Value) -> Option<Self> {
         let config = config.get("config")?;
         let list =

@@ -1,4 +1,4 @@
-//! The image's files by their paths, as a program in it sees them.
+//! Path lookups in the image, as a program in the container sees it.
 
 use std::cell::RefCell;
 use std::collections::{Bound, HashMap};
@@ -15,17 +15,17 @@ use crate::path;
 /// A directory with its real path.
 type Directory = Rc<(NodeId, PathBuf)>;
 
-/// The tree, and what its files hold.
+/// The tree and its file contents.
 pub(super) struct Files<'t> {
     pub(super) tree: &'t Tree,
     pub(super) contents: &'t mut dyn Contents,
-    /// The directories that were asked for, with their real paths.
+    /// A cache of directory lookups.
     directories: RefCell<HashMap<PathBuf, Option<Directory>>>,
-    /// What is read for JavaScript packages and modules, by path.
+    /// A cache of resolved JavaScript packages and modules, by path.
     pub(super) scripts: HashMap<PathBuf, Vec<Reference>>,
 }
 
-/// Entries of a directory that are looked at.
+/// The limit of entries listed per directory.
 const MOST_ENTRIES: usize = 256;
 
 impl<'t> Files<'t> {
@@ -33,7 +33,7 @@ impl<'t> Files<'t> {
         Self { tree, contents, directories: RefCell::default(), scripts: HashMap::new() }
     }
 
-    /// Finds a path behind all symbolic links; returns the real one, too.
+    /// Resolves a path through all symbolic links, and returns its node and real path.
     pub(super) fn find(&self, path: &Path) -> Option<(NodeId, PathBuf)> {
         match (path.parent().filter(|_| path.is_absolute()), path.file_name()) {
             (Some(parent), Some(name)) => {
@@ -54,7 +54,7 @@ impl<'t> Files<'t> {
         Some((self.tree.find(&real)?, real))
     }
 
-    /// Finds a directory; most questions are about files in the same few.
+    /// Resolves a directory through the cache: most lookups are in the same few.
     fn directory(&self, path: &Path) -> Option<Directory> {
         if let Some(known) = self.directories.borrow().get(path) {
             return known.clone();
@@ -64,17 +64,15 @@ impl<'t> Files<'t> {
         found
     }
 
-    /// Returns whether a path leads to a regular file.
     pub(super) fn is_file(&self, path: &Path) -> bool {
         self.find(path).is_some_and(|(id, _)| matches!(self.tree.node(id).kind, NodeKind::Regular { .. }))
     }
 
-    /// Returns whether a path leads to a directory.
     pub(super) fn is_directory(&self, path: &Path) -> bool {
         self.directory(path).is_some()
     }
 
-    /// Lists the paths in a directory whose names begin so, as many as matter.
+    /// Lists up to [`MOST_ENTRIES`] paths in a directory whose names start with `prefix`.
     pub(super) fn beginning_with(&self, path: &Path, prefix: &str) -> Vec<PathBuf> {
         let Some((children, real)) = self.find(path).and_then(|(id, real)| Some((self.tree.children(id)?, real)))
         else {
@@ -86,12 +84,11 @@ impl<'t> Files<'t> {
         names.take(MOST_ENTRIES).map(|name| real.join(name)).collect()
     }
 
-    /// Lists the paths in a directory, as many as matter.
     pub(super) fn list(&self, path: &Path) -> Vec<PathBuf> {
         self.beginning_with(path, "")
     }
 
-    /// Returns the whole text of a small file.
+    /// Reads a file of at most `most` bytes.
     pub(super) fn text(&mut self, path: &Path, most: u64) -> Option<Vec<u8>> {
         let (id, _) = self.find(path)?;
         match self.tree.node(id).kind {
@@ -100,7 +97,7 @@ impl<'t> Files<'t> {
         }
     }
 
-    /// Returns the directories in which the dynamic linker looks without being told: also those of the machine's architecture.
+    /// Returns the dynamic linker's default directories, including the multiarch ones.
     pub(super) fn linker_directories(&self) -> Vec<PathBuf> {
         let mut directories = Vec::new();
         for parent in ["/lib", "/usr/lib", "/usr/local/lib"] {
@@ -112,7 +109,7 @@ impl<'t> Files<'t> {
         directories
     }
 
-    /// Returns what programs of the GNU C library load for a locale such as `en_US.UTF-8`.
+    /// Returns the files that glibc loads for a locale such as `en_US.UTF-8`.
     pub(super) fn locale(&self, name: &str) -> Vec<Reference> {
         let (language, charset) = name.split_once('.').unwrap_or((name, ""));
         let charset: String = charset.chars().filter(char::is_ascii_alphanumeric).collect();

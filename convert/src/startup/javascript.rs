@@ -1,4 +1,4 @@
-//! Which files Node.js reads for a module.
+//! Resolves the imports of Node.js modules.
 
 use std::path::{Path, PathBuf};
 
@@ -7,10 +7,10 @@ use serde_json::Value;
 use super::files::Files;
 use super::{MOST_REFERENCES, Reference};
 
-/// Bytes of a `package.json`.
+/// The size limit of a `package.json`.
 const PACKAGE: u64 = 128 << 10;
 
-/// Conditions of `exports` that Node.js takes, in the order in which they are tried here.
+/// The `exports` conditions that Node.js supports, in the order tried here.
 const CONDITIONS: [&str; 5] = [".", "node", "require", "import", "default"];
 
 /// Returns the modules that a source file loads by a constant name.
@@ -32,7 +32,7 @@ pub(super) fn imports(text: &[u8], directory: &Path) -> Vec<Reference> {
     found.into_iter().map(|(_, name)| Reference::Script { name, from: directory.to_owned() }).collect()
 }
 
-/// Returns the files that are read for a module named in a file of the directory `from`.
+/// Returns the files that are read to import `name` from the directory `from`.
 pub(super) fn resolve(files: &mut Files<'_>, name: &str, from: &Path) -> Vec<Reference> {
     if name.starts_with('.') || name.starts_with('/') {
         return file(files, from.join(name));

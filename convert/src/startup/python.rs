@@ -1,4 +1,4 @@
-//! Which files Python reads for an import.
+//! Resolves the imports of Python modules.
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
@@ -8,10 +8,10 @@ use nydus_rafs::NodeKind;
 use super::files::Files;
 use super::{MOST_REFERENCES, Reference};
 
-/// Imports further in than this are in functions of classes, and mostly not run at a start.
+/// Imports that are indented further are in methods, which mostly do not run at startup.
 const DEEPEST: usize = 4;
 
-/// Modules that the interpreter brings along since 3.11.
+/// Modules that are frozen into the interpreter since 3.11.
 const FROZEN: [&str; 17] = [
     "abc",
     "codecs",
@@ -50,7 +50,7 @@ const FIRST: [&str; 14] = [
     "sitecustomize",
 ];
 
-/// An interpreter and where it looks for modules.
+/// An interpreter and its module search path.
 #[derive(Debug)]
 pub(super) struct Python {
     minor: u32,
@@ -63,7 +63,7 @@ pub(super) fn version(program: &str) -> Option<u32> {
 }
 
 impl Python {
-    /// `paths` are those by which it is called and where it is: the first may be in a virtual environment.
+    /// `paths` are the invoked path, which may be in a virtual environment, and the real path.
     pub(super) fn new(minor: u32, paths: [&Path; 2], first: &[PathBuf]) -> Self {
         let mut roots = first.to_vec();
         for prefix in paths.into_iter().rev().filter_map(|path| path.parent()?.parent()) {
@@ -77,13 +77,13 @@ impl Python {
         Self { minor, roots }
     }
 
-    /// Returns what it imports before the program.
+    /// Returns the modules that the interpreter imports before the program.
     pub(super) fn first(&self) -> Vec<Reference> {
         let module = |name: &&str| Reference::Module { name: (*name).to_owned(), level: 0, from: PathBuf::from("/") };
         FIRST.iter().map(module).collect()
     }
 
-    /// Returns the files that are read for a module named in a file of the directory `from`.
+    /// Returns the files that are read to import `name` from the directory `from`.
     pub(super) fn resolve(&self, files: &mut Files<'_>, name: &str, level: usize, from: &Path) -> Vec<Reference> {
         if !is_name(name) && !name.is_empty() || level == 0 && self.minor >= 11 && FROZEN.contains(&name) {
             return Vec::new();
@@ -130,7 +130,7 @@ impl Python {
         candidates.into_iter().find(is_extension).map(Reference::File).into_iter().collect()
     }
 
-    /// Of a module with valid bytecode the source is not read.
+    /// Returns the files of a source module. The source is not read if its bytecode is valid.
     fn source(&self, files: &mut Files<'_>, directory: &Path, name: &str) -> Vec<Reference> {
         let source = directory.join(format!("{name}.py"));
         let compiled = directory.join(format!("__pycache__/{name}.cpython-3{}.pyc", self.minor));
@@ -144,7 +144,7 @@ impl Python {
     }
 }
 
-/// Tells whether bytecode belongs to its source, by the time and size in its header or by its own word.
+/// Returns whether bytecode matches its source by mtime and size, or is marked as unchecked.
 fn is_valid(files: &mut Files<'_>, compiled: &Path, source: &Path) -> bool {
     let number = |bytes: &[u8], at: usize| {
         bytes.get(at..).and_then(|bytes| bytes.first_chunk()).copied().map(u32::from_le_bytes)
@@ -154,7 +154,7 @@ fn is_valid(files: &mut Files<'_>, compiled: &Path, source: &Path) -> bool {
     let node = files.tree.node(id);
     let NodeKind::Regular { size, .. } = node.kind else { return false };
     match number(&header, 4) {
-        // The low 32 bits are what is compared.
+        // Python compares the low 32 bits.
         Some(0) => (number(&header, 8), number(&header, 12)) == (Some(node.stat.mtime as u32), Some(size as u32)),
         Some(1) => true,
         _ => false,

@@ -1,19 +1,19 @@
-//! What shell scripts run and read, as far as their text tells.
+//! Static analysis of the programs and files that shell scripts use.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
 use super::{MOST_REFERENCES, Reference};
 
-/// Bytes of a command after its variables were replaced, and of all commands of a script.
+/// The size limits of one expanded command, and of all commands of a script.
 const LONGEST: usize = 64 << 10;
 const MOST_TEXT: usize = 2 << 20;
 
-/// Commands that shells have built in: no file is read for them.
+/// Shell builtins, for which no file is read.
 const BUILTINS: [&str; 12] =
     ["echo", "printf", "test", "[", "[[", "true", "false", "kill", "pwd", "time", "read", "type"];
 
-/// Programs that run the command in their arguments, and words of the shell before one.
+/// Programs and shell keywords that are followed by another command.
 const PREFIXES: [&str; 26] = [
     "exec",
     "env",
@@ -43,7 +43,7 @@ const PREFIXES: [&str; 26] = [
     ".",
 ];
 
-/// Returns the interpreter of a script that begins with `#!`, and what that is given.
+/// Returns the interpreter of a `#!` script and its first argument.
 pub(super) fn interpreter(text: &[u8]) -> Vec<Reference> {
     let line = text.split(|byte| *byte == b'\n').next().and_then(|line| line.strip_prefix(b"#!"));
     let line = String::from_utf8_lossy(line.unwrap_or_default()).into_owned();
@@ -51,8 +51,7 @@ pub(super) fn interpreter(text: &[u8]) -> Vec<Reference> {
     words.take(2).map(|word| Reference::Program(word.into())).collect()
 }
 
-/// Returns what a script runs, line by line. Variables with constant values and changes of directory are followed. `container`: it is the command of a
-/// container.
+/// Returns the references of a script, tracking constant variables and `cd`. `container` is set for the container's own command.
 pub(super) fn commands(text: &[u8], directory: &Path, container: bool) -> Vec<Reference> {
     let text = String::from_utf8_lossy(text);
     let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
@@ -88,7 +87,7 @@ fn is_variable(name: &str) -> bool {
     !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
 }
 
-/// Puts known values in the place of variables; a text that becomes too long is left as it is.
+/// Expands known variables. Returns the text unchanged if the result would be too long.
 fn expand(text: &str, variables: &HashMap<String, String>) -> String {
     let mut expanded = String::new();
     let mut parts = text.split('$');
@@ -108,7 +107,7 @@ fn expand(text: &str, variables: &HashMap<String, String>) -> String {
     expanded
 }
 
-/// Returns what one command runs and reads. The arguments of a container's command may be one themselves, as those of an entry point.
+/// Returns the references of one command. The arguments of a container's command may be another command, as with an entry point.
 pub(super) fn simple_command(words: &[String], directory: &Path, container: bool) -> Vec<Reference> {
     let mut references = Vec::new();
     let mut expects_program = true;

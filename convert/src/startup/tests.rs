@@ -70,7 +70,7 @@ impl Image {
     }
 }
 
-/// An executable that needs nothing.
+/// A static executable.
 const STATIC: &[u8] = b"\x7fELF\x02\x01\x01\0\0\0\0\0\0\0\0\0\x02\0\x3e\0\x01\0\0\0\0\0\0\0\0\0\0\0\x40\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x40\0\x38\0\0\0\0\0\0\0\0\0";
 
 #[test]

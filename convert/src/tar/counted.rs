@@ -1,10 +1,9 @@
-//! Reading blocks, and knowing at which byte.
+//! A reader that tracks its offset, for error messages.
 
 use std::io::{self, Read};
 
 use super::TarError;
 
-/// A reader that knows where it is.
 #[derive(Debug)]
 pub(super) struct Counted<R> {
     pub(super) inner: R,
@@ -29,7 +28,7 @@ impl<R: Read> Counted<R> {
         }
     }
 
-    /// Fills `into`; `false` if there was nothing at all.
+    /// Fills `into`. Returns false if the input was already at its end.
     pub(super) fn read_block(&mut self, into: &mut [u8], what: &'static str) -> Result<bool, TarError> {
         let mut filled = 0;
         while filled < into.len() {

@@ -1,14 +1,13 @@
-//! Tars for tests, block by block.
+//! Builds tars for tests, block by block.
 
 use super::BLOCK;
 
-/// A tar in the making.
 #[derive(Debug, Default)]
 pub(crate) struct Made {
     pub(crate) bytes: Vec<u8>,
 }
 
-/// A header and what follows it.
+/// A header and its data.
 #[derive(Debug, Clone)]
 pub(crate) struct Item {
     pub(crate) name: Vec<u8>,
@@ -64,7 +63,7 @@ impl Item {
         self
     }
 
-    /// Returns the header block, its checksum right.
+    /// Returns the header block with a valid checksum.
     pub(crate) fn header(&self) -> [u8; BLOCK] {
         let mut block = [0; BLOCK];
         block[..self.name.len()].copy_from_slice(&self.name);

@@ -1,4 +1,4 @@
-//! The records of a pax extension header: `LENGTH KEY=VALUE\n`, where the length counts the whole record.
+//! The records of a pax extension header: `LENGTH KEY=VALUE`, then a newline. The length counts the whole record.
 //!
 //! A record ends where its length says, never at a newline: values may hold any byte.
 
@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use super::sparse;
 
-/// What the records of one extension header say about the entry that follows.
+/// The overrides of one extension header for the next entry.
 #[derive(Debug, Default)]
 pub(super) struct Records {
     pub(super) path: Option<Vec<u8>>,
@@ -29,7 +29,7 @@ impl Records {
     pub(super) fn parse(mut body: &[u8]) -> Result<Self, String> {
         let mut records = Self::default();
         while !body.is_empty() {
-            // Some writers fill the rest of the block inside the header's size.
+            // Some writers include zero padding in the header's size.
             if body.iter().all(|&byte| byte == 0) {
                 break;
             }
@@ -61,7 +61,7 @@ impl Records {
         match key {
             b"GNU.sparse.offset" => self.push_sparse(whole(value)?, 0)?,
             b"GNU.sparse.numbytes" => self.push_sparse(whole(value)?, 1)?,
-            // An empty value means that the header's own field counts.
+            // An empty value leaves the header's field in effect.
             _ if value.is_empty() => {}
             b"path" => self.path = Some(name(value)?),
             b"linkpath" => self.link = Some(name(value)?),
@@ -91,7 +91,7 @@ impl Records {
         Ok(())
     }
 
-    /// Returns whether the sparse map lies before the data.
+    /// Returns whether the sparse map precedes the data.
     pub(super) fn is_sparse_1_0(&self) -> bool {
         self.sparse_version.0.as_deref() == Some(b"1") && self.sparse_version.1.as_deref() == Some(b"0")
     }
@@ -111,7 +111,7 @@ impl Records {
     }
 }
 
-/// Parses a whole number as Go does, which lets a plus sign pass.
+/// Parses an unsigned integer. Like Go, accepts a plus sign.
 pub(super) fn decimal(text: &[u8]) -> Option<u64> {
     let text = text.strip_prefix(b"+").unwrap_or(text);
     if text.is_empty() || !text.iter().all(u8::is_ascii_digit) {
@@ -128,7 +128,7 @@ fn signed(text: &[u8]) -> Option<i64> {
     }
 }
 
-/// Parses seconds with a fraction; the fraction of a negative time counts downwards in the text and upwards in the result.
+/// Parses fractional seconds. The nanoseconds of the result are non-negative, also for negative times.
 fn time(text: &[u8]) -> Option<(i64, u32)> {
     let (whole, fraction) = match text.iter().position(|&byte| byte == b'.') {
         Some(dot) => (&text[..dot], &text[dot + 1..]),

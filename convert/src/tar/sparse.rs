@@ -1,15 +1,15 @@
-//! Files with holes: which bytes of the file the archive holds, and the zeros between.
+//! Expands sparse files: the stored segments and the holes between them.
 
 use super::header::number;
 
-/// Pieces of data in a file of a known size, in order and apart.
+/// The data segments of a file, sorted and not overlapping.
 #[derive(Debug)]
 pub(super) struct Map {
     size: u64,
     pieces: Vec<(u64, u64)>,
 }
 
-/// The most pieces that are believed: at 16 bytes each this bounds memory, and no file needs more.
+/// Bounds memory, at 16 bytes per segment. No real file needs more.
 const PIECES: usize = 1 << 20;
 
 impl Map {
@@ -27,7 +27,7 @@ impl Map {
         Ok(())
     }
 
-    /// Takes pieces of 24 bytes in the old GNU form; `false` once a blank one was met.
+    /// Adds 24-byte entries in the old GNU format. Returns false at the first blank one.
     pub(super) fn extend_old(&mut self, pieces: &[u8]) -> Result<bool, String> {
         for piece in pieces.chunks_exact(24) {
             if piece[0] == 0 {
@@ -43,12 +43,12 @@ impl Map {
     }
 }
 
-/// What to do for the next bytes of a file.
+/// The source of a file's next bytes.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// So many zeros.
+    /// This many zeros.
     Hole(usize),
-    /// Up to so many bytes of the archive.
+    /// Up to this many bytes of the archive.
     Data(usize),
 }
 
@@ -67,7 +67,7 @@ impl Expander {
         Self { size, at: 0, pieces: Vec::new().into_iter(), piece: Some((0, size)) }
     }
 
-    /// A file with holes, of whose data the archive has `stored` bytes.
+    /// A sparse file with `stored` bytes in the archive.
     pub(super) fn sparse(map: Map, stored: u64) -> Result<Self, String> {
         let held: u64 = map.pieces.iter().map(|&(_, len)| len).sum();
         if held != stored {
@@ -87,7 +87,7 @@ impl Expander {
         self.size
     }
 
-    /// Returns what the next bytes are, at most `limit` of them; `None` at the end. A hole is passed at once.
+    /// Returns the next step of at most `limit` bytes, or `None` at the end. A hole is consumed immediately.
     pub(super) fn step(&mut self, limit: usize) -> Option<Step> {
         while let Some((offset, len)) = self.piece
             && self.at == offset + len
@@ -108,7 +108,7 @@ impl Expander {
         }
     }
 
-    /// Notes that `len` bytes of data were read.
+    /// Advances over `len` bytes of data.
     pub(super) fn took(&mut self, len: usize) {
         self.at += len as u64;
     }

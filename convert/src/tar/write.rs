@@ -1,10 +1,9 @@
-//! Writing tars, in the pax format: what a header block has no room for goes into records before it.
+//! Writes pax tars. Values that do not fit in a header block go into pax records.
 
 use std::io::{self, Write};
 
 use super::BLOCK;
 
-/// What a header tells.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Header<'h> {
     /// The name, from the root and without a slash in front.
@@ -15,7 +14,7 @@ pub(crate) struct Header<'h> {
     pub(crate) mode: u32,
     pub(crate) uid: u32,
     pub(crate) gid: u32,
-    /// Bytes that follow.
+    /// The size of the data.
     pub(crate) size: u64,
     /// Seconds and nanoseconds.
     pub(crate) mtime: (i64, u32),
@@ -100,7 +99,7 @@ fn record(key: &[u8], value: &[u8]) -> Vec<u8> {
     [len.to_string().as_bytes(), b" ", key, b"=", value, b"\n"].concat()
 }
 
-/// Returns a time as a decimal number; nanoseconds count upwards, also before 1970.
+/// Formats a time as a decimal number. The nanoseconds are non-negative, also before 1970.
 fn time((seconds, nanoseconds): (i64, u32)) -> String {
     if nanoseconds == 0 {
         return seconds.to_string();
@@ -110,7 +109,7 @@ fn time((seconds, nanoseconds): (i64, u32)) -> String {
     format!("{sign}{}.{:09}", total / 1_000_000_000, total % 1_000_000_000)
 }
 
-/// Fills the last block of `len` bytes.
+/// Pads `len` bytes of data to a block boundary.
 pub(crate) fn pad(out: &mut impl Write, len: u64) -> io::Result<()> {
     let missing = usize::try_from(len.wrapping_neg() % BLOCK as u64).expect("less than a block");
     out.write_all(&[0; BLOCK][..missing])

@@ -1,10 +1,10 @@
-//! What an image's source holds, written down entry by entry in the order in which a comparison meets them.
+//! The file list of an image's source, serialized in comparison order.
 //!
-//! A tree and the bootstrap that is compared with it are the two largest things of a conversion. So they are not in memory at
-//! the same time: the tree is written into a file and forgotten, and the comparison reads the file from its beginning to its end.
+//! The tree and the bootstrap are the two largest structures of a conversion. To keep only one in memory, the tree is written to a file and
+//! dropped, and the comparison reads that file sequentially.
 //!
-//! Each entry follows its directory, those of a directory by their names, and each directory is followed by all below it. A
-//! record is its length (four bytes, little-endian) and that many bytes of [`postcard`]; nobody reads it but the run that wrote it.
+//! Entries are in depth-first order, sorted by name. A record is a 4-byte little-endian length and that many bytes of [`postcard`]. Only
+//! the process that wrote the file reads it.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufReader, BufWriter, Read as _, Seek as _, Write};
@@ -20,21 +20,20 @@ use crate::pack::BodyDigest;
 /// Up to this many bytes are kept in memory.
 const IN_MEMORY: usize = 1 << 20;
 
-/// What regular files hold, by the number of their node: the folded digest of the pieces.
+/// The content digest of each regular file, indexed by node.
 pub type Contents<'b> = Vec<Option<&'b [u8; 16]>>;
 
 /// The entries of a source.
 #[derive(Debug)]
 pub struct Inventory(SpooledTempFile);
 
-/// An entry.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Entry<'e> {
     /// Its name; that of the root is empty.
     pub(super) name: &'e [u8],
-    /// What tells a file of several names from another.
+    /// Identifies hard links to the same file.
     pub(super) node: usize,
-    /// How many of them the tree has.
+    /// The number of its names in the tree.
     pub(super) names: u32,
     /// The link count of a file.
     pub(super) links: u32,
@@ -48,7 +47,6 @@ pub(super) struct Entry<'e> {
     pub(super) what: What<'e>,
 }
 
-/// What an entry is.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum What<'e> {
     /// A directory with this many entries, which follow.
@@ -65,11 +63,7 @@ pub(super) enum What<'e> {
 }
 
 impl Inventory {
-    /// Writes down a tree; if it is large, into `dir`.
-    ///
-    /// # Errors
-    ///
-    /// From the system.
+    /// Serializes a tree. A large one is spooled in `dir`.
     pub fn write(dir: &Path, tree: &Tree, contents: &Contents<'_>) -> io::Result<Self> {
         let mut writing = Writing {
             tree,
@@ -82,27 +76,20 @@ impl Inventory {
         Ok(Self(writing.out.into_inner().map_err(io::IntoInnerError::into_error)?))
     }
 
-    /// Begins to read.
-    ///
-    /// # Errors
-    ///
-    /// From the system.
     pub(super) fn read(&mut self) -> io::Result<Records<'_>> {
         self.0.rewind()?;
         Ok(Records(BufReader::with_capacity(64 << 10, &mut self.0)))
     }
 }
 
-/// The entries as they are read.
+/// A reader of the entries.
 #[derive(Debug)]
 pub(super) struct Records<'i>(BufReader<&'i mut SpooledTempFile>);
 
-/// An entry as it is read.
 #[derive(Debug)]
 pub(super) struct Record(Vec<u8>);
 
 impl Records<'_> {
-    /// Reads the next entry.
     pub(super) fn next(&mut self) -> io::Result<Record> {
         let mut len = [0; 4];
         self.0.read_exact(&mut len)?;
@@ -113,7 +100,6 @@ impl Records<'_> {
 }
 
 impl Record {
-    /// Returns the entry.
     pub(super) fn entry(&self) -> io::Result<Entry<'_>> {
         postcard::from_bytes(&self.0).map_err(io::Error::other)
     }

@@ -306,7 +306,7 @@ proptest! {
         lz4 in any::<bool>(),
         sha256 in any::<bool>(),
     ) {
-        // Items that this layer cannot take are left out, one by one.
+        // Drops the items that make the layer invalid.
         let usable: Vec<Vec<Item>> = layers.iter().enumerate().map(|(index, items)| {
             let rules = if index == 0 { Rules::Lowest } else { Rules::Upper };
             let mut kept: Vec<Item> = Vec::new();

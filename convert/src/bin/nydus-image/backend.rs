@@ -1,4 +1,4 @@
-//! Where a command finds the blobs of an image.
+//! The flags that locate the blobs of an image.
 
 use std::path::{Path, PathBuf};
 
@@ -23,7 +23,7 @@ pub(crate) struct Named {
 }
 
 impl Named {
-    /// Returns the backend, if there is one.
+    /// Returns the backend, if the flags name one.
     pub(crate) fn config(&self) -> anyhow::Result<Option<Config>> {
         let Some(kind) = &self.backend_type else { return Ok(None) };
         if kind == "localfs" {
@@ -58,7 +58,7 @@ pub(crate) struct Backend {
 }
 
 impl Backend {
-    /// Returns the backend that the flags name; without any the directory of the bootstrap.
+    /// Returns the backend that the flags name, by default the bootstrap's directory.
     pub(crate) fn config(&self, bootstrap: &Path) -> anyhow::Result<Config> {
         if let Some(config) = self.named.config()? {
             return Ok(config);
@@ -79,7 +79,7 @@ impl Backend {
     }
 }
 
-/// Returns type and table of the backend in a daemon's configuration, old form or new.
+/// Returns the backend's type and settings from a nydusd configuration in the old or new format.
 pub(crate) fn backend_of(document: &Value) -> Option<(String, Value)> {
     if let Some(backend) = document.pointer("/device/backend") {
         return Some((backend.get("type")?.as_str()?.to_owned(), backend.get("config")?.clone()));

@@ -49,7 +49,7 @@ struct Generate {
     verbose: bool,
 }
 
-/// Refuses what never named a database, for who gives it means something else.
+/// Rejects URLs that upstream does not accept either.
 fn database(url: &str) -> Result<String, String> {
     match url.split_once("://") {
         Some(("sqlite", path)) if path.starts_with(['/', ':']) => Ok(url.to_owned()),
@@ -57,7 +57,6 @@ fn database(url: &str) -> Result<String, String> {
     }
 }
 
-/// Runs the command.
 pub(crate) fn run(flags: Chunkdict, out: &mut impl Write) -> anyhow::Result<()> {
     let Some(Command::Generate(flags)) = flags.command else {
         let mut cli = command();

@@ -44,7 +44,6 @@ pub(crate) struct Compact {
     output_json: Option<PathBuf>,
 }
 
-/// Runs the command.
 pub(crate) fn run(flags: Compact) -> anyhow::Result<()> {
     let backend = match flags.backend.config()? {
         Some(backend) => backend,

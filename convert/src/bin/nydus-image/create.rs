@@ -12,7 +12,7 @@ use nydus_rafs::{Algorithm, BlobId, Compressor, Version};
 
 use crate::{PrefetchPolicy, dictionary, patterns, say};
 
-/// Where the data of a layer may end at most: positions of stored chunks have 40 bits.
+/// Stored chunk offsets have 40 bits.
 const LARGEST: u64 = 1 << 40;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -31,7 +31,7 @@ enum Kind {
 }
 
 impl Kind {
-    /// Its name, the usual one of those that it has.
+    /// Returns the canonical name of the type.
     fn name(self) -> String {
         let kind = if self == Self::StargzIndex { Self::EstargztocRef } else { self };
         kind.to_possible_value().map_or_else(String::new, |value| value.get_name().to_owned())
@@ -145,7 +145,7 @@ pub(crate) struct Create {
     attributes: Option<PathBuf>,
 }
 
-/// Returns the first flag that asks for what cannot be done yet.
+/// Fails for the first of these unsupported flags that is set.
 fn first<'f>(flags: impl IntoIterator<Item = (&'f str, bool)>) -> anyhow::Result<()> {
     match flags.into_iter().find(|&(_, asked)| asked) {
         Some((flag, _)) => bail!("{flag} is not supported yet"),
@@ -179,7 +179,7 @@ fn recipe(flags: &Create, source: Source) -> anyhow::Result<Recipe> {
     let packed = matches!(source, Source::Directory(_) | Source::Tar);
     let toc = matches!(source, Source::Toc { .. });
     if !packed {
-        // The layer is what it is; the flags that say so otherwise are taken and change nothing, as always.
+        // The original layer determines these. As in upstream, `--compressor` and `--digester` are accepted and ignored.
         recipe.compressor = if source == Source::RawTar { Compressor::None } else { Compressor::Gzip };
         recipe.algorithm = Algorithm::Sha256;
     }
@@ -232,7 +232,7 @@ fn recipe(flags: &Create, source: Source) -> anyhow::Result<Recipe> {
     }
 }
 
-/// What the flags say of a table of contents.
+/// Parses the flags for an eStargz table of contents.
 fn toc(flags: &Create) -> anyhow::Result<Source> {
     let data_size = match flags.blob_data_size.as_deref() {
         None => LARGEST,
@@ -253,7 +253,6 @@ fn toc(flags: &Create) -> anyhow::Result<Source> {
     Ok(Source::Toc { data_size, chunk_size, image: flags.whiteout_spec != WhiteoutSpec::None })
 }
 
-/// Runs the command.
 pub(crate) fn run(flags: Create) -> anyhow::Result<()> {
     first([
         ("--external-blob", flags.external_blob.is_some()),
@@ -266,7 +265,7 @@ pub(crate) fn run(flags: Create) -> anyhow::Result<()> {
             Kind::TarTarfs | Kind::EstargztocRef | Kind::StargzIndex | Kind::EstargzRafs | Kind::EstargzRef
         )
     {
-        // In the words that callers of the established builder look for.
+        // Callers match upstream's wording of this error.
         bail!("conversion type `{}` conflicts with `--blob-cache-dir`", flags.kind.name());
     }
     let source = match flags.kind {

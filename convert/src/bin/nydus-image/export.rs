@@ -37,7 +37,7 @@ pub(crate) struct Export {
     verity: bool,
 }
 
-/// Returns bootstrap and backend of a blob cache's entry, old form or new.
+/// Returns the bootstrap and backend of a blob cache entry in the old or new format.
 fn entry(path: &Path) -> anyhow::Result<(PathBuf, Config)> {
     let context = || format!("reading {}", path.display());
     let text = input::read_text(path, input::MAX_CONFIG).with_context(context)?;
@@ -51,7 +51,6 @@ fn entry(path: &Path) -> anyhow::Result<(PathBuf, Config)> {
     Ok((bootstrap.into(), Config::from_parts(&kind, table)?))
 }
 
-/// Runs the command.
 pub(crate) fn run(flags: Export, out: &mut impl Write) -> anyhow::Result<()> {
     let (bootstrap, backend, default) = match (&flags.config, flags.bootstrap, flags.localfs_dir) {
         (Some(path), _, _) => {
@@ -69,6 +68,6 @@ pub(crate) fn run(flags: Export, out: &mut impl Write) -> anyhow::Result<()> {
     let output = flags.output.or(default).context("--output is needed")?;
     let verity = export::export(image::open(&bootstrap)?, &backend, &output, flags.verity)?;
     tracing::info!(device = %output.display(), "exported {}", bootstrap.display());
-    // Callers read the options from the first byte of standard output on.
+    // Callers expect the options at the very start of standard output.
     verity.map_or(Ok(()), |verity| Ok(writeln!(out, "{verity}")?))
 }

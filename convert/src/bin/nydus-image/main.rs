@@ -1,4 +1,4 @@
-//! `nydus-image`: makes, merges, checks and unpacks RAFS images in files.
+//! `nydus-image`: builds, merges, checks and unpacks RAFS images in local files.
 
 mod backend;
 mod chunkdict;
@@ -153,11 +153,11 @@ struct Unpack {
     backend: Backend,
 }
 
-/// The command line. Values are named like their flags, for callers read complaints about them.
+/// Builds the command line. Values are named after their flags, because callers match the usage errors.
 fn command() -> clap::Command {
     fn named(command: clap::Command) -> clap::Command {
         let command = command.mut_args(|arg| match arg.get_long().map(str::to_owned) {
-            // As many bytes as there are names of flags, once.
+            // Leaks each flag name once.
             Some(long) if arg.get_action().takes_values() => arg.value_name(&*long.leak()),
             _ => arg,
         });
@@ -283,7 +283,7 @@ fn patterns(policy: PrefetchPolicy) -> anyhow::Result<Vec<PathBuf>> {
         PrefetchPolicy::Fs | PrefetchPolicy::Blob => {
             let patterns =
                 prefetch::read(io::stdin().lock()).context("reading prefetch patterns from standard input")?;
-            // Nothing on standard input means everything.
+            // Empty input prefetches everything.
             Ok(if patterns.is_empty() { vec![PathBuf::from("/")] } else { patterns })
         }
     }

@@ -50,7 +50,6 @@ pub(crate) struct Merge {
     config: Option<PathBuf>,
 }
 
-/// Runs the command.
 pub(crate) fn run(flags: Merge) -> anyhow::Result<()> {
     let prefetch = patterns(flags.prefetch_policy)?;
     let report = merge::merge(&merge::Request {

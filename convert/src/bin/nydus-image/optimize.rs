@@ -32,7 +32,6 @@ pub(crate) struct Optimize {
     output_json: Option<PathBuf>,
 }
 
-/// Runs the command.
 pub(crate) fn run(flags: Optimize) -> anyhow::Result<()> {
     let context = || format!("reading the prefetch files {}", flags.prefetch_files.display());
     let hot = Hot::list(&input::read_named(&flags.prefetch_files, input::MAX_LIST).with_context(context)?)

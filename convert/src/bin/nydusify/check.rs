@@ -1,4 +1,4 @@
-//! `nydusify check`: its flags, and the request that they make.
+//! The flags of `nydusify check`.
 
 use std::path::PathBuf;
 

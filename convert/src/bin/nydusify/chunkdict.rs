@@ -1,4 +1,4 @@
-//! `nydusify chunkdict`: its flags, and the request that they make.
+//! The flags of `nydusify chunkdict`.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,4 @@
-//! `nydusify convert`: its flags, and the request that they make.
+//! The flags of `nydusify convert`.
 
 use std::fs::Permissions;
 use std::io::{self, Write as _};
@@ -108,7 +108,7 @@ pub(crate) struct Convert {
     later: Later,
 }
 
-/// What scripts of the replaced program give and what means nothing here: taken, and named in a warning.
+/// Upstream flags that have no effect here. They are accepted with a warning.
 #[derive(Debug, Args)]
 struct Retired {
     #[arg(long, env = "DOCKER_V2_FORMAT", hide = true)]
@@ -139,7 +139,7 @@ impl Retired {
     }
 }
 
-/// What the replaced program can do and this one cannot yet: taken, and refused by name.
+/// Upstream flags that are not supported yet. They are parsed, so that the error can name them.
 #[derive(Debug, Args)]
 struct Later {
     #[arg(long, hide = true)]
@@ -169,7 +169,7 @@ struct Later {
 }
 
 impl Later {
-    /// Returns the first flag that asks for what cannot be done yet.
+    /// Returns the first unsupported flag that is set.
     fn first(&self) -> Option<&'static str> {
         let asked = [
             ("--source-backend-type", self.source_backend_type.is_some()),
@@ -256,7 +256,7 @@ pub(crate) async fn run(flags: &Convert, progress: &Progress) -> anyhow::Result<
 }
 
 impl Convert {
-    /// Checks the flags that go together, and returns how chunks are made.
+    /// Validates the combination of flags and returns the chunk settings.
     fn recipe(&self) -> anyhow::Result<Recipe> {
         let version = if self.fs_version == "5" { Version::V5 } else { Version::V6 };
         let chunk_size = self.fs_chunk_size.bytes();
@@ -275,7 +275,7 @@ impl Convert {
             bail!("{why}");
         }
         let (compressor, algorithm) = match self.compressor {
-            // The layers are what they are.
+            // The original layers determine these.
             _ if self.oci_ref => (Compressor::Gzip, Algorithm::Sha256),
             Compression::None => (Compressor::None, Algorithm::Blake3),
             Compression::Lz4Block => (Compressor::Lz4Block, Algorithm::Blake3),
@@ -301,21 +301,21 @@ fn target(flags: &Convert, source: &Reference) -> anyhow::Result<Reference> {
     }
 }
 
-/// The file for what a conversion cost; it gets its name when it is whole.
+/// The `--output-json` file, which is renamed into place when complete.
 struct Report {
     file: NamedTempFile,
     path: PathBuf,
 }
 
 impl Report {
-    /// Finds out now, not after the conversion, whether it can be written.
+    /// Creates the temporary file, so that an unwritable path fails before the conversion.
     fn begin(path: &Path) -> anyhow::Result<Self> {
         let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let file = NamedTempFile::new_in(dir).with_context(|| format!("creating a file in {}", dir.display()))?;
         Ok(Self { file, path: path.to_owned() })
     }
 
-    /// Writes the costs; `null` if there was no conversion.
+    /// Writes the metrics, or `null` if the conversion failed.
     fn save(mut self, metrics: Option<&Metrics>) -> anyhow::Result<()> {
         let json = serde_json::to_vec(&metrics).context("writing the statistics")?;
         self.file.write_all(&json).with_context(|| format!("writing {}", self.path.display()))?;

@@ -1,4 +1,4 @@
-//! `nydusify copy`: its flags, and the request that they make.
+//! The flags of `nydusify copy`.
 
 use std::path::PathBuf;
 
@@ -32,7 +32,7 @@ pub(crate) struct Copy {
     push_chunk_size: Option<String>,
 }
 
-/// Reads `file:///PATH` or an image's name; a file's image is called as the other side's.
+/// Parses `file:///PATH` or an image reference. An image in a file takes its name from the `other` endpoint.
 fn side(text: &str, other: &str, insecure: bool) -> anyhow::Result<Side> {
     let (name, archive) = match text.strip_prefix("file://") {
         Some(path) => (other.strip_prefix("file://").map_or(other, |_| "image"), Some(PathBuf::from(path))),

@@ -1,10 +1,10 @@
-//! Flags that several commands have.
+//! Flags that several commands share.
 
 use clap::Args;
 use nydus_convert::nydusify::fetch::Wanted;
 use nydus_convert::oci::Platform;
 
-/// How far the registries of the two sides are trusted.
+/// TLS verification of the source and target registries.
 #[derive(Debug, Args)]
 pub(crate) struct Insecure {
     /// Do not check the certificate of the source's registry; plain HTTP is tried as well
@@ -15,7 +15,7 @@ pub(crate) struct Insecure {
     pub(crate) target: bool,
 }
 
-/// Which platforms of an index a command works on.
+/// Platform selection for commands that handle several platforms.
 #[derive(Debug, Args)]
 pub(crate) struct Platforms {
     /// Select these platforms of an index, for example linux/amd64,linux/arm64 [default: this machine's]
@@ -32,7 +32,7 @@ impl Platforms {
     }
 }
 
-/// Which platform of an index a command works on, if it works on one.
+/// Platform selection for commands that handle one platform.
 #[derive(Debug, Args)]
 pub(crate) struct OnePlatform {
     /// Select this platform of an index [default: this machine's]

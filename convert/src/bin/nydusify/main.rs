@@ -1,4 +1,4 @@
-//! `nydusify`: makes RAFS images of container images in registries.
+//! `nydusify`: converts container images in registries to RAFS images.
 
 mod check;
 mod chunkdict;
@@ -67,7 +67,7 @@ enum Command {
     Chunkdict(Box<chunkdict::Chunkdict>),
 }
 
-/// Flags of commands that do not exist yet.
+/// Flags of commands that are not implemented yet.
 #[derive(Debug, Args)]
 struct Rest {
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, hide = true)]
@@ -82,7 +82,7 @@ fn main() -> ExitCode {
     let cli = match parse() {
         Ok(cli) => cli,
         Err(error) => {
-            // The replaced program knows two exit codes.
+            // Upstream exits with 0 or 1 only.
             let failed = error.use_stderr();
             drop(error.print());
             return if failed { ExitCode::FAILURE } else { ExitCode::SUCCESS };
@@ -90,7 +90,7 @@ fn main() -> ExitCode {
     };
     let progress = Progress::on_stderr();
     if let Err(error) = log_to(&cli, &progress) {
-        // There is no log to write to.
+        // Logging is not set up.
         drop(writeln!(io::stderr(), "Error: {}", text::report(&*error)));
         return ExitCode::FAILURE;
     }
@@ -103,7 +103,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Reads the command line and the environment as the replaced program does.
+/// Parses the command line and the environment as upstream does.
 fn parse() -> Result<Cli, clap::Error> {
     let mut command = Cli::command();
     let mut at = command.clone();
@@ -127,7 +127,7 @@ fn parse() -> Result<Cli, clap::Error> {
     Cli::from_arg_matches(&from_environment(command).try_get_matches_from(args)?)
 }
 
-/// Has variables mean what they mean there: an empty one is as good as none, and one for a flag that is on or off may hold 1 or 0.
+/// Applies upstream's rules to environment variables: an empty one is unset, and a boolean may be 1 or 0.
 fn from_environment(command: clap::Command) -> clap::Command {
     let command = command.mut_args(|arg| {
         let empty = arg.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());

@@ -1,4 +1,4 @@
-//! `nydusify mount`: its flags, and the request that they make.
+//! The flags of `nydusify mount`.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,4 @@
-//! `nydusify optimize`: its flags, and the request that they make.
+//! The flags of `nydusify optimize`.
 
 use std::path::PathBuf;
 

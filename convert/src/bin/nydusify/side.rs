@@ -1,4 +1,4 @@
-//! One side of a command: an image's name, where it lies, and who we are there.
+//! The source or target of a command: image reference, location and credentials.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -14,21 +14,21 @@ use nydus_registry::http::{Pools, Proxy, Timeouts, Tls};
 use nydus_registry::private;
 use nydus_registry::registry::{Client, ClientOptions, Reference, RegistryError, Scheme};
 
-/// The connections of all sides, and what is needed to make them.
+/// Connection pools shared by all endpoints.
 static POOLS: LazyLock<Pools> = LazyLock::new(Pools::default);
 
-/// How long the first byte of a blob may take.
+/// The timeout for the first byte of a blob.
 static PATIENCE: OnceLock<Duration> = OnceLock::new();
 
-/// Says how long the first byte of a blob may take; once.
+/// Sets [`PATIENCE`]; only the first call has an effect.
 pub(crate) fn wait_for_blobs(limit: Duration) {
     PATIENCE.get_or_init(|| limit);
 }
 
-/// Returns the account that docker's configuration has for a registry. If that is of no use, the registry may still be public.
+/// Returns the registry's credential from Docker's configuration. Falls back to anonymous access, since the registry may be public.
 pub(crate) async fn account(registry: &str) -> anyhow::Result<Credential> {
     let name = registry.to_owned();
-    // Credential helpers are programs that may take their time.
+    // Credential helpers are external programs and may block.
     let found = tokio::task::spawn_blocking(move || Credential::from_docker_config(&name));
     Ok(found.await.context("the task that reads Docker's configuration failed")?.unwrap_or_else(|error| {
         tracing::warn!("{error}; accessing {registry} anonymously");
@@ -39,23 +39,21 @@ pub(crate) async fn account(registry: &str) -> anyhow::Result<Credential> {
 /// The source or the target of a command.
 #[derive(Debug, Clone)]
 pub(crate) struct Side {
-    /// The image.
     pub(crate) name: Reference,
-    /// The archive or directory that holds it, if no registry does.
+    /// The archive or OCI layout directory, if the image is not in a registry.
     pub(crate) archive: Option<PathBuf>,
-    /// Whether certificates are not checked.
+    /// Skips certificate verification.
     pub(crate) insecure: bool,
-    /// Whether the registry speaks plain HTTP.
     pub(crate) plain_http: bool,
 }
 
 impl Side {
-    /// Names an image in a registry whose scheme is found out.
+    /// Returns an endpoint in a registry whose scheme is detected.
     pub(crate) fn registry(name: &Reference, insecure: bool) -> Self {
         Self { name: name.clone(), archive: None, insecure, plain_http: false }
     }
 
-    /// Returns the place to read from.
+    /// Opens the location for reading.
     pub(crate) async fn source(&self, work_dir: &Path) -> anyhow::Result<Place> {
         let Some(path) = self.archive.clone() else { return self.repository().await };
         let (name, work_dir) = (self.name.clone(), work_dir.to_owned());
@@ -63,7 +61,7 @@ impl Side {
         Ok(Place::Layout(Arc::new(opening.await.context("the task that reads the archive failed")??)))
     }
 
-    /// Returns the place to write to.
+    /// Opens the location for writing.
     pub(crate) async fn target(&self) -> anyhow::Result<Place> {
         match &self.archive {
             Some(path) => Ok(Place::Layout(Arc::new(Layout::create(path)?))),
@@ -90,12 +88,12 @@ impl Side {
         Ok(Place::Repository { client, name: self.name.repository().to_owned() })
     }
 
-    /// Returns the flag that names the place: `name` or that for an archive.
+    /// Returns the flag that set the location: `name` or its `-archive` variant.
     pub(crate) fn flag(&self, name: &str) -> String {
         if self.archive.is_some() { format!("{name}-archive") } else { name.to_owned() }
     }
 
-    /// Says who we were to the registry, if that is why something failed.
+    /// Describes the credential that was used, if `error` is a 401 or 403 from this registry.
     pub(crate) fn explain(&self, error: &anyhow::Error) -> Option<String> {
         if self.archive.is_some() {
             return None;
@@ -141,7 +139,7 @@ impl Side {
     }
 }
 
-/// Adds to an error who we were to the registries.
+/// Adds the credentials that were used to an authorization error.
 pub(crate) fn explained(error: anyhow::Error, sides: &[&Side]) -> anyhow::Error {
     let mut lines: Vec<String> = sides.iter().filter_map(|side| side.explain(&error)).collect();
     lines.dedup();
@@ -151,7 +149,7 @@ pub(crate) fn explained(error: anyhow::Error, sides: &[&Side]) -> anyhow::Error 
     }
 }
 
-/// The work directory; removed at the end if it was not there before.
+/// The work directory. Dropping it removes the directory if this run created it.
 pub(crate) struct WorkDir {
     pub(crate) path: PathBuf,
     made: bool,
@@ -169,7 +167,7 @@ impl Drop for WorkDir {
     fn drop(&mut self) {
         if self.made
             && let Err(error) = std::fs::remove_dir(&self.path)
-            // A conversion that did not end leaves a note for the next one.
+            // An unfinished conversion leaves a marker file for the next one.
             && error.kind() != ErrorKind::DirectoryNotEmpty
         {
             tracing::warn!(dir = %self.path.display(), %error, "cannot delete the work directory");

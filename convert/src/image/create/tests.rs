@@ -123,7 +123,7 @@ fn contents(bootstrap: &Path, blobs: &Path) -> Vec<(String, String)> {
     found
 }
 
-/// Text that makes a chunk of its own.
+/// Pads text so that it fills a chunk.
 fn long(text: &str) -> String {
     format!("{text}{}", "-".repeat(3000))
 }
@@ -143,7 +143,7 @@ fn chunks_of_a_dictionary_are_not_stored_again_in_either_version() {
         let base = create(&of("base")).unwrap();
         tar(&archive, &[("d/c", long("two").as_bytes()), ("e", long("three").as_bytes())]);
         let more = create(&Request { dictionary: Some(dir.path().join("base")), ..of("more") }).unwrap();
-        // Files of a directory come before those of its directories, so that the own blob is used first.
+        // Files are visited before subdirectories, so the new blob is used first.
         assert_eq!((more.blobs.len(), &more.blobs[1]), (2, &base.blobs[0]));
         let stored = fs::read(dir.path().join(&more.blobs[0])).unwrap();
         assert!(!stored.windows(3).any(|bytes| bytes == b"two"), "the dictionary has it");
@@ -154,7 +154,7 @@ fn chunks_of_a_dictionary_are_not_stored_again_in_either_version() {
         let unlike = Request { recipe: Recipe { chunk_size: 8192, ..recipe }, ..unlike };
         assert!(format!("{:#}", create(&unlike).unwrap_err()).contains("its chunk size is 4096"));
     }
-    // Version 5 names one compressor for all blobs.
+    // RAFS v5 has one compressor for all blobs.
     let dir = tempfile::tempdir().unwrap();
     let archive = dir.path().join("tar");
     tar(&archive, &[("a", long("one").as_bytes())]);

@@ -10,7 +10,7 @@ fn id() -> BlobId {
     "a".repeat(64).parse().expect("a name")
 }
 
-/// A layer in the making: its members, and what its table says.
+/// Builds the members and the table of a layer.
 #[derive(Default)]
 struct Made {
     blob: Vec<u8>,
@@ -37,7 +37,7 @@ impl Made {
             self.entries.push(entry);
             let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
             gzip.write_all(plain).expect("memory");
-            // What follows in the tar is in the same member.
+            // The member also holds the tar's padding and next header.
             gzip.write_all(&[0; 700]).expect("memory");
             self.blob.extend(gzip.finish().expect("memory"));
         }
@@ -55,7 +55,7 @@ impl Made {
     }
 }
 
-/// What is done to the entries of a table.
+/// A mutation of the table's entries.
 type Damage = fn(&mut Vec<Value>);
 
 fn noise(len: u32) -> Vec<u8> {
@@ -98,7 +98,7 @@ fn every_file_is_read_from_the_members_that_the_table_names() {
     {
         assert_eq!(read(&made, &raw, name), want, "{name}");
     }
-    // Equal chunks are one.
+    // Equal chunks are deduplicated.
     assert_eq!(raw.chunks.len(), 4);
     let find = |name: &str| match path::find(&raw.layer.tree, &path::clean(name.as_bytes())) {
         Found::Node(node) => raw.layer.tree.node(node).clone(),

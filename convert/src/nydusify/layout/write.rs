@@ -1,7 +1,6 @@
-//! Writing an OCI layout: blobs as they come, `index.json` last.
+//! Writes an OCI layout: blobs as they arrive, `index.json` last.
 //!
-//! A blob of a directory is written under another name first; an archive gets its name when it is whole. So nothing
-//! half-written is ever found under a name that somebody would look for.
+//! Blobs of a directory, and archives as a whole, are written to temporary files and renamed, so no partial file is visible.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -19,17 +18,15 @@ use super::{IMAGE_NAME, Layout, LayoutError, REF_NAME, Span, State, blob_name};
 use crate::nydusify::bundle;
 use crate::oci::{Descriptor, Index, names};
 
-/// What `oci-layout` holds.
+/// The contents of `oci-layout`.
 const VERSION: &[u8] = br#"{"imageLayoutVersion":"1.0.0"}"#;
 
-/// A layout in the making.
 #[derive(Debug)]
 pub(super) enum Writing {
     Directory(PathBuf),
     Archive(Tar),
 }
 
-/// An archive in the making.
 #[derive(Debug)]
 pub(super) struct Tar {
     temporary: Option<NamedTempFile>,
@@ -96,11 +93,7 @@ impl Tar {
 }
 
 impl Layout {
-    /// Begins to write a layout: into `path` if that is a directory or ends in `/`, else an archive of that name.
-    ///
-    /// # Errors
-    ///
-    /// [`LayoutError`], where nothing can be written there.
+    /// Creates a layout: a directory if `path` is one or ends in `/`, otherwise an archive.
     pub fn create(path: &Path) -> Result<Self, LayoutError> {
         let failed = |source| LayoutError::File { what: "writing", path: path.to_owned(), source };
         let writing = if path.is_dir() || path.as_os_str().as_encoded_bytes().ends_with(b"/") {
@@ -128,7 +121,7 @@ impl Layout {
         result.map_err(|source| LayoutError::File { what: "writing", path: self.path.clone(), source })
     }
 
-    /// Adds a blob whose bytes are the first `size` of `file`; returns whether it was not there yet.
+    /// Adds the first `size` bytes of `file` as a blob. Returns false if it already exists.
     pub(in crate::nydusify) fn add(&self, digest: &str, size: u64, file: &File) -> Result<bool, LayoutError> {
         let name = blob_name(digest);
         self.write(|writing| {
@@ -150,7 +143,7 @@ impl Layout {
         })
     }
 
-    /// Adds a blob or document that is in memory; returns whether it was not there yet.
+    /// Adds a blob from memory. Returns false if it already exists.
     pub(in crate::nydusify) fn add_bytes(&self, digest: &str, bytes: &Bytes) -> Result<bool, LayoutError> {
         let name = blob_name(digest);
         self.write(|writing| {
@@ -162,7 +155,7 @@ impl Layout {
         })
     }
 
-    /// Names the document `bytes` as the image `name`: the last step, after which the layout is whole.
+    /// Tags the document `bytes` as `name`, which completes the layout.
     pub(in crate::nydusify) fn name(
         &self,
         name: &Reference,
@@ -173,7 +166,7 @@ impl Layout {
         self.add_bytes(&root.digest, bytes)?;
         root.annotations.insert(IMAGE_NAME.into(), name.to_string());
         root.annotations.insert(REF_NAME.into(), name.tag().unwrap_or("latest").to_owned());
-        // Other images of a directory stay.
+        // Keeps the other images of a directory.
         let mut index = match self.member("index.json") {
             Ok(span) => self.document("index.json", &span)?,
             Err(LayoutError::Missing { .. }) => Index {
