@@ -1,13 +1,13 @@
-//! What lies in a data blob besides the chunks: its chunk table, its digests, its table of contents.
+//! The format of data blobs: chunks, chunk table, digests and table of contents.
 //!
-//! A native blob is a sequence of sections; which of them there are depends on the [`Form`](write::Form):
+//! A native blob is a sequence of sections, selected by its [`Form`](write::Form):
 //!
 //! ```text
 //! | chunks | chunk table + header | chunk digests | bootstrap | table of contents |
 //! ```
 //!
-//! The order lets a builder write strictly forward: each section is known only when those before it are
-//! written, and a tar header *after* each section tells its size. A reader therefore begins at the end.
+//! This order lets a builder write sequentially: each section depends only on earlier ones, and its size is in a tar header *after* it. A
+//! reader therefore starts at the end.
 
 mod batch;
 pub mod format;

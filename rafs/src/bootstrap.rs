@@ -1,4 +1,4 @@
-//! The metadata of an image, read without regard to its RAFS version.
+//! Reads the metadata of an image of either RAFS version.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -17,17 +17,17 @@ mod limits;
 pub use limits::{HEAD_SIZE, MAX_SIZE, read};
 pub(crate) use limits::{check_head, check_size};
 
-/// Why a bootstrap or a blob's own tables cannot be read.
+/// An error in parsing a bootstrap or a blob's tables.
 #[derive(Debug, thiserror::Error)]
 pub enum FormatError {
-    /// A field holds what it must not.
+    /// A field has an invalid value.
     #[error("{what} at byte {at} is invalid: {why}")]
     Invalid {
         /// The structure or field.
         what: &'static str,
-        /// Where it is in the bytes given.
+        /// Its offset.
         at: u64,
-        /// What was found and what was wanted.
+        /// The cause.
         why: String,
     },
     /// A structure reaches beyond the end.
@@ -35,9 +35,9 @@ pub enum FormatError {
     Truncated {
         /// The structure.
         what: &'static str,
-        /// Where it begins.
+        /// Its offset.
         at: u64,
-        /// How many bytes there are.
+        /// The size of the input.
         len: u64,
     },
     /// A valid image that this reader cannot read.
@@ -97,7 +97,7 @@ impl Kind {
     }
 }
 
-/// What `stat(2)` wants to know.
+/// The attributes of an inode, as for `stat(2)`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Attr {
     /// The inode.
@@ -106,9 +106,9 @@ pub struct Attr {
     pub kind: Kind,
     /// Permission bits, with set-uid, set-gid and sticky.
     pub permissions: u16,
-    /// Number of names.
+    /// The link count.
     pub nlink: u32,
-    /// Owner; the reader's own where the image does not carry owners.
+    /// Owner; `None` if the image omits owners, so that readers report their own.
     pub uid: Option<u32>,
     /// Group, likewise.
     pub gid: Option<u32>,
@@ -122,10 +122,10 @@ pub struct Attr {
     pub mtime_nsec: u32,
 }
 
-/// A name in a directory.
+/// A directory entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Entry<'a> {
-    /// The inode named.
+    /// The inode.
     pub ino: Ino,
     /// Its type.
     pub kind: Kind,
@@ -133,7 +133,7 @@ pub struct Entry<'a> {
     pub name: &'a OsStr,
 }
 
-/// A part of a file that lies in one chunk.
+/// A range of a file within one chunk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Extent {
     /// Index of the blob in [`Bootstrap::blobs`].
@@ -146,35 +146,35 @@ pub struct Extent {
     pub plain: Range<u64>,
 }
 
-/// Where a blob keeps its chunk table (the "compression information").
+/// The location of a blob's chunk table (upstream's "compression information").
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TableLocation {
-    /// Bytes in the object that holds it, as stored; the 4,096-byte header follows.
+    /// Its stored range, which the 4,096-byte header follows.
     pub stored: Range<u64>,
     /// Size of the table once decompressed.
     pub plain_size: u64,
-    /// How it is compressed.
+    /// Its compressor.
     pub compressor: Compressor,
 }
 
 /// One blob of an image.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BlobInfo {
-    /// Its name.
+    /// Its ID.
     pub id: BlobId,
-    /// Size as stored, as far as the image says.
+    /// The stored size according to the image.
     pub stored_size: u64,
     /// Size of the plain address space.
     pub plain_size: u64,
     /// Number of chunks in its chunk table, those unused by this image included.
     pub chunk_count: u32,
-    /// How it was compressed.
+    /// Its compressor.
     pub compressor: Compressor,
-    /// How its chunks are named.
+    /// The digest algorithm of its chunks.
     pub algorithm: Algorithm,
     /// Feature bits, see [`features`].
     pub features: u32,
-    /// Where its chunk table is, if it has one.
+    /// The location of its chunk table, if it has one.
     pub table: Option<TableLocation>,
     /// Size of its table of contents with the tar header after it; 0 where it is not known.
     pub toc_size: u32,
@@ -186,15 +186,15 @@ pub struct BlobInfo {
     pub meta_size: u64,
     /// The key, if it is encrypted.
     pub cipher: Option<Cipher>,
-    /// How many stored bytes, from the first on, the builder asked to be read ahead (v5 only; 0 for none).
+    /// The number of stored bytes to read ahead from the start (v5 only; 0 for none).
     pub prefetch_size: u32,
 }
 
 impl BlobInfo {
-    /// The name in bootstraps that lie inside the blob they name and so cannot know its digest.
+    /// The blob ID in an inlined bootstrap, which cannot know the digest of the blob that contains it.
     pub const PLACEHOLDER: &str = "xxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxx";
 
-    /// Makes the description of a blob of which nothing more is known.
+    /// Creates the entry of an empty blob.
     pub fn new(id: BlobId, compressor: Compressor, algorithm: Algorithm) -> Self {
         Self {
             id,
@@ -225,13 +225,12 @@ impl BlobInfo {
     }
 }
 
-/// The one device that an EROFS image makes up with the plain bytes of its blobs: first the bootstrap, then each blob
-/// at its place.
+/// The layout of an EROFS image as one block device: the bootstrap, then the plain bytes of each blob.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Device {
     /// Size of its blocks, in bytes.
     pub block: u64,
-    /// Where each blob lies on it, in their order. What is between them is not used.
+    /// The range of each blob on the device, in blob order. The gaps are unused.
     pub blobs: Vec<Range<u64>>,
 }
 
@@ -267,7 +266,7 @@ pub struct Bootstrap<B> {
 }
 
 impl<B: AsRef<[u8]>> Bootstrap<B> {
-    /// Checks the superblock and the tables and takes the bytes.
+    /// Validates the superblock and tables of a bootstrap.
     pub fn open(bytes: B) -> Result<Self, FormatError> {
         let view = View(bytes.as_ref());
         let (layout, blobs) = match view.bytes("superblock", 0, 4)? {
@@ -287,7 +286,7 @@ impl<B: AsRef<[u8]>> Bootstrap<B> {
         Ok(Self { bytes, layout, blobs })
     }
 
-    /// Names the blob that the bootstrap was found in, for bootstraps that could not know it.
+    /// Replaces the placeholder ID of an inlined bootstrap with that of its blob.
     pub fn name_inlined_blob(&mut self, id: &BlobId) {
         for blob in &mut self.blobs {
             if blob.id.as_str() == BlobInfo::PLACEHOLDER {
@@ -317,7 +316,7 @@ impl<B: AsRef<[u8]>> Bootstrap<B> {
         }
     }
 
-    /// Returns the number of inodes, as the image says; in v6 every name of a hard link counts.
+    /// Returns the superblock's inode count. In v6, every name of a hard link counts.
     pub fn inode_count(&self) -> u64 {
         match &self.layout {
             Layout::V5(layout) => layout.inode_count,
@@ -325,7 +324,7 @@ impl<B: AsRef<[u8]>> Bootstrap<B> {
         }
     }
 
-    /// Returns the size into which files are cut, in bytes: a power of two from 4,096 to 16 MiB.
+    /// Returns the chunk size in bytes: a power of two from 4,096 to 16 MiB.
     pub fn chunk_size(&self) -> u32 {
         match &self.layout {
             Layout::V5(layout) => layout.chunk_size,
@@ -349,7 +348,7 @@ impl<B: AsRef<[u8]>> Bootstrap<B> {
         }
     }
 
-    /// Returns whether any inode has extended attributes; a merged image may say so without need.
+    /// Returns whether any inode has extended attributes. A merged image may set this flag without having any.
     pub fn has_xattrs(&self) -> bool {
         self.flags().has(Flags::HAS_XATTR)
     }
@@ -370,10 +369,9 @@ impl<B: AsRef<[u8]>> Bootstrap<B> {
         }
     }
 
-    /// Returns the entries of a directory from the `from`th on, `.` and `..` among them.
+    /// Returns the entries of a directory from index `from`, including `.` and `..`.
     ///
-    /// They come in the order of their names' bytes; in v6 that holds for `.` too, so that it is not always the
-    /// first. An error ends them.
+    /// They are sorted by the bytes of their names. In v6 this includes `.`, so it is not always first. Iteration ends after an error.
     pub fn entries(
         &self,
         dir: Ino,
@@ -409,7 +407,7 @@ impl<B: AsRef<[u8]>> Bootstrap<B> {
         }
     }
 
-    /// Returns where the bytes `range` of a file lie, clipped to the file's size, in the order of the file.
+    /// Returns the extents of `range` in a file, clipped to its size, in file order.
     pub fn extents(
         &self,
         ino: Ino,
@@ -421,16 +419,16 @@ impl<B: AsRef<[u8]>> Bootstrap<B> {
         }
     }
 
-    /// Returns the blobs that hold the image's data, in the order in which EROFS wants them as devices.
+    /// Returns the blobs of the image, in the order of their EROFS devices.
     pub fn blobs(&self) -> &[BlobInfo] {
         &self.blobs
     }
 
-    /// Returns what the bootstrap itself knows of the chunks of blob `blob`: for native blobs all that this
-    /// image refers to, with the digests that a reader must believe.
+    /// Returns the bootstrap's records for the chunks of `blob`. For a native blob these are all referenced chunks, with their
+    /// authoritative digests.
     pub fn chunks(&self, blob: u16) -> Result<ChunkTable, FormatError> {
         if self.version() == 6 && !self.flags().has(Flags::TARFS) {
-            // Each is there once.
+            // The chunk table of v6 has no duplicates.
             let mut chunks = Vec::new();
             self.visit_chunks(blob, |chunk| chunks.push(chunk))?;
             return Ok(ChunkTable::new(chunks));
@@ -442,7 +440,7 @@ impl<B: AsRef<[u8]>> Bootstrap<B> {
         Ok(ChunkTable::new(chunks.into_values().collect()))
     }
 
-    /// Shows the chunks that [`Self::chunks`] returns one after the other, in the order in which the image has them and some more than once.
+    /// Like [`Self::chunks`], but passes each chunk to `visit`, in the image's order and possibly more than once.
     pub fn visit_chunks(&self, blob: u16, mut visit: impl FnMut(Chunk)) -> Result<(), FormatError> {
         let Some(info) = self.blobs.get(usize::from(blob)) else {
             return Err(FormatError::Unsupported(format!("blob {blob} of an image with {}", self.blobs.len())));
@@ -454,7 +452,7 @@ impl<B: AsRef<[u8]>> Bootstrap<B> {
         }
     }
 
-    /// Shows the chunks of a raw tar as the files name them that lie in it: the image has no table of them.
+    /// Derives the chunks of a raw tar from the files' extents, since the image has no chunk table.
     fn visit_tar_chunks(&self, blob: u16, info: &BlobInfo, visit: &mut dyn FnMut(Chunk)) -> Result<(), FormatError> {
         for ino in crate::tree::Reading::of(self)?.nodes.into_keys() {
             if self.attr(ino)?.kind != Kind::Regular {
@@ -480,7 +478,7 @@ impl<B: AsRef<[u8]>> Bootstrap<B> {
         Ok(())
     }
 
-    /// Returns the device that the kernel can mount once everything is on it; none for version 5.
+    /// Returns the layout of the image as a block device; `None` for version 5.
     pub fn device(&self) -> Result<Option<Device>, FormatError> {
         match &self.layout {
             Layout::V5(_) => Ok(None),
@@ -488,7 +486,7 @@ impl<B: AsRef<[u8]>> Bootstrap<B> {
         }
     }
 
-    /// Returns the inodes that the builder asked to be fetched first; the root alone means everything.
+    /// Returns the prefetch table. The root as the only entry means everything.
     pub fn prefetch(&self) -> Result<Vec<Ino>, FormatError> {
         match &self.layout {
             Layout::V5(layout) => self.v5(layout).prefetch(),

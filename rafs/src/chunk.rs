@@ -11,10 +11,10 @@ use crate::digest::{Algorithm, Digest};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ChunkIndex(pub u32);
 
-/// How a blob was asked to be compressed.
+/// The compressor of a blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Compressor {
-    /// Not at all.
+    /// No compression.
     None,
     /// Raw LZ4 blocks, without a size prefix.
     Lz4Block,
@@ -46,7 +46,7 @@ impl Compressor {
         }
     }
 
-    /// Returns the codec of a whole chunk that this compressor did make smaller.
+    /// Returns the codec of a chunk that this compressor shrank.
     pub fn codec(self) -> Codec {
         match self {
             Self::None => Codec::Plain,
@@ -57,10 +57,10 @@ impl Compressor {
     }
 }
 
-/// How the stored bytes of one chunk become plain bytes.
+/// The encoding of one chunk's stored bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Codec {
-    /// Stored as they are.
+    /// Uncompressed.
     Plain,
     /// One raw LZ4 block.
     Lz4Block,
@@ -68,32 +68,32 @@ pub enum Codec {
     Zstd,
     /// The beginning of one gzip member, or all of it.
     Gzip,
-    /// A part of a gzip stream, entered at random-access point `context`, `offset` bytes into what it inflates to.
+    /// A part of a gzip stream, `offset` plain bytes after seek point `context`.
     Zran {
-        /// Index of the random-access point.
+        /// Index of the seek point.
         context: u32,
-        /// Where the chunk begins in the inflated bytes of the point.
+        /// The chunk's offset in the point's output.
         offset: u32,
     },
     /// A part of a batch of small chunks compressed together.
     Batch {
         /// Index of the batch.
         batch: u32,
-        /// Where the chunk begins in the decoded batch.
+        /// The chunk's offset in the decoded batch.
         offset: u32,
     },
 }
 
-/// What the stored bytes of a chunk are a part of, or need in order to be read.
+/// The context that is needed to decode a chunk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Container {
-    /// A chunk by itself, encrypted.
+    /// A single encrypted chunk.
     Encrypted(Cipher),
-    /// A batch; its codec tells whether compression won.
+    /// A batch of small chunks.
     Batch {
         /// Its sizes.
         batch: Batch,
-        /// How it is coded.
+        /// Its codec; plain if compression did not shrink it.
         codec: Codec,
         /// The key, if it is encrypted.
         cipher: Option<Cipher>,
@@ -102,7 +102,7 @@ pub enum Container {
     Point(Point),
 }
 
-/// One chunk of a blob: where its bytes lie, how they are coded, and what they must hash to.
+/// The position, codec and digest of one chunk of a blob.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Chunk {
     /// Position in the blob's chunk table.
@@ -111,7 +111,7 @@ pub struct Chunk {
     pub plain: Range<u64>,
     /// Bytes in the blob as stored.
     pub stored: Range<u64>,
-    /// How stored bytes become plain ones.
+    /// The encoding of the stored bytes.
     pub codec: Codec,
     /// Whether the stored bytes are encrypted with the blob's key.
     pub encrypted: bool,
@@ -119,7 +119,7 @@ pub struct Chunk {
     pub algorithm: Algorithm,
     /// Digest of the plain bytes, from the bootstrap; `None` where the image carries none (tarfs).
     pub digest: Option<Digest>,
-    /// What must be known beyond that; chunks of one container share it and have the same stored range.
+    /// The decoding context. Chunks in one batch or gzip point share it, and have the same stored range.
     pub container: Option<Arc<Container>>,
     /// CRC-32C of the plain bytes, where the image carries one; the digest is the stronger check.
     pub crc32: Option<u32>,

@@ -1,7 +1,7 @@
-//! AES-128-XTS as encrypted blobs have it.
+//! AES-128-XTS for encrypted blobs.
 //!
-//! Every chunk, every batch, the chunk table and its header are encrypted by themselves, all with the same key
-//! and tweak. XTS wants at least 16 bytes: shorter pieces are filled up to 16 and marked by two more bytes.
+//! Each chunk, each batch, the chunk table and its header are encrypted separately, with the same key and tweak. XTS needs at least 16
+//! bytes, so shorter inputs are padded to 16 and followed by a 2-byte marker.
 
 use aes::Aes128;
 use aes::cipher::KeyInit;
@@ -9,7 +9,7 @@ use xts_mode::Xts128;
 
 use crate::codec::DecodeError;
 
-/// Marks a piece that was filled up.
+/// Marks a padded input.
 const MARK: [u8; 2] = [0x78, 0x90];
 
 /// The key of an encrypted blob.
@@ -17,23 +17,23 @@ const MARK: [u8; 2] = [0x78, 0x90];
 pub struct Cipher {
     /// Two keys of 16 bytes each.
     pub key: [u8; 32],
-    /// The tweak, the same for every piece.
+    /// The tweak, which is the same for every input.
     pub iv: [u8; 16],
 }
 
 impl std::fmt::Debug for Cipher {
-    /// Keys do not belong into logs.
+    /// Keeps the key out of logs.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Cipher(..)")
     }
 }
 
 impl Cipher {
-    /// Encrypts one piece; one of less than 16 bytes becomes one of 18.
+    /// Encrypts `plain`. Inputs below 16 bytes become 18 bytes.
     pub fn encrypt(&self, plain: &[u8]) -> Vec<u8> {
         let mut stored = plain.to_vec();
         if plain.len() < 16 {
-            // Less than 16: the number of bytes to fill up fits into one of them.
+            // Each padding byte holds the length of the padding.
             stored.resize(16, (16 - plain.len()) as u8);
             stored.extend_from_slice(&MARK);
         }
@@ -43,7 +43,7 @@ impl Cipher {
         stored
     }
 
-    /// Decrypts one piece.
+    /// Decrypts `stored` and removes any padding.
     pub fn decrypt(&self, stored: &[u8]) -> Result<Vec<u8>, DecodeError> {
         if stored.len() < 16 {
             return Err(DecodeError::Length { wanted: 16, found: stored.len() });

@@ -1,13 +1,11 @@
-//! How plain bytes are made smaller for storage, and back.
+//! Compression and decompression of chunks.
 //!
-//! Decoders are given the exact number of plain bytes and never produce more, so that hostile input costs no
-//! more memory than the chunk it claims to be. A gzip member may hold more than the chunk: in layers whose table of
-//! contents names their chunks the next files' headers follow in the same member.
+//! Decoders are given the exact plain size and never produce more, so hostile input costs no more memory than the chunk's declared size. A
+//! gzip member may be longer than its chunk: in eStargz layers it also holds the next tar headers.
 //!
-//! Encoders give the bytes that the established builder gives as far as the libraries allow: LZ4's default level
-//! from the C library (the Rust port chooses other matches), zstd level 3 in one frame that states its content's
-//! size, and the plain bytes where a compressor does not win. Who needs no equal bytes has zstd
-//! [search](Search) faster.
+//! Encoders match upstream's output as far as the libraries allow: LZ4's default level from the C library (the Rust port finds other
+//! matches), zstd level 3 in one frame with a content size, and plain bytes if compression does not shrink them. Callers that do not need
+//! identical bytes can select a faster zstd [`Search`].
 
 use std::borrow::Cow;
 use std::cell::RefCell;
@@ -17,22 +15,22 @@ use zstd::zstd_safe::CParameter;
 
 use crate::chunk::{Codec, Compressor};
 
-/// The level at which builders compress.
+/// Upstream's level.
 const ZSTD_LEVEL: i32 = 3;
 
-/// How zstd looks for what it has seen before; whatever it finds is stored in the same way.
+/// The settings of zstd's match finder. They do not affect the format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Search {
-    /// As the level says: the bytes of the established builder, where the library is of the same version.
+    /// The level's defaults, which give upstream's bytes with the same library version.
     #[default]
     Level,
-    /// In tables that fit into a processor's own cache, and for short chunks in one table instead of two. An image
-    /// of Python converts in 9 % less time, and its layers grow by 0.4 %.
+    /// Tables that fit in the CPU cache, and one table instead of two for short chunks. A Python image converts in 9 % less time, and its
+    /// layers grow by 0.4 %.
     Cached,
 }
 
 impl Search {
-    /// Returns zstd's parameters for a chunk of `len` bytes; 0 is the level's own choice.
+    /// Returns zstd's parameters for a chunk of `len` bytes; 0 selects the level's default.
     fn parameters(self, len: usize) -> [CParameter; 4] {
         let (level, hash, chain, shortest) = match self {
             Self::Level => (ZSTD_LEVEL, 0, 0, 0),
@@ -48,7 +46,7 @@ impl Search {
     }
 }
 
-/// Why stored bytes could not be decoded.
+/// An error in decoding stored bytes.
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
     /// The decoder does not accept the bytes.
@@ -56,32 +54,32 @@ pub enum DecodeError {
     Invalid {
         /// Name of the codec.
         codec: &'static str,
-        /// What the decoder says.
+        /// The decoder's error.
         #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
     },
-    /// The bytes decode to another length than that of the chunk.
+    /// The decoded length differs from the chunk's.
     #[error("decompressed to {found} bytes, expected {wanted}")]
     Length {
-        /// The length wanted.
+        /// The expected length.
         wanted: usize,
-        /// The length found; one more than wanted stands for anything longer.
+        /// The actual length; `wanted + 1` stands for anything longer.
         found: usize,
     },
-    /// The chunk is a part of something that must be decoded as a whole.
+    /// The chunk is a member of a batch or gzip stream, which must be decoded as a whole.
     #[error("a part of a batch or gzip stream cannot be decoded by itself")]
     Member,
 }
 
 thread_local! {
-    // Making a context costs more than decoding a small chunk.
+    // Creating a context costs more than decoding a small chunk.
     static COMPRESS: RefCell<Option<zstd::bulk::Compressor<'static>>> = const { RefCell::new(None) };
     static DECOMPRESS: RefCell<Option<zstd::bulk::Decompressor<'static>>> = const { RefCell::new(None) };
 }
 
 /// Decodes `stored` to exactly `plain_len` bytes.
 ///
-/// Parts of batches and gzip streams are refused: they are cut out of what a whole context decodes to.
+/// Rejects members of batches and gzip streams, which need their container.
 pub fn decode(codec: Codec, stored: &[u8], plain_len: usize) -> Result<Vec<u8>, DecodeError> {
     let plain = match codec {
         Codec::Plain => stored.to_vec(),
@@ -116,14 +114,14 @@ pub fn decode(codec: Codec, stored: &[u8], plain_len: usize) -> Result<Vec<u8>, 
     Ok(plain)
 }
 
-/// Encodes `plain`; [`Codec::Plain`] and the bytes themselves where `compressor` does not make them smaller.
+/// Compresses `plain`, or returns it as [`Codec::Plain`] if `compressor` does not shrink it.
 ///
-/// gzip is only ever read; asked for, it stores the bytes as they are.
+/// gzip is supported only for reading, and leaves the bytes uncompressed.
 pub fn encode(compressor: Compressor, plain: &[u8]) -> (Codec, Cow<'_, [u8]>) {
     encode_as(compressor, Search::Level, plain)
 }
 
-/// Encodes as [`encode`] does; zstd searches as it is told.
+/// Like [`encode`], with the given settings for zstd.
 pub fn encode_as(compressor: Compressor, search: Search, plain: &[u8]) -> (Codec, Cow<'_, [u8]>) {
     match compress_as(compressor, search, plain) {
         Some(stored) if stored.len() < plain.len() => (compressor.codec(), Cow::Owned(stored)),
@@ -131,8 +129,7 @@ pub fn encode_as(compressor: Compressor, search: Search, plain: &[u8]) -> (Codec
     }
 }
 
-/// Encodes as [`encode`] does, with a compressor of its own: what has served something large stays large, and a thread
-/// keeps its.
+/// Like [`encode`], with a temporary context: the thread's own context would stay large after a large input.
 pub(crate) fn encode_once(compressor: Compressor, plain: &[u8]) -> (Codec, Cow<'_, [u8]>) {
     let stored = match compressor {
         Compressor::Zstd => zstd::bulk::compress(plain, ZSTD_LEVEL).ok(),
@@ -144,7 +141,7 @@ pub(crate) fn encode_once(compressor: Compressor, plain: &[u8]) -> (Codec, Cow<'
     }
 }
 
-/// Compresses `plain` whether that makes it smaller or not; `None` where there is nothing to compress with.
+/// Compresses `plain` even if that does not shrink it; `None` if there is no compressor.
 pub(crate) fn compress(compressor: Compressor, plain: &[u8]) -> Option<Vec<u8>> {
     compress_as(compressor, Search::Level, plain)
 }
@@ -168,7 +165,7 @@ fn compress_as(compressor: Compressor, search: Search, plain: &[u8]) -> Option<V
     }
 }
 
-/// Compresses `len` bytes as they are read into one zstd frame that states its content's size.
+/// Compresses a stream of `len` bytes into one zstd frame with a content size.
 pub(crate) fn compress_stream(mut plain: impl Read, len: u64, out: impl Write) -> io::Result<()> {
     let mut encoder = zstd::stream::write::Encoder::new(out, ZSTD_LEVEL)?;
     encoder.set_pledged_src_size(Some(len))?;
@@ -217,7 +214,7 @@ mod tests {
 
     #[test]
     fn one_search_leaves_nothing_behind_for_the_next() {
-        // Numbers in words repeat at many distances, so that each search finds other matches.
+        // Decimal numbers repeat at many distances, so each search finds different matches.
         let plain: Vec<u8> =
             (0..60_000u32).flat_map(|n| (n.wrapping_mul(2_654_435_761) >> 18).to_string().into_bytes()).collect();
         let stored = |search| encode_as(Compressor::Zstd, search, &plain).1.into_owned();

@@ -1,4 +1,4 @@
-//! Digests of chunks and names of blobs.
+//! Chunk digests and blob IDs.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::sha256::Sha256;
 
-/// The hash functions a RAFS image may name its chunks with.
+/// The digest algorithms of chunks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Algorithm {
     /// BLAKE3, the default of the builder.
@@ -79,24 +79,24 @@ impl fmt::Debug for Digest {
     }
 }
 
-/// The name of a blob: the hexadecimal SHA-256 of its bytes, or whatever its builder was told to call it.
+/// The ID of a blob: its hexadecimal SHA-256, or a custom name given to the builder.
 ///
 /// It is safe to use as a file name: 1 to 255 bytes, no `/`, no NUL, neither `.` nor `..`.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct BlobId(Arc<str>);
 
-/// Text that cannot name a blob.
+/// An invalid blob ID.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid blob ID `{0}`: expected 1 to 255 bytes without `/` and NUL")]
 pub struct InvalidBlobId(String);
 
 impl BlobId {
-    /// Returns the name as text.
+    /// Returns the ID as text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// Returns the digest that the name spells, if it spells one.
+    /// Returns the ID as a digest, if it is one.
     pub fn digest(&self) -> Option<Digest> {
         self.0.parse().ok()
     }

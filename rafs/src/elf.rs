@@ -1,4 +1,4 @@
-//! What the dynamic linker loads for a 64-bit little-endian ELF file. The converter and nydusd predict the reads of a start from it.
+//! Reads the dynamic dependencies of a 64-bit little-endian ELF file. The converter and nydusd use them to predict startup reads.
 
 use std::ffi::OsStr;
 use std::ops::Range;
@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 /// The first bytes of such a file.
 pub const MAGIC: &[u8] = b"\x7fELF\x02\x01";
 
-/// Bytes of the string table that are looked at.
+/// The read limit for the string table.
 const STRINGS: u64 = 4 << 20;
-/// Bytes of one text in it: all search paths together are one.
+/// The limit of one string; a whole search path is one string.
 const LONGEST: usize = 4096;
-/// Libraries, and directories in a search path.
+/// The limit of libraries, and of directories in a search path.
 const MOST: usize = 256;
 
 const PT_LOAD: u32 = 1;
@@ -24,14 +24,14 @@ const DT_STRSZ: u64 = 10;
 const DT_RPATH: u64 = 15;
 const DT_RUNPATH: u64 = 29;
 
-/// The needs of a file.
+/// The dynamic dependencies of a file.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Needs {
     /// The dynamic linker.
     pub interpreter: Option<PathBuf>,
     /// Names of libraries.
     pub libraries: Vec<PathBuf>,
-    /// Where these are looked up first; may begin with `$ORIGIN`.
+    /// The library search path; entries may begin with `$ORIGIN`.
     pub search: Vec<PathBuf>,
 }
 
@@ -43,7 +43,7 @@ fn long(bytes: &[u8], at: usize) -> Option<u64> {
     number(bytes, at).map(u64::from_le_bytes)
 }
 
-/// Reads them from the parts of a file that `read` gives; `None` if it is damaged or another kind of file.
+/// Parses a file's dependencies, using `read` to get ranges of it. Returns `None` if it is damaged or in another format.
 pub fn needs(read: &mut dyn FnMut(Range<u64>) -> Option<Vec<u8>>) -> Option<Needs> {
     let header = read(0..64)?;
     if !header.starts_with(MAGIC) {
@@ -74,7 +74,7 @@ pub fn needs(read: &mut dyn FnMut(Range<u64>) -> Option<Vec<u8>>) -> Option<Need
         let at = range.start.checked_add(address.checked_sub(*start)?)?;
         range.contains(&at).then_some(at)
     })?;
-    // The names lie beside each other, mostly at the end of a table that may be large.
+    // The names are adjacent, usually at the end of a table that may be large.
     let names = tags.iter().filter(|(tag, _)| [DT_NEEDED, DT_RPATH, DT_RUNPATH].contains(tag)).map(|(_, at)| *at);
     let (Some(first), Some(last)) = (names.clone().min(), names.max()) else { return Some(needs) };
     let end = last.saturating_add(4096).min(length).min(first.saturating_add(STRINGS));
@@ -93,14 +93,14 @@ pub fn needs(read: &mut dyn FnMut(Range<u64>) -> Option<Vec<u8>>) -> Option<Need
     Some(needs)
 }
 
-/// Returns the text that ends with a zero.
+/// Returns the NUL-terminated string at `at`.
 fn text(bytes: &[u8], at: usize) -> Option<PathBuf> {
     let rest = bytes.get(at..)?;
     let text = rest[..rest.len().min(LONGEST)].split(|byte| *byte == 0).next().filter(|text| !text.is_empty())?;
     Some(PathBuf::from(OsStr::from_bytes(text)))
 }
 
-/// Puts the directory of the file in the place of `$ORIGIN`.
+/// Replaces `$ORIGIN` with the file's directory.
 pub fn origin(path: &Path, directory: &Path) -> PathBuf {
     let rest = ["$ORIGIN", "${ORIGIN}"].into_iter().find_map(|origin| path.strip_prefix(origin).ok());
     rest.map_or_else(|| path.to_owned(), |rest| directory.join(rest))

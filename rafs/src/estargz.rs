@@ -1,13 +1,13 @@
-//! Where an eStargz layer keeps its table of contents.
+//! Locates and extracts the table of contents of an eStargz layer.
 //!
-//! Such a layer is a `.tar.gz` of many gzip members, so that each chunk of a file can be read by itself, and ends like this:
+//! Such a layer is a `.tar.gz` of many gzip members, so that each chunk can be read individually. It ends like this:
 //!
 //! ```text
 //! ... chunks ... | gzip member: tar entry `stargz.index.json` | footer, 51 bytes
 //! ```
 //!
-//! The footer is an empty gzip member whose extra field names the position of the table's member. The table is a
-//! stranger's like any other: it is believed once it matches the digest that the image's manifest names.
+//! The footer is an empty gzip member whose extra field holds the offset of the table's member. The table is untrusted until it matches the
+//! digest in the image's manifest.
 
 use std::io::Read;
 
@@ -17,42 +17,38 @@ use crate::digest::{Algorithm, Digest};
 pub const FOOTER_SIZE: u64 = 51;
 /// Name of the table in its tar entry.
 pub const TOC_NAME: &str = "stargz.index.json";
-/// The largest table that is believed, as stored: some 100,000 files have 10 MB.
+/// The limit of the compressed table. About 100,000 files take 10 MB.
 pub const MAX_STORED: u64 = 64 << 20;
-/// The largest table that is believed, plain.
+/// The limit of the uncompressed table.
 pub const MAX_PLAIN: u64 = 256 << 20;
 
-/// Everything of the footer but the 16 hexadecimal digits of the position, which stand between them.
+/// The parts of the footer before and after the 16 hexadecimal digits of the offset.
 const FOOTER: (&[u8], &[u8]) =
     (&[0x1f, 0x8b, 8, 4, 0, 0, 0, 0, 0, 255, 26, 0, b'S', b'G', 22, 0], b"STARGZ\x01\0\0\xff\xff\0\0\0\0\0\0\0\0");
 
-/// Why a layer's table of contents cannot be used.
+/// An error in extracting a table of contents.
 #[derive(Debug, thiserror::Error)]
 pub enum EstargzError {
     /// The layer does not end in a footer.
     #[error("the layer has no eStargz footer")]
     Footer,
-    /// The table lies where it cannot.
+    /// The table's offset is out of range.
     #[error("the footer says that the table of contents is at byte {toc} of a layer of {size} bytes")]
     Place {
-        /// Where it is said to be.
+        /// The offset in the footer.
         toc: u64,
         /// The layer's size.
         size: u64,
     },
-    /// The table's gzip member is not one, or not a tar entry of that name.
+    /// The table is not a gzip member with the expected tar entry.
     #[error("the table of contents is not a gzip member with {TOC_NAME}: {0}")]
     Member(&'static str),
-    /// It is another one than the manifest names.
+    /// The table does not match the manifest's digest.
     #[error("the table of contents does not match the digest in the manifest")]
     Digest,
 }
 
-/// Returns where the table of contents begins in a layer of `size` bytes with this footer, its last [`FOOTER_SIZE`] bytes.
-///
-/// # Errors
-///
-/// If these bytes are no footer, or the table cannot be there.
+/// Returns the offset of the table of contents, given the last [`FOOTER_SIZE`] bytes of a layer of `size` bytes.
 pub fn toc_position(footer: &[u8], size: u64) -> Result<u64, EstargzError> {
     let (head, tail) = FOOTER;
     let digits = footer.strip_prefix(head).and_then(|rest| rest.strip_suffix(tail)).filter(|digits| digits.len() == 16);
@@ -65,11 +61,7 @@ pub fn toc_position(footer: &[u8], size: u64) -> Result<u64, EstargzError> {
     if toc < end && end - toc <= MAX_STORED { Ok(toc) } else { Err(EstargzError::Place { toc, size }) }
 }
 
-/// Returns the table of contents, JSON, out of its gzip `member`; it matches `digest`.
-///
-/// # Errors
-///
-/// If the member is something else, or the table another one.
+/// Extracts the JSON of the table of contents from its gzip `member`, and verifies it against `digest`.
 pub fn toc(member: &[u8], digest: Digest) -> Result<Vec<u8>, EstargzError> {
     let mut plain = flate2::read::GzDecoder::new(member);
     let mut header = [0; 512];
@@ -88,7 +80,7 @@ pub fn toc(member: &[u8], digest: Digest) -> Result<Vec<u8>, EstargzError> {
     if Algorithm::Sha256.digest(&json) == digest { Ok(json) } else { Err(EstargzError::Digest) }
 }
 
-/// The number in a field of a tar header: octal digits, then blanks or NULs.
+/// Parses a tar header field: octal digits, padded with spaces or NULs.
 fn octal(field: &[u8]) -> Option<u64> {
     let text = std::str::from_utf8(field).ok()?.trim_matches([' ', '\0']);
     if text.bytes().all(|digit| digit.is_ascii_digit()) { u64::from_str_radix(text, 8).ok() } else { None }

@@ -13,7 +13,7 @@ const COMPRESSION_GZIP: u64 = 0x40;
 const COMPRESSION_ZSTD: u64 = 0x80;
 const COMPRESSION: u64 = COMPRESSION_NONE | COMPRESSION_LZ4 | COMPRESSION_GZIP | COMPRESSION_ZSTD;
 const HASH: u64 = HASH_BLAKE3 | HASH_SHA256;
-/// All bits that mean something, and those that old readers must let pass.
+/// All defined bits, and those reserved for compatible features.
 const KNOWN: u64 = 0xff00_03ff;
 
 /// The flags of an image.
@@ -21,7 +21,7 @@ const KNOWN: u64 = 0xff00_03ff;
 pub struct Flags(pub u64);
 
 impl Flags {
-    /// Owners in the inodes are real.
+    /// Inodes carry owners.
     pub const EXPLICIT_IDS: u64 = 0x10;
     /// Some inode has extended attributes.
     pub const HAS_XATTR: u64 = 0x20;
@@ -34,7 +34,7 @@ impl Flags {
     /// Some blob is encrypted.
     pub const ENCRYPTION_AES_XTS: u64 = 0x0200_0000;
 
-    /// Checks the flag word found at byte `at` of a bootstrap of version 5: old ones name no digest, or no compressor.
+    /// Checks the flags at byte `at` of a v5 bootstrap. Old images have no digest or compressor bit.
     pub(crate) fn check_v5(self, at: u64) -> Result<Self, FormatError> {
         let unknown = self.0 & !KNOWN;
         if unknown != 0 {
@@ -53,7 +53,7 @@ impl Flags {
         Ok(self)
     }
 
-    /// Returns the bits that name a compressor and a digest.
+    /// Returns the flags for a compressor and a digest algorithm.
     pub fn of(compressor: Compressor, algorithm: Algorithm) -> Self {
         let compression = match compressor {
             Compressor::None => COMPRESSION_NONE,
@@ -73,8 +73,7 @@ impl Flags {
         self.0 & bits == bits
     }
 
-    /// Returns the builder's compressor; where several bits are set the first in the order of the format wins, where none
-    /// is nothing is compressed.
+    /// Returns the builder's compressor: the first whose bit is set, or none.
     pub fn compressor(self) -> Compressor {
         if self.has(COMPRESSION_NONE) {
             Compressor::None
@@ -89,7 +88,7 @@ impl Flags {
         }
     }
 
-    /// Returns the builder's digest algorithm: BLAKE3 unless it says otherwise.
+    /// Returns the builder's digest algorithm, BLAKE3 by default.
     pub fn algorithm(self) -> Algorithm {
         if self.has(HASH_SHA256) && !self.has(HASH_BLAKE3) { Algorithm::Sha256 } else { Algorithm::Blake3 }
     }

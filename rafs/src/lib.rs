@@ -1,11 +1,9 @@
-//! What a RAFS image *is*: metadata, chunks and codecs. Bytes in, values out.
+//! The RAFS image format: metadata, chunks and codecs.
 //!
-//! An image is one *bootstrap* (the tree: names, attributes, and which chunk of which blob holds which
-//! part of a file) and any number of *blobs* (the chunks, compressed). This crate reads and writes both
-//! and touches neither disk nor network.
+//! An image has one *bootstrap* (names, attributes, and the chunks of each file) and any number of *blobs* (the compressed chunks). This
+//! crate reads and writes both, and opens no files or connections.
 //!
-//! The same two words are used everywhere: *stored* bytes are bytes as they lie in the blob, *plain* bytes
-//! are bytes as a reader of the file sees them.
+//! *Stored* bytes are bytes as they are in a blob; *plain* bytes are bytes as read from a file.
 #![forbid(unsafe_code)]
 
 pub mod blob;

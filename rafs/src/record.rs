@@ -19,7 +19,7 @@ pub(crate) const HOLE: u32 = 2;
 pub(crate) const ENCRYPTED: u32 = 4;
 /// The chunk is a part of a batch.
 pub(crate) const BATCH: u32 = 8;
-/// `crc32` is meant.
+/// `crc32` is valid.
 pub(crate) const HAS_CRC32: u32 = 0x10;
 
 fn info_container(blob: &BlobInfo, flags: u32) -> Option<Arc<Container>> {
@@ -27,7 +27,7 @@ fn info_container(blob: &BlobInfo, flags: u32) -> Option<Arc<Container>> {
     Some(Arc::new(Container::Encrypted(cipher.clone())))
 }
 
-/// Chunks are at most this long; so are inputs of decoders.
+/// The size limit of a chunk, which also bounds the input of decoders.
 pub(crate) const MAX_CHUNK_SIZE: u32 = 16 << 20;
 
 /// One chunk as a bootstrap describes it.
@@ -47,10 +47,9 @@ pub(crate) struct ChunkRecord {
 }
 
 impl ChunkRecord {
-    /// Turns the record, found at byte `at` of a bootstrap, into a chunk of `blob`.
+    /// Converts the record at byte `at` of a bootstrap to a chunk of `blob`.
     ///
-    /// For members of batches and of gzip streams the codec is incomplete: only the blob's own table knows
-    /// where they lie.
+    /// For members of batches and gzip streams the codec is incomplete, because only the blob's own table has their position.
     pub(crate) fn chunk(&self, blob: &BlobInfo, at: u64) -> Result<Chunk, FormatError> {
         let bad = |why: String| invalid("chunk record", at, why);
         let (plain_size, stored_size) = (self.plain_size.get(), self.stored_size.get());
@@ -93,7 +92,7 @@ impl ChunkRecord {
         })
     }
 
-    /// Describes a chunk of blob `blob_index` that was met `file_offset` bytes into a file.
+    /// Creates the record for a chunk of blob `blob_index` at `file_offset` in a file.
     pub(crate) fn new(chunk: &Chunk, blob_index: u32, file_offset: u64) -> Self {
         let batch = matches!(chunk.codec, Codec::Batch { .. });
         let stored = if batch { 0..0 } else { chunk.stored.clone() };
@@ -112,7 +111,7 @@ impl ChunkRecord {
             digest: chunk.digest.map_or([0; 32], |digest| digest.0),
             blob_index: blob_index.into(),
             flags: flags.into(),
-            // Ranges were checked or cut to 32 bits when the chunk was made.
+            // The lengths were checked or limited to 32 bits when the chunk was created.
             stored_size: ((stored.end - stored.start) as u32).into(),
             plain_size: ((chunk.plain.end - chunk.plain.start) as u32).into(),
             stored_offset: stored.start.into(),

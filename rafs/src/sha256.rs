@@ -1,4 +1,4 @@
-//! SHA-256 of bytes that come one after another.
+//! Incremental SHA-256.
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use ring::digest::{Context, SHA256};
 
 use crate::digest::Digest;
 
-/// A hash under way. `ring` has it in assembly for processors without instructions for it, too: there it is twice as fast as `sha2`.
+/// A SHA-256 hasher. It uses `ring`, whose assembly is twice as fast as `sha2` on CPUs without SHA instructions.
 #[derive(Clone)]
 pub struct Sha256(Context);
 
@@ -23,7 +23,7 @@ impl fmt::Debug for Sha256 {
 }
 
 impl Sha256 {
-    /// Goes on with these bytes.
+    /// Hashes more bytes.
     pub fn update(&mut self, bytes: &[u8]) {
         self.0.update(bytes);
     }

@@ -1,26 +1,23 @@
-//! A file that is written here and there.
+//! A write-back cache for random writes to a file.
 //!
-//! Writers of bootstraps put inodes where they were placed, not one after the other, yet mostly close to the one before. A
-//! few windows of the file are in memory, and the one that was not needed for longest goes to the file when another is wanted: so a
-//! bootstrap of any size takes 2 MiB.
+//! Bootstrap writers write inodes out of order, but mostly close together. A few windows of the file are cached and the least recently used
+//! one is evicted, so a bootstrap of any size takes 2 MiB.
 
 use std::io::{self, Read, Seek, SeekFrom, Write};
 
-/// Bytes of a window.
 const WINDOW: u64 = 128 << 10;
 
-/// How many there are.
 const WINDOWS: usize = 16;
 
-/// The file, empty when this begins.
+/// A file with a write-back cache. The file must start empty.
 #[derive(Debug)]
 pub(crate) struct Sheet<F> {
     file: F,
-    /// How far it was written, windows in memory included.
+    /// The length including cached windows.
     len: u64,
-    /// How far the file itself reaches.
+    /// The length of the underlying file.
     reaches: u64,
-    /// The one that was used last comes first.
+    /// Most recently used first.
     windows: Vec<Window>,
 }
 
@@ -36,12 +33,11 @@ impl<F: Read + Write + Seek> Sheet<F> {
         Self { file, len: 0, reaches: 0, windows: Vec::new() }
     }
 
-    /// Returns where what was written ends.
     pub(crate) fn len(&self) -> u64 {
         self.len
     }
 
-    /// Writes bytes; what lies between them and what was written before is zero.
+    /// Writes `bytes` at offset `at`. Gaps read as zeros.
     pub(crate) fn put(&mut self, mut at: u64, mut bytes: &[u8]) -> io::Result<()> {
         self.len = self.len.max(at + bytes.len() as u64);
         while !bytes.is_empty() {
@@ -53,12 +49,12 @@ impl<F: Read + Write + Seek> Sheet<F> {
         Ok(())
     }
 
-    /// Makes the file at least this long.
+    /// Extends the file to at least `len` bytes.
     pub(crate) fn reach(&mut self, len: u64) {
         self.len = self.len.max(len);
     }
 
-    /// Brings everything to the file, and returns its length.
+    /// Flushes all windows and returns the file's length.
     pub(crate) fn finish(mut self) -> io::Result<u64> {
         self.windows.sort_by_key(|window| window.number);
         for window in std::mem::take(&mut self.windows) {
@@ -72,7 +68,7 @@ impl<F: Read + Write + Seek> Sheet<F> {
         Ok(self.len)
     }
 
-    /// Returns a window, from the file if need be.
+    /// Returns a window, loading it from the file if needed.
     fn window(&mut self, number: u64) -> io::Result<&mut Window> {
         if let Some(found) = self.windows.iter().position(|window| window.number == number) {
             self.windows[..=found].rotate_right(1);

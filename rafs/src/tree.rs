@@ -1,7 +1,7 @@
-//! An owned file tree: what layers are parsed into, what writers take, and what tests generate.
+//! An owned file tree: the result of parsing a layer, and the input of the bootstrap writers.
 //!
-//! Nodes live in an arena. A directory maps names to [`NodeId`]s, so that hard links are simply several
-//! names for one node. The arena is in pieces: one tree takes over the nodes of another without a copy of any.
+//! Nodes are stored in an arena. A directory maps names to [`NodeId`]s, so hard links are several names for one node. The arena is
+//! segmented, so that a tree can take over another's nodes without copying them.
 
 mod name;
 mod read;
@@ -38,12 +38,11 @@ pub struct Stat {
     pub mtime: i64,
     /// Nanoseconds of the modification time (0 to 999,999,999).
     pub mtime_nsec: u32,
-    /// Names that are counted though the tree has them no more: what an upper layer takes away of a hard-linked file
-    /// stays in the count that an overlay mount shows. Written, and not read back; 0 for directories.
+    /// Hard links that upper layers removed, which an overlay mount still counts. Written but not read back; 0 for directories.
     pub hidden_links: u32,
 }
 
-/// A piece of a regular file's content.
+/// A reference to one chunk of a regular file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ChunkRef {
     /// Index of the blob in the blob table that goes with the tree.
@@ -52,10 +51,10 @@ pub struct ChunkRef {
     pub chunk: ChunkIndex,
 }
 
-/// The chunks of a file. Most files have one, which needs no allocation of its own.
+/// The chunks of a file. Most files have one, which is stored inline.
 pub type ChunkList = SmallVec<[ChunkRef; 1]>;
 
-/// What a node is.
+/// The type of a node, and its contents.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NodeKind {
     /// A directory, with its entries in the order of their bytes.
@@ -101,28 +100,26 @@ pub struct Node {
     pub stat: Stat,
     /// Extended attributes, full names.
     pub xattrs: Xattrs,
-    /// What it is.
+    /// The type and contents.
     pub kind: NodeKind,
-    /// Whether a layer did not list this directory but something below it: at a merge the lower layer's
-    /// attributes stay.
+    /// Whether the layer lists only entries below this directory, so that a merge keeps the lower layer's attributes.
     pub implied: bool,
 }
 
 /// A tree; the root is [`Tree::ROOT`] and always a directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tree {
-    /// Of [`PIECE`] nodes each; fewer in the last, and in those that were the last of a tree that was taken over.
+    /// Each has [`PIECE`] nodes, except the last one of this tree and of each appended tree.
     pieces: Vec<Vec<Node>>,
 }
 
-/// The nodes of a piece.
 const PIECE: usize = 4096;
 
 impl Tree {
     /// The root directory.
     pub const ROOT: NodeId = NodeId(0);
 
-    /// Makes a tree of one empty directory.
+    /// Creates a tree with an empty root directory.
     pub fn new(stat: Stat) -> Self {
         let root = Node { stat, xattrs: Xattrs::default(), kind: NodeKind::Directory(BTreeMap::new()), implied: true };
         Self { pieces: vec![vec![root]] }
@@ -138,7 +135,7 @@ impl Tree {
         NodeId(number)
     }
 
-    /// Takes over all nodes of `other`, without a name for its root. Returns by how much their numbers grow.
+    /// Takes over all nodes of `other`, without linking its root. Returns the offset that is added to their IDs.
     pub fn append(&mut self, mut other: Self) -> usize {
         let offset = self.pieces.len() * PIECE;
         for node in other.nodes_mut() {
@@ -150,7 +147,7 @@ impl Tree {
         offset
     }
 
-    /// Returns all nodes for changing, those without a name included.
+    /// Returns all nodes mutably, including unlinked ones.
     pub fn nodes_mut(&mut self) -> impl Iterator<Item = &mut Node> {
         self.pieces.iter_mut().flatten()
     }
@@ -160,12 +157,12 @@ impl Tree {
         &self.pieces[id.0 / PIECE][id.0 % PIECE]
     }
 
-    /// Returns a node for changing. Panics if `id` is of another tree.
+    /// Returns a node mutably. Panics if `id` is of another tree.
     pub fn node_mut(&mut self, id: NodeId) -> &mut Node {
         &mut self.pieces[id.0 / PIECE][id.0 % PIECE]
     }
 
-    /// Returns a number that is greater than that of any node.
+    /// Returns an exclusive upper bound of the node IDs.
     pub fn len(&self) -> usize {
         let full = self.pieces.len().saturating_sub(1);
         full * PIECE + self.pieces.last().map_or(0, Vec::len)
@@ -197,10 +194,9 @@ impl Tree {
         Some(id)
     }
 
-    /// Returns the nodes that prefetch patterns name, in their order.
+    /// Returns the nodes of prefetch patterns, in order.
     ///
-    /// Patterns are absolute paths; relative ones, those below an earlier one, those that name nothing and
-    /// empty files are passed over.
+    /// Patterns are absolute paths. Relative or missing paths, paths below an earlier one, and empty files are skipped.
     pub fn prefetch<'p>(&self, patterns: impl IntoIterator<Item = &'p Path>) -> Vec<NodeId> {
         let mut taken = HashSet::new();
         let mut nodes = Vec::new();

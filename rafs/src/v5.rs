@@ -1,4 +1,4 @@
-//! RAFS v5: the older form, which only a daemon can serve.
+//! RAFS v5: the older format, which the kernel cannot mount without a daemon.
 
 pub(crate) mod format;
 pub(crate) mod read;

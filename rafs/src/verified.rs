@@ -1,8 +1,7 @@
-//! The only door to bytes that may be cached or shown to a reader.
+//! Verification of chunks: the only source of bytes that may be cached or returned to a reader.
 //!
-//! Stored bytes come from registries, mirrors, peers and disks: from strangers. [`Verified`] has no other
-//! constructor than those here, and all but `trusting` compare with the digest that the
-//! bootstrap names, so that a function that wants a `Verified` cannot be given anything else.
+//! Stored bytes from registries, mirrors, peers and disks are untrusted. Every constructor of [`Verified`] except `trusting` checks the
+//! digest from the bootstrap, so a function that takes a `Verified` cannot receive unchecked bytes.
 
 use std::sync::Arc;
 
@@ -10,35 +9,35 @@ use crate::chunk::{Chunk, ChunkIndex, Codec, Container};
 use crate::codec::{self, DecodeError};
 use crate::zran;
 
-/// Why stored bytes are not the chunk they should be.
+/// An error in verifying a chunk.
 #[derive(Debug, thiserror::Error)]
 pub enum ChunkError {
-    /// They have another length than the image says.
+    /// The stored length differs from the image's.
     #[error("chunk {} has {found} stored bytes, expected {wanted}", chunk.0)]
     StoredLength {
         /// The chunk.
         chunk: ChunkIndex,
-        /// What the image says.
+        /// The expected length.
         wanted: u64,
-        /// What was given.
+        /// The actual length.
         found: u64,
     },
-    /// They cannot be decoded.
+    /// The bytes cannot be decoded.
     #[error("chunk {} cannot be decoded", chunk.0)]
     Decode {
         /// The chunk.
         chunk: ChunkIndex,
-        /// Why.
+        /// The cause.
         #[source]
         source: DecodeError,
     },
-    /// They decode to something else.
+    /// The plain bytes do not match the digest or CRC.
     #[error("digest mismatch in chunk {}", chunk.0)]
     Mismatch {
         /// The chunk.
         chunk: ChunkIndex,
     },
-    /// The image names no digest for the chunk.
+    /// The image has no digest for the chunk.
     #[error("the image has no digest for chunk {}", chunk.0)]
     NoDigest {
         /// The chunk.
@@ -54,31 +53,21 @@ pub struct Verified<'c> {
     bytes: Vec<u8>,
 }
 
-/// Decodes chunks out of the same stored bytes one after the other, and opens a batch or a piece of a gzip stream once for
-/// all chunks in it.
+/// Decodes chunks in sequence, and caches the last decoded batch or gzip point for its other chunks.
 ///
-/// It goes by which batch or piece a chunk is in, and so belongs to the bytes of one answer or one file: for others there is
-/// another.
+/// The cache is keyed by container, not by the stored bytes, so use one decoder per response or file.
 #[derive(Debug, Default)]
 pub struct Decoder {
     opened: Option<(Arc<Container>, Vec<u8>)>,
 }
 
 impl Decoder {
-    /// As [`Verified::decode`].
-    ///
-    /// # Errors
-    ///
-    /// If the bytes are not the chunk's.
+    /// Like [`Verified::decode`], using the cache.
     pub fn decode<'c>(&mut self, chunk: &'c Chunk, stored: &[u8]) -> Result<Verified<'c>, ChunkError> {
         Verified::check(chunk, self.plain(chunk, stored)?)
     }
 
-    /// As [`Verified::trusting`].
-    ///
-    /// # Errors
-    ///
-    /// If the bytes cannot be decoded, or do not match the CRC.
+    /// Like [`Verified::trusting`], using the cache.
     pub fn trusting<'c>(&mut self, chunk: &'c Chunk, stored: &[u8]) -> Result<Verified<'c>, ChunkError> {
         let bytes = self.plain(chunk, stored)?;
         if chunk.crc32.is_some_and(|crc| crc != crc32c::crc32c(&bytes)) {
@@ -96,7 +85,7 @@ impl Decoder {
     }
 
     fn unpack(&mut self, chunk: &Chunk, stored: &[u8]) -> Result<Vec<u8>, DecodeError> {
-        // Chunks have at most 16 MiB, batches and points a limit of their own.
+        // Chunks have at most 16 MiB; batches and points have their own limit.
         let len = chunk.plain_len() as usize;
         let (container, offset) = match (&chunk.container, chunk.codec) {
             (None, codec) => return codec::decode(codec, stored, len),
@@ -117,7 +106,7 @@ impl Decoder {
     }
 }
 
-/// Decodes all of a batch or of a piece of a gzip stream.
+/// Decodes a whole batch or gzip point.
 fn open(container: &Container, stored: &[u8]) -> Result<Vec<u8>, DecodeError> {
     match container {
         Container::Batch { batch, codec, cipher } => {
@@ -130,15 +119,14 @@ fn open(container: &Container, stored: &[u8]) -> Result<Vec<u8>, DecodeError> {
 }
 
 impl<'c> Verified<'c> {
-    /// Decodes the bytes of a chunk's stored range, and checks length and digest of the result.
+    /// Decodes a chunk's stored range, and checks the length and digest of the result.
     ///
-    /// For a member of a batch or of a gzip stream that range holds the whole of it; a [`Decoder`] opens that once for
-    /// several of them.
+    /// For a member of a batch or gzip stream, the range is the whole container. Use a [`Decoder`] to decode that only once.
     pub fn decode(chunk: &'c Chunk, stored: &[u8]) -> Result<Self, ChunkError> {
         Decoder::default().decode(chunk, stored)
     }
 
-    /// Checks plain bytes that were decoded as a part of something larger: a batch, a gzip stream, a tar.
+    /// Checks the length and digest of bytes that are already decoded.
     pub fn check(chunk: &'c Chunk, bytes: Vec<u8>) -> Result<Self, ChunkError> {
         let Some(digest) = chunk.digest else { return Err(ChunkError::NoDigest { chunk: chunk.index }) };
         if bytes.len() as u64 != chunk.plain_len() || chunk.algorithm.digest(&bytes) != digest {
@@ -147,10 +135,10 @@ impl<'c> Verified<'c> {
         Ok(Self { chunk, bytes })
     }
 
-    /// Decodes stored bytes without comparing digests.
+    /// Decodes stored bytes without checking the digest.
     ///
-    /// For operators who turned verification off, and for images that carry no digests; whoever calls this
-    /// says so in the log. Length, and the CRC where the image has one, are still checked.
+    /// This is for images without digests and for operators who disable verification; the caller must log it. The length, and the CRC if
+    /// there is one, are still checked.
     pub fn trusting(chunk: &'c Chunk, stored: &[u8]) -> Result<Self, ChunkError> {
         Decoder::default().trusting(chunk, stored)
     }
@@ -160,7 +148,7 @@ impl<'c> Verified<'c> {
         &self.bytes
     }
 
-    /// Returns the plain bytes and forgets which chunk they are.
+    /// Consumes the proof and returns the plain bytes.
     pub fn into_bytes(self) -> Vec<u8> {
         self.bytes
     }
@@ -202,7 +190,7 @@ mod tests {
                 for bit in 0..8 {
                     let mut bad = stored.clone();
                     bad[at] ^= 1 << bit;
-                    // A flipped bit may be one that the decoder ignores; then the plain bytes are still right.
+                    // The decoder may ignore the flipped bit, and then the plain bytes are still right.
                     if let Ok(verified) = Verified::decode(&chunk, &bad) {
                         assert_eq!(verified.bytes(), b"shoal ".repeat(40));
                     }
@@ -234,7 +222,7 @@ mod tests {
                 crc32: None,
             };
             offset += part.len() as u32;
-            // What was opened for the first is not opened again: zeros would not decode.
+            // Zeros would not decode, so the later members must come from the cache.
             let bytes = if number == 0 { stored.to_vec() } else { vec![0; stored.len()] };
             assert_eq!(decoder.decode(&chunk, &bytes).expect("its bytes").bytes(), part);
         }

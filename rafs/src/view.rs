@@ -1,15 +1,14 @@
-//! Bytes of a stranger: every access is checked, none panics.
+//! Bounds-checked access to untrusted bytes.
 
 use zerocopy::{FromBytes, Immutable, KnownLayout, Unaligned};
 
 use crate::bootstrap::FormatError;
 
-/// Bytes whose offsets come from the bytes themselves.
+/// A byte slice that is indexed by untrusted offsets.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct View<'a>(pub(crate) &'a [u8]);
 
 impl<'a> View<'a> {
-    /// Returns the number of bytes.
     pub(crate) fn len(self) -> u64 {
         self.0.len() as u64
     }
@@ -44,7 +43,7 @@ impl<'a> View<'a> {
     }
 }
 
-/// Makes the error for a field that holds what it must not.
+/// Creates the error for an invalid field.
 pub(crate) fn invalid(what: &'static str, at: u64, why: impl Into<String>) -> FormatError {
     FormatError::Invalid { what, at, why: why.into() }
 }

@@ -1,7 +1,6 @@
-//! Writes bootstraps of either version from the same values.
+//! Writes bootstraps of either version.
 //!
-//! The same tree always gives the same bytes: extended attributes, which the established builder writes in the order
-//! of a hash map, are sorted.
+//! The output is deterministic: extended attributes are sorted, whereas upstream writes them in hash map order.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Cursor, Read, Seek, Write};
@@ -14,10 +13,10 @@ use crate::sheet::Sheet;
 use crate::tree::{ChunkRef, NodeId, Tree};
 use crate::{v5, v6};
 
-/// The two forms of a bootstrap.
+/// The RAFS version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum Version {
-    /// The older form, which only a daemon can serve.
+    /// The older format, which the kernel cannot mount without a daemon.
     V5,
     /// An EROFS image.
     #[default]
@@ -43,7 +42,7 @@ impl Version {
     }
 }
 
-/// Why a tree cannot be written.
+/// An error in writing a bootstrap.
 #[derive(Debug, thiserror::Error)]
 pub enum WriteError {
     /// The root is not a directory.
@@ -52,7 +51,7 @@ pub enum WriteError {
     /// A directory has two names.
     #[error("a directory has two names (node {})", .0.0)]
     DirectoryTwice(NodeId),
-    /// A name that cannot be one.
+    /// An invalid file name.
     #[error("invalid file name {0:?}")]
     Name(OsString),
     /// The target of a symbolic link has no bytes or more than 4,096.
@@ -63,12 +62,12 @@ pub enum WriteError {
         "the extended attribute {0:?} has a prefix that is none of user, system.posix_acl_*, trusted and security, or is too long"
     )]
     Xattr(OsString),
-    /// A file's chunks are not those that its size wants.
+    /// A file's chunk count does not match its size.
     #[error("a file of {size} bytes has {chunks} chunks")]
     Chunks {
         /// The file's size.
         size: u64,
-        /// How many chunks it has.
+        /// Its chunk count.
         chunks: usize,
     },
     /// A file refers to a chunk that no table has.
@@ -77,7 +76,7 @@ pub enum WriteError {
     /// A chunk's plain address is not a multiple of the block size, or too large.
     #[error("chunk {} of blob {} does not begin at a block", .0.chunk.0, .0.blob)]
     Address(ChunkRef),
-    /// A blob's name does not fit.
+    /// A blob ID is too long or a duplicate.
     #[error("blob ID {0} is longer than 64 bytes or a duplicate")]
     BlobName(BlobId),
     /// The chunk size is not a power of two from 4,096 to 16 MiB.
@@ -86,10 +85,10 @@ pub enum WriteError {
     /// A node to prefetch has no name in the tree.
     #[error("the node {} to prefetch has no name", .0.0)]
     Prefetch(NodeId),
-    /// More than the format can count.
+    /// A count exceeds the format's limit.
     #[error("the image has too many {0}")]
     TooMany(&'static str),
-    /// A blob of another compressor or digest: version 5 names one for all of them.
+    /// A blob has another compressor or digest algorithm than the image, which version 5 does not allow.
     #[error(
         "blob {0} has another compressor or digest than the image, and RAFS v5 allows only one: use the \
          same settings, or version 6"
@@ -103,29 +102,29 @@ pub enum WriteError {
     NeedsV6(BlobId),
 }
 
-/// How a bootstrap is written.
+/// The settings of a bootstrap.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// Its form.
+    /// The RAFS version.
     pub version: Version,
-    /// Size into which files were cut, in bytes: a power of two from 4,096 to 16 MiB.
+    /// The chunk size in bytes: a power of two from 4,096 to 16 MiB.
     pub chunk_size: u32,
     /// The builder's compressor; in version 6 each blob names its own.
     pub compressor: Compressor,
     /// The builder's digest algorithm; in version 6 each blob names its own.
     pub algorithm: Algorithm,
-    /// Whether owners are real; else readers report their own.
+    /// Whether inodes carry owners; otherwise readers report their own.
     pub explicit_ids: bool,
-    /// Whether to say that there are extended attributes even where there are none, as merged images do.
+    /// Sets the xattr flag even without extended attributes, as merged images do.
     pub claim_xattrs: bool,
     /// Blobs are raw tars, blocks have 512 bytes. Version 6 only.
     pub tarfs: bool,
-    /// What to fetch first; [`Tree::prefetch`] finds it. The root alone means everything.
+    /// The prefetch table, from [`Tree::prefetch`]. The root as the only entry means everything.
     pub prefetch: Vec<NodeId>,
 }
 
 impl Default for Options {
-    /// Version 6, 1 MiB, zstd and BLAKE3, as the established builder has it.
+    /// Returns upstream's defaults: version 6, 1 MiB, zstd and BLAKE3.
     fn default() -> Self {
         Self {
             version: Version::V6,
@@ -140,11 +139,7 @@ impl Default for Options {
     }
 }
 
-/// Writes a tree into memory, as [`write_into`] does.
-///
-/// # Errors
-///
-/// As [`write_into`].
+/// Like [`write_into`], but returns the bootstrap in memory.
 pub fn write<C: AsRef<[Chunk]>>(
     tree: &Tree,
     blobs: &[BlobInfo],
@@ -156,12 +151,12 @@ pub fn write<C: AsRef<[Chunk]>>(
     Ok(out.into_inner())
 }
 
-/// Writes a tree into an empty file, of which little is in memory at once; `chunks` holds for each of `blobs` the chunks that
-/// the tree refers to, or more. Returns the number of bytes.
+/// Writes a tree to an empty file with little buffering, and returns its size. For each of `blobs`, `chunks` holds at least the chunks that
+/// the tree refers to.
 ///
 /// # Errors
 ///
-/// If the format cannot hold the tree, the tree refers to what is not there, or the file cannot be written.
+/// If the format cannot hold the tree, a referenced chunk is missing, or the file cannot be written.
 pub fn write_into<C: AsRef<[Chunk]>>(
     tree: &Tree,
     blobs: &[BlobInfo],
@@ -186,7 +181,7 @@ pub(crate) struct Chunks<'a>(Vec<ByIndex<'a>>);
 
 /// The chunks of a blob in the order of their index.
 enum ByIndex<'a> {
-    /// They are so already.
+    /// The table is already sorted.
     Table(&'a [Chunk]),
     Sorted(Vec<&'a Chunk>),
 }
@@ -220,7 +215,7 @@ impl<'a> ByIndex<'a> {
     }
 
     fn get(&self, wanted: ChunkIndex) -> Option<&'a Chunk> {
-        // Where no chunk is left out, each is at its number.
+        // Without gaps, a chunk's position is its index.
         if let Some(chunk) = self.at(wanted.0 as usize).filter(|chunk| chunk.index == wanted) {
             return Some(chunk);
         }
@@ -232,19 +227,17 @@ impl<'a> ByIndex<'a> {
     }
 }
 
-/// Refuses what cannot be a file's name.
 pub(crate) fn check_name(name: &OsStr) -> Result<(), WriteError> {
     let bytes = name.as_bytes();
     let fits = !bytes.is_empty() && bytes.len() <= 255 && !bytes.contains(&b'/') && !bytes.contains(&0);
     if fits && bytes != b"." && bytes != b".." { Ok(()) } else { Err(WriteError::Name(name.to_owned())) }
 }
 
-/// Refuses what cannot be the target of a symbolic link.
 pub(crate) fn check_target(target: &OsStr) -> Result<(), WriteError> {
     if (1..=4096).contains(&target.len()) { Ok(()) } else { Err(WriteError::Symlink(target.len())) }
 }
 
-/// The prefixes of attribute names with their numbers in version 6; the first that matches is the one that is stored.
+/// The xattr name prefixes and their codes in version 6. The first match is used.
 pub(crate) const XATTR_PREFIXES: [(u8, &[u8]); 5] = [
     (1, b"user."),
     (2, b"system.posix_acl_access"),
@@ -253,7 +246,7 @@ pub(crate) const XATTR_PREFIXES: [(u8, &[u8]); 5] = [
     (6, b"security."),
 ];
 
-/// Splits the name of an extended attribute into the number of its prefix and the rest; refuses what kernels would.
+/// Splits an xattr name into prefix code and suffix. Rejects what the kernel would.
 pub(crate) fn xattr_name<'n>(name: &'n OsStr, value: &[u8]) -> Result<(u8, &'n [u8]), WriteError> {
     let found = XATTR_PREFIXES.iter().find_map(|(code, prefix)| Some((*code, name.as_bytes().strip_prefix(*prefix)?)));
     found

@@ -1,10 +1,8 @@
-//! Inflates a part of a gzip stream from the middle.
+//! Inflates a gzip stream from a seek point.
 //!
-//! A random-access point names the bytes to feed, the plain bytes that deflate may look back to, and, since
-//! deflate counts bits, how many upper bits of the byte before belong to the point. zlib has calls for both,
-//! which the safe interface of our inflater lacks. It needs neither: the same state is reached by putting
-//! ordinary deflate blocks before the point, one that holds the dictionary as it is, and empty ones whose
-//! lengths add up to the wanted number of bits.
+//! A point has the stored range, the preceding deflate window, and the number of upper bits of the previous byte that belong to it. zlib
+//! can set the window and the bits directly, but the inflater's safe interface cannot. The same state is reached by prepending deflate
+//! blocks: a stored block with the window, and empty blocks whose lengths add up to the bit offset.
 
 use flate2::{Decompress, FlushDecompress, Status};
 
@@ -14,7 +12,7 @@ use crate::codec::DecodeError;
 /// An empty block of fixed codes, from the lowest bit on: not the last, fixed codes, end of block.
 const EMPTY_FIXED: (u128, u32) = (0b010, 10);
 
-/// Inflates what lies between a point and the next.
+/// Inflates the range of one point.
 pub(crate) fn inflate(point: &Point, stored: &[u8]) -> Result<Vec<u8>, DecodeError> {
     let skip = point.dictionary.len();
     let wanted = skip + point.plain_size as usize;
@@ -26,7 +24,7 @@ pub(crate) fn inflate(point: &Point, stored: &[u8]) -> Result<Vec<u8>, DecodeErr
         let (used, status) = step(&mut inflater, rest, &mut plain)?;
         rest = &rest[used..];
         if status == Status::StreamEnd {
-            // Where a gzip member ends within the point another begins, without a window of its own.
+            // A new gzip member starts here, with an empty window.
             rest = rest.get(8..).and_then(after_header).unwrap_or_default();
             inflater.reset(false);
         } else if used == 0 || rest.is_empty() {
@@ -40,7 +38,7 @@ pub(crate) fn inflate(point: &Point, stored: &[u8]) -> Result<Vec<u8>, DecodeErr
     Ok(plain)
 }
 
-/// Inflates into the spare room of `plain`; returns how many bytes were used.
+/// Inflates into the spare capacity of `plain`, and returns the number of input bytes used.
 fn step(inflater: &mut Decompress, input: &[u8], plain: &mut Vec<u8>) -> Result<(usize, Status), DecodeError> {
     let before = inflater.total_in();
     let status = inflater
@@ -50,7 +48,7 @@ fn step(inflater: &mut Decompress, input: &[u8], plain: &mut Vec<u8>) -> Result<
     Ok(((inflater.total_in() - before) as usize, status))
 }
 
-/// Bits, the lowest of each byte first, as deflate has them.
+/// A bit writer in deflate's order, least significant bit first.
 #[derive(Default)]
 struct Bits {
     bytes: Vec<u8>,
@@ -71,7 +69,7 @@ impl Bits {
     }
 }
 
-/// Makes whole bytes of deflate that leave an inflater in the state that it has at the point.
+/// Returns deflate bytes that put an inflater into its state at the point.
 fn lead_in(point: &Point) -> Vec<u8> {
     let mut bits = Bits::default();
     if !point.dictionary.is_empty() {
@@ -97,7 +95,7 @@ fn lead_in(point: &Point) -> Vec<u8> {
     bits.bytes
 }
 
-/// Pushes an empty block with codes of its own, of 99 bits: the shortest way to an odd number of them.
+/// Pushes an empty dynamic block of 99 bits: the shortest way to add an odd number of bits.
 fn empty_dynamic(bits: &mut Bits) {
     // Not the last, dynamic codes; 257 literals, 1 distance, 18 lengths of code lengths.
     bits.push(0b100, 3);
@@ -156,8 +154,7 @@ mod tests {
             bits in 0u8..8,
             text in prop::collection::vec(0u8..20, 1..2000),
         ) {
-            // Text that looks back into the dictionary, deflated as if it went on after it, then moved up by
-            // `bits` bits: as at a point in the middle of a byte.
+            // Deflates text as a continuation of the dictionary, shifted by `bits` bits as at a point inside a byte.
             let mut text = text;
             text.extend_from_slice(&dictionary);
             let mut lead = Bits::default();

@@ -1,6 +1,6 @@
-//! Small chunks that are compressed together.
+//! Batches of small chunks that are compressed together.
 //!
-//! They keep plain addresses of their own; in the decoded batch they lie back to back.
+//! Each chunk keeps its own plain offset. In the decoded batch, the chunks are contiguous.
 
 use std::sync::Arc;
 
@@ -9,23 +9,20 @@ use crate::chunk::{ChunkIndex, Codec, Compressor, Container};
 use crate::cipher::Cipher;
 use crate::codec;
 
-/// The batches of a blob: those that are written and the one that is being filled.
+/// The finished batches of a blob, and the open one.
 #[derive(Debug)]
 pub(super) struct Batches {
-    /// What a batch stays below, in plain bytes.
+    /// The exclusive size limit of a batch, in plain bytes.
     limit: usize,
     plain: Vec<u8>,
     members: Vec<ChunkIndex>,
     written: Vec<Arc<Container>>,
 }
 
-/// A batch that is complete.
+/// A finished batch.
 pub(super) struct Complete {
-    /// Its chunks.
     pub(super) members: Vec<ChunkIndex>,
-    /// What they are parts of.
     pub(super) container: Arc<Container>,
-    /// Its bytes.
     pub(super) stored: Vec<u8>,
 }
 
@@ -34,12 +31,12 @@ impl Batches {
         Self { limit: limit as usize, plain: Vec::new(), members: Vec::new(), written: Vec::new() }
     }
 
-    /// Returns whether `plain` fits into the batch that is being filled.
+    /// Returns whether `plain` fits in the open batch.
     pub(super) fn has_room_for(&self, plain: &[u8]) -> bool {
         self.plain.len() + plain.len() < self.limit
     }
 
-    /// Adds a chunk and returns how it is coded.
+    /// Adds a chunk and returns its codec.
     pub(super) fn add(&mut self, index: ChunkIndex, plain: &[u8]) -> Codec {
         // Chunks have 16 MiB at most and a blob fewer than 2^24 of them.
         let codec = Codec::Batch { batch: self.written.len() as u32, offset: self.plain.len() as u32 };
@@ -48,14 +45,14 @@ impl Batches {
         codec
     }
 
-    /// Completes the batch that is being filled, if there is anything in it.
+    /// Finishes the open batch, unless it is empty.
     pub(super) fn take(&mut self, compressor: Compressor, cipher: Option<&Cipher>) -> Option<Complete> {
         if self.members.is_empty() {
             return None;
         }
         let plain = std::mem::take(&mut self.plain);
         let (codec, stored) = match codec::compress(compressor, &plain) {
-            // Readers tell a raw batch by its size, which encryption changes if there are less than 16 bytes.
+            // Readers detect an uncompressed batch by its size, which encryption changes below 16 bytes.
             Some(tiny) if cipher.is_some() && plain.len() < 16 => (compressor.codec(), tiny),
             Some(smaller) if smaller.len() < plain.len() => (compressor.codec(), smaller),
             _ => (Codec::Plain, plain.clone()),
@@ -70,7 +67,7 @@ impl Batches {
         Some(Complete { members: std::mem::take(&mut self.members), container, stored })
     }
 
-    /// Returns what the chunks of all complete batches are parts of.
+    /// Returns the containers of all finished batches.
     pub(super) fn written(&self) -> &[Arc<Container>] {
         &self.written
     }

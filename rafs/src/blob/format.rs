@@ -1,10 +1,10 @@
-//! Numbers and structures of data blobs as they lie on disk.
+//! On-disk constants and structures of data blobs.
 
 /// Bits of [`BlobInfo::features`](crate::BlobInfo::features).
 pub mod features {
     /// Each chunk begins at a multiple of 4,096 in the plain address space.
     pub const ALIGNED: u32 = 0x1;
-    /// The bootstrap lies inside the blob.
+    /// The bootstrap is inside the blob.
     pub const INLINED_FS_META: u32 = 0x2;
     /// Chunk infos have 24 bytes.
     pub const CHUNK_INFO_V2: u32 = 0x4;
@@ -20,28 +20,28 @@ pub mod features {
     pub const BATCH: u32 = 0x80;
     /// Chunks, chunk table and its header are encrypted.
     pub const ENCRYPTED: u32 = 0x100;
-    /// Made by a chunk-dictionary generator.
+    /// Built by a chunk dictionary generator.
     pub const CHUNKDICT_GENERATED: u32 = 0x200;
-    /// Holds copies of the chunks that a start of the image needs.
+    /// Holds copies of the chunks that the image reads at startup.
     pub const PREFETCH_BLOB: u32 = 0x400;
-    /// Data lies in an external backend.
+    /// The data is in an external backend.
     pub const EXTERNAL: u32 = 0x800;
     /// Each section is followed by a tar header.
     pub const HAS_TAR_HEADER: u32 = 0x1000_0000;
     /// The blob ends with a table of contents.
     pub const HAS_TOC: u32 = 0x2000_0000;
-    /// Made by a builder that knows tar headers and tables of contents.
+    /// The builder supports tar headers and tables of contents.
     pub const CAP_TAR_TOC: u32 = 0x4000_0000;
     /// Never on disk in v6.
     pub const V5_WITHOUT_EXTENDED_TABLE: u32 = 0x8000_0000;
-    /// Bits whose meaning must be known to read a blob.
+    /// Incompatible features: a reader must reject those that it does not know.
     pub const MUST_KNOW: u32 = 0xf000;
 }
 
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// Begins and ends the header of a chunk table.
+/// The magic number at both ends of a chunk table's header.
 pub(crate) const TABLE_MAGIC: u32 = 0xb10b_b10b;
 /// Size of the header that follows a chunk table.
 pub const TABLE_HEADER_SIZE: u64 = 4096;
@@ -67,8 +67,8 @@ pub(crate) struct TableHeader {
 
 /// A chunk in a table of version 1.
 ///
-/// Sizes are stored less one, their upper 4 bits apart from the lower 20; offsets keep their place, which
-/// for plain ones is possible because they are multiples of 4,096.
+/// Sizes are stored minus one, with their upper 4 bits separate from the lower 20. Offsets are stored unshifted; plain offsets leave room
+/// for that because they are multiples of 4,096.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 pub(crate) struct ChunkInfoV1 {
@@ -95,7 +95,7 @@ pub(crate) struct BatchContext {
     pub(crate) reserved: [u8; 32],
 }
 
-/// A point at which a gzip stream can be entered.
+/// A seek point in a gzip stream.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 pub(crate) struct ZranContext {

@@ -1,8 +1,7 @@
-//! Sections of a blob and the tar headers behind them.
+//! The sections of a blob and their trailing tar headers.
 //!
-//! A section is followed, without padding, by a 512-byte header in the form of GNU tar. Since the header
-//! comes after its data no tar program can read a blob; but a builder need not know a section's size before
-//! it writes it, and a reader walks from the end.
+//! Each section is followed, without padding, by a 512-byte GNU tar header. Tar programs cannot read this, but a builder need not know a
+//! section's size in advance. A reader walks backwards from the end.
 
 use std::io::{self, Read, Seek, SeekFrom};
 use std::ops::Range;
@@ -21,7 +20,7 @@ pub const HEADER_SIZE: u64 = 512;
 pub enum Section {
     /// The chunks.
     Data,
-    /// The chunk table; in tar headers with the header after it.
+    /// The chunk table. Its tar header also covers the table's header.
     Table,
     /// The header of the chunk table; in tables of contents only.
     TableHeader,
@@ -54,7 +53,7 @@ impl Section {
     }
 }
 
-/// Makes the tar header that follows `size` bytes of `section`.
+/// Returns the tar header that follows `size` bytes of `section`.
 pub fn tar_header(section: Section, size: u64) -> [u8; 512] {
     let mut header = [0; 512];
     let name = section.name().as_bytes();
@@ -62,7 +61,7 @@ pub fn tar_header(section: Section, size: u64) -> [u8; 512] {
     if size < 1 << 33 {
         header[124..135].copy_from_slice(format!("{size:011o}").as_bytes());
     } else {
-        // Eleven octal digits end at 8 GiB; GNU tar goes on in base 256, marked by the first bit.
+        // Eleven octal digits end at 8 GiB. Above that, GNU tar uses base 256, marked by the top bit.
         header[124] = 0x80;
         header[128..136].copy_from_slice(&size.to_be_bytes());
     }
@@ -90,13 +89,13 @@ fn parse_header(header: &[u8; 512]) -> Option<(String, u64)> {
     Some((std::str::from_utf8(name).ok()?.to_owned(), size))
 }
 
-/// Why a section of a blob could not be read.
+/// An error in reading a section.
 #[derive(Debug, thiserror::Error)]
 pub enum SectionError {
     /// The blob cannot be read.
     #[error("the blob cannot be read")]
     Io(#[from] io::Error),
-    /// It is not built as it should be.
+    /// The blob is malformed.
     #[error(transparent)]
     Format(#[from] FormatError),
     /// The section does not decompress.
@@ -104,7 +103,7 @@ pub enum SectionError {
     Decode {
         /// The section.
         section: Section,
-        /// Why.
+        /// The cause.
         #[source]
         source: DecodeError,
     },
@@ -116,7 +115,7 @@ pub enum SectionError {
     Missing(Section),
 }
 
-/// Finds the sections of a blob, the last one first, by the tar headers behind them.
+/// Locates the sections of a blob by their tar headers, last section first.
 ///
 /// A blob without tar headers has none.
 pub fn locate(blob: &mut (impl Read + Seek)) -> Result<Vec<(Section, Range<u64>)>, SectionError> {
@@ -151,8 +150,7 @@ pub fn read_toc(blob: &mut (impl Read + Seek)) -> Result<Option<Toc>, SectionErr
     }
 }
 
-/// Reads the bootstrap that lies in a blob: through the table of contents where there is one, else by its
-/// tar header.
+/// Reads the bootstrap inlined in a blob, using the table of contents if there is one, and otherwise its tar header.
 pub fn read_bootstrap(blob: &mut (impl Read + Seek)) -> Result<Vec<u8>, SectionError> {
     if let Some(toc) = read_toc(blob)? {
         let entry = toc.get(Section::Bootstrap).ok_or(SectionError::Missing(Section::Bootstrap))?;
@@ -162,7 +160,7 @@ pub fn read_bootstrap(blob: &mut (impl Read + Seek)) -> Result<Vec<u8>, SectionE
         }
         check_bootstrap(blob, &entry.stored, entry.codec, entry.plain_size)?;
         let stored = read_range(blob, &entry.stored)?;
-        // zstd frames promise their size; a false promise must not reserve memory.
+        // The declared size is untrusted and must not cause a large allocation.
         if entry.plain_size > stored.len() as u64 * 4096 {
             return Err(invalid(
                 "table of contents",
@@ -187,7 +185,7 @@ pub fn read_bootstrap(blob: &mut (impl Read + Seek)) -> Result<Vec<u8>, SectionE
     }
 }
 
-/// Checks size and beginning of a stored bootstrap before memory is taken for all of it.
+/// Checks the size and head of a stored bootstrap before allocating memory for all of it.
 fn check_bootstrap(
     blob: &mut (impl Read + Seek),
     stored: &Range<u64>,
@@ -211,7 +209,7 @@ fn check_bootstrap(
     Ok(bootstrap::check_head(&head)?)
 }
 
-/// Reads a range that is known to lie inside the blob.
+/// Reads a range that is known to be inside the blob.
 fn read_range(blob: &mut (impl Read + Seek), range: &Range<u64>) -> io::Result<Vec<u8>> {
     blob.seek(SeekFrom::Start(range.start))?;
     let len = range.end - range.start;

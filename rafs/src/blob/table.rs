@@ -1,7 +1,7 @@
-//! The chunk table of a blob: where each chunk lies and how it is coded.
+//! The chunk table of a blob: the position and codec of each chunk.
 //!
-//! It comes with the blob, not with the bootstrap, and holds no digests: what it says is a hint until the
-//! decoded chunk matches the digest that the bootstrap names. [`BlobTable::with_digests`] joins the two.
+//! The table is stored in the blob and has no digests, so it is only a hint until a decoded chunk matches its digest in the bootstrap.
+//! [`BlobTable::with_digests`] joins the two.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -20,7 +20,7 @@ use crate::view::{View, invalid};
 
 mod file;
 
-/// Windows of deflate reach back at most this far.
+/// The size of deflate's window.
 const MAX_DICTIONARY: u32 = 32768;
 /// Contexts decode to at most this many bytes; builders stay below 4 MiB.
 const MAX_CONTEXT: u32 = 64 << 20;
@@ -28,26 +28,26 @@ const MAX_CONTEXT: u32 = 64 << 20;
 /// Chunks that were compressed together.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Batch {
-    /// Size as stored; the first byte is where its members' stored ranges begin.
+    /// The stored size. The batch starts at its members' stored offset.
     pub stored_size: u32,
-    /// Size of all members, one after the other.
+    /// The total plain size of its members.
     pub plain_size: u32,
 }
 
-/// A point at which a gzip stream can be entered.
+/// A seek point in a gzip stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Point {
-    /// Bytes of the gzip stream to feed.
+    /// The range of the gzip stream to inflate.
     pub stored: Range<u64>,
-    /// Where what they inflate to begins in the whole stream's.
+    /// The offset of the output in the uncompressed stream.
     pub plain_at: u64,
-    /// Number of bytes that they inflate to.
+    /// The size of the output.
     pub plain_size: u32,
-    /// The plain bytes before the point, as far as deflate may look back.
+    /// The deflate window: the plain bytes before the point.
     pub dictionary: Vec<u8>,
     /// The byte before the point.
     pub byte: u8,
-    /// How many of its upper bits belong to the point (0 to 7).
+    /// The number of its upper bits that belong to the point (0 to 7).
     pub bits: u8,
 }
 
@@ -60,21 +60,21 @@ pub struct BlobTable {
 }
 
 impl TableLocation {
-    /// Returns the bytes of the object that hold the table and its header.
+    /// Returns the stored range of the table and its header.
     pub fn with_header(&self) -> Range<u64> {
         self.stored.start..self.stored.end.saturating_add(TABLE_HEADER_SIZE)
     }
 }
 
 impl BlobTable {
-    /// Reads the table of blob `info` from the bytes that [`TableLocation::with_header`] names.
+    /// Parses the table of blob `info` from the bytes at [`TableLocation::with_header`].
     pub fn read(info: &BlobInfo, stored: &[u8]) -> Result<Self, FormatError> {
         let mut chunks = Vec::new();
         let containers = Self::visit(info, stored, |chunk| chunks.push(chunk))?;
         Ok(Self { chunks, containers })
     }
 
-    /// Shows the chunks of the table that [`Self::read`] returns one after the other, and returns the batches or points.
+    /// Like [`Self::read`], but passes each chunk to `visit`. Returns the batches or points.
     pub fn visit(
         info: &BlobInfo,
         stored: &[u8],
@@ -135,7 +135,7 @@ impl BlobTable {
                 let end = start
                     .checked_add(u64::from(context.stored_size.get()))
                     .ok_or_else(|| bad("offset out of range"))?;
-                // Dictionaries that overlap would multiply: all of them together fit into the table.
+                // Bounds the total size of the dictionaries, since overlapping ones would multiply memory use.
                 budget =
                     budget.checked_sub(u64::from(dictionary_size)).ok_or_else(|| bad("its dictionary is shared"))?;
                 let dictionary_at = dictionaries.saturating_add(context.dictionary_at.get());
@@ -163,10 +163,9 @@ impl BlobTable {
         &self.containers
     }
 
-    /// Joins the table with the digests of a bootstrap.
+    /// Adds the digests from a bootstrap.
     ///
-    /// Chunks that the bootstrap does not name keep none: the image does not refer to them. A chunk of
-    /// another length than the bootstrap's is an error.
+    /// Chunks that the image does not refer to get none. Fails if a chunk's length differs from the bootstrap's.
     pub fn with_digests(self, bootstrap: &ChunkTable) -> Result<ChunkTable, FormatError> {
         let mut chunks = self.chunks;
         for chunk in &mut chunks {
@@ -189,7 +188,7 @@ impl BlobTable {
         plain
     }
 
-    /// Writes chunks, and the batches or points that they are parts of, as a table of version 2, uncompressed.
+    /// Writes chunks and their batches or points as a table of version 2, uncompressed.
     pub(crate) fn to_v2(chunks: &[Chunk], containers: &[Arc<Container>]) -> Contexts {
         let mut plain = Vec::with_capacity(chunks.len() * size_of::<ChunkInfoV2>());
         chunks.iter().for_each(|chunk| plain.extend_from_slice(ChunkInfoV2::new(chunk).as_bytes()));
@@ -218,7 +217,7 @@ impl BlobTable {
     }
 }
 
-/// A table of version 2 in bytes, and where its batches or points are in it.
+/// A serialized table of version 2, and the position of its batches or points.
 pub(crate) struct Contexts {
     pub(crate) plain: Vec<u8>,
     at: u64,
@@ -232,7 +231,7 @@ impl ZranContext {
             stored_at: point.stored.start.into(),
             plain_at: point.plain_at.into(),
             dictionary_at: dictionary_at.into(),
-            // Points are begun long before these get too large for 32 bits.
+            // Points are closed long before these exceed 32 bits.
             stored_size: ((point.stored.end - point.stored.start) as u32).into(),
             plain_size: point.plain_size.into(),
             dictionary_size: (point.dictionary.len() as u32).into(),
@@ -243,7 +242,7 @@ impl ZranContext {
     }
 }
 
-/// Returns a table and its header as they were before they were stored; the header fits to what the bootstrap says.
+/// Decrypts and decompresses a table and its header, and checks the header against the bootstrap.
 fn unpack<'s>(
     info: &BlobInfo,
     location: &TableLocation,
@@ -255,8 +254,8 @@ fn unpack<'s>(
     let header = view.bytes("chunk table header", table_size, TABLE_HEADER_SIZE)?;
     let (table, header) = (decrypt(info.cipher.as_ref(), table)?, decrypt(info.cipher.as_ref(), header)?);
     View(&header).read::<TableHeader>("chunk table header", 0)?.check(info, location, table_size)?;
-    // Entries differ at least in their offsets; more than this does not come out of honest bytes, and a
-    // false promise must not reserve memory.
+    // Entries differ at least in their offsets, so a valid table does not compress this well. The declared size must not cause a large
+    // allocation.
     if location.plain_size > table_size.saturating_mul(1024) {
         return Err(invalid("chunk table", 0, "implausible compression ratio"));
     }
@@ -275,13 +274,13 @@ fn decrypt<'a>(cipher: Option<&Cipher>, stored: &'a [u8]) -> Result<Cow<'a, [u8]
     })
 }
 
-/// Equal sizes mean that compression did not win.
+/// Equal sizes mean that the data is stored uncompressed.
 fn coding(compressor: Compressor, stored_size: u64, plain_size: u64) -> Codec {
     if stored_size == plain_size { Codec::Plain } else { compressor.codec() }
 }
 
 impl TableHeader {
-    /// Notes the batches or points of a table of version 2.
+    /// Records the position of the batches or points of a table of version 2.
     pub(crate) fn with(mut self, contexts: &Contexts) -> Self {
         if contexts.count > 0 {
             self.contexts_at = contexts.at.into();
@@ -291,7 +290,7 @@ impl TableHeader {
         self
     }
 
-    /// Makes the header of a table of version 1.
+    /// Creates the header of a table of version 1.
     pub(crate) fn new(features: u32, chunk_count: u32, location: &TableLocation) -> Self {
         Self {
             magic: TABLE_MAGIC.into(),
@@ -323,7 +322,7 @@ impl TableHeader {
     }
 }
 
-/// The bits of a plain offset of version 1 that stay where they are.
+/// The mask of the plain offset in a table of version 1.
 const PLAIN_OFFSET: u64 = 0xfff_ffff_f000;
 const STORED_OFFSET: u64 = 0xff_ffff_ffff;
 
@@ -365,7 +364,7 @@ impl ChunkInfoV2 {
     fn new(chunk: &Chunk) -> Self {
         let stored_size = chunk.stored.end - chunk.stored.start;
         let place = |context: u32, offset: u32| u64::from(context) << 32 | u64::from(offset);
-        // A CRC of zero would be taken for none.
+        // Readers treat a CRC of zero as absent.
         let crc32 = chunk.crc32.filter(|&crc32| crc32 != 0).map(u64::from);
         let with_crc32 = crc32.map_or(0, |_| V2_CRC32);
         let (mut flags, stored_size, data) = match chunk.codec {
@@ -374,7 +373,7 @@ impl ChunkInfoV2 {
                 (V2_COMPRESSED | with_crc32, stored_size, crc32.unwrap_or(0))
             }
             Codec::Zran { context, offset } => (V2_COMPRESSED | V2_ZRAN, stored_size, place(context, offset)),
-            // Established builders call a batch compressed even where it is not.
+            // Upstream marks a batch as compressed even if it is not.
             Codec::Batch { batch, offset } => (V2_COMPRESSED | V2_BATCH, 0, place(batch, offset)),
         };
         if chunk.encrypted {

@@ -14,7 +14,7 @@ use crate::view::{View, invalid};
 /// A table is at most this large: readers fetch no more than the last 4,096 bytes of a blob.
 pub(crate) const MAX_SIZE: u64 = 4096;
 
-/// Compression as the table of contents, and nothing else, numbers it.
+/// Compression codes; only the table of contents uses these values.
 const PLAIN: u32 = 1;
 const ZSTD: u32 = 2;
 const LZ4_BLOCK: u32 = 4;
@@ -22,13 +22,13 @@ const LZ4_BLOCK: u32 = 4;
 /// One section.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TocEntry {
-    /// Which one.
+    /// The section.
     pub section: Section,
-    /// How it is compressed; the chunks count as not compressed.
+    /// Its compression; the data section counts as uncompressed.
     pub codec: Codec,
-    /// SHA-256 of the plain section; of the chunks as stored, with the tar header behind them.
+    /// SHA-256 of the plain section. For the data section: of the stored bytes and their tar header.
     pub digest: Digest,
-    /// Where it lies.
+    /// Its range in the blob.
     pub stored: Range<u64>,
     /// Its size once decompressed; for the chunks the size of the plain address space.
     pub plain_size: u64,
@@ -42,7 +42,7 @@ pub struct Toc {
 }
 
 impl Toc {
-    /// Reads a table; sections of unknown names are passed over.
+    /// Parses a table, skipping unknown sections.
     pub fn parse(bytes: &[u8]) -> Result<Self, FormatError> {
         let view = View(bytes);
         if !view.len().is_multiple_of(128) {
@@ -86,7 +86,7 @@ impl Toc {
             let flags = match entry.codec {
                 Codec::Zstd => ZSTD,
                 Codec::Lz4Block => LZ4_BLOCK,
-                // Nothing else is written.
+                // Sections never use the other codecs.
                 Codec::Plain | Codec::Gzip | Codec::Zran { .. } | Codec::Batch { .. } => PLAIN,
             };
             let entry = format::TocEntry {

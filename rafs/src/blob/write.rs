@@ -1,11 +1,9 @@
-//! Writes a blob strictly forward, as a pipe wants it.
+//! Writes a blob sequentially, so that the output can be a pipe.
 //!
-//! [`BlobWriter`] takes chunks; [`BlobWriter::seal`] ends them, writes the chunk table and tells what a
-//! bootstrap must know of the blob; [`Sealed::finish`] takes that bootstrap, where it goes into the blob, and
-//! tells digest and size of the whole. Both are computed on the way: nothing is read back.
+//! [`BlobWriter`] appends chunks. [`BlobWriter::seal`] writes the chunk table and provides the blob's entry for the bootstrap.
+//! [`Sealed::finish`] writes that bootstrap if it is inlined, and returns the blob's digest and size. Nothing is read back.
 //!
-//! [`Sealed::reference`] makes the same of chunks that lie in an object that is there already: then only the
-//! table and what follows it are written.
+//! [`Sealed::reference`] writes only the table and the sections after it, for chunks that are in an existing object.
 
 mod hashing;
 mod sealed;
@@ -27,25 +25,25 @@ use sealed::{write_tables, write_toc};
 
 pub use sealed::{Finished, Reference, Sealed};
 
-/// Plain addresses of aligned chunks are multiples of this.
+/// The alignment of plain offsets.
 const PAGE: u64 = 4096;
-/// Chunk indexes have 24 bits, the last of which upstream does not use.
+/// Chunk indexes have 24 bits, and upstream does not use the highest value.
 const MAX_CHUNKS: usize = 0xff_ffff;
 /// Offsets of stored chunks have 40 bits.
 const MAX_STORED: u64 = 1 << 40;
-/// Tables of version 2 have 24 bits for the size of a stored chunk, so that 16 MiB are one too many.
+/// The chunk size limit for tables of version 2, whose 24-bit stored size cannot hold 16 MiB.
 pub const MAX_CHUNK_V2: u32 = 8 << 20;
 
-/// Which sections a blob has.
+/// The set of sections in a blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Form {
     /// Chunks and chunk table, without tar headers.
     Plain,
-    /// Chunks, chunk table and digests with tar headers, and a table of contents; the bootstrap is a file of its own.
+    /// Chunks, chunk table and digests with tar headers, and a table of contents. The bootstrap is a separate file.
     Toc,
     /// Chunks, chunk table and bootstrap with tar headers.
     Inline,
-    /// All sections: what image converters make.
+    /// All sections, as image converters write them.
     InlineToc,
 }
 
@@ -58,7 +56,7 @@ impl Form {
         matches!(self, Self::Toc | Self::InlineToc)
     }
 
-    /// Returns whether the bootstrap lies in the blob.
+    /// Returns whether the bootstrap is inside the blob.
     pub fn inline(self) -> bool {
         matches!(self, Self::Inline | Self::InlineToc)
     }
@@ -71,22 +69,22 @@ impl Form {
     }
 }
 
-/// How a blob is written.
+/// The settings of a blob.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// The form of the bootstrap that goes with it: blobs of version 5 have no chunk table.
+    /// The RAFS version. Blobs of version 5 have no chunk table.
     pub version: Version,
     /// Its sections.
     pub form: Form,
-    /// The compressor of the chunk table and what chunks are expected to be coded with.
+    /// The compressor of the chunks and the chunk table.
     pub compressor: Compressor,
-    /// How chunks are named.
+    /// The digest algorithm of the chunks.
     pub algorithm: Algorithm,
-    /// Whether plain addresses are multiples of 4,096; those of version 6 always are.
+    /// Aligns plain offsets to 4,096; version 6 always does.
     pub aligned: bool,
     /// The key, if the blob is to be encrypted. Version 6 only.
     pub cipher: Option<Cipher>,
-    /// Below which number of bytes small chunks are packed together, if at all. Version 6 only.
+    /// The size in bytes below which chunks are batched. Version 6 only.
     pub batch_size: Option<u32>,
 }
 
@@ -99,7 +97,7 @@ impl Options {
     fn features(&self) -> u32 {
         let v6 = self.version == Version::V6;
         let mut bits = self.form.features();
-        // Established builders do not say so of blobs of version 5.
+        // Upstream does not set this flag for version 5.
         if v6 {
             bits |= features::ALIGNED;
         }
@@ -113,22 +111,22 @@ impl Options {
     }
 }
 
-/// A chunk's bytes in the form in which they are stored, before they are encrypted.
+/// A compressed chunk, before encryption.
 #[derive(Debug, Clone, Copy)]
 pub struct StoredChunk<'a> {
     /// Digest of the plain bytes.
     pub digest: Digest,
-    /// CRC-32C of the plain bytes, where the bootstrap shall carry one.
+    /// CRC-32C of the plain bytes, if the bootstrap is to have one.
     pub crc32: Option<u32>,
     /// Number of plain bytes (1 to 16 MiB).
     pub plain_len: u32,
-    /// How `bytes` were coded; [`Codec::Plain`] where compression did not win.
+    /// The codec of `bytes`; [`Codec::Plain`] if compression did not shrink them.
     pub codec: Codec,
-    /// What to store.
+    /// The bytes to store.
     pub bytes: &'a [u8],
 }
 
-/// Takes the chunks of a blob.
+/// Writes the chunks of a blob.
 #[derive(Debug)]
 pub struct BlobWriter<W> {
     out: Hashing<W>,
@@ -145,17 +143,16 @@ fn invalid(why: &'static str) -> io::Error {
 }
 
 impl<W: Write> BlobWriter<W> {
-    /// Begins a blob.
+    /// Starts a blob.
     pub fn new(out: W, options: Options) -> Self {
         let batches = options.batch_size.map(Batches::new);
         let encrypted = options.cipher.clone().map(|cipher| Arc::new(Container::Encrypted(cipher)));
         Self { out: Hashing::new(out), options, chunks: Vec::new(), plain_size: 0, batches, encrypted, read_ahead: 0 }
     }
 
-    /// Appends a chunk and returns its place; small chunks that wait to be packed together are written before it.
+    /// Writes any open batch, then appends a chunk and returns its index.
     ///
-    /// A chunk that says that it is compressed and has as many stored as plain bytes is refused: readers tell
-    /// raw chunks from compressed ones by their sizes alone.
+    /// Rejects a compressed chunk whose stored and plain sizes are equal, because readers detect compression by size alone.
     pub fn append(&mut self, chunk: StoredChunk<'_>) -> io::Result<ChunkIndex> {
         let raw = chunk.bytes.len() == chunk.plain_len as usize;
         if raw != (chunk.codec == Codec::Plain) || chunk.plain_len == 0 || chunk.plain_len > 16 << 20 {
@@ -172,7 +169,7 @@ impl<W: Write> BlobWriter<W> {
         Ok(index)
     }
 
-    /// Appends a small chunk as it is, to be compressed together with others, and returns its place.
+    /// Adds an uncompressed small chunk to the open batch, and returns its index.
     ///
     /// # Panics
     ///
@@ -215,7 +212,7 @@ impl<W: Write> BlobWriter<W> {
         Ok(index)
     }
 
-    /// Writes the small chunks that wait.
+    /// Writes the open batch, if any.
     fn write_batch(&mut self) -> io::Result<()> {
         let at = self.out.at;
         let Some(batch) = self
@@ -233,18 +230,17 @@ impl<W: Write> BlobWriter<W> {
         Ok(())
     }
 
-    /// Returns the chunks appended so far, in the order of their index. Where those lie that wait to be packed
-    /// together is not known yet.
+    /// Returns the chunks so far, by index. Those in the open batch have no stored range yet.
     pub fn chunks(&self) -> &[Chunk] {
         &self.chunks
     }
 
-    /// Asks that all that was written so far be read ahead, as far as 32 bits can say so.
+    /// Marks all data written so far for readahead, up to the 32-bit limit.
     pub fn mark_read_ahead(&mut self) {
         self.read_ahead = u32::try_from(self.out.at).unwrap_or(u32::MAX);
     }
 
-    /// Ends the chunks and writes what follows from them: chunk table and digests.
+    /// Ends the data section, and writes the chunk table and digests.
     pub fn seal(mut self) -> io::Result<Sealed<W>> {
         self.write_batch()?;
         let mut toc = Toc::default();
@@ -260,7 +256,7 @@ impl<W: Write> BlobWriter<W> {
         toc.entries.push(TocEntry {
             section: Section::Data,
             codec: Codec::Plain,
-            // Established builders take the header into this one digest.
+            // Upstream includes the tar header in this digest only.
             digest: out.digest(),
             stored: data,
             plain_size: self.plain_size,
@@ -281,7 +277,7 @@ impl<W: Write> BlobWriter<W> {
         info.stored_size = out.at;
         let mut toc_bytes = None;
         if form == Form::Toc {
-            // The bootstrap lies elsewhere and names the table of contents, which is complete by now.
+            // The bootstrap is a separate file and needs the digest of the table of contents, which is now complete.
             toc_bytes = Some(write_toc(out, &toc, &mut info)?);
             info.stored_size = out.at;
         }
@@ -382,7 +378,7 @@ mod tests {
     #[test]
     fn a_bootstrap_too_large_to_be_held_is_the_same_again() {
         let mut bootstrap: Vec<u8> = (0..AT_ONCE + 4096).map(|at| (at / 1000 * at % 251) as u8).collect();
-        // The reader checks the beginning: a superblock whose inode table fills the rest.
+        // The reader checks the head, so this is a superblock whose inode table fills the rest.
         let superblock = v5::format::Super {
             magic: v5::format::MAGIC.into(),
             version: v5::format::VERSION.into(),

@@ -1,17 +1,17 @@
-//! What is checked before a bootstrap is taken into memory.
+//! Checks that run before a bootstrap is read into memory.
 
 use std::io::{self, Read};
 
 use super::{Bootstrap, FormatError};
 use crate::view::invalid;
 
-/// The largest bootstrap that is taken into memory: a million entries take about 300 MB.
+/// The size limit of a bootstrap. A million entries take about 300 MB.
 pub const MAX_SIZE: u64 = 2 << 30;
 
-/// How much of a bootstrap is checked before the rest is read. A multiple of every block size.
+/// The size of the head, which is validated before the rest is read. A multiple of every block size.
 pub const HEAD_SIZE: u64 = 1 << 20;
 
-/// Reads a bootstrap of `size` bytes for [`Bootstrap::open`], unless its size or its first [`HEAD_SIZE`] bytes show that it is none.
+/// Reads a bootstrap of `size` bytes for [`Bootstrap::open`]. Fails early if its size or first [`HEAD_SIZE`] bytes are invalid.
 ///
 /// # Errors
 ///
@@ -36,7 +36,7 @@ pub(crate) fn check_size(size: u64) -> Result<(), FormatError> {
     Ok(())
 }
 
-/// Checks the structures that lie in the beginning of a bootstrap.
+/// Validates the structures within the head of a bootstrap.
 pub(crate) fn check_head(head: &[u8]) -> Result<(), FormatError> {
     match Bootstrap::open(head) {
         Ok(_) | Err(FormatError::Truncated { .. }) => Ok(()),

@@ -1,4 +1,4 @@
-//! Names in directories.
+//! Names of directory entries.
 
 use std::borrow::Borrow;
 use std::ffi::{OsStr, OsString};
@@ -9,7 +9,7 @@ use std::path::Path;
 
 use smallvec::SmallVec;
 
-/// Most names have no more bytes than this, and then need no allocation of their own.
+/// Names up to this length, which are most, are stored inline.
 const SHORT: usize = 16;
 
 /// The name of an entry; any bytes.

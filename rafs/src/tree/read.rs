@@ -1,4 +1,4 @@
-//! Makes an owned tree of a bootstrap.
+//! Reads a bootstrap into an owned tree.
 
 use std::collections::HashMap;
 
@@ -9,7 +9,7 @@ use crate::view::invalid;
 /// The bytes that an entry of a directory takes besides its name.
 pub(crate) const ENTRY_WEIGHT: u64 = 12;
 
-/// A tree and where its nodes were found.
+/// A tree and its mapping from inode numbers.
 #[derive(Debug)]
 pub struct Reading {
     /// The tree. Its chunks are those of [`Bootstrap::chunks`], its blobs those of [`Bootstrap::blobs`].
@@ -31,8 +31,8 @@ impl Reading {
         let root = bootstrap.root();
         let mut tree = Tree::new(Stat::default());
         let mut nodes = HashMap::from([(root, Tree::ROOT)]);
-        // Inodes and directories of a hostile image may share bytes; what is copied out of an honest one has
-        // its own, so that the length of the bootstrap bounds it.
+        // In a hostile image, inodes and directories may overlap. In a valid one they do not, so the bootstrap's size bounds what is
+        // copied.
         let mut budget = Budget(bootstrap.bytes().len() as u64);
         *tree.node_mut(Tree::ROOT) = read_node(bootstrap, root, &mut budget)?;
         let mut directories = vec![(root, Tree::ROOT)];
@@ -68,7 +68,7 @@ impl Reading {
     }
 }
 
-/// How many more bytes may be copied.
+/// The number of bytes that may still be copied.
 struct Budget(u64);
 
 impl Budget {

@@ -1,4 +1,4 @@
-//! Extended attributes of nodes, of which most have none.
+//! Extended attributes of nodes, most of which have none.
 
 use std::collections::{BTreeMap, btree_map};
 use std::ffi::OsString;
@@ -8,7 +8,7 @@ type Map = BTreeMap<OsString, Vec<u8>>;
 
 static NONE: Map = BTreeMap::new();
 
-/// Extended attributes by their full names. It is the map, in a third of its room where it is empty.
+/// Extended attributes by full name. The map is boxed, so an empty one takes a third of the space.
 #[derive(Debug, Clone, Default)]
 pub struct Xattrs(Option<Box<Map>>);
 

@@ -1,11 +1,11 @@
-//! The structures of a v5 bootstrap as they lie on disk; nothing here is checked.
+//! The on-disk structures of a v5 bootstrap, without validation.
 //!
 //! ```text
 //! | superblock | inode table | prefetch table | blob table | extended blob table | inodes |
 //! ```
 //!
-//! An inode is followed by its name, its target, its extended attributes and its chunks, each padded to 8
-//! bytes. The inode table tells where each inode begins, in units of 8 bytes.
+//! An inode is followed by its name, link target, extended attributes and chunks, each padded to 8 bytes. The inode table holds the offset
+//! of each inode, in units of 8 bytes.
 
 use zerocopy::little_endian::{I64, U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -14,7 +14,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 pub(crate) const MAGIC: u32 = 0x5241_4653;
 pub(crate) const VERSION: u32 = 0x500;
 pub(crate) const SUPER_SIZE: u32 = 8192;
-/// Of everything but extended attributes.
+/// The alignment of everything but individual extended attributes.
 pub(crate) const ALIGNMENT: u64 = 8;
 
 /// The superblock; zeros follow up to [`SUPER_SIZE`].
@@ -37,7 +37,7 @@ pub(crate) struct Super {
     pub(crate) extended_at: U64,
 }
 
-/// What is known of a blob besides its name.
+/// An entry of the extended blob table.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 pub(crate) struct ExtendedBlob {

@@ -1,7 +1,7 @@
 //! Reads v5 bootstraps.
 //!
-//! Inodes are known by index, one per name; the names of a hard link share an inode number, which is the index
-//! of the first of them. [`Ino`] is that number, so that links are one inode to whoever asks.
+//! Each name has its own inode, identified by index. Hard links share an inode number, the index of the first of them. [`Ino`] is that
+//! number, so callers see one inode.
 
 use std::ffi::{OsStr, OsString};
 use std::ops::Range;
@@ -18,7 +18,7 @@ use crate::record::{ChunkRecord, MAX_CHUNK_SIZE};
 use crate::tree::ENTRY_WEIGHT;
 use crate::view::{View, invalid};
 
-/// What the superblock says.
+/// The validated fields of the superblock.
 #[derive(Debug, Clone)]
 pub(crate) struct Layout {
     pub(crate) flags: Flags,
@@ -104,14 +104,14 @@ fn read_blobs(bytes: View<'_>, superblock: &Super, flags: Flags) -> Result<Vec<B
     Ok(blobs)
 }
 
-/// A bootstrap and what its superblock says.
+/// A bootstrap and its layout.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Image<'a> {
     pub(crate) bytes: View<'a>,
     pub(crate) layout: &'a Layout,
 }
 
-/// An inode and the places of what follows it.
+/// An inode and the positions of its trailing data.
 #[derive(Debug, Clone)]
 struct Found<'a> {
     at: u64,
@@ -119,7 +119,7 @@ struct Found<'a> {
     kind: Kind,
     name: &'a [u8],
     symlink: &'a [u8],
-    /// Pairs of names and values, without the word that tells their size.
+    /// The name-value pairs, without their size prefix.
     xattrs: Range<u64>,
     chunks_at: u64,
 }
@@ -260,8 +260,7 @@ impl<'a> Image<'a> {
         Ok(pairs)
     }
 
-    /// Returns the number of bytes that an inode takes with all that follows it, less those by which its directory
-    /// counts the name: what copying it may cost.
+    /// Returns the size of an inode and its trailing data, minus what its directory entry is charged. This bounds the cost of copying it.
     pub(crate) fn weight(self, ino: Ino) -> Result<u64, FormatError> {
         let found = self.inode(ino.0)?;
         let chunks = if found.kind == Kind::Regular { u64::from(found.inode.child_count.get()) } else { 0 };
@@ -317,14 +316,14 @@ impl<'a> Image<'a> {
         }))
     }
 
-    /// Shows every record of a chunk of the blob: one for each place where a file holds it.
+    /// Visits every record of the blob's chunks: one per use in a file.
     pub(crate) fn visit_chunks(
         self,
         blob: u16,
         info: &BlobInfo,
         visit: &mut dyn FnMut(Chunk),
     ) -> Result<(), FormatError> {
-        // Every name has its own inode and records, so that honest ones fit into the file side by side.
+        // Each name has its own records, so in a valid image they all fit in the file.
         let mut budget = self.bytes.len();
         for index in 1..=self.layout.inode_table.1 {
             // The table may end with an empty slot of padding.

@@ -1,8 +1,8 @@
-//! Writes v5 bootstraps, byte for byte as the established builder does.
+//! Writes v5 bootstraps, byte for byte as upstream does.
 //!
-//! Every name has an inode of its own; names of one file share an inode number, which is the index of the first of
-//! them. Indexes and places follow two different walks: a directory's children have consecutive indexes, given before
-//! any of theirs, but an inode is followed by everything below it. So all is numbered first, then placed, then put there.
+//! Each name has its own inode. Hard links share an inode number, the index of the first of them. Indexes and offsets follow different
+//! traversals: a directory's children have consecutive indexes, but on disk an inode is followed by its whole subtree. So the writer
+//! assigns indexes, then offsets, and then writes.
 
 use std::ffi::OsStr;
 use std::io::{Read, Seek, Write};
@@ -20,7 +20,7 @@ use crate::sheet::Sheet;
 use crate::tree::{Node, NodeId, NodeKind, Tree};
 use crate::write::{Chunks, Options, WriteError, check_name, check_target, xattr_name};
 
-/// What a directory entry adds to the size of its directory, besides its name: the format has none.
+/// The size that an entry adds to its directory, besides its name. It is nominal: the format stores no entries.
 const ENTRY_SIZE: u64 = 8;
 
 /// Writes a tree.
@@ -134,12 +134,12 @@ impl ExtendedBlob {
     }
 }
 
-/// A name.
+/// A directory entry.
 #[derive(Debug, Clone, Copy)]
 struct Entry<'a> {
     node: NodeId,
     name: &'a OsStr,
-    /// Inode number of the directory that has it; 0 for the root.
+    /// The inode number of its directory; 0 for the root.
     parent: u32,
     /// Index of the first child of a directory.
     first_child: u32,
@@ -152,7 +152,7 @@ struct Numbers<'a> {
     number: Vec<u32>,
     /// Number of names by node.
     links: Vec<u32>,
-    /// How many nodes have a name.
+    /// The number of linked nodes.
     inodes: u64,
 }
 
@@ -215,7 +215,7 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
         Ok(self.out.put(at, bytes)?)
     }
 
-    /// Names what each inode holds: a directory's digest is that of its children's, and so covers all contents.
+    /// Computes the digest of each inode. A directory's digest covers those of its children.
     fn digests(&self) -> Result<Vec<Digest>, WriteError> {
         let algorithm = self.options.algorithm;
         let mut digests = vec![Digest([0; 32]); self.numbers.entries.len()];
@@ -242,7 +242,7 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
         Ok(digests)
     }
 
-    /// Returns where each inode goes, by position, and where the last ends.
+    /// Returns the offset of each inode by position, and the end of the last.
     fn places(&self, first: u64) -> Result<(Vec<u64>, u64), WriteError> {
         let mut places = vec![0; self.numbers.entries.len()];
         let mut at = first;
@@ -255,7 +255,7 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
                 open.extend(self.numbers.children(self.tree, position).rev());
             }
         }
-        // Established readers count bytes in 32 bits.
+        // Upstream's readers use 32-bit offsets.
         if at > u64::from(u32::MAX) { Err(WriteError::TooMany("inodes")) } else { Ok((places, at)) }
     }
 
@@ -296,7 +296,7 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
             nlink: links.into(),
             child_index: entry.first_child.into(),
             child_count: children.into(),
-            // Checked when names were numbered and targets looked at.
+            // Both lengths were validated earlier.
             name_size: (entry.name.len() as u16).into(),
             symlink_size: (target.len() as u16).into(),
             rdev: rdev.into(),
@@ -330,7 +330,7 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
     }
 }
 
-/// Returns the number of bytes of an inode with all that follows it.
+/// Returns the size of an inode and its trailing data.
 fn record_size(name: &OsStr, node: &Node) -> Result<u64, WriteError> {
     let padded = |len: usize| (len as u64).next_multiple_of(ALIGNMENT);
     let xattrs = xattr_pairs(node)?.len();
@@ -342,7 +342,7 @@ fn record_size(name: &OsStr, node: &Node) -> Result<u64, WriteError> {
     Ok(128 + padded(name.len()) + if xattrs == 0 { 0 } else { 8 + padded(xattrs) } + more)
 }
 
-/// Returns the extended attributes as they are stored: length, name, NUL, value, one after the other.
+/// Serializes the extended attributes: length, name, NUL and value of each.
 fn xattr_pairs(node: &Node) -> Result<Vec<u8>, WriteError> {
     let mut pairs = Vec::new();
     for (name, value) in &node.xattrs {

@@ -1,4 +1,4 @@
-//! The structures of a v6 bootstrap as they lie on disk; nothing here is checked.
+//! The on-disk structures of a v6 bootstrap, without validation.
 //!
 //! ```text
 //! 0       1024    1152      1408           A            B          M                     C
@@ -22,7 +22,7 @@ pub(crate) const MAGIC: u32 = 0xE0F5_E1E2;
 pub(crate) const COMPAT_RAFS: u32 = 0x4000_0000;
 /// Chunked files and a device table.
 pub(crate) const INCOMPAT: u32 = 0x4 | 0x8;
-/// The size of everything but tarfs blocks: tables are aligned to it, the file padded to it.
+/// The block size except in tarfs. Tables are aligned to it, and the file is padded to it.
 pub(crate) const PAGE: u64 = 4096;
 /// Nids count units of this many bytes.
 pub(crate) const SLOT: u64 = 32;
@@ -82,12 +82,12 @@ on_disk!(
 );
 
 on_disk!(
-    /// What the kernel knows of a blob.
+    /// The kernel's entry for a blob.
     DeviceSlot { id: [u8; 64], blocks: U32, mapped_block: U32, reserved: [u8; 56] }
 );
 
 on_disk!(
-    /// What RAFS knows of a blob.
+    /// The RAFS entry for a blob.
     BlobEntry {
         id: [u8; 64],
         index: U32,
@@ -175,10 +175,10 @@ on_disk!(
 );
 
 on_disk!(
-    /// One piece of a regular file.
+    /// An entry of a regular file's chunk list.
     ///
-    /// The kernel knows the second pair of bytes as the device and masks it with the number of devices,
-    /// which hides the high bits of the chunk index from it.
+    /// The kernel reads the second pair of bytes as the device, masked by the number of devices, which hides the high bits of the chunk
+    /// index.
     ChunkEntry { index_low: U16, device: u8, index_high: u8, block: U32 }
 );
 

@@ -1,9 +1,8 @@
-//! Gives every inode its place, by the rules that the established builder follows.
+//! Assigns the position of every inode, by upstream's rules.
 //!
-//! Inodes lie in 32-byte slots one after the other. A directory or symbolic link keeps the last, incomplete
-//! block of its data right behind its inode, if both fit into one block together; what such an inode leaves
-//! of a block goes to a free list, from which later ones are served. The rules decide every nid, and a
-//! bootstrap with other nids is another image to whoever compares digests: so they are followed to the letter.
+//! Inodes occupy consecutive 32-byte slots. A directory or symbolic link stores its last partial block inline after its inode, if both fit
+//! in one block. The unused rest of a block goes to a free list for later inodes. These rules determine every nid and thus the bootstrap's
+//! digest, so they must match upstream exactly.
 
 use std::collections::VecDeque;
 use std::ffi::OsStr;
@@ -14,18 +13,18 @@ use super::write::inode_size;
 use crate::tree::{Node, NodeId, NodeKind, Tree};
 use crate::write::{WriteError, check_name};
 
-/// Where a node lies, were the inode area to begin at byte 0. There is one for every node, so that 32 bits do for all.
+/// The position of a node, relative to the inode area. Fields have 32 bits to save memory, since there is one per node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Place {
     /// Slot of the inode.
     slot: u32,
-    /// Slot of the whole blocks of its data; without whole blocks the place where they would be.
+    /// Slot of its full data blocks, or where they would start if there are none.
     blocks: u32,
     /// The number that the kernel shows as inode number.
     pub(crate) number: NonZero<u32>,
-    /// The directory that names it (first).
+    /// The directory of its first name.
     parent: u32,
-    /// How its data lies.
+    /// Its EROFS data layout.
     pub(crate) layout: u16,
 }
 
@@ -44,23 +43,22 @@ impl Place {
         u64::from(self.slot)
     }
 
-    /// Returns where the inode lies.
+    /// Returns the offset of the inode.
     pub(crate) fn at(&self) -> u64 {
         SLOT * u64::from(self.slot)
     }
 
-    /// Returns where the whole blocks of its data lie, or in which block they would.
+    /// Returns the offset of the full data blocks.
     pub(crate) fn blocks_at(&self) -> u64 {
         SLOT * u64::from(self.blocks)
     }
 
-    /// Returns the directory that names it (first).
     pub(crate) fn parent(&self) -> NodeId {
         NodeId(self.parent as usize)
     }
 }
 
-/// The places of all nodes of a tree.
+/// The positions of all nodes of a tree.
 #[derive(Debug)]
 pub(crate) struct Places {
     /// By node; `None` for nodes without a name.
@@ -74,7 +72,7 @@ pub(crate) struct Places {
 }
 
 impl Places {
-    /// Visits a tree: each directory before its entries, its entries before theirs.
+    /// Places a directory, then its other entries, then its subdirectories.
     pub(crate) fn assign(tree: &Tree, block: u64, chunk_size: u32) -> Result<Self, WriteError> {
         let mut space = Space::new(block);
         let mut places =
@@ -132,7 +130,7 @@ fn place(space: &mut Space, node: &Node, chunk_size: u32) -> Result<(u64, u64, u
     })
 }
 
-/// Returns the names of a directory with `.` and `..` where they belong.
+/// Returns the sorted names of a directory, including `.` and `..`.
 pub(crate) fn with_dots<'a>(names: impl Iterator<Item = &'a OsStr>) -> Vec<&'a OsStr> {
     let mut all: Vec<&OsStr> = names.chain([OsStr::new("."), OsStr::new("..")]).collect();
     all.sort_unstable();
@@ -151,7 +149,7 @@ fn directory_size<'a>(names: impl Iterator<Item = &'a OsStr>, block: u64) -> u64
     size
 }
 
-/// The inode area while it is filled.
+/// The allocator of the inode area.
 struct Space {
     block: u64,
     at: u64,
@@ -165,7 +163,7 @@ impl Space {
         Self { block, at: PAGE, free: vec![VecDeque::new(); (block / SLOT) as usize] }
     }
 
-    /// Puts what is left of the block that holds `at` on the free list.
+    /// Puts the rest of the block that contains `at` on the free list.
     fn release_rest(&mut self, at: u64) {
         let used = at % self.block;
         if used != 0 {
@@ -201,7 +199,7 @@ impl Space {
         self.at = self.at.next_multiple_of(self.block);
     }
 
-    /// Places an inode of `inode` bytes with `size` bytes of data; returns where both lie, and the layout.
+    /// Allocates an inode of `inode` bytes with `size` bytes of data. Returns both offsets and the data layout.
     fn tailed(&mut self, inode: u64, size: u64) -> (u64, u64, u16) {
         let tail = size % self.block;
         if tail != 0 && inode + tail <= self.block {

@@ -1,8 +1,7 @@
 //! Reads v6 bootstraps.
 //!
-//! [`Layout`] is what the superblocks say, checked once; [`Image`] answers questions by following offsets
-//! in the bytes, each checked when it is followed. Nothing is copied or indexed at opening, so that the
-//! memory of an open image is that of its blob list.
+//! [`Layout`] holds the superblocks, validated once. [`Image`] follows offsets in the bytes and checks each on use. Opening copies and
+//! indexes nothing, so an open image allocates only its blob list.
 
 mod directory;
 mod layout;
@@ -26,7 +25,7 @@ pub(crate) use layout::Layout;
 /// Symbolic links are at most this long, as with `PATH_MAX`.
 const MAX_SYMLINK: u64 = 4096;
 
-/// A bootstrap and what its superblocks say.
+/// A bootstrap and its layout.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Image<'a> {
     pub(crate) bytes: View<'a>,
@@ -37,7 +36,7 @@ pub(crate) struct Image<'a> {
 #[derive(Debug, Clone)]
 struct Inode {
     at: u64,
-    /// The bytes of its attributes; what follows them belongs to its data.
+    /// The range of its extended attributes, which its data follows.
     xattrs: Range<u64>,
     layout: u16,
     kind: Kind,
@@ -46,7 +45,7 @@ struct Inode {
 }
 
 impl<'a> Image<'a> {
-    /// Returns where `blobs` lie on the device.
+    /// Returns the ranges of `blobs` on the device.
     pub(crate) fn device(self, blobs: &[BlobInfo]) -> Result<Device, FormatError> {
         let bits = self.layout.block_bits;
         let slots: &[DeviceSlot] = self.bytes.array("device slots", DEVICES_AT, blobs.len() as u64)?;
@@ -140,7 +139,7 @@ impl<'a> Image<'a> {
         self.bytes.bytes("directory or symbolic link", at, rest.min(block))
     }
 
-    /// Refuses an inode whose data cannot lie in the bootstrap, before anyone counts its blocks.
+    /// Checks the type and layout of an inode, and that its size fits the bootstrap, before its blocks are counted.
     fn check_flat(self, inode: &Inode, kind: Kind) -> Result<(), FormatError> {
         if inode.kind != kind {
             return Err(invalid("inode", inode.at, format!("found {:?}, expected {kind:?}", inode.kind)));
@@ -219,7 +218,7 @@ impl<'a> Image<'a> {
         Ok(found)
     }
 
-    /// Returns the number of bytes that an inode's attributes and chunk list take: what copying it may cost.
+    /// Returns the size of an inode's attributes and chunk list, which bounds the cost of copying it.
     pub(crate) fn weight(self, ino: Ino) -> Result<u64, FormatError> {
         let inode = self.inode(ino)?;
         let chunks =
@@ -244,7 +243,7 @@ impl<'a> Image<'a> {
         let list_at = inode.xattrs.end.next_multiple_of(8);
         let list: &[ChunkEntry] = self.bytes.array("chunk list", list_at, size.div_ceil(chunk_size))?;
         let (start, end) = (range.start.min(size), range.end.min(size));
-        // An empty range has no chunks, wherever it lies.
+        // An empty range has no chunks, even in the middle of one.
         let first = if start < end { start / chunk_size } else { 0 };
         let last = if start < end { end.div_ceil(chunk_size) } else { 0 };
         let bits = self.layout.block_bits;
@@ -267,7 +266,7 @@ impl<'a> Image<'a> {
         }))
     }
 
-    /// Shows every record of a chunk of the blob.
+    /// Visits every record of the blob's chunks.
     pub(crate) fn visit_chunks(
         self,
         blob: u16,

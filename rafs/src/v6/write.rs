@@ -1,7 +1,6 @@
-//! Writes v6 bootstraps, byte for byte as the established builder does.
+//! Writes v6 bootstraps, byte for byte as upstream does.
 //!
-//! Two passes: [`Places`] decides where every inode lies, then the bytes are put there. Directories name inodes
-//! by place, so that nothing can be written before all is placed.
+//! Directories refer to inodes by position, so [`Places`] assigns all positions before anything is written.
 
 use std::ffi::OsStr;
 use std::io::{Read, Seek, Write};
@@ -21,7 +20,7 @@ use crate::sheet::Sheet;
 use crate::tree::{ChunkRef, Node, NodeId, NodeKind, Tree};
 use crate::write::{Chunks, Options, WriteError, check_target, xattr_name};
 
-/// EROFS devices are numbered from 1 in one byte, and the last number is left alone.
+/// EROFS devices are numbered from 1 in one byte, and the highest number is unused.
 const MAX_BLOBS: usize = 254;
 /// The size of a record in the chunk table.
 const RECORD_SIZE: u64 = size_of::<ChunkRecord>() as u64;
@@ -59,7 +58,7 @@ pub(crate) fn write<F: Read + Write + Seek>(
     }
     writer.prefetch_table()?;
     writer.root = writer.place(Tree::ROOT).nid() as u16;
-    // What comes now takes as much memory as the places did, and asks for none.
+    // Frees the positions: the next step needs as much memory, and does not use them.
     (writer.places.by_node, writer.places.links) = Default::default();
     writer.chunk_table()?;
     writer.blobs(blobs)?;
@@ -75,7 +74,7 @@ pub(super) fn inode_size(node: &Node) -> Result<u64, WriteError> {
     Ok(64 + 4 * xattr_count(node)?.checked_sub(1).map_or(0, |words| u64::from(words) + 3))
 }
 
-/// Returns the field that tells the size of the extended attributes.
+/// Returns the inode field that encodes the size of the extended attributes.
 fn xattr_count(node: &Node) -> Result<u16, WriteError> {
     if node.xattrs.is_empty() {
         return Ok(0);
@@ -91,7 +90,7 @@ fn xattr_count(node: &Node) -> Result<u16, WriteError> {
     Ok(words as u16)
 }
 
-/// Where the parts of the file lie.
+/// The offsets of the file's parts.
 struct Layout {
     blob_table: u64,
     prefetch: u64,
@@ -179,7 +178,7 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
         self.places.by_node[id.0].expect("every node with a name was placed")
     }
 
-    /// Puts the data of a directory or symbolic link where it was placed.
+    /// Writes the data of a directory or symbolic link.
     fn flat(&mut self, node: &Node, place: &Place, data: &[u8]) -> Result<(), WriteError> {
         let tail = if place.layout == FLAT_INLINE { data.len() % (1 << self.bits) } else { 0 };
         let (blocks, tail) = data.split_at(data.len() - tail);
@@ -203,7 +202,7 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
                 used <= block
             };
             let (now, later) = rest.split_at(rest.iter().take_while(fits).count());
-            // What is left of the block before stays zero.
+            // Pads the previous block with zeros.
             data.resize(data.len().next_multiple_of(block), 0);
             let mut name_at = 12 * now.len();
             for name in now {
@@ -253,13 +252,13 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
         }
         let at = (place.at() + inode_size(node)?).next_multiple_of(8);
         self.put(self.layout.meta + at, &bytes)?;
-        // One extent lets the kernel read such a file in large pieces.
+        // A single extent lets the kernel read a contiguous file with large requests.
         let extent = if contiguous && size > chunk_size { size.checked_next_power_of_two() } else { None };
         let extent = extent.filter(|extent| extent.trailing_zeros() < 31 + u32::from(self.bits)).unwrap_or(chunk_size);
         Ok(CHUNK_INDEXES | (extent.trailing_zeros() - u32::from(self.bits)))
     }
 
-    /// Returns the chunks as they are met, with their number in the file.
+    /// Returns all chunk references in traversal order, each with its index in its file.
     fn met(&self) -> Result<Vec<(ChunkRef, u32)>, WriteError> {
         let lists = self.places.visited.iter().map(|&id| match &self.tree.node(id).kind {
             NodeKind::Regular { chunks, .. } => &chunks[..],
@@ -273,7 +272,7 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
         Ok(met)
     }
 
-    /// Writes one record for each digest and blob, that of the chunk that was met last, in the order of digests.
+    /// Writes one record per digest and blob, sorted by digest. The last use of a chunk wins.
     fn chunk_table(&mut self) -> Result<(), WriteError> {
         let met = self.met()?;
         let digest = |(place, _): (ChunkRef, u32)| self.chunks.get(place).ok().and_then(|chunk| chunk.digest);
@@ -281,7 +280,7 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
             let (place, position) = met[number as usize];
             (digest((place, position)).map_or([0; 32], |digest| digest.0), place.blob, number)
         };
-        // Whole keys would take four times what they sort; their beginnings decide almost always.
+        // Sorts by digest prefix, which almost always decides. Full keys would take four times the memory.
         let beginning = |digest: Option<Digest>| {
             digest.and_then(|digest| digest.0.first_chunk().copied()).map_or(0, u64::from_be_bytes)
         };
@@ -408,7 +407,7 @@ fn xattr_area(node: &Node) -> Result<Vec<u8>, WriteError> {
     Ok(area)
 }
 
-/// Returns the number that EROFS gives a type in directories.
+/// Returns the EROFS `file_type` code.
 fn kind_code(kind: Kind) -> u8 {
     match kind {
         Kind::Regular => 1,
@@ -427,7 +426,7 @@ impl BlobEntry {
             Some(table) => {
                 (table.stored.start, table.stored.end - table.stored.start, table.plain_size, table.compressor)
             }
-            // What the established builder leaves there.
+            // Upstream's values for a blob without a table.
             None => (0, 0, 0, Compressor::Lz4Block),
         };
         let mut entry = Self {

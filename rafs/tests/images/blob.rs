@@ -1,4 +1,4 @@
-//! Blobs of the established builder, taken apart and put together again.
+//! Reads and rewrites blobs that upstream built.
 
 use std::io::Cursor;
 
@@ -67,10 +67,9 @@ fn digest_sections_hold_the_digests_of_the_bootstrap() {
     assert_eq!(&blob[range.start as usize..range.end as usize], digests);
 }
 
-/// Writes the chunks of a golden blob again and compares the result with the blob.
+/// Rewrites the chunks of a golden blob and compares the result with the blob.
 ///
-/// Where zstd compresses the chunk table another version of the library gives other bytes; then all up to the
-/// table and all sizes that do not depend on it are compared.
+/// Another zstd version compresses the chunk table differently. In that case the data section and the decoded tables are compared.
 fn rewrite(variant: &str, file: &str, form: Form) {
     let (bootstrap, blob) = open(variant, file);
     let info = &bootstrap.blobs()[0];
@@ -165,8 +164,7 @@ fn small_chunks_are_batched_as_the_established_builder_batches_them() {
     let written = sealed.info().expect("chunks were written").clone();
     assert_eq!((written.features, written.plain_size), (info.features, info.plain_size));
     let finished = sealed.finish(&[]).expect("memory");
-    // Batches are compressed anew, and zstd's next version gives other lengths; which chunk is where in which batch, and
-    // how long that is, must be the same.
+    // Batches are recompressed, and their stored sizes depend on the zstd version. The members, offsets and plain sizes must be equal.
     let ours = table(&written, &finished.out);
     let places = |table: &BlobTable| -> Vec<_> {
         let batch = |chunk: &nydus_rafs::Chunk| match chunk.container.as_deref() {

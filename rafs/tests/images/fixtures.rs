@@ -1,6 +1,6 @@
-//! Images made with the established builder, unpacked into memory.
+//! Images that upstream built, unpacked into memory.
 //!
-//! They share most of their chunks, which only one long-range compressed archive makes use of.
+//! They share most of their chunks, so they are kept in one archive with long-range compression.
 
 use std::collections::BTreeMap;
 use std::io::Read;

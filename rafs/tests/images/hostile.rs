@@ -1,4 +1,4 @@
-//! Bytes of strangers end in values or errors, never in a panic, a hang or a memory hog.
+//! Hostile input gives a value or an error, never a panic, a hang or a large allocation.
 
 use nydus_rafs::tree::Reading;
 use nydus_rafs::{Bootstrap, Ino};
@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use crate::fixtures::fixtures;
 use crate::trees::{options, to_bytes, trees, versions};
 
-/// Asks everything that can be asked.
+/// Calls every accessor, and returns whether the whole tree is readable.
 fn exercise(bytes: &[u8]) -> bool {
     let Ok(bootstrap) = Bootstrap::open(bytes) else { return false };
     for blob in 0..=bootstrap.blobs().len() {
@@ -44,7 +44,7 @@ proptest! {
     fn flipped_bits_are_survived(tree in trees(), options in versions(), flips in prop::collection::vec((any::<prop::sample::Index>(), 0u8..8), 1..40)) {
         let mut bytes = to_bytes(&tree, &options);
         for (at, bit) in flips {
-            // Most of an image is zeros that nobody reads: flip what means something.
+            // Most of an image is unused zeros, so only other bytes are flipped.
             let used: Vec<usize> = (0..bytes.len()).filter(|&at| bytes[at] != 0).collect();
             bytes[*at.get(&used)] ^= 1 << bit;
             exercise(&bytes);
@@ -94,7 +94,7 @@ proptest! {
     #[test]
     fn random_bytes_are_survived(mut bytes in prop::collection::vec(any::<u8>(), 0..9000), head in any::<bool>()) {
         if head && bytes.len() > 1408 {
-            // With a sound head the rest is looked at.
+            // A valid head lets the reader reach the rest.
             let sound = to_bytes(&nydus_rafs::Tree::new(Default::default()), &options());
             bytes[..1408].copy_from_slice(&sound[..1408]);
             bytes.truncate(bytes.len() / 4096 * 4096);

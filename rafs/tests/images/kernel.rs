@@ -1,4 +1,4 @@
-//! The EROFS tools and the kernel take what is written.
+//! `fsck.erofs` and the kernel accept the written images.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -43,8 +43,7 @@ fn lay_out(dir: &Path, bytes: &[u8]) -> (PathBuf, Vec<PathBuf>) {
     (image, devices)
 }
 
-/// Trees as the kernel can show them: with times after 1970, owners that are not reserved, and without ACLs,
-/// whose values it checks.
+/// Trees that the kernel can show: times after 1970, no reserved owners, and no ACLs, whose values it validates.
 fn sample() -> Vec<Tree> {
     let mut runner = TestRunner::deterministic();
     (0..12)
@@ -127,8 +126,7 @@ fn fill(blob: u16, chunk: nydus_rafs::ChunkIndex) -> u8 {
     blob as u8 ^ chunk.0 as u8 ^ 0xa5
 }
 
-/// An image with its blobs behind it, each where its device slot says: the kernel reads such a disk without
-/// being given other devices.
+/// Returns an image followed by its blobs at their mapped offsets, which the kernel mounts without extra devices.
 fn disk(bytes: &[u8]) -> Vec<u8> {
     let mut disk = bytes.to_vec();
     let (_, tables) = blobs();
@@ -146,7 +144,7 @@ fn disk(bytes: &[u8]) -> Vec<u8> {
     disk
 }
 
-/// What the kernel shows at a path.
+/// The type and contents of a mounted file.
 #[derive(Debug)]
 enum Seen {
     Directory,
@@ -154,7 +152,7 @@ enum Seen {
     Other(NodeKind),
 }
 
-/// What the kernel says of every path.
+/// Lists the mounted tree recursively.
 fn look(base: &Path, path: PathBuf, seen: &mut BTreeMap<PathBuf, (Stat, Seen)>) {
     let full = base.join(&path);
     let meta = fs::symlink_metadata(&full).expect("attributes");

@@ -1,4 +1,4 @@
-//! Images of the established builder, read and written; generated trees, and hostile bytes.
+//! Tests with upstream's images, generated trees and hostile input.
 
 mod blob;
 mod fixtures;

@@ -1,4 +1,4 @@
-//! Every attribute and every byte of the golden images is what their manifests say.
+//! Every attribute and byte of the golden images matches their manifests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::ffi::OsStrExt;
@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 
 use crate::fixtures::{Fixtures, fixtures};
 
-/// Reads an image the way a mount would and describes it in the words of the manifests.
+/// Reads an image as a mount would, and describes it in the format of the manifests.
 struct Reader<'a> {
     bootstrap: &'a Bootstrap<&'a [u8]>,
     blobs: BTreeMap<&'a str, &'a [u8]>,
@@ -25,7 +25,7 @@ impl<'a> Reader<'a> {
             if !info.has(features::CHUNK_INFO_V2) {
                 return known;
             }
-            // Only the blob's own table knows where members of batches and of gzip streams lie.
+            // Only the blob's own table has the positions of members of batches and gzip streams.
             let range = info.table.as_ref().expect("a table").with_header();
             let stored = &blobs[info.table_object().as_str()][range.start as usize..range.end as usize];
             let table = BlobTable::read(info, stored).expect("a sound table");
@@ -94,7 +94,7 @@ impl<'a> Reader<'a> {
         for (index, entry) in entries.iter().enumerate() {
             assert_eq!(self.bootstrap.lookup(dir, entry.name).expect("lookup"), Some(entry.ino));
             assert_eq!(self.bootstrap.attr(entry.ino).expect("attributes").kind, entry.kind);
-            // Going on in the middle gives the rest; every entry would take quadratic time.
+            // Resuming from an index yields the rest. Checking every index would be quadratic.
             if index % 97 == 0 || index + 3 > entries.len() {
                 let rest: Vec<_> = self
                     .bootstrap
@@ -147,14 +147,13 @@ fn bootstrap_has_digests(bootstrap: &Bootstrap<&[u8]>) -> bool {
     !bootstrap.flags().has(Flags::TARFS)
 }
 
-/// Differences between what the source tree had and what the established builder made of it; see the
-/// README in the archive.
+/// Known differences between the source tree and upstream's image; see the README in the archive.
 fn known(variant: &str, key: &str, path: &str) -> bool {
     let tar = matches!(variant, "v6-tar" | "v6-zran" | "v6-tarfs");
     match key {
         "mtime_nsec" => tar || path == "/",
         "mtime" => path == "/" || (tar && path == "/times/before1970"),
-        // The established builder writes targets longer than 511 bytes over their neighbours.
+        // Upstream overwrites neighboring data with targets longer than 511 bytes.
         "target_hex" => variant == "v6-tarfs",
         "nlink" => path == "/hard/sym" || path == "/hard/sym-link2",
         _ => false,

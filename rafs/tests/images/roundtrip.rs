@@ -1,4 +1,4 @@
-//! What was written is what is read.
+//! Round trips through the writers and readers.
 
 use nydus_rafs::tree::Reading;
 use nydus_rafs::write::{Options, write};

@@ -18,7 +18,7 @@ const CHUNKS: u32 = 40;
 /// Chunks from here on are short.
 const WHOLE: u32 = CHUNKS - 6;
 
-/// Returns how many bytes a chunk has, and its index: that of the last needs more than 16 bits.
+/// Returns a chunk's length and index. The last index needs more than 16 bits.
 fn chunk_of(number: u32) -> (u64, ChunkIndex) {
     let len = if number < WHOLE { CHUNK } else { 100 + u64::from(number) };
     (len, ChunkIndex(if number == CHUNKS - 1 { 0x12_3456 } else { number }))
@@ -65,7 +65,7 @@ pub(crate) fn to_bytes(tree: &Tree, options: &Options) -> Vec<u8> {
     write(tree, &infos, &tables, options).expect("generated trees can be written")
 }
 
-/// What is asked of one new entry: a place to hang it in, its name, and what it is.
+/// A new entry: its parent, name, shape and attributes.
 type Step = (prop::sample::Index, Vec<u8>, Shape, Stat, BTreeMap<OsString, Vec<u8>>);
 
 #[derive(Debug, Clone)]
@@ -73,7 +73,7 @@ enum Shape {
     Kind(NodeKind),
     /// A second name of an earlier node.
     Link(prop::sample::Index),
-    /// A directory with this many empty files, for those that need several blocks.
+    /// A directory with this many empty files, which may need several blocks.
     Crowd(u16),
 }
 
@@ -156,7 +156,7 @@ fn hang(tree: &mut Tree, dir: NodeId, name: Vec<u8>, child: NodeId) {
     }
 }
 
-/// Trees of up to 40 entries and some crowded directories.
+/// Trees of up to 40 entries and some large directories.
 pub(crate) fn trees() -> impl Strategy<Value = Tree> {
     let step = (any::<prop::sample::Index>(), names(), shapes(), stats(), xattrs());
     (stats(), prop::collection::vec(step, 0..40)).prop_map(|(root, steps): (Stat, Vec<Step>)| {
@@ -204,7 +204,7 @@ pub(crate) fn trees() -> impl Strategy<Value = Tree> {
     })
 }
 
-/// What a path leads to, and the first path that leads to the same node.
+/// The attributes of a node, and its first path.
 type Seen = (Stat, BTreeMap<OsString, Vec<u8>>, Option<NodeKind>, PathBuf);
 
 /// Lists a tree by path, without node numbers.

@@ -1,4 +1,4 @@
-//! Bootstraps of the established builder, read into a tree and written again, byte for byte.
+//! Upstream's bootstraps are read into a tree and rewritten byte for byte.
 
 use nydus_rafs::tree::Reading;
 use nydus_rafs::write::{Options, write};
@@ -6,8 +6,7 @@ use nydus_rafs::{Bootstrap, ChunkTable, Flags, Ino, Version};
 
 use crate::fixtures::fixtures;
 
-/// Sorts the extended attributes of every inode: the established builder leaves them in the order of a
-/// hash map, which is another one in every run.
+/// Sorts the extended attributes of every inode, which upstream writes in random hash map order.
 fn sort_xattrs(bootstrap: &mut [u8]) {
     if bootstrap.starts_with(b"SFAR") { sort_xattrs_v5(bootstrap) } else { sort_xattrs_v6(bootstrap) }
 }

@@ -1,6 +1,6 @@
-//! A blob's table in a file of its own, `<blob id>.blob.meta`: plain, in whole blocks, the header last.
+//! The file `<blob id>.blob.meta`: a blob's uncompressed table, padded to whole blocks, then its header.
 //!
-//! Bootstrap layers bring it, so that nobody has to ask the blob for it, and the established daemon keeps it beside its cache.
+//! Bootstrap layers include it to save a request for the table, and upstream's nydusd keeps it beside its cache.
 
 use super::{BlobTable, View, invalid, unpack};
 use crate::bootstrap::{BlobInfo, FormatError};
@@ -15,11 +15,11 @@ impl BlobTable {
         format!("{blob}.blob.meta")
     }
 
-    /// Makes the file of the bytes that [`TableLocation::with_header`](crate::bootstrap::TableLocation::with_header) names.
+    /// Builds the file from the bytes at [`TableLocation::with_header`](crate::bootstrap::TableLocation::with_header).
     ///
     /// # Errors
     ///
-    /// If they are not the table of the blob, as [`Self::read`] says.
+    /// If they are not a valid table of this blob.
     pub fn to_file(info: &BlobInfo, stored: &[u8]) -> Result<Vec<u8>, FormatError> {
         let Some(location) = &info.table else { return Ok(Vec::new()) };
         let (mut plain, header) = unpack(info, location, stored)?;
@@ -28,11 +28,11 @@ impl BlobTable {
         Ok(plain)
     }
 
-    /// Reads the file.
+    /// Parses the file.
     ///
     /// # Errors
     ///
-    /// If it is not that of the blob.
+    /// If it is not a valid table of this blob.
     pub fn of_file(info: &BlobInfo, file: &[u8]) -> Result<Self, FormatError> {
         let Some(location) = &info.table else { return Ok(Self::default()) };
         let view = View(file);

@@ -1,16 +1,15 @@
-//! Where the bytes of a blob pass on their way out.
+//! A writer that counts and hashes the bytes of a blob.
 
 use std::io::{self, Write};
 
 use crate::digest::Digest;
 use crate::sha256::Sha256;
 
-/// Counts and hashes what passes.
 #[derive(Debug)]
 pub(super) struct Hashing<W> {
     pub(super) out: W,
     pub(super) sha256: Sha256,
-    /// The hash of an established builder, which leaves the digest section out; begun with that section.
+    /// Upstream's hash, which omits the digest section. It is forked from `sha256` at that section.
     pub(super) builder: Option<Sha256>,
     pub(super) at: u64,
 }
@@ -28,7 +27,7 @@ impl<W: Write> Hashing<W> {
         Ok(())
     }
 
-    /// Writes bytes that the builder's hash does not see.
+    /// Writes bytes that upstream's hash omits.
     pub(super) fn write_unnoticed(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.out.write_all(bytes)?;
         self.sha256.update(bytes);

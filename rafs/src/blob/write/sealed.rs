@@ -1,4 +1,4 @@
-//! What follows the chunks of a blob: their table, digests, the bootstrap where it goes into the blob, the table of contents.
+//! Writes the sections after the chunks: chunk table, digests, inlined bootstrap and table of contents.
 
 use std::borrow::Cow;
 use std::io::{self, Read, Write};
@@ -18,9 +18,9 @@ use crate::codec;
 use crate::digest::{Algorithm, BlobId, Digest};
 use crate::sha256::Sha256;
 
-/// Digests that are written together.
+/// The number of digests per write.
 const AT_A_TIME: usize = 4096;
-/// Bootstraps up to this many bytes are compressed at once, and larger ones as they are read.
+/// Bootstraps up to this many bytes are compressed in memory, and larger ones as a stream.
 pub(super) const AT_ONCE: u64 = 4 << 20;
 
 /// A blob whose chunks are complete.
@@ -34,22 +34,22 @@ pub struct Sealed<W> {
     pub(super) toc_bytes: Option<Vec<u8>>,
 }
 
-/// A blob that is written.
+/// A complete blob.
 #[derive(Debug)]
 pub struct Finished<W> {
-    /// The writer given at the beginning, not flushed.
+    /// The underlying writer, not flushed.
     pub out: W,
-    /// SHA-256 of all bytes: the name under which a registry keeps the blob.
+    /// SHA-256 of all bytes: the blob's digest in a registry.
     pub digest: Digest,
     /// Number of bytes; 0 for a plain blob without chunks.
     pub size: u64,
-    /// The name that an established builder gives the blob: the same, but for blobs with a digest section.
+    /// Upstream's ID for the blob. It differs from `digest` only if there is a digest section.
     pub builder_id: Digest,
     /// SHA-256 and size of the table of contents with its tar header, if there is one.
     pub toc: Option<(Digest, u32)>,
 }
 
-/// Chunks that lie in an object that is there already: an original layer.
+/// Chunks in an existing object: an original layer.
 #[derive(Debug)]
 pub struct Reference {
     /// Name of the object.
@@ -58,20 +58,16 @@ pub struct Reference {
     pub stored_size: u64,
     /// Gzip if it is a gzip stream, else none.
     pub compressor: Compressor,
-    /// How chunks are named.
+    /// The digest algorithm of the chunks.
     pub algorithm: Algorithm,
     /// The chunks, in the order of their index.
     pub chunks: Vec<Chunk>,
-    /// The points at which the stream is entered, in the order of their index.
+    /// The gzip seek points, in the order of their index.
     pub points: Vec<Arc<Container>>,
 }
 
 impl<W: Write> Sealed<W> {
-    /// Writes the chunk table of `reference` and what follows it into an object of its own.
-    ///
-    /// # Errors
-    ///
-    /// If `out` cannot be written.
+    /// Writes the chunk table of `reference`, and the sections after it, to a separate object.
     pub fn reference(out: W, form: Form, reference: Reference) -> io::Result<Self> {
         let Reference { id, stored_size, compressor, algorithm, chunks, points } = reference;
         let mut out = Hashing::new(out);
@@ -87,7 +83,7 @@ impl<W: Write> Sealed<W> {
             features: form.features() | features::ALIGNED | features::CHUNK_INFO_V2 | features::SEPARATE | zran,
             ..BlobInfo::new(id, compressor, algorithm)
         };
-        // What is stored elsewhere tells nothing of how the table is: it always is zstd.
+        // The table is always zstd, regardless of the layer's compression.
         info.table = Some(write_tables(&mut out, form, &info, &chunks, &points, Compressor::Zstd, &mut toc)?);
         let mut toc_bytes = None;
         if form == Form::Toc {
@@ -99,9 +95,9 @@ impl<W: Write> Sealed<W> {
         Ok(Self { out, form, info: Some(info), chunks, toc, toc_bytes })
     }
 
-    /// Returns what a bootstrap must say of the blob; `None` without chunks, when there is nothing to say.
+    /// Returns the blob's entry for the bootstrap; `None` if it has no chunks.
     ///
-    /// A bootstrap that goes into the blob cannot know its name: it says [`BlobInfo::PLACEHOLDER`].
+    /// The ID is [`BlobInfo::PLACEHOLDER`] if the bootstrap is inlined, since the digest is not known yet.
     pub fn info(&self) -> Option<&BlobInfo> {
         self.info.as_ref()
     }
@@ -111,12 +107,12 @@ impl<W: Write> Sealed<W> {
         &self.chunks
     }
 
-    /// Takes the chunks, in the order of their index; what is still to be written does not need them.
+    /// Takes the chunks, in the order of their index. The remaining sections do not need them.
     pub fn take_chunks(&mut self) -> Vec<Chunk> {
         std::mem::take(&mut self.chunks)
     }
 
-    /// Returns the name that an established builder gives a blob of which this is all.
+    /// Returns upstream's ID for the bytes written so far.
     pub fn builder_id(&self) -> Digest {
         self.out.builder_digest()
     }
@@ -126,7 +122,7 @@ impl<W: Write> Sealed<W> {
         self.finish_from(bootstrap, bootstrap.len() as u64)
     }
 
-    /// As [`Self::finish`], with a bootstrap of `len` bytes that is read from somewhere. A large one is not held in memory.
+    /// Like [`Self::finish`], with a bootstrap of `len` bytes from a reader. A large one is streamed.
     pub fn finish_from(mut self, mut bootstrap: impl Read, len: u64) -> io::Result<Finished<W>> {
         let out = &mut self.out;
         let mut toc = self.toc_bytes;
@@ -173,7 +169,7 @@ impl<W: Write> Sealed<W> {
     }
 }
 
-/// Writes the chunk table, and the digests where there is a table of contents to find them by.
+/// Writes the chunk table, and the digests if the blob has a table of contents.
 pub(super) fn write_tables<W: Write>(
     out: &mut Hashing<W>,
     form: Form,
@@ -198,7 +194,6 @@ pub(super) fn write_tables<W: Write>(
         plain_size: plain.len() as u64,
         compressor: if codec == Codec::Plain { Compressor::None } else { compressor },
     };
-    // Where the bootstrap is, is not known to the table.
     let bits = info.features;
     let mut header = TableHeader::new(bits, chunks.len() as u32, &table);
     if let Some(contexts) = &contexts {
@@ -232,7 +227,7 @@ pub(super) fn write_tables<W: Write>(
     Ok(table)
 }
 
-/// Writes the table of contents and notes it in what a bootstrap says of the blob.
+/// Writes the table of contents and records its size and digest in `info`.
 pub(super) fn write_toc<W: Write>(out: &mut Hashing<W>, toc: &Toc, info: &mut BlobInfo) -> io::Result<Vec<u8>> {
     let bytes = toc_with_header(toc);
     info.toc_size = bytes.len() as u32;
@@ -264,7 +259,7 @@ impl<R: Read> Read for Digesting<R> {
     }
 }
 
-/// Lets a blob be written by what writes to anything.
+/// Adapts [`Hashing`] to [`Write`].
 struct Forward<'h, W>(&'h mut Hashing<W>);
 
 impl<W: Write> Write for Forward<'_, W> {

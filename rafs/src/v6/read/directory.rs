@@ -16,7 +16,7 @@ pub(super) struct Directory<'a> {
 }
 
 impl<'a> Directory<'a> {
-    /// The directory of an inode that is one, its blocks within the bootstrap.
+    /// The inode must have passed `check_flat` as a directory.
     pub(super) fn new(image: Image<'a>, inode: Inode) -> Self {
         let blocks = inode.attr.size.div_ceil(image.layout.block());
         Self { image, inode, blocks }
@@ -50,7 +50,7 @@ impl<'a> Directory<'a> {
     }
 
     pub(super) fn entries(self, from: u64) -> Result<Entries<'a>, FormatError> {
-        // Blocks hold different numbers of names, so that those before `from` are counted, not read.
+        // Blocks hold varying numbers of names, so this counts the entries before `from` without reading them.
         let (mut index, mut skip) = (0, from);
         while index < self.blocks {
             let count = self.block(index)?.dirents.len() as u64;
@@ -157,7 +157,7 @@ impl<'a> Iterator for Entries<'a> {
 }
 
 impl Kind {
-    /// Returns the type that EROFS gives this number in directories.
+    /// Returns the type for an EROFS `file_type` code.
     fn from_code(code: u8) -> Option<Self> {
         Some(match code {
             1 => Self::Regular,

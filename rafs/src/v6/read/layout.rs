@@ -1,4 +1,4 @@
-//! What the superblocks and tables of a v6 bootstrap say, checked once.
+//! Validates the superblocks and tables of a v6 bootstrap.
 
 use std::ops::Range;
 
@@ -13,7 +13,7 @@ use crate::flags::Flags;
 use crate::record::MAX_CHUNK_SIZE;
 use crate::view::{View, invalid};
 
-/// What the superblocks say.
+/// The validated fields of the superblocks.
 #[derive(Debug, Clone)]
 pub(crate) struct Layout {
     pub(crate) flags: Flags,
@@ -21,7 +21,7 @@ pub(crate) struct Layout {
     pub(crate) root: Ino,
     pub(crate) inos: u64,
     pub(super) block_bits: u8,
-    /// Where nid 0 would lie.
+    /// The offset of nid 0.
     pub(super) meta: u64,
     pub(super) chunk_table: Range<u64>,
     pub(super) prefetch: Range<u64>,
