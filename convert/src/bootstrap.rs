@@ -9,8 +9,9 @@ use nydus_rafs::write::{self, WriteError};
 use nydus_rafs::{BlobId, BlobInfo, Chunk, Digest, NodeId, NodeKind, Tree};
 use tempfile::{SpooledTempFile, spooled_tempfile_in};
 
-use crate::layer::stream::Hashing;
-use crate::pack::Recipe;
+use crate::hashing::Hashing;
+use crate::recipe::Recipe;
+use crate::tree::nodes;
 
 /// A blob that a tree refers to.
 #[derive(Debug, Clone)]
@@ -139,18 +140,4 @@ pub fn number_blobs(tree: &mut Tree, same: &[u16], first: &[u16]) -> Vec<u16> {
         }
     }
     order
-}
-
-/// Returns every node that is reachable from the root, once.
-pub(crate) fn nodes(tree: &Tree) -> Vec<NodeId> {
-    let mut found = vec![Tree::ROOT];
-    let mut seen = std::collections::HashSet::from([Tree::ROOT]);
-    let mut next = 0;
-    while let Some(&id) = found.get(next) {
-        next += 1;
-        if let NodeKind::Directory(children) = &tree.node(id).kind {
-            found.extend(children.values().copied().filter(|child| seen.insert(*child)));
-        }
-    }
-    found
 }

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use nydus_rafs::tree::ChunkRef;
 use nydus_rafs::{BlobInfo, Bootstrap, Chunk, Digest, FormatError};
 
-use crate::pack::Recipe;
+use crate::recipe::Recipe;
 
 mod common;
 

@@ -14,11 +14,14 @@ use nydus_rafs::tree::ChunkRef;
 use nydus_rafs::{Bootstrap, FormatError, Node, NodeId, NodeKind, Stat, Tree};
 
 use crate::layer::making::Making;
+pub use crate::pack::BodyId;
 use crate::path::PathError;
 use crate::tar::TarError;
+use crate::tree::nodes;
 
 pub(crate) mod acl;
 mod builder;
+pub mod directory;
 pub mod estargz;
 pub(crate) mod making;
 pub mod reference;
@@ -158,7 +161,7 @@ impl Layer {
             bodies: Vec::new(),
             making: Making::default(),
         };
-        for id in crate::bootstrap::nodes(&layer.tree) {
+        for id in nodes(&layer.tree) {
             let node = layer.tree.node_mut(id);
             if node.xattrs.remove(OsStr::new(IMPLIED_XATTR)).is_some() && matches!(node.kind, NodeKind::Directory(_)) {
                 layer.implied.insert(id, Implied::All);
@@ -191,10 +194,6 @@ impl Layer {
         }
     }
 }
-
-/// The number of a file body in its layer, counted from 0 in the order of the tar.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct BodyId(pub usize);
 
 #[cfg(test)]
 pub(crate) mod tests;

@@ -8,8 +8,9 @@
 pub mod allocator;
 pub mod bootstrap;
 pub mod chunk_size;
+mod compat;
 pub mod dictionary;
-pub mod hot;
+mod hashing;
 pub mod image;
 pub mod layer;
 pub mod nydusify;
@@ -19,8 +20,10 @@ pub mod pack;
 pub(crate) mod path;
 pub mod prefetch;
 mod priority;
-pub mod source;
-pub mod startup;
+mod recipe;
 pub mod tar;
+mod tree;
 pub mod verify;
 mod zran;
+
+pub use compat::*;

@@ -14,10 +14,12 @@ pub mod progress;
 
 mod assembly;
 mod bundle;
+mod download;
 mod draft;
 mod gzip;
 mod layer;
 mod push;
 mod readback;
+mod retry;
 mod spool;
 mod unfinished;

@@ -17,6 +17,7 @@ use nydus_rafs::{Node, NodeId, NodeKind, Stat, Tree};
 use crate::layer::{Layer, Whiteouts};
 use crate::pack::BodyDigest;
 use crate::path::{OPAQUE, PathError, WHITEOUT};
+use crate::tree::{count_names, nodes};
 use crate::verify::Contents;
 
 mod implied;
@@ -143,7 +144,7 @@ fn renumber(kind: &mut NodeKind, index: usize, count: usize) {
 /// Removes the whiteouts of the lowest layer, where they have nothing to hide.
 fn drop_whiteouts(layer: &mut Layer) {
     let (tree, whiteouts) = (&mut layer.tree, layer.whiteouts);
-    for dir in crate::bootstrap::nodes(tree) {
+    for dir in nodes(tree) {
         let Some(children) = tree.children(dir) else { continue };
         let hiding = children.iter().filter(|&(name, &id)| hidden(name, tree.node(id), whiteouts).is_some());
         let names: Vec<Name> = hiding.map(|(name, _)| name.clone()).collect();
@@ -151,21 +152,6 @@ fn drop_whiteouts(layer: &mut Layer) {
             children.retain(|name, _| !names.contains(name));
         }
     }
-}
-
-/// Returns the number of names of each node, indexed by node.
-fn count_names(tree: &Tree) -> Vec<u32> {
-    let mut names = vec![0; tree.len()];
-    let mut open = vec![Tree::ROOT];
-    while let Some(dir) = open.pop() {
-        for &child in tree.children(dir).into_iter().flat_map(BTreeMap::values) {
-            names[child.0] += 1;
-            if let NodeKind::Directory(_) = tree.node(child).kind {
-                open.push(child);
-            }
-        }
-    }
-    names
 }
 
 /// Applies a layer whose nodes were already appended to the tree.

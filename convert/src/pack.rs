@@ -19,12 +19,12 @@ use std::sync::mpsc::{Receiver, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use nydus_rafs::blob::write::{BlobWriter, Form, Options, StoredChunk};
-use nydus_rafs::codec::{self, Search};
+use nydus_rafs::codec;
 use nydus_rafs::tree::ChunkRef;
-use nydus_rafs::{Algorithm, Bootstrap, ChunkIndex, Cipher, Codec, Compressor, Digest, Version};
+use nydus_rafs::{Algorithm, ChunkIndex, Cipher, Codec, Digest};
 
 use crate::dictionary::Dictionary;
-use crate::layer::BodyId;
+pub use crate::recipe::Recipe;
 
 mod pool;
 
@@ -57,55 +57,7 @@ pub enum PackError {
     Key(#[source] getrandom::Error),
 }
 
-/// The settings for chunking, hashing and compression.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Recipe {
-    /// The version of the format.
-    pub version: Version,
-    /// The compressor.
-    pub compressor: Compressor,
-    /// The digest algorithm.
-    pub algorithm: Algorithm,
-    /// The size of all chunks of a file but the last: a power of two from 4 KiB to 16 MiB.
-    pub chunk_size: u32,
-    /// Aligns plain offsets to 4 KiB; RAFS v6 always does.
-    pub aligned: bool,
-    /// The size in bytes below which small files are batched; RAFS v6 only.
-    pub batch_size: Option<u32>,
-    /// Whether chunks are encrypted; version 6 only.
-    pub encrypt: bool,
-    /// The match finder settings of zstd.
-    pub search: Search,
-}
-
-impl Default for Recipe {
-    /// Returns upstream's defaults.
-    fn default() -> Self {
-        Self {
-            version: Version::V6,
-            compressor: Compressor::Zstd,
-            algorithm: Algorithm::Blake3,
-            chunk_size: 1 << 20,
-            aligned: false,
-            batch_size: None,
-            encrypt: false,
-            search: Search::Level,
-        }
-    }
-}
-
 impl Recipe {
-    /// Returns the settings in an image's superblock.
-    pub fn of<B: AsRef<[u8]>>(image: &Bootstrap<B>) -> Self {
-        Self {
-            version: Version::from_number(image.version()).unwrap_or_default(),
-            compressor: image.flags().compressor(),
-            algorithm: image.flags().algorithm(),
-            chunk_size: image.chunk_size(),
-            ..Self::default()
-        }
-    }
-
     /// Returns the blob writer's options, with a new key if the blob is encrypted.
     pub(crate) fn options(self, form: Form) -> Result<Options, PackError> {
         let cipher = if self.encrypt { Some(random_cipher().map_err(PackError::Key)?) } else { None };
@@ -256,6 +208,10 @@ pub fn chunks_in_memory(threads: usize, chunk_size: u32) -> u64 {
     let job = u64::from(chunk_size) + TOGETHER as u64;
     2 * job * (depth(threads) as u64 + 1)
 }
+
+/// The number of a file body in its layer, counted from 0 in the order of the tar.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct BodyId(pub usize);
 
 /// The digest of a file's contents, or `None` if it is empty: its chunk digests, combined by [`fold`]. 128 bits suffice to detect files
 /// that were swapped by mistake; each chunk is verified with its full digest.

@@ -1,67 +1,7 @@
-//! Prefetch patterns, as builders read them from standard input.
-//!
-//! Each line is an absolute path, which includes everything below it. A pattern below an earlier one is dropped. Paths that are not in the
-//! image are ignored when the bootstrap is written.
+//! The files to prefetch: given as [`patterns`] or a [`file_list`], or found by [`predict`].
 
-use std::ffi::OsString;
-use std::io::{self, BufRead};
-use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
-use std::path::PathBuf;
+pub mod file_list;
+pub mod patterns;
+pub mod predict;
 
-use nydus_registry::{input, text};
-
-/// Parses one pattern per line. Relative paths are skipped with a warning.
-///
-/// # Errors
-///
-/// If the input cannot be read, or is longer than 16 MiB.
-pub fn read(input: impl BufRead) -> io::Result<Vec<PathBuf>> {
-    let mut patterns: Vec<PathBuf> = Vec::new();
-    let bytes = input::read_stream(input, input::MAX_LIST)?;
-    // Paths need not be UTF-8.
-    let decoded = text::decode(&bytes);
-    for line in decoded.as_ref().map_or(&bytes[..], |text| text.as_bytes()).split(|&byte| byte == b'\n') {
-        let line = line.trim_ascii();
-        if line.is_empty() {
-            continue;
-        }
-        if !line.starts_with(b"/") {
-            tracing::warn!(pattern = %OsString::from_vec(line.to_vec()).display(), "prefetch pattern skipped: not an absolute path");
-            continue;
-        }
-        let parts = crate::path::clean(line);
-        let pattern: PathBuf = [OsString::from("/")].into_iter().chain(parts).collect();
-        if !patterns.iter().any(|earlier| pattern.starts_with(earlier)) {
-            patterns.push(pattern);
-        }
-    }
-    Ok(patterns)
-}
-
-/// Returns the pattern for one directory.
-///
-/// # Errors
-///
-/// If the path is not absolute.
-pub fn directory(path: &std::path::Path) -> io::Result<Vec<PathBuf>> {
-    let patterns = read(path.as_os_str().as_bytes())?;
-    if patterns.is_empty() {
-        let why = format!("`{}` is not an absolute path", path.display());
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
-    }
-    Ok(patterns)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn patterns_below_earlier_ones_and_relative_ones_are_dropped() {
-        let patterns = read(&b"/usr/lib\n/usr/lib/python3\n\nrelative\n /usr/library/ \n/../etc//passwd"[..]).unwrap();
-        let wanted = ["/usr/lib", "/usr/library", "/etc/passwd"].map(PathBuf::from);
-        assert_eq!(patterns, wanted);
-        assert_eq!(read(&b"/\n/a\n"[..]).unwrap(), [PathBuf::from("/")]);
-        assert!(directory(std::path::Path::new("a")).is_err());
-    }
-}
+pub use crate::compat::prefetch::*;

@@ -17,7 +17,7 @@ use nydus_rafs::{BlobId, BlobInfo, Bootstrap, Chunk, ChunkIndex, Digest, Node, N
 
 use super::{DictionaryError, KnownBlob, fits};
 use crate::bootstrap::{self, Blob, Style, Written};
-use crate::pack::Recipe;
+use crate::recipe::Recipe;
 
 /// Features of blobs that are never selected: original layers, external data, and upstream's dictionary blobs, which have no size.
 const UNUSABLE: u32 =

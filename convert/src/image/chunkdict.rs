@@ -59,7 +59,7 @@ mod tests {
     use super::*;
     use crate::image::create::{self, BlobPlace, BootstrapPlace, PrefetchPolicy, Source, create};
     use crate::layer::Whiteouts;
-    use crate::pack::Recipe;
+    use crate::recipe::Recipe;
 
     /// Builds an image of these files, and returns its bootstrap and blob ID.
     fn image(dir: &Path, name: &str, version: Version, files: &[(&str, &[u8])]) -> anyhow::Result<(PathBuf, String)> {

@@ -18,10 +18,11 @@ use super::{cache, open};
 use crate::bootstrap::{self, Blob, Style};
 use crate::dictionary::Dictionary;
 use crate::layer::stream::{self, Packing};
-use crate::layer::{Layer, Rules, Whiteouts, estargz, reference};
+use crate::layer::{Layer, Rules, Whiteouts, directory, estargz, reference};
 use crate::overlay;
-use crate::pack::{Packer, Pool, Recipe};
-use crate::source::directory;
+use crate::pack::{Packer, Pool};
+use crate::recipe::Recipe;
+use crate::tree::nodes;
 
 /// The type of the source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -242,7 +243,7 @@ fn parent(
     let mut layer = Layer::of_image(image).with_context(context)?;
     // The parent is already merged, so none of its entries is a whiteout.
     layer.whiteouts = Whiteouts::None;
-    for id in bootstrap::nodes(&layer.tree) {
+    for id in nodes(&layer.tree) {
         if let NodeKind::Regular { chunks, .. } = &mut layer.tree.node_mut(id).kind {
             chunks.iter_mut().for_each(|chunk| chunk.blob += 1);
         }

@@ -15,7 +15,8 @@ use crate::bootstrap::{self, Blob, Style};
 use crate::dictionary::{Dictionary, KnownBlob};
 use crate::layer::Layer;
 use crate::overlay;
-use crate::pack::Recipe;
+use crate::recipe::Recipe;
+use crate::tree::nodes;
 
 /// Layers whose settings conflict.
 #[derive(Debug, thiserror::Error)]
@@ -148,7 +149,7 @@ fn part(image: &Bootstrap<Vec<u8>>, infos: &[BlobInfo], dictionary: &Dictionary)
             blob = Some(KnownBlob { info: info.clone(), chunks: image.chunks(index)?.all().to_vec() });
         }
     }
-    for id in bootstrap::nodes(&layer.tree) {
+    for id in nodes(&layer.tree) {
         if let NodeKind::Regular { chunks, .. } = &mut layer.tree.node_mut(id).kind {
             for chunk in chunks {
                 chunk.blob = numbers[usize::from(chunk.blob)];

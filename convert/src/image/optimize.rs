@@ -21,8 +21,8 @@ use super::output::BootstrapFile;
 use super::report::{Report, Trace};
 use super::rewrite::Rewriting;
 use crate::bootstrap::Blob;
-use crate::hot::Hot;
-use crate::pack::Recipe;
+use crate::prefetch::file_list::Hot;
+use crate::recipe::Recipe;
 
 /// The arguments of [`optimize`].
 #[derive(Debug)]

@@ -13,7 +13,7 @@ use proptest::prelude::*;
 use super::create::{BlobPlace, BootstrapPlace, PrefetchPolicy, Request, Source, create};
 use super::{merge, open, unpack};
 use crate::layer::{BodyId, LayerBuilder, Rules};
-use crate::pack::Recipe;
+use crate::recipe::Recipe;
 use crate::tar::Archive;
 use crate::tar::made::{Item, Made, item};
 

@@ -8,7 +8,8 @@ use nydus_rafs::tree::{ChunkRef, Reading};
 use nydus_rafs::{Bootstrap, ChunkIndex, Flags, NodeId, NodeKind, Tree};
 
 use crate::bootstrap::{self, Blob, Style, Written};
-use crate::pack::Recipe;
+use crate::recipe::Recipe;
+use crate::tree::nodes;
 
 /// The contents of a bootstrap, except its blob table.
 pub(super) struct Rewriting {
@@ -23,7 +24,7 @@ impl Rewriting {
         let Reading { mut tree, nodes } = Reading::of(image).context("reading the files of the image")?;
         // Link counts include names that upper layers removed.
         let mut names: HashMap<NodeId, u32> = HashMap::new();
-        for id in bootstrap::nodes(&tree) {
+        for id in crate::tree::nodes(&tree) {
             for &child in tree.children(id).into_iter().flat_map(|children| children.values()) {
                 *names.entry(child).or_default() += 1;
             }
@@ -47,7 +48,7 @@ impl Rewriting {
 
     /// Visits every chunk reference, in file order within each file.
     pub(super) fn each_chunk(&self, mut show: impl FnMut(ChunkRef)) {
-        for id in bootstrap::nodes(&self.tree) {
+        for id in nodes(&self.tree) {
             if let NodeKind::Regular { chunks, .. } = &self.tree.node(id).kind {
                 chunks.iter().copied().for_each(&mut show);
             }
@@ -56,7 +57,7 @@ impl Rewriting {
 
     /// Remaps every chunk reference. Fails for a chunk that `elsewhere` does not map.
     pub(super) fn place(&mut self, elsewhere: impl Fn(ChunkRef) -> Option<ChunkRef>) -> anyhow::Result<()> {
-        for id in bootstrap::nodes(&self.tree) {
+        for id in nodes(&self.tree) {
             if let NodeKind::Regular { chunks, .. } = &mut self.tree.node_mut(id).kind {
                 for chunk in chunks {
                     let ChunkRef { blob, chunk: ChunkIndex(number) } = *chunk;

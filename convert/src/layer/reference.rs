@@ -11,8 +11,9 @@ use nydus_rafs::blob::write::{MAX_CHUNK_V2, Reference};
 use nydus_rafs::tree::ChunkRef;
 use nydus_rafs::{Algorithm, BlobInfo, Chunk, ChunkIndex, Codec, Compressor, Container, Digest};
 
-use super::stream::{Hashing, Packing, StreamError};
+use super::stream::{Packing, StreamError};
 use super::{Layer, LayerBuilder, Rules};
+use crate::hashing::Hashing;
 use crate::layer::BodyId;
 use crate::pack::{BodyDigest, fold};
 use crate::tar::{Archive, TarError};

@@ -2,10 +2,10 @@
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 
-use nydus_rafs::Sha256;
 use nydus_rafs::blob::write::BlobWriter;
 
 use super::{Layer, LayerBuilder, LayerError, Rules};
+pub use crate::hashing::Hashing;
 use crate::pack::{BodyDigest, PackError, Packed, Packer};
 use crate::tar::{Archive, TarError};
 
@@ -98,67 +98,5 @@ impl Packing {
             Self::Zstd => Box::new(zstd::stream::read::Decoder::with_buffer(input)?),
             Self::Plain => Box::new(input),
         })
-    }
-}
-
-/// A reader or writer that computes the SHA-256 of its data.
-#[derive(Debug)]
-pub struct Hashing<T> {
-    inner: T,
-    hash: Sha256,
-    len: u64,
-}
-
-impl<T> Hashing<T> {
-    /// Wraps `inner`.
-    pub fn new(inner: T) -> Self {
-        Self { inner, hash: Sha256::default(), len: 0 }
-    }
-
-    /// Returns the inner value. Bytes that bypass the wrapper are not hashed.
-    pub(crate) fn inner_mut(&mut self) -> &mut T {
-        &mut self.inner
-    }
-
-    /// Returns the number of bytes hashed.
-    pub fn len(&self) -> u64 {
-        self.len
-    }
-
-    /// Returns whether no byte was hashed yet.
-    pub fn is_empty(&self) -> bool {
-        self.len == 0
-    }
-
-    /// Returns the inner value and the digest.
-    pub fn finish(self) -> (T, nydus_rafs::Digest) {
-        (self.inner, self.hash.finish())
-    }
-
-    /// Returns the digest so far.
-    pub fn digest(&self) -> nydus_rafs::Digest {
-        self.hash.clone().finish()
-    }
-}
-
-impl<R: Read> Read for Hashing<R> {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        let len = self.inner.read(into)?;
-        self.hash.update(&into[..len]);
-        self.len += len as u64;
-        Ok(len)
-    }
-}
-
-impl<W: Write> Write for Hashing<W> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let len = self.inner.write(bytes)?;
-        self.hash.update(&bytes[..len]);
-        self.len += len as u64;
-        Ok(len)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.inner.flush()
     }
 }

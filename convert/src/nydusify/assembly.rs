@@ -21,8 +21,8 @@ use crate::allocator;
 use crate::bootstrap::{self, Blob, Style};
 use crate::dictionary::Dictionary;
 use crate::overlay;
-use crate::pack::Recipe;
-use crate::startup;
+use crate::prefetch::predict;
+use crate::recipe::Recipe;
 use crate::verify::Inventory;
 
 /// A blob of the image, which several layers may share.
@@ -48,7 +48,7 @@ pub(super) struct Merge {
 pub(super) enum Prefetch<'p> {
     Paths(&'p [PathBuf]),
     /// The files that this command reads at startup.
-    Startup(&'p startup::Command),
+    Startup(&'p predict::Command),
 }
 
 /// Reads the image's files from the spooled blobs.
@@ -79,7 +79,7 @@ impl Spooled<'_> {
     }
 }
 
-impl startup::Contents for Spooled<'_> {
+impl predict::Contents for Spooled<'_> {
     fn read(&mut self, file: NodeId, range: Range<u64>) -> Option<Vec<u8>> {
         let NodeKind::Regular { size, chunks } = &self.tree.node(file).kind else { return None };
         let range = range.start..range.end.min(*size);
@@ -145,7 +145,7 @@ pub(super) fn merge(
             let chunk_size = u64::from(recipe.chunk_size);
             let decoder = (0, Decoder::default());
             let mut contents = Spooled { tree: &merged.tree, blobs: &used, chunk_size, last: None, decoder };
-            predicted = startup::predict(&merged.tree, command, &mut contents);
+            predicted = predict::predict(&merged.tree, command, &mut contents);
             tracing::debug!(files = predicted.len(), "startup files predicted");
             &predicted
         }

@@ -14,7 +14,7 @@ use nydus_rafs::Digest;
 use super::gzip::Gzip;
 use super::spool::Spool;
 use crate::bootstrap::Written;
-use crate::layer::stream::Hashing;
+use crate::hashing::Hashing;
 use crate::tar::{Archive, EntryKind};
 
 /// The file that every bundle has.

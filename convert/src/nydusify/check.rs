@@ -12,8 +12,7 @@ use nydus_rafs::{Compressor, Version};
 use nydus_registry::private;
 use nydus_registry::registry::Reference;
 
-use super::convert::diff_ids;
-use super::fetch::{self, Found, Wanted};
+use super::fetch::{self, Found, Wanted, diff_ids, nydus};
 use super::layer::{self, Turn, Workshop};
 use super::place::Place;
 use super::progress::Progress;
@@ -21,7 +20,8 @@ use super::readback;
 use crate::layer::Rules;
 use crate::oci::{Descriptor, Index, names};
 use crate::overlay;
-use crate::pack::{Pool, Recipe};
+use crate::pack::Pool;
+use crate::recipe::Recipe;
 use crate::verify::{Inventory, Rigour};
 
 /// The arguments of [`check`].
@@ -134,11 +134,6 @@ async fn leave(place: &Place, found: &[Found], index: Option<&Index>, dir: &Path
     Ok(())
 }
 
-/// Returns the bootstrap layer of a nydus image.
-pub(super) fn nydus(found: &Found) -> Option<&Descriptor> {
-    found.manifest.layers.last().filter(|layer| layer.annotations.contains_key(names::ANNOTATION_BOOTSTRAP))
-}
-
 /// Returns the digests of the blobs that a layer provides or refers to.
 fn blobs(layer: &Descriptor) -> impl Iterator<Item = &str> {
     [Some(layer.digest.as_str()), layer.annotations.get(names::ANNOTATION_REF).map(String::as_str)]
@@ -193,7 +188,7 @@ async fn expected(
     let (mut layers, mut bodies) = (Vec::new(), Vec::new());
     for (number, (layer, diff_id)) in source.manifest.layers.iter().zip(&diff_ids).enumerate() {
         let rules = if number == 0 { Rules::Lowest } else { Rules::Upper };
-        let bar = progress.layer(super::convert::short(&layer.digest), layer.size);
+        let bar = progress.layer(&layer.digest, layer.size);
         bar.say("reading");
         let out = workshop.spool()?;
         let made = layer::make(workshop, origin, layer, (Some(diff_id), rules), Turn::First, out, bar.clone()).await;

@@ -9,9 +9,8 @@ use nydus_registry::registry::Reference;
 use serde_json::json;
 
 use super::bundle::{self, Member};
-use super::check::nydus;
 use super::draft::Draft;
-use super::fetch::{self, Wanted};
+use super::fetch::{self, Wanted, nydus};
 use super::place::Place;
 use super::progress::Progress;
 use super::push::Destination;
@@ -83,7 +82,7 @@ pub async fn generate(request: &Request, progress: &Progress) -> anyhow::Result<
         let size = place.size(&digest).await.with_context(|| format!("blob {digest} is not in {place}"))?;
         let mut layer = Descriptor::new(names::NYDUS_BLOB, &digest, size);
         layer.annotations.insert(names::ANNOTATION_BLOB.into(), "true".into());
-        let bar = progress.layer(super::convert::short(&digest), size);
+        let bar = progress.layer(&digest, size);
         bar.say("copying");
         let to = Destination::new(request.destination.clone(), request.target.clone(), place);
         let sent = to.bring(place, &layer, &request.work_dir).await;

@@ -21,9 +21,9 @@ use tokio::sync::{Semaphore, oneshot};
 
 use super::assembly::{self, Prefetch};
 use super::copy;
-use super::draft::Draft;
+use super::draft::{Draft, join};
 pub use super::fetch::Wanted;
-use super::fetch::{self, Found};
+use super::fetch::{self, Found, diff_ids};
 use super::known::Known;
 use super::layer::{self, Made, Turn, Workshop};
 use super::place::Place;
@@ -32,9 +32,10 @@ use super::push::{Begun, Destination};
 use super::readback::{self, Checked};
 use super::unfinished::Unfinished;
 use crate::layer::Rules;
-use crate::oci::{Descriptor, Index, Platform, names};
-use crate::pack::{Pool, Recipe, chunks_in_memory};
-use crate::startup;
+use crate::oci::{Descriptor, Platform, names};
+use crate::pack::{Pool, chunks_in_memory};
+use crate::prefetch::predict;
+use crate::recipe::Recipe;
 use crate::verify::{Inventory, Rigour};
 
 /// The memory budget for chunks in flight, in bytes. Trees and the program itself come on top.
@@ -175,19 +176,6 @@ pub async fn convert(request: &Request, progress: &Progress, metrics: &mut Metri
     Ok(format!("sha256:{}", Algorithm::Sha256.digest(&bytes)))
 }
 
-/// Builds an index of `manifests`, with the annotations of the source's index.
-pub(super) fn join(manifests: Vec<Descriptor>, index: Option<Index>, oci: bool) -> anyhow::Result<(String, Bytes)> {
-    let docker = index.as_ref().is_some_and(|index| index.media_type == names::DOCKER_INDEX);
-    let media_type = if docker && !oci { names::DOCKER_INDEX } else { names::OCI_INDEX };
-    let index = Index {
-        schema_version: 2,
-        media_type: media_type.to_owned(),
-        manifests,
-        annotations: index.map(|index| index.annotations).unwrap_or_default(),
-    };
-    Ok((media_type.to_owned(), serde_json::to_vec(&index).context("writing the index")?.into()))
-}
-
 /// A manifest of the target, not pushed yet.
 struct Converted {
     descriptor: Descriptor,
@@ -315,7 +303,7 @@ impl Image<'_> {
         (making, pushing): (&Semaphore, &Semaphore),
     ) -> anyhow::Result<Option<Checked>> {
         let permit = making.acquire().await.context("stopped")?;
-        let bar = self.progress.layer(short(&layer.digest), layer.size);
+        let bar = self.progress.layer(&layer.digest, layer.size);
         bar.say("converting");
         let out = self.workshop.spool()?;
         let tail = self.early.then(|| out.tail());
@@ -388,7 +376,7 @@ impl Image<'_> {
         let merge = tokio::task::spawn_blocking({
             let recipe = self.workshop.recipe;
             let prefetch = self.request.prefetch.clone();
-            let command = startup::Command::of(config).filter(|_| prefetch.is_empty());
+            let command = predict::Command::of(config).filter(|_| prefetch.is_empty());
             let dictionary = Arc::clone(&self.workshop.dictionary);
             let work_dir = Arc::clone(&self.workshop.work_dir);
             let verify = self.request.verify;
@@ -455,25 +443,4 @@ fn blob_descriptor(made: &Made) -> Descriptor {
         descriptor.annotations.insert(names::ANNOTATION_REF.into(), original.clone());
     }
     descriptor
-}
-
-/// Returns the diff IDs of a configuration, and checks that there is one per layer.
-pub(super) fn diff_ids(config: &serde_json::Value, layers: usize) -> anyhow::Result<Vec<String>> {
-    let listed = config.pointer("/rootfs/diff_ids").and_then(serde_json::Value::as_array);
-    // An image without layers may omit the list.
-    let listed = listed.map_or(&[][..], Vec::as_slice);
-    let ids: Option<Vec<String>> = listed.iter().map(|id| id.as_str().map(str::to_owned)).collect();
-    let ids = ids.context("rootfs.diff_ids of the image's configuration is not a list of strings")?;
-    if ids.len() != layers {
-        bail!(
-            "the manifest has {layers} layers and rootfs.diff_ids of the image's configuration has {}: one of the two is damaged",
-            ids.len()
-        );
-    }
-    Ok(ids)
-}
-
-pub(super) fn short(digest: &str) -> &str {
-    let hex = digest.split_once(':').map_or(digest, |(_, hex)| hex);
-    hex.get(..12).unwrap_or(hex)
 }

@@ -8,7 +8,7 @@ use std::path::Path;
 use anyhow::Context as _;
 use nydus_registry::registry::Reference;
 
-use super::convert::join;
+use super::draft::join;
 use super::fetch::{self, Found, Wanted};
 use super::place::Place;
 use super::progress::Progress;
@@ -81,7 +81,7 @@ pub(super) async fn layers(
     progress: &Progress,
 ) -> anyhow::Result<()> {
     for layer in layers {
-        let bar = progress.layer(super::convert::short(&layer.digest), layer.size);
+        let bar = progress.layer(&layer.digest, layer.size);
         bar.say("copying");
         let bring = async |blob: &Descriptor| {
             let named = || format!("copying {blob}");

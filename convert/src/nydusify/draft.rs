@@ -9,7 +9,7 @@ use nydus_rafs::Version;
 
 use super::bundle::Bundle;
 use super::push::{Begun, Destination};
-use crate::oci::{Annotations, Descriptor, Manifest, names};
+use crate::oci::{Annotations, Descriptor, Index, Manifest, names};
 
 /// A pushed image that still lacks its manifest.
 pub(super) struct Draft {
@@ -81,6 +81,19 @@ fn extend_config(config: &mut serde_json::Value, mut diff_ids: Vec<String>, boot
     let rootfs = rootfs.as_object_mut().context("rootfs of the image's configuration is not an object")?;
     rootfs.insert("diff_ids".into(), diff_ids.into());
     Ok(())
+}
+
+/// Builds an index of `manifests`, with the annotations of the source's index.
+pub(super) fn join(manifests: Vec<Descriptor>, index: Option<Index>, oci: bool) -> anyhow::Result<(String, Bytes)> {
+    let docker = index.as_ref().is_some_and(|index| index.media_type == names::DOCKER_INDEX);
+    let media_type = if docker && !oci { names::DOCKER_INDEX } else { names::OCI_INDEX };
+    let index = Index {
+        schema_version: 2,
+        media_type: media_type.to_owned(),
+        manifests,
+        annotations: index.map(|index| index.annotations).unwrap_or_default(),
+    };
+    Ok((media_type.to_owned(), serde_json::to_vec(&index).context("writing the index")?.into()))
 }
 
 #[cfg(test)]

@@ -4,8 +4,9 @@ use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use nydus_rafs::Algorithm;
 
-use super::layer::{self, TRIES, pause};
-use super::place::{Place, PlaceError};
+use super::place::Place;
+use super::retry::persist;
+use crate::layer::stream::Packing;
 use crate::oci::{Descriptor, Index, Manifest, Platform, names};
 
 /// The size limit of an image configuration. Some have long histories, but no known one reaches 1 MiB.
@@ -15,24 +16,6 @@ pub(super) const MAX_CONFIG: u64 = 16 << 20;
 const MOST_UNNAMED: usize = 16;
 /// The limit of nested indexes.
 const MAX_DEPTH: usize = 8;
-
-/// Runs `ask`, and retries transient errors.
-pub(super) async fn persist<T>(what: &str, mut ask: impl AsyncFnMut() -> Result<T, PlaceError>) -> anyhow::Result<T> {
-    let mut attempt = 0;
-    loop {
-        match ask().await {
-            Ok(answer) => return Ok(answer),
-            Err(error) => {
-                attempt += 1;
-                if attempt >= TRIES || !error.is_transient() {
-                    return Err(error).with_context(|| what.to_owned());
-                }
-                tracing::warn!(%error, attempt, "{what} failed; retrying");
-                tokio::time::sleep(pause(attempt, error.retry_after())).await;
-            }
-        }
-    }
-}
 
 /// A manifest and its descriptor.
 #[derive(Debug)]
@@ -220,7 +203,7 @@ impl Wanted {
 pub(super) fn refuse_artifact(manifest: &Manifest) -> anyhow::Result<()> {
     let kind = manifest.config.media_type.as_str();
     let known = kind == names::OCI_CONFIG || kind == names::DOCKER_CONFIG;
-    let odd = manifest.layers.iter().find(|layer| layer::stated(&layer.media_type).is_err());
+    let odd = manifest.layers.iter().find(|layer| stated(&layer.media_type).is_err());
     match odd {
         Some(layer) if !known => bail!(
             "the source is not a container image: its configuration has the type `{kind}`, and layer {} the type `{}`",
@@ -253,4 +236,38 @@ pub(super) async fn blob(place: &Place, descriptor: &Descriptor, limit: u64) -> 
         bail!("digest mismatch: blob {digest} of {place} has the digest {found}; push it again");
     }
     Ok(bytes)
+}
+
+/// Returns the compression if the media type determines it, by containerd's rules.
+pub(super) fn stated(media_type: &str) -> anyhow::Result<Option<Packing>> {
+    let plain = ["application/vnd.oci.image.layer.v1.tar", "application/vnd.oci.image.layer.nondistributable.v1.tar"];
+    if plain.contains(&media_type) {
+        return Ok(Some(Packing::Plain));
+    }
+    let docker = media_type.starts_with("application/vnd.docker.image.rootfs.");
+    if !docker && !plain.iter().any(|plain| media_type.strip_prefix(plain).is_some_and(|rest| rest.starts_with('+'))) {
+        bail!("unsupported layer media type `{media_type}`");
+    }
+    Ok(None)
+}
+
+/// Returns the diff IDs of a configuration, and checks that there is one per layer.
+pub(super) fn diff_ids(config: &serde_json::Value, layers: usize) -> anyhow::Result<Vec<String>> {
+    let listed = config.pointer("/rootfs/diff_ids").and_then(serde_json::Value::as_array);
+    // An image without layers may omit the list.
+    let listed = listed.map_or(&[][..], Vec::as_slice);
+    let ids: Option<Vec<String>> = listed.iter().map(|id| id.as_str().map(str::to_owned)).collect();
+    let ids = ids.context("rootfs.diff_ids of the image's configuration is not a list of strings")?;
+    if ids.len() != layers {
+        bail!(
+            "the manifest has {layers} layers and rootfs.diff_ids of the image's configuration has {}: one of the two is damaged",
+            ids.len()
+        );
+    }
+    Ok(ids)
+}
+
+/// Returns the bootstrap layer of a nydus image.
+pub(super) fn nydus(found: &Found) -> Option<&Descriptor> {
+    found.manifest.layers.last().filter(|layer| layer.annotations.contains_key(names::ANNOTATION_BOOTSTRAP))
 }

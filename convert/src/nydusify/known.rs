@@ -13,7 +13,7 @@ use super::push::Destination;
 use super::readback;
 use crate::dictionary::Dictionary;
 use crate::oci::{Descriptor, names};
-use crate::pack::Recipe;
+use crate::recipe::Recipe;
 
 /// The value of `--chunk-dict`: `bootstrap:registry:IMAGE` or `bootstrap:local:PATH`.
 #[derive(Debug, Clone, PartialEq, Eq)]

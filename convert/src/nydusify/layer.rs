@@ -4,40 +4,31 @@
 //! known only at the end and an interrupted upload must restart without the source. The file is unnamed, so a crash leaves nothing behind.
 
 use std::fs::File;
-use std::io::{self, BufRead as _, BufReader, Read};
+use std::io::{BufRead as _, BufReader, Read};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use bytes::{Buf as _, Bytes};
 use nydus_rafs::blob::write::{Finished, Form, Sealed};
-use nydus_rafs::{BlobInfo, ChunkTable, Digest, Sha256, Version};
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use nydus_rafs::{BlobInfo, ChunkTable, Digest, Version};
+use tokio::sync::oneshot;
 
+use super::download::{Pieces, fetch, pieces};
+use super::fetch::stated;
 use super::place::Place;
 use super::progress::LayerBar;
 use super::spool::Spool;
 use crate::allocator;
 use crate::bootstrap::{self, Blob, Style, Written};
 use crate::dictionary::Dictionary;
+use crate::hashing::Hashing;
 use crate::layer::reference::{self, Referred};
-use crate::layer::stream::{self, Hashing, Packing, StreamError};
+use crate::layer::stream::{self, Packing, StreamError};
 use crate::layer::{Layer, Rules};
 use crate::oci::Descriptor;
-use crate::pack::{BodyDigest, Packer, Pool, Recipe};
+use crate::pack::{BodyDigest, Packer, Pool};
 use crate::priority;
-
-/// Attempts per transfer.
-pub(super) const TRIES: u32 = 5;
-
-/// The limit of downloaded bytes that wait for the consumer.
-const WAITING: u32 = 2 << 20;
-
-/// Returns the delay before retry number `attempt` (from 1). The registry's `Retry-After` takes precedence.
-pub(super) fn pause(attempt: u32, asked: Option<Duration>) -> Duration {
-    asked.unwrap_or(Duration::from_millis(500 << attempt.min(5))).min(Duration::from_secs(60))
-}
+use crate::recipe::Recipe;
 
 /// A converted layer.
 #[derive(Debug)]
@@ -123,76 +114,6 @@ pub(super) async fn make(
     }
     bar.done();
     Ok(made)
-}
-
-/// Streams a blob into `download` and checks its digest and size. Resumes interrupted transfers.
-pub(super) async fn fetch(place: Place, source: Descriptor, download: Download, bar: LayerBar) -> anyhow::Result<()> {
-    let mut hash = Sha256::default();
-    let mut at = 0;
-    let mut attempt = 0;
-    let mut wanted = true;
-    'again: while at < source.size {
-        let failure = match place.blob(&source.digest, (at > 0).then_some(at..source.size)).await {
-            Ok(mut stream) => loop {
-                match stream.next().await {
-                    Ok(Some(piece)) => {
-                        attempt = 0;
-                        at += piece.len() as u64;
-                        if at > source.size {
-                            bail!("size mismatch: {place} sent more than the manifest's {} bytes", source.size);
-                        }
-                        hash.update(&piece);
-                        bar.add(piece.len() as u64);
-                        // The decoder may stop early, but the digest needs all bytes.
-                        wanted = wanted && download.send(piece).await;
-                    }
-                    Ok(None) if at < source.size => {
-                        bail!("size mismatch: {place} has {at} bytes, the manifest says {}", source.size);
-                    }
-                    Ok(None) => break 'again,
-                    Err(error) => break error,
-                }
-            },
-            Err(error) => error,
-        };
-        attempt += 1;
-        if attempt >= TRIES || !failure.is_transient() {
-            download.fail();
-            return Err(failure).context("the download failed");
-        }
-        tracing::warn!(digest = source.digest, at, error = %failure, "download interrupted; resuming");
-        tokio::time::sleep(pause(attempt, failure.retry_after())).await;
-    }
-    let found = format!("sha256:{}", hash.finish());
-    if found != source.digest {
-        bail!("digest mismatch: found {found}; the copy in {place} is corrupt, push the source image again");
-    }
-    Ok(())
-}
-
-/// Downloads a blob into an unnamed file.
-pub(super) async fn keep(place: &Place, blob: &Descriptor, work_dir: &Path) -> anyhow::Result<Arc<File>> {
-    let trouble = || format!("writing to the work directory {}", work_dir.display());
-    let mut file = tempfile::tempfile_in(work_dir).with_context(trouble)?;
-    let (download, mut input) = pieces();
-    let fetching = tokio::spawn(fetch(place.clone(), blob.clone(), download, LayerBar::hidden()));
-    let writing = tokio::task::spawn_blocking(move || io::copy(&mut input, &mut file).map(|_| file));
-    let (fetched, written) = tokio::join!(fetching, writing);
-    fetched.context("the download task failed")?.with_context(|| format!("reading blob {}", blob.digest))?;
-    Ok(Arc::new(written.context("the download task failed")?.with_context(trouble)?))
-}
-
-/// Returns the compression if the media type determines it, by containerd's rules.
-pub(super) fn stated(media_type: &str) -> anyhow::Result<Option<Packing>> {
-    let plain = ["application/vnd.oci.image.layer.v1.tar", "application/vnd.oci.image.layer.nondistributable.v1.tar"];
-    if plain.contains(&media_type) {
-        return Ok(Some(Packing::Plain));
-    }
-    let docker = media_type.starts_with("application/vnd.docker.image.rootfs.");
-    if !docker && !plain.iter().any(|plain| media_type.strip_prefix(plain).is_some_and(|rest| rest.starts_with('+'))) {
-        bail!("unsupported layer media type `{media_type}`");
-    }
-    Ok(None)
 }
 
 /// Packs a layer's files into a blob. With `check`, also returns the layer's uncompressed digest.
@@ -297,75 +218,5 @@ impl Workshop {
         let file = out.end().with_context(|| self.trouble())?;
         allocator::give_back(len);
         Ok(Made { layer, bodies, info, chunks, file, digest, size, original })
-    }
-}
-
-/// Creates a channel from a download to a blocking reader.
-pub(super) fn pieces() -> (Download, Pieces) {
-    let (sender, receiver) = mpsc::unbounded_channel();
-    let room = Arc::new(Semaphore::new(WAITING as usize));
-    (Download { sender, room: Arc::clone(&room) }, Pieces { receiver, piece: Bytes::new(), room })
-}
-
-/// The sending half. It is bounded by bytes, because one network read returns from a few bytes to about 400 KiB.
-#[derive(Debug)]
-pub(super) struct Download {
-    sender: mpsc::UnboundedSender<io::Result<Bytes>>,
-    room: Arc<Semaphore>,
-}
-
-impl Download {
-    /// Waits for capacity and sends `piece`. Returns false if the reader is gone.
-    pub(super) async fn send(&self, piece: Bytes) -> bool {
-        let len = u32::try_from(piece.len()).unwrap_or(WAITING).min(WAITING);
-        tokio::select! {
-            // The reader returns the permits.
-            room = self.room.acquire_many(len) => match room {
-                Ok(room) => room.forget(),
-                Err(_) => return false,
-            },
-            () = self.sender.closed() => return false,
-        }
-        self.sender.send(Ok(piece)).is_ok()
-    }
-
-    /// Makes the reader fail.
-    fn fail(&self) {
-        drop(self.sender.send(Err(io::Error::other("the download failed"))));
-    }
-}
-
-/// The receiving half, for a blocking thread.
-#[derive(Debug)]
-pub(super) struct Pieces {
-    receiver: mpsc::UnboundedReceiver<io::Result<Bytes>>,
-    piece: Bytes,
-    room: Arc<Semaphore>,
-}
-
-impl Read for Pieces {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        while self.piece.is_empty() {
-            match self.receiver.blocking_recv() {
-                Some(piece) => self.piece = piece?,
-                None => return Ok(0),
-            }
-            self.room.add_permits(self.piece.len().min(WAITING as usize));
-        }
-        let len = self.piece.len().min(into.len());
-        self.piece.copy_to_slice(&mut into[..len]);
-        Ok(len)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn pauses_double_and_follow_retry_after_up_to_a_minute() {
-        let pauses: Vec<u64> = (1..TRIES).map(|attempt| pause(attempt, None).as_secs()).collect();
-        assert_eq!(pauses, [1, 2, 4, 8]);
-        assert_eq!([30, 3600].map(|seconds| pause(1, Some(Duration::from_secs(seconds))).as_secs()), [30, 60]);
     }
 }

@@ -9,8 +9,7 @@ use nydus_registry::Credential;
 use nydus_registry::registry::{Client, Reference};
 use serde_json::{Value, json};
 
-use super::check;
-use super::fetch::{self, Wanted};
+use super::fetch::{self, Wanted, nydus};
 use super::place::Place;
 use super::readback;
 
@@ -50,7 +49,7 @@ pub async fn mount(request: &Request, enough: impl Future<Output = ()>) -> anyho
     let (found, _) = fetch::manifests(&request.place, request.target.target(), &request.wanted, true)
         .await
         .with_context(|| format!("reading {}", request.target))?;
-    let bootstrap = found.iter().find_map(check::nydus);
+    let bootstrap = found.iter().find_map(nydus);
     let bootstrap = bootstrap.with_context(|| format!("{} is not a nydus image", request.target))?;
     let bytes = readback::bootstrap_bytes(&request.place, bootstrap).await.context("the bootstrap cannot be read")?;
     let (boot, config) = (request.work_dir.join("image.boot"), request.work_dir.join("nydusd.json"));

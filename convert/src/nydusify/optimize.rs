@@ -14,19 +14,18 @@ use nydus_registry::{Config, Credential};
 
 use super::assembly::table_file;
 use super::bundle::{self, BOOTSTRAP, Member};
-use super::check::nydus;
 use super::copy;
 use super::draft::Draft;
-use super::fetch::{self, Wanted};
+use super::fetch::{self, Wanted, nydus};
 use super::mount::backend;
 use super::place::Place;
 use super::progress::Progress;
 use super::push::Destination;
 use super::readback;
-use crate::hot::Hot;
 use crate::image::optimize;
 use crate::oci::{Descriptor, names};
-use crate::pack::Recipe;
+use crate::prefetch::file_list::Hot;
+use crate::recipe::Recipe;
 
 /// The path of the file list in the bootstrap layer.
 const LIST: &str = "image/prefetch.files";

@@ -25,7 +25,9 @@ impl Progress {
     }
 
     /// Returns the bar of one layer.
-    pub(super) fn layer(&self, name: &str, size: u64) -> LayerBar {
+    pub(super) fn layer(&self, digest: &str, size: u64) -> LayerBar {
+        let hex = digest.split_once(':').map_or(digest, |(_, hex)| hex);
+        let name = hex.get(..12).unwrap_or(hex);
         let style = ProgressStyle::with_template("{prefix} [{bar:32}] {bytes:>10}/{total_bytes:<10} {msg}")
             .unwrap_or_else(|_| ProgressStyle::default_bar());
         let bar = self.bars.add(ProgressBar::new(size).with_style(style.progress_chars("=> ")));

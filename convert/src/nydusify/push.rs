@@ -10,9 +10,9 @@ use bytes::Bytes;
 use nydus_registry::http::HttpError;
 use nydus_registry::registry::{Client, Mounted, Reference, RegistryError, Upload};
 
-use super::fetch::persist;
-use super::layer::{self, TRIES, pause};
+use super::download;
 use super::place::{Place, blocking};
+use super::retry::{TRIES, pause, persist};
 use super::spool::{Tail, pieces};
 use crate::oci::{Descriptor, Index, Manifest, names};
 
@@ -263,7 +263,7 @@ impl Destination {
                 }
             }
         }
-        let spool = layer::keep(origin, blob, work_dir).await?;
+        let spool = download::keep(origin, blob, work_dir).await?;
         self.push(&blob.digest, blob.size, &spool).await
     }
 

@@ -14,10 +14,10 @@ use nydus_rafs::{Algorithm, BlobId, BlobInfo, Bootstrap, ChunkTable};
 use tokio::sync::Semaphore;
 
 use super::bundle;
-use super::fetch::persist;
-use super::layer::{self, TRIES, pause};
+use super::download;
 use super::place::{Place, PlaceError};
 use super::progress::LayerBar;
+use super::retry::{TRIES, pause, persist};
 use crate::oci::Descriptor;
 use crate::verify::{self, Inventory, Rigour, Sound, VerifyError};
 
@@ -47,10 +47,10 @@ pub(super) async fn members(place: &Place, layer: &Descriptor) -> anyhow::Result
 async fn unpacked<T: Send + 'static>(
     place: &Place,
     layer: &Descriptor,
-    unpack: impl FnOnce(layer::Pieces) -> anyhow::Result<T> + Send + 'static,
+    unpack: impl FnOnce(download::Pieces) -> anyhow::Result<T> + Send + 'static,
 ) -> anyhow::Result<T> {
-    let (download, input) = layer::pieces();
-    let fetching = tokio::spawn(layer::fetch(place.clone(), layer.clone(), download, LayerBar::hidden()));
+    let (download, input) = download::pieces();
+    let fetching = tokio::spawn(download::fetch(place.clone(), layer.clone(), download, LayerBar::hidden()));
     let unpacking = tokio::task::spawn_blocking(move || unpack(input));
     let (fetched, bytes) = tokio::join!(fetching, unpacking);
     // A download error comes first, since it explains any unpacking error.
@@ -151,7 +151,7 @@ pub(super) async fn blob(place: &Place, info: &BlobInfo, named: Arc<ChunkTable>)
     let table = own_table(place, info, named).await?;
     let mut attempt = 0;
     loop {
-        let (download, input) = layer::pieces();
+        let (download, input) = download::pieces();
         let (of, read) = (info.clone(), Arc::clone(&table));
         let checking = tokio::spawn(timed(move || verify::check_blob(&of, read, input)));
         let sending = async {

@@ -1,3 +1,5 @@
+use nydus_rafs::Compressor;
+
 use super::*;
 
 fn small() -> Recipe {

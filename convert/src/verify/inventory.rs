@@ -6,7 +6,6 @@
 //! Entries are in depth-first order, sorted by name. A record is a 4-byte little-endian length and that many bytes of [`postcard`]. Only
 //! the process that wrote the file reads it.
 
-use std::collections::BTreeMap;
 use std::io::{self, BufReader, BufWriter, Read as _, Seek as _, Write};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
@@ -16,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use tempfile::{SpooledTempFile, spooled_tempfile_in};
 
 use crate::pack::BodyDigest;
+use crate::tree::count_names;
 
 /// Up to this many bytes are kept in memory.
 const IN_MEMORY: usize = 1 << 20;
@@ -151,17 +151,4 @@ impl<W: Write> Writing<'_, W> {
         }
         Ok(())
     }
-}
-
-/// Returns how many names each node has, by its number.
-fn count_names(tree: &Tree) -> Vec<u32> {
-    let mut names = vec![0; tree.len()];
-    let mut todo = vec![Tree::ROOT];
-    while let Some(id) = todo.pop() {
-        for &child in tree.children(id).into_iter().flat_map(BTreeMap::values) {
-            names[child.0] += 1;
-            todo.push(child);
-        }
-    }
-    names
 }

@@ -9,7 +9,8 @@ use crate::bootstrap::{self, Blob, Style};
 use crate::layer::stream::pack_tar;
 use crate::layer::{Layer, Rules};
 use crate::overlay::{self, Merged};
-use crate::pack::{BodyDigest, Packer, Pool, Recipe};
+use crate::pack::{BodyDigest, Packer, Pool};
+use crate::recipe::Recipe;
 use crate::tar::made::{Item, Made, item};
 
 struct Image {

@@ -19,7 +19,7 @@ use nydus_convert::image::inspect::{HELP, Inspector, Unclear};
 use nydus_convert::image::merge::Incompatible;
 use nydus_convert::image::report::Report;
 use nydus_convert::image::{self, check, report, unpack};
-use nydus_convert::prefetch;
+use nydus_convert::prefetch::patterns;
 use nydus_registry::text::{self, OneLine};
 
 /// Build, merge and check RAFS images
@@ -282,7 +282,7 @@ fn patterns(policy: PrefetchPolicy) -> anyhow::Result<Vec<PathBuf>> {
         PrefetchPolicy::None => Ok(Vec::new()),
         PrefetchPolicy::Fs | PrefetchPolicy::Blob => {
             let patterns =
-                prefetch::read(io::stdin().lock()).context("reading prefetch patterns from standard input")?;
+                patterns::read(io::stdin().lock()).context("reading prefetch patterns from standard input")?;
             // Empty input prefetches everything.
             Ok(if patterns.is_empty() { vec![PathBuf::from("/")] } else { patterns })
         }

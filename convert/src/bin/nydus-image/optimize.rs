@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use clap::Args;
-use nydus_convert::hot::Hot;
 use nydus_convert::image::{self, optimize};
+use nydus_convert::prefetch::file_list::Hot;
 use nydus_registry::input;
 
 use crate::backend::Backend;

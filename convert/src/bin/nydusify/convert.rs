@@ -13,7 +13,7 @@ use nydus_convert::nydusify::convert::{self, Metrics, Request};
 use nydus_convert::nydusify::known::{Known, Named};
 use nydus_convert::nydusify::progress::Progress;
 use nydus_convert::pack::Recipe;
-use nydus_convert::prefetch;
+use nydus_convert::prefetch::patterns;
 use nydus_rafs::codec::Search;
 use nydus_rafs::{Algorithm, Compressor, Version};
 use nydus_registry::registry::Reference;
@@ -193,8 +193,8 @@ pub(crate) async fn run(flags: &Convert, progress: &Progress) -> anyhow::Result<
     let source: Reference = flags.source.parse().context("--source")?;
     let target = target(flags, &source)?;
     let prefetch = match (&flags.prefetch_dir, flags.prefetch_patterns) {
-        (Some(dir), _) => prefetch::directory(dir).context("--prefetch-dir")?,
-        (None, true) => prefetch::read(io::stdin().lock()).context("reading prefetch patterns from standard input")?,
+        (Some(dir), _) => patterns::directory(dir).context("--prefetch-dir")?,
+        (None, true) => patterns::read(io::stdin().lock()).context("reading prefetch patterns from standard input")?,
         (None, false) => Vec::new(),
     };
     flags.retired.warn();

@@ -53,7 +53,7 @@ impl Hot {
         let text = decoded.as_ref().map_or(text, |text| text.as_bytes());
         let mut lines = text.split(|&byte| byte == b'\n').map(<[u8]>::trim_ascii);
         if !lines.any(|line| line.starts_with(b"{")) {
-            let lines = crate::prefetch::read(text)?;
+            let lines = super::patterns::read(text)?;
             return Ok(lines.into_iter().map(|path| Self { path, ranges: None }).collect());
         }
         let List { version, files } = from_json(text)?;

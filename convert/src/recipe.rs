@@ -1,0 +1,54 @@
+//! The settings that determine the chunks of an image.
+
+use nydus_rafs::codec::Search;
+use nydus_rafs::{Algorithm, Bootstrap, Compressor, Version};
+
+/// The settings for chunking, hashing and compression.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Recipe {
+    /// The version of the format.
+    pub version: Version,
+    /// The compressor.
+    pub compressor: Compressor,
+    /// The digest algorithm.
+    pub algorithm: Algorithm,
+    /// The size of all chunks of a file but the last: a power of two from 4 KiB to 16 MiB.
+    pub chunk_size: u32,
+    /// Aligns plain offsets to 4 KiB; RAFS v6 always does.
+    pub aligned: bool,
+    /// The size in bytes below which small files are batched; RAFS v6 only.
+    pub batch_size: Option<u32>,
+    /// Whether chunks are encrypted; version 6 only.
+    pub encrypt: bool,
+    /// The match finder settings of zstd.
+    pub search: Search,
+}
+
+impl Default for Recipe {
+    /// Returns upstream's defaults.
+    fn default() -> Self {
+        Self {
+            version: Version::V6,
+            compressor: Compressor::Zstd,
+            algorithm: Algorithm::Blake3,
+            chunk_size: 1 << 20,
+            aligned: false,
+            batch_size: None,
+            encrypt: false,
+            search: Search::Level,
+        }
+    }
+}
+
+impl Recipe {
+    /// Returns the settings in an image's superblock.
+    pub fn of<B: AsRef<[u8]>>(image: &Bootstrap<B>) -> Self {
+        Self {
+            version: Version::from_number(image.version()).unwrap_or_default(),
+            compressor: image.flags().compressor(),
+            algorithm: image.flags().algorithm(),
+            chunk_size: image.chunk_size(),
+            ..Self::default()
+        }
+    }
+}

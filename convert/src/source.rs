@@ -1,3 +1,0 @@
-//! Where `nydus-image create` takes its files from.
-
-pub mod directory;
