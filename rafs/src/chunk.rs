@@ -3,7 +3,6 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::blob::table::{Batch, Point};
 use crate::cipher::Cipher;
 use crate::digest::{Algorithm, Digest};
 
@@ -82,6 +81,32 @@ pub enum Codec {
         /// The chunk's offset in the decoded batch.
         offset: u32,
     },
+}
+
+/// Chunks that were compressed together.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Batch {
+    /// The stored size. The batch starts at its members' stored offset.
+    pub stored_size: u32,
+    /// The total plain size of its members.
+    pub plain_size: u32,
+}
+
+/// A seek point in a gzip stream.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Point {
+    /// The range of the gzip stream to inflate.
+    pub stored: Range<u64>,
+    /// The offset of the output in the uncompressed stream.
+    pub plain_at: u64,
+    /// The size of the output.
+    pub plain_size: u32,
+    /// The deflate window: the plain bytes before the point.
+    pub dictionary: Vec<u8>,
+    /// The byte before the point.
+    pub byte: u8,
+    /// The number of its upper bits that belong to the point (0 to 7).
+    pub bits: u8,
 }
 
 /// The context that is needed to decode a chunk.

@@ -7,7 +7,7 @@ use aes::Aes128;
 use aes::cipher::KeyInit;
 use xts_mode::Xts128;
 
-use crate::codec::DecodeError;
+use crate::error::DecodeError;
 
 /// Marks a padded input.
 const MARK: [u8; 2] = [0x78, 0x90];

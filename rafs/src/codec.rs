@@ -14,6 +14,7 @@ use std::io::{self, Read, Write};
 use zstd::zstd_safe::CParameter;
 
 use crate::chunk::{Codec, Compressor};
+pub use crate::error::DecodeError;
 
 /// Upstream's level.
 const ZSTD_LEVEL: i32 = 3;
@@ -44,31 +45,6 @@ impl Search {
             CParameter::MinMatch(shortest),
         ]
     }
-}
-
-/// An error in decoding stored bytes.
-#[derive(Debug, thiserror::Error)]
-pub enum DecodeError {
-    /// The decoder does not accept the bytes.
-    #[error("the stored bytes are not valid {codec}")]
-    Invalid {
-        /// Name of the codec.
-        codec: &'static str,
-        /// The decoder's error.
-        #[source]
-        source: Box<dyn std::error::Error + Send + Sync>,
-    },
-    /// The decoded length differs from the chunk's.
-    #[error("decompressed to {found} bytes, expected {wanted}")]
-    Length {
-        /// The expected length.
-        wanted: usize,
-        /// The actual length; `wanted + 1` stands for anything longer.
-        found: usize,
-    },
-    /// The chunk is a member of a batch or gzip stream, which must be decoded as a whole.
-    #[error("a part of a batch or gzip stream cannot be decoded by itself")]
-    Member,
 }
 
 thread_local! {

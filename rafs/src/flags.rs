@@ -1,9 +1,8 @@
 //! The flag word of a superblock; v5 and v6 share it.
 
-use crate::bootstrap::FormatError;
 use crate::chunk::Compressor;
 use crate::digest::Algorithm;
-use crate::view::invalid;
+use crate::error::{FormatError, invalid};
 
 const COMPRESSION_NONE: u64 = 0x1;
 const COMPRESSION_LZ4: u64 = 0x2;

@@ -6,10 +6,10 @@ use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use crate::blob::format::features;
-use crate::bootstrap::{BlobInfo, FormatError};
 use crate::chunk::{Chunk, ChunkIndex, Codec, Container};
 use crate::digest::Digest;
-use crate::view::invalid;
+use crate::error::{FormatError, invalid};
+use crate::metadata::BlobInfo;
 
 /// The stored bytes are compressed.
 pub(crate) const COMPRESSED: u32 = 1;

@@ -13,11 +13,10 @@ use std::path::{Component, Path};
 
 use smallvec::SmallVec;
 
-use crate::bootstrap::Kind;
 use crate::chunk::ChunkIndex;
+use crate::metadata::Kind;
 
 pub use name::Name;
-pub(crate) use read::ENTRY_WEIGHT;
 pub use read::Reading;
 pub use xattrs::Xattrs;
 

@@ -6,7 +6,8 @@
 use std::sync::Arc;
 
 use crate::chunk::{Chunk, ChunkIndex, Codec, Container};
-use crate::codec::{self, DecodeError};
+use crate::codec;
+use crate::error::DecodeError;
 use crate::zran;
 
 /// An error in verifying a chunk.

@@ -2,7 +2,7 @@
 
 use zerocopy::{FromBytes, Immutable, KnownLayout, Unaligned};
 
-use crate::bootstrap::FormatError;
+use crate::error::FormatError;
 
 /// A byte slice that is indexed by untrusted offsets.
 #[derive(Debug, Clone, Copy)]
@@ -41,11 +41,6 @@ impl<'a> View<'a> {
         let bytes = self.bytes(what, at, len)?;
         <[T]>::ref_from_bytes(bytes).map_err(|_| truncated())
     }
-}
-
-/// Creates the error for an invalid field.
-pub(crate) fn invalid(what: &'static str, at: u64, why: impl Into<String>) -> FormatError {
-    FormatError::Invalid { what, at, why: why.into() }
 }
 
 #[cfg(test)]

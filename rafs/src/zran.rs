@@ -6,8 +6,8 @@
 
 use flate2::{Decompress, FlushDecompress, Status};
 
-use crate::blob::table::Point;
-use crate::codec::DecodeError;
+use crate::chunk::Point;
+use crate::error::DecodeError;
 
 /// An empty block of fixed codes, from the lowest bit on: not the last, fixed codes, end of block.
 const EMPTY_FIXED: (u128, u32) = (0b010, 10);

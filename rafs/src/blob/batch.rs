@@ -4,8 +4,7 @@
 
 use std::sync::Arc;
 
-use super::table::Batch;
-use crate::chunk::{ChunkIndex, Codec, Compressor, Container};
+use crate::chunk::{Batch, ChunkIndex, Codec, Compressor, Container};
 use crate::cipher::Cipher;
 use crate::codec;
 

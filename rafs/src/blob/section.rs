@@ -7,10 +7,10 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::ops::Range;
 
 use super::toc::{self, Toc};
-use crate::bootstrap::{self, FormatError, HEAD_SIZE};
+use crate::bootstrap::{self, HEAD_SIZE};
 use crate::chunk::Codec;
-use crate::codec::{self, DecodeError};
-use crate::view::invalid;
+use crate::codec;
+use crate::error::{DecodeError, FormatError, invalid};
 
 /// Size of a tar header.
 pub const HEADER_SIZE: u64 = 512;

@@ -12,11 +12,13 @@ use zerocopy::IntoBytes;
 use super::format::{
     BatchContext, ChunkInfoV1, ChunkInfoV2, TABLE_HEADER_SIZE, TABLE_MAGIC, TableHeader, ZranContext, features,
 };
-use crate::bootstrap::{BlobInfo, FormatError, TableLocation};
+pub use crate::chunk::{Batch, Point};
 use crate::chunk::{Chunk, ChunkIndex, ChunkTable, Codec, Compressor, Container};
 use crate::cipher::Cipher;
 use crate::codec;
-use crate::view::{View, invalid};
+use crate::error::{FormatError, invalid};
+use crate::metadata::{BlobInfo, TableLocation};
+use crate::view::View;
 
 mod file;
 
@@ -24,32 +26,6 @@ mod file;
 const MAX_DICTIONARY: u32 = 32768;
 /// Contexts decode to at most this many bytes; builders stay below 4 MiB.
 const MAX_CONTEXT: u32 = 64 << 20;
-
-/// Chunks that were compressed together.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Batch {
-    /// The stored size. The batch starts at its members' stored offset.
-    pub stored_size: u32,
-    /// The total plain size of its members.
-    pub plain_size: u32,
-}
-
-/// A seek point in a gzip stream.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Point {
-    /// The range of the gzip stream to inflate.
-    pub stored: Range<u64>,
-    /// The offset of the output in the uncompressed stream.
-    pub plain_at: u64,
-    /// The size of the output.
-    pub plain_size: u32,
-    /// The deflate window: the plain bytes before the point.
-    pub dictionary: Vec<u8>,
-    /// The byte before the point.
-    pub byte: u8,
-    /// The number of its upper bits that belong to the point (0 to 7).
-    pub bits: u8,
-}
 
 /// A blob's own table.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

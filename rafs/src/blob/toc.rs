@@ -6,10 +6,10 @@ use zerocopy::IntoBytes;
 
 use super::format;
 use super::section::Section;
-use crate::bootstrap::FormatError;
 use crate::chunk::Codec;
 use crate::digest::Digest;
-use crate::view::{View, invalid};
+use crate::error::{FormatError, invalid};
+use crate::view::View;
 
 /// A table is at most this large: readers fetch no more than the last 4,096 bytes of a blob.
 pub(crate) const MAX_SIZE: u64 = 4096;

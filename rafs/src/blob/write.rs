@@ -15,11 +15,11 @@ use super::batch::Batches;
 use super::format::features;
 use super::section::{Section, tar_header};
 use super::toc::{Toc, TocEntry};
-use crate::bootstrap::BlobInfo;
 use crate::chunk::{Chunk, ChunkIndex, Codec, Compressor, Container};
 use crate::cipher::Cipher;
 use crate::digest::{Algorithm, BlobId, Digest};
-use crate::write::Version;
+use crate::metadata::BlobInfo;
+use crate::write::input::Version;
 use hashing::Hashing;
 use sealed::{write_tables, write_toc};
 

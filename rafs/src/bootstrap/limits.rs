@@ -2,8 +2,8 @@
 
 use std::io::{self, Read};
 
-use super::{Bootstrap, FormatError};
-use crate::view::invalid;
+use super::Bootstrap;
+use crate::error::{FormatError, invalid};
 
 /// The size limit of a bootstrap. A million entries take about 300 MB.
 pub const MAX_SIZE: u64 = 2 << 30;

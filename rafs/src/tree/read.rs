@@ -3,11 +3,9 @@
 use std::collections::HashMap;
 
 use super::{ChunkRef, Node, NodeId, NodeKind, Stat, Tree};
-use crate::bootstrap::{Bootstrap, FormatError, Ino, Kind};
-use crate::view::invalid;
-
-/// The bytes that an entry of a directory takes besides its name.
-pub(crate) const ENTRY_WEIGHT: u64 = 12;
+use crate::bootstrap::Bootstrap;
+use crate::error::{FormatError, invalid};
+use crate::metadata::{ENTRY_WEIGHT, Ino, Kind};
 
 /// A tree and its mapping from inode numbers.
 #[derive(Debug)]

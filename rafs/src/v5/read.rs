@@ -11,12 +11,12 @@ use zerocopy::little_endian::{U32, U64};
 
 use super::format::*;
 use crate::blob::format::features;
-use crate::bootstrap::{Attr, BlobInfo, Entry, Extent, FormatError, Ino, Kind};
 use crate::chunk::{Chunk, ChunkIndex};
+use crate::error::{FormatError, invalid};
 use crate::flags::Flags;
+use crate::metadata::{Attr, BlobInfo, ENTRY_WEIGHT, Entry, Extent, Ino, Kind};
 use crate::record::{ChunkRecord, MAX_CHUNK_SIZE};
-use crate::tree::ENTRY_WEIGHT;
-use crate::view::{View, invalid};
+use crate::view::View;
 
 /// The validated fields of the superblock.
 #[derive(Debug, Clone)]

@@ -12,13 +12,13 @@ use zerocopy::IntoBytes;
 
 use super::format::*;
 use crate::blob::format::features;
-use crate::bootstrap::BlobInfo;
 use crate::digest::Digest;
 use crate::flags::Flags;
+use crate::metadata::BlobInfo;
 use crate::record::ChunkRecord;
 use crate::sheet::Sheet;
 use crate::tree::{Node, NodeId, NodeKind, Tree};
-use crate::write::{Chunks, Options, WriteError, check_name, check_target, xattr_name};
+use crate::write::input::{Chunks, Options, WriteError, check_name, check_target, xattr_name};
 
 /// The size that an entry adds to its directory, besides its name. It is nominal: the format stores no entries.
 const ENTRY_SIZE: u64 = 8;

@@ -9,9 +9,8 @@ use std::ffi::OsStr;
 use std::num::NonZero;
 
 use super::format::{CHUNK_BASED, FLAT_INLINE, FLAT_PLAIN, PAGE, SLOT};
-use super::write::inode_size;
 use crate::tree::{Node, NodeId, NodeKind, Tree};
-use crate::write::{WriteError, check_name};
+use crate::write::input::{WriteError, check_name, check_target, xattr_name};
 
 /// The position of a node, relative to the inode area. Fields have 32 bits to save memory, since there is one per node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -229,4 +228,28 @@ impl Space {
             (at, blocks_at, FLAT_PLAIN)
         }
     }
+}
+
+/// Returns the size of an inode with its extended attributes.
+pub(super) fn inode_size(node: &Node) -> Result<u64, WriteError> {
+    if let NodeKind::Symlink(target) = &node.kind {
+        check_target(target)?;
+    }
+    Ok(64 + 4 * xattr_count(node)?.checked_sub(1).map_or(0, |words| u64::from(words) + 3))
+}
+
+/// Returns the inode field that encodes the size of the extended attributes.
+pub(super) fn xattr_count(node: &Node) -> Result<u16, WriteError> {
+    if node.xattrs.is_empty() {
+        return Ok(0);
+    }
+    let mut words = 1;
+    for (name, value) in &node.xattrs {
+        let (_, suffix) = xattr_name(name, value)?;
+        words += (4 + suffix.len() + value.len()).div_ceil(4);
+        if words > usize::from(u16::MAX) {
+            return Err(WriteError::Xattr(name.clone()));
+        }
+    }
+    Ok(words as u16)
 }

@@ -11,12 +11,13 @@ use std::ops::Range;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 
 use super::format::*;
-use crate::bootstrap::{Attr, BlobInfo, Device, Extent, FormatError, Ino, Kind};
 use crate::chunk::{Chunk, ChunkIndex};
+use crate::error::{FormatError, invalid};
 use crate::flags::Flags;
+use crate::metadata::{Attr, BlobInfo, Device, Extent, Ino, Kind};
 use crate::record::ChunkRecord;
-use crate::view::{View, invalid};
-use crate::write::XATTR_PREFIXES;
+use crate::view::View;
+use crate::write::input::XATTR_PREFIXES;
 use directory::Directory;
 
 pub(crate) use directory::Entries;

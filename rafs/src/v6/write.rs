@@ -9,16 +9,16 @@ use std::os::unix::ffi::OsStrExt;
 use zerocopy::IntoBytes;
 
 use super::format::*;
-use super::place::{Place, Places, with_dots};
+use super::place::{Place, Places, inode_size, with_dots, xattr_count};
 use crate::blob::format::features;
-use crate::bootstrap::{BlobInfo, Kind};
 use crate::chunk::Compressor;
 use crate::digest::Digest;
 use crate::flags::Flags;
+use crate::metadata::{BlobInfo, Kind};
 use crate::record::ChunkRecord;
 use crate::sheet::Sheet;
 use crate::tree::{ChunkRef, Node, NodeId, NodeKind, Tree};
-use crate::write::{Chunks, Options, WriteError, check_target, xattr_name};
+use crate::write::input::{Chunks, Options, WriteError, xattr_name};
 
 /// EROFS devices are numbered from 1 in one byte, and the highest number is unused.
 const MAX_BLOBS: usize = 254;
@@ -64,30 +64,6 @@ pub(crate) fn write<F: Read + Write + Seek>(
     writer.blobs(blobs)?;
     writer.superblocks(blobs)?;
     Ok(writer.out.finish()?)
-}
-
-/// Returns the size of an inode with its extended attributes.
-pub(super) fn inode_size(node: &Node) -> Result<u64, WriteError> {
-    if let NodeKind::Symlink(target) = &node.kind {
-        check_target(target)?;
-    }
-    Ok(64 + 4 * xattr_count(node)?.checked_sub(1).map_or(0, |words| u64::from(words) + 3))
-}
-
-/// Returns the inode field that encodes the size of the extended attributes.
-fn xattr_count(node: &Node) -> Result<u16, WriteError> {
-    if node.xattrs.is_empty() {
-        return Ok(0);
-    }
-    let mut words = 1;
-    for (name, value) in &node.xattrs {
-        let (_, suffix) = xattr_name(name, value)?;
-        words += (4 + suffix.len() + value.len()).div_ceil(4);
-        if words > usize::from(u16::MAX) {
-            return Err(WriteError::Xattr(name.clone()));
-        }
-    }
-    Ok(words as u16)
 }
 
 /// The offsets of the file's parts.

@@ -1,17 +1,12 @@
-//! Writes bootstraps of either version.
-//!
-//! The output is deterministic: extended attributes are sorted, whereas upstream writes them in hash map order.
+//! The inputs of both bootstrap writers, and their validation.
 
 use std::ffi::{OsStr, OsString};
-use std::io::{self, Cursor, Read, Seek, Write};
+use std::io;
 use std::os::unix::ffi::OsStrExt;
 
-use crate::bootstrap::BlobInfo;
 use crate::chunk::{Chunk, ChunkIndex, Compressor};
 use crate::digest::{Algorithm, BlobId};
-use crate::sheet::Sheet;
-use crate::tree::{ChunkRef, NodeId, Tree};
-use crate::{v5, v6};
+use crate::tree::{ChunkRef, NodeId};
 
 /// The RAFS version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
@@ -119,7 +114,7 @@ pub struct Options {
     pub claim_xattrs: bool,
     /// Blobs are raw tars, blocks have 512 bytes. Version 6 only.
     pub tarfs: bool,
-    /// The prefetch table, from [`Tree::prefetch`]. The root as the only entry means everything.
+    /// The prefetch table, from [`crate::Tree::prefetch`]. The root as the only entry means everything.
     pub prefetch: Vec<NodeId>,
 }
 
@@ -139,43 +134,6 @@ impl Default for Options {
     }
 }
 
-/// Like [`write_into`], but returns the bootstrap in memory.
-pub fn write<C: AsRef<[Chunk]>>(
-    tree: &Tree,
-    blobs: &[BlobInfo],
-    chunks: &[C],
-    options: &Options,
-) -> Result<Vec<u8>, WriteError> {
-    let mut out = Cursor::new(Vec::new());
-    write_into(tree, blobs, chunks, options, &mut out)?;
-    Ok(out.into_inner())
-}
-
-/// Writes a tree to an empty file with little buffering, and returns its size. For each of `blobs`, `chunks` holds at least the chunks that
-/// the tree refers to.
-///
-/// # Errors
-///
-/// If the format cannot hold the tree, a referenced chunk is missing, or the file cannot be written.
-pub fn write_into<C: AsRef<[Chunk]>>(
-    tree: &Tree,
-    blobs: &[BlobInfo],
-    chunks: &[C],
-    options: &Options,
-    out: &mut (impl Read + Write + Seek),
-) -> Result<u64, WriteError> {
-    let chunk_size = options.chunk_size;
-    if !chunk_size.is_power_of_two() || !(4096..=16 << 20).contains(&chunk_size) {
-        return Err(WriteError::ChunkSize(chunk_size));
-    }
-    let chunks = Chunks::new(chunks);
-    let sheet = Sheet::new(out);
-    match options.version {
-        Version::V5 => v5::write::write(tree, blobs, &chunks, options, sheet),
-        Version::V6 => v6::write::write(tree, blobs, &chunks, options, sheet),
-    }
-}
-
 /// The chunks of all blobs by their index.
 pub(crate) struct Chunks<'a>(Vec<ByIndex<'a>>);
 
@@ -187,7 +145,7 @@ enum ByIndex<'a> {
 }
 
 impl<'a> Chunks<'a> {
-    fn new<C: AsRef<[Chunk]>>(tables: &'a [C]) -> Self {
+    pub(super) fn new<C: AsRef<[Chunk]>>(tables: &'a [C]) -> Self {
         let by_index = |table: &'a C| {
             let table = table.as_ref();
             if table.is_sorted_by_key(|chunk| chunk.index) {

@@ -3,8 +3,9 @@
 //! Bootstrap layers include it to save a request for the table, and upstream's nydusd keeps it beside its cache.
 
 use super::{BlobTable, View, invalid, unpack};
-use crate::bootstrap::{BlobInfo, FormatError};
 use crate::digest::BlobId;
+use crate::error::FormatError;
+use crate::metadata::BlobInfo;
 
 /// The table is followed by zeros up to a multiple of this.
 const BLOCK: u64 = 4096;

@@ -2,8 +2,7 @@
 
 use std::io::{self, Write};
 
-use crate::digest::Digest;
-use crate::sha256::Sha256;
+use crate::digest::{Digest, Sha256};
 
 #[derive(Debug)]
 pub(super) struct Hashing<W> {

@@ -12,11 +12,10 @@ use crate::blob::format::{TableHeader, features};
 use crate::blob::section::{Section, tar_header};
 use crate::blob::table::BlobTable;
 use crate::blob::toc::{Toc, TocEntry};
-use crate::bootstrap::{BlobInfo, TableLocation};
 use crate::chunk::{Chunk, Codec, Compressor, Container};
 use crate::codec;
-use crate::digest::{Algorithm, BlobId, Digest};
-use crate::sha256::Sha256;
+use crate::digest::{Algorithm, BlobId, Digest, Sha256};
+use crate::metadata::{BlobInfo, TableLocation};
 
 /// The number of digests per write.
 const AT_A_TIME: usize = 4096;

@@ -5,8 +5,9 @@ use std::os::unix::ffi::OsStrExt;
 
 use super::super::format::Dirent;
 use super::{Image, Inode};
-use crate::bootstrap::{Entry, FormatError, Ino, Kind};
-use crate::view::{View, invalid};
+use crate::error::{FormatError, invalid};
+use crate::metadata::{Entry, Ino, Kind};
+use crate::view::View;
 
 /// A directory: blocks of entries in the order of their names.
 pub(super) struct Directory<'a> {

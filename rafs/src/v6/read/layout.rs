@@ -5,13 +5,14 @@ use std::ops::Range;
 use super::super::format::*;
 use super::Image;
 use crate::blob::format::features;
-use crate::bootstrap::{BlobInfo, FormatError, Ino, Kind, TableLocation};
 use crate::chunk::Compressor;
 use crate::cipher::Cipher;
 use crate::digest::{Algorithm, Digest};
+use crate::error::{FormatError, invalid};
 use crate::flags::Flags;
+use crate::metadata::{BlobInfo, Ino, Kind, TableLocation};
 use crate::record::MAX_CHUNK_SIZE;
-use crate::view::{View, invalid};
+use crate::view::View;
 
 /// The validated fields of the superblocks.
 #[derive(Debug, Clone)]
