@@ -9,6 +9,7 @@ use nydus_rafs::write::{self, WriteError};
 use nydus_rafs::{BlobId, BlobInfo, Chunk, Digest, NodeId, NodeKind, Tree};
 use tempfile::{SpooledTempFile, spooled_tempfile_in};
 
+pub use crate::compat::bootstrap::*;
 use crate::hashing::Hashing;
 use crate::recipe::Recipe;
 use crate::tree::nodes;
@@ -34,16 +35,16 @@ pub struct Style {
 }
 
 /// Bootstraps up to this many bytes are kept in memory.
-const IN_MEMORY: usize = 1 << 20;
+const MAX_IN_MEMORY: usize = 1 << 20;
 
 /// A serialized bootstrap. A large one is spooled to an unnamed file.
 #[derive(Debug)]
-pub struct Written {
+pub struct SpooledBootstrap {
     file: SpooledTempFile,
     len: u64,
 }
 
-impl Written {
+impl SpooledBootstrap {
     /// Returns the number of bytes.
     pub fn len(&self) -> u64 {
         self.len
@@ -80,7 +81,7 @@ pub fn write(
     recipe: Recipe,
     prefetch: &[PathBuf],
     style: Style,
-) -> Result<Written, WriteError> {
+) -> Result<SpooledBootstrap, WriteError> {
     let infos: Vec<BlobInfo> = blobs.iter().map(|blob| blob.info.clone()).collect();
     let tables: Vec<&[Chunk]> = blobs.iter().map(|blob| blob.chunks).collect();
     let options = write::Options {
@@ -93,21 +94,21 @@ pub fn write(
         tarfs: style.tarfs,
         prefetch: tree.prefetch(prefetch.iter().map(PathBuf::as_path)),
     };
-    let mut file = spooled_tempfile_in(IN_MEMORY, dir);
+    let mut file = spooled_tempfile_in(MAX_IN_MEMORY, dir);
     let len = write::write_into(tree, &infos, &tables, &options, &mut file)?;
-    Ok(Written { file, len })
+    Ok(SpooledBootstrap { file, len })
 }
 
 /// Sets the final ID of a blob that was built with an inlined bootstrap.
-pub fn named(info: BlobInfo, id: BlobId) -> BlobInfo {
+pub fn with_id(info: BlobInfo, id: BlobId) -> BlobInfo {
     BlobInfo { id, features: info.features & !features::INLINED_FS_META, ..info }
 }
 
 /// Renumbers the blobs of a tree by first use, and returns the old numbers in the new order.
 ///
-/// `same` maps each old number to a canonical one, for layers that produced the same blob. The blobs in `first` come first, used or not;
-/// other unused blobs are dropped. Files are visited in the format's order: those of a directory, then its subdirectories.
-pub fn number_blobs(tree: &mut Tree, same: &[u16], first: &[u16]) -> Vec<u16> {
+/// `canonical` maps each old number to a canonical one, for layers that produced the same blob. The blobs in `first` come first, used or
+/// not; other unused blobs are dropped. Files are visited in the format's order: those of a directory, then its subdirectories.
+pub fn number_blobs(tree: &mut Tree, canonical: &[u16], first: &[u16]) -> Vec<u16> {
     let mut order = first.to_vec();
     let mut new: HashMap<u16, u16> = (0..).zip(first).map(|(position, &old)| (old, position)).collect();
     let mut todo = vec![Tree::ROOT];
@@ -120,7 +121,7 @@ pub fn number_blobs(tree: &mut Tree, same: &[u16], first: &[u16]) -> Vec<u16> {
                 NodeKind::Directory(_) => directories.push(id),
                 NodeKind::Regular { chunks, .. } => {
                     for chunk in chunks {
-                        let old = same[usize::from(chunk.blob)];
+                        let old = canonical[usize::from(chunk.blob)];
                         new.entry(old).or_insert_with(|| {
                             order.push(old);
                             u16::try_from(order.len() - 1).expect("no more than there are old ones")
@@ -135,7 +136,7 @@ pub fn number_blobs(tree: &mut Tree, same: &[u16], first: &[u16]) -> Vec<u16> {
     for id in nodes(tree) {
         if let NodeKind::Regular { chunks, .. } = &mut tree.node_mut(id).kind {
             for chunk in chunks {
-                chunk.blob = new[&same[usize::from(chunk.blob)]];
+                chunk.blob = new[&canonical[usize::from(chunk.blob)]];
             }
         }
     }

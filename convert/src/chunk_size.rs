@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_powers_of_two_between_the_limits_are_taken() {
+    fn sizes_are_bounded_powers_of_two() {
         assert_eq!("0x100000".parse(), Ok(ChunkSize::DEFAULT));
         assert_eq!("4096".parse(), Ok(ChunkSize(4096)));
         for bad in ["1000", "2048", "0x2000000", "-1", "", "1M", "0x"] {

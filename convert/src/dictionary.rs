@@ -5,11 +5,12 @@ use std::collections::HashMap;
 use nydus_rafs::tree::ChunkRef;
 use nydus_rafs::{BlobInfo, Bootstrap, Chunk, Digest, FormatError};
 
+pub use crate::compat::dictionary::*;
 use crate::recipe::Recipe;
 
-mod common;
+mod generate;
 
-pub use common::{Common, Gathering};
+pub use generate::{DictionaryBuilder, SharedBlobs};
 
 /// An error in using an image as a chunk dictionary.
 #[derive(Debug, thiserror::Error)]
@@ -40,14 +41,14 @@ pub enum DictionaryError {
 /// In a layer's chunk references, blob 0 is the blob being built and `n + 1` is blob `n` of the dictionary.
 #[derive(Debug, Default)]
 pub struct Dictionary {
-    blobs: Vec<KnownBlob>,
+    blobs: Vec<DictionaryBlob>,
     /// Keyed by digest and plain length.
     chunks: HashMap<(Digest, u64), ChunkRef>,
 }
 
 /// A blob of the dictionary.
 #[derive(Debug, Clone)]
-pub struct KnownBlob {
+pub struct DictionaryBlob {
     /// Its entry in the blob table.
     pub info: BlobInfo,
     /// The chunks that the dictionary's image refers to.
@@ -55,7 +56,7 @@ pub struct KnownBlob {
 }
 
 /// Checks that an image has the RAFS version and chunk size of `recipe`.
-fn fits<B: AsRef<[u8]>>(image: &Bootstrap<B>, recipe: Recipe) -> Result<(), DictionaryError> {
+fn check_compatible<B: AsRef<[u8]>>(image: &Bootstrap<B>, recipe: Recipe) -> Result<(), DictionaryError> {
     let pairs = [
         ("RAFS version", u32::from(image.version()), u32::from(recipe.version.number())),
         ("chunk size", image.chunk_size(), recipe.chunk_size),
@@ -75,7 +76,7 @@ impl Dictionary {
     ///
     /// If the image's RAFS version or chunk size differs from `recipe`.
     pub fn add<B: AsRef<[u8]>>(&mut self, image: &Bootstrap<B>, recipe: Recipe) -> Result<(), DictionaryError> {
-        fits(image, recipe)?;
+        check_compatible(image, recipe)?;
         for (index, info) in image.blobs().iter().enumerate() {
             if self.find(info).is_some() {
                 continue;
@@ -84,12 +85,12 @@ impl Dictionary {
                 tracing::warn!(blob = %info.id, "the chunk dictionary uses another digest algorithm; no chunks are shared");
             }
             let chunks = image.chunks(u16::try_from(index).unwrap_or(u16::MAX))?.all().to_vec();
-            self.push(KnownBlob { info: info.clone(), chunks });
+            self.push(DictionaryBlob { info: info.clone(), chunks });
         }
         Ok(())
     }
 
-    fn push(&mut self, blob: KnownBlob) {
+    fn push(&mut self, blob: DictionaryBlob) {
         let number = u16::try_from(self.blobs.len() + 1).unwrap_or(u16::MAX);
         for chunk in &blob.chunks {
             if let Some(digest) = chunk.digest {
@@ -101,7 +102,7 @@ impl Dictionary {
     }
 
     /// Returns the blobs.
-    pub fn blobs(&self) -> &[KnownBlob] {
+    pub fn blobs(&self) -> &[DictionaryBlob] {
         &self.blobs
     }
 

@@ -13,7 +13,8 @@ use std::ffi::OsStr;
 use nydus_rafs::tree::ChunkRef;
 use nydus_rafs::{Bootstrap, FormatError, Node, NodeId, NodeKind, Stat, Tree};
 
-use crate::layer::making::Making;
+pub use crate::compat::layer::*;
+use crate::layer::history::History;
 pub use crate::pack::BodyId;
 use crate::path::PathError;
 use crate::tar::TarError;
@@ -23,7 +24,7 @@ pub(crate) mod acl;
 mod builder;
 pub mod directory;
 pub mod estargz;
-pub(crate) mod making;
+pub(crate) mod history;
 pub mod reference;
 pub mod stream;
 
@@ -45,7 +46,7 @@ pub enum Rules {
 
 /// Returns an implied directory created in `parent`. As in the kernel, it inherits the default ACL, and the group if `parent` is setgid. It
 /// does not inherit the setgid bit, because containerd sets the mode.
-pub(crate) fn made_in(parent: &Node) -> Node {
+pub(crate) fn implied_dir(parent: &Node) -> Node {
     let gid = if parent.stat.permissions & 0o2000 != 0 { parent.stat.gid } else { 0 };
     let stat = Stat { permissions: 0o755, gid, ..Stat::default() };
     let mut xattrs = acl::inherited(&parent.xattrs, true);
@@ -68,13 +69,13 @@ pub enum LayerError {
         at: u64,
         /// The cause.
         #[source]
-        why: Refusal,
+        why: EntryError,
     },
 }
 
 /// The reason why an entry cannot be unpacked.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum EntryError {
     /// Its path cannot be resolved.
     #[error(transparent)]
     Path(#[from] PathError),
@@ -148,7 +149,7 @@ pub struct Layer {
     pub implied: BTreeMap<NodeId, Implied>,
     /// Regular files by body number. A replaced file is no longer reachable from the root.
     pub bodies: Vec<NodeId>,
-    pub(crate) making: Making,
+    pub(crate) history: History,
 }
 
 impl Layer {
@@ -159,7 +160,7 @@ impl Layer {
             whiteouts: Whiteouts::Unpacked,
             implied: BTreeMap::new(),
             bodies: Vec::new(),
-            making: Making::default(),
+            history: History::default(),
         };
         for id in nodes(&layer.tree) {
             let node = layer.tree.node_mut(id);

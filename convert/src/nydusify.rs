@@ -4,12 +4,12 @@ pub mod check;
 pub mod chunkdict;
 pub mod convert;
 pub mod copy;
+pub mod dictionary;
 pub mod fetch;
-pub mod known;
 pub mod layout;
+pub mod location;
 pub mod mount;
 pub mod optimize;
-pub mod place;
 pub mod progress;
 
 mod assembly;
@@ -18,8 +18,10 @@ mod download;
 mod draft;
 mod gzip;
 mod layer;
+mod marker;
 mod push;
 mod readback;
 mod retry;
 mod spool;
-mod unfinished;
+
+pub use crate::compat::nydusify::*;

@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn platforms_are_named_as_containerd_names_them() {
+    fn platforms_normalize_like_containerd() {
         for (text, name) in [
             ("linux/amd64/v1", "linux/amd64"),
             ("Linux/x86_64", "linux/amd64"),
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn the_nearest_that_runs_is_taken() {
+    fn nearest_runnable_platform_wins() {
         assert_eq!(nearest("linux/arm", &["linux/arm/v5", "linux/arm/v7", "linux/arm64"]), Some("linux/arm/v7"));
         assert_eq!(nearest("linux/arm/v6", &["linux/arm/v5", "linux/arm/v7"]), Some("linux/arm/v5"));
         assert_eq!(nearest("linux/amd64", &["linux/amd64/v2", "linux/amd64"]), Some("linux/amd64"));
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn a_layer_that_lies_elsewhere_says_so() {
+    fn foreign_layer_message_names_url() {
         let mut layer = Descriptor::new("application/vnd.docker.image.rootfs.foreign.diff.tar.gzip", "sha256:1", 1);
         layer.urls = vec!["https://r.example/layer".to_owned()];
         assert!(layer.to_string().contains("at https://r.example/layer"), "{layer}");

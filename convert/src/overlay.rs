@@ -79,7 +79,7 @@ pub fn merge(mut layers: Vec<Layer>) -> Result<Merged, MergeError> {
     let count = layers.len();
     let mut layers = layers.into_iter();
     let mut merged = match layers.next() {
-        Some(lowest) => adopt(lowest, count, &mut links),
+        Some(lowest) => from_lowest(lowest, count, &mut links),
         None => Merged { tree: Tree::new(Stat { permissions: 0o755, ..Stat::default() }), bodies: Vec::new() },
     };
     for (index, layer) in (1..).zip(layers) {
@@ -91,13 +91,13 @@ pub fn merge(mut layers: Vec<Layer>) -> Result<Merged, MergeError> {
         }
         let names = count_names(&tree);
         for node in tree.nodes_mut() {
-            settle(node, index, count);
+            prepare_node(node, index, count);
         }
         let offset = merged.tree.append(tree);
         links.extend((0..).zip(names).filter(|&(_, names)| names > 1).map(|(id, names)| (NodeId(offset + id), names)));
         bodies.iter_mut().filter(|id| **id != Tree::ROOT).for_each(|id| id.0 += offset);
         merged.bodies.push(bodies);
-        Laying { tree: &mut merged.tree, whiteouts }.lay(NodeId(offset), Tree::ROOT, true);
+        Merger { tree: &mut merged.tree, whiteouts }.apply(NodeId(offset), Tree::ROOT, true);
     }
     let names = count_names(&merged.tree);
     for (id, links) in links {
@@ -107,11 +107,11 @@ pub fn merge(mut layers: Vec<Layer>) -> Result<Merged, MergeError> {
 }
 
 /// Makes the lowest layer the base tree, and records the link counts of its hard-linked files in `links`.
-fn adopt(lowest: Layer, count: usize, links: &mut HashMap<NodeId, u32>) -> Merged {
+fn from_lowest(lowest: Layer, count: usize, links: &mut HashMap<NodeId, u32>) -> Merged {
     let Layer { mut tree, bodies, .. } = lowest;
     links.extend((0..).zip(count_names(&tree)).filter(|&(_, names)| names > 1).map(|(id, names)| (NodeId(id), names)));
     for node in tree.nodes_mut() {
-        settle(node, 0, count);
+        prepare_node(node, 0, count);
     }
     let root = tree.node_mut(Tree::ROOT);
     let Stat { mtime, mtime_nsec, .. } = root.stat;
@@ -122,7 +122,7 @@ fn adopt(lowest: Layer, count: usize, links: &mut HashMap<NodeId, u32>) -> Merge
 }
 
 /// Prepares a node of layer `index`, of `count` layers, for the merged tree.
-fn settle(node: &mut Node, index: usize, count: usize) {
+fn prepare_node(node: &mut Node, index: usize, count: usize) {
     node.implied = false;
     if !node.xattrs.is_empty() {
         // An overlay mount hides these.
@@ -155,14 +155,14 @@ fn drop_whiteouts(layer: &mut Layer) {
 }
 
 /// Applies a layer whose nodes were already appended to the tree.
-struct Laying<'m> {
+struct Merger<'m> {
     tree: &'m mut Tree,
     whiteouts: Whiteouts,
 }
 
-impl Laying<'_> {
+impl Merger<'_> {
     /// Applies the layer's directory `upper` to the image's directory `lower`.
-    fn lay(&mut self, upper: NodeId, lower: NodeId, root: bool) {
+    fn apply(&mut self, upper: NodeId, lower: NodeId, root: bool) {
         let entries = std::mem::take(self.children(upper));
         let opaque = self.whiteouts != Whiteouts::None && entries.contains_key(OsStr::from_bytes(OPAQUE));
         if !root && opaque {
@@ -184,22 +184,22 @@ impl Laying<'_> {
                     let (stat, xattrs) = (std::mem::take(stat), std::mem::take(xattrs));
                     let node = self.tree.node_mut(existing);
                     (node.stat, node.xattrs) = (stat, xattrs);
-                    self.lay(id, existing, false);
+                    self.apply(id, existing, false);
                     continue;
                 }
-                self.strip(id);
+                self.strip_whiteouts(id);
             }
             self.children(lower).insert(name, id);
         }
     }
 
     /// Removes the whiteouts from a directory that has no lower counterpart.
-    fn strip(&mut self, dir: NodeId) {
+    fn strip_whiteouts(&mut self, dir: NodeId) {
         let mut entries = std::mem::take(self.children(dir));
         entries.retain(|name, &mut id| hidden(name, self.tree.node(id), self.whiteouts).is_none());
         for &id in entries.values() {
             if self.tree.children(id).is_some() {
-                self.strip(id);
+                self.strip_whiteouts(id);
             }
         }
         *self.children(dir) = entries;

@@ -32,10 +32,10 @@ use pool::Job;
 pub use pool::Pool;
 
 /// A job is submitted once it has this many bytes.
-const TOGETHER: usize = 256 << 10;
+const MAX_JOB_BYTES: usize = 256 << 10;
 
 /// A job is submitted once it has this many chunks.
-const MANY: usize = 256;
+const MAX_JOB_CHUNKS: usize = 256;
 
 /// An error in writing a blob.
 #[derive(Debug, thiserror::Error)]
@@ -79,7 +79,7 @@ fn random_cipher() -> Result<Cipher, getrandom::Error> {
 }
 
 /// A hashed and compressed chunk.
-struct Done {
+struct ProcessedChunk {
     digest: Digest,
     crc32: u32,
     plain_len: usize,
@@ -93,9 +93,9 @@ enum Stored {
     /// Plain, to be compressed in a batch.
     Small(Vec<u8>),
     /// Plain: probably a duplicate of an earlier chunk in this blob.
-    Earlier(Vec<u8>),
+    Duplicate(Vec<u8>),
     /// In a blob of the dictionary.
-    Known(ChunkRef),
+    InDictionary(ChunkRef),
 }
 
 /// A chunk before processing.
@@ -110,7 +110,7 @@ struct Plain {
 struct Shared {
     recipe: Recipe,
     dictionary: Arc<Dictionary>,
-    seen: Seen,
+    seen: DigestIndex,
     /// Reusable full-size buffers. Zeroing a new one costs a tenth as much as inflating it.
     spare: Mutex<Vec<Vec<u8>>>,
 }
@@ -123,7 +123,7 @@ impl Shared {
 
 /// The digests of the chunks of a blob.
 #[derive(Debug, Default)]
-struct Seen(Mutex<Digests>);
+struct DigestIndex(Mutex<Digests>);
 
 #[derive(Debug, Default)]
 struct Digests {
@@ -131,26 +131,26 @@ struct Digests {
     /// blob of small files.
     appended: HashMap<u64, ChunkIndex>,
     /// Digests of submitted chunks, with the lowest sequence number of each.
-    under_way: HashMap<Digest, usize>,
+    in_flight: HashMap<Digest, usize>,
 }
 
-fn beginning(digest: Digest) -> u64 {
+fn digest_prefix(digest: Digest) -> u64 {
     let [a, b, c, d, e, f, g, h, ..] = digest.0;
     u64::from_le_bytes([a, b, c, d, e, f, g, h])
 }
 
-impl Seen {
+impl DigestIndex {
     fn lock(&self) -> MutexGuard<'_, Digests> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records a digest, and returns whether a chunk with a lower sequence number probably has it.
-    fn is_earlier(&self, digest: Digest, number: usize) -> bool {
+    fn is_duplicate(&self, digest: Digest, number: usize) -> bool {
         let mut digests = self.lock();
-        if digests.appended.contains_key(&beginning(digest)) {
+        if digests.appended.contains_key(&digest_prefix(digest)) {
             return true;
         }
-        let first = digests.under_way.entry(digest).or_insert(number);
+        let first = digests.in_flight.entry(digest).or_insert(number);
         if *first < number {
             return true;
         }
@@ -160,31 +160,31 @@ impl Seen {
 
     /// Returns the only appended chunk that may have this digest.
     fn appended(&self, digest: Digest) -> Option<ChunkIndex> {
-        self.lock().appended.get(&beginning(digest)).copied()
+        self.lock().appended.get(&digest_prefix(digest)).copied()
     }
 
     fn append(&self, digest: Digest, chunk: ChunkIndex) {
         let mut digests = self.lock();
-        digests.under_way.remove(&digest);
-        digests.appended.entry(beginning(digest)).or_insert(chunk);
+        digests.in_flight.remove(&digest);
+        digests.appended.entry(digest_prefix(digest)).or_insert(chunk);
     }
 }
 
 /// Hashes and compresses a chunk.
-fn process(shared: &Shared, Plain { number, bytes: plain, small }: Plain) -> Done {
+fn process(shared: &Shared, Plain { number, bytes: plain, small }: Plain) -> ProcessedChunk {
     let digest = shared.recipe.algorithm.digest(&plain);
     let crc32 = crc32c::crc32c(&plain);
     let plain_len = plain.len();
-    let stored = if let Some(place) = shared.dictionary.get(digest, plain_len) {
-        Stored::Known(place)
-    } else if shared.seen.is_earlier(digest, number) {
-        Stored::Earlier(plain)
+    let stored = if let Some(reference) = shared.dictionary.get(digest, plain_len) {
+        Stored::InDictionary(reference)
+    } else if shared.seen.is_duplicate(digest, number) {
+        Stored::Duplicate(plain)
     } else {
         let (stored, spare) = store(shared.recipe, plain, small);
         shared.spare().extend(spare.filter(|spare| spare.len() == shared.recipe.chunk_size as usize));
         stored
     };
-    Done { digest, crc32, plain_len, small, stored }
+    ProcessedChunk { digest, crc32, plain_len, small, stored }
 }
 
 /// Compresses a chunk unless it goes into a batch. Also returns its buffer if that is free for reuse.
@@ -205,7 +205,7 @@ fn depth(threads: usize) -> usize {
 
 /// Returns the most bytes of plain and compressed chunks that a packer holds.
 pub fn chunks_in_memory(threads: usize, chunk_size: u32) -> u64 {
-    let job = u64::from(chunk_size) + TOGETHER as u64;
+    let job = u64::from(chunk_size) + MAX_JOB_BYTES as u64;
     2 * job * (depth(threads) as u64 + 1)
 }
 
@@ -229,10 +229,10 @@ pub struct Packed<W> {
 }
 
 /// Combines the digest of a file's next chunk with that of the preceding chunks.
-pub fn fold(algorithm: Algorithm, before: BodyDigest, piece: Digest) -> BodyDigest {
+pub fn fold(algorithm: Algorithm, before: BodyDigest, chunk: Digest) -> BodyDigest {
     let folded = match before {
-        None => piece,
-        Some(before) => algorithm.digest(&[&before[..], &piece.0].concat()),
+        None => chunk,
+        Some(before) => algorithm.digest(&[&before[..], &chunk.0].concat()),
     };
     folded.0.first_chunk().copied()
 }
@@ -245,12 +245,12 @@ pub struct Packer<'p, W> {
     /// The priority in the pool.
     weight: u64,
     /// The chunks of the next job, their bodies, and their total size.
-    gathered: Vec<Plain>,
+    pending: Vec<Plain>,
     owners: Vec<BodyId>,
     bytes: usize,
-    under_way: VecDeque<(Vec<BodyId>, Receiver<Vec<Done>>)>,
+    in_flight: VecDeque<(Vec<BodyId>, Receiver<Vec<ProcessedChunk>>)>,
     /// The sequence number of the next chunk.
-    came: usize,
+    next_number: usize,
     bodies: Vec<BodyDigest>,
     placed: Vec<(BodyId, ChunkRef)>,
     /// Whether the current body has only one chunk.
@@ -277,17 +277,17 @@ impl<'p, W: Write> Packer<'p, W> {
         out: W,
     ) -> Result<Self, PackError> {
         let dictionary = Arc::clone(dictionary);
-        let shared = Shared { recipe, dictionary, seen: Seen::default(), spare: Mutex::default() };
+        let shared = Shared { recipe, dictionary, seen: DigestIndex::default(), spare: Mutex::default() };
         Ok(Self {
             pool,
             shared: Arc::new(shared),
             blob: BlobWriter::new(out, recipe.options(form)?),
             weight: 0,
-            gathered: Vec::new(),
+            pending: Vec::new(),
             owners: Vec::new(),
             bytes: 0,
-            under_way: VecDeque::new(),
-            came: 0,
+            in_flight: VecDeque::new(),
+            next_number: 0,
             bodies: Vec::new(),
             placed: Vec::new(),
             single: false,
@@ -323,23 +323,23 @@ impl<'p, W: Write> Packer<'p, W> {
         let batch_size = self.shared.recipe.batch_size.filter(|_| self.single);
         let small = batch_size.is_some_and(|size| plain.len() < size as usize / 2);
         self.bytes += plain.len();
-        self.gathered.push(Plain { number: self.came, bytes: plain, small });
+        self.pending.push(Plain { number: self.next_number, bytes: plain, small });
         self.owners.push(body);
-        self.came += 1;
-        if self.bytes >= TOGETHER || self.gathered.len() >= MANY {
-            self.hand_out()?;
+        self.next_number += 1;
+        if self.bytes >= MAX_JOB_BYTES || self.pending.len() >= MAX_JOB_CHUNKS {
+            self.submit()?;
         }
         Ok(())
     }
 
-    fn hand_out(&mut self) -> Result<(), PackError> {
-        if self.gathered.is_empty() {
+    fn submit(&mut self) -> Result<(), PackError> {
+        if self.pending.is_empty() {
             return Ok(());
         }
-        while self.under_way.len() >= depth(self.pool.threads()) {
-            self.take_oldest()?;
+        while self.in_flight.len() >= depth(self.pool.threads()) {
+            self.append_oldest()?;
         }
-        let chunks = std::mem::take(&mut self.gathered);
+        let chunks = std::mem::take(&mut self.pending);
         self.bytes = 0;
         let shared = Arc::clone(&self.shared);
         let (reply, result) = sync_channel(1);
@@ -348,8 +348,8 @@ impl<'p, W: Write> Packer<'p, W> {
             // A packer that failed does not wait for its chunks.
             drop(reply.send(done));
         };
-        self.pool.hand_out(Job { weight: self.weight, work: Box::new(work) })?;
-        self.under_way.push_back((std::mem::take(&mut self.owners), result));
+        self.pool.submit(Job { weight: self.weight, work: Box::new(work) })?;
+        self.in_flight.push_back((std::mem::take(&mut self.owners), result));
         Ok(())
     }
 
@@ -361,9 +361,9 @@ impl<'p, W: Write> Packer<'p, W> {
     }
 
     fn drain(&mut self) -> Result<(), PackError> {
-        self.hand_out()?;
-        while !self.under_way.is_empty() {
-            self.take_oldest()?;
+        self.submit()?;
+        while !self.in_flight.is_empty() {
+            self.append_oldest()?;
         }
         Ok(())
     }
@@ -380,8 +380,8 @@ impl<'p, W: Write> Packer<'p, W> {
         Ok(Packed { bodies, placed, blob })
     }
 
-    fn take_oldest(&mut self) -> Result<(), PackError> {
-        let Some((owners, result)) = self.under_way.pop_front() else { return Ok(()) };
+    fn append_oldest(&mut self) -> Result<(), PackError> {
+        let Some((owners, result)) = self.in_flight.pop_front() else { return Ok(()) };
         let done = result.recv().map_err(|_| PackError::Stopped)?;
         for (body, done) in owners.into_iter().zip(done) {
             self.take(body, done)?;
@@ -390,26 +390,26 @@ impl<'p, W: Write> Packer<'p, W> {
     }
 
     /// Appends a processed chunk to its body.
-    fn take(&mut self, body: BodyId, done: Done) -> Result<(), PackError> {
+    fn take(&mut self, body: BodyId, done: ProcessedChunk) -> Result<(), PackError> {
         let digest = done.digest;
         let same = |chunk: &ChunkIndex| self.blob.chunks()[chunk.0 as usize].digest == Some(digest);
-        let place = match (&done.stored, self.shared.seen.appended(digest).filter(same)) {
-            (&Stored::Known(place), _) => place,
+        let reference = match (&done.stored, self.shared.seen.appended(digest).filter(same)) {
+            (&Stored::InDictionary(reference), _) => reference,
             (_, Some(chunk)) => ChunkRef { blob: 0, chunk },
             (_, None) => self.append(done)?,
         };
-        self.placed.push((body, place));
+        self.placed.push((body, reference));
         let body = &mut self.bodies[body.0];
         *body = fold(self.shared.recipe.algorithm, *body, digest);
         Ok(())
     }
 
-    fn append(&mut self, done: Done) -> Result<ChunkRef, PackError> {
+    fn append(&mut self, done: ProcessedChunk) -> Result<ChunkRef, PackError> {
         let number = self.blob.chunks().len();
         let crc32 = Some(done.crc32);
         let stored = match done.stored {
             // Only the digest prefix matched.
-            Stored::Earlier(plain) => store(self.shared.recipe, plain, done.small).0,
+            Stored::Duplicate(plain) => store(self.shared.recipe, plain, done.small).0,
             stored => stored,
         };
         let appended = match &stored {
@@ -418,7 +418,7 @@ impl<'p, W: Write> Packer<'p, W> {
                 self.blob.append(StoredChunk { digest: done.digest, crc32, plain_len, codec: *codec, bytes })
             }
             Stored::Small(plain) => self.blob.append_small(done.digest, crc32, plain),
-            Stored::Earlier(_) | Stored::Known(_) => unreachable!("neither is there to be appended"),
+            Stored::Duplicate(_) | Stored::InDictionary(_) => unreachable!("neither is there to be appended"),
         };
         let chunk = appended.map_err(|source| PackError::Write { chunk: number, source })?;
         self.shared.seen.append(done.digest, chunk);

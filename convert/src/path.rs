@@ -12,7 +12,7 @@ use nydus_rafs::{NodeId, NodeKind, Tree};
 pub(crate) type Parts = Vec<OsString>;
 
 /// The limit of symbolic links in one path.
-const LINKS: usize = 255;
+const MAX_SYMLINKS: usize = 255;
 
 /// An error in resolving a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -54,10 +54,10 @@ pub(crate) fn resolve(tree: &Tree, parts: Parts) -> Result<Parts, PathError> {
         for part in &parts {
             out.push(part.clone());
             match find(tree, &out) {
-                Found::Node(id) => {
+                PathLookup::Node(id) => {
                     if let NodeKind::Symlink(target) = &tree.node(id).kind {
                         walked += 1;
-                        if walked > LINKS {
+                        if walked > MAX_SYMLINKS {
                             return Err(PathError::TooManyLinks);
                         }
                         out.pop();
@@ -68,8 +68,8 @@ pub(crate) fn resolve(tree: &Tree, parts: Parts) -> Result<Parts, PathError> {
                         push_clean(&mut out, target);
                     }
                 }
-                Found::Nothing | Found::BehindLink | Found::Whiteout => {}
-                Found::NotADirectory => return Err(PathError::NotADirectory),
+                PathLookup::Missing | PathLookup::BehindLink | PathLookup::Whiteout => {}
+                PathLookup::NotADirectory => return Err(PathError::NotADirectory),
             }
         }
         parts = out;
@@ -81,9 +81,9 @@ pub(crate) fn resolve(tree: &Tree, parts: Parts) -> Result<Parts, PathError> {
 
 /// The result of [`find`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Found {
+pub(crate) enum PathLookup {
     Node(NodeId),
-    Nothing,
+    Missing,
     Whiteout,
     /// A parent is a symbolic link.
     BehindLink,
@@ -92,7 +92,7 @@ pub(crate) enum Found {
 }
 
 /// Looks up a path without following links.
-pub(crate) fn find(tree: &Tree, parts: &[OsString]) -> Found {
+pub(crate) fn find(tree: &Tree, parts: &[OsString]) -> PathLookup {
     let mut id = Tree::ROOT;
     for (at, part) in parts.iter().enumerate() {
         match &tree.node(id).kind {
@@ -100,15 +100,15 @@ pub(crate) fn find(tree: &Tree, parts: &[OsString]) -> Found {
                 Some(&child) => id = child,
                 // An unpacked whiteout is a device, so it can be found but not traversed.
                 None if children.contains_key(whiteout_of(part).as_os_str()) => {
-                    return if at + 1 == parts.len() { Found::Whiteout } else { Found::NotADirectory };
+                    return if at + 1 == parts.len() { PathLookup::Whiteout } else { PathLookup::NotADirectory };
                 }
-                None => return Found::Nothing,
+                None => return PathLookup::Missing,
             },
-            NodeKind::Symlink(_) => return Found::BehindLink,
-            _ => return Found::NotADirectory,
+            NodeKind::Symlink(_) => return PathLookup::BehindLink,
+            _ => return PathLookup::NotADirectory,
         }
     }
-    Found::Node(id)
+    PathLookup::Node(id)
 }
 
 /// The prefix of the name of a whiteout.
@@ -134,16 +134,16 @@ mod tests {
     }
 
     #[test]
-    fn names_stay_below_the_root() {
-        for (path, wanted) in
+    fn clean_stays_inside_root() {
+        for (path, expected) in
             [("../a", "/a"), ("/a/../../b", "/b"), ("./a//b/.", "/a/b"), ("..", ""), ("", ""), ("a/../b/c", "/b/c")]
         {
-            assert_eq!(text(&clean(path.as_bytes())), wanted, "{path}");
+            assert_eq!(text(&clean(path.as_bytes())), expected, "{path}");
         }
     }
 
     #[test]
-    fn links_are_followed_inside_the_root() {
+    fn resolve_follows_links_inside_root() {
         let mut tree = Tree::new(Stat::default());
         for (name, target) in [("abs", "/etc"), ("up", "../../x"), ("loop", "loop"), ("twice", "abs/sub")] {
             let kind = NodeKind::Symlink(target.into());

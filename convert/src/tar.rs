@@ -21,7 +21,7 @@ mod pax;
 mod sparse;
 pub(crate) mod write;
 
-use counted::Counted;
+use counted::CountingReader;
 pub(crate) use header::Block;
 use pax::Records;
 use sparse::Expander;
@@ -30,7 +30,7 @@ use sparse::Expander;
 pub const BLOCK: usize = 512;
 
 /// The size limit of an extension header, as in Go's `archive/tar`.
-const EXTENSION_LIMIT: u64 = 1 << 20;
+const MAX_EXTENSION_SIZE: u64 = 1 << 20;
 
 /// An error in reading a tar.
 #[derive(Debug, thiserror::Error)]
@@ -141,7 +141,7 @@ pub(crate) struct Global {
 /// A tar stream.
 #[derive(Debug)]
 pub struct Archive<R> {
-    input: Counted<R>,
+    input: CountingReader<R>,
     body: Option<Expander>,
     /// Stored bytes of the current entry not yet read, without padding.
     stored_left: u64,
@@ -153,7 +153,7 @@ pub struct Archive<R> {
 impl<R: Read> Archive<R> {
     /// Creates a reader without reading anything.
     pub fn new(input: R) -> Self {
-        let input = Counted::new(input);
+        let input = CountingReader::new(input);
         Self { input, body: None, stored_left: 0, padding: 0, finished: false, globals: Vec::new() }
     }
 
@@ -263,7 +263,7 @@ impl<R: Read> Archive<R> {
                 if read == 0 {
                     return Err(TarError::Truncated { at: self.input.at, what: "the data of an entry" });
                 }
-                body.took(read);
+                body.advance(read);
                 self.stored_left -= read as u64;
                 Ok(read)
             }
@@ -365,11 +365,11 @@ impl<R: Read> Archive<R> {
     fn old_sparse_map(&mut self, block: &Block, at: u64) -> Result<sparse::Map, TarError> {
         let bad = |why: String| TarError::Header { at, why };
         let mut map = sparse::Map::new(block.sparse_real_size().map_err(bad)?);
-        let mut more = map.extend_old(block.sparse_pieces()).map_err(bad)? && block.sparse_continues();
+        let mut more = map.extend_old(block.sparse_segments()).map_err(bad)? && block.sparse_continues();
         while more {
             let mut next = Block::zeroed();
             self.input.read_exact(next.bytes_mut(), "a sparse map")?;
-            more = map.extend_old(next.continued_pieces()).map_err(bad)? && next.continued_continues();
+            more = map.extend_old(next.continuation_segments()).map_err(bad)? && next.continuation_is_extended();
         }
         Ok(map)
     }
@@ -389,7 +389,7 @@ impl<R: Read> Archive<R> {
                     archive.input.read_exact(&mut block, "a sparse map")?;
                     used = 0;
                     total += BLOCK as u64;
-                    if total > EXTENSION_LIMIT {
+                    if total > MAX_EXTENSION_SIZE {
                         return Err(bad("its sparse map is longer than 1 MiB"));
                     }
                 }
@@ -404,8 +404,8 @@ impl<R: Read> Archive<R> {
                 }
             }
         };
-        let pieces = number(self)?;
-        for _ in 0..pieces {
+        let segments = number(self)?;
+        for _ in 0..segments {
             let offset = number(self)?;
             let len = number(self)?;
             map.push(offset, len).map_err(|why| TarError::Header { at, why })?;
@@ -431,7 +431,7 @@ impl<R: Read> Archive<R> {
 
     fn extension(&mut self, block: &Block, at: u64) -> Result<Vec<u8>, TarError> {
         let size = block.size().map_err(|why| TarError::Header { at, why })?;
-        if size > EXTENSION_LIMIT {
+        if size > MAX_EXTENSION_SIZE {
             return Err(TarError::Header {
                 at,
                 why: format!("an extension header of {size} bytes; 1 MiB is the limit"),
@@ -458,6 +458,6 @@ fn until_nul(mut bytes: Vec<u8>) -> Vec<u8> {
 }
 
 #[cfg(test)]
-pub(crate) mod made;
+pub(crate) mod builder;
 #[cfg(test)]
 mod tests;

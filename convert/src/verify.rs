@@ -14,12 +14,13 @@ use nydus_rafs::blob::table::BlobTable;
 use nydus_rafs::verified::{ChunkError, Decoder};
 use nydus_rafs::{Algorithm, BlobInfo, Bootstrap, Chunk, ChunkTable, Digest, Extent, FormatError, Ino, Kind};
 
+pub use crate::compat::verify::*;
 use crate::pack::{BodyDigest, fold};
 
 mod inventory;
 
 pub use inventory::{Contents, Inventory};
-use inventory::{Entry, Records, What};
+use inventory::{Entry, Payload, Records};
 
 /// A difference between an image and its source, or an error in comparing them.
 #[derive(Debug, thiserror::Error)]
@@ -75,7 +76,7 @@ pub enum VerifyError {
 
 /// The attributes to compare.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Rigour {
+pub enum CompareMode {
     /// All attributes.
     Everything,
     /// All but times and the root's attributes, which upstream's builder does not keep and its checker ignores.
@@ -84,9 +85,9 @@ pub enum Rigour {
 
 /// The chunks of a blob that was read back. Those with a digest were verified.
 #[derive(Debug)]
-pub struct Sound(Arc<ChunkTable>);
+pub struct VerifiedBlob(Arc<ChunkTable>);
 
-impl Sound {
+impl VerifiedBlob {
     /// Returns the digest and plain length of a chunk.
     fn get(&self, extent: &Extent) -> Option<(Digest, u64)> {
         let chunk = self.0.at(extent.chunk, extent.plain.start)?;
@@ -95,63 +96,64 @@ impl Sound {
 
     /// Checks that each chunk of blob number `blob` in `image` has the position and digest that were verified.
     pub fn is_named_by<B: AsRef<[u8]>>(&self, image: &Bootstrap<B>, blob: u16) -> Result<(), VerifyError> {
-        let mut wrong = None;
-        let shown = image.visit_chunks(blob, |named| {
-            let own = self.0.at(named.index, named.plain.start);
-            if !own.is_some_and(|own| own.digest == named.digest && same_place(&named, own)) {
-                wrong.get_or_insert(named);
+        let mut mismatch = None;
+        let visited = image.visit_chunks(blob, |referenced| {
+            let own = self.0.at(referenced.index, referenced.plain.start);
+            if !own.is_some_and(|own| own.digest == referenced.digest && same_position(&referenced, own)) {
+                mismatch.get_or_insert(referenced);
             }
         });
-        shown.map_err(VerifyError::Tables)?;
-        match (wrong, image.blobs().get(usize::from(blob))) {
-            (Some(chunk), Some(info)) => Err(elsewhere(info, &chunk)),
+        visited.map_err(VerifyError::Tables)?;
+        match (mismatch, image.blobs().get(usize::from(blob))) {
+            (Some(chunk), Some(info)) => Err(misplaced(info, &chunk)),
             _ => Ok(()),
         }
     }
 }
 
 /// Returns whether the bootstrap and the blob's own table agree on a chunk's position.
-fn same_place(named: &Chunk, own: &Chunk) -> bool {
+fn same_position(referenced: &Chunk, own: &Chunk) -> bool {
     // The bootstrap has no stored range for members of a batch or gzip stream.
-    own.container.is_some() || (&own.plain, &own.stored, own.codec) == (&named.plain, &named.stored, named.codec)
+    own.container.is_some()
+        || (&own.plain, &own.stored, own.codec) == (&referenced.plain, &referenced.stored, referenced.codec)
 }
 
-fn elsewhere(info: &BlobInfo, chunk: &Chunk) -> VerifyError {
+fn misplaced(info: &BlobInfo, chunk: &Chunk) -> VerifyError {
     let why = format!("its table does not have chunk {} where the bootstrap has it", chunk.index.0);
     VerifyError::Blob { blob: info.id.to_string(), source: io::Error::new(io::ErrorKind::InvalidData, why) }
 }
 
-/// Checks the bootstrap's chunks, `named`, against the blob's own `table`, since daemons may use either. `table` holds the bytes of
+/// Checks the bootstrap's chunks, `referenced`, against the blob's own `table`, since daemons may use either. `table` holds the bytes of
 /// `TableLocation::with_header`.
 ///
-/// Returns `named`, with the context from `table` for members of batches and gzip streams.
-pub fn chunks(info: &BlobInfo, named: Arc<ChunkTable>, table: &[u8]) -> Result<Arc<ChunkTable>, VerifyError> {
-    let (mut found, mut parts, mut wrong) = (0, false, None);
-    let shown = BlobTable::visit(info, table, |own| {
+/// Returns `referenced`, with the context from `table` for members of batches and gzip streams.
+pub fn chunks(info: &BlobInfo, referenced: Arc<ChunkTable>, table: &[u8]) -> Result<Arc<ChunkTable>, VerifyError> {
+    let (mut found, mut parts, mut mismatch) = (0, false, None);
+    let visited = BlobTable::visit(info, table, |own| {
         parts |= own.container.is_some();
-        match named.at(own.index, own.plain.start) {
-            Some(named) if same_place(named, &own) => found += 1,
-            Some(named) => wrong = wrong.or(Some(named)),
+        match referenced.at(own.index, own.plain.start) {
+            Some(referenced) if same_position(referenced, &own) => found += 1,
+            Some(referenced) => mismatch = mismatch.or(Some(referenced)),
             None => {}
         }
     });
-    shown.map_err(VerifyError::Tables)?;
-    if let Some(chunk) = wrong {
-        return Err(elsewhere(info, chunk));
+    visited.map_err(VerifyError::Tables)?;
+    if let Some(chunk) = mismatch {
+        return Err(misplaced(info, chunk));
     }
-    if found < named.all().len() {
+    if found < referenced.all().len() {
         // Either a chunk is missing from the table, or the bootstrap lists one twice.
         let own = BlobTable::read(info, table).map_err(VerifyError::Tables)?;
         let own = ChunkTable::new(own.chunks().to_vec());
-        let missing = named.all().iter().find(|chunk| own.at(chunk.index, chunk.plain.start).is_none());
+        let missing = referenced.all().iter().find(|chunk| own.at(chunk.index, chunk.plain.start).is_none());
         if let Some(chunk) = missing {
-            return Err(elsewhere(info, chunk));
+            return Err(misplaced(info, chunk));
         }
     }
     if !parts {
-        return Ok(named);
+        return Ok(referenced);
     }
-    let joined = BlobTable::read(info, table).and_then(|own| own.with_digests(&named));
+    let joined = BlobTable::read(info, table).and_then(|own| own.with_digests(&referenced));
     Ok(Arc::new(joined.map_err(VerifyError::Tables)?))
 }
 
@@ -160,15 +162,15 @@ pub fn chunks(info: &BlobInfo, named: Arc<ChunkTable>, table: &[u8]) -> Result<A
 /// # Errors
 ///
 /// If a chunk does not match, or the blob cannot be read.
-pub fn check_blob(info: &BlobInfo, table: Arc<ChunkTable>, mut stored: impl Read) -> Result<Sound, VerifyError> {
+pub fn check_blob(info: &BlobInfo, table: Arc<ChunkTable>, mut stored: impl Read) -> Result<VerifiedBlob, VerifyError> {
     let failed = |source| VerifyError::Blob { blob: info.id.to_string(), source };
     // Chunks that the image does not refer to have no digest.
     let mut chunks: Vec<_> = table.all().iter().filter(|chunk| chunk.digest.is_some()).collect();
     chunks.sort_by_key(|chunk| (chunk.stored.start, chunk.stored.end, chunk.index));
     let mut at = 0_u64;
     let mut buffer = Vec::new();
-    for together in chunks.chunk_by(|one, other| one.stored == other.stored) {
-        let first = together[0];
+    for group in chunks.chunk_by(|one, other| one.stored == other.stored) {
+        let first = group[0];
         // The stored ranges of adjacent gzip seek points may overlap.
         let shared = usize::try_from(at.saturating_sub(first.stored.start)).unwrap_or(usize::MAX);
         let len = usize::try_from(first.stored.end - first.stored.start).unwrap_or(usize::MAX);
@@ -181,7 +183,7 @@ pub fn check_blob(info: &BlobInfo, table: Arc<ChunkTable>, mut stored: impl Read
         stored.read_exact(&mut buffer[shared..]).map_err(failed)?;
         at = first.stored.end;
         let mut decoder = Decoder::default();
-        for chunk in together {
+        for chunk in group {
             let verified = decoder.decode(chunk, &buffer).map(drop);
             verified.map_err(|source| VerifyError::Chunk {
                 blob: info.id.to_string(),
@@ -190,7 +192,7 @@ pub fn check_blob(info: &BlobInfo, table: Arc<ChunkTable>, mut stored: impl Read
             })?;
         }
     }
-    Ok(Sound(table))
+    Ok(VerifiedBlob(table))
 }
 
 fn skip(from: &mut impl Read, len: u64) -> io::Result<()> {
@@ -198,29 +200,29 @@ fn skip(from: &mut impl Read, len: u64) -> io::Result<()> {
     if skipped == len { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
 }
 
-/// Compares an image with its source, and fails at the first difference. `sound` holds the result of [`check_blob`] for each blob.
+/// Compares an image with its source, and fails at the first difference. `blobs` holds the result of [`check_blob`] for each blob.
 ///
 /// Returns the number of entries compared.
 pub fn compare<B: AsRef<[u8]>>(
     image: &Bootstrap<B>,
-    sound: &[Sound],
+    blobs: &[VerifiedBlob],
     source: &mut Inventory,
     algorithm: Algorithm,
-    rigour: Rigour,
+    mode: CompareMode,
 ) -> Result<u64, VerifyError> {
     let mut source = source.read().map_err(VerifyError::Inventory)?;
     let root = source.next().map_err(VerifyError::Inventory)?;
-    let mut comparison = Comparison { image, sound, source, algorithm, rigour, seen: HashMap::new(), entries: 0 };
+    let mut comparison = Comparison { image, blobs, source, algorithm, mode, seen: HashMap::new(), entries: 0 };
     comparison.entry(image.root(), &root.entry().map_err(VerifyError::Inventory)?, &mut Vec::new())?;
     Ok(comparison.entries)
 }
 
 struct Comparison<'c, B> {
     image: &'c Bootstrap<B>,
-    sound: &'c [Sound],
+    blobs: &'c [VerifiedBlob],
     source: Records<'c>,
     algorithm: Algorithm,
-    rigour: Rigour,
+    mode: CompareMode,
     /// The inode of each hard-linked source node.
     seen: HashMap<usize, Ino>,
     entries: u64,
@@ -240,18 +242,18 @@ impl<B: AsRef<[u8]>> Comparison<'_, B> {
         let metadata = |source| VerifyError::Metadata { path: text(path), source };
         let attr = self.image.attr(ino).map_err(metadata)?;
         let (kind, rdev) = match wanted.what {
-            What::Directory(_) => (Kind::Directory, 0),
-            What::Regular { .. } => (Kind::Regular, 0),
-            What::Symlink(_) => (Kind::Symlink, 0),
-            What::CharDevice(rdev) => (Kind::CharDevice, rdev),
-            What::BlockDevice(rdev) => (Kind::BlockDevice, rdev),
-            What::Fifo => (Kind::Fifo, 0),
-            What::Socket => (Kind::Socket, 0),
+            Payload::Directory(_) => (Kind::Directory, 0),
+            Payload::Regular { .. } => (Kind::Regular, 0),
+            Payload::Symlink(_) => (Kind::Symlink, 0),
+            Payload::CharDevice(rdev) => (Kind::CharDevice, rdev),
+            Payload::BlockDevice(rdev) => (Kind::BlockDevice, rdev),
+            Payload::Fifo => (Kind::Fifo, 0),
+            Payload::Socket => (Kind::Socket, 0),
         };
         if attr.kind != kind {
             return Err(differs(path, "type", format!("{:?}", attr.kind), format!("{kind:?}")));
         }
-        let lenient = self.rigour == Rigour::Established;
+        let lenient = self.mode == CompareMode::Established;
         if !(lenient && path.is_empty()) {
             let mode = |permissions| format!("{permissions:04o}");
             let ids = (attr.uid.unwrap_or(0), attr.gid.unwrap_or(0));
@@ -275,19 +277,19 @@ impl<B: AsRef<[u8]>> Comparison<'_, B> {
             found.sort_unstable();
             let found: Vec<_> = found.iter().map(|(name, value)| (name.as_bytes(), &value[..])).collect();
             if found != wanted.xattrs {
-                return Err(differs(path, "extended attributes", shown(&found), shown(&wanted.xattrs)));
+                return Err(differs(path, "extended attributes", format_xattrs(&found), format_xattrs(&wanted.xattrs)));
             }
         }
         match wanted.what {
-            What::Directory(entries) => self.directory(ino, entries, path),
-            What::Symlink(target) => {
+            Payload::Directory(entries) => self.directory(ino, entries, path),
+            Payload::Symlink(target) => {
                 let found = self.image.readlink(ino).map_err(metadata)?;
                 if found.as_bytes() != target {
                     return Err(differs(path, "target", found.display(), OsStr::from_bytes(target).display()));
                 }
                 Ok(())
             }
-            What::Regular { size, content } => {
+            Payload::Regular { size, content } => {
                 if attr.size != size {
                     return Err(differs(path, "size", attr.size, size));
                 }
@@ -318,12 +320,12 @@ impl<B: AsRef<[u8]>> Comparison<'_, B> {
             if entry.name == OsStr::new(".") || entry.name == OsStr::new("..") {
                 continue;
             }
-            let further = || differs(path, "the entry", entry.name.display(), "another or none there");
-            left = left.checked_sub(1).ok_or_else(further)?;
+            let unexpected = || differs(path, "the entry", entry.name.display(), "another or none there");
+            left = left.checked_sub(1).ok_or_else(unexpected)?;
             let record = self.source.next().map_err(VerifyError::Inventory)?;
             let wanted = record.entry().map_err(VerifyError::Inventory)?;
             if wanted.name != entry.name.as_bytes() {
-                return Err(further());
+                return Err(unexpected());
             }
             let found = image.lookup(ino, entry.name).map_err(|source| metadata(path, source))?;
             if found != Some(entry.ino) {
@@ -349,7 +351,7 @@ impl<B: AsRef<[u8]>> Comparison<'_, B> {
         let mut folded = None;
         for extent in self.image.extents(ino, 0..size).map_err(metadata)? {
             let extent = extent.map_err(metadata)?;
-            let chunk = self.sound.get(usize::from(extent.blob)).and_then(|sound| sound.get(&extent));
+            let chunk = self.blobs.get(usize::from(extent.blob)).and_then(|blobs| blobs.get(&extent));
             let Some((digest, len)) = chunk else {
                 return Err(differs(path, "a chunk", "that is in no blob", "its bytes"));
             };
@@ -375,7 +377,7 @@ fn time(seconds: i64, nanos: u32) -> String {
     format!("{seconds}.{nanos:09}")
 }
 
-fn shown(xattrs: &[(&[u8], &[u8])]) -> String {
+fn format_xattrs(xattrs: &[(&[u8], &[u8])]) -> String {
     let one =
         |(name, value): &(&[u8], &[u8])| format!("{}={}", OsStr::from_bytes(name).display(), value.escape_ascii());
     xattrs.iter().map(one).collect::<Vec<_>>().join(" ")

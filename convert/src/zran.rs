@@ -21,9 +21,9 @@ use nydus_rafs::{Codec, Container};
 /// The size of deflate's window.
 const WINDOW: usize = 32 << 10;
 /// The output buffer. When it is full, the window moves to the front.
-const BUFFER: usize = 256 << 10;
+const OUTPUT_SIZE: usize = 256 << 10;
 /// The input buffer.
-const INPUT: usize = 64 << 10;
+const INPUT_SIZE: usize = 64 << 10;
 /// The target sizes of a point: upstream's values, for every chunk size.
 const MIN_STORED: u64 = 512 << 10;
 const MAX_STORED: u64 = 1 << 20;
@@ -41,7 +41,7 @@ struct Boundary {
 
 /// A point whose end is not known yet.
 #[derive(Debug)]
-struct Open {
+struct OpenPoint {
     from: Boundary,
     /// Ends of its last chunk.
     stored_end: u64,
@@ -78,7 +78,7 @@ pub(crate) struct Indexer<R> {
     boundary: Boundary,
     /// The stored and plain positions at the start of the current chunk.
     chunk: Option<(u64, u64)>,
-    open: Option<Open>,
+    open: Option<OpenPoint>,
     points: Vec<Arc<Container>>,
 }
 
@@ -90,13 +90,13 @@ impl<R: Read> Indexer<R> {
     pub(crate) fn new(input: R) -> Self {
         Self {
             input,
-            stored: vec![0; INPUT],
-            used: INPUT,
+            stored: vec![0; INPUT_SIZE],
+            used: INPUT_SIZE,
             at: 0,
             ended: false,
             member: Member::Header,
             inflater: Box::default(),
-            plain: vec![0; BUFFER],
+            plain: vec![0; OUTPUT_SIZE],
             filled: 0,
             plain_at: 0,
             member_at: 0,
@@ -124,7 +124,7 @@ impl<R: Read> Indexer<R> {
         }
         self.close();
         let from = self.boundary.clone();
-        self.open = Some(Open { stored_end: from.stored, plain_end: from.plain, from });
+        self.open = Some(OpenPoint { stored_end: from.stored, plain_end: from.plain, from });
     }
 
     /// Ends the chunk, and returns its codec and the stored range that was consumed for it.
@@ -138,7 +138,7 @@ impl<R: Read> Indexer<R> {
     }
 
     fn close(&mut self) {
-        let Some(Open { from, stored_end, plain_end }) = self.open.take() else { return };
+        let Some(OpenPoint { from, stored_end, plain_end }) = self.open.take() else { return };
         self.points.push(Arc::new(Container::Point(Point {
             stored: from.stored..stored_end,
             plain_at: from.plain,
@@ -158,7 +158,7 @@ impl<R: Read> Indexer<R> {
     /// Refills the input buffer if it is empty. Returns false at the end.
     fn refill(&mut self) -> io::Result<bool> {
         while self.used == self.stored.len() && !self.ended {
-            self.stored.resize(INPUT, 0);
+            self.stored.resize(INPUT_SIZE, 0);
             let len = self.input.read(&mut self.stored)?;
             self.stored.truncate(len);
             (self.used, self.ended) = (0, len == 0);
@@ -183,7 +183,7 @@ impl<R: Read> Indexer<R> {
         self.at += len as u64;
     }
 
-    fn must(&mut self) -> io::Result<u8> {
+    fn required_byte(&mut self) -> io::Result<u8> {
         self.byte()?.ok_or_else(|| io::Error::new(io::ErrorKind::UnexpectedEof, "the gzip stream is truncated"))
     }
 
@@ -193,38 +193,38 @@ impl<R: Read> Indexer<R> {
             self.member = Member::End;
             return Ok(());
         };
-        if (first, self.must()?, self.must()?) != (0x1f, 0x8b, 8) {
+        if (first, self.required_byte()?, self.required_byte()?) != (0x1f, 0x8b, 8) {
             return Err(bad("it is not a gzip stream, or something else follows it"));
         }
-        let flags = self.must()?;
+        let flags = self.required_byte()?;
         for _ in 0..6 {
-            self.must()?;
+            self.required_byte()?;
         }
         if flags & 4 != 0 {
-            let len = u16::from_le_bytes([self.must()?, self.must()?]);
+            let len = u16::from_le_bytes([self.required_byte()?, self.required_byte()?]);
             for _ in 0..len {
-                self.must()?;
+                self.required_byte()?;
             }
         }
         for text in [8, 16] {
             if flags & text != 0 {
-                while self.must()? != 0 {}
+                while self.required_byte()? != 0 {}
             }
         }
         if flags & 2 != 0 {
-            self.must()?;
-            self.must()?;
+            self.required_byte()?;
+            self.required_byte()?;
         }
         *self.inflater = DecompressorOxide::new();
         self.crc.reset();
         self.member = Member::Data;
         self.member_at = self.plain_at;
-        self.note(0, Vec::new());
+        self.record_boundary(0, Vec::new());
         Ok(())
     }
 
     /// Records the current position as a block boundary.
-    fn note(&mut self, bits: u8, window: Vec<u8>) {
+    fn record_boundary(&mut self, bits: u8, window: Vec<u8>) {
         let byte = if bits == 0 { 0 } else { self.last_byte };
         self.boundary = Boundary { stored: self.at, plain: self.plain_at, bits, byte, window };
     }
@@ -232,7 +232,7 @@ impl<R: Read> Indexer<R> {
     fn trailer(&mut self) -> io::Result<()> {
         let mut trailer = [0; 8];
         for byte in &mut trailer {
-            *byte = self.must()?;
+            *byte = self.required_byte()?;
         }
         let word = |at: usize| u32::from_le_bytes([trailer[at], trailer[at + 1], trailer[at + 2], trailer[at + 3]]);
         if word(0) != self.crc.sum() || word(4) != self.crc.amount() {
@@ -245,7 +245,7 @@ impl<R: Read> Indexer<R> {
     /// Inflates into `into`. May return 0 before the end, for example at a block boundary.
     fn inflate(&mut self, into: &mut [u8]) -> io::Result<usize> {
         if self.filled == self.plain.len() {
-            self.plain.copy_within(BUFFER - WINDOW.., 0);
+            self.plain.copy_within(OUTPUT_SIZE - WINDOW.., 0);
             self.filled = WINDOW;
         }
         self.refill()?;
@@ -254,21 +254,22 @@ impl<R: Read> Indexer<R> {
         if !self.ended {
             flags |= TINFL_FLAG_HAS_MORE_INPUT;
         }
-        let room = &mut self.plain[..self.filled + wanted];
-        let (status, used, made) = decompress(&mut self.inflater, &self.stored[self.used..], room, self.filled, flags);
+        let output_buffer = &mut self.plain[..self.filled + wanted];
+        let (status, used, produced) =
+            decompress(&mut self.inflater, &self.stored[self.used..], output_buffer, self.filled, flags);
         self.take(used);
-        let made_bytes = &self.plain[self.filled..self.filled + made];
-        into[..made].copy_from_slice(made_bytes);
-        self.crc.update(made_bytes);
-        self.filled += made;
-        self.plain_at += made as u64;
+        let output = &self.plain[self.filled..self.filled + produced];
+        into[..produced].copy_from_slice(output);
+        self.crc.update(output);
+        self.filled += produced;
+        self.plain_at += produced as u64;
         match status {
             TINFLStatus::Done => self.trailer()?,
             TINFLStatus::BlockBoundary => {
                 let bits = self.inflater.block_boundary_state().map_or(0, |state| state.num_bits);
                 let member = usize::try_from(self.plain_at - self.member_at).unwrap_or(usize::MAX);
                 let window = self.plain[self.filled - WINDOW.min(self.filled).min(member)..self.filled].to_vec();
-                self.note(bits, window);
+                self.record_boundary(bits, window);
             }
             TINFLStatus::NeedsMoreInput | TINFLStatus::HasMoreOutput => {}
             TINFLStatus::FailedCannotMakeProgress => {
@@ -276,7 +277,7 @@ impl<R: Read> Indexer<R> {
             }
             _ => return Err(bad("the gzip stream is corrupt")),
         }
-        Ok(made)
+        Ok(produced)
     }
 }
 
@@ -291,7 +292,7 @@ impl<R: Read> Read for Indexer<R> {
                 Member::End => return Ok(0),
                 Member::Data => match self.inflate(into)? {
                     0 => {}
-                    made => return Ok(made),
+                    produced => return Ok(produced),
                 },
             }
         }
@@ -342,7 +343,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(12))]
 
         #[test]
-        fn every_chunk_is_found_again_through_its_point(
+        fn chunks_decode_from_their_seek_points(
             seed in any::<u64>(),
             lens in prop::collection::vec(0usize..3_000_000, 1..3),
             cuts in prop::collection::vec((0usize..2000, 1usize..300_000), 1..40),
@@ -359,16 +360,16 @@ mod tests {
                     break;
                 }
                 let mut bytes = vec![0; gap];
-                indexer.read_exact(&mut bytes).expect("sound");
+                indexer.read_exact(&mut bytes).expect("valid");
                 indexer.begin_chunk(1 << 20);
                 bytes.resize(len, 0);
-                indexer.read_exact(&mut bytes).expect("sound");
+                indexer.read_exact(&mut bytes).expect("valid");
                 prop_assert_eq!(&bytes, &plain[at + gap..at + gap + len]);
                 chunks.push((at + gap..at + gap + len, indexer.end_chunk()));
                 at += gap + len;
             }
             let mut rest = Vec::new();
-            indexer.read_to_end(&mut rest).expect("sound");
+            indexer.read_to_end(&mut rest).expect("valid");
             prop_assert_eq!(&rest, &plain[at..]);
             let (_, points) = indexer.finish();
             for (range, (codec, _)) in chunks {
@@ -394,11 +395,11 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_an_error() {
+    fn corrupt_gzip_is_rejected() {
         let plain = text(100_000, 7);
         let stream = gzip(&[&plain], 6);
         let read = |bytes: &[u8]| Indexer::new(bytes).read_to_end(&mut Vec::new());
-        assert_eq!(read(&stream).expect("sound"), plain.len());
+        assert_eq!(read(&stream).expect("valid"), plain.len());
         for cut in [0, 1, 9, 30, stream.len() / 2, stream.len() - 1] {
             assert!(cut == 0 || read(&stream[..cut]).is_err(), "{cut} bytes");
         }

@@ -12,15 +12,15 @@ fn run(program: &str, line: &str) -> Output {
     command.args(arguments).stdin(std::process::Stdio::null()).output().expect("the program starts")
 }
 
-fn said(output: &Output) -> String {
+fn output_text(output: &Output) -> String {
     format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
 }
 
 /// Asserts that each command line fails with output that contains all of its words.
-fn refuses(program: &str, table: &[(&str, &[&str])]) {
+fn assert_errors(program: &str, table: &[(&str, &[&str])]) {
     for (line, words) in table {
         let output = run(program, line);
-        let text = said(&output);
+        let text = output_text(&output);
         assert!(matches!(output.status.code(), Some(1 | 2)), "`{line}` ended with {}:\n{text}", output.status);
         for word in *words {
             assert!(text.contains(word), "`{line}` does not say `{word}`:\n{text}");
@@ -29,9 +29,9 @@ fn refuses(program: &str, table: &[(&str, &[&str])]) {
 }
 
 #[test]
-fn nydusify_names_the_flag_that_is_wrong_and_what_it_takes() {
+fn nydusify_errors_name_flag_and_values() {
     let digest = format!("convert --source a --target b@sha256:{}", "0".repeat(64));
-    refuses(
+    assert_errors(
         env!("CARGO_BIN_EXE_nydusify"),
         &[
             ("convert", &["--source", "--target"]),
@@ -60,8 +60,8 @@ fn nydusify_names_the_flag_that_is_wrong_and_what_it_takes() {
 }
 
 #[test]
-fn nydus_image_names_the_flag_or_file_that_is_wrong() {
-    refuses(
+fn nydus_image_errors_name_flag_or_file() {
+    assert_errors(
         env!("CARGO_BIN_EXE_nydus-image"),
         &[
             ("create", &["--bootstrap", "<SOURCE>"]),
@@ -87,10 +87,10 @@ fn nydus_image_names_the_flag_or_file_that_is_wrong() {
 }
 
 #[test]
-fn flags_of_the_replaced_program_that_mean_nothing_here_are_named_in_one_warning_each() {
+fn ignored_upstream_flags_warn_once() {
     let flags = ["--docker-v2-format", "--nydus-image nydus-image", "--push-retry-count 3", "--push-retry-delay 5s"];
     let line = format!("convert --source a --target b --work-dir /dev/null/x {}", flags.join(" "));
-    let text = said(&run(env!("CARGO_BIN_EXE_nydusify"), &line));
+    let text = output_text(&run(env!("CARGO_BIN_EXE_nydusify"), &line));
     for flag in flags {
         let name = flag.split(' ').next().expect("a first word");
         let warnings = text.lines().filter(|line| line.contains(name) && line.contains("has no effect"));
@@ -99,7 +99,7 @@ fn flags_of_the_replaced_program_that_mean_nothing_here_are_named_in_one_warning
 }
 
 #[test]
-fn nydusify_takes_flags_and_variables_as_programs_in_go_do() {
+fn nydusify_accepts_go_style_flags() {
     let program = env!("CARGO_BIN_EXE_nydusify");
     // An error about the last flag shows that the others were accepted.
     for line in [
@@ -107,19 +107,19 @@ fn nydusify_takes_flags_and_variables_as_programs_in_go_do() {
         "convert -source a -target=b -oci=1 -target-insecure -work-dir /dev/null/x",
         "-D=false -log-level=warning convert -source a -target b --all-platforms=F --work-dir=/dev/null/x",
     ] {
-        let text = said(&run(program, line));
+        let text = output_text(&run(program, line));
         assert!(text.contains("/dev/null/x") && !text.contains("unknown log level"), "`{line}`:\n{text}");
     }
     for (name, value) in [("OCI", "1"), ("OCI", ""), ("CHUNK_DICT", ""), ("BATCH_SIZE", ""), ("LOG_LEVEL", "warning")] {
         let mut command = Command::new(program);
         command.args(["convert", "--source", "a", "--target", "b", "--work-dir", "/dev/null/x"]).env(name, value);
-        let text = said(&command.output().expect("the program starts"));
+        let text = output_text(&command.output().expect("the program starts"));
         assert!(text.contains("/dev/null/x") && !text.contains("unknown log level"), "{name}={value}:\n{text}");
     }
 }
 
 #[test]
-fn both_programs_tell_their_version_as_callers_ask_for_it() {
+fn version_flags_print_version() {
     for (program, flag) in [
         (env!("CARGO_BIN_EXE_nydusify"), "-v"),
         (env!("CARGO_BIN_EXE_nydusify"), "--version"),
@@ -127,13 +127,13 @@ fn both_programs_tell_their_version_as_callers_ask_for_it() {
         (env!("CARGO_BIN_EXE_nydus-image"), "--version"),
     ] {
         let output = run(program, flag);
-        assert!(output.status.success(), "{program} {flag}: {}", said(&output));
-        assert!(said(&output).contains(env!("CARGO_PKG_VERSION")), "{}", said(&output));
+        assert!(output.status.success(), "{program} {flag}: {}", output_text(&output));
+        assert!(output_text(&output).contains(env!("CARGO_PKG_VERSION")), "{}", output_text(&output));
     }
 }
 
 #[test]
-fn inputs_of_the_wrong_kind_or_size_are_refused_unread() {
+fn invalid_or_oversized_inputs_fail_early() {
     let dir = tempfile::tempdir().unwrap();
     let zeros = |name: &str, size: u64| {
         let path = dir.path().join(name);
@@ -141,7 +141,7 @@ fn inputs_of_the_wrong_kind_or_size_are_refused_unread() {
         path.display().to_string()
     };
     let (fits, large) = (zeros("fits", 2 << 30), zeros("large", 1 << 40));
-    refuses(
+    assert_errors(
         env!("CARGO_BIN_EXE_nydus-image"),
         &[
             (&format!("check {fits}"), &["neither RAFS v5 nor RAFS v6"]),

@@ -25,12 +25,12 @@ enum Layout {
 }
 
 /// One of two iterators over the same values.
-enum OfVersion<A, B> {
+enum Versioned<A, B> {
     V5(A),
     V6(B),
 }
 
-impl<T, A: Iterator<Item = T>, B: Iterator<Item = T>> Iterator for OfVersion<A, B> {
+impl<T, A: Iterator<Item = T>, B: Iterator<Item = T>> Iterator for Versioned<A, B> {
     type Item = T;
 
     fn next(&mut self) -> Option<T> {
@@ -162,8 +162,8 @@ impl<B: AsRef<[u8]>> Bootstrap<B> {
         from: u64,
     ) -> Result<impl Iterator<Item = Result<Entry<'_>, FormatError>>, FormatError> {
         match &self.layout {
-            Layout::V5(layout) => Ok(OfVersion::V5(self.v5(layout).entries(dir, from)?)),
-            Layout::V6(layout) => Ok(OfVersion::V6(self.v6(layout).entries(dir, from)?)),
+            Layout::V5(layout) => Ok(Versioned::V5(self.v5(layout).entries(dir, from)?)),
+            Layout::V6(layout) => Ok(Versioned::V6(self.v6(layout).entries(dir, from)?)),
         }
     }
 
@@ -198,8 +198,8 @@ impl<B: AsRef<[u8]>> Bootstrap<B> {
         range: Range<u64>,
     ) -> Result<impl Iterator<Item = Result<Extent, FormatError>>, FormatError> {
         match &self.layout {
-            Layout::V5(layout) => Ok(OfVersion::V5(self.v5(layout).extents(ino, range, &self.blobs)?)),
-            Layout::V6(layout) => Ok(OfVersion::V6(self.v6(layout).extents(ino, range, &self.blobs)?)),
+            Layout::V5(layout) => Ok(Versioned::V5(self.v5(layout).extents(ino, range, &self.blobs)?)),
+            Layout::V6(layout) => Ok(Versioned::V6(self.v6(layout).extents(ino, range, &self.blobs)?)),
         }
     }
 

@@ -10,7 +10,7 @@ use xts_mode::Xts128;
 use crate::error::DecodeError;
 
 /// Marks a padded input.
-const MARK: [u8; 2] = [0x78, 0x90];
+const PADDING_MARKER: [u8; 2] = [0x78, 0x90];
 
 /// The key of an encrypted blob.
 #[derive(Clone, PartialEq, Eq)]
@@ -35,7 +35,7 @@ impl Cipher {
         if plain.len() < 16 {
             // Each padding byte holds the length of the padding.
             stored.resize(16, (16 - plain.len()) as u8);
-            stored.extend_from_slice(&MARK);
+            stored.extend_from_slice(&PADDING_MARKER);
         }
         let half =
             |range: std::ops::Range<usize>| Aes128::new_from_slice(&self.key[range]).expect("a key has 16 bytes");
@@ -55,7 +55,7 @@ impl Cipher {
         };
         let mut plain = stored.to_vec();
         Xts128::new(cipher(data)?, cipher(tweak)?).decrypt_sector(&mut plain, self.iv.into());
-        if plain.len() == 18 && plain[16..] == MARK {
+        if plain.len() == 18 && plain[16..] == PADDING_MARKER {
             plain.truncate(16usize.saturating_sub(usize::from(plain[15])));
         }
         Ok(plain)
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_of_any_length_are_decrypted() {
+    fn any_length_round_trips() {
         let cipher = Cipher { key: std::array::from_fn(|at| at as u8), iv: [7; 16] };
         for len in (1..70).chain([4096, 5000]) {
             let plain: Vec<u8> = (0..len).map(|at| at as u8).collect();

@@ -162,7 +162,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_was_encoded_decodes_to_itself(
+        fn encoding_round_trips(
             plain in prop_oneof![
                 prop::collection::vec(any::<u8>(), 0..3000),
                 prop::collection::vec(0u8..3, 0..3000),
@@ -177,7 +177,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_decode_to_the_wanted_length_or_an_error(
+        fn random_bytes_decode_exactly_or_fail(
             stored in prop::collection::vec(any::<u8>(), 0..200),
             len in 0usize..500,
             codec in prop_oneof![Just(Codec::Plain), Just(Codec::Lz4Block), Just(Codec::Zstd), Just(Codec::Gzip)],
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn one_search_leaves_nothing_behind_for_the_next() {
+    fn search_settings_do_not_leak() {
         // Decimal numbers repeat at many distances, so each search finds different matches.
         let plain: Vec<u8> =
             (0..60_000u32).flat_map(|n| (n.wrapping_mul(2_654_435_761) >> 18).to_string().into_bytes()).collect();
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_longer_or_shorter_result_than_wanted_is_an_error() {
+    fn wrong_decoded_length_is_rejected() {
         let plain = vec![7; 5000];
         let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
         gzip.write_all(&plain).expect("memory");

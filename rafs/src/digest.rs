@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_what_others_take_for_it_however_the_bytes_come() {
+    fn incremental_sha256_matches_sha2() {
         let bytes: Vec<u8> = (0..100_000_u32).map(|at| (at.wrapping_mul(at) >> 7) as u8).collect();
         for step in [1, 63, 64, 4097, 100_000] {
             let mut hash = Sha256::default();

@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 pub const MAGIC: &[u8] = b"\x7fELF\x02\x01";
 
 /// The read limit for the string table.
-const STRINGS: u64 = 4 << 20;
+const MAX_STRTAB_READ: u64 = 4 << 20;
 /// The limit of one string; a whole search path is one string.
-const LONGEST: usize = 4096;
+const MAX_STRING_LEN: usize = 4096;
 /// The limit of libraries, and of directories in a search path.
-const MOST: usize = 256;
+const MAX_ENTRIES: usize = 256;
 
 const PT_LOAD: u32 = 1;
 const PT_DYNAMIC: u32 = 2;
@@ -39,7 +39,7 @@ fn number<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
     bytes.get(at..)?.first_chunk::<N>().copied()
 }
 
-fn long(bytes: &[u8], at: usize) -> Option<u64> {
+fn read_u64(bytes: &[u8], at: usize) -> Option<u64> {
     number(bytes, at).map(u64::from_le_bytes)
 }
 
@@ -49,13 +49,13 @@ pub fn needs(read: &mut dyn FnMut(Range<u64>) -> Option<Vec<u8>>) -> Option<Need
     if !header.starts_with(MAGIC) {
         return None;
     }
-    let table = long(&header, 32)?;
+    let table = read_u64(&header, 32)?;
     let (size, count) = (u16::from_le_bytes(number(&header, 54)?), u16::from_le_bytes(number(&header, 56)?));
     let length = Some(u64::from(size) * u64::from(count)).filter(|length| *length <= 1 << 16)?;
     let table = read(table..table.checked_add(length)?)?;
     let (mut needs, mut loaded, mut dynamic) = (Needs::default(), Vec::new(), None);
     for entry in table.chunks_exact(usize::from(size).max(56)) {
-        let (offset, address, length) = (long(entry, 8)?, long(entry, 16)?, long(entry, 32)?);
+        let (offset, address, length) = (read_u64(entry, 8)?, read_u64(entry, 16)?, read_u64(entry, 32)?);
         let range = offset..offset.checked_add(length)?;
         match u32::from_le_bytes(number(entry, 0)?) {
             PT_LOAD => loaded.push((address, range)),
@@ -67,7 +67,7 @@ pub fn needs(read: &mut dyn FnMut(Range<u64>) -> Option<Vec<u8>>) -> Option<Need
     let Some(dynamic) = dynamic.filter(|range| range.end - range.start <= 1 << 16) else { return Some(needs) };
     let dynamic = read(dynamic)?;
     let tags: Vec<(u64, u64)> =
-        dynamic.chunks_exact(16).map_while(|entry| Some((long(entry, 0)?, long(entry, 8)?))).collect();
+        dynamic.chunks_exact(16).map_while(|entry| Some((read_u64(entry, 0)?, read_u64(entry, 8)?))).collect();
     let value = |wanted: u64| tags.iter().find(|(tag, _)| *tag == wanted).map(|(_, value)| *value);
     let (Some(address), Some(length)) = (value(DT_STRTAB), value(DT_STRSZ)) else { return Some(needs) };
     let offset = loaded.iter().find_map(|(start, range)| {
@@ -77,7 +77,7 @@ pub fn needs(read: &mut dyn FnMut(Range<u64>) -> Option<Vec<u8>>) -> Option<Need
     // The names are adjacent, usually at the end of a table that may be large.
     let names = tags.iter().filter(|(tag, _)| [DT_NEEDED, DT_RPATH, DT_RUNPATH].contains(tag)).map(|(_, at)| *at);
     let (Some(first), Some(last)) = (names.clone().min(), names.max()) else { return Some(needs) };
-    let end = last.saturating_add(4096).min(length).min(first.saturating_add(STRINGS));
+    let end = last.saturating_add(4096).min(length).min(first.saturating_add(MAX_STRTAB_READ));
     let strings = read(offset.checked_add(first)?..offset.checked_add(end)?)?;
     let named = |wanted: &'static [u64]| {
         let (tags, strings) = (&tags, &strings);
@@ -85,9 +85,9 @@ pub fn needs(read: &mut dyn FnMut(Range<u64>) -> Option<Vec<u8>>) -> Option<Need
             .filter(move |(tag, _)| wanted.contains(tag))
             .filter_map(move |(_, at)| text(strings, usize::try_from(at.checked_sub(first)?).ok()?))
     };
-    needs.libraries = named(&[DT_NEEDED]).take(MOST).collect();
+    needs.libraries = named(&[DT_NEEDED]).take(MAX_ENTRIES).collect();
     for paths in named(&[DT_RPATH, DT_RUNPATH]).take(2) {
-        let paths = paths.as_os_str().as_bytes().split(|byte| *byte == b':').take(MOST);
+        let paths = paths.as_os_str().as_bytes().split(|byte| *byte == b':').take(MAX_ENTRIES);
         needs.search.extend(paths.map(|path| PathBuf::from(OsStr::from_bytes(path))));
     }
     Some(needs)
@@ -96,7 +96,8 @@ pub fn needs(read: &mut dyn FnMut(Range<u64>) -> Option<Vec<u8>>) -> Option<Need
 /// Returns the NUL-terminated string at `at`.
 fn text(bytes: &[u8], at: usize) -> Option<PathBuf> {
     let rest = bytes.get(at..)?;
-    let text = rest[..rest.len().min(LONGEST)].split(|byte| *byte == 0).next().filter(|text| !text.is_empty())?;
+    let text =
+        rest[..rest.len().min(MAX_STRING_LEN)].split(|byte| *byte == 0).next().filter(|text| !text.is_empty())?;
     Some(PathBuf::from(OsStr::from_bytes(text)))
 }
 
@@ -120,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn this_test_needs_the_c_library_and_an_interpreter() {
+    fn own_executable_needs_libc_and_interpreter() {
         let own = std::fs::read(std::env::current_exe().unwrap()).unwrap();
         let needs = needs_of(&own).unwrap();
         assert!(needs.interpreter.unwrap().to_str().unwrap().contains("ld-"));
@@ -130,7 +131,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn damage_is_no_panic(at in 0usize..4096, byte in any::<u8>(), cut in 0usize..8192) {
+        fn damaged_elf_never_panics(at in 0usize..4096, byte in any::<u8>(), cut in 0usize..8192) {
             let mut own = std::fs::read("/proc/self/exe").unwrap();
             own.truncate(200_000);
             own[at] = byte;

@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_footer_is_a_gzip_member_that_names_a_place_before_itself() {
+    fn footer_gives_valid_toc_offset() {
         let bytes = footer(1000);
         assert_eq!(bytes.len() as u64, FOOTER_SIZE);
         let mut nothing = Vec::new();
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_is_believed_only_if_it_is_the_one_that_the_manifest_names() {
+    fn toc_must_match_manifest_digest() {
         let json = br#"{"version":1,"entries":[]}"#;
         let digest = Algorithm::Sha256.digest(json);
         assert_eq!(toc(&member(TOC_NAME, json), digest).expect("the table"), json);

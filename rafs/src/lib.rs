@@ -18,13 +18,13 @@ pub mod estargz;
 pub mod flags;
 mod metadata;
 mod record;
-mod sheet;
 pub mod tree;
 mod v5;
 mod v6;
 pub mod verified;
 mod view;
 pub mod write;
+mod write_cache;
 mod zran;
 
 pub use bootstrap::{Attr, BlobInfo, Bootstrap, Device, Entry, Extent, FormatError, Ino, Kind};

@@ -108,11 +108,11 @@ pub struct Node {
 /// A tree; the root is [`Tree::ROOT`] and always a directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tree {
-    /// Each has [`PIECE`] nodes, except the last one of this tree and of each appended tree.
-    pieces: Vec<Vec<Node>>,
+    /// Each has [`SEGMENT_LEN`] nodes, except the last one of this tree and of each appended tree.
+    segments: Vec<Vec<Node>>,
 }
 
-const PIECE: usize = 4096;
+const SEGMENT_LEN: usize = 4096;
 
 impl Tree {
     /// The root directory.
@@ -121,55 +121,55 @@ impl Tree {
     /// Creates a tree with an empty root directory.
     pub fn new(stat: Stat) -> Self {
         let root = Node { stat, xattrs: Xattrs::default(), kind: NodeKind::Directory(BTreeMap::new()), implied: true };
-        Self { pieces: vec![vec![root]] }
+        Self { segments: vec![vec![root]] }
     }
 
     /// Adds a node without a name.
     pub fn add(&mut self, node: Node) -> NodeId {
-        if self.pieces.last().is_none_or(|last| last.len() == PIECE) {
-            self.pieces.push(Vec::with_capacity(PIECE));
+        if self.segments.last().is_none_or(|last| last.len() == SEGMENT_LEN) {
+            self.segments.push(Vec::with_capacity(SEGMENT_LEN));
         }
         let number = self.len();
-        self.pieces.last_mut().expect("there is one by now").push(node);
+        self.segments.last_mut().expect("there is one by now").push(node);
         NodeId(number)
     }
 
     /// Takes over all nodes of `other`, without linking its root. Returns the offset that is added to their IDs.
     pub fn append(&mut self, mut other: Self) -> usize {
-        let offset = self.pieces.len() * PIECE;
+        let offset = self.segments.len() * SEGMENT_LEN;
         for node in other.nodes_mut() {
             if let NodeKind::Directory(children) = &mut node.kind {
                 children.values_mut().for_each(|child| child.0 += offset);
             }
         }
-        self.pieces.append(&mut other.pieces);
+        self.segments.append(&mut other.segments);
         offset
     }
 
     /// Returns all nodes mutably, including unlinked ones.
     pub fn nodes_mut(&mut self) -> impl Iterator<Item = &mut Node> {
-        self.pieces.iter_mut().flatten()
+        self.segments.iter_mut().flatten()
     }
 
     /// Returns a node. Panics if `id` is of another tree.
     pub fn node(&self, id: NodeId) -> &Node {
-        &self.pieces[id.0 / PIECE][id.0 % PIECE]
+        &self.segments[id.0 / SEGMENT_LEN][id.0 % SEGMENT_LEN]
     }
 
     /// Returns a node mutably. Panics if `id` is of another tree.
     pub fn node_mut(&mut self, id: NodeId) -> &mut Node {
-        &mut self.pieces[id.0 / PIECE][id.0 % PIECE]
+        &mut self.segments[id.0 / SEGMENT_LEN][id.0 % SEGMENT_LEN]
     }
 
     /// Returns an exclusive upper bound of the node IDs.
     pub fn len(&self) -> usize {
-        let full = self.pieces.len().saturating_sub(1);
-        full * PIECE + self.pieces.last().map_or(0, Vec::len)
+        let full = self.segments.len().saturating_sub(1);
+        full * SEGMENT_LEN + self.segments.last().map_or(0, Vec::len)
     }
 
     /// Returns false: there is always a root.
     pub fn is_empty(&self) -> bool {
-        self.pieces.is_empty()
+        self.segments.is_empty()
     }
 
     /// Returns the entries of a directory; `None` for anything else.

@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_is_found() {
+    fn bit_flips_and_truncation_are_detected() {
         for algorithm in [Algorithm::Blake3, Algorithm::Sha256] {
             let (chunk, stored) = chunk(&b"shoal ".repeat(40), algorithm);
             assert_eq!(Verified::decode(&chunk, &stored).expect("intact").bytes(), b"shoal ".repeat(40));
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn members_of_one_batch_are_cut_out_of_what_was_opened_once() {
+    fn batch_is_decoded_once() {
         let parts: [&[u8]; 3] = [b"first", b"second, longer", b"third"];
         let whole = parts.concat();
         let (codec, stored) = codec::encode(Compressor::Zstd, &whole);
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn another_digest_or_none_is_an_error() {
+    fn wrong_or_missing_digest_is_rejected() {
         let (mut chunk, stored) = chunk(b"some bytes that do not compress", Algorithm::Blake3);
         assert_eq!(chunk.codec, Codec::Plain);
         chunk.digest = Some(Digest([9; 32]));

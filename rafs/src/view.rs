@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn access_beyond_the_end_is_an_error_for_any_offset() {
+    fn out_of_bounds_access_fails() {
         let view = View(&[0; 16]);
         for (at, len) in [(0, 17), (17, 0), (16, 1), (u64::MAX, 1), (1, u64::MAX)] {
             assert!(view.bytes("test", at, len).is_err(), "{at} {len}");

@@ -8,8 +8,8 @@ use std::io::{Cursor, Read, Seek, Write};
 
 use crate::chunk::Chunk;
 use crate::metadata::BlobInfo;
-use crate::sheet::Sheet;
 use crate::tree::Tree;
+use crate::write_cache::WriteCache;
 use crate::{v5, v6};
 use input::Chunks;
 pub use input::{Options, Version, WriteError};
@@ -44,9 +44,9 @@ pub fn write_into<C: AsRef<[Chunk]>>(
         return Err(WriteError::ChunkSize(chunk_size));
     }
     let chunks = Chunks::new(chunks);
-    let sheet = Sheet::new(out);
+    let cache = WriteCache::new(out);
     match options.version {
-        Version::V5 => v5::write::write(tree, blobs, &chunks, options, sheet),
-        Version::V6 => v6::write::write(tree, blobs, &chunks, options, sheet),
+        Version::V5 => v5::write::write(tree, blobs, &chunks, options, cache),
+        Version::V6 => v6::write::write(tree, blobs, &chunks, options, cache),
     }
 }

@@ -149,7 +149,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_lead_in_leaves_dictionary_and_bits(
+        fn lead_in_restores_window_and_bits(
             dictionary in prop::collection::vec(any::<u8>(), 0..300),
             bits in 0u8..8,
             text in prop::collection::vec(0u8..20, 1..2000),
@@ -180,7 +180,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_inflate_to_the_wanted_length_or_an_error(
+        fn random_bytes_inflate_exactly_or_fail(
             stored in prop::collection::vec(any::<u8>(), 0..300),
             (plain_size, byte, bits) in (0u32..600, any::<u8>(), 0u8..8),
         ) {
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn members_within_a_point_are_joined() {
+    fn point_spans_gzip_members() {
         let member = |text: &[u8]| {
             let mut gzip =
                 flate2::GzBuilder::new().filename("n").extra(vec![1, 2]).write(Vec::new(), flate2::Compression::best());
@@ -209,7 +209,7 @@ mod tests {
             byte: 0,
             bits: 0,
         };
-        assert_eq!(inflate(&point, deflate).expect("sound"), b"one two three");
+        assert_eq!(inflate(&point, deflate).expect("valid"), b"one two three");
         let longer = Point { plain_size: 14, ..point };
         assert!(inflate(&longer, deflate).is_err());
     }

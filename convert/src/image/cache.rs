@@ -12,7 +12,7 @@ use nydus_rafs::{BlobInfo, Chunk, ChunkTable};
 /// Writes the chunks to `<id>.blob.data` at their plain offsets, and the chunk table to `<id>.blob.meta`.
 ///
 /// `data` holds the chunks and `object` the table. They are the same file unless the blob is an original layer.
-pub(super) fn keep(dir: &Path, data: &File, object: &File, info: &BlobInfo, chunks: &[Chunk]) -> anyhow::Result<()> {
+pub(super) fn persist(dir: &Path, data: &File, object: &File, info: &BlobInfo, chunks: &[Chunk]) -> anyhow::Result<()> {
     let (data_path, meta_path) = (dir.join(format!("{}.blob.data", info.id)), dir.join(BlobTable::file_name(&info.id)));
     let context = || format!("writing {}", data_path.display());
     let Some(location) = &info.table else { bail!("cannot cache a blob without a chunk table") };
@@ -35,5 +35,5 @@ pub(super) fn keep(dir: &Path, data: &File, object: &File, info: &BlobInfo, chun
 
     let meta = BlobTable::to_file(info, &stored)?;
     plain.persist(&data_path).map_err(|error| error.error).with_context(context)?;
-    super::output::write_whole(&meta_path, &meta[..])
+    super::output::write_atomic(&meta_path, &meta[..])
 }

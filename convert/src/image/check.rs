@@ -13,7 +13,7 @@ use super::report::{Report, Trace};
 
 /// Reads every inode, name and chunk list of a bootstrap, and prints its blobs.
 pub fn check(path: &Path, verbose: bool, out: &mut impl Write, json: Option<&PathBuf>) -> anyhow::Result<()> {
-    let begun = Instant::now();
+    let start = Instant::now();
     let image = open(path)?;
     let tree = Tree::read(&image).with_context(|| format!("reading the files of {}", path.display()))?;
     for blob in 0..image.blobs().len() {
@@ -21,7 +21,7 @@ pub fn check(path: &Path, verbose: bool, out: &mut impl Write, json: Option<&Pat
         image.chunks(index).with_context(|| format!("reading the chunks of blob {}", image.blobs()[blob].id))?;
     }
     let mut trace = Trace::default();
-    trace.took("load_tree_from_bootstrap", begun.elapsed());
+    trace.took("load_tree_from_bootstrap", start.elapsed());
     if verbose {
         print_tree(&tree, out)?;
     }

@@ -9,7 +9,7 @@ use nydus_rafs::BlobId;
 use super::open;
 use super::output::BootstrapFile;
 use super::report::{Report, Trace};
-use crate::dictionary::Gathering;
+use crate::dictionary::DictionaryBuilder;
 
 /// The arguments of [`generate`].
 #[derive(Debug, Clone, Default)]
@@ -30,23 +30,23 @@ pub struct Request {
 ///
 /// If a source cannot be read, the sources have different chunk settings, or the result cannot be written.
 pub fn generate(request: &Request) -> anyhow::Result<Report> {
-    let begun = Instant::now();
+    let start = Instant::now();
     let mut trace = Trace::default();
-    let place = BootstrapFile::named(request.bootstrap.as_deref(), request.blob_dir.as_deref())?;
-    let mut gathering = Gathering::default();
+    let output = BootstrapFile::named(request.bootstrap.as_deref(), request.blob_dir.as_deref())?;
+    let mut builder = DictionaryBuilder::default();
     for path in &request.sources {
-        gathering.add(&open(path)?).with_context(|| format!("using {}", path.display()))?;
+        builder.add(&open(path)?).with_context(|| format!("using {}", path.display()))?;
     }
-    let common = gathering.choose()?;
-    trace.took("load_tree_from_bootstrap", begun.elapsed());
-    if common.blobs.is_empty() {
+    let shared = builder.choose()?;
+    trace.took("load_tree_from_bootstrap", start.elapsed());
+    if shared.blobs.is_empty() {
         tracing::warn!("the images have no chunk in common: the dictionary is empty");
     }
     let writing = Instant::now();
-    let path = place.keep(&mut common.write(&place.spool_dir(), &request.prefetch)?)?;
+    let path = output.persist(&mut shared.write(&output.spool_dir(), &request.prefetch)?)?;
     trace.took("dump_bootstrap", writing.elapsed());
-    let ids: Vec<BlobId> = common.blobs.iter().map(|blob| blob.info.id.clone()).collect();
-    Ok(Report::new(Some(&path), &ids, common.recipe.version, common.recipe.compressor, trace))
+    let ids: Vec<BlobId> = shared.blobs.iter().map(|blob| blob.info.id.clone()).collect();
+    Ok(Report::new(Some(&path), &ids, shared.recipe.version, shared.recipe.compressor, trace))
 }
 
 #[cfg(test)]
@@ -57,7 +57,7 @@ mod tests {
     use nydus_rafs::{Bootstrap, Version};
 
     use super::*;
-    use crate::image::create::{self, BlobPlace, BootstrapPlace, PrefetchPolicy, Source, create};
+    use crate::image::create::{self, BlobTarget, BootstrapTarget, PrefetchPolicy, Source, create};
     use crate::layer::Whiteouts;
     use crate::recipe::Recipe;
 
@@ -73,8 +73,8 @@ mod tests {
         let report = create(&create::Request {
             source: Source::Directory(Whiteouts::Oci),
             path: tree,
-            blob: BlobPlace::Directory(out),
-            bootstrap: BootstrapPlace::File(bootstrap.clone()),
+            blob: BlobTarget::Directory(out),
+            bootstrap: BootstrapTarget::File(bootstrap.clone()),
             toc: false,
             blob_id: None,
             recipe: Recipe { version, chunk_size: 4096, ..Recipe::default() },
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dictionary_names_the_fewest_blobs_that_hold_what_images_share() -> anyhow::Result<()> {
+    fn dictionary_selects_fewest_shared_blobs() -> anyhow::Result<()> {
         let dir = tempfile::tempdir()?;
         let (large, small) = ([7; 20_000], [8; 3000]);
         for version in [Version::V5, Version::V6] {
@@ -98,26 +98,30 @@ mod tests {
             let (two, _) = make("large", &[("large", &large), ("own", b"2")])?;
             let (three, _) = make("small", &[("small", &small), ("own", b"3")])?;
             let (four, other) = make("other", &[("own", b"4")])?;
-            let made_of = |sources: &[&PathBuf]| {
+            let generate_from = |sources: &[&PathBuf]| {
                 let sources = sources.iter().map(|&path| path.clone()).collect();
                 let blob_dir = Some(dir.path().to_owned());
                 generate(&Request { sources, blob_dir, ..Request::default() })
             };
-            let report = made_of(&[&three, &two, &one, &four])?;
+            let report = generate_from(&[&three, &two, &one, &four])?;
             assert_eq!(report.blobs, [both]);
             let bytes = fs::read(&report.bootstrap)?;
             let dictionary = Bootstrap::open(&bytes[..])?;
-            let (theirs, ours) = (open(&one)?.chunks(0)?, dictionary.chunks(0)?);
-            assert_eq!(ours, theirs, "all chunks of the blob are named, where they are");
-            assert_eq!(made_of(&[&four])?.blobs, [other], "one image is a dictionary by itself");
-            assert!(made_of(&[&one, &four])?.blobs.is_empty(), "nothing is shared");
+            let (source_chunks, dictionary_chunks) = (open(&one)?.chunks(0)?, dictionary.chunks(0)?);
+            assert_eq!(dictionary_chunks, source_chunks, "all chunks of the blob are named, where they are");
+            assert_eq!(generate_from(&[&four])?.blobs, [other], "one image is a dictionary by itself");
+            assert!(generate_from(&[&one, &four])?.blobs.is_empty(), "nothing is shared");
         }
         let (five, six) = (dir.path().join("both5/bootstrap"), dir.path().join("both6/bootstrap"));
         let request = Request { sources: vec![five, six], ..Request::default() };
-        let told = |request: &Request| format!("{:#}", generate(request).expect_err("it cannot be done"));
-        assert!(told(&request).contains("--bootstrap or --blob-dir is needed"));
+        let error_of = |request: &Request| format!("{:#}", generate(request).expect_err("it cannot be done"));
+        assert!(error_of(&request).contains("--bootstrap or --blob-dir is needed"));
         let request = Request { blob_dir: Some(dir.path().to_owned()), ..request };
-        assert!(told(&request).contains("both6/bootstrap: its RAFS version is 6, expected 5"), "{}", told(&request));
+        assert!(
+            error_of(&request).contains("both6/bootstrap: its RAFS version is 6, expected 5"),
+            "{}",
+            error_of(&request)
+        );
         Ok(())
     }
 }

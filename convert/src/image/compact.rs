@@ -18,14 +18,14 @@ use super::contents::Contents;
 use super::copy::Copy;
 use super::output::BootstrapFile;
 use super::report::{Report, Trace};
-use super::rewrite::Rewriting;
+use super::rewrite::Rewriter;
 use crate::bootstrap::Blob;
 
 /// The alignment of plain offsets.
 const PAGE: u64 = 4096;
 
 /// Features of blobs whose chunks cannot be copied individually.
-const FIXED: u32 = features::BATCH
+const IMMUTABLE: u32 = features::BATCH
     | features::ENCRYPTED
     | features::ZRAN
     | features::SEPARATE
@@ -64,7 +64,7 @@ struct Candidate {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fate {
+enum Action {
     Keep,
     Drop,
     /// Its chunks move into the new blob that replaces the blob with this index.
@@ -72,20 +72,20 @@ enum Fate {
 }
 
 /// Decides the action for each blob.
-fn plan(blobs: &[Candidate], limits: Limits) -> Vec<Fate> {
+fn plan(blobs: &[Candidate], limits: Limits) -> Vec<Action> {
     if blobs.len() < limits.layers_to_compact {
-        return vec![Fate::Keep; blobs.len()];
+        return vec![Action::Keep; blobs.len()];
     }
-    let mut fates = Vec::new();
+    let mut actions = Vec::new();
     let mut small = Vec::new();
     for (index, blob) in blobs.iter().enumerate() {
-        let hollow = blob.used * 100 < limits.min_used_ratio * blob.size;
-        fates.push(match blob.kind {
-            _ if blob.used == 0 => Fate::Drop,
-            Some(_) if hollow => Fate::Into(index),
-            _ => Fate::Keep,
+        let underused = blob.used * 100 < limits.min_used_ratio * blob.size;
+        actions.push(match blob.kind {
+            _ if blob.used == 0 => Action::Drop,
+            Some(_) if underused => Action::Into(index),
+            _ => Action::Keep,
         });
-        let size = if hollow { blob.used } else { blob.size };
+        let size = if underused { blob.used } else { blob.size };
         if let (Some(kind), true) = (blob.kind, blob.used > 0 && size < limits.compact_blob_size) {
             small.push((kind, size, index));
         }
@@ -95,14 +95,14 @@ fn plan(blobs: &[Candidate], limits: Limits) -> Vec<Fate> {
     for (kind, _, index) in small {
         open = match open {
             Some((same, leader, size)) if same == kind && size + blobs[index].used <= limits.max_compact_size => {
-                fates[leader] = Fate::Into(leader);
-                fates[index] = Fate::Into(leader);
+                actions[leader] = Action::Into(leader);
+                actions[index] = Action::Into(leader);
                 Some((kind, leader, size + blobs[index].used))
             }
             _ => Some((kind, index, blobs[index].used)),
         };
     }
-    fates
+    actions
 }
 
 /// The arguments of [`compact`].
@@ -126,53 +126,53 @@ pub struct Request<'r> {
 ///
 /// If the image or a blob is damaged or missing, or the result cannot be written.
 pub fn compact(image: Bootstrap<Vec<u8>>, request: &Request<'_>) -> anyhow::Result<Option<Report>> {
-    let begun = Instant::now();
+    let start = Instant::now();
     let mut trace = Trace::default();
-    let mut rewriting = Rewriting::of(&image)?;
+    let mut rewriter = Rewriter::of(&image)?;
     let dictionary = request.dictionary.map(super::open).transpose()?;
     let shared: HashSet<&BlobId> = dictionary.iter().flat_map(Bootstrap::blobs).map(|blob| &blob.id).collect();
     let mut used = HashSet::new();
-    rewriting.each_chunk(|chunk| _ = used.insert(chunk));
+    rewriter.each_chunk(|chunk| _ = used.insert(chunk));
     let (mut candidates, mut chunks) = (Vec::new(), Vec::new());
     for (number, info) in (0..).zip(image.blobs()) {
         let table = image.chunks(number)?;
-        let met = |chunk: &&Chunk| used.contains(&ChunkRef { blob: number, chunk: chunk.index });
-        let own: Vec<Chunk> = table.all().iter().filter(met).cloned().collect();
+        let is_used = |chunk: &&Chunk| used.contains(&ChunkRef { blob: number, chunk: chunk.index });
+        let own: Vec<Chunk> = table.all().iter().filter(is_used).cloned().collect();
         let used = own.iter().map(|chunk| chunk.stored.end - chunk.stored.start).sum();
-        let fixed = info.features & FIXED != 0 || shared.contains(&info.id);
+        let fixed = info.features & IMMUTABLE != 0 || shared.contains(&info.id);
         let kind = (!fixed).then_some((info.compressor.code(), info.algorithm.code()));
         // The chunk table does not count as data.
         let size = info.table.as_ref().map_or(info.stored_size, |table| table.stored.start);
         candidates.push(Candidate { used, size: size.max(used), kind });
         chunks.push(own);
     }
-    trace.took("load_tree_from_bootstrap", begun.elapsed());
-    let fates = plan(&candidates, request.limits);
-    if fates.iter().all(|&fate| fate == Fate::Keep) {
+    trace.took("load_tree_from_bootstrap", start.elapsed());
+    let actions = plan(&candidates, request.limits);
+    if actions.iter().all(|&action| action == Action::Keep) {
         return Ok(None);
     }
 
     let writing = Instant::now();
     let infos = image.blobs().to_vec();
-    let version = rewriting.recipe.version;
+    let version = rewriter.recipe.version;
     let mut contents = Contents::open(image, request.backend)?;
     let mut blobs: Vec<(BlobInfo, Vec<Chunk>)> = Vec::new();
-    let mut places: HashMap<ChunkRef, ChunkRef> = HashMap::new();
+    let mut moves: HashMap<ChunkRef, ChunkRef> = HashMap::new();
     for (index, info) in infos.iter().enumerate() {
         let to = u16::try_from(blobs.len()).context("too many blobs")?;
-        let members: Vec<u16> = match fates[index] {
-            Fate::Keep => {
+        let members: Vec<u16> = match actions[index] {
+            Action::Keep => {
                 for chunk in &chunks[index] {
                     let from = ChunkRef { blob: u16::try_from(index)?, chunk: chunk.index };
-                    places.insert(from, ChunkRef { blob: to, chunk: chunk.index });
+                    moves.insert(from, ChunkRef { blob: to, chunk: chunk.index });
                 }
                 blobs.push((info.clone(), chunks[index].clone()));
                 continue;
             }
-            fate @ Fate::Into(leader) if leader == index => {
-                (0..).zip(&fates).filter(|&(_, other)| *other == fate).map(|(number, _)| number).collect()
+            action @ Action::Into(leader) if leader == index => {
+                (0..).zip(&actions).filter(|&(_, other)| *other == action).map(|(number, _)| number).collect()
             }
-            Fate::Drop | Fate::Into(_) => continue,
+            Action::Drop | Action::Into(_) => continue,
         };
         let chunks =
             || members.iter().flat_map(|&blob| chunks[usize::from(blob)].iter().map(move |chunk| (blob, chunk)));
@@ -181,17 +181,17 @@ pub fn compact(image: Bootstrap<Vec<u8>>, request: &Request<'_>) -> anyhow::Resu
         let mut copy = Copy::begin(&mut contents, options, request.blob_dir)?;
         for (blob, chunk) in chunks() {
             let from = ChunkRef { blob, chunk: chunk.index };
-            places.insert(from, ChunkRef { blob: to, chunk: copy.take(from)? });
+            moves.insert(from, ChunkRef { blob: to, chunk: copy.copy_chunk(from)? });
         }
         blobs.push(copy.finish()?);
     }
-    rewriting.place(|from| places.get(&from).copied())?;
-    let slots: Vec<Blob<'_>> = blobs.iter().map(|(info, chunks)| Blob { info: info.clone(), chunks }).collect();
-    let place = BootstrapFile::Named(request.output);
-    let path = place.keep(&mut rewriting.write(&place.spool_dir(), &slots)?)?;
+    rewriter.remap(|from| moves.get(&from).copied())?;
+    let entries: Vec<Blob<'_>> = blobs.iter().map(|(info, chunks)| Blob { info: info.clone(), chunks }).collect();
+    let output = BootstrapFile::Named(request.output);
+    let path = output.persist(&mut rewriter.write(&output.spool_dir(), &entries)?)?;
     trace.took("compact", writing.elapsed());
     let ids: Vec<BlobId> = blobs.into_iter().map(|(info, _)| info.id).collect();
-    Ok(Some(Report::new(Some(&path), &ids, version, rewriting.recipe.compressor, trace)))
+    Ok(Some(Report::new(Some(&path), &ids, version, rewriter.recipe.compressor, trace)))
 }
 
 #[cfg(test)]
@@ -203,12 +203,12 @@ mod tests {
     }
 
     #[test]
-    fn small_blobs_are_put_together_hollow_ones_made_anew_and_unused_ones_dropped() {
-        use Fate::{Drop, Into, Keep};
+    fn plan_merges_rewrites_and_drops_blobs() {
+        use Action::{Drop, Into, Keep};
         let limits = Limits { min_used_ratio: 50, compact_blob_size: 100, max_compact_size: 150, layers_to_compact: 2 };
         let fixed = |used, size| Candidate { kind: None, ..blob(used, size) };
         let other = |used, size| Candidate { kind: Some((3, 0)), ..blob(used, size) };
-        let cases: [(&str, &[Candidate], &[Fate]); 9] = [
+        let cases: [(&str, &[Candidate], &[Action]); 9] = [
             ("one blob is too few", &[blob(1, 99)], &[Keep]),
             ("large ones stay", &[blob(100, 100), blob(500, 500)], &[Keep, Keep]),
             ("small ones go together, into the smallest", &[blob(60, 60), blob(50, 50)], &[Into(1), Into(1)]),
@@ -219,8 +219,8 @@ mod tests {
             ("and put to others if little is left", &[blob(20, 500), blob(60, 60)], &[Into(0), Into(0)]),
             ("what is fixed or of another kind stays", &[fixed(1, 90), blob(60, 60), other(5, 5)], &[Keep, Keep, Keep]),
         ];
-        for (name, blobs, wanted) in cases {
-            assert_eq!(plan(blobs, limits), wanted, "{name}");
+        for (name, blobs, expected) in cases {
+            assert_eq!(plan(blobs, limits), expected, "{name}");
         }
     }
 }

@@ -13,7 +13,7 @@ use nydus_rafs::{BlobId, BlobInfo, Bootstrap, Chunk, ChunkTable, Extent, Ino};
 use nydus_registry::{Config, Route, RouteOptions, Urgency};
 
 /// The read size for raw tars, in bytes.
-const PIECE: usize = 1 << 20;
+const READ_SIZE: usize = 1 << 20;
 
 /// An image with access to its blobs.
 pub(super) struct Contents {
@@ -61,10 +61,10 @@ impl Contents {
     /// Returns all chunks of a blob; only referenced ones have a digest. Without a table, only the referenced ones are known.
     fn whole_table(&self, index: u16) -> anyhow::Result<ChunkTable> {
         let info: &BlobInfo = &self.image.blobs()[usize::from(index)];
-        let named = self.image.chunks(index)?;
-        let Some(location) = &info.table else { return Ok(named) };
+        let referenced = self.image.chunks(index)?;
+        let Some(location) = &info.table else { return Ok(referenced) };
         let stored = self.read(&info.table_object(), location.with_header())?;
-        Ok(BlobTable::read(info, &stored)?.with_digests(&named)?)
+        Ok(BlobTable::read(info, &stored)?.with_digests(&referenced)?)
     }
 
     fn read(&self, blob: &BlobId, stored: Range<u64>) -> anyhow::Result<Bytes> {
@@ -85,29 +85,29 @@ impl Contents {
     pub(super) fn blob(
         &mut self,
         index: u16,
-        mut show: impl FnMut(u64, &[u8]) -> anyhow::Result<()>,
+        mut visit: impl FnMut(u64, &[u8]) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         let info = &self.image.blobs()[usize::from(index)];
         if info.has(features::TARFS) {
             // The whole tar, including its headers.
             let (id, end) = (info.id.clone(), info.plain_size);
-            for at in (0..end).step_by(PIECE) {
-                show(at, &self.read(&id, at..end.min(at + PIECE as u64))?)?;
+            for at in (0..end).step_by(READ_SIZE) {
+                visit(at, &self.read(&id, at..end.min(at + READ_SIZE as u64))?)?;
             }
             return Ok(());
         }
         for chunk in self.whole_table(index)?.all() {
-            show(chunk.plain.start, &self.decode(index, chunk)?)?;
+            visit(chunk.plain.start, &self.decode(index, chunk)?)?;
         }
         Ok(())
     }
 
     /// Looks up a referenced chunk.
-    pub(super) fn chunk_at(&self, place: ChunkRef) -> Option<Chunk> {
-        let chunks = self.tables.get(usize::from(place.blob))?.all();
+    pub(super) fn chunk_at(&self, reference: ChunkRef) -> Option<Chunk> {
+        let chunks = self.tables.get(usize::from(reference.blob))?.all();
         // In most blobs the chunks are sorted by index.
-        let at = chunks.binary_search_by_key(&place.chunk, |chunk| chunk.index).ok();
-        at.map_or_else(|| chunks.iter().find(|chunk| chunk.index == place.chunk), |at| chunks.get(at)).cloned()
+        let at = chunks.binary_search_by_key(&reference.chunk, |chunk| chunk.index).ok();
+        at.map_or_else(|| chunks.iter().find(|chunk| chunk.index == reference.chunk), |at| chunks.get(at)).cloned()
     }
 
     /// Fetches and verifies a chunk, and returns its stored and plain bytes.

@@ -11,7 +11,7 @@ use nydus_rafs::tree::ChunkRef;
 use nydus_rafs::{Algorithm, BlobInfo, Chunk, ChunkIndex, Codec, Compressor, Digest, codec};
 
 use super::contents::Contents;
-use super::output::{BlobPlace, Output, keep_blob, open_blob};
+use super::output::{BlobTarget, Output, open_blob, persist_blob};
 
 /// Builds a blob from the chunks of other blobs.
 pub(super) struct Copy<'c> {
@@ -21,40 +21,40 @@ pub(super) struct Copy<'c> {
     compressor: Compressor,
     algorithm: Algorithm,
     /// The chunks written so far, by digest and plain length.
-    known: HashMap<(Digest, usize), ChunkIndex>,
+    written: HashMap<(Digest, usize), ChunkIndex>,
 }
 
 impl<'c> Copy<'c> {
     /// Starts a blob that is stored in `dir` under its digest.
     pub(super) fn begin(from: &'c mut Contents, options: Options, dir: &Path) -> anyhow::Result<Self> {
-        let (out, _) = open_blob(&BlobPlace::Directory(dir.to_owned()))?;
+        let (out, _) = open_blob(&BlobTarget::Directory(dir.to_owned()))?;
         let (compressor, algorithm) = (options.compressor, options.algorithm);
         let to = BlobWriter::new(BufWriter::with_capacity(256 << 10, out), options);
-        Ok(Self { from, to, dir: dir.to_owned(), compressor, algorithm, known: HashMap::new() })
+        Ok(Self { from, to, dir: dir.to_owned(), compressor, algorithm, written: HashMap::new() })
     }
 
     /// Verifies a chunk and appends it unless it is a duplicate. Returns its index.
-    pub(super) fn take(&mut self, from: ChunkRef) -> anyhow::Result<ChunkIndex> {
+    pub(super) fn copy_chunk(&mut self, from: ChunkRef) -> anyhow::Result<ChunkIndex> {
         let id = &self.from.image.blobs()[usize::from(from.blob)].id;
-        let named = format!("chunk {} of blob {id}", from.chunk.0);
-        let chunk = self.from.chunk_at(from).with_context(|| format!("{named} is missing"))?;
-        let (stored, plain) = self.from.fetch(from.blob, &chunk).with_context(|| named.clone())?;
+        let label = format!("chunk {} of blob {id}", from.chunk.0);
+        let chunk = self.from.chunk_at(from).with_context(|| format!("{label} is missing"))?;
+        let (stored, plain) = self.from.fetch(from.blob, &chunk).with_context(|| label.clone())?;
         let digest = match chunk.digest {
             Some(digest) if chunk.algorithm == self.algorithm => digest,
             _ => self.algorithm.digest(&plain),
         };
-        if let Some(&known) = self.known.get(&(digest, plain.len())) {
-            return Ok(known);
+        if let Some(&written) = self.written.get(&(digest, plain.len())) {
+            return Ok(written);
         }
-        let alone = chunk.container.is_none() && [Codec::Plain, self.compressor.codec()].contains(&chunk.codec);
-        let (codec, bytes) = match alone {
+        let reusable = chunk.container.is_none() && [Codec::Plain, self.compressor.codec()].contains(&chunk.codec);
+        let (codec, bytes) = match reusable {
             true => (chunk.codec, Cow::Borrowed(&stored[..])),
             false => codec::encode(self.compressor, &plain),
         };
         let plain_len = u32::try_from(plain.len()).context("a chunk")?;
         let stored = StoredChunk { digest, crc32: chunk.crc32, plain_len, codec, bytes: &bytes };
-        let index = self.to.append(stored).with_context(|| format!("writing {named}"))?;
-        self.known.insert((digest, plain.len()), index);
+        let index = self.to.append(stored).with_context(|| format!("writing {label}"))?;
+        self.written.insert((digest, plain.len()), index);
         Ok(index)
     }
 
@@ -66,7 +66,7 @@ impl<'c> Copy<'c> {
         let chunks = sealed.take_chunks();
         let out = sealed.finish(&[]).context(WRITING)?.out;
         let out = out.into_inner().map_err(IntoInnerError::into_error).context(WRITING)?;
-        keep_blob(out, Some(&self.dir), &info.id, true)?;
+        persist_blob(out, Some(&self.dir), &info.id, true)?;
         Ok((info, chunks))
     }
 }

@@ -11,13 +11,14 @@ use nydus_rafs::blob::write::{Finished, Form, Sealed};
 use nydus_rafs::{BlobId, BlobInfo, Bootstrap, Chunk, NodeKind, Tree};
 use nydus_registry::input;
 
-pub use super::output::{BlobPlace, BootstrapPlace};
-use super::output::{BootstrapFile, Output, beside, keep_blob, open_blob};
+pub use super::output::{BlobTarget, BootstrapTarget};
+use super::output::{BootstrapFile, Output, open_blob, persist_blob, temp_dir_for};
 use super::report::{Report, Trace};
 use super::{cache, open};
 use crate::bootstrap::{self, Blob, Style};
+pub use crate::compat::output::*;
 use crate::dictionary::Dictionary;
-use crate::layer::stream::{self, Packing};
+use crate::layer::stream::{self, LayerCompression};
 use crate::layer::{Layer, Rules, Whiteouts, directory, estargz, reference};
 use crate::overlay;
 use crate::pack::{Packer, Pool};
@@ -46,10 +47,10 @@ pub enum Source {
     },
 }
 
-/// How prefetch patterns are stored.
+/// The effect of prefetch patterns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum PrefetchPolicy {
-    /// They are not stored.
+    /// They are ignored.
     #[default]
     None,
     /// The files come first in the blob, and the bootstrap lists them.
@@ -66,9 +67,9 @@ pub struct Request {
     /// The path of the source.
     pub path: PathBuf,
     /// The destination of the blob.
-    pub blob: BlobPlace,
+    pub blob: BlobTarget,
     /// The destination of the bootstrap.
-    pub bootstrap: BootstrapPlace,
+    pub bootstrap: BootstrapTarget,
     /// Whether the blob ends with a table of contents.
     pub toc: bool,
     /// The blob's ID; by default its digest.
@@ -77,7 +78,7 @@ pub struct Request {
     pub recipe: Recipe,
     /// The prefetch patterns.
     pub prefetch: Vec<PathBuf>,
-    /// How the patterns are stored.
+    /// The effect of the patterns.
     pub prefetch_policy: PrefetchPolicy,
     /// Omits owners.
     pub repeatable: bool,
@@ -89,7 +90,7 @@ pub struct Request {
 
 impl Request {
     fn form(&self) -> Form {
-        match (self.bootstrap == BootstrapPlace::Inline, self.toc) {
+        match (self.bootstrap == BootstrapTarget::Inline, self.toc) {
             (true, true) => Form::InlineToc,
             (true, false) => Form::Inline,
             (false, true) => Form::Toc,
@@ -100,8 +101,8 @@ impl Request {
     /// Returns the directory for spooling a large bootstrap.
     fn spool_dir(&self) -> PathBuf {
         match (&self.bootstrap, &self.blob) {
-            (BootstrapPlace::File(path), _) | (BootstrapPlace::Inline, BlobPlace::File(path)) => beside(path),
-            (_, BlobPlace::Directory(dir) | BlobPlace::Cache(dir)) => dir.clone(),
+            (BootstrapTarget::File(path), _) | (BootstrapTarget::Inline, BlobTarget::File(path)) => temp_dir_for(path),
+            (_, BlobTarget::Directory(dir) | BlobTarget::Cache(dir)) => dir.clone(),
             _ => std::env::temp_dir(),
         }
     }
@@ -124,7 +125,7 @@ struct Packed<W> {
 
 /// Builds an image.
 pub fn create(request: &Request) -> anyhow::Result<Report> {
-    let begun = Instant::now();
+    let start = Instant::now();
     let mut trace = Trace::default();
     let mut dictionary = Dictionary::default();
     let below = request.parent.as_deref().map(open).transpose()?;
@@ -151,7 +152,7 @@ pub fn create(request: &Request) -> anyhow::Result<Report> {
         dictionary.add(&image, request.recipe).with_context(context)?;
     }
     let dictionary = Arc::new(dictionary);
-    let (out, place) = open_blob(&request.blob)?;
+    let (out, blob_dir) = open_blob(&request.blob)?;
     let lowest = parent.is_none();
     let Packed { mut layer, sealed, info, chunks } = match (toc, request.source) {
         (Some(toc), Source::Toc { data_size, image, .. }) => {
@@ -168,12 +169,12 @@ pub fn create(request: &Request) -> anyhow::Result<Report> {
     };
     // The mapping from bodies to nodes is no longer needed.
     layer.bodies = Vec::new();
-    trace.took("build_tree", begun.elapsed());
+    trace.took("build_tree", start.elapsed());
 
     let writing = Instant::now();
-    let inline = request.bootstrap == BootstrapPlace::Inline;
-    let marked = !matches!(request.source, Source::Toc { image: true, .. });
-    let (tree, used) = lay(layer, parent, &dictionary, marked)?;
+    let inline = request.bootstrap == BootstrapTarget::Inline;
+    let mark_implied = !matches!(request.source, Source::Toc { image: true, .. });
+    let (tree, used) = merge_with_parent(layer, parent, &dictionary, mark_implied)?;
     let own = info.as_ref().map(|info| Blob { info: info.clone(), chunks: &chunks });
     let mut blobs = Vec::new();
     for number in used {
@@ -209,23 +210,23 @@ pub fn create(request: &Request) -> anyhow::Result<Report> {
                 *id = BlobId::clone(&name);
             }
         }
-        if let (BlobPlace::Cache(dir), Output::Named(file)) = (&request.blob, &out) {
+        if let (BlobTarget::Cache(dir), Output::Named(file)) = (&request.blob, &out) {
             if let Some(info) = &info {
                 let layer = (request.source == Source::Reference).then(|| File::open(&request.path)).transpose()?;
-                cache::keep(dir, layer.as_ref().unwrap_or(file), file, info, &chunks)?;
+                cache::persist(dir, layer.as_ref().unwrap_or(file), file, info, &chunks)?;
             }
         } else {
-            keep_blob(out, place, &name, size > 0)?;
+            persist_blob(out, blob_dir, &name, size > 0)?;
         }
     }
     let file = match (&request.bootstrap, &request.blob) {
-        (BootstrapPlace::Inline, _) => None,
-        (BootstrapPlace::File(path), _) => Some(BootstrapFile::Named(path)),
-        (BootstrapPlace::Directory, BlobPlace::Directory(dir)) => Some(BootstrapFile::In(dir)),
-        (BootstrapPlace::Directory, _) => bail!("the bootstrap needs --bootstrap or --blob-dir"),
+        (BootstrapTarget::Inline, _) => None,
+        (BootstrapTarget::File(path), _) => Some(BootstrapFile::Named(path)),
+        (BootstrapTarget::Directory, BlobTarget::Directory(dir)) => Some(BootstrapFile::In(dir)),
+        (BootstrapTarget::Directory, _) => bail!("the bootstrap needs --bootstrap or --blob-dir"),
     };
-    let bootstrap_path = file.map(|file| file.keep(&mut boot)).transpose()?;
-    trace.took("total_build", begun.elapsed());
+    let bootstrap_path = file.map(|file| file.persist(&mut boot)).transpose()?;
+    trace.took("total_build", start.elapsed());
     let size: u64 = chunks.iter().map(|chunk| chunk.plain.end - chunk.plain.start).sum();
     trace.registered_events.insert("blob_uncompressed_size", size.into());
     Ok(Report::new(bootstrap_path.as_deref(), &ids, request.recipe.version, request.recipe.compressor, trace))
@@ -251,23 +252,23 @@ fn parent(
     Ok(Parent { layer, blobs: image.blobs().len() })
 }
 
-/// Merges the new layer onto its parent, if any, and renumbers the blobs in use. Without a parent, `marked` marks the implied directories
-/// for a later merge.
+/// Merges the new layer onto its parent, if any, and renumbers the blobs in use. Without a parent, `mark_implied` marks the implied
+/// directories for a later merge.
 ///
 /// Returns the tree and the old blob numbers in the new order.
-fn lay(
+fn merge_with_parent(
     mut layer: Layer,
     parent: Option<Parent>,
     dictionary: &Dictionary,
-    marked: bool,
+    mark_implied: bool,
 ) -> anyhow::Result<(Tree, Vec<u16>)> {
     let known = u16::try_from(dictionary.blobs().len()).context("too many blobs")?;
     let Some(parent) = parent else {
-        if marked {
+        if mark_implied {
             layer.mark_implied();
         }
-        let same: Vec<u16> = (0..=known).collect();
-        let order = bootstrap::number_blobs(&mut layer.tree, &same, &[]);
+        let canonical: Vec<u16> = (0..=known).collect();
+        let order = bootstrap::number_blobs(&mut layer.tree, &canonical, &[]);
         return Ok((layer.tree, order));
     };
     let root = layer.tree.node(Tree::ROOT);
@@ -278,9 +279,9 @@ fn lay(
     let root = tree.node_mut(Tree::ROOT);
     (root.stat, root.xattrs) = (stat, xattrs);
     // Blobs 0 and 1 belong to the two layers, 1 being the new blob; the dictionary's follow.
-    let same: Vec<u16> = (0..known + 2).collect();
+    let canonical: Vec<u16> = (0..known + 2).collect();
     let first: Vec<u16> = (2..).take(parent.blobs).collect();
-    let order = bootstrap::number_blobs(&mut tree, &same, &first);
+    let order = bootstrap::number_blobs(&mut tree, &canonical, &first);
     Ok((tree, order.into_iter().map(|number| number - 1).collect()))
 }
 
@@ -290,14 +291,14 @@ fn read<W: Write>(request: &Request, dictionary: &Arc<Dictionary>, lowest: bool,
     let open = || File::open(path).with_context(|| format!("opening {}", path.display()));
     match request.source {
         Source::Reference => {
-            let referred = reference::read(open()?, Rules::Alone, chunk_size).with_context(context)?;
-            let mut sealed = Sealed::reference(out, request.form(), referred.reference).context("writing the blob")?;
+            let indexed = reference::read(open()?, Rules::Alone, chunk_size).with_context(context)?;
+            let mut sealed = Sealed::reference(out, request.form(), indexed.reference).context("writing the blob")?;
             let (info, chunks) = (sealed.info().cloned(), sealed.take_chunks());
             let info = info.map(|info| match info.meta_size {
                 0 => info,
                 _ => BlobInfo { meta_digest: sealed.builder_id(), ..info },
             });
-            Ok(Packed { layer: referred.layer, sealed: Some(sealed), info, chunks })
+            Ok(Packed { layer: indexed.layer, sealed: Some(sealed), info, chunks })
         }
         Source::RawTar => {
             let raw = reference::read_raw(open()?, Rules::Alone, chunk_size).with_context(context)?;
@@ -317,8 +318,8 @@ fn read<W: Write>(request: &Request, dictionary: &Arc<Dictionary>, lowest: bool,
                 }
                 _ => {
                     let mut input = BufReader::with_capacity(256 << 10, open()?);
-                    let packing = Packing::of(input.fill_buf().with_context(context)?);
-                    let tar = packing.open(input).context("opening the archive")?;
+                    let compression = LayerCompression::of(input.fill_buf().with_context(context)?);
+                    let tar = compression.open(input).context("opening the archive")?;
                     stream::pack_tar(tar, Rules::Alone, chunk_size, packer)
                         .with_context(|| format!("unpacking {}", path.display()))?
                 }
@@ -326,8 +327,8 @@ fn read<W: Write>(request: &Request, dictionary: &Arc<Dictionary>, lowest: bool,
             let mut sealed = blob.seal().context("writing the blob")?;
             let id = request.blob_id.clone().unwrap_or_else(|| sealed.builder_id().into());
             let info = sealed.info().cloned().map(|info| match request.bootstrap {
-                BootstrapPlace::Inline => info,
-                BootstrapPlace::File(_) | BootstrapPlace::Directory => BlobInfo { id, ..info },
+                BootstrapTarget::Inline => info,
+                BootstrapTarget::File(_) | BootstrapTarget::Directory => BlobInfo { id, ..info },
             });
             let chunks = sealed.take_chunks();
             Ok(Packed { layer, sealed: Some(sealed), info, chunks })

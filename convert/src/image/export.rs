@@ -9,7 +9,7 @@ use nydus_rafs::{Bootstrap, Device};
 use nydus_registry::Config;
 
 use super::contents::Contents;
-use super::output::write_in_place;
+use super::output::write_atomic_with;
 use super::verity::Verity;
 
 /// Writes the device to `output`, followed by a dm-verity hash tree if `verity` is set.
@@ -27,15 +27,15 @@ pub fn export(
         bail!("only images of RAFS version 6 are EROFS images: convert it with --fs-version 6")
     };
     let mut contents = Contents::open(image, backend)?;
-    write_in_place(output, |file| {
-        let size = lay_out(&mut contents, &device, file)?;
+    write_atomic_with(output, |file| {
+        let size = write_device(&mut contents, &device, file)?;
         let verity = verity.then(|| Verity::append(file, device.block, size / device.block));
         verity.transpose().with_context(|| format!("writing the hashes of {}", output.display()))
     })
 }
 
 /// Writes the bootstrap and the blobs at their offsets, and returns the device size.
-fn lay_out(contents: &mut Contents, device: &Device, file: &File) -> anyhow::Result<u64> {
+fn write_device(contents: &mut Contents, device: &Device, file: &File) -> anyhow::Result<u64> {
     const WRITING: &str = "writing the device";
     let bootstrap = contents.image.bytes();
     file.write_all_at(bootstrap, 0).context(WRITING)?;

@@ -12,6 +12,8 @@ use nydus_rafs::{Bootstrap, FormatError, Ino, Kind, NodeId, NodeKind, Tree};
 use nydus_registry::input::MAX_LIST;
 use serde_json::{Value, json};
 
+pub use crate::compat::inspect::*;
+
 /// The list of commands.
 pub const HELP: &str = "
     stats:              Count the inodes
@@ -27,7 +29,7 @@ pub const HELP: &str = "
 
 /// An invalid command.
 #[derive(Debug, thiserror::Error)]
-pub enum Unclear {
+pub enum InspectError {
     /// The command is unknown.
     #[error("Unsupported command: {0}")]
     Command(String),
@@ -43,25 +45,25 @@ pub enum Unclear {
 #[derive(Debug)]
 pub struct Inspector {
     image: Bootstrap<Vec<u8>>,
-    here: PathBuf,
+    cwd: PathBuf,
 }
 
 impl Inspector {
     /// Starts in the root directory.
     pub fn new(image: Bootstrap<Vec<u8>>) -> Self {
-        Self { image, here: PathBuf::from("/") }
+        Self { image, cwd: PathBuf::from("/") }
     }
 
     /// Runs one command and returns its text output followed by its JSON output, which is `null` for text commands.
     ///
     /// # Errors
     ///
-    /// [`Unclear`] for an invalid command, or an error of the bootstrap.
+    /// [`InspectError`] for an invalid command, or an error of the bootstrap.
     pub fn request(&mut self, line: &str) -> anyhow::Result<String> {
         if matches!(line.trim(), "help" | "exit" | "q" | "") {
-            return Err(Unclear::Request(line.trim().to_owned()).into());
+            return Err(InspectError::Request(line.trim().to_owned()).into());
         }
-        let (mut text, value) = self.answer(line)?;
+        let (mut text, value) = self.execute(line)?;
         write!(text, "{value}")?;
         Ok(text)
     }
@@ -81,7 +83,7 @@ impl Inspector {
                 "exit" | "q" => return Ok(()),
                 "" => {}
                 "help" => write!(out, "{HELP}")?,
-                line => match self.answer(line) {
+                line => match self.execute(line) {
                     Ok((text, Value::Null)) => write!(out, "{text}")?,
                     Ok((text, value)) => writeln!(out, "{text}{value:#}")?,
                     Err(error) => writeln!(out, "{error:#}")?,
@@ -90,13 +92,13 @@ impl Inspector {
         }
     }
 
-    fn answer(&mut self, line: &str) -> anyhow::Result<(String, Value)> {
+    fn execute(&mut self, line: &str) -> anyhow::Result<(String, Value)> {
         let (command, argument) = line.trim().split_once(' ').unwrap_or((line.trim(), ""));
         let argument = argument.trim();
         let number = || {
             argument
                 .parse::<u64>()
-                .map_err(|_| Unclear::Argument(format!("{command} expects a number, not `{argument}`")))
+                .map_err(|_| InspectError::Argument(format!("{command} expects a number, not `{argument}`")))
         };
         match command {
             "stats" => Ok((String::new(), json!({ "inodes_count": self.image.inode_count() }))),
@@ -106,9 +108,9 @@ impl Inspector {
             "cd" => {
                 let to = self.resolve(argument);
                 if self.image.attr(self.find(&to)?)?.kind != Kind::Directory {
-                    return Err(Unclear::Argument(format!("{} is not a directory", to.display())).into());
+                    return Err(InspectError::Argument(format!("{} is not a directory", to.display())).into());
                 }
-                self.here = to;
+                self.cwd = to;
                 Ok((String::new(), Value::Null))
             }
             "stat" => Ok((self.stat(argument)?, Value::Null)),
@@ -121,13 +123,13 @@ impl Inspector {
                 }
                 Ok((paths.iter().map(|(path, _)| format!("{}\n", path.display())).collect(), Value::Null))
             }
-            other => Err(Unclear::Command(other.to_owned()).into()),
+            other => Err(InspectError::Command(other.to_owned()).into()),
         }
     }
 
     /// Resolves a path against the current directory.
     fn resolve(&self, to: &str) -> PathBuf {
-        let mut path = if to.starts_with('/') { PathBuf::from("/") } else { self.here.clone() };
+        let mut path = if to.starts_with('/') { PathBuf::from("/") } else { self.cwd.clone() };
         for part in to.split('/') {
             match part {
                 "" | "." => {}
@@ -175,7 +177,7 @@ impl Inspector {
 
     fn list(&self) -> anyhow::Result<String> {
         let mut text = String::new();
-        for entry in self.image.entries(self.find(&self.here)?, 0)? {
+        for entry in self.image.entries(self.find(&self.cwd)?, 0)? {
             let entry = entry?;
             if entry.name == "." || entry.name == ".." {
                 continue;
@@ -196,7 +198,7 @@ impl Inspector {
 
     fn stat(&self, name: &str) -> anyhow::Result<String> {
         if name.is_empty() {
-            return Err(Unclear::Argument("stat expects a file name".to_owned()).into());
+            return Err(InspectError::Argument("stat expects a file name".to_owned()).into());
         }
         let path = self.resolve(name);
         let (ino, parent) = (self.find(&path)?, self.find(path.parent().unwrap_or(Path::new("/")))?);
@@ -297,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_answered_as_scripts_expect() {
+    fn requests_use_upstream_format() {
         let ask = |line: &str| inspector().request(line);
         assert_eq!(ask("stats").unwrap(), r#"{"inodes_count":3}"#);
         assert_eq!(ask("blobs").unwrap(), "[]");
@@ -312,11 +314,13 @@ mod tests {
     }
 
     #[test]
-    fn a_conversation_walks_through_the_tree_until_it_ends() {
-        let mut said = Vec::new();
-        inspector().converse(&b"cd dir\nls\nbogus\ncd ..\nls\nq\nls\n"[..], &mut said).unwrap();
-        let said = String::from_utf8(said).unwrap();
-        assert_eq!(said.matches("Inspecting RAFS :> ").count(), 6);
-        assert!(said.contains("\"link\"") && said.contains("\"dir\"") && said.contains("Unsupported command: bogus"));
+    fn interactive_session_runs_until_quit() {
+        let mut output = Vec::new();
+        inspector().converse(&b"cd dir\nls\nbogus\ncd ..\nls\nq\nls\n"[..], &mut output).unwrap();
+        let output = String::from_utf8(output).unwrap();
+        assert_eq!(output.matches("Inspecting RAFS :> ").count(), 6);
+        assert!(
+            output.contains("\"link\"") && output.contains("\"dir\"") && output.contains("Unsupported command: bogus")
+        );
     }
 }

@@ -12,7 +12,7 @@ use super::output::BootstrapFile;
 use super::report::{Report, Trace};
 use super::{open, stem};
 use crate::bootstrap::{self, Blob, Style};
-use crate::dictionary::{Dictionary, KnownBlob};
+use crate::dictionary::{Dictionary, DictionaryBlob};
 use crate::layer::Layer;
 use crate::overlay;
 use crate::recipe::Recipe;
@@ -55,13 +55,13 @@ pub struct Request {
 }
 
 /// A layer and its own blob.
-struct Part {
+struct LoadedLayer {
     layer: Layer,
-    blob: Option<KnownBlob>,
+    blob: Option<DictionaryBlob>,
 }
 
 /// Returns the settings that all layers must share.
-fn common(image: &Bootstrap<Vec<u8>>) -> (Recipe, Flags) {
+fn settings(image: &Bootstrap<Vec<u8>>) -> (Recipe, Flags) {
     (Recipe::of(image), image.flags())
 }
 
@@ -71,7 +71,7 @@ fn common(image: &Bootstrap<Vec<u8>>) -> (Recipe, Flags) {
 ///
 /// [`Incompatible`] if their settings conflict, or an error in reading or writing.
 pub fn merge(request: &Request) -> anyhow::Result<Report> {
-    let begun = Instant::now();
+    let start = Instant::now();
     let mut trace = Trace::default();
     request.check_lists()?;
     let mut images = Vec::new();
@@ -79,10 +79,10 @@ pub fn merge(request: &Request) -> anyhow::Result<Report> {
         images.push(open(path)?);
     }
     let parent = request.parent.as_deref().map(open).transpose()?;
-    let (recipe, flags) = parent.iter().chain(&images).next().map(common).context("nothing to merge")?;
+    let (recipe, flags) = parent.iter().chain(&images).next().map(settings).context("nothing to merge")?;
     for image in &images {
-        let (own, own_flags) = common(image);
-        compatible(recipe, flags, own, own_flags)?;
+        let (own, own_flags) = settings(image);
+        check_compatible(recipe, flags, own, own_flags)?;
     }
     let mut dictionary = Dictionary::default();
     if let (Some(path), Some(image)) = (&request.parent, &parent) {
@@ -94,45 +94,46 @@ pub fn merge(request: &Request) -> anyhow::Result<Report> {
     }
     let mut parts = Vec::new();
     if let Some(image) = &parent {
-        parts.push(part(image, image.blobs(), &dictionary)?);
+        parts.push(load_layer(image, image.blobs(), &dictionary)?);
     }
     for (index, (path, image)) in request.sources.iter().zip(&images).enumerate() {
         let context = || format!("reading {}", path.display());
-        let infos = request.names(index, image.blobs(), &dictionary).with_context(context)?;
-        parts.push(part(image, &infos, &dictionary).with_context(context)?);
+        let infos = request.complete_blobs(index, image.blobs(), &dictionary).with_context(context)?;
+        parts.push(load_layer(image, &infos, &dictionary).with_context(context)?);
     }
-    trace.took("load_tree_from_bootstrap", begun.elapsed());
+    trace.took("load_tree_from_bootstrap", start.elapsed());
 
     let writing = Instant::now();
     let mut layers = Vec::new();
     let mut blobs = Vec::new();
-    let mut same = Vec::new();
+    let mut canonical = Vec::new();
     let mut by_id: HashMap<BlobId, u16> = HashMap::new();
     let known = dictionary.blobs().iter().map(|blob| (None, Some(blob.clone())));
     let parts = parts.into_iter().map(|part| (Some(part.layer), part.blob));
     for (index, (layer, blob)) in parts.chain(known).enumerate() {
         let index = u16::try_from(index).context("at most 65,535 layers can be merged")?;
-        same.push(blob.as_ref().map_or(index, |blob| *by_id.entry(blob.info.id.clone()).or_insert(index)));
+        canonical.push(blob.as_ref().map_or(index, |blob| *by_id.entry(blob.info.id.clone()).or_insert(index)));
         layers.extend(layer);
         blobs.push(blob);
     }
     let mut merged = overlay::merge(layers)?;
     let mut used = Vec::new();
-    for index in bootstrap::number_blobs(&mut merged.tree, &same, &[]) {
+    for index in bootstrap::number_blobs(&mut merged.tree, &canonical, &[]) {
         used.push(blobs[usize::from(index)].take().context("a file refers to a layer without data")?);
     }
-    let slots: Vec<Blob<'_>> = used.iter().map(|blob| Blob { info: blob.info.clone(), chunks: &blob.chunks }).collect();
+    let entries: Vec<Blob<'_>> =
+        used.iter().map(|blob| Blob { info: blob.info.clone(), chunks: &blob.chunks }).collect();
     let style = Style { repeatable: !flags.has(Flags::EXPLICIT_IDS), tarfs: flags.has(Flags::TARFS), merged: true };
-    let place = BootstrapFile::named(request.bootstrap.as_deref(), request.blob_dir.as_deref())?;
-    let mut boot = bootstrap::write(&place.spool_dir(), &merged.tree, &slots, recipe, &request.prefetch, style)?;
-    let path = place.keep(&mut boot)?;
+    let output = BootstrapFile::named(request.bootstrap.as_deref(), request.blob_dir.as_deref())?;
+    let mut boot = bootstrap::write(&output.spool_dir(), &merged.tree, &entries, recipe, &request.prefetch, style)?;
+    let path = output.persist(&mut boot)?;
     trace.took("dump_bootstrap", writing.elapsed());
     let ids: Vec<BlobId> = used.into_iter().map(|blob| blob.info.id).collect();
     Ok(Report::new(Some(&path), &ids, recipe.version, recipe.compressor, trace))
 }
 
 /// Loads a layer from its bootstrap, with blobs numbered as in [`Dictionary`].
-fn part(image: &Bootstrap<Vec<u8>>, infos: &[BlobInfo], dictionary: &Dictionary) -> anyhow::Result<Part> {
+fn load_layer(image: &Bootstrap<Vec<u8>>, infos: &[BlobInfo], dictionary: &Dictionary) -> anyhow::Result<LoadedLayer> {
     let mut layer = Layer::of_image(image)?;
     let mut blob = None;
     let mut numbers = Vec::new();
@@ -146,7 +147,7 @@ fn part(image: &Bootstrap<Vec<u8>>, infos: &[BlobInfo], dictionary: &Dictionary)
                     infos.len()
                 );
             }
-            blob = Some(KnownBlob { info: info.clone(), chunks: image.chunks(index)?.all().to_vec() });
+            blob = Some(DictionaryBlob { info: info.clone(), chunks: image.chunks(index)?.all().to_vec() });
         }
     }
     for id in nodes(&layer.tree) {
@@ -156,10 +157,10 @@ fn part(image: &Bootstrap<Vec<u8>>, infos: &[BlobInfo], dictionary: &Dictionary)
             }
         }
     }
-    Ok(Part { layer, blob })
+    Ok(LoadedLayer { layer, blob })
 }
 
-fn compatible(one: Recipe, one_flags: Flags, other: Recipe, other_flags: Flags) -> Result<(), Incompatible> {
+fn check_compatible(one: Recipe, one_flags: Flags, other: Recipe, other_flags: Flags) -> Result<(), Incompatible> {
     let ids = |flags: Flags| flags.has(Flags::EXPLICIT_IDS).to_string();
     let tarfs = |flags: Flags| flags.has(Flags::TARFS).to_string();
     let pairs = [
@@ -199,7 +200,12 @@ impl Request {
     }
 
     /// Completes the blob entries of a source, except those of the dictionary.
-    fn names(&self, index: usize, infos: &[BlobInfo], dictionary: &Dictionary) -> anyhow::Result<Vec<BlobInfo>> {
+    fn complete_blobs(
+        &self,
+        index: usize,
+        infos: &[BlobInfo],
+        dictionary: &Dictionary,
+    ) -> anyhow::Result<Vec<BlobInfo>> {
         let name = |info: &BlobInfo| match dictionary.find(info) {
             Some(_) => Ok(info.clone()),
             None => self.name(index, info.clone()),
@@ -245,6 +251,6 @@ impl Request {
             info.toc_size = size;
         }
         let id = info.id.clone();
-        Ok(bootstrap::named(info, id))
+        Ok(bootstrap::with_id(info, id))
     }
 }

@@ -19,9 +19,9 @@ use super::contents::Contents;
 use super::copy::Copy;
 use super::output::BootstrapFile;
 use super::report::{Report, Trace};
-use super::rewrite::Rewriting;
+use super::rewrite::Rewriter;
 use crate::bootstrap::Blob;
-use crate::prefetch::file_list::Hot;
+use crate::prefetch::file_list::PrefetchFile;
 use crate::recipe::Recipe;
 
 /// The arguments of [`optimize`].
@@ -30,7 +30,7 @@ pub struct Request<'r> {
     /// The backend that holds the blobs.
     pub backend: &'r Config,
     /// The files to prefetch, in order.
-    pub hot: &'r [Hot],
+    pub hot: &'r [PrefetchFile],
     /// The directory for the new blob, which is named by digest.
     pub blob_dir: &'r Path,
     /// The file for the new bootstrap.
@@ -43,56 +43,56 @@ pub struct Request<'r> {
 ///
 /// If the image or a blob is damaged or missing, or the result cannot be written.
 pub fn optimize(image: Bootstrap<Vec<u8>>, request: &Request<'_>) -> anyhow::Result<Report> {
-    let begun = Instant::now();
+    let start = Instant::now();
     let mut trace = Trace::default();
     if image.flags().has(Flags::TARFS) {
         bail!("cannot optimize a raw tar image: convert it without tar-tarfs");
     }
-    let mut rewriting = Rewriting::of(&image)?;
-    let (mut wanted, whole) = wanted(&rewriting, request.hot);
+    let mut rewriter = Rewriter::of(&image)?;
+    let (mut selected, whole) = selected(&rewriter, request.hot);
     // Chunks that are already in a prefetch blob stay there.
-    wanted
+    selected
         .retain(|from| image.blobs().get(usize::from(from.blob)).is_none_or(|blob| !blob.has(features::PREFETCH_BLOB)));
     let mut blobs: Vec<(BlobInfo, Vec<Chunk>)> = Vec::new();
     for (number, info) in (0..).zip(image.blobs()) {
         blobs.push((info.clone(), image.chunks(number)?.all().to_vec()));
     }
-    trace.took("load_tree_from_bootstrap", begun.elapsed());
+    trace.took("load_tree_from_bootstrap", start.elapsed());
 
     let writing = Instant::now();
     let number = u16::try_from(blobs.len()).context("too many blobs")?;
     let mut contents = Contents::open(image, request.backend)?;
-    let mut places: HashMap<ChunkRef, ChunkRef> = HashMap::new();
-    if wanted.is_empty() {
+    let mut moves: HashMap<ChunkRef, ChunkRef> = HashMap::new();
+    if selected.is_empty() {
         tracing::warn!("no blob written: the prefetch files are not in the image, or already optimized");
     } else {
-        let encrypt = wanted.iter().any(|from| blobs[usize::from(from.blob)].0.cipher.is_some());
+        let encrypt = selected.iter().any(|from| blobs[usize::from(from.blob)].0.cipher.is_some());
         let aligned = |from: &ChunkRef| Some(contents.chunk_at(*from)?.plain.start.is_multiple_of(4096));
-        let aligned = wanted.iter().all(|from| aligned(from).unwrap_or(true));
-        let options = recipe(rewriting.recipe, encrypt, aligned).options(Form::Plain)?;
+        let aligned = selected.iter().all(|from| aligned(from).unwrap_or(true));
+        let options = recipe(rewriter.recipe, encrypt, aligned).options(Form::Plain)?;
         let mut copy = Copy::begin(&mut contents, options, request.blob_dir)?;
-        for from in wanted {
-            let chunk = copy.take(from)?;
-            places.insert(from, ChunkRef { blob: number, chunk });
+        for from in selected {
+            let chunk = copy.copy_chunk(from)?;
+            moves.insert(from, ChunkRef { blob: number, chunk });
         }
         let (mut info, chunks) = copy.finish()?;
         info.features |= features::PREFETCH_BLOB;
         if blobs.iter().any(|(blob, _)| blob.id == info.id) {
             tracing::warn!(blob = %info.id, "image unchanged: the prefetch files cover this whole blob");
-            places.clear();
+            moves.clear();
         } else {
             blobs.push((info, chunks));
         }
     }
     // Other files with the same chunks use the new blob too.
-    rewriting.place(|from| Some(places.get(&from).copied().unwrap_or(from)))?;
-    rewriting.prefetch_first(whole);
-    let slots: Vec<Blob<'_>> = blobs.iter().map(|(info, chunks)| Blob { info: info.clone(), chunks }).collect();
-    let place = BootstrapFile::Named(request.output);
-    let path = place.keep(&mut rewriting.write(&place.spool_dir(), &slots)?)?;
+    rewriter.remap(|from| Some(moves.get(&from).copied().unwrap_or(from)))?;
+    rewriter.prefetch_first(whole);
+    let entries: Vec<Blob<'_>> = blobs.iter().map(|(info, chunks)| Blob { info: info.clone(), chunks }).collect();
+    let output = BootstrapFile::Named(request.output);
+    let path = output.persist(&mut rewriter.write(&output.spool_dir(), &entries)?)?;
     trace.took("optimize", writing.elapsed());
     let ids: Vec<BlobId> = blobs.into_iter().map(|(info, _)| info.id).collect();
-    Ok(Report::new(Some(&path), &ids, rewriting.recipe.version, rewriting.recipe.compressor, trace))
+    Ok(Report::new(Some(&path), &ids, rewriter.recipe.version, rewriter.recipe.compressor, trace))
 }
 
 /// Returns the settings of the new blob: the image's, with zstd instead of gzip, which only original layers use.
@@ -102,8 +102,8 @@ fn recipe(image: Recipe, encrypt: bool, aligned: bool) -> Recipe {
 }
 
 /// Returns the chunks to prefetch, deduplicated and in list order, and the files that are listed whole.
-fn wanted(image: &Rewriting, hot: &[Hot]) -> (Vec<ChunkRef>, Vec<PathBuf>) {
-    let (mut wanted, mut seen, mut whole) = (Vec::new(), std::collections::HashSet::new(), Vec::new());
+fn selected(image: &Rewriter, hot: &[PrefetchFile]) -> (Vec<ChunkRef>, Vec<PathBuf>) {
+    let (mut selected, mut seen, mut whole) = (Vec::new(), std::collections::HashSet::new(), Vec::new());
     let chunk_size = u64::from(image.recipe.chunk_size);
     for file in hot {
         let node = image.tree.find(&file.path).map(|id| &image.tree.node(id).kind);
@@ -114,12 +114,12 @@ fn wanted(image: &Rewriting, hot: &[Hot]) -> (Vec<ChunkRef>, Vec<PathBuf>) {
         for (&chunk, at) in chunks.iter().zip((0..).step_by(chunk_size as usize)) {
             let bytes: Range<u64> = at..size.to_owned().min(at + chunk_size);
             if file.needs(&bytes) && seen.insert(chunk) {
-                wanted.push(chunk);
+                selected.push(chunk);
             }
         }
         if file.ranges.is_none() {
             whole.push(file.path.clone());
         }
     }
-    (wanted, whole)
+    (selected, whole)
 }

@@ -7,11 +7,12 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, bail};
 use nydus_rafs::BlobId;
 
-use crate::bootstrap::Written;
+use crate::bootstrap::SpooledBootstrap;
+pub use crate::compat::output::*;
 
 /// The destination of a bootstrap.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum BootstrapPlace {
+pub enum BootstrapTarget {
     /// Inside the blob.
     Inline,
     /// This file.
@@ -22,7 +23,7 @@ pub enum BootstrapPlace {
 
 /// The destination of a blob.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum BlobPlace {
+pub enum BlobTarget {
     /// This file or pipe.
     File(PathBuf),
     /// This directory, under its ID.
@@ -69,29 +70,29 @@ pub(super) fn open_stream(path: &Path) -> anyhow::Result<File> {
 }
 
 /// Returns the directory for temporary files on their way to `path`: its parent, or the system's if `path` is a pipe or device.
-pub(super) fn beside(path: &Path) -> PathBuf {
+pub(super) fn temp_dir_for(path: &Path) -> PathBuf {
     match fs::metadata(path).is_ok_and(|metadata| !metadata.is_file()) {
         true => std::env::temp_dir(),
         false => path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new(".")).to_owned(),
     }
 }
 
-pub(super) fn open_blob(place: &BlobPlace) -> anyhow::Result<(Output, Option<&Path>)> {
-    match place {
-        BlobPlace::File(path) => Ok((Output::Named(open_stream(path)?), None)),
-        BlobPlace::Directory(dir) => {
+pub(super) fn open_blob(target: &BlobTarget) -> anyhow::Result<(Output, Option<&Path>)> {
+    match target {
+        BlobTarget::File(path) => Ok((Output::Named(open_stream(path)?), None)),
+        BlobTarget::Directory(dir) => {
             let file = tempfile::Builder::new().prefix(".blob-").tempfile_in(dir);
             Ok((Output::Unnamed(file.with_context(|| format!("creating a file in {}", dir.display()))?), Some(dir)))
         }
-        BlobPlace::Cache(dir) => {
+        BlobTarget::Cache(dir) => {
             let file = tempfile::tempfile_in(dir).with_context(|| format!("creating a file in {}", dir.display()))?;
             Ok((Output::Named(file), None))
         }
-        BlobPlace::Nowhere => Ok((Output::Nowhere, None)),
+        BlobTarget::Nowhere => Ok((Output::Nowhere, None)),
     }
 }
 
-pub(super) fn keep_blob(out: Output, dir: Option<&Path>, id: &BlobId, wrote: bool) -> anyhow::Result<()> {
+pub(super) fn persist_blob(out: Output, dir: Option<&Path>, id: &BlobId, wrote: bool) -> anyhow::Result<()> {
     if let (Output::Unnamed(file), Some(dir), true) = (out, dir, wrote) {
         let path = dir.join(id.as_str());
         file.persist(&path).map_err(|error| error.error).with_context(|| format!("writing {}", path.display()))?;
@@ -120,51 +121,51 @@ impl<'p> BootstrapFile<'p> {
     /// Returns the directory for spooling a large bootstrap.
     pub(super) fn spool_dir(self) -> PathBuf {
         match self {
-            Self::Named(path) => beside(path),
+            Self::Named(path) => temp_dir_for(path),
             Self::In(dir) => dir.to_owned(),
         }
     }
 
     /// Writes the bootstrap and returns its path.
-    pub(super) fn keep(self, boot: &mut Written) -> anyhow::Result<PathBuf> {
+    pub(super) fn persist(self, boot: &mut SpooledBootstrap) -> anyhow::Result<PathBuf> {
         let context = "reading the bootstrap back";
         let path = match self {
             Self::Named(path) => path.to_owned(),
             Self::In(dir) => dir.join(boot.digest().context(context)?.to_string()),
         };
-        write_whole(&path, boot.read().context(context)?)?;
+        write_atomic(&path, boot.read().context(context)?)?;
         Ok(path)
     }
 }
 
 /// Replaces a file atomically. A pipe or device is written directly.
-pub(super) fn write_whole(path: &Path, mut bytes: impl Read) -> anyhow::Result<()> {
+pub(super) fn write_atomic(path: &Path, mut bytes: impl Read) -> anyhow::Result<()> {
     let context = || format!("writing {}", path.display());
     if fs::metadata(path).is_ok_and(|metadata| !metadata.is_file()) {
         let copied = File::options().write(true).open(path).and_then(|mut file| io::copy(&mut bytes, &mut file));
         return copied.map(|_| ()).with_context(context);
     }
-    let mut file = fresh(path).with_context(context)?;
+    let mut file = temp_file_for(path).with_context(context)?;
     io::copy(&mut bytes, &mut file).with_context(context)?;
     file.persist(path).map_err(|error| error.error).with_context(context)?;
     Ok(())
 }
 
-/// Like [`write_whole`], for a writer that needs random access.
-pub(super) fn write_in_place<T>(path: &Path, write: impl FnOnce(&File) -> anyhow::Result<T>) -> anyhow::Result<T> {
+/// Like [`write_atomic`], for a writer that needs random access.
+pub(super) fn write_atomic_with<T>(path: &Path, write: impl FnOnce(&File) -> anyhow::Result<T>) -> anyhow::Result<T> {
     let context = || format!("writing {}", path.display());
     if fs::metadata(path).is_ok_and(|metadata| !metadata.is_file()) {
         let file = File::options().read(true).write(true).open(path).with_context(context)?;
         return write(&file);
     }
-    let file = fresh(path).with_context(context)?;
+    let file = temp_file_for(path).with_context(context)?;
     let written = write(file.as_file())?;
     file.persist(path).map_err(|error| error.error).with_context(context)?;
     Ok(written)
 }
 
 /// Creates a temporary file that can be renamed to `path`.
-fn fresh(path: &Path) -> io::Result<tempfile::NamedTempFile> {
+fn temp_file_for(path: &Path) -> io::Result<tempfile::NamedTempFile> {
     let permissions = std::os::unix::fs::PermissionsExt::from_mode(0o644);
-    tempfile::Builder::new().permissions(permissions).tempfile_in(beside(path))
+    tempfile::Builder::new().permissions(permissions).tempfile_in(temp_dir_for(path))
 }

@@ -10,18 +10,18 @@ use nydus_rafs::{Compressor, NodeId, NodeKind, Stat, Tree, Version};
 use nydus_registry::Config;
 use proptest::prelude::*;
 
-use super::create::{BlobPlace, BootstrapPlace, PrefetchPolicy, Request, Source, create};
+use super::create::{BlobTarget, BootstrapTarget, PrefetchPolicy, Request, Source, create};
 use super::{merge, open, unpack};
 use crate::layer::{BodyId, LayerBuilder, Rules};
 use crate::recipe::Recipe;
 use crate::tar::Archive;
-use crate::tar::made::{Item, Made, item};
+use crate::tar::builder::{Item, TarBuilder, item};
 
 /// Attributes, xattrs, kind without chunks, contents, and the first path of the same node.
-type Seen = (Stat, BTreeMap<std::ffi::OsString, Vec<u8>>, Option<NodeKind>, Vec<u8>, PathBuf);
+type PathInfo = (Stat, BTreeMap<std::ffi::OsString, Vec<u8>>, Option<NodeKind>, Vec<u8>, PathBuf);
 
 /// Lists a tar as a standalone layer.
-fn listing(tar: &[u8]) -> BTreeMap<PathBuf, Seen> {
+fn listing(tar: &[u8]) -> BTreeMap<PathBuf, PathInfo> {
     let mut archive = Archive::new(tar);
     let mut builder = LayerBuilder::new(Rules::Alone);
     let mut bodies: Vec<Vec<u8>> = Vec::new();
@@ -51,7 +51,7 @@ fn walk(
     path: PathBuf,
     content: &dyn Fn(NodeId) -> Vec<u8>,
     first: &mut HashMap<NodeId, PathBuf>,
-    seen: &mut BTreeMap<PathBuf, Seen>,
+    seen: &mut BTreeMap<PathBuf, PathInfo>,
 ) {
     let node = tree.node(id);
     let alias = first.entry(id).or_insert_with(|| path.clone()).clone();
@@ -83,7 +83,7 @@ fn path() -> impl Strategy<Value = String> {
         .prop_map(|parts| parts.join("/"))
 }
 
-fn dressed(item: impl Strategy<Value = Item>) -> impl Strategy<Value = Item> {
+fn with_attributes(item: impl Strategy<Value = Item>) -> impl Strategy<Value = Item> {
     (item, 0u32..0o10000, (0u32..3000, 0u32..3000), 0u64..1 << 33, prop::option::of((0u32..1000, content()))).prop_map(
         |(mut item, mode, ids, mtime, extra)| {
             (item.mode, item.ids, item.mtime) = (mode, ids, mtime);
@@ -99,7 +99,7 @@ fn dressed(item: impl Strategy<Value = Item>) -> impl Strategy<Value = Item> {
 
 /// Generates an entry whose name cannot collide with a parent directory.
 fn items() -> impl Strategy<Value = Item> {
-    dressed(prop_oneof![
+    with_attributes(prop_oneof![
         3 => path().prop_map(|path| item(format!("d/{path}/"), b'5')),
         6 => (path(), content()).prop_map(|(path, body)| item(format!("{path}.f"), b'0').body(body)),
         1 => (path(), path()).prop_map(|(path, to)| item(format!("{path}.l"), b'2').link(to)),
@@ -126,7 +126,7 @@ fn tars() -> impl Strategy<Value = Vec<u8>> {
                 all.push(again.link(name));
             }
         }
-        Made::of(all)
+        TarBuilder::of(all)
     })
 }
 
@@ -146,8 +146,8 @@ fn request(source: Source, path: &Path, dir: &Path, recipe: Recipe, toc: bool) -
     Request {
         source,
         path: path.to_owned(),
-        blob: BlobPlace::Directory(dir.to_owned()),
-        bootstrap: BootstrapPlace::File(dir.join("bootstrap")),
+        blob: BlobTarget::Directory(dir.to_owned()),
+        bootstrap: BootstrapTarget::File(dir.join("bootstrap")),
         toc,
         blob_id: None,
         recipe,
@@ -170,7 +170,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn what_goes_into_an_image_comes_out_of_it(tar in tars(), (recipe, toc) in recipes()) {
+    fn packed_image_round_trips(tar in tars(), (recipe, toc) in recipes()) {
         let dir = tempfile::tempdir().unwrap();
         let source = dir.path().join("tar");
         fs::write(&source, &tar).unwrap();
@@ -179,7 +179,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_referred_to_is_read_where_it_lies(tar in tars(), kind in 0..3) {
+    fn referenced_layer_round_trips(tar in tars(), kind in 0..3) {
         let dir = tempfile::tempdir().unwrap();
         let (bytes, source) = match kind {
             0 => (tar.clone(), Source::RawTar),
@@ -208,29 +208,29 @@ proptest! {
 enum Change {
     Directory(u32),
     File(u32, Vec<u8>),
-    Gone,
+    Whiteout,
     Opaque,
 }
 
 /// The expected overlay: mode and contents by path, `None` for directories.
-type Shown = BTreeMap<String, (u32, Option<Vec<u8>>)>;
+type Overlay = BTreeMap<String, (u32, Option<Vec<u8>>)>;
 
 /// The reference model: applies a layer's changes one by one.
-fn apply(shown: &mut Shown, layer: &BTreeMap<String, Change>) {
-    let below = |shown: &Shown, path: &str| -> Vec<String> {
-        shown.keys().filter(|key| key.starts_with(&format!("{path}/"))).cloned().collect()
+fn apply(overlay: &mut Overlay, layer: &BTreeMap<String, Change>) {
+    let below = |overlay: &Overlay, path: &str| -> Vec<String> {
+        overlay.keys().filter(|key| key.starts_with(&format!("{path}/"))).cloned().collect()
     };
     for (path, change) in layer {
         let with_all = match change {
-            Change::Gone => true,
+            Change::Whiteout => true,
             Change::Opaque => false,
             Change::Directory(_) | Change::File(..) => continue,
         };
-        for key in below(shown, path) {
-            shown.remove(&key);
+        for key in below(overlay, path) {
+            overlay.remove(&key);
         }
         if with_all {
-            shown.remove(path);
+            overlay.remove(path);
         }
     }
     for (path, change) in layer {
@@ -239,35 +239,35 @@ fn apply(shown: &mut Shown, layer: &BTreeMap<String, Change>) {
         let needed = if matches!(change, Change::Opaque) { parts.len() } else { parts.len() - 1 };
         for len in 1..=needed {
             let parent = parts[..len].join("/");
-            if shown.get(&parent).is_none_or(|(_, content)| content.is_some()) {
-                shown.insert(parent, (0o755, None));
+            if overlay.get(&parent).is_none_or(|(_, content)| content.is_some()) {
+                overlay.insert(parent, (0o755, None));
             }
         }
         match change {
             Change::Directory(mode) => {
-                shown.insert(path.clone(), (*mode, None));
+                overlay.insert(path.clone(), (*mode, None));
             }
             Change::File(mode, body) => {
-                for key in below(shown, path) {
-                    shown.remove(&key);
+                for key in below(overlay, path) {
+                    overlay.remove(&key);
                 }
-                shown.insert(path.clone(), (*mode, Some(body.clone())));
+                overlay.insert(path.clone(), (*mode, Some(body.clone())));
             }
-            Change::Gone | Change::Opaque => {}
+            Change::Whiteout | Change::Opaque => {}
         }
     }
 }
 
 /// Returns whether a layer has an implied directory whose path crosses a file or whiteout in a lower layer. Its attributes are undefined,
 /// and containerd fails too.
-fn leads_nowhere(below: &[BTreeMap<String, Change>], layer: &BTreeMap<String, Change>) -> bool {
-    let in_the_way = |(at, lower): (usize, &BTreeMap<String, Change>), path: &str| match lower.get(path) {
+fn has_unresolvable_parent(below: &[BTreeMap<String, Change>], layer: &BTreeMap<String, Change>) -> bool {
+    let blocks = |(at, lower): (usize, &BTreeMap<String, Change>), path: &str| match lower.get(path) {
         Some(Change::File(..)) => true,
-        Some(Change::Gone) => at > 0,
+        Some(Change::Whiteout) => at > 0,
         _ => false,
     };
     let parents = layer.keys().flat_map(|path| path.match_indices('/').map(|(at, _)| &path[..at]));
-    parents.into_iter().any(|parent| below.iter().enumerate().any(|lower| in_the_way(lower, parent)))
+    parents.into_iter().any(|parent| below.iter().enumerate().any(|lower| blocks(lower, parent)))
 }
 
 /// Generates layers without internal conflicts: no entry is below a file.
@@ -275,7 +275,7 @@ fn layers() -> impl Strategy<Value = Vec<BTreeMap<String, Change>>> {
     let change = prop_oneof![
         3 => (0u32..0o1000).prop_map(Change::Directory),
         4 => (0u32..0o1000, content()).prop_map(|(mode, body)| Change::File(mode, body)),
-        2 => Just(Change::Gone),
+        2 => Just(Change::Whiteout),
         1 => Just(Change::Opaque),
     ];
     let layer = prop::collection::btree_map(path(), change, 0..12).prop_map(|mut layer| {
@@ -309,31 +309,31 @@ fn layer_tar(layer: &BTreeMap<String, Change>) -> Vec<u8> {
         match change {
             Change::Directory(mode) => item(path, b'5').mode(*mode),
             Change::File(mode, body) => item(path, b'0').mode(*mode).body(body),
-            Change::Gone => item(format!("{dir}.wh.{name}"), b'0'),
+            Change::Whiteout => item(format!("{dir}.wh.{name}"), b'0'),
             Change::Opaque => item(format!("{path}/.wh..wh..opq"), b'0'),
         }
     });
-    Made::of(items)
+    TarBuilder::of(items)
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn layers_are_merged_as_an_overlay_shows_them(layers in layers(), version in prop_oneof![Just(Version::V5), Just(Version::V6)]) {
+    fn merge_matches_overlay_model(layers in layers(), version in prop_oneof![Just(Version::V5), Just(Version::V6)]) {
         let dir = tempfile::tempdir().unwrap();
-        let (mut wanted, mut unclear) = (Shown::new(), false);
+        let (mut expected, mut unresolvable) = (Overlay::new(), false);
         let mut sources = Vec::new();
         for (number, layer) in layers.iter().enumerate() {
-            unclear |= leads_nowhere(&layers[..number], layer);
-            apply(&mut wanted, layer);
+            unresolvable |= has_unresolvable_parent(&layers[..number], layer);
+            apply(&mut expected, layer);
             let source = dir.path().join(format!("tar{number}"));
             fs::write(&source, layer_tar(layer)).unwrap();
             let blob = dir.path().join(format!("blob{number}"));
             let recipe = Recipe { version, chunk_size: 4096, ..Recipe::default() };
             let request = Request {
-                blob: BlobPlace::File(blob.clone()),
-                bootstrap: BootstrapPlace::Inline,
+                blob: BlobTarget::File(blob.clone()),
+                bootstrap: BootstrapTarget::Inline,
                 ..request(Source::Tar, &source, dir.path(), recipe, version == Version::V6)
             };
             create(&request).unwrap();
@@ -348,15 +348,15 @@ proptest! {
         let bootstrap = dir.path().join("bootstrap");
         let request = merge::Request { sources, bootstrap: Some(bootstrap.clone()), ..Default::default() };
         if let Err(error) = merge::merge(&request) {
-            prop_assert!(unclear, "{error:#}");
+            prop_assert!(unresolvable, "{error:#}");
             return Ok(());
         }
-        let mut shown = Shown::new();
+        let mut overlay = Overlay::new();
         for (path, (stat, xattrs, kind, body, _)) in listing(&unpacked(&bootstrap, dir.path())) {
             prop_assert!(xattrs.is_empty());
             let path = path.into_os_string().into_string().unwrap();
-            shown.insert(path, (u32::from(stat.permissions), kind.map(|_| body)));
+            overlay.insert(path, (u32::from(stat.permissions), kind.map(|_| body)));
         }
-        prop_assert_eq!(shown, wanted);
+        prop_assert_eq!(overlay, expected);
     }
 }

@@ -7,19 +7,19 @@ use anyhow::Context as _;
 use nydus_rafs::tree::{ChunkRef, Reading};
 use nydus_rafs::{Bootstrap, ChunkIndex, Flags, NodeId, NodeKind, Tree};
 
-use crate::bootstrap::{self, Blob, Style, Written};
+use crate::bootstrap::{self, Blob, SpooledBootstrap, Style};
 use crate::recipe::Recipe;
 use crate::tree::nodes;
 
 /// The contents of a bootstrap, except its blob table.
-pub(super) struct Rewriting {
+pub(super) struct Rewriter {
     pub(super) tree: Tree,
     pub(super) recipe: Recipe,
     prefetch: Vec<PathBuf>,
     style: Style,
 }
 
-impl Rewriting {
+impl Rewriter {
     pub(super) fn of(image: &Bootstrap<Vec<u8>>) -> anyhow::Result<Self> {
         let Reading { mut tree, nodes } = Reading::of(image).context("reading the files of the image")?;
         // Link counts include names that upper layers removed.
@@ -47,21 +47,21 @@ impl Rewriting {
     }
 
     /// Visits every chunk reference, in file order within each file.
-    pub(super) fn each_chunk(&self, mut show: impl FnMut(ChunkRef)) {
+    pub(super) fn each_chunk(&self, mut visit: impl FnMut(ChunkRef)) {
         for id in nodes(&self.tree) {
             if let NodeKind::Regular { chunks, .. } = &self.tree.node(id).kind {
-                chunks.iter().copied().for_each(&mut show);
+                chunks.iter().copied().for_each(&mut visit);
             }
         }
     }
 
-    /// Remaps every chunk reference. Fails for a chunk that `elsewhere` does not map.
-    pub(super) fn place(&mut self, elsewhere: impl Fn(ChunkRef) -> Option<ChunkRef>) -> anyhow::Result<()> {
+    /// Remaps every chunk reference. Fails for a chunk that `map` does not map.
+    pub(super) fn remap(&mut self, map: impl Fn(ChunkRef) -> Option<ChunkRef>) -> anyhow::Result<()> {
         for id in nodes(&self.tree) {
             if let NodeKind::Regular { chunks, .. } = &mut self.tree.node_mut(id).kind {
                 for chunk in chunks {
                     let ChunkRef { blob, chunk: ChunkIndex(number) } = *chunk;
-                    *chunk = elsewhere(*chunk).with_context(|| {
+                    *chunk = map(*chunk).with_context(|| {
                         format!("a file refers to chunk {number} of blob number {blob}, which is missing from the chunk table")
                     })?;
                 }
@@ -79,7 +79,7 @@ impl Rewriting {
     }
 
     /// Writes the bootstrap. A large one is spooled in `dir`.
-    pub(super) fn write(&self, dir: &Path, blobs: &[Blob<'_>]) -> anyhow::Result<Written> {
+    pub(super) fn write(&self, dir: &Path, blobs: &[Blob<'_>]) -> anyhow::Result<SpooledBootstrap> {
         Ok(bootstrap::write(dir, &self.tree, blobs, self.recipe, &self.prefetch, self.style)?)
     }
 }
@@ -132,27 +132,27 @@ mod tests {
     }
 
     #[test]
-    fn a_piece_that_is_nowhere_is_an_error() -> anyhow::Result<()> {
-        let mut rewriting = Rewriting::of(&image()?)?;
-        let error = rewriting.place(|_| None).expect_err("it is nowhere");
+    fn remap_rejects_unmapped_chunk() -> anyhow::Result<()> {
+        let mut rewriter = Rewriter::of(&image()?)?;
+        let error = rewriter.remap(|_| None).expect_err("it is nowhere");
         assert!(error.to_string().contains("chunk 0 of blob number 0"), "{error}");
-        rewriting.place(|from| Some(ChunkRef { blob: 7, ..from }))?;
-        let mut met = Vec::new();
-        rewriting.each_chunk(|chunk| met.push(chunk));
-        assert_eq!(met, [ChunkRef { blob: 7, chunk: ChunkIndex(0) }]);
+        rewriter.remap(|from| Some(ChunkRef { blob: 7, ..from }))?;
+        let mut visited = Vec::new();
+        rewriter.each_chunk(|chunk| visited.push(chunk));
+        assert_eq!(visited, [ChunkRef { blob: 7, chunk: ChunkIndex(0) }]);
         Ok(())
     }
 
     #[test]
-    fn what_is_fetched_first_stays_and_what_is_more_urgent_comes_before_it() -> anyhow::Result<()> {
-        let mut rewriting = Rewriting::of(&image()?)?;
-        assert_eq!(rewriting.prefetch, [Path::new("/")]);
-        rewriting.prefetch_first(Vec::new());
-        assert_eq!(rewriting.prefetch, [Path::new("/")], "nothing is more urgent");
-        rewriting.prefetch_first(vec!["/file".into()]);
-        assert_eq!(rewriting.prefetch, [Path::new("/file")], "not everything any more");
-        rewriting.prefetch_first(vec!["/first".into()]);
-        assert_eq!(rewriting.prefetch, [Path::new("/first"), Path::new("/file")]);
+    fn prefetch_first_prepends_files() -> anyhow::Result<()> {
+        let mut rewriter = Rewriter::of(&image()?)?;
+        assert_eq!(rewriter.prefetch, [Path::new("/")]);
+        rewriter.prefetch_first(Vec::new());
+        assert_eq!(rewriter.prefetch, [Path::new("/")], "nothing is more urgent");
+        rewriter.prefetch_first(vec!["/file".into()]);
+        assert_eq!(rewriter.prefetch, [Path::new("/file")], "not everything any more");
+        rewriter.prefetch_first(vec!["/first".into()]);
+        assert_eq!(rewriter.prefetch, [Path::new("/first"), Path::new("/file")]);
         Ok(())
     }
 }

@@ -14,7 +14,7 @@ use super::open;
 const PAGE: u64 = 4096;
 
 /// Chunks by digest and plain length.
-type Known = HashSet<(Digest, u64)>;
+type ChunkSet = HashSet<(Digest, u64)>;
 
 /// The result of [`stat`].
 #[derive(Debug, Default, Serialize)]
@@ -53,18 +53,18 @@ struct Counts {
 
 /// Counts the contents of the `base` bootstraps and of `target`.
 pub fn stat(base: &[PathBuf], target: Option<&Path>) -> anyhow::Result<Statistics> {
-    let (nothing, mut known) = (Known::new(), Known::new());
+    let (empty, mut known) = (ChunkSet::new(), ChunkSet::new());
     let mut statistics = Statistics { base_image: Counts::new(), target_image: Counts::new(), ..Statistics::default() };
     for path in base {
         let context = || format!("reading {}", path.display());
-        statistics.base_image.add(&open(path)?, &nothing, &mut known).with_context(context)?;
+        statistics.base_image.add(&open(path)?, &empty, &mut known).with_context(context)?;
     }
     if let Some(path) = target {
         (statistics.dedup_enabled, statistics.target_enabled) = (true, true);
         let image = open(path)?;
         statistics
             .target_image
-            .add(&image, &known, &mut Known::new())
+            .add(&image, &known, &mut ChunkSet::new())
             .with_context(|| format!("reading {}", path.display()))?;
     }
     Ok(statistics)
@@ -76,7 +76,7 @@ impl Counts {
     }
 
     /// Counts an image. A chunk is shared if it is in `base`, and otherwise counted once as the image's own.
-    fn add(&mut self, image: &Bootstrap<Vec<u8>>, base: &Known, own: &mut Known) -> anyhow::Result<()> {
+    fn add(&mut self, image: &Bootstrap<Vec<u8>>, base: &ChunkSet, own: &mut ChunkSet) -> anyhow::Result<()> {
         let tree = Tree::read(image)?;
         let tables: Vec<ChunkTable> =
             (0..image.blobs().len()).map(|blob| image.chunks(blob as u16)).collect::<Result<_, _>>()?;

@@ -25,22 +25,22 @@ use crate::tar::write::{self, Header};
 pub fn unpack(image: Bootstrap<Vec<u8>>, backend: &Config, output: &Path) -> anyhow::Result<()> {
     let contents = Contents::open(image, backend)?;
     let file = super::output::open_stream(output)?;
-    let mut unpacking = Unpacking { contents, out: BufWriter::with_capacity(256 << 10, file), names: HashMap::new() };
-    let root = unpacking.contents.image.root();
-    unpacking.directory(root)?;
+    let mut unpacker = Unpacker { contents, out: BufWriter::with_capacity(256 << 10, file), names: HashMap::new() };
+    let root = unpacker.contents.image.root();
+    unpacker.directory(root)?;
     let context = || format!("writing {}", output.display());
-    write::end(&mut unpacking.out).with_context(context)?;
-    unpacking.out.flush().with_context(context)
+    write::end(&mut unpacker.out).with_context(context)?;
+    unpacker.out.flush().with_context(context)
 }
 
-struct Unpacking {
+struct Unpacker {
     contents: Contents,
     out: BufWriter<File>,
     /// The first path of each hard-linked file.
     names: HashMap<Ino, PathBuf>,
 }
 
-impl Unpacking {
+impl Unpacker {
     /// Writes everything below a directory, depth first.
     fn directory(&mut self, root: Ino) -> anyhow::Result<()> {
         let mut open = self.children(root, Path::new(""))?;

@@ -13,9 +13,9 @@ use nydus_rafs::{Algorithm, Digest};
 /// Size of a page of digests.
 const PAGE: u64 = 4096;
 /// Digests in a page.
-const FAN: u64 = PAGE / 32;
+const DIGESTS_PER_PAGE: u64 = PAGE / 32;
 /// The read size, in bytes.
-const PIECE: u64 = 512 << 10;
+const READ_SIZE: u64 = 512 << 10;
 
 /// The parameters of a hash tree. Displays as `veritysetup` options, in the wording that callers match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,7 +52,7 @@ impl Verity {
         let mut sizes = Vec::new();
         let mut left = blocks;
         while left > 1 {
-            left = left.div_ceil(FAN);
+            left = left.div_ceil(DIGESTS_PER_PAGE);
             sizes.push(left);
         }
         let mut level = Level { at: 0, block, blocks };
@@ -75,11 +75,11 @@ impl Level {
         let mut page = Vec::with_capacity(PAGE as usize);
         let mut to = to;
         let end = self.at + self.block * self.blocks;
-        let mut piece = Vec::new();
-        for at in (self.at..end).step_by(PIECE as usize) {
-            piece.resize(PIECE.min(end - at) as usize, 0);
-            file.read_exact_at(&mut piece, at)?;
-            for block in piece.chunks(self.block as usize) {
+        let mut buffer = Vec::new();
+        for at in (self.at..end).step_by(READ_SIZE as usize) {
+            buffer.resize(READ_SIZE.min(end - at) as usize, 0);
+            file.read_exact_at(&mut buffer, at)?;
+            for block in buffer.chunks(self.block as usize) {
                 page.extend_from_slice(&Algorithm::Sha256.digest(block).0);
                 if page.len() as u64 == PAGE {
                     file.write_all_at(&page, to)?;

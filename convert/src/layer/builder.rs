@@ -7,9 +7,9 @@ use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use nydus_rafs::tree::{ChunkList, ChunkRef, Name};
 use nydus_rafs::{Node, NodeId, NodeKind, Stat, Tree};
 
-use super::making::Making;
-use super::{BodyId, Implied, Layer, LayerError, Refusal, Rules, Whiteouts, acl, made_in};
-use crate::path::{self, Found, OPAQUE, Parts, PathError, WHITEOUT};
+use super::history::History;
+use super::{BodyId, EntryError, Implied, Layer, LayerError, Rules, Whiteouts, acl, implied_dir};
+use crate::path::{self, OPAQUE, Parts, PathError, PathLookup, WHITEOUT};
 use crate::tar::{Entry, EntryKind, Global};
 
 /// Builds a [`Layer`].
@@ -18,12 +18,12 @@ pub struct LayerBuilder {
     layer: Layer,
     rules: Rules,
     /// The listed directories. Their mtimes are set at the end, on the node that has the path by then.
-    listed: Vec<Listed>,
+    listed_dirs: Vec<ListedDir>,
 }
 
 /// The header of a directory.
 #[derive(Debug)]
-struct Listed {
+struct ListedDir {
     path: Vec<u8>,
     at: u64,
     mtime: (i64, u32),
@@ -39,10 +39,10 @@ impl LayerBuilder {
                 whiteouts: Whiteouts::Unpacked,
                 implied: BTreeMap::new(),
                 bodies: Vec::new(),
-                making: Making::default(),
+                history: History::default(),
             },
             rules,
-            listed: Vec::new(),
+            listed_dirs: Vec::new(),
         }
     }
 
@@ -52,7 +52,7 @@ impl LayerBuilder {
     ///
     /// If a listed directory was removed again, so that its mtime cannot be set. containerd fails there too.
     pub fn finish(mut self) -> Result<Layer, LayerError> {
-        for Listed { path, at, mtime } in std::mem::take(&mut self.listed) {
+        for ListedDir { path, at, mtime } in std::mem::take(&mut self.listed_dirs) {
             self.set_time(&path, mtime).map_err(|why| LayerError::Entry {
                 name: String::from_utf8_lossy(&path).into_owned(),
                 at,
@@ -62,19 +62,19 @@ impl LayerBuilder {
         Ok(self.layer)
     }
 
-    fn set_time(&mut self, path: &[u8], mtime: (i64, u32)) -> Result<(), Refusal> {
+    fn set_time(&mut self, path: &[u8], mtime: (i64, u32)) -> Result<(), EntryError> {
         let parts = path::resolve(&self.layer.tree, path::clean(path))?;
         match path::find(&self.layer.tree, &parts) {
-            Found::Node(id) => {
+            PathLookup::Node(id) => {
                 let stat = &mut self.layer.tree.node_mut(id).stat;
                 (stat.mtime, stat.mtime_nsec) = mtime;
                 if self.layer.implied.contains_key(&id) {
-                    self.layer.making.time(id);
+                    self.layer.history.record_mtime(id);
                 }
                 Ok(())
             }
-            Found::Whiteout => Ok(()),
-            Found::Nothing | Found::BehindLink | Found::NotADirectory => Err(Refusal::Lost),
+            PathLookup::Whiteout => Ok(()),
+            PathLookup::Missing | PathLookup::BehindLink | PathLookup::NotADirectory => Err(EntryError::Lost),
         }
     }
 
@@ -93,24 +93,24 @@ impl LayerBuilder {
     pub fn add(&mut self, entry: Entry, body: Option<BodyId>) -> Result<(), LayerError> {
         let at = entry.at;
         let name = entry.path.clone();
-        let refused = |why| LayerError::Entry { name: String::from_utf8_lossy(&name).into_owned(), at, why };
-        self.place(entry, body).map_err(refused)
+        let entry_error = |why| LayerError::Entry { name: String::from_utf8_lossy(&name).into_owned(), at, why };
+        self.insert(entry, body).map_err(entry_error)
     }
 
     /// Handles global headers as containerd does: creates the parents of each header's name, and removes any entry of that name.
-    pub(crate) fn make_way(&mut self, globals: Vec<Global>) -> Result<(), LayerError> {
+    pub(crate) fn apply_globals(&mut self, globals: Vec<Global>) -> Result<(), LayerError> {
         if self.rules == Rules::Alone {
             return Ok(());
         }
         for Global { path, at } in globals {
-            let refused = |why| LayerError::Entry { name: String::from_utf8_lossy(&path).into_owned(), at, why };
-            self.clear(&path).map_err(refused)?;
+            let entry_error = |why| LayerError::Entry { name: String::from_utf8_lossy(&path).into_owned(), at, why };
+            self.clear(&path).map_err(entry_error)?;
         }
         Ok(())
     }
 
-    fn clear(&mut self, name: &[u8]) -> Result<(), Refusal> {
-        let Some((dir, base)) = self.find_place(name)? else { return Ok(()) };
+    fn clear(&mut self, name: &[u8]) -> Result<(), EntryError> {
+        let Some((dir, base)) = self.resolve_parent(name)? else { return Ok(()) };
         self.children_mut(dir).remove(base.as_os_str());
         if self.rules == Rules::Upper {
             // A lower layer may have an entry of this name.
@@ -123,21 +123,21 @@ impl LayerBuilder {
     }
 
     /// Returns the parent directory of `name`, created if needed, and the last component; `None` for the root.
-    fn find_place(&mut self, name: &[u8]) -> Result<Option<(NodeId, OsString)>, Refusal> {
+    fn resolve_parent(&mut self, name: &[u8]) -> Result<Option<(NodeId, OsString)>, EntryError> {
         if name.contains(&0) {
-            return Err(Refusal::NameWithNul);
+            return Err(EntryError::NameWithNul);
         }
         let mut parts = path::clean(name);
         let Some(base) = parts.pop() else { return Ok(None) };
         if base.len() > 255 || parts.iter().any(|part| part.len() > 255) {
-            return Err(Refusal::NameTooLong);
+            return Err(EntryError::NameTooLong);
         }
         let dir = self.ensure_directory(path::resolve(&self.layer.tree, parts)?)?;
         Ok(Some((dir, base)))
     }
 
-    fn place(&mut self, entry: Entry, body: Option<BodyId>) -> Result<(), Refusal> {
-        let Some((dir, base)) = self.find_place(&entry.path)? else {
+    fn insert(&mut self, entry: Entry, body: Option<BodyId>) -> Result<(), EntryError> {
+        let Some((dir, base)) = self.resolve_parent(&entry.path)? else {
             if self.rules == Rules::Alone && entry.kind == EntryKind::Directory {
                 let stat = self.stat(&entry);
                 let xattrs = self.xattrs(&entry)?;
@@ -155,15 +155,15 @@ impl LayerBuilder {
         self.create(dir, base, entry, body)
     }
 
-    fn create(&mut self, dir: NodeId, base: OsString, entry: Entry, body: Option<BodyId>) -> Result<(), Refusal> {
+    fn create(&mut self, dir: NodeId, base: OsString, entry: Entry, body: Option<BodyId>) -> Result<(), EntryError> {
         if self.rules != Rules::Alone && matches!(entry.flag, b'7' | b'S') {
-            return Err(Refusal::Kind(char::from(entry.flag)));
+            return Err(EntryError::Kind(char::from(entry.flag)));
         }
         let xattrs = self.xattrs(&entry)?;
         let stat = self.stat(&entry);
         if self.rules != Rules::Alone && entry.kind == EntryKind::Directory {
             let mtime = (stat.mtime, stat.mtime_nsec);
-            self.listed.push(Listed { path: entry.path.clone(), at: entry.at, mtime });
+            self.listed_dirs.push(ListedDir { path: entry.path.clone(), at: entry.at, mtime });
         }
         let existing = self.children(dir).get(base.as_os_str()).copied();
         if entry.kind == EntryKind::Directory
@@ -174,10 +174,10 @@ impl LayerBuilder {
             if let Some(implied @ Implied::All) = self.layer.implied.get_mut(&id) {
                 *implied = Implied::Xattrs { since: next };
             }
-            self.layer.making.give(id, &xattrs);
+            self.layer.history.record_xattrs(id, &xattrs);
             let node = self.layer.tree.node_mut(id);
             if !node.xattrs.contains_key(OsStr::new(acl::DEFAULT)) && xattrs.contains_key(OsStr::new(acl::DEFAULT)) {
-                self.layer.making.list(id, next);
+                self.layer.history.record_default_acl(id, next);
             }
             node.implied = false;
             node.xattrs.extend(xattrs);
@@ -196,7 +196,7 @@ impl LayerBuilder {
             EntryKind::Regular => NodeKind::Regular { size: entry.size, chunks: ChunkList::new() },
             EntryKind::Symlink => {
                 if entry.link.is_empty() || entry.link.len() > 4095 || entry.link.contains(&0) {
-                    return Err(Refusal::Target);
+                    return Err(EntryError::Target);
                 }
                 NodeKind::Symlink(OsString::from_vec(entry.link))
             }
@@ -205,13 +205,13 @@ impl LayerBuilder {
             EntryKind::Fifo => NodeKind::Fifo,
             EntryKind::HardLink => {
                 let id = match self.link_target(&entry.link)? {
-                    Some((id, beside)) => {
-                        self.layer.making.link(id, beside);
+                    Some((id, origin)) => {
+                        self.layer.history.record_link(id, origin);
                         id
                     }
                     None => self.layer.tree.add(overlay_whiteout()),
                 };
-                self.layer.making.give(id, &xattrs);
+                self.layer.history.record_xattrs(id, &xattrs);
                 let node = self.layer.tree.node_mut(id);
                 let symlink = matches!(node.kind, NodeKind::Symlink(_));
                 node.stat = Stat { permissions: if symlink { 0o777 } else { stat.permissions }, ..stat };
@@ -225,13 +225,13 @@ impl LayerBuilder {
                 return Ok(());
             }
         };
-        self.layer.making.give(NodeId(self.layer.tree.len()), &xattrs);
+        self.layer.history.record_xattrs(NodeId(self.layer.tree.len()), &xattrs);
         let xattrs = match entry.kind {
             EntryKind::Symlink => xattrs,
             _ if self.rules == Rules::Alone => xattrs,
             kind => {
-                let above = &self.layer.tree.node(dir).xattrs;
-                let mut all = acl::inherited(above, kind == EntryKind::Directory);
+                let parent_xattrs = &self.layer.tree.node(dir).xattrs;
+                let mut all = acl::inherited(parent_xattrs, kind == EntryKind::Directory);
                 all.extend(xattrs);
                 acl::set_permissions(&mut all, stat.permissions);
                 all
@@ -247,37 +247,37 @@ impl LayerBuilder {
     }
 
     /// Returns the target of a hard link and its directory, or `None` for a whiteout, which the link duplicates.
-    fn link_target(&self, link: &[u8]) -> Result<Option<(NodeId, NodeId)>, Refusal> {
-        let missing = || Refusal::NoTarget(String::from_utf8_lossy(link).into_owned());
+    fn link_target(&self, link: &[u8]) -> Result<Option<(NodeId, NodeId)>, EntryError> {
+        let missing = || EntryError::NoTarget(String::from_utf8_lossy(link).into_owned());
         let (parent, base) = match link.iter().rposition(|&byte| byte == b'/') {
             Some(slash) => (&link[..slash], &link[slash + 1..]),
             None => (&b""[..], link),
         };
         let mut parts = path::resolve(&self.layer.tree, path::clean(parent))?;
         match base {
-            b"" | b"." | b".." => return Err(Refusal::DirectoryLink),
+            b"" | b"." | b".." => return Err(EntryError::DirectoryLink),
             base => parts.push(OsString::from_vec(base.to_vec())),
         }
         match path::find(&self.layer.tree, &parts) {
-            Found::Node(id) if matches!(self.layer.tree.node(id).kind, NodeKind::Directory(_)) => {
-                Err(Refusal::DirectoryLink)
+            PathLookup::Node(id) if matches!(self.layer.tree.node(id).kind, NodeKind::Directory(_)) => {
+                Err(EntryError::DirectoryLink)
             }
             // An unpacked layer has no file with a `.wh.` name.
-            Found::Node(_) if self.rules != Rules::Alone && base.starts_with(WHITEOUT) => Err(missing()),
-            Found::Node(id) => match path::find(&self.layer.tree, &parts[..parts.len() - 1]) {
-                Found::Node(dir) => Ok(Some((id, dir))),
+            PathLookup::Node(_) if self.rules != Rules::Alone && base.starts_with(WHITEOUT) => Err(missing()),
+            PathLookup::Node(id) => match path::find(&self.layer.tree, &parts[..parts.len() - 1]) {
+                PathLookup::Node(dir) => Ok(Some((id, dir))),
                 _ => Err(missing()),
             },
-            Found::Whiteout if self.rules != Rules::Alone => Ok(None),
+            PathLookup::Whiteout if self.rules != Rules::Alone => Ok(None),
             _ => Err(missing()),
         }
     }
 
-    fn whiteout(&mut self, dir: NodeId, base: OsString, entry: &Entry) -> Result<(), Refusal> {
+    fn whiteout(&mut self, dir: NodeId, base: OsString, entry: &Entry) -> Result<(), EntryError> {
         let opaque = base.as_bytes() == OPAQUE;
         let hidden = OsStr::from_bytes(&base.as_bytes()[WHITEOUT.len()..]).to_owned();
         if !opaque && matches!(hidden.as_bytes(), b"" | b"." | b"..") {
-            return Err(Refusal::Whiteout);
+            return Err(EntryError::Whiteout);
         }
         match self.rules {
             Rules::Lowest if opaque => {
@@ -291,7 +291,7 @@ impl LayerBuilder {
             Rules::Upper if !opaque => {
                 let same_name = self.children(dir).get(base.as_os_str()).map(|&id| &self.layer.tree.node(id).kind);
                 match same_name {
-                    _ if self.children(dir).contains_key(hidden.as_os_str()) => return Err(Refusal::WhiteoutOfOwn),
+                    _ if self.children(dir).contains_key(hidden.as_os_str()) => return Err(EntryError::WhiteoutOfOwn),
                     None => {}
                     // A directory has the `.wh.` name, so the whiteout is stored in overlayfs's format.
                     Some(NodeKind::Directory(_)) => {
@@ -299,7 +299,7 @@ impl LayerBuilder {
                         self.children_mut(dir).insert(hidden.into(), id);
                         return Ok(());
                     }
-                    Some(_) => return Err(Refusal::WhiteoutOfOwn),
+                    Some(_) => return Err(EntryError::WhiteoutOfOwn),
                 }
             }
             Rules::Upper | Rules::Alone => {}
@@ -315,9 +315,9 @@ impl LayerBuilder {
     fn remove_implied(&mut self, dir: NodeId) {
         let implied = &self.layer.implied;
         let is_implied = |id: &NodeId| implied.get(id) == Some(&Implied::All);
-        let (gone, kept): (Vec<_>, Vec<_>) =
+        let (removed, kept): (Vec<_>, Vec<_>) =
             self.children(dir).iter().map(|(name, &id)| (name.clone(), id)).partition(|(_, id)| is_implied(id));
-        for (name, _) in gone {
+        for (name, _) in removed {
             self.children_mut(dir).remove(&name);
         }
         for (_, id) in kept {
@@ -328,7 +328,7 @@ impl LayerBuilder {
     }
 
     /// Returns the directory at `parts`, creating it and its parents if needed.
-    fn ensure_directory(&mut self, parts: Parts) -> Result<NodeId, Refusal> {
+    fn ensure_directory(&mut self, parts: Parts) -> Result<NodeId, EntryError> {
         let mut dir = Tree::ROOT;
         for part in parts {
             let children = self.children(dir);
@@ -341,7 +341,7 @@ impl LayerBuilder {
                             let hidden = OsStr::from_bytes(hidden).to_owned();
                             let whiteout = self.layer.tree.add(overlay_whiteout());
                             self.children_mut(dir).insert(hidden.into(), whiteout);
-                            self.make_implied(dir, part)
+                            self.add_implied(dir, part)
                         }
                         _ => return Err(PathError::NotADirectory.into()),
                     },
@@ -349,14 +349,14 @@ impl LayerBuilder {
                 None if children.contains_key(path::whiteout_of(&part).as_os_str()) => {
                     return Err(PathError::NotADirectory.into());
                 }
-                None => self.make_implied(dir, part),
+                None => self.add_implied(dir, part),
             };
         }
         Ok(dir)
     }
 
-    fn make_implied(&mut self, dir: NodeId, name: OsString) -> NodeId {
-        let id = self.layer.tree.add(made_in(self.layer.tree.node(dir)));
+    fn add_implied(&mut self, dir: NodeId, name: OsString) -> NodeId {
+        let id = self.layer.tree.add(implied_dir(self.layer.tree.node(dir)));
         self.layer.implied.insert(id, Implied::All);
         self.children_mut(dir).insert(name.into(), id);
         id
@@ -392,13 +392,13 @@ impl LayerBuilder {
     }
 
     /// Returns the xattrs to keep: those that the kernel accepts, and `trusted.*` only for a standalone tar.
-    fn xattrs(&self, entry: &Entry) -> Result<BTreeMap<OsString, Vec<u8>>, Refusal> {
+    fn xattrs(&self, entry: &Entry) -> Result<BTreeMap<OsString, Vec<u8>>, EntryError> {
         let mut kept = BTreeMap::new();
         for (name, value) in &entry.xattrs {
             let bytes = name.as_bytes();
             let nameless = matches!(bytes, b"" | b"user." | b"security.");
             if nameless || bytes.len() > 255 || value.len() > 65_535 {
-                return Err(Refusal::Xattr);
+                return Err(EntryError::Xattr);
             }
             let trusted = bytes.starts_with(b"trusted.");
             let known = bytes.starts_with(b"user.")

@@ -15,7 +15,7 @@ use nydus_rafs::blob::write::BlobWriter;
 use nydus_rafs::tree::ChunkList;
 use nydus_rafs::{Node, NodeId, NodeKind, Stat, Tree};
 
-use crate::layer::making::Making;
+use crate::layer::history::History;
 use crate::layer::{BodyId, Layer, Whiteouts};
 use crate::pack::{BodyDigest, PackError, Packed, Packer};
 use crate::path::{OPAQUE, WHITEOUT};
@@ -71,13 +71,15 @@ pub fn pack<W: Write>(
     }
     // The root's mtime only tells when the directory was created, so it is dropped.
     let stat = Stat { mtime: 0, mtime_nsec: 0, ..stat_of(&metadata) };
-    let mut reading = Reading { tree: Tree::new(stat), whiteouts, lowest, seen: HashMap::new(), paths: HashMap::new() };
+    let mut scanner =
+        Scanner { tree: Tree::new(stat), whiteouts, lowest, hard_links: HashMap::new(), paths: HashMap::new() };
     let xattrs = xattrs_of(root).map_err(|source| DirectoryError::Read { path: root.to_owned(), source })?;
-    let node = reading.tree.node_mut(Tree::ROOT);
+    let node = scanner.tree.node_mut(Tree::ROOT);
     (node.xattrs, node.implied) = (xattrs.into(), false);
-    reading.directory(Tree::ROOT, root)?;
-    let Reading { tree, paths, .. } = reading;
-    let mut layer = Layer { tree, whiteouts, implied: BTreeMap::new(), bodies: Vec::new(), making: Making::default() };
+    scanner.directory(Tree::ROOT, root)?;
+    let Scanner { tree, paths, .. } = scanner;
+    let mut layer =
+        Layer { tree, whiteouts, implied: BTreeMap::new(), bodies: Vec::new(), history: History::default() };
     let mut first = Vec::new();
     for id in layer.tree.prefetch(order.prefetch.iter().map(PathBuf::as_path)) {
         files(&layer.tree, id, &mut first);
@@ -139,16 +141,16 @@ fn push<W: Write>(
     Ok(())
 }
 
-struct Reading {
+struct Scanner {
     tree: Tree,
     whiteouts: Whiteouts,
     lowest: bool,
     /// Hard-linked files by device and inode.
-    seen: HashMap<(u64, u64), NodeId>,
+    hard_links: HashMap<(u64, u64), NodeId>,
     paths: HashMap<NodeId, PathBuf>,
 }
 
-impl Reading {
+impl Scanner {
     fn directory(&mut self, dir: NodeId, path: &Path) -> Result<(), DirectoryError> {
         let read = |path: &Path, source| DirectoryError::Read { path: path.to_owned(), source };
         let mut children = BTreeMap::new();
@@ -191,9 +193,9 @@ impl Reading {
 
     fn entry(&mut self, path: &Path, metadata: &fs::Metadata) -> io::Result<NodeId> {
         let kind = metadata.file_type();
-        let several = kind.is_file() && metadata.nlink() > 1;
+        let is_linked = kind.is_file() && metadata.nlink() > 1;
         let key = (metadata.dev(), metadata.ino());
-        if several && let Some(&id) = self.seen.get(&key) {
+        if is_linked && let Some(&id) = self.hard_links.get(&key) {
             return Ok(id);
         }
         let number = u32::try_from(metadata.rdev() & 0xffff_ffff).expect("32 bits");
@@ -217,8 +219,8 @@ impl Reading {
         if kind.is_file() {
             self.paths.insert(id, path.to_owned());
         }
-        if several {
-            self.seen.insert(key, id);
+        if is_linked {
+            self.hard_links.insert(key, id);
         }
         Ok(id)
     }

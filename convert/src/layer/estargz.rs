@@ -16,14 +16,14 @@ use nydus_rafs::{Algorithm, BlobId, BlobInfo, Chunk, ChunkIndex, Codec, Compress
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
-use super::reference::{PAGE, Raw};
+use super::reference::{PAGE, RawLayer};
 use super::{BodyId, LayerBuilder, LayerError, Rules};
 use crate::tar::{Entry, EntryKind};
 
 /// The valid chunk sizes of an image.
 const CHUNK_SIZES: std::ops::RangeInclusive<u64> = 4096..=16 << 20;
 /// The default chunk size of eStargz builders.
-const USUAL_CHUNK_SIZE: u64 = 4 << 20;
+const DEFAULT_CHUNK_SIZE: u64 = 4 << 20;
 /// More entries than any layer has.
 const MAX_ENTRIES: usize = 1 << 20;
 /// Chunks of one blob are numbered with 24 bits.
@@ -121,24 +121,24 @@ struct TocEntry {
 }
 
 #[derive(Debug)]
-struct Part {
+struct TocChunk {
     at: u64,
     len: u64,
     digest: Digest,
 }
 
 #[derive(Debug)]
-struct Item {
+struct TocFile {
     entry: Entry,
-    parts: Vec<Part>,
+    parts: Vec<TocChunk>,
 }
 
 /// A parsed table of contents.
 #[derive(Debug)]
 pub struct Toc {
-    items: Vec<Item>,
+    items: Vec<TocFile>,
     /// The chunk size of files with several chunks, if there are any.
-    cut: Option<u64>,
+    split_size: Option<u64>,
     /// The size of the largest single-chunk file.
     largest: u64,
 }
@@ -154,55 +154,55 @@ impl Toc {
         if document.version != 1 {
             return Err(EstargzError::Version(document.version));
         }
-        let mut toc = Self { items: Vec::new(), cut: None, largest: 0 };
+        let mut toc = Self { items: Vec::new(), split_size: None, largest: 0 };
         let mut entries = document.entries.into_iter().enumerate().peekable();
         while let Some((number, first)) = entries.next() {
             let name = first.name.clone();
-            let refused = |why: String| EstargzError::Entry { name: name.clone(), number, why };
+            let entry_error = |why: String| EstargzError::Entry { name: name.clone(), number, why };
             if format!("{name}{}", first.link_name).contains(char::REPLACEMENT_CHARACTER) {
-                return Err(refused("has a name that is not UTF-8".to_owned()));
+                return Err(entry_error("has a name that is not UTF-8".to_owned()));
             }
             let size = first.size;
             let mut parts = Vec::new();
-            let entry = first.entry(number).map_err(refused)?;
+            let entry = first.entry(number).map_err(entry_error)?;
             if entry.kind == EntryKind::Regular && size > 0 {
-                parts.push(first.part(0, size).map_err(refused)?);
+                parts.push(first.part(0, size).map_err(entry_error)?);
                 let mut end = parts[0].len;
                 while let Some((number, next)) = entries.next_if(|(_, next)| next.kind == "chunk") {
-                    let refused = |why| EstargzError::Entry { name: next.name.clone(), number, why };
+                    let entry_error = |why| EstargzError::Entry { name: next.name.clone(), number, why };
                     if next.name != name {
-                        return Err(refused(format!("is a chunk of another file than `{name}` before it")));
+                        return Err(entry_error(format!("is a chunk of another file than `{name}` before it")));
                     }
-                    let part = next.part(end, size).map_err(refused)?;
+                    let part = next.part(end, size).map_err(entry_error)?;
                     end += part.len;
                     parts.push(part);
                 }
                 if end != size {
-                    return Err(refused(format!("has {size} bytes and chunks of {end}")));
+                    return Err(entry_error(format!("has {size} bytes and chunks of {end}")));
                 }
             }
-            toc.measure(&parts).map_err(refused)?;
-            toc.items.push(Item { entry, parts });
+            toc.record_chunk_sizes(&parts).map_err(entry_error)?;
+            toc.items.push(TocFile { entry, parts });
         }
         Ok(toc)
     }
 
     /// Records and checks the chunk sizes of a file.
-    fn measure(&mut self, parts: &[Part]) -> Result<(), String> {
+    fn record_chunk_sizes(&mut self, parts: &[TocChunk]) -> Result<(), String> {
         if let [part] = parts {
             self.largest = self.largest.max(part.len);
             return Ok(());
         }
         let Some((last, before)) = parts.split_last() else { return Ok(()) };
         for part in before {
-            let cut = *self.cut.get_or_insert(part.len);
-            if part.len != cut {
-                return Err(format!("has a chunk of {} bytes where others have {cut}", part.len));
+            let split_size = *self.split_size.get_or_insert(part.len);
+            if part.len != split_size {
+                return Err(format!("has a chunk of {} bytes where others have {split_size}", part.len));
             }
         }
-        match self.cut {
-            Some(cut) if last.len > cut => {
-                Err(format!("ends in a chunk of {} bytes where others have {cut}", last.len))
+        match self.split_size {
+            Some(split_size) if last.len > split_size => {
+                Err(format!("ends in a chunk of {} bytes where others have {split_size}", last.len))
             }
             _ => Ok(()),
         }
@@ -214,17 +214,21 @@ impl Toc {
     ///
     /// If the layer's chunks do not fit `wanted`, or any valid chunk size.
     pub fn chunk_size(&self, wanted: Option<u32>) -> Result<u32, EstargzError> {
-        if let Some(cut) = self.cut.filter(|cut| !cut.is_power_of_two() || !CHUNK_SIZES.contains(cut)) {
-            return Err(EstargzError::Uneven(cut));
+        if let Some(split_size) =
+            self.split_size.filter(|split_size| !split_size.is_power_of_two() || !CHUNK_SIZES.contains(split_size))
+        {
+            return Err(EstargzError::Uneven(split_size));
         }
-        let least =
-            self.cut.unwrap_or(USUAL_CHUNK_SIZE).max(self.largest.checked_next_power_of_two().unwrap_or(u64::MAX));
-        let size = match (wanted, self.cut) {
-            (Some(wanted), Some(cut)) if u64::from(wanted) != cut => {
-                return Err(EstargzError::ChunkSize { found: cut, wanted: wanted.into() });
+        let least = self
+            .split_size
+            .unwrap_or(DEFAULT_CHUNK_SIZE)
+            .max(self.largest.checked_next_power_of_two().unwrap_or(u64::MAX));
+        let size = match (wanted, self.split_size) {
+            (Some(wanted), Some(split_size)) if u64::from(wanted) != split_size => {
+                return Err(EstargzError::ChunkSize { found: split_size, wanted: wanted.into() });
             }
             (Some(wanted), _) => u64::from(wanted),
-            (None, Some(cut)) => cut,
+            (None, Some(split_size)) => split_size,
             (None, None) => least,
         };
         if self.largest > size {
@@ -238,15 +242,15 @@ impl Toc {
     /// # Errors
     ///
     /// If an entry cannot be unpacked or a chunk is out of range.
-    pub fn layer(self, rules: Rules, id: BlobId, data_size: u64) -> Result<Raw, EstargzError> {
+    pub fn layer(self, rules: Rules, id: BlobId, data_size: u64) -> Result<RawLayer, EstargzError> {
         // A member ends at the next offset in the table.
-        let mut begins: Vec<u64> = self.items.iter().flat_map(|item| &item.parts).map(|part| part.at).collect();
-        begins.sort_unstable();
-        let end = |at: u64| begins.get(begins.partition_point(|&begin| begin <= at)).copied().unwrap_or(data_size);
+        let mut offsets: Vec<u64> = self.items.iter().flat_map(|item| &item.parts).map(|part| part.at).collect();
+        offsets.sort_unstable();
+        let end = |at: u64| offsets.get(offsets.partition_point(|&begin| begin <= at)).copied().unwrap_or(data_size);
         let mut builder = LayerBuilder::new(rules);
         let (mut chunks, mut bodies, mut plain_size) = (Vec::new(), 0, 0_u64);
-        let mut known: HashMap<Digest, ChunkIndex> = HashMap::new();
-        for (number, Item { entry, parts }) in self.items.into_iter().enumerate() {
+        let mut by_digest: HashMap<Digest, ChunkIndex> = HashMap::new();
+        for (number, TocFile { entry, parts }) in self.items.into_iter().enumerate() {
             let name = entry.name();
             let body = LayerBuilder::wants_body(&entry).then_some(BodyId(bodies));
             builder.add(entry, body)?;
@@ -258,7 +262,7 @@ impl Toc {
                     let why = format!("has a chunk at bytes {stored:?} of a layer with {data_size}");
                     return Err(EstargzError::Entry { name, number, why });
                 }
-                let index = match known.get(&part.digest) {
+                let index = match by_digest.get(&part.digest) {
                     Some(&index) => index,
                     None if chunks.len() >= MAX_CHUNKS => return Err(EstargzError::TooMany),
                     None => {
@@ -275,7 +279,7 @@ impl Toc {
                             crc32: None,
                         });
                         plain_size = (plain_size + part.len).next_multiple_of(PAGE);
-                        known.insert(part.digest, index);
+                        by_digest.insert(part.digest, index);
                         index
                     }
                 };
@@ -294,7 +298,7 @@ impl Toc {
             chunk_count: u32::try_from(chunks.len()).unwrap_or(u32::MAX),
             ..BlobInfo::new(id, Compressor::Gzip, Algorithm::Sha256)
         });
-        Ok(Raw { layer, info, chunks })
+        Ok(RawLayer { layer, info, chunks })
     }
 }
 
@@ -320,7 +324,9 @@ impl TocEntry {
         }
         let (mtime, mtime_nsec) = match &*self.modtime {
             "" => (0, 0),
-            text => instant(text).ok_or_else(|| format!("has the time {text:?}, which is not in RFC 3339 format"))?,
+            text => {
+                parse_rfc3339(text).ok_or_else(|| format!("has the time {text:?}, which is not in RFC 3339 format"))?
+            }
         };
         Ok(Entry {
             path: self.name.clone().into_bytes(),
@@ -340,7 +346,7 @@ impl TocEntry {
     }
 
     /// Converts the entry to a chunk at offset `begin` of a file of `size` bytes.
-    fn part(&self, begin: u64, size: u64) -> Result<Part, String> {
+    fn part(&self, begin: u64, size: u64) -> Result<TocChunk, String> {
         let left = size.checked_sub(begin).filter(|&left| left > 0).ok_or("has a chunk after its end")?;
         if self.chunk_offset != begin {
             return Err(format!("has a chunk at byte {}, expected {begin}", self.chunk_offset));
@@ -356,12 +362,12 @@ impl TocEntry {
         }
         let digest = self.chunk_digest.strip_prefix("sha256:").and_then(|hex| hex.parse().ok());
         let digest = digest.ok_or("has a chunk without a sha256 digest of its own")?;
-        Ok(Part { at: self.offset, len, digest })
+        Ok(TocChunk { at: self.offset, len, digest })
     }
 }
 
 /// Parses an RFC 3339 time into seconds since 1970 and nanoseconds.
-fn instant(text: &str) -> Option<(i64, u32)> {
+fn parse_rfc3339(text: &str) -> Option<(i64, u32)> {
     let number = |from: usize, to: usize| -> Option<i64> {
         let digits = text.get(from..to).filter(|digits| digits.bytes().all(|digit| digit.is_ascii_digit()))?;
         digits.parse().ok()

@@ -11,8 +11,9 @@ use nydus_rafs::blob::write::{MAX_CHUNK_V2, Reference};
 use nydus_rafs::tree::ChunkRef;
 use nydus_rafs::{Algorithm, BlobInfo, Chunk, ChunkIndex, Codec, Compressor, Container, Digest};
 
-use super::stream::{Packing, StreamError};
+use super::stream::{LayerCompression, StreamError};
 use super::{Layer, LayerBuilder, Rules};
+pub use crate::compat::reference::*;
 use crate::hashing::Hashing;
 use crate::layer::BodyId;
 use crate::pack::{BodyDigest, fold};
@@ -58,7 +59,7 @@ impl From<super::LayerError> for ReferenceError {
 
 /// An indexed layer.
 #[derive(Debug)]
-pub struct Referred {
+pub struct IndexedLayer {
     /// The tree; its files refer to blob 0.
     pub layer: Layer,
     /// The digests of the file contents.
@@ -85,27 +86,27 @@ impl<R: Read> Read for Stream<R> {
 }
 
 /// Indexes a gzip stream or tar, reading it to its end.
-pub fn read(input: impl Read, rules: Rules, chunk_size: u32) -> Result<Referred, ReferenceError> {
+pub fn read(input: impl Read, rules: Rules, chunk_size: u32) -> Result<IndexedLayer, ReferenceError> {
     if chunk_size > MAX_CHUNK_V2 {
         return Err(ReferenceError::ChunkSize(chunk_size));
     }
     let mut input = BufReader::with_capacity(256 << 10, Hashing::new(input));
     let start = input.fill_buf().map_err(|source| TarError::Read { at: 0, source })?;
-    let (stream, compressor) = match Packing::of(start) {
-        Packing::Gzip => (Stream::Gzip(Box::new(Indexer::new(input))), Compressor::Gzip),
-        Packing::Plain => (Stream::Plain(input), Compressor::None),
-        Packing::Zstd => return Err(ReferenceError::Zstd),
+    let (stream, compressor) = match LayerCompression::of(start) {
+        LayerCompression::Gzip => (Stream::Gzip(Box::new(Indexer::new(input))), Compressor::Gzip),
+        LayerCompression::Plain => (Stream::Plain(input), Compressor::None),
+        LayerCompression::Zstd => return Err(ReferenceError::Zstd),
     };
-    let mut reading = Reading {
+    let mut scanner = Scanner {
         archive: Archive::new(Hashing::new(stream)),
         chunk_size,
         chunks: Vec::new(),
         plain_size: 0,
-        known: HashMap::new(),
+        by_digest: HashMap::new(),
         bodies: Vec::new(),
     };
-    let (layer, bodies) = reading.layer(rules, true)?;
-    let Reading { archive, chunks, .. } = reading;
+    let (layer, bodies) = scanner.layer(rules, true)?;
+    let Scanner { archive, chunks, .. } = scanner;
     let (stream, tar) = archive.into_inner().finish();
     let (input, points) = match stream {
         Stream::Gzip(indexer) => indexer.finish(),
@@ -114,7 +115,7 @@ pub fn read(input: impl Read, rules: Rules, chunk_size: u32) -> Result<Referred,
     let (id, stored_size) = finish(input)?;
     let algorithm = Algorithm::Sha256;
     let reference = Reference { id: id.into(), stored_size, compressor, algorithm, chunks, points };
-    Ok(Referred { layer, bodies, reference, tar })
+    Ok(IndexedLayer { layer, bodies, reference, tar })
 }
 
 /// Drains the input and returns its digest and size.
@@ -127,7 +128,7 @@ fn finish<R: Read>(mut input: BufReader<Hashing<R>>) -> Result<(Digest, u64), Re
 
 /// A layer that is used as a blob unchanged.
 #[derive(Debug)]
-pub struct Raw {
+pub struct RawLayer {
     /// The tree; its files refer to blob 0.
     pub layer: Layer,
     /// The blob table entry; `None` if the layer has no data.
@@ -137,22 +138,22 @@ pub struct Raw {
 }
 
 /// Indexes an uncompressed tar that is mounted as it is, reading it to its end.
-pub fn read_raw(input: impl Read, rules: Rules, chunk_size: u32) -> Result<Raw, ReferenceError> {
+pub fn read_raw(input: impl Read, rules: Rules, chunk_size: u32) -> Result<RawLayer, ReferenceError> {
     let mut input = BufReader::with_capacity(256 << 10, Hashing::new(input));
     let start = input.fill_buf().map_err(|source| TarError::Read { at: 0, source })?;
-    if Packing::of(start) != Packing::Plain {
+    if LayerCompression::of(start) != LayerCompression::Plain {
         return Err(ReferenceError::Compressed);
     }
-    let mut reading = Reading {
+    let mut scanner = Scanner {
         archive: Archive::new(Hashing::new(Stream::Plain(input))),
         chunk_size,
         chunks: Vec::new(),
         plain_size: 0,
-        known: HashMap::new(),
+        by_digest: HashMap::new(),
         bodies: Vec::new(),
     };
-    let (layer, _) = reading.layer(rules, false)?;
-    let Reading { archive, chunks, .. } = reading;
+    let (layer, _) = scanner.layer(rules, false)?;
+    let Scanner { archive, chunks, .. } = scanner;
     let (Stream::Plain(input), _) = archive.into_inner().finish() else { unreachable!("it was made of a plain one") };
     let (id, size) = finish(input)?;
     let info = (!chunks.is_empty()).then(|| BlobInfo {
@@ -162,25 +163,25 @@ pub fn read_raw(input: impl Read, rules: Rules, chunk_size: u32) -> Result<Raw, 
         features: features::TARFS | features::CAP_TAR_TOC,
         ..BlobInfo::new(id.into(), Compressor::None, Algorithm::Sha256)
     });
-    Ok(Raw { layer, info, chunks })
+    Ok(RawLayer { layer, info, chunks })
 }
 
-struct Reading<R> {
+struct Scanner<R> {
     archive: Archive<Hashing<Stream<R>>>,
     chunk_size: u32,
     chunks: Vec<Chunk>,
     plain_size: u64,
-    known: HashMap<Digest, ChunkIndex>,
+    by_digest: HashMap<Digest, ChunkIndex>,
     bodies: Vec<BodyDigest>,
 }
 
-impl<R: Read> Reading<R> {
-    /// Reads all entries. With `named`, chunks are hashed and deduplicated.
-    fn layer(&mut self, rules: Rules, named: bool) -> Result<(Layer, Vec<BodyDigest>), ReferenceError> {
+impl<R: Read> Scanner<R> {
+    /// Reads all entries. With `hashed`, chunks are hashed and deduplicated.
+    fn layer(&mut self, rules: Rules, hashed: bool) -> Result<(Layer, Vec<BodyDigest>), ReferenceError> {
         let mut builder = LayerBuilder::new(rules);
         loop {
             let entry = self.archive.next_entry()?;
-            builder.make_way(self.archive.take_globals())?;
+            builder.apply_globals(self.archive.take_globals())?;
             let Some(entry) = entry else { break };
             let (size, name) = (entry.size, entry.name());
             let body = LayerBuilder::wants_body(&entry).then(|| {
@@ -196,8 +197,8 @@ impl<R: Read> Reading<R> {
             while left > 0 {
                 let len = left.min(u64::from(self.chunk_size));
                 left -= len;
-                let place = if named { self.chunk(len, body)? } else { self.raw_chunk(len)? };
-                builder.place_chunk((body, ChunkRef { blob: 0, chunk: place }));
+                let chunk_index = if hashed { self.chunk(len, body)? } else { self.raw_chunk(len)? };
+                builder.place_chunk((body, ChunkRef { blob: 0, chunk: chunk_index }));
             }
         }
         self.archive.drain()?;
@@ -218,7 +219,7 @@ impl<R: Read> Reading<R> {
         let digest = Algorithm::Sha256.digest(&plain);
         let folded = &mut self.bodies[body.0];
         *folded = fold(Algorithm::Sha256, *folded, digest);
-        if let Some(&index) = self.known.get(&digest) {
+        if let Some(&index) = self.by_digest.get(&digest) {
             return Ok(index);
         }
         let (start, crc32) = (self.plain_size, Some(crc32c::crc32c(&plain)));
@@ -234,7 +235,7 @@ impl<R: Read> Reading<R> {
             container: None,
             crc32,
         });
-        self.known.insert(digest, index);
+        self.by_digest.insert(digest, index);
         Ok(index)
     }
 
@@ -264,7 +265,7 @@ impl<R: Read> Reading<R> {
 
 /// Attaches the seek points to the chunks of a gzip stream, so that they can be decoded.
 pub fn with_points(chunks: &[Chunk], points: &[Arc<Container>]) -> Vec<Chunk> {
-    let place = |chunk: &Chunk| {
+    let chunk_index = |chunk: &Chunk| {
         let mut chunk = chunk.clone();
         if let Codec::Zran { context, .. } = chunk.codec
             && let Some(container) = points.get(context as usize)
@@ -275,7 +276,7 @@ pub fn with_points(chunks: &[Chunk], points: &[Arc<Container>]) -> Vec<Chunk> {
         }
         chunk
     };
-    chunks.iter().map(place).collect()
+    chunks.iter().map(chunk_index).collect()
 }
 
 #[cfg(test)]

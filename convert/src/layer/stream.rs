@@ -5,12 +5,13 @@ use std::io::{self, BufRead, BufReader, Read, Write};
 use nydus_rafs::blob::write::BlobWriter;
 
 use super::{Layer, LayerBuilder, LayerError, Rules};
+pub use crate::compat::stream::*;
 pub use crate::hashing::Hashing;
 use crate::pack::{BodyDigest, PackError, Packed, Packer};
 use crate::tar::{Archive, TarError};
 
 /// The decompression buffer, in bytes. Reading 512-byte headers directly from a decoder is mostly call overhead.
-const PIECE: usize = 128 << 10;
+const BUFFER_SIZE: usize = 128 << 10;
 
 /// An error in converting a layer to a blob.
 #[derive(Debug, thiserror::Error)]
@@ -42,11 +43,11 @@ pub fn pack_tar<R: Read, W: Write>(
     chunk_size: u32,
     mut packer: Packer<'_, W>,
 ) -> Result<(Layer, Vec<BodyDigest>, BlobWriter<W>), StreamError> {
-    let mut archive = Archive::new(BufReader::with_capacity(PIECE, input));
+    let mut archive = Archive::new(BufReader::with_capacity(BUFFER_SIZE, input));
     let mut builder = LayerBuilder::new(rules);
     loop {
         let entry = archive.next_entry()?;
-        builder.make_way(archive.take_globals())?;
+        builder.apply_globals(archive.take_globals())?;
         let Some(entry) = entry else { break };
         let size = entry.size;
         let body = LayerBuilder::wants_body(&entry).then(|| packer.begin(size));
@@ -71,7 +72,7 @@ pub fn pack_tar<R: Read, W: Write>(
 
 /// The compression of a layer, detected from its first bytes because manifests are sometimes wrong.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Packing {
+pub enum LayerCompression {
     /// gzip, of one member or several.
     Gzip,
     /// zstd, of one frame or several.
@@ -80,7 +81,7 @@ pub enum Packing {
     Plain,
 }
 
-impl Packing {
+impl LayerCompression {
     /// Detects the compression from the first bytes.
     pub fn of(start: &[u8]) -> Self {
         match start {

@@ -2,16 +2,16 @@ use nydus_rafs::Kind;
 
 use super::*;
 use crate::tar::Archive;
-use crate::tar::made::{Item, Made, item};
+use crate::tar::builder::{Item, TarBuilder, item};
 
 pub(crate) fn layer(rules: Rules, items: impl IntoIterator<Item = Item>) -> Result<Layer, LayerError> {
-    let tar = Made::of(items);
+    let tar = TarBuilder::of(items);
     let mut archive = Archive::new(&tar[..]);
     let mut builder = LayerBuilder::new(rules);
     let mut bodies = 0;
     loop {
         let entry = archive.next_entry()?;
-        builder.make_way(archive.take_globals())?;
+        builder.apply_globals(archive.take_globals())?;
         let Some(entry) = entry else { break };
         let body = LayerBuilder::wants_body(&entry).then_some(BodyId(bodies));
         bodies += usize::from(body.is_some());
@@ -49,7 +49,7 @@ fn listed(rules: Rules, items: impl IntoIterator<Item = Item>) -> Vec<String> {
     listing(&layer(rules, items).unwrap().tree)
 }
 
-fn refused(rules: Rules, items: impl IntoIterator<Item = Item>) -> Refusal {
+fn error_of(rules: Rules, items: impl IntoIterator<Item = Item>) -> EntryError {
     match layer(rules, items) {
         Err(LayerError::Entry { why, .. }) => why,
         other => panic!("{other:?}"),
@@ -57,7 +57,7 @@ fn refused(rules: Rules, items: impl IntoIterator<Item = Item>) -> Refusal {
 }
 
 #[test]
-fn missing_parents_are_made_and_remembered_until_they_are_listed() {
+fn missing_parents_are_implied_until_listed() {
     let items = || vec![item("a/b/f", b'0'), item("a", b'5').mode(0o700)];
     assert_eq!(listed(Rules::Upper, items()), ["d700 /a", "d755i /a/b", "-644 /a/b/f"]);
     let layer = layer(Rules::Upper, items()).unwrap();
@@ -67,8 +67,8 @@ fn missing_parents_are_made_and_remembered_until_they_are_listed() {
 }
 
 #[test]
-fn way_is_made_for_a_global_header_that_is_no_entry() {
-    let global = |name: &str| item(name, b'g').body(crate::tar::made::record(b"comment", b"x"));
+fn global_header_clears_its_path() {
+    let global = |name: &str| item(name, b'g').body(crate::tar::builder::record(b"comment", b"x"));
     let items = || [item("f", b'0'), item("d/f", b'0'), global("a/b/GlobalHead.1"), global("f"), global("./d")];
     assert_eq!(listed(Rules::Lowest, items()), ["d755i /a", "d755i /a/b"]);
     let hidden = ["-0 /.wh.d", "-0 /.wh.f", "d755i /a", "d755i /a/b", "-0 /a/b/.wh.GlobalHead.1"];
@@ -77,7 +77,7 @@ fn way_is_made_for_a_global_header_that_is_no_entry() {
 }
 
 #[test]
-fn names_never_leave_the_root_and_links_lead_inside_it() {
+fn paths_and_symlinks_stay_inside_root() {
     let items = [
         item("../../etc/passwd", b'0'),
         item("/abs", b'0'),
@@ -100,7 +100,7 @@ fn names_never_leave_the_root_and_links_lead_inside_it() {
 }
 
 #[test]
-fn later_entries_replace_earlier_ones_but_directories_join() {
+fn later_entries_replace_but_directories_merge() {
     let items = [
         item("a", b'5').mode(0o755),
         item("a/f", b'0'),
@@ -113,7 +113,7 @@ fn later_entries_replace_earlier_ones_but_directories_join() {
 }
 
 #[test]
-fn hard_links_share_a_node_and_the_last_header_counts() {
+fn hard_links_share_node_and_last_header() {
     let capability = "SCHILY.xattr.security.capability";
     let items = [
         item("d/a", b'0').body("x").record(capability, "c"),
@@ -130,26 +130,26 @@ fn hard_links_share_a_node_and_the_last_header_counts() {
 }
 
 #[test]
-fn what_cannot_be_unpacked_is_refused_by_name_and_place() {
+fn invalid_entries_report_name_and_offset() {
     let link = |target: &str| item("l", b'1').link(target);
-    assert_eq!(refused(Rules::Upper, [link("missing")]), Refusal::NoTarget("missing".into()));
-    assert_eq!(refused(Rules::Upper, [item("l", b'0'), link("l")]), Refusal::NoTarget("l".into()));
-    assert_eq!(refused(Rules::Upper, [item("d", b'5'), link("d")]), Refusal::DirectoryLink);
-    assert_eq!(refused(Rules::Upper, [item("f", b'0'), item("f/x", b'0')]), PathError::NotADirectory.into());
-    assert_eq!(refused(Rules::Upper, [item(".wh.f", b'0'), item("f/x", b'0')]), PathError::NotADirectory.into());
-    assert_eq!(refused(Rules::Upper, [item("l", b'2').link("l"), item("l/x", b'0')]), PathError::TooManyLinks.into());
-    assert_eq!(refused(Rules::Upper, [item("x", b'0').record("path", vec![b'n'; 256])]), Refusal::NameTooLong);
-    assert_eq!(refused(Rules::Upper, [item("f", b'0'), item(".wh.f", b'0')]), Refusal::WhiteoutOfOwn);
-    assert_eq!(refused(Rules::Upper, [item(".wh.f", b'0'), item(".wh.f", b'0')]), Refusal::WhiteoutOfOwn);
+    assert_eq!(error_of(Rules::Upper, [link("missing")]), EntryError::NoTarget("missing".into()));
+    assert_eq!(error_of(Rules::Upper, [item("l", b'0'), link("l")]), EntryError::NoTarget("l".into()));
+    assert_eq!(error_of(Rules::Upper, [item("d", b'5'), link("d")]), EntryError::DirectoryLink);
+    assert_eq!(error_of(Rules::Upper, [item("f", b'0'), item("f/x", b'0')]), PathError::NotADirectory.into());
+    assert_eq!(error_of(Rules::Upper, [item(".wh.f", b'0'), item("f/x", b'0')]), PathError::NotADirectory.into());
+    assert_eq!(error_of(Rules::Upper, [item("l", b'2').link("l"), item("l/x", b'0')]), PathError::TooManyLinks.into());
+    assert_eq!(error_of(Rules::Upper, [item("x", b'0').record("path", vec![b'n'; 256])]), EntryError::NameTooLong);
+    assert_eq!(error_of(Rules::Upper, [item("f", b'0'), item(".wh.f", b'0')]), EntryError::WhiteoutOfOwn);
+    assert_eq!(error_of(Rules::Upper, [item(".wh.f", b'0'), item(".wh.f", b'0')]), EntryError::WhiteoutOfOwn);
     for name in [".wh.", ".wh..", "d/.wh..."] {
-        assert_eq!(refused(Rules::Upper, [item(name, b'0')]), Refusal::Whiteout);
+        assert_eq!(error_of(Rules::Upper, [item(name, b'0')]), EntryError::Whiteout);
     }
     let error = layer(Rules::Upper, [item("ok", b'0'), link("missing")]).unwrap_err();
     assert!(error.to_string().contains("`l` at byte 512"), "{error}");
 }
 
 #[test]
-fn whiteouts_stay_in_upper_layers_and_act_at_once_in_the_lowest() {
+fn whiteouts_apply_only_in_lowest_layer() {
     let items = || vec![item("d/f", b'0'), item("d/.wh.g", b'0'), item("d/g", b'0'), item(".wh.x", b'0')];
     assert_eq!(listed(Rules::Upper, items()), ["-644 /.wh.x", "d755i /d", "-644 /d/f", "-644 /d/g"]);
     let items = || {
@@ -165,7 +165,7 @@ fn whiteouts_stay_in_upper_layers_and_act_at_once_in_the_lowest() {
 }
 
 #[test]
-fn attributes_are_what_unpacking_leaves() {
+fn attributes_match_unpacked_files() {
     let long = |value: &str| item("f", b'0').record("mtime", value);
     let stat = |rules, item| {
         let layer = layer(rules, [item]).unwrap();
@@ -190,7 +190,7 @@ fn attributes_are_what_unpacking_leaves() {
 }
 
 #[test]
-fn pipes_need_no_device_numbers_and_devices_have_theirs() {
+fn device_numbers_are_encoded() {
     let items =
         [item("p", b'6'), Item { device: (259, 70000), ..item("c", b'3') }, Item { device: (7, 1), ..item("b", b'4') }];
     let layer = layer(Rules::Upper, items).unwrap();

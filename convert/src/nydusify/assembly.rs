@@ -15,7 +15,7 @@ use nydus_rafs::verified::Decoder;
 use nydus_rafs::{BlobInfo, ChunkTable, Digest, NodeId, NodeKind, Tree};
 
 use super::bundle::{self, Member};
-use super::layer::Made;
+use super::layer::ConvertedLayer;
 use super::spool::Spool;
 use crate::allocator;
 use crate::bootstrap::{self, Blob, Style};
@@ -30,7 +30,7 @@ struct ImageBlob {
     info: BlobInfo,
     chunks: Arc<ChunkTable>,
     /// The digest and spool file of the new blob; `None` for a dictionary blob.
-    made: Option<(Digest, Arc<File>)>,
+    built: Option<(Digest, Arc<File>)>,
 }
 
 /// The result of [`merge`].
@@ -52,7 +52,7 @@ pub(super) enum Prefetch<'p> {
 }
 
 /// Reads the image's files from the spooled blobs.
-struct Spooled<'m> {
+struct SpooledContents<'m> {
     tree: &'m Tree,
     blobs: &'m [ImageBlob],
     chunk_size: u64,
@@ -62,14 +62,14 @@ struct Spooled<'m> {
     decoder: (u16, Decoder),
 }
 
-impl Spooled<'_> {
+impl SpooledContents<'_> {
     fn chunk(&mut self, reference: ChunkRef) -> Option<&[u8]> {
         if self.last.as_ref().is_none_or(|(last, _)| *last != reference) {
             let blob = self.blobs.get(usize::from(reference.blob))?;
             let chunk = blob.chunks.all().get(usize::try_from(reference.chunk.0).ok()?)?;
             let chunk = Some(chunk).filter(|chunk| chunk.index == reference.chunk)?;
             let mut stored = vec![0; usize::try_from(chunk.stored.end - chunk.stored.start).ok()?];
-            blob.made.as_ref()?.1.read_exact_at(&mut stored, chunk.stored.start).ok()?;
+            blob.built.as_ref()?.1.read_exact_at(&mut stored, chunk.stored.start).ok()?;
             if self.decoder.0 != reference.blob {
                 self.decoder = (reference.blob, Decoder::default());
             }
@@ -79,7 +79,7 @@ impl Spooled<'_> {
     }
 }
 
-impl predict::Contents for Spooled<'_> {
+impl predict::Contents for SpooledContents<'_> {
     fn read(&mut self, file: NodeId, range: Range<u64>) -> Option<Vec<u8>> {
         let NodeKind::Regular { size, chunks } = &self.tree.node(file).kind else { return None };
         let range = range.start..range.end.min(*size);
@@ -100,7 +100,7 @@ impl predict::Contents for Spooled<'_> {
 
 /// Merges the layers and writes the bootstrap layer to `out`.
 pub(super) fn merge(
-    made: Vec<Made>,
+    built: Vec<ConvertedLayer>,
     dictionary: &Dictionary,
     recipe: Recipe,
     prefetch: Prefetch<'_>,
@@ -114,20 +114,20 @@ pub(super) fn merge(
     let mut by_digest: HashMap<Digest, u16> = HashMap::new();
     // The blob number of each layer: two layers may produce the same blob.
     let mut blob_of = Vec::new();
-    for (index, made) in made.into_iter().enumerate() {
-        let Made { layer, bodies: layer_bodies, info, chunks, file, digest, .. } = made;
+    for (index, built) in built.into_iter().enumerate() {
+        let ConvertedLayer { layer, bodies: layer_bodies, info, chunks, file, digest, .. } = built;
         layers.push(layer);
         bodies.push(layer_bodies);
         let index = u16::try_from(index).context("an image has at most 65,535 layers")?;
         blob_of.push(*by_digest.entry(digest).or_insert(index));
-        blobs.push(info.map(|info| ImageBlob { info: named(info, digest), chunks, made: Some((digest, file)) }));
+        blobs.push(info.map(|info| ImageBlob { info: with_digest(info, digest), chunks, built: Some((digest, file)) }));
     }
     for known in dictionary.blobs() {
         blob_of.push(u16::try_from(blob_of.len()).context("an image has at most 65,535 blobs")?);
         blobs.push(Some(ImageBlob {
             info: known.info.clone(),
             chunks: Arc::new(ChunkTable::new(known.chunks.clone())),
-            made: None,
+            built: None,
         }));
     }
     let mut merged = overlay::merge(layers)?;
@@ -136,7 +136,7 @@ pub(super) fn merge(
     for index in order {
         used.push(blobs[usize::from(index)].take().context("a file refers to a layer without data")?);
     }
-    let slots: Vec<Blob<'_>> =
+    let entries: Vec<Blob<'_>> =
         used.iter().map(|blob| Blob { info: blob.info.clone(), chunks: blob.chunks.all() }).collect();
     let predicted;
     let prefetch = match prefetch {
@@ -144,14 +144,14 @@ pub(super) fn merge(
         Prefetch::Startup(command) => {
             let chunk_size = u64::from(recipe.chunk_size);
             let decoder = (0, Decoder::default());
-            let mut contents = Spooled { tree: &merged.tree, blobs: &used, chunk_size, last: None, decoder };
+            let mut contents = SpooledContents { tree: &merged.tree, blobs: &used, chunk_size, last: None, decoder };
             predicted = predict::predict(&merged.tree, command, &mut contents);
             tracing::debug!(files = predicted.len(), "startup files predicted");
             &predicted
         }
     };
     let style = Style { merged: true, ..Style::default() };
-    let mut boot = bootstrap::write(work_dir, &merged.tree, &slots, recipe, prefetch, style)?;
+    let mut boot = bootstrap::write(work_dir, &merged.tree, &entries, recipe, prefetch, style)?;
     let source = match verify {
         true => Some(
             Inventory::write(work_dir, &merged.tree, &merged.contents(&bodies))
@@ -160,31 +160,31 @@ pub(super) fn merge(
         false => None,
     };
     drop((merged, bodies));
-    allocator::give_back(boot.len());
+    allocator::trim_heap(boot.len());
     let mut members = vec![Member::bootstrap(&mut boot)?];
     for blob in &used {
-        if let (Some(_), Some((_, file))) = (&blob.info.table, &blob.made) {
+        if let (Some(_), Some((_, file))) = (&blob.info.table, &blob.built) {
             let (name, bytes) = table_file(&blob.info, file)?;
             members.push(Member::new(name, bytes));
         }
     }
     let bundle = bundle::pack_into(out, members)
         .with_context(|| format!("packing the bootstrap layer in the work directory {}", work_dir.display()))?;
-    let (known, made): (Vec<_>, Vec<_>) = used.into_iter().partition(|blob| blob.made.is_none());
+    let (known, built): (Vec<_>, Vec<_>) = used.into_iter().partition(|blob| blob.built.is_none());
     // Closing a large unnamed file takes milliseconds, so it is done off the critical path.
-    tokio::task::spawn_blocking(move || drop(made));
+    tokio::task::spawn_blocking(move || drop(built));
     let known = known.into_iter().map(|blob| blob.info).collect();
     Ok(Merge { bundle, known, source })
 }
 
 /// Records a blob's digest: as its ID, or as its meta digest if the ID is that of a referenced layer.
-pub(super) fn named(info: BlobInfo, digest: Digest) -> BlobInfo {
+pub(super) fn with_digest(info: BlobInfo, digest: Digest) -> BlobInfo {
     let info = match info.has(features::SEPARATE) {
         true => BlobInfo { meta_digest: digest, ..info },
         false => BlobInfo { id: digest.into(), ..info },
     };
     let id = info.id.clone();
-    bootstrap::named(info, id)
+    bootstrap::with_id(info, id)
 }
 
 /// Reads a blob's chunk table from `object`, and returns its file name and contents for the bootstrap layer.

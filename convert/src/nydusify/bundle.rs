@@ -13,7 +13,7 @@ use nydus_rafs::Digest;
 
 use super::gzip::Gzip;
 use super::spool::Spool;
-use crate::bootstrap::Written;
+use crate::bootstrap::SpooledBootstrap;
 use crate::hashing::Hashing;
 use crate::tar::{Archive, EntryKind};
 
@@ -33,7 +33,7 @@ impl<'m> Member<'m> {
         Self { name, len: bytes.len() as u64, bytes: Box::new(io::Cursor::new(bytes)) }
     }
 
-    pub(super) fn bootstrap(boot: &'m mut Written) -> anyhow::Result<Self> {
+    pub(super) fn bootstrap(boot: &'m mut SpooledBootstrap) -> anyhow::Result<Self> {
         let (name, len) = (BOOTSTRAP.to_owned(), boot.len());
         Ok(Self { name, len, bytes: Box::new(boot.read().context("reading the bootstrap back")?) })
     }
@@ -52,8 +52,8 @@ pub(super) struct Bundle<W> {
 
 /// Packs the members into an unnamed file in `work_dir`.
 pub(super) fn pack_in(work_dir: &Path, members: Vec<Member<'_>>) -> anyhow::Result<Bundle<Arc<File>>> {
-    let trouble = || format!("packing the bootstrap layer in the work directory {}", work_dir.display());
-    Spool::new(work_dir).and_then(|out| pack_into(out, members)).with_context(trouble)
+    let error_context = || format!("packing the bootstrap layer in the work directory {}", work_dir.display());
+    Spool::new(work_dir).and_then(|out| pack_into(out, members)).with_context(error_context)
 }
 
 /// Packs the members into a spool file, which may already have readers.
@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bundle_gives_its_bootstrap_back_and_is_the_same_every_time() {
+    fn bundle_round_trips_reproducibly() {
         let pack = || {
             let member = |name: &str, bytes| Member::new(name.to_owned(), bytes);
             let members = vec![member("image/image.boot", vec![7; 5000]), member("image/aa.blob.meta", vec![1; 512])];
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bootstrap_of_zeros_is_refused_by_its_beginning() {
+    fn zero_bootstrap_is_rejected_early() {
         let packed = pack(vec![Member::new(BOOTSTRAP.to_owned(), vec![0; 2 << 20])], Vec::new()).unwrap().out;
         for error in [bootstrap(&packed[..]).unwrap_err(), members(&packed[..], 0).unwrap_err()] {
             assert!(format!("{error:#}").contains("neither RAFS v5 nor RAFS v6"), "{error:#}");
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_is_shorter_than_it_says_is_an_error() {
+    fn short_member_is_rejected() {
         let member = Member { name: "image/image.boot".into(), len: 3, bytes: Box::new(&b"ab"[..]) };
         assert!(pack(vec![member], Vec::new()).is_err());
     }

@@ -12,9 +12,9 @@ use nydus_rafs::{Compressor, Version};
 use nydus_registry::private;
 use nydus_registry::registry::Reference;
 
-use super::fetch::{self, Found, Wanted, diff_ids, nydus};
-use super::layer::{self, Turn, Workshop};
-use super::place::Place;
+use super::fetch::{self, FetchedManifest, PlatformFilter, bootstrap_layer, diff_ids};
+use super::layer::{self, BuildContext, CpuPriority};
+use super::location::Location;
 use super::progress::Progress;
 use super::readback;
 use crate::layer::Rules;
@@ -22,19 +22,19 @@ use crate::oci::{Descriptor, Index, names};
 use crate::overlay;
 use crate::pack::Pool;
 use crate::recipe::Recipe;
-use crate::verify::{Inventory, Rigour};
+use crate::verify::{CompareMode, Inventory};
 
 /// The arguments of [`check`].
 #[derive(Debug)]
 pub struct Request {
     /// The location of the image.
-    pub place: Place,
+    pub place: Location,
     /// The image.
     pub target: Reference,
     /// The original to compare with, and its location.
-    pub source: Option<(Place, Reference)>,
+    pub source: Option<(Location, Reference)>,
     /// The platform to select from an index.
-    pub wanted: Wanted,
+    pub wanted: PlatformFilter,
     /// A directory for temporary files.
     pub work_dir: PathBuf,
 }
@@ -52,12 +52,12 @@ pub enum Verdict {
 
 /// Checks an image, and fails at the first violation.
 pub async fn check(request: &Request, progress: &Progress) -> anyhow::Result<Verdict> {
-    let place = &request.place;
-    let (found, index) = fetch::manifests(place, request.target.target(), &request.wanted, true)
+    let location = &request.place;
+    let (found, index) = fetch::manifests(location, request.target.target(), &request.wanted, true)
         .await
         .with_context(|| format!("reading {}", request.target))?;
-    leave(place, &found, index.as_ref(), &request.work_dir.join("target")).await?;
-    let Some((image, bootstrap)) = found.iter().find_map(|found| Some((found, nydus(found)?))) else {
+    save_documents(location, &found, index.as_ref(), &request.work_dir.join("target")).await?;
+    let Some((image, bootstrap)) = found.iter().find_map(|found| Some((found, bootstrap_layer(found)?))) else {
         return Ok(Verdict::Plain);
     };
     let source = match &request.source {
@@ -66,28 +66,28 @@ pub async fn check(request: &Request, progress: &Progress) -> anyhow::Result<Ver
             let (found, index) = fetch::manifests(origin, name.target(), &request.wanted, false)
                 .await
                 .with_context(|| format!("reading {name}"))?;
-            leave(origin, &found, index.as_ref(), &request.work_dir.join("source")).await?;
+            save_documents(origin, &found, index.as_ref(), &request.work_dir.join("source")).await?;
             Some((origin, found.into_iter().next().context("the source has no image")?))
         }
     };
-    let config = manifest(place, image).await.context("the manifest is not that of a nydus image")?;
+    let config = manifest(location, image).await.context("the manifest is not that of a nydus image")?;
     if let Some((origin, source)) = &source {
         let wanted = fetch::config(origin, &source.manifest.config).await?;
-        same_run(&config, &wanted).context("the image's configuration differs from the source's")?;
+        compare_runtime_config(&config, &wanted).context("the image's configuration differs from the source's")?;
     }
-    let boot = readback::bootstrap(place, bootstrap).await.context("the bootstrap cannot be read")?;
-    let named: Vec<&str> = image.manifest.layers.iter().flat_map(blobs).collect();
+    let boot = readback::bootstrap(location, bootstrap).await.context("the bootstrap cannot be read")?;
+    let listed: Vec<&str> = image.manifest.layers.iter().flat_map(blobs).collect();
     for blob in boot.blobs() {
         let digest = format!("sha256:{}", blob.id);
-        if !named.contains(&digest.as_str()) {
+        if !listed.contains(&digest.as_str()) {
             bail!("the bootstrap refers to blob {digest}, and the manifest does not name it");
         }
-        place.size(&digest).await.with_context(|| format!("blob {digest} of the bootstrap is not in {place}"))?;
+        location.size(&digest).await.with_context(|| format!("blob {digest} of the bootstrap is not in {location}"))?;
     }
     let Some((origin, source)) = source else { return Ok(Verdict::Sound) };
 
     let pool = Arc::new(Pool::for_this_machine().context("starting worker threads")?);
-    let at_once = pool.threads();
+    let concurrency = pool.threads();
     let recipe = Recipe {
         version: Version::V6,
         // Only the digests are needed.
@@ -99,32 +99,42 @@ pub async fn check(request: &Request, progress: &Progress) -> anyhow::Result<Ver
     if let Some(other) = boot.blobs().iter().find(|blob| blob.algorithm != recipe.algorithm) {
         bail!("cannot compare blob {}: it uses another digest algorithm than the image", other.id);
     }
-    let workshop =
-        Workshop { pool, recipe, refer: false, dictionary: Arc::default(), work_dir: Arc::from(&*request.work_dir) };
-    let expected = expected(&workshop, origin, &source, progress).await.context("reading the source")?;
-    let how = (recipe.algorithm, Rigour::Established);
-    let compared = readback::compare(place, boot, expected, how, at_once, HashMap::new()).await;
+    let build = BuildContext {
+        pool,
+        recipe,
+        refer: false,
+        dictionary: Arc::default(),
+        work_dir: Arc::from(&*request.work_dir),
+    };
+    let expected = expected(&build, origin, &source, progress).await.context("reading the source")?;
+    let options = (recipe.algorithm, CompareMode::Established);
+    let compared = readback::compare(location, boot, expected, options, concurrency, HashMap::new()).await;
     Ok(Verdict::Same(compared.context("the image differs from the source")?.0))
 }
 
 /// Saves manifests, configurations and bootstraps in `dir`, where scripts expect them after a check.
-async fn leave(place: &Place, found: &[Found], index: Option<&Index>, dir: &Path) -> anyhow::Result<()> {
+async fn save_documents(
+    location: &Location,
+    found: &[FetchedManifest],
+    index: Option<&Index>,
+    dir: &Path,
+) -> anyhow::Result<()> {
     let write = |name: &str, bytes: &[u8]| {
         let path = dir.join(name);
-        let made = private::create_dir(path.parent().unwrap_or(dir)).and_then(|()| private::write(&path, bytes));
-        made.with_context(|| format!("writing {}", path.display()))
+        let result = private::create_dir(path.parent().unwrap_or(dir)).and_then(|()| private::write(&path, bytes));
+        result.with_context(|| format!("writing {}", path.display()))
     };
     for image in found {
-        let bootstrap = nydus(image);
+        let bootstrap = bootstrap_layer(image);
         let kind = if bootstrap.is_some() { "nydus" } else { "oci" };
-        let config = fetch::config(place, &image.manifest.config).await?;
+        let config = fetch::config(location, &image.manifest.config).await?;
         write(&format!("{kind}_manifest.json"), &serde_json::to_vec_pretty(&image.manifest)?)?;
         write(&format!("{kind}_config.json"), &serde_json::to_vec_pretty(&config)?)?;
         if let Some(index) = index {
             write(&format!("{kind}_index.json"), &serde_json::to_vec_pretty(index)?)?;
         }
         if let Some(layer) = bootstrap {
-            let members = readback::members(place, layer).await.context("the bootstrap cannot be read")?;
+            let members = readback::members(location, layer).await.context("the bootstrap cannot be read")?;
             private::tighten(&dir.join("nydus_bootstrap"));
             for (name, bytes) in members {
                 write(&format!("nydus_bootstrap/{name}"), &bytes)?;
@@ -142,8 +152,8 @@ fn blobs(layer: &Descriptor) -> impl Iterator<Item = &str> {
 }
 
 /// Checks what the snapshotter needs in a manifest, and returns the image's configuration.
-async fn manifest(place: &Place, found: &Found) -> anyhow::Result<serde_json::Value> {
-    let config = fetch::config(place, &found.manifest.config).await?;
+async fn manifest(location: &Location, found: &FetchedManifest) -> anyhow::Result<serde_json::Value> {
+    let config = fetch::config(location, &found.manifest.config).await?;
     let layers = &found.manifest.layers;
     diff_ids(&config, layers.len())?;
     for layer in &layers[..layers.len().saturating_sub(1)] {
@@ -158,7 +168,7 @@ async fn manifest(place: &Place, found: &Found) -> anyhow::Result<serde_json::Va
 }
 
 /// Compares the runtime configurations.
-fn same_run(image: &serde_json::Value, source: &serde_json::Value) -> anyhow::Result<()> {
+fn compare_runtime_config(image: &serde_json::Value, source: &serde_json::Value) -> anyhow::Result<()> {
     let run = |config: &serde_json::Value| {
         let mut run = config.get("config").cloned().unwrap_or_default();
         // A Windows setting that Docker writes inconsistently.
@@ -174,30 +184,32 @@ fn same_run(image: &serde_json::Value, source: &serde_json::Value) -> anyhow::Re
 
 /// Unpacks the source, layer by layer.
 async fn expected(
-    workshop: &Workshop,
-    origin: &Place,
-    source: &Found,
+    build: &BuildContext,
+    origin: &Location,
+    source: &FetchedManifest,
     progress: &Progress,
 ) -> anyhow::Result<Inventory> {
     if source.manifest.layers.iter().any(Descriptor::is_nydus) {
         bail!("it is a nydus image itself: name the original");
     }
-    fetch::refuse_artifact(&source.manifest)?;
+    fetch::reject_artifact(&source.manifest)?;
     let config = fetch::config(origin, &source.manifest.config).await?;
     let diff_ids = diff_ids(&config, source.manifest.layers.len())?;
     let (mut layers, mut bodies) = (Vec::new(), Vec::new());
     for (number, (layer, diff_id)) in source.manifest.layers.iter().zip(&diff_ids).enumerate() {
         let rules = if number == 0 { Rules::Lowest } else { Rules::Upper };
         let bar = progress.layer(&layer.digest, layer.size);
-        bar.say("reading");
-        let out = workshop.spool()?;
-        let made = layer::make(workshop, origin, layer, (Some(diff_id), rules), Turn::First, out, bar.clone()).await;
-        let made = made.with_context(|| layer.to_string())?;
+        bar.set_status("reading");
+        let out = build.spool()?;
+        let result =
+            layer::convert_layer(build, origin, layer, (Some(diff_id), rules), CpuPriority::Normal, out, bar.clone())
+                .await;
+        let result = result.with_context(|| layer.to_string())?;
         bar.end("read");
-        layers.push(made.layer);
-        bodies.push(made.bodies);
+        layers.push(result.layer);
+        bodies.push(result.bodies);
     }
     let merged = overlay::merge(layers)?;
-    Inventory::write(&workshop.work_dir, &merged.tree, &merged.contents(&bodies))
-        .with_context(|| format!("writing to the work directory {}", workshop.work_dir.display()))
+    Inventory::write(&build.work_dir, &merged.tree, &merged.contents(&bodies))
+        .with_context(|| format!("writing to the work directory {}", build.work_dir.display()))
 }

@@ -10,12 +10,12 @@ use serde_json::json;
 
 use super::bundle::{self, Member};
 use super::draft::Draft;
-use super::fetch::{self, Wanted, nydus};
-use super::place::Place;
+use super::fetch::{self, PlatformFilter, bootstrap_layer};
+use super::location::Location;
 use super::progress::Progress;
 use super::push::Destination;
 use super::readback;
-use crate::dictionary::Gathering;
+use crate::dictionary::DictionaryBuilder;
 use crate::image::report;
 use crate::oci::{Annotations, Descriptor, names};
 
@@ -23,13 +23,13 @@ use crate::oci::{Annotations, Descriptor, names};
 #[derive(Debug, Clone)]
 pub struct Request {
     /// Nydus images and their locations.
-    pub sources: Vec<(Place, Reference)>,
+    pub sources: Vec<(Location, Reference)>,
     /// The dictionary; must be a tag.
     pub target: Reference,
     /// The location of the target.
-    pub destination: Place,
+    pub destination: Location,
     /// The platforms to select from indexes; each counts as an image.
-    pub wanted: Wanted,
+    pub wanted: PlatformFilter,
     /// An existing directory for temporary files.
     pub work_dir: PathBuf,
 }
@@ -43,56 +43,58 @@ pub async fn generate(request: &Request, progress: &Progress) -> anyhow::Result<
     if request.target.digest().is_some() {
         bail!("the target {} names a digest; name a tag", request.target);
     }
-    let mut gathering = Gathering::default();
-    let mut model = None;
+    let mut builder = DictionaryBuilder::default();
+    let mut template = None;
     // The location of each blob.
-    let mut holder: HashMap<BlobId, &Place> = HashMap::new();
-    for (place, name) in &request.sources {
+    let mut locations: HashMap<BlobId, &Location> = HashMap::new();
+    for (location, name) in &request.sources {
         let context = || format!("reading {name}");
-        let (found, _) = fetch::manifests(place, name.target(), &request.wanted, true).await.with_context(context)?;
-        let mut images = found.iter().filter_map(|found| Some((found, nydus(found)?))).peekable();
+        let (found, _) =
+            fetch::manifests(location, name.target(), &request.wanted, true).await.with_context(context)?;
+        let mut images = found.iter().filter_map(|found| Some((found, bootstrap_layer(found)?))).peekable();
         if images.peek().is_none() {
             bail!("{name} is not a nydus image: convert it first");
         }
         for (found, bootstrap) in images {
-            let image = readback::bootstrap(place, bootstrap).await.with_context(context)?;
+            let image = readback::bootstrap(location, bootstrap).await.with_context(context)?;
             for blob in image.blobs() {
-                holder.entry(blob.id.clone()).or_insert(place);
+                locations.entry(blob.id.clone()).or_insert(location);
             }
-            let adding = tokio::task::spawn_blocking(move || gathering.add(&image).map(|()| gathering));
-            gathering = adding
+            let adding = tokio::task::spawn_blocking(move || builder.add(&image).map(|()| builder));
+            builder = adding
                 .await
                 .context("the task that reads the chunks failed")?
                 .with_context(|| format!("using {name}"))?;
-            if model.is_none() {
-                model = Some((fetch::config(place, &found.manifest.config).await?, found.manifest.media_type.clone()));
+            if template.is_none() {
+                template =
+                    Some((fetch::config(location, &found.manifest.config).await?, found.manifest.media_type.clone()));
             }
         }
     }
-    let (mut config, media_type) = model.context("a dictionary needs at least one image")?;
-    let common = gathering.choose()?;
-    if common.blobs.is_empty() {
+    let (mut config, media_type) = template.context("a dictionary needs at least one image")?;
+    let shared = builder.choose()?;
+    if shared.blobs.is_empty() {
         tracing::warn!("the images have no chunk in common: the dictionary is empty");
     }
 
     let mut layers = Vec::new();
-    for blob in &common.blobs {
+    for blob in &shared.blobs {
         let digest = format!("sha256:{}", blob.info.id);
-        let place = *holder.get(&blob.info.id).context("blob not found in any source image")?;
-        let size = place.size(&digest).await.with_context(|| format!("blob {digest} is not in {place}"))?;
+        let location = *locations.get(&blob.info.id).context("blob not found in any source image")?;
+        let size = location.size(&digest).await.with_context(|| format!("blob {digest} is not in {location}"))?;
         let mut layer = Descriptor::new(names::NYDUS_BLOB, &digest, size);
         layer.annotations.insert(names::ANNOTATION_BLOB.into(), "true".into());
         let bar = progress.layer(&digest, size);
-        bar.say("copying");
-        let to = Destination::new(request.destination.clone(), request.target.clone(), place);
-        let sent = to.bring(place, &layer, &request.work_dir).await;
+        bar.set_status("copying");
+        let to = Destination::new(request.destination.clone(), request.target.clone(), location);
+        let sent = to.copy_blob(location, &layer, &request.work_dir).await;
         bar.end(if sent.with_context(|| format!("copying blob {digest}"))? { "copied" } else { "was there" });
         layers.push(layer);
     }
-    let version = common.recipe.version;
+    let version = shared.recipe.version;
     let bundle = tokio::task::spawn_blocking({
         let work_dir = request.work_dir.clone();
-        move || bundle::pack_in(&work_dir, vec![Member::bootstrap(&mut common.write(&work_dir, &[])?)?])
+        move || bundle::pack_in(&work_dir, vec![Member::bootstrap(&mut shared.write(&work_dir, &[])?)?])
     });
     let bundle = bundle.await.context("the task that writes the bootstrap failed")??;
     // Keeps only the first image's platform: a dictionary is never run.

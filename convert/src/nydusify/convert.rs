@@ -21,22 +21,23 @@ use tokio::sync::{Semaphore, oneshot};
 
 use super::assembly::{self, Prefetch};
 use super::copy;
+use super::dictionary::ChunkDict;
 use super::draft::{Draft, join};
-pub use super::fetch::Wanted;
-use super::fetch::{self, Found, diff_ids};
-use super::known::Known;
-use super::layer::{self, Made, Turn, Workshop};
-use super::place::Place;
+pub use super::fetch::PlatformFilter;
+use super::fetch::{self, FetchedManifest, diff_ids};
+use super::layer::{self, BuildContext, ConvertedLayer, CpuPriority};
+use super::location::Location;
+use super::marker::UploadMarker;
 use super::progress::{LayerBar, Progress};
-use super::push::{Begun, Destination};
-use super::readback::{self, Checked};
-use super::unfinished::Unfinished;
+use super::push::{Destination, EarlyUpload};
+use super::readback::{self, CheckedBlob};
+pub use crate::compat::fetch::*;
 use crate::layer::Rules;
 use crate::oci::{Descriptor, Platform, names};
 use crate::pack::{Pool, chunks_in_memory};
 use crate::prefetch::predict;
 use crate::recipe::Recipe;
-use crate::verify::{Inventory, Rigour};
+use crate::verify::{CompareMode, Inventory};
 
 /// The memory budget for chunks in flight, in bytes. Trees and the program itself come on top.
 const CHUNK_MEMORY: u64 = 40 << 20;
@@ -50,19 +51,19 @@ pub struct Request {
     /// The source image.
     pub source: Reference,
     /// The location of the source.
-    pub origin: Place,
+    pub origin: Location,
     /// The target image; must be a tag.
     pub target: Reference,
     /// The location of the target.
-    pub destination: Place,
+    pub destination: Location,
     /// The platforms to select from an index.
-    pub wanted: Wanted,
+    pub wanted: PlatformFilter,
     /// The chunk settings.
     pub recipe: Recipe,
     /// An existing directory for spool files.
     pub work_dir: PathBuf,
     /// The chunk dictionary.
-    pub dictionary: Option<Known>,
+    pub dictionary: Option<ChunkDict>,
     /// References the original layers instead of repacking them.
     pub refer: bool,
     /// Converts Docker media types to OCI ones.
@@ -107,16 +108,16 @@ fn nanos(duration: Duration) -> u64 {
 ///
 /// If the source cannot be read, a push fails, or the pushed image differs from the source.
 pub async fn convert(request: &Request, progress: &Progress, metrics: &mut Metrics) -> anyhow::Result<String> {
-    let begun = Instant::now();
+    let start = Instant::now();
     if request.target.digest().is_some() {
         bail!("the target {} names a digest; name a tag", request.target);
     }
     let (found, index) = fetch::manifests(&request.origin, request.source.target(), &request.wanted, false)
         .await
         .with_context(|| format!("reading {}", request.source))?;
-    metrics.source_pull_elapsed = nanos(begun.elapsed());
+    metrics.source_pull_elapsed = nanos(start.elapsed());
     let pool = Pool::for_this_machine().context("starting worker threads")?;
-    let workshop = Workshop {
+    let build = BuildContext {
         pool: Arc::new(pool),
         recipe: request.recipe,
         refer: request.refer,
@@ -128,8 +129,8 @@ pub async fn convert(request: &Request, progress: &Progress, metrics: &mut Metri
     };
     let destination = Destination::new(request.destination.clone(), request.target.clone(), &request.origin);
     // Uploads start before the digest is known only if the target cannot have the blob yet, and the marker for the next run was written.
-    let unfinished = Unfinished::new(&request.work_dir, &request.destination);
-    let early = !request.refer && !unfinished.is_noted() && destination.is_new().await && unfinished.note().is_ok();
+    let marker = UploadMarker::new(&request.work_dir, &request.destination);
+    let upload_early = !request.refer && !marker.exists() && destination.is_new().await && marker.create().is_ok();
     let mut manifests = Vec::new();
     let mut originals = Vec::new();
     for mut found in found {
@@ -143,9 +144,9 @@ pub async fn convert(request: &Request, progress: &Progress, metrics: &mut Metri
             originals.push(found.descriptor.clone());
         }
         let platform = found.descriptor.platform.as_ref().map_or_else(String::new, Platform::to_string);
-        let image = Image { request, workshop: &workshop, destination: &destination, early, progress };
-        let made = image.convert(found, metrics).await;
-        manifests.push(made.with_context(|| {
+        let image = Image { request, build: &build, destination: &destination, upload_early, progress };
+        let converted = image.convert(found, metrics).await;
+        manifests.push(converted.with_context(|| {
             if platform.is_empty() { "converting".to_owned() } else { format!("converting {platform}") }
         })?);
     }
@@ -157,16 +158,16 @@ pub async fn convert(request: &Request, progress: &Progress, metrics: &mut Metri
                 destination.put(&one.descriptor.digest, &one.descriptor.media_type, &one.bytes).await?;
             }
             // The originals come first: clients without Nydus support take the first match for their platform.
-            let made = several.iter().map(|one| match request.merge_platform {
+            let converted = several.iter().map(|one| match request.merge_platform {
                 true => Descriptor { artifact_type: Some(names::NYDUS_MANIFEST.to_owned()), ..one.descriptor.clone() },
                 false => one.descriptor.clone(),
             });
-            let entries = originals.into_iter().chain(made).collect();
+            let entries = originals.into_iter().chain(converted).collect();
             join(entries, index, request.oci || request.merge_platform)?
         }
     };
     destination.tag(&media_type, &bytes).await?;
-    unfinished.forget();
+    marker.remove();
     if request.referrer {
         for one in manifests {
             destination.refer(one.descriptor, &one.bytes).await?;
@@ -185,63 +186,63 @@ struct Converted {
 /// The conversion of one platform.
 struct Image<'r> {
     request: &'r Request,
-    workshop: &'r Workshop,
+    build: &'r BuildContext,
     destination: &'r Destination,
     /// Whether blobs are uploaded while they are built.
-    early: bool,
+    upload_early: bool,
     progress: &'r Progress,
 }
 
 impl Image<'_> {
-    async fn convert(&self, source: Found, metrics: &mut Metrics) -> anyhow::Result<Converted> {
+    async fn convert(&self, source: FetchedManifest, metrics: &mut Metrics) -> anyhow::Result<Converted> {
         if source.manifest.layers.last().is_some_and(Descriptor::is_nydus) {
             tracing::info!(source_image = %self.request.source, "already a Nydus image; copying it unchanged");
             let Request { origin, work_dir, .. } = self.request;
             copy::image(origin, self.destination, &source, work_dir, self.progress).await?;
             return Ok(Converted { descriptor: source.descriptor, bytes: source.bytes });
         }
-        let Found { descriptor, manifest, .. } = source;
+        let FetchedManifest { descriptor, manifest, .. } = source;
         if let Some(layer) = manifest.layers.iter().find(|layer| layer.is_nydus()) {
             bail!(
                 "layer {} is a Nydus layer with plain layers on top: build on the original image and convert that",
                 layer.digest
             );
         }
-        fetch::refuse_artifact(&manifest)?;
-        let begun = Instant::now();
+        fetch::reject_artifact(&manifest)?;
+        let start = Instant::now();
         let mut config = fetch::config(&self.request.origin, &manifest.config).await?;
         let diff_ids = diff_ids(&config, manifest.layers.len())?;
-        metrics.source_pull_elapsed += nanos(begun.elapsed());
-        let begun = Instant::now();
+        metrics.source_pull_elapsed += nanos(start.elapsed());
+        let start = Instant::now();
         metrics.source_image_size += manifest.layers.iter().map(|layer| layer.size).sum::<u64>();
         let docker = !self.request.oci && manifest.media_type == names::DOCKER_MANIFEST;
-        let (made, arriving) = manifest.layers.iter().map(|_| oneshot::channel()).unzip();
+        let (converted, receivers) = manifest.layers.iter().map(|_| oneshot::channel()).unzip();
         let ((checked, pushed), assembled) = tokio::try_join!(
-            async { Ok((self.layers(&manifest.layers, &diff_ids, made).await?, begun.elapsed())) },
-            self.assemble(arriving, &mut config, docker)
+            async { Ok((self.layers(&manifest.layers, &diff_ids, converted).await?, start.elapsed())) },
+            self.assemble(receivers, &mut config, docker)
         )?;
         let Assembled { draft, source } = assembled;
         metrics.conversion_elapsed += nanos(pushed);
-        metrics.target_push_elapsed += nanos(begun.elapsed().saturating_sub(pushed));
+        metrics.target_push_elapsed += nanos(start.elapsed().saturating_sub(pushed));
         metrics.target_image_size += draft.layers.iter().map(|layer| layer.size).sum::<u64>();
 
         if let Some(source) = source {
-            let begun = Instant::now();
-            let place = &self.destination.place;
+            let start = Instant::now();
+            let location = &self.destination.location;
             let bootstrap = draft.layers.last().context("an image without a bootstrap layer")?;
             let verify = async {
-                let image = readback::bootstrap(place, bootstrap).await?;
-                let at_once = self.workshop.pool.threads();
-                let how = (self.workshop.recipe.algorithm, Rigour::Everything);
+                let image = readback::bootstrap(location, bootstrap).await?;
+                let concurrency = self.build.pool.threads();
+                let options = (self.build.recipe.algorithm, CompareMode::Everything);
                 let checked = checked.into_iter().map(|checked| (checked.id().clone(), checked)).collect();
-                readback::compare(place, image, source, how, at_once, checked).await
+                readback::compare(location, image, source, options, concurrency, checked).await
             };
-            let (entries, cpu) = verify.await.context(NOT_THE_SOURCE)?;
-            metrics.verify_elapsed += nanos(begun.elapsed());
+            let (entries, cpu) = verify.await.context(VERIFY_FAILED)?;
+            metrics.verify_elapsed += nanos(start.elapsed());
             metrics.verify_cpu += nanos(cpu);
             tracing::info!(
                 entries,
-                seconds = %format_args!("{:.3}", begun.elapsed().as_secs_f32()),
+                seconds = %format_args!("{:.3}", start.elapsed().as_secs_f32()),
                 cpu_seconds = %format_args!("{:.3}", cpu.as_secs_f32()),
                 "pushed image verified: it equals the source"
             );
@@ -259,7 +260,7 @@ impl Image<'_> {
         let mut annotations = manifest.annotations;
         annotations.insert(names::ANNOTATION_SOURCE_DIGEST.into(), descriptor.digest.clone());
         annotations.insert(names::ANNOTATION_SOURCE_REFERENCE.into(), self.request.source.to_string());
-        annotations.insert(names::ANNOTATION_FS_VERSION.into(), self.workshop.recipe.version.number().to_string());
+        annotations.insert(names::ANNOTATION_FS_VERSION.into(), self.build.recipe.version.number().to_string());
         annotations.insert(names::ANNOTATION_BUILDER.into(), format!("v{}", env!("CARGO_PKG_VERSION")));
         let subject = self.request.referrer.then_some(subject);
         let (mut out, bytes) = draft.manifest((media_type, config_type), subject, annotations)?;
@@ -270,64 +271,65 @@ impl Image<'_> {
     }
 
     /// Fetches, converts, pushes and verifies all layers concurrently. The largest goes first, so that its upload and verification overlap
-    /// with the other conversions. Each converted layer is sent to `made` at once.
+    /// with the other conversions. Each converted layer is sent to `converted` at once.
     async fn layers(
         &self,
         layers: &[Descriptor],
         diff_ids: &[String],
-        made: Vec<oneshot::Sender<Made>>,
-    ) -> anyhow::Result<Vec<Checked>> {
-        let per_layer = chunks_in_memory(self.workshop.pool.threads(), self.workshop.recipe.chunk_size);
-        let together = (CHUNK_MEMORY / per_layer).clamp(1, MAX_LAYERS);
+        converted: Vec<oneshot::Sender<ConvertedLayer>>,
+    ) -> anyhow::Result<Vec<CheckedBlob>> {
+        let per_layer = chunks_in_memory(self.build.pool.threads(), self.build.recipe.chunk_size);
+        let concurrency = (CHUNK_MEMORY / per_layer).clamp(1, MAX_LAYERS);
         let permits = |count: u64| Semaphore::new(usize::try_from(count).expect("a small number"));
-        let (making, pushing) = (permits(together), permits(MAX_LAYERS));
-        let mut work: Vec<_> = layers.iter().zip(diff_ids).zip(made).enumerate().collect();
+        let (converting, pushing) = (permits(concurrency), permits(MAX_LAYERS));
+        let mut work: Vec<_> = layers.iter().zip(diff_ids).zip(converted).enumerate().collect();
         work.sort_by_key(|(_, ((layer, _), _))| std::cmp::Reverse(layer.size));
-        let turns = std::iter::once(Turn::First).chain(std::iter::repeat(Turn::Later));
-        let work = work.into_iter().zip(turns).map(|((number, ((layer, diff_id), arrived)), turn)| {
+        let priorities = std::iter::once(CpuPriority::Normal).chain(std::iter::repeat(CpuPriority::Low));
+        let work = work.into_iter().zip(priorities).map(|((number, ((layer, diff_id), sender)), slot)| {
             let rules = if number == 0 { Rules::Lowest } else { Rules::Upper };
-            let how = (self.request.verify.then_some(diff_id.as_str()), rules, turn);
-            let work = self.layer(layer, how, arrived, (&making, &pushing));
+            let options = (self.request.verify.then_some(diff_id.as_str()), rules, slot);
+            let work = self.layer(layer, options, sender, (&converting, &pushing));
             async { work.await.with_context(|| layer.to_string()) }
         });
         let checked = futures::future::try_join_all(work).await?;
         Ok(checked.into_iter().flatten().collect())
     }
 
-    /// Converts one layer, sends it to `arrived`, and uploads its blob during or after the conversion.
+    /// Converts one layer, sends it to `sender`, and uploads its blob during or after the conversion.
     async fn layer(
         &self,
         layer: &Descriptor,
-        (diff_id, rules, turn): (Option<&str>, Rules, Turn),
-        arrived: oneshot::Sender<Made>,
-        (making, pushing): (&Semaphore, &Semaphore),
-    ) -> anyhow::Result<Option<Checked>> {
-        let permit = making.acquire().await.context("stopped")?;
+        (diff_id, rules, slot): (Option<&str>, Rules, CpuPriority),
+        sender: oneshot::Sender<ConvertedLayer>,
+        (converting, pushing): (&Semaphore, &Semaphore),
+    ) -> anyhow::Result<Option<CheckedBlob>> {
+        let permit = converting.acquire().await.context("stopped")?;
         let bar = self.progress.layer(&layer.digest, layer.size);
-        bar.say("converting");
-        let out = self.workshop.spool()?;
-        let tail = self.early.then(|| out.tail());
+        bar.set_status("converting");
+        let out = self.build.spool()?;
+        let tail = self.upload_early.then(|| out.tail());
         // Keeps the sender alive, so that this layer's error is reported before that of the closed channel.
-        let mut arrived = Some(arrived);
-        let making = async {
+        let mut sender = Some(sender);
+        let converting = async {
             let origin = &self.request.origin;
-            let made = layer::make(self.workshop, origin, layer, (diff_id, rules), turn, out, bar.clone()).await?;
+            let converted =
+                layer::convert_layer(self.build, origin, layer, (diff_id, rules), slot, out, bar.clone()).await?;
             drop(permit);
-            let blob = Pushed::of(&made);
-            if let Some(arrived) = arrived.take() {
+            let blob = BuiltBlob::of(&converted);
+            if let Some(sender) = sender.take() {
                 // If the receiver is gone, it reports its own error.
-                drop(arrived.send(made));
+                drop(sender.send(converted));
             }
             anyhow::Ok(blob)
         };
         let sending = async {
             let tail = tail?;
-            let turn = pushing.acquire().await.ok()?;
-            Some((turn, self.destination.begin(tail).await))
+            let slot = pushing.acquire().await.ok()?;
+            Some((slot, self.destination.begin(tail).await))
         };
-        let (blob, sending) = tokio::join!(making, sending);
+        let (blob, sending) = tokio::join!(converting, sending);
         let blob = blob?;
-        let (_turn, begun) = match sending {
+        let (_slot, begun) = match sending {
             Some(begun) => begun,
             None => (pushing.acquire().await.context("stopped")?, None),
         };
@@ -338,22 +340,22 @@ impl Image<'_> {
     async fn push(
         &self,
         layer: &Descriptor,
-        blob: Pushed,
-        begun: Option<Begun>,
+        blob: BuiltBlob,
+        begun: Option<EarlyUpload>,
         bar: &LayerBar,
-    ) -> anyhow::Result<Option<Checked>> {
-        bar.say("pushing");
-        let place = &self.destination.place;
+    ) -> anyhow::Result<Option<CheckedBlob>> {
+        bar.set_status("pushing");
+        let location = &self.destination.location;
         let digest = format!("sha256:{}", blob.digest);
         let sent = self.destination.end(&digest, blob.size, &blob.file, begun).await?;
         if blob.refers {
-            bar.say("copying the original layer");
-            self.destination.bring(&self.request.origin, layer, &self.workshop.work_dir).await?;
+            bar.set_status("copying the original layer");
+            self.destination.copy_blob(&self.request.origin, layer, &self.build.work_dir).await?;
         }
         let mut checked = None;
         if let (Some(info), true) = (blob.info, self.request.verify) {
-            bar.say("reading back");
-            checked = Some(readback::blob(place, &info, blob.chunks).await.context(NOT_THE_SOURCE)?);
+            bar.set_status("reading back");
+            checked = Some(readback::blob(location, &info, blob.chunks).await.context(VERIFY_FAILED)?);
         }
         bar.end(if sent { "pushed" } else { "was there" });
         Ok(checked)
@@ -362,27 +364,27 @@ impl Image<'_> {
     /// Waits for all layers, then builds and pushes the bootstrap layer and the configuration.
     async fn assemble(
         &self,
-        arriving: Vec<oneshot::Receiver<Made>>,
+        receivers: Vec<oneshot::Receiver<ConvertedLayer>>,
         config: &mut serde_json::Value,
         docker: bool,
     ) -> anyhow::Result<Assembled> {
-        let mut made = Vec::new();
-        for layer in arriving {
-            made.push(layer.await.context("a layer was not converted")?);
+        let mut converted = Vec::new();
+        for layer in receivers {
+            converted.push(layer.await.context("a layer was not converted")?);
         }
-        let mut layers: Vec<Descriptor> = made.iter().map(blob_descriptor).collect();
-        let out = self.workshop.spool()?;
-        let tail = self.early.then(|| out.tail());
+        let mut layers: Vec<Descriptor> = converted.iter().map(blob_descriptor).collect();
+        let out = self.build.spool()?;
+        let tail = self.upload_early.then(|| out.tail());
         let merge = tokio::task::spawn_blocking({
-            let recipe = self.workshop.recipe;
+            let recipe = self.build.recipe;
             let prefetch = self.request.prefetch.clone();
             let command = predict::Command::of(config).filter(|_| prefetch.is_empty());
-            let dictionary = Arc::clone(&self.workshop.dictionary);
-            let work_dir = Arc::clone(&self.workshop.work_dir);
+            let dictionary = Arc::clone(&self.build.dictionary);
+            let work_dir = Arc::clone(&self.build.work_dir);
             let verify = self.request.verify;
             move || {
                 let prefetch = command.as_ref().map_or(Prefetch::Paths(&prefetch), Prefetch::Startup);
-                assembly::merge(made, &dictionary, recipe, prefetch, &work_dir, out, verify)
+                assembly::merge(converted, &dictionary, recipe, prefetch, &work_dir, out, verify)
             }
         });
         let sending = async { self.destination.begin(tail?).await };
@@ -393,19 +395,19 @@ impl Image<'_> {
             if let Some(known) = self.request.dictionary.as_ref()
                 && layers.iter().all(|layer| layer.digest != digest)
             {
-                layers.push(known.bring(info, self.destination, &self.request.work_dir).await?);
+                layers.push(known.copy_blob(info, self.destination, &self.request.work_dir).await?);
             }
         }
-        let version = self.workshop.recipe.version;
+        let version = self.build.recipe.version;
         let draft = Draft::complete(self.destination, layers, (&bundle, begun), version, docker, config).await?;
         Ok(Assembled { draft, source })
     }
 }
 
-const NOT_THE_SOURCE: &str = "verification failed: the pushed image differs from the source; nothing was tagged";
+const VERIFY_FAILED: &str = "verification failed: the pushed image differs from the source; nothing was tagged";
 
 /// The blob of a converted layer.
-struct Pushed {
+struct BuiltBlob {
     digest: Digest,
     size: u64,
     file: Arc<File>,
@@ -416,15 +418,15 @@ struct Pushed {
     refers: bool,
 }
 
-impl Pushed {
-    fn of(made: &Made) -> Self {
+impl BuiltBlob {
+    fn of(converted: &ConvertedLayer) -> Self {
         Self {
-            digest: made.digest,
-            size: made.size,
-            file: Arc::clone(&made.file),
-            info: made.info.clone().map(|info| assembly::named(info, made.digest)),
-            chunks: Arc::clone(&made.chunks),
-            refers: made.original.is_some(),
+            digest: converted.digest,
+            size: converted.size,
+            file: Arc::clone(&converted.file),
+            info: converted.info.clone().map(|info| assembly::with_digest(info, converted.digest)),
+            chunks: Arc::clone(&converted.chunks),
+            refers: converted.original.is_some(),
         }
     }
 }
@@ -436,10 +438,10 @@ struct Assembled {
     source: Option<Inventory>,
 }
 
-fn blob_descriptor(made: &Made) -> Descriptor {
-    let mut descriptor = Descriptor::new(names::NYDUS_BLOB, &format!("sha256:{}", made.digest), made.size);
+fn blob_descriptor(converted: &ConvertedLayer) -> Descriptor {
+    let mut descriptor = Descriptor::new(names::NYDUS_BLOB, &format!("sha256:{}", converted.digest), converted.size);
     descriptor.annotations.insert(names::ANNOTATION_BLOB.into(), "true".into());
-    if let Some(original) = &made.original {
+    if let Some(original) = &converted.original {
         descriptor.annotations.insert(names::ANNOTATION_REF.into(), original.clone());
     }
     descriptor

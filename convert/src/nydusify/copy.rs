@@ -9,8 +9,8 @@ use anyhow::Context as _;
 use nydus_registry::registry::Reference;
 
 use super::draft::join;
-use super::fetch::{self, Found, Wanted};
-use super::place::Place;
+use super::fetch::{self, FetchedManifest, PlatformFilter};
+use super::location::Location;
 use super::progress::Progress;
 use super::push::Destination;
 use crate::oci::{Descriptor, names};
@@ -21,13 +21,13 @@ pub struct Request {
     /// The source image.
     pub source: Reference,
     /// The location of the source.
-    pub origin: Place,
+    pub origin: Location,
     /// The target image; must be a tag.
     pub target: Reference,
     /// The location of the target.
-    pub destination: Place,
+    pub destination: Location,
     /// The platforms to select from an index.
-    pub wanted: Wanted,
+    pub wanted: PlatformFilter,
     /// An existing directory for temporary files.
     pub work_dir: std::path::PathBuf,
 }
@@ -46,9 +46,9 @@ pub async fn copy(request: &Request, progress: &Progress) -> anyhow::Result<Stri
         image(&request.origin, &destination, found, &request.work_dir, progress).await?;
     }
     let (media_type, bytes) = match (<[_; 1]>::try_from(found), index) {
-        (Ok([Found { descriptor, bytes, .. }]), _) => (descriptor.media_type, bytes),
+        (Ok([FetchedManifest { descriptor, bytes, .. }]), _) => (descriptor.media_type, bytes),
         (Err(several), index) => {
-            for Found { descriptor, bytes, .. } in &several {
+            for FetchedManifest { descriptor, bytes, .. } in &several {
                 destination.put(&descriptor.digest, &descriptor.media_type, bytes).await?;
             }
             join(several.into_iter().map(|found| found.descriptor).collect(), index, false)?
@@ -60,13 +60,13 @@ pub async fn copy(request: &Request, progress: &Progress) -> anyhow::Result<Stri
 
 /// Copies the layers and configuration of a manifest.
 pub(super) async fn image(
-    origin: &Place,
+    origin: &Location,
     destination: &Destination,
-    found: &Found,
+    found: &FetchedManifest,
     work_dir: &Path,
     progress: &Progress,
 ) -> anyhow::Result<()> {
-    let Found { manifest, .. } = found;
+    let FetchedManifest { manifest, .. } = found;
     layers(origin, destination, &manifest.layers, work_dir, progress).await?;
     let config = fetch::blob(origin, &manifest.config, fetch::MAX_CONFIG).await?;
     destination.push_bytes(&manifest.config.digest, config).await
@@ -74,7 +74,7 @@ pub(super) async fn image(
 
 /// Copies layers, and the original layers that they reference.
 pub(super) async fn layers(
-    origin: &Place,
+    origin: &Location,
     destination: &Destination,
     layers: &[Descriptor],
     work_dir: &Path,
@@ -82,15 +82,15 @@ pub(super) async fn layers(
 ) -> anyhow::Result<()> {
     for layer in layers {
         let bar = progress.layer(&layer.digest, layer.size);
-        bar.say("copying");
-        let bring = async |blob: &Descriptor| {
+        bar.set_status("copying");
+        let copy_blob = async |blob: &Descriptor| {
             let named = || format!("copying {blob}");
-            destination.bring(origin, blob, work_dir).await.with_context(named)
+            destination.copy_blob(origin, blob, work_dir).await.with_context(named)
         };
-        let sent = bring(layer).await?;
+        let sent = copy_blob(layer).await?;
         if let Some(original) = layer.annotations.get(names::ANNOTATION_REF) {
             let size = origin.size(original).await.with_context(|| format!("the original layer {original}"))?;
-            bring(&Descriptor::new(names::OCI_LAYER_GZIP, original, size)).await?;
+            copy_blob(&Descriptor::new(names::OCI_LAYER_GZIP, original, size)).await?;
         }
         bar.end(if sent { "copied" } else { "was there" });
     }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use nydus_rafs::Version;
 
 use super::bundle::Bundle;
-use super::push::{Begun, Destination};
+use super::push::{Destination, EarlyUpload};
 use crate::oci::{Annotations, Descriptor, Index, Manifest, names};
 
 /// A pushed image that still lacks its manifest.
@@ -23,7 +23,7 @@ impl Draft {
     pub(super) async fn complete(
         destination: &Destination,
         mut layers: Vec<Descriptor>,
-        (bundle, begun): (&Bundle<Arc<File>>, Option<Begun>),
+        (bundle, early): (&Bundle<Arc<File>>, Option<EarlyUpload>),
         version: Version,
         docker: bool,
         config: &mut serde_json::Value,
@@ -40,7 +40,7 @@ impl Draft {
         let config = Bytes::from(serde_json::to_vec(config).context("writing the image's configuration")?);
         let digests = [format!("sha256:{}", bundle.digest), Descriptor::of("", &config).digest];
         tokio::try_join!(
-            destination.end(&digests[0], size, &bundle.out, begun),
+            destination.end(&digests[0], size, &bundle.out, early),
             destination.push_bytes(&digests[1], config.clone())
         )?;
         Ok(Self { layers, config })
@@ -103,7 +103,7 @@ mod tests {
     use super::extend_config;
 
     #[test]
-    fn every_entry_of_the_history_that_is_added_has_a_time() -> anyhow::Result<()> {
+    fn added_history_entry_has_time() -> anyhow::Result<()> {
         for (source, time) in [
             (
                 json!({ "created": "2025-01-01T00:00:00Z", "history": [{ "created": "2024-01-01T00:00:00Z" }] }),

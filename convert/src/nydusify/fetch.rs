@@ -4,22 +4,23 @@ use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use nydus_rafs::Algorithm;
 
-use super::place::Place;
-use super::retry::persist;
-use crate::layer::stream::Packing;
+use super::location::Location;
+use super::retry::with_retry;
+pub use crate::compat::fetch::*;
+use crate::layer::stream::LayerCompression;
 use crate::oci::{Descriptor, Index, Manifest, Platform, names};
 
 /// The size limit of an image configuration. Some have long histories, but no known one reaches 1 MiB.
 pub(super) const MAX_CONFIG: u64 = 16 << 20;
 
 /// The limit of index entries without a platform whose configuration is fetched.
-const MOST_UNNAMED: usize = 16;
+const MAX_PLATFORM_LOOKUPS: usize = 16;
 /// The limit of nested indexes.
 const MAX_DEPTH: usize = 8;
 
 /// A manifest and its descriptor.
 #[derive(Debug)]
-pub(super) struct Found {
+pub(super) struct FetchedManifest {
     pub(super) descriptor: Descriptor,
     pub(super) manifest: Manifest,
     /// The raw manifest.
@@ -28,16 +29,16 @@ pub(super) struct Found {
 
 /// Reads the manifest of an image, or those of an index that `wanted` selects. Nydus manifests in an index are included if `nydus` is set.
 pub(super) async fn manifests(
-    place: &Place,
+    location: &Location,
     target: &str,
-    wanted: &Wanted,
+    wanted: &PlatformFilter,
     nydus: bool,
-) -> anyhow::Result<(Vec<Found>, Option<Index>)> {
-    let document = persist("reading the source's manifest", async || place.manifest(target).await).await?;
+) -> anyhow::Result<(Vec<FetchedManifest>, Option<Index>)> {
+    let document = with_retry("reading the source's manifest", async || location.manifest(target).await).await?;
     if !document.is_index() {
         let descriptor = Descriptor::new(&document.media_type, &document.digest, document.bytes.len() as u64);
         let manifest = parse(&document.media_type, &document.bytes)?;
-        return Ok((vec![Found { descriptor, manifest, bytes: document.bytes }], None));
+        return Ok((vec![FetchedManifest { descriptor, manifest, bytes: document.bytes }], None));
     }
     let mut index = parse_index(&document.bytes)?;
     for _ in 0..MAX_DEPTH {
@@ -45,7 +46,7 @@ pub(super) async fn manifests(
         // Replaces a nested index with its entries.
         let inner = index.manifests.remove(at);
         let digest = inner.digest.as_str();
-        let document = persist("reading a nested index", async || place.manifest(digest).await).await?;
+        let document = with_retry("reading a nested index", async || location.manifest(digest).await).await?;
         if !document.is_index() {
             bail!("{digest} is a manifest, and the source's index calls it an index: one of the two is damaged");
         }
@@ -56,30 +57,30 @@ pub(super) async fn manifests(
         bail!("the source's index has more than {MAX_DEPTH} nested indexes, including {}", left.digest);
     }
     // Single-image indexes, and those of simple tools, may omit the platform.
-    for entry in index.manifests.iter_mut().filter(|entry| entry.platform.is_none()).take(MOST_UNNAMED) {
-        entry.platform = platform(place, entry).await;
+    for entry in index.manifests.iter_mut().filter(|entry| entry.platform.is_none()).take(MAX_PLATFORM_LOOKUPS) {
+        entry.platform = platform(location, entry).await;
     }
     let chosen = wanted.choose(&index, nydus)?;
     let mut found = Vec::new();
     for descriptor in chosen {
         let digest = descriptor.digest.as_str();
-        let document = persist("reading a manifest of the index", async || place.manifest(digest).await).await?;
+        let document = with_retry("reading a manifest of the index", async || location.manifest(digest).await).await?;
         if document.is_index() {
             bail!("{digest} is an index, and the source's index calls it a manifest: one of the two is damaged");
         }
         let manifest = parse(&document.media_type, &document.bytes)?;
-        found.push(Found { descriptor, manifest, bytes: document.bytes });
+        found.push(FetchedManifest { descriptor, manifest, bytes: document.bytes });
     }
     Ok((found, Some(index)))
 }
 
 /// Returns the platform from an image's configuration; `None` if the entry is not an image.
-async fn platform(place: &Place, entry: &Descriptor) -> Option<Platform> {
+async fn platform(location: &Location, entry: &Descriptor) -> Option<Platform> {
     let read = async {
-        let document = place.manifest(&entry.digest).await?;
+        let document = location.manifest(&entry.digest).await?;
         let manifest = parse(&document.media_type, &document.bytes)?;
-        refuse_artifact(&manifest)?;
-        anyhow::Ok(serde_json::from_value::<Platform>(config(place, &manifest.config).await?)?)
+        reject_artifact(&manifest)?;
+        anyhow::Ok(serde_json::from_value::<Platform>(config(location, &manifest.config).await?)?)
     };
     match read.await {
         Ok(platform) => Some(platform).filter(|platform| !platform.os.is_empty() && platform.os != "unknown"),
@@ -95,7 +96,7 @@ async fn platform(place: &Place, entry: &Descriptor) -> Option<Platform> {
 }
 
 /// Rejects a document that is both an index and a manifest, since clients would disagree on its meaning.
-fn refuse_both(bytes: &[u8]) -> anyhow::Result<()> {
+fn reject_ambiguous(bytes: &[u8]) -> anyhow::Result<()> {
     #[derive(serde::Deserialize)]
     struct Both {
         #[serde(default)]
@@ -113,7 +114,7 @@ fn refuse_both(bytes: &[u8]) -> anyhow::Result<()> {
 }
 
 fn parse_index(bytes: &[u8]) -> anyhow::Result<Index> {
-    refuse_both(bytes)?;
+    reject_ambiguous(bytes)?;
     serde_json::from_slice(bytes).context("the source's index is invalid")
 }
 
@@ -123,7 +124,7 @@ fn parse(media_type: &str, bytes: &[u8]) -> anyhow::Result<Manifest> {
             "the source is a docker schema 1 image, which cannot be converted; pull and push it with a current docker first"
         );
     }
-    refuse_both(bytes)?;
+    reject_ambiguous(bytes)?;
     let mut manifest: Manifest = serde_json::from_slice(bytes).context("the source's manifest is invalid")?;
     if manifest.media_type.is_empty() {
         manifest.media_type = media_type.to_owned();
@@ -133,14 +134,14 @@ fn parse(media_type: &str, bytes: &[u8]) -> anyhow::Result<Manifest> {
 
 /// The platforms to select from an index.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Wanted {
+pub enum PlatformFilter {
     /// All platforms.
     All,
     /// These platforms.
     Platforms(Vec<Platform>),
 }
 
-impl Wanted {
+impl PlatformFilter {
     /// Selects all platforms, the `named` ones, or by default the host's.
     pub fn of(all: bool, named: &[Platform]) -> Self {
         match (all, named.is_empty()) {
@@ -200,11 +201,11 @@ impl Wanted {
 }
 
 /// Rejects artifacts that are not container images. An unknown configuration type is accepted if all layers are file system layers.
-pub(super) fn refuse_artifact(manifest: &Manifest) -> anyhow::Result<()> {
+pub(super) fn reject_artifact(manifest: &Manifest) -> anyhow::Result<()> {
     let kind = manifest.config.media_type.as_str();
     let known = kind == names::OCI_CONFIG || kind == names::DOCKER_CONFIG;
-    let odd = manifest.layers.iter().find(|layer| stated(&layer.media_type).is_err());
-    match odd {
+    let invalid = manifest.layers.iter().find(|layer| declared_compression(&layer.media_type).is_err());
+    match invalid {
         Some(layer) if !known => bail!(
             "the source is not a container image: its configuration has the type `{kind}`, and layer {} the type `{}`",
             layer.digest,
@@ -215,34 +216,34 @@ pub(super) fn refuse_artifact(manifest: &Manifest) -> anyhow::Result<()> {
 }
 
 /// Reads an image's configuration.
-pub(super) async fn config(place: &Place, descriptor: &Descriptor) -> anyhow::Result<serde_json::Value> {
-    let bytes = blob(place, descriptor, MAX_CONFIG).await.context("reading the image's configuration")?;
+pub(super) async fn config(location: &Location, descriptor: &Descriptor) -> anyhow::Result<serde_json::Value> {
+    let bytes = blob(location, descriptor, MAX_CONFIG).await.context("reading the image's configuration")?;
     serde_json::from_slice(&bytes).context("the image's configuration is invalid")
 }
 
 /// Reads a blob into memory and checks its digest.
-pub(super) async fn blob(place: &Place, descriptor: &Descriptor, limit: u64) -> anyhow::Result<Bytes> {
+pub(super) async fn blob(location: &Location, descriptor: &Descriptor, limit: u64) -> anyhow::Result<Bytes> {
     let digest = descriptor.digest.as_str();
-    let bytes = persist("reading a blob", async || place.blob(digest, None).await?.read(limit).await).await?;
+    let bytes = with_retry("reading a blob", async || location.blob(digest, None).await?.read(limit).await).await?;
     if bytes.len() as u64 != descriptor.size {
         bail!(
-            "size mismatch: blob {digest} of {place} has {} bytes, the manifest says {}",
+            "size mismatch: blob {digest} of {location} has {} bytes, the manifest says {}",
             bytes.len(),
             descriptor.size
         );
     }
     let found = format!("sha256:{}", Algorithm::Sha256.digest(&bytes));
     if found != digest {
-        bail!("digest mismatch: blob {digest} of {place} has the digest {found}; push it again");
+        bail!("digest mismatch: blob {digest} of {location} has the digest {found}; push it again");
     }
     Ok(bytes)
 }
 
 /// Returns the compression if the media type determines it, by containerd's rules.
-pub(super) fn stated(media_type: &str) -> anyhow::Result<Option<Packing>> {
+pub(super) fn declared_compression(media_type: &str) -> anyhow::Result<Option<LayerCompression>> {
     let plain = ["application/vnd.oci.image.layer.v1.tar", "application/vnd.oci.image.layer.nondistributable.v1.tar"];
     if plain.contains(&media_type) {
-        return Ok(Some(Packing::Plain));
+        return Ok(Some(LayerCompression::Plain));
     }
     let docker = media_type.starts_with("application/vnd.docker.image.rootfs.");
     if !docker && !plain.iter().any(|plain| media_type.strip_prefix(plain).is_some_and(|rest| rest.starts_with('+'))) {
@@ -268,6 +269,6 @@ pub(super) fn diff_ids(config: &serde_json::Value, layers: usize) -> anyhow::Res
 }
 
 /// Returns the bootstrap layer of a nydus image.
-pub(super) fn nydus(found: &Found) -> Option<&Descriptor> {
+pub(super) fn bootstrap_layer(found: &FetchedManifest) -> Option<&Descriptor> {
     found.manifest.layers.last().filter(|layer| layer.annotations.contains_key(names::ANNOTATION_BOOTSTRAP))
 }

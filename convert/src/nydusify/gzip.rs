@@ -9,7 +9,7 @@ use flate2::write::DeflateEncoder;
 use flate2::{Compression, Crc};
 
 /// The input bytes per thread. Smaller blocks compress worse; larger ones leave threads idle.
-const PIECE: usize = 256 << 10;
+const BLOCK_SIZE: usize = 256 << 10;
 
 /// The bootstrap layer is on the critical path, and twice the time would save only 3 %.
 const LEVEL: u32 = 2;
@@ -24,75 +24,75 @@ const END: [u8; 2] = [3, 0];
 #[derive(Debug)]
 pub(super) struct Gzip<W> {
     out: W,
-    piece: Vec<u8>,
+    input: Vec<u8>,
     /// The oldest first.
-    under_way: VecDeque<JoinHandle<io::Result<Deflated>>>,
+    in_flight: VecDeque<JoinHandle<io::Result<Deflated>>>,
     threads: usize,
     /// The CRC of the input compressed so far.
-    sum: Crc,
+    crc: Crc,
 }
 
 /// Byte-aligned deflate blocks and the CRC of their input.
 #[derive(Debug)]
 struct Deflated {
     blocks: Vec<u8>,
-    sum: Crc,
+    crc: Crc,
 }
 
 impl<W: Write> Gzip<W> {
     pub(super) fn new(mut out: W) -> io::Result<Self> {
         out.write_all(&HEADER)?;
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
-        Ok(Self { out, piece: Vec::new(), under_way: VecDeque::new(), threads, sum: Crc::new() })
+        Ok(Self { out, input: Vec::new(), in_flight: VecDeque::new(), threads, crc: Crc::new() })
     }
 
     /// Ends the stream.
     pub(super) fn finish(mut self) -> io::Result<W> {
-        self.hand_out()?;
-        while !self.under_way.is_empty() {
-            self.take_oldest()?;
+        self.submit()?;
+        while !self.in_flight.is_empty() {
+            self.write_oldest()?;
         }
         self.out.write_all(&END)?;
-        self.out.write_all(&self.sum.sum().to_le_bytes())?;
-        self.out.write_all(&self.sum.amount().to_le_bytes())?;
+        self.out.write_all(&self.crc.sum().to_le_bytes())?;
+        self.out.write_all(&self.crc.amount().to_le_bytes())?;
         Ok(self.out)
     }
 
-    fn hand_out(&mut self) -> io::Result<()> {
-        if self.under_way.len() == self.threads {
-            self.take_oldest()?;
+    fn submit(&mut self) -> io::Result<()> {
+        if self.in_flight.len() == self.threads {
+            self.write_oldest()?;
         }
-        let piece = std::mem::take(&mut self.piece);
-        let deflate = move || deflate(&piece);
-        self.under_way.push_back(std::thread::Builder::new().name("gzip".into()).spawn(deflate)?);
+        let input = std::mem::take(&mut self.input);
+        let deflate = move || deflate(&input);
+        self.in_flight.push_back(std::thread::Builder::new().name("gzip".into()).spawn(deflate)?);
         Ok(())
     }
 
-    fn take_oldest(&mut self) -> io::Result<()> {
-        let Some(oldest) = self.under_way.pop_front() else { return Ok(()) };
+    fn write_oldest(&mut self) -> io::Result<()> {
+        let Some(oldest) = self.in_flight.pop_front() else { return Ok(()) };
         let done = oldest.join().map_err(|_| io::Error::other("a compression thread failed"))??;
-        self.sum.combine(&done.sum);
+        self.crc.combine(&done.crc);
         self.out.write_all(&done.blocks)
     }
 }
 
-fn deflate(piece: &[u8]) -> io::Result<Deflated> {
-    let mut sum = Crc::new();
-    sum.update(piece);
+fn deflate(input: &[u8]) -> io::Result<Deflated> {
+    let mut crc = Crc::new();
+    crc.update(input);
     let mut encoder = DeflateEncoder::new(Vec::new(), Compression::new(LEVEL));
-    encoder.write_all(piece)?;
+    encoder.write_all(input)?;
     // Flushes without a final block, since more may follow.
     encoder.flush()?;
-    Ok(Deflated { blocks: std::mem::take(encoder.get_mut()), sum })
+    Ok(Deflated { blocks: std::mem::take(encoder.get_mut()), crc })
 }
 
 impl<W: Write> Write for Gzip<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.piece.len() == PIECE {
-            self.hand_out()?;
+        if self.input.len() == BLOCK_SIZE {
+            self.submit()?;
         }
-        let len = bytes.len().min(PIECE - self.piece.len());
-        self.piece.extend_from_slice(&bytes[..len]);
+        let len = bytes.len().min(BLOCK_SIZE - self.input.len());
+        self.input.extend_from_slice(&bytes[..len]);
         Ok(len)
     }
 
@@ -109,8 +109,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_compressed_by_any_number_of_threads_is_the_same_and_decodes_to_itself() {
-        for len in [0, 1, PIECE - 1, PIECE, PIECE + 1, 5 * PIECE + 7] {
+    fn output_is_independent_of_thread_count() {
+        for len in [0, 1, BLOCK_SIZE - 1, BLOCK_SIZE, BLOCK_SIZE + 1, 5 * BLOCK_SIZE + 7] {
             let plain: Vec<u8> = (0..len).map(|at| (at / 1000 * at % 251) as u8).collect();
             let streams = [1, 2, 9].map(|threads| {
                 let mut gzip = Gzip { threads, ..Gzip::new(Vec::new()).expect("memory") };

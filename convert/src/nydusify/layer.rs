@@ -13,17 +13,17 @@ use nydus_rafs::blob::write::{Finished, Form, Sealed};
 use nydus_rafs::{BlobInfo, ChunkTable, Digest, Version};
 use tokio::sync::oneshot;
 
-use super::download::{Pieces, fetch, pieces};
-use super::fetch::stated;
-use super::place::Place;
+use super::download::{DownloadReader, channel, fetch};
+use super::fetch::declared_compression;
+use super::location::Location;
 use super::progress::LayerBar;
 use super::spool::Spool;
 use crate::allocator;
-use crate::bootstrap::{self, Blob, Style, Written};
+use crate::bootstrap::{self, Blob, SpooledBootstrap, Style};
 use crate::dictionary::Dictionary;
 use crate::hashing::Hashing;
-use crate::layer::reference::{self, Referred};
-use crate::layer::stream::{self, Packing, StreamError};
+use crate::layer::reference::{self, IndexedLayer};
+use crate::layer::stream::{self, LayerCompression, StreamError};
 use crate::layer::{Layer, Rules};
 use crate::oci::Descriptor;
 use crate::pack::{BodyDigest, Packer, Pool};
@@ -32,7 +32,7 @@ use crate::recipe::Recipe;
 
 /// A converted layer.
 #[derive(Debug)]
-pub(super) struct Made {
+pub(super) struct ConvertedLayer {
     pub(super) layer: Layer,
     pub(super) bodies: Vec<BodyDigest>,
     /// The blob table entry; `None` if the layer has no data.
@@ -48,7 +48,7 @@ pub(super) struct Made {
 
 /// The state that all layers of a run share.
 #[derive(Debug, Clone)]
-pub(super) struct Workshop {
+pub(super) struct BuildContext {
     pub(super) pool: Arc<Pool>,
     pub(super) recipe: Recipe,
     /// References the original layers instead of repacking them.
@@ -59,50 +59,50 @@ pub(super) struct Workshop {
 
 /// The CPU priority of a layer's thread.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Turn {
+pub(super) enum CpuPriority {
     /// For the largest layer, which takes longest.
-    First,
+    Normal,
     /// For the other layers.
-    Later,
+    Low,
 }
 
 /// Fetches a layer and converts it into `out`. Checks the uncompressed digest against `diff_id`, if given.
-pub(super) async fn make(
-    workshop: &Workshop,
-    place: &Place,
+pub(super) async fn convert_layer(
+    build: &BuildContext,
+    location: &Location,
     source: &Descriptor,
     (diff_id, rules): (Option<&str>, Rules),
-    turn: Turn,
+    cpu_priority: CpuPriority,
     out: Spool,
     bar: LayerBar,
-) -> anyhow::Result<Made> {
-    let stated = stated(&source.media_type)?;
+) -> anyhow::Result<ConvertedLayer> {
+    let declared_compression = declared_compression(&source.media_type)?;
     if let Some((kind, _)) = source.digest.split_once(':').filter(|(kind, _)| *kind != "sha256") {
         bail!("unsupported digest algorithm {kind}: push the source image with sha256 digests");
     }
-    let (download, input) = pieces();
-    let fetching = tokio::spawn(fetch(place.clone(), source.clone(), download, bar.clone()));
-    let workshop = workshop.clone();
+    let (download, input) = channel();
+    let fetching = tokio::spawn(fetch(location.clone(), source.clone(), download, bar.clone()));
+    let build = build.clone();
     let (original, weight) = (source.digest.clone(), source.size);
     let check = diff_id.is_some();
-    let (making, made) = oneshot::channel();
+    let (sender, converted) = oneshot::channel();
     // Needs a dedicated thread, because a lowered priority cannot be raised again.
     let work = move || {
-        if turn == Turn::Later {
-            priority::stand_back();
+        if cpu_priority == CpuPriority::Low {
+            priority::lower_thread_priority();
         }
-        let done = match workshop.refer {
-            true => refer(&workshop, input, out, rules, original),
-            false => convert(&workshop, (input, out), stated, (rules, weight), check),
+        let done = match build.refer {
+            true => refer(&build, input, out, rules, original),
+            false => convert(&build, (input, out), declared_compression, (rules, weight), check),
         };
         // If the receiver is gone, it reports its own error.
-        drop(making.send(done));
+        drop(sender.send(done));
     };
     std::thread::Builder::new().name("layer".into()).spawn(work).context("starting a thread")?;
-    let (fetched, made) = tokio::join!(fetching, made);
+    let (fetched, converted) = tokio::join!(fetching, converted);
     // A download error comes first, since it explains any conversion error.
     fetched.context("the download task failed")??;
-    let (made, plain) = made.context("the conversion task failed")??;
+    let (converted, plain) = converted.context("the conversion task failed")??;
     let plain = plain.map(|plain| format!("sha256:{plain}"));
     if let (Some(plain), Some(diff_id)) = (plain, diff_id)
         && plain != diff_id
@@ -113,25 +113,25 @@ pub(super) async fn make(
         );
     }
     bar.done();
-    Ok(made)
+    Ok(converted)
 }
 
 /// Packs a layer's files into a blob. With `check`, also returns the layer's uncompressed digest.
 fn convert(
-    workshop: &Workshop,
-    (input, out): (Pieces, Spool),
-    stated: Option<Packing>,
+    build: &BuildContext,
+    (input, out): (DownloadReader, Spool),
+    declared_compression: Option<LayerCompression>,
     (rules, weight): (Rules, u64),
     check: bool,
-) -> anyhow::Result<(Made, Option<Digest>)> {
-    let recipe = workshop.recipe;
-    let packer = Packer::new(&workshop.pool, recipe, &workshop.dictionary, workshop.form(), out)?.weighing(weight);
+) -> anyhow::Result<(ConvertedLayer, Option<Digest>)> {
+    let recipe = build.recipe;
+    let packer = Packer::new(&build.pool, recipe, &build.dictionary, build.form(), out)?.weighing(weight);
     let mut input = BufReader::with_capacity(256 << 10, input);
-    let packing = match stated {
-        Some(packing) => packing,
-        None => Packing::of(input.fill_buf().context("reading the layer")?),
+    let compression = match declared_compression {
+        Some(compression) => compression,
+        None => LayerCompression::of(input.fill_buf().context("reading the layer")?),
     };
-    let mut tar = packing.open(input).context("opening the layer")?;
+    let mut tar = compression.open(input).context("opening the layer")?;
     let pack = |tar: &mut dyn Read| stream::pack_tar(tar, rules, recipe.chunk_size, packer);
     let (packed, plain) = if check {
         let mut tar = Hashing::new(tar);
@@ -140,34 +140,34 @@ fn convert(
         (pack(&mut tar), None)
     };
     let (layer, bodies, blob) = packed.map_err(|error| match error {
-        StreamError::Pack(error) => anyhow::Error::new(error).context(workshop.trouble()),
+        StreamError::Pack(error) => anyhow::Error::new(error).context(build.error_context()),
         error @ StreamError::Layer(_) => error.into(),
     })?;
-    let sealed = blob.seal().with_context(|| workshop.trouble())?;
-    Ok((workshop.finish(layer, bodies, sealed, None)?, plain))
+    let sealed = blob.seal().with_context(|| build.error_context())?;
+    Ok((build.finish(layer, bodies, sealed, None)?, plain))
 }
 
 /// Builds only a chunk table, which references the original layer.
 fn refer(
-    workshop: &Workshop,
-    input: Pieces,
+    build: &BuildContext,
+    input: DownloadReader,
     out: Spool,
     rules: Rules,
     original: String,
-) -> anyhow::Result<(Made, Option<Digest>)> {
-    let Referred { layer, bodies, reference, tar } = reference::read(input, rules, workshop.recipe.chunk_size)?;
-    let sealed = Sealed::reference(out, workshop.form(), reference).with_context(|| workshop.trouble())?;
-    Ok((workshop.finish(layer, bodies, sealed, Some(original))?, Some(tar)))
+) -> anyhow::Result<(ConvertedLayer, Option<Digest>)> {
+    let IndexedLayer { layer, bodies, reference, tar } = reference::read(input, rules, build.recipe.chunk_size)?;
+    let sealed = Sealed::reference(out, build.form(), reference).with_context(|| build.error_context())?;
+    Ok((build.finish(layer, bodies, sealed, Some(original))?, Some(tar)))
 }
 
-impl Workshop {
+impl BuildContext {
     /// Creates a spool file in the work directory.
     pub(super) fn spool(&self) -> anyhow::Result<Spool> {
         Spool::new(&self.work_dir)
             .with_context(|| format!("creating a file in the work directory {}", self.work_dir.display()))
     }
 
-    fn trouble(&self) -> String {
+    fn error_context(&self) -> String {
         format!("writing to the work directory {} (set by --work-dir)", self.work_dir.display())
     }
 
@@ -177,7 +177,7 @@ impl Workshop {
     }
 
     /// Writes the layer's own bootstrap.
-    fn bootstrap(&self, layer: &Layer, own: Option<Blob<'_>>) -> anyhow::Result<Written> {
+    fn bootstrap(&self, layer: &Layer, own: Option<Blob<'_>>) -> anyhow::Result<SpooledBootstrap> {
         let write = |tree, blobs: &[Blob<'_>]| {
             bootstrap::write(&self.work_dir, tree, blobs, self.recipe, &[], Style::default())
         };
@@ -206,17 +206,18 @@ impl Workshop {
         bodies: Vec<BodyDigest>,
         mut sealed: Sealed<Spool>,
         original: Option<String>,
-    ) -> anyhow::Result<Made> {
+    ) -> anyhow::Result<ConvertedLayer> {
         let (info, chunks) = (sealed.info().cloned(), Arc::new(ChunkTable::new(sealed.take_chunks())));
         layer.mark_implied();
         let own = info.as_ref().map(|info| Blob { info: info.clone(), chunks: chunks.all() });
         let mut boot = self.bootstrap(&layer, own)?;
         layer.unmark_implied();
         let len = boot.len();
-        let finished = boot.read().and_then(|boot| sealed.finish_from(boot, len)).with_context(|| self.trouble())?;
+        let finished =
+            boot.read().and_then(|boot| sealed.finish_from(boot, len)).with_context(|| self.error_context())?;
         let Finished { out, digest, size, .. } = finished;
-        let file = out.end().with_context(|| self.trouble())?;
-        allocator::give_back(len);
-        Ok(Made { layer, bodies, info, chunks, file, digest, size, original })
+        let file = out.end().with_context(|| self.error_context())?;
+        allocator::trim_heap(len);
+        Ok(ConvertedLayer { layer, bodies, info, chunks, file, digest, size, original })
     }
 }

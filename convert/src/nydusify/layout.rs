@@ -20,13 +20,13 @@ use nydus_registry::registry::{Manifest, Reference};
 use nydus_registry::{input, text};
 use serde::Deserialize;
 
-use crate::layer::stream::Packing;
+use crate::layer::stream::LayerCompression;
 use crate::oci::{Descriptor, Index, names};
 use crate::tar::{Archive, BLOCK, EntryKind, TarError};
 
 mod write;
 
-use write::Writing;
+use write::Writer;
 
 /// The name of an image as containerd writes it.
 const IMAGE_NAME: &str = "io.containerd.image.name";
@@ -38,7 +38,7 @@ const MAX_DOCUMENT: u64 = 16 << 20;
 /// The size limit of an archive's tar headers: 131,072 files.
 const MAX_LISTING: usize = 64 << 20;
 /// The read size, in bytes.
-const PIECE: u64 = 256 << 10;
+const READ_SIZE: u64 = 256 << 10;
 
 /// An error in reading or writing a layout.
 #[derive(Debug, thiserror::Error)]
@@ -121,12 +121,12 @@ impl Span {
     fn digest(&self) -> Result<String, LayoutError> {
         let (mut hash, mut at) = (Sha256::default(), 0);
         loop {
-            let piece = self.piece(at)?;
-            if piece.is_empty() {
+            let bytes = self.read_some(at)?;
+            if bytes.is_empty() {
                 return Ok(format!("sha256:{}", hash.finish()));
             }
-            hash.update(&piece);
-            at += piece.len() as u64;
+            hash.update(&bytes);
+            at += bytes.len() as u64;
         }
     }
 
@@ -137,8 +137,8 @@ impl Span {
     }
 
     /// Reads one buffer from offset `at`; empty at the end.
-    pub(super) fn piece(&self, at: u64) -> Result<Bytes, LayoutError> {
-        self.read_at(at, self.len().saturating_sub(at).min(PIECE))
+    pub(super) fn read_some(&self, at: u64) -> Result<Bytes, LayoutError> {
+        self.read_at(at, self.len().saturating_sub(at).min(READ_SIZE))
     }
 
     /// Reads everything from offset `at`.
@@ -180,7 +180,7 @@ impl Members {
 enum State {
     Directory,
     Archive(Members),
-    Writing(Writing),
+    Writing(Writer),
 }
 
 /// An OCI layout.
@@ -198,13 +198,13 @@ struct Root {
     media_type: String,
     digest: String,
     /// The bytes of a generated manifest.
-    made: Option<Bytes>,
+    generated: Option<Bytes>,
 }
 
 /// An entry of the `manifest.json` of `docker save`.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Saved {
+struct DockerSaveEntry {
     config: String,
     #[serde(default)]
     repo_tags: Option<Vec<String>>,
@@ -228,7 +228,7 @@ impl Layout {
         let mut layout = Self { path: path.to_owned(), root: None, state: Mutex::new(state) };
         layout.root = Some(match layout.member("index.json") {
             Ok(span) => layout.choose(layout.document("index.json", &span)?, name)?,
-            Err(LayoutError::Missing { .. }) => layout.saved(name)?,
+            Err(LayoutError::Missing { .. }) => layout.legacy_root(name)?,
             Err(error) => return Err(error),
         });
         Ok(layout)
@@ -255,7 +255,7 @@ impl Layout {
                 let range = members.span(name).cloned().ok_or_else(missing)?;
                 Ok(Span { file: Arc::clone(&members.file), path: self.path.clone(), range })
             }
-            State::Writing(writing) => writing.span(name).ok_or_else(missing),
+            State::Writing(writer) => writer.span(name).ok_or_else(missing),
             State::Directory => {
                 let path = self.path.join(name);
                 let failed = |source: io::Error| match source.kind() {
@@ -269,10 +269,10 @@ impl Layout {
     }
 
     fn document<T: serde::de::DeserializeOwned>(&self, what: &str, span: &Span) -> Result<T, LayoutError> {
-        text::from_json(span.read(0, MAX_DOCUMENT)?).map_err(|error| self.odd(what, error.to_string()))
+        text::from_json(span.read(0, MAX_DOCUMENT)?).map_err(|error| self.invalid(what, error.to_string()))
     }
 
-    fn odd(&self, what: &str, why: String) -> LayoutError {
+    fn invalid(&self, what: &str, why: String) -> LayoutError {
         LayoutError::Document { path: self.path.clone(), what: what.to_owned(), why }
     }
 
@@ -292,7 +292,7 @@ impl Layout {
         };
         let named: Vec<_> = index.manifests.iter().filter(|entry| named(entry)).collect();
         let root =
-            |one: &Descriptor| Root { media_type: one.media_type.clone(), digest: one.digest.clone(), made: None };
+            |one: &Descriptor| Root { media_type: one.media_type.clone(), digest: one.digest.clone(), generated: None };
         match (named.as_slice(), index.manifests.as_slice()) {
             ([one], _) => Ok(root(one)),
             (_, [one]) => Ok(root(one)),
@@ -302,14 +302,14 @@ impl Layout {
     }
 
     /// Builds a manifest for an archive in Docker's legacy format.
-    fn saved(&self, name: &Reference) -> Result<Root, LayoutError> {
+    fn legacy_root(&self, name: &Reference) -> Result<Root, LayoutError> {
         let span = self.member("manifest.json").map_err(|_| LayoutError::Missing {
             path: self.path.clone(),
             what: "`index.json` or `manifest.json`, so it is not an OCI layout".into(),
         })?;
-        let images: Vec<Saved> = self.document("manifest.json", &span)?;
+        let images: Vec<DockerSaveEntry> = self.document("manifest.json", &span)?;
         let whole = name.to_string();
-        let tags = |image: &Saved| image.repo_tags.clone().unwrap_or_default();
+        let tags = |image: &DockerSaveEntry| image.repo_tags.clone().unwrap_or_default();
         let named = images.iter().find(|image| tags(image).iter().any(|tag| whole.ends_with(tag.as_str())));
         let image = match (named, images.as_slice()) {
             (Some(image), _) | (None, [image]) => image,
@@ -323,12 +323,12 @@ impl Layout {
         };
         let config = self.member(&image.config)?.read(0, MAX_DOCUMENT)?;
         let parsed: serde_json::Value =
-            text::from_json(&config).map_err(|error| self.odd(&image.config, error.to_string()))?;
+            text::from_json(&config).map_err(|error| self.invalid(&image.config, error.to_string()))?;
         let diff_ids = parsed.pointer("/rootfs/diff_ids").and_then(serde_json::Value::as_array);
         let diff_ids: Vec<&str> = diff_ids.into_iter().flatten().filter_map(serde_json::Value::as_str).collect();
         if diff_ids.len() != image.layers.len() {
             let why = format!("it names {} layers, and its configuration {}", image.layers.len(), diff_ids.len());
-            return Err(self.odd("manifest.json", why));
+            return Err(self.invalid("manifest.json", why));
         }
         let digest = |bytes: &[u8]| format!("sha256:{}", Algorithm::Sha256.digest(bytes));
         let config_digest = digest(&config);
@@ -337,10 +337,10 @@ impl Layout {
         for (layer, diff_id) in image.layers.iter().zip(diff_ids) {
             let span = self.member(layer)?;
             // Docker writes bare tars, whose digest is the diff ID; other tools compress them.
-            let (media_type, digest) = match Packing::of(&span.read_at(0, span.len().min(BLOCK as u64))?) {
-                Packing::Plain => (names::DOCKER_LAYER.to_owned(), diff_id.to_owned()),
-                packing => {
-                    let kind = if packing == Packing::Gzip { "gzip" } else { "zstd" };
+            let (media_type, digest) = match LayerCompression::of(&span.read_at(0, span.len().min(BLOCK as u64))?) {
+                LayerCompression::Plain => (names::DOCKER_LAYER.to_owned(), diff_id.to_owned()),
+                compression => {
+                    let kind = if compression == LayerCompression::Gzip { "gzip" } else { "zstd" };
                     (format!("{}.{kind}", names::DOCKER_LAYER), span.digest()?)
                 }
             };
@@ -356,7 +356,7 @@ impl Layout {
         }
         let bytes = manifest.to_string();
         let digest = digest(bytes.as_bytes());
-        Ok(Root { media_type: names::DOCKER_MANIFEST.to_owned(), digest, made: Some(bytes.into()) })
+        Ok(Root { media_type: names::DOCKER_MANIFEST.to_owned(), digest, generated: Some(bytes.into()) })
     }
 
     /// Reads a manifest or index by digest, or that of the selected image for a tag.
@@ -364,16 +364,16 @@ impl Layout {
         let by_digest = target.contains(':');
         let root = self.root.as_ref();
         let bytes = match root.filter(|root| !by_digest || root.digest == target) {
-            Some(Root { made: Some(bytes), .. }) => bytes.clone(),
+            Some(Root { generated: Some(bytes), .. }) => bytes.clone(),
             Some(root) => self.blob(&root.digest)?.read(0, MAX_DOCUMENT)?,
             None => self.blob(target)?.read(0, MAX_DOCUMENT)?,
         };
-        let stated = root.filter(|_| !by_digest).map_or("", |root| root.media_type.as_str());
-        let manifest = Manifest::of(stated, bytes)
-            .ok_or_else(|| self.odd(target, "it is neither a manifest nor an index".to_owned()))?;
+        let declared_compression = root.filter(|_| !by_digest).map_or("", |root| root.media_type.as_str());
+        let manifest = Manifest::of(declared_compression, bytes)
+            .ok_or_else(|| self.invalid(target, "it is neither a manifest nor an index".to_owned()))?;
         let wanted = if by_digest { Some(target) } else { root.map(|root| root.digest.as_str()) };
         match wanted.filter(|wanted| *wanted != manifest.digest) {
-            Some(wanted) => Err(self.odd(wanted, format!("it has the digest {}", manifest.digest))),
+            Some(wanted) => Err(self.invalid(wanted, format!("it has the digest {}", manifest.digest))),
             None => Ok(manifest),
         }
     }
@@ -385,18 +385,18 @@ fn members(path: &Path, work_dir: &Path) -> Result<Members, LayoutError> {
     let (file, _) = input::open(path).map_err(failed("opening"))?;
     let mut start = [0; BLOCK];
     let len = file.read_at(&mut start, 0).map_err(failed("reading"))?;
-    let packing = Packing::of(&start[..len]);
-    let (file, tar): (_, Box<dyn io::Read>) = if packing == Packing::Plain {
+    let compression = LayerCompression::of(&start[..len]);
+    let (file, tar): (_, Box<dyn io::Read>) = if compression == LayerCompression::Plain {
         let file = Arc::new(file);
-        (Arc::clone(&file), Box::new(Whole { file, at: 0 }))
+        (Arc::clone(&file), Box::new(PositionalReader { file, at: 0 }))
     } else {
         let plain = tempfile::tempfile_in(work_dir).map(Arc::new).map_err(|source| LayoutError::File {
             what: "creating a file in the work directory",
             path: work_dir.to_owned(),
             source,
         })?;
-        let input = packing.open(BufReader::with_capacity(256 << 10, file)).map_err(failed("opening"))?;
-        (Arc::clone(&plain), Box::new(Unpacking { input, plain }))
+        let input = compression.open(BufReader::with_capacity(256 << 10, file)).map_err(failed("opening"))?;
+        (Arc::clone(&plain), Box::new(TeeReader { input, plain }))
     };
     let mut archive = Archive::new(BufReader::with_capacity(256 << 10, tar));
     let mut members = Members { file, spans: HashMap::new(), aliases: HashMap::new() };
@@ -427,12 +427,12 @@ fn members(path: &Path, work_dir: &Path) -> Result<Members, LayoutError> {
 }
 
 /// Copies a decompressed archive to a file as it is read, so that decompression stops where the tar ends or is invalid.
-struct Unpacking<R> {
+struct TeeReader<R> {
     input: R,
     plain: Arc<File>,
 }
 
-impl<R: io::Read> io::Read for Unpacking<R> {
+impl<R: io::Read> io::Read for TeeReader<R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let len = self.input.read(into)?;
         io::Write::write_all(&mut self.plain, &into[..len])
@@ -442,12 +442,12 @@ impl<R: io::Read> io::Read for Unpacking<R> {
 }
 
 /// Reads a shared file with a separate cursor.
-struct Whole {
+struct PositionalReader {
     file: Arc<File>,
     at: u64,
 }
 
-impl io::Read for Whole {
+impl io::Read for PositionalReader {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let len = self.file.read_at(into, self.at)?;
         self.at += len as u64;

@@ -9,22 +9,22 @@ use nydus_registry::Credential;
 use nydus_registry::registry::{Client, Reference};
 use serde_json::{Value, json};
 
-use super::fetch::{self, Wanted, nydus};
-use super::place::Place;
+use super::fetch::{self, PlatformFilter, bootstrap_layer};
+use super::location::Location;
 use super::readback;
 
 /// The time that nydusd has to exit after SIGTERM.
-const END_LIMIT: Duration = Duration::from_secs(10);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The arguments of [`mount`].
 #[derive(Debug)]
 pub struct Request {
     /// The location of the image; must be a repository.
-    pub place: Place,
+    pub place: Location,
     /// The image.
     pub target: Reference,
     /// The platform to select from an index.
-    pub wanted: Wanted,
+    pub wanted: PlatformFilter,
     /// The mountpoint.
     pub mount_path: PathBuf,
     /// Enables prefetch in nydusd.
@@ -39,17 +39,19 @@ pub struct Request {
     pub nydusd: PathBuf,
 }
 
-/// Mounts the image until `enough` completes.
+/// Mounts the image until `shutdown` completes.
 ///
 /// # Errors
 ///
 /// If the image cannot be read or mounted, or nydusd exits early.
-pub async fn mount(request: &Request, enough: impl Future<Output = ()>) -> anyhow::Result<()> {
-    let Place::Repository { client, name } = &request.place else { bail!("only images in a registry can be mounted") };
+pub async fn mount(request: &Request, shutdown: impl Future<Output = ()>) -> anyhow::Result<()> {
+    let Location::Repository { client, name } = &request.place else {
+        bail!("only images in a registry can be mounted")
+    };
     let (found, _) = fetch::manifests(&request.place, request.target.target(), &request.wanted, true)
         .await
         .with_context(|| format!("reading {}", request.target))?;
-    let bootstrap = found.iter().find_map(nydus);
+    let bootstrap = found.iter().find_map(bootstrap_layer);
     let bootstrap = bootstrap.with_context(|| format!("{} is not a nydus image", request.target))?;
     let bytes = readback::bootstrap_bytes(&request.place, bootstrap).await.context("the bootstrap cannot be read")?;
     let (boot, config) = (request.work_dir.join("image.boot"), request.work_dir.join("nydusd.json"));
@@ -81,13 +83,13 @@ pub async fn mount(request: &Request, enough: impl Future<Output = ()>) -> anyho
         ended = nydusd.wait() => {
             bail!("nydusd exited with {}: see its output above", ended.context("waiting for nydusd")?);
         }
-        () = enough => {}
+        () = shutdown => {}
     }
     if let Some(pid) = nydusd.id().and_then(|pid| i32::try_from(pid).ok()) {
         nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGTERM)
             .context("ending nydusd")?;
     }
-    let ended = tokio::time::timeout(END_LIMIT, nydusd.wait()).await;
+    let ended = tokio::time::timeout(EXIT_TIMEOUT, nydusd.wait()).await;
     ended.context("nydusd did not stop: the mount is busy")?.context("waiting for nydusd")?;
     Ok(())
 }

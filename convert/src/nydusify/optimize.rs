@@ -16,15 +16,15 @@ use super::assembly::table_file;
 use super::bundle::{self, BOOTSTRAP, Member};
 use super::copy;
 use super::draft::Draft;
-use super::fetch::{self, Wanted, nydus};
+use super::fetch::{self, PlatformFilter, bootstrap_layer};
+use super::location::Location;
 use super::mount::backend;
-use super::place::Place;
 use super::progress::Progress;
 use super::push::Destination;
 use super::readback;
 use crate::image::optimize;
 use crate::oci::{Descriptor, names};
-use crate::prefetch::file_list::Hot;
+use crate::prefetch::file_list::PrefetchFile;
 use crate::recipe::Recipe;
 
 /// The path of the file list in the bootstrap layer.
@@ -36,7 +36,7 @@ pub struct Request {
     /// The source image.
     pub source: Reference,
     /// The location of the source; must be a repository.
-    pub origin: Place,
+    pub origin: Location,
     /// Skips verification of the source's certificate.
     pub insecure: bool,
     /// The credential for the source's registry.
@@ -44,9 +44,9 @@ pub struct Request {
     /// The target image; must be a tag.
     pub target: Reference,
     /// The location of the target.
-    pub destination: Place,
+    pub destination: Location,
     /// The platform to select from an index.
-    pub wanted: Wanted,
+    pub wanted: PlatformFilter,
     /// The unparsed list of files to prefetch.
     pub list: Vec<u8>,
     /// An existing directory for temporary files.
@@ -66,14 +66,14 @@ struct Optimized {
 ///
 /// If the source is not a Nydus image or has none of the listed files, or a read or push fails.
 pub async fn optimize(request: &Request, progress: &Progress) -> anyhow::Result<String> {
-    let hot = Hot::list(&request.list).context("reading the prefetch files")?;
-    let Place::Repository { client, name } = &request.origin else {
+    let hot = PrefetchFile::list(&request.list).context("reading the prefetch files")?;
+    let Location::Repository { client, name } = &request.origin else {
         bail!("only images in a registry can be optimized")
     };
     let (found, _) = fetch::manifests(&request.origin, request.source.target(), &request.wanted, true)
         .await
         .with_context(|| format!("reading {}", request.source))?;
-    let image = found.iter().find_map(|found| Some((found, nydus(found)?)));
+    let image = found.iter().find_map(|found| Some((found, bootstrap_layer(found)?)));
     let (found, layer) = image.with_context(|| format!("{} is not a nydus image: convert it first", request.source))?;
     let mut members = readback::members(&request.origin, layer).await.context("the bootstrap cannot be read")?;
     let boot = members.iter().position(|(name, _)| name == BOOTSTRAP).map(|at| members.remove(at).1);
@@ -108,9 +108,10 @@ pub async fn optimize(request: &Request, progress: &Progress) -> anyhow::Result<
     let mut config = fetch::config(&request.origin, &found.manifest.config).await?;
     let docker = found.manifest.media_type == names::DOCKER_MANIFEST;
     let mut draft = Draft::complete(&destination, layers, (&bundle, None), version, docker, &mut config).await?;
-    if let Some(made) = draft.layers.last_mut() {
-        made.annotations = layer.annotations.clone().into_iter().chain(std::mem::take(&mut made.annotations)).collect();
-        made.annotations.insert(names::ANNOTATION_PREFETCH_BLOB.into(), info.id.to_string());
+    if let Some(built) = draft.layers.last_mut() {
+        built.annotations =
+            layer.annotations.clone().into_iter().chain(std::mem::take(&mut built.annotations)).collect();
+        built.annotations.insert(names::ANNOTATION_PREFETCH_BLOB.into(), info.id.to_string());
     }
     let kinds = (found.manifest.media_type.as_str(), found.manifest.config.media_type.as_str());
     let (descriptor, bytes) = draft.manifest(kinds, None, found.manifest.annotations.clone())?;
@@ -122,7 +123,7 @@ pub async fn optimize(request: &Request, progress: &Progress) -> anyhow::Result<
 fn build(
     bootstrap: Vec<u8>,
     registry: &serde_json::Value,
-    hot: &[Hot],
+    hot: &[PrefetchFile],
     work_dir: &std::path::Path,
 ) -> anyhow::Result<Optimized> {
     let image = Bootstrap::open(bootstrap).context("the bootstrap cannot be read")?;
@@ -136,8 +137,8 @@ fn build(
     let backend = Config::from_parts("registry", registry.clone())?;
     optimize::optimize(image, &optimize::Request { backend: &backend, hot, blob_dir: dir.path(), output: &output })?;
     let bootstrap = std::fs::read(&output).context("reading the bootstrap back")?;
-    let made = Bootstrap::open(&bootstrap[..]).context("reading the bootstrap back")?;
-    let Some(info) = made.blobs().get(before).cloned() else {
+    let built = Bootstrap::open(&bootstrap[..]).context("reading the bootstrap back")?;
+    let Some(info) = built.blobs().get(before).cloned() else {
         bail!(
             "there is nothing to optimize: the image has none of the prefetch files, or has them in a blob of their own"
         );

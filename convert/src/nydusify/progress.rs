@@ -58,7 +58,7 @@ impl LayerBar {
         self.bar.inc(bytes);
     }
 
-    pub(super) fn say(&self, what: &'static str) {
+    pub(super) fn set_status(&self, what: &'static str) {
         self.bar.set_message(what);
         if self.lines {
             tracing::info!(layer = self.name, "{what}");
@@ -66,11 +66,11 @@ impl LayerBar {
     }
 
     pub(super) fn done(&self) {
-        self.say("converted");
+        self.set_status("converted");
     }
 
     pub(super) fn end(&self, what: &'static str) {
-        self.say(what);
+        self.set_status(what);
         self.bar.finish();
     }
 }

@@ -11,56 +11,56 @@ use nydus_registry::http::HttpError;
 use nydus_registry::registry::{Client, Mounted, Reference, RegistryError, Upload};
 
 use super::download;
-use super::place::{Place, blocking};
-use super::retry::{TRIES, pause, persist};
-use super::spool::{Tail, pieces};
+use super::location::{Location, blocking};
+use super::retry::{MAX_ATTEMPTS, retry_delay, with_retry};
+use super::spool::{Tail, stream_range};
 use crate::oci::{Descriptor, Index, Manifest, names};
 
 /// The part sizes to try in turn when a registry or proxy rejects a request as too large. The last is the default limit of the strictest
 /// proxies.
-const PARTS: [u64; 4] = [64 << 20, 16 << 20, 5 << 20, 1 << 20];
-/// The number of [`PARTS`] that suit object stores with a minimum part of 5 MiB. Smaller parts are used only after a 413.
-const LARGE: usize = 3;
+const PART_SIZES: [u64; 4] = [64 << 20, 16 << 20, 5 << 20, 1 << 20];
+/// The number of [`PART_SIZES`] that suit object stores with a minimum part of 5 MiB. Smaller parts are used only after a 413.
+const LARGE_PART_SIZES: usize = 3;
 
 /// The target of a push.
 #[derive(Debug, Clone)]
 pub(super) struct Destination {
-    pub(super) place: Place,
+    pub(super) location: Location,
     /// The reference to tag.
     pub(super) name: Reference,
     /// A repository of the same registry that may hold the blob already.
     pub(super) sibling: Option<String>,
     /// The number of upload sizes that were rejected as too large.
-    pub(super) too_large: Arc<AtomicUsize>,
+    pub(super) rejected_sizes: Arc<AtomicUsize>,
 }
 
 /// An upload that was streamed while its blob was built.
 #[derive(Debug)]
-pub(super) struct Begun {
+pub(super) struct EarlyUpload {
     upload: Upload,
     sent: Result<(), RegistryError>,
 }
 
 impl Destination {
     /// Creates a destination. If `origin` is another repository of the same registry, blobs are mounted from it.
-    pub(super) fn new(place: Place, name: Reference, origin: &Place) -> Self {
-        let sibling = match (&place, origin) {
-            (Place::Repository { client, name }, Place::Repository { client: other, name: sibling })
+    pub(super) fn new(location: Location, name: Reference, origin: &Location) -> Self {
+        let sibling = match (&location, origin) {
+            (Location::Repository { client, name }, Location::Repository { client: other, name: sibling })
                 if client.host() == other.host() && name != sibling =>
             {
                 Some(sibling.clone())
             }
             _ => None,
         };
-        if let Place::Repository { client, .. } = &place {
+        if let Location::Repository { client, .. } = &location {
             client.will_push();
         }
-        Self { place, name, sibling, too_large: Arc::default() }
+        Self { location, name, sibling, rejected_sizes: Arc::default() }
     }
 
     /// Returns whether the target is a repository without tags, which is assumed to have no blobs.
     pub(super) async fn is_new(&self) -> bool {
-        let Place::Repository { client, name } = &self.place else { return false };
+        let Location::Repository { client, name } = &self.location else { return false };
         match client.has_tags(name).await {
             Ok(any) => !any,
             Err(error) => {
@@ -73,10 +73,10 @@ impl Destination {
 
     /// Uploads a blob while it is built; [`Self::end`] commits it under its digest. Returns `None` if the upload must wait for the complete
     /// blob.
-    pub(super) async fn begin(&self, mut tail: Tail) -> Option<Begun> {
-        let Place::Repository { client, name } = &self.place else { return None };
+    pub(super) async fn begin(&self, mut tail: Tail) -> Option<EarlyUpload> {
+        let Location::Repository { client, name } = &self.location else { return None };
         // An upload opened long before its first byte would look stalled.
-        if self.too_large.load(Ordering::Relaxed) > 0 || !tail.is_begun().await {
+        if self.rejected_sizes.load(Ordering::Relaxed) > 0 || !tail.has_data().await {
             return None;
         }
         let mut upload = match client.start_upload(name).await {
@@ -86,27 +86,27 @@ impl Destination {
                 return None;
             }
         };
-        match upload.stream(None, tail.pieces()).await {
+        match upload.stream(None, tail.into_stream()).await {
             Err(error @ RegistryError::Source(_)) => {
                 tracing::debug!(%error, "streaming upload cancelled: the blob was not completed");
                 upload.cancel().await;
                 None
             }
-            sent => Some(Begun { upload, sent }),
+            sent => Some(EarlyUpload { upload, sent }),
         }
     }
 
-    /// Ensures that the target has the blob, continuing `begun` if given. Returns whether it was uploaded.
+    /// Ensures that the target has the blob, continuing `early` if given. Returns whether it was uploaded.
     pub(super) async fn end(
         &self,
         digest: &str,
         size: u64,
         file: &Arc<File>,
-        begun: Option<Begun>,
+        early: Option<EarlyUpload>,
     ) -> anyhow::Result<bool> {
-        match &self.place {
-            Place::Repository { client, name } => self.upload(client, name, (digest, size), file, begun).await,
-            Place::Layout(layout) => {
+        match &self.location {
+            Location::Repository { client, name } => self.upload(client, name, (digest, size), file, early).await,
+            Location::Layout(layout) => {
                 let (layout, digest, file) = (Arc::clone(layout), digest.to_owned(), Arc::clone(file));
                 Ok(blocking(move || layout.add(&digest, size, &file)).await?)
             }
@@ -124,11 +124,11 @@ impl Destination {
         repository: &str,
         (digest, size): (&str, u64),
         file: &Arc<File>,
-        begun: Option<Begun>,
+        early: Option<EarlyUpload>,
     ) -> anyhow::Result<bool> {
         let mut attempt = 0;
         let (mut session, mut broken) = (None, None);
-        if let Some(Begun { upload, mut sent }) = begun {
+        if let Some(EarlyUpload { upload, mut sent }) = early {
             if sent.is_ok() {
                 sent = upload.finish(digest, Bytes::new()).await;
             }
@@ -143,8 +143,8 @@ impl Destination {
             }
         }
         loop {
-            let tried = self.too_large.load(Ordering::Relaxed);
-            let part = tried.checked_sub(1).map(|index| PARTS[index]);
+            let tried = self.rejected_sizes.load(Ordering::Relaxed);
+            let part = tried.checked_sub(1).map(|index| PART_SIZES[index]);
             let outcome = match broken.take() {
                 Some(error) => Err(error),
                 None => self.attempt(client, repository, (digest, size), part, file, &mut session).await,
@@ -153,9 +153,9 @@ impl Destination {
                 Ok(sent) => return Ok(sent),
                 Err(error) => error,
             };
-            let named = || format!("pushing blob {digest} to {}", self.place);
+            let context = || format!("pushing blob {digest} to {}", self.location);
             if error.status().is_some_and(|status| status.as_u16() == 413) {
-                if tried == PARTS.len() {
+                if tried == PART_SIZES.len() {
                     if let Some(upload) = session {
                         upload.cancel().await;
                     }
@@ -163,31 +163,32 @@ impl Destination {
                         format!(
                             "{}: the registry or its proxy rejects uploads of {} bytes; raise its limit \
                              (client_max_body_size in nginx)",
-                            named(),
-                            PARTS[tried - 1]
+                            context(),
+                            PART_SIZES[tried - 1]
                         )
                     });
                 }
-                tracing::warn!(digest, %error, "uploading the blob in parts of {} bytes", PARTS[tried]);
+                tracing::warn!(digest, %error, "uploading the blob in parts of {} bytes", PART_SIZES[tried]);
                 // Another layer may have lowered the part size already.
-                self.too_large.fetch_max(tried + 1, Ordering::Relaxed);
+                self.rejected_sizes.fetch_max(tried + 1, Ordering::Relaxed);
                 continue;
             }
             // A proxy may reject a large request by closing the connection, which loses its response.
-            if attempt > 0 && matches!(error, RegistryError::Http(HttpError::Broken { .. })) && tried < LARGE {
-                tracing::warn!(digest, %error, "upload interrupted again; uploading the blob in parts of {} bytes", PARTS[tried]);
-                self.too_large.fetch_max(tried + 1, Ordering::Relaxed);
+            if attempt > 0 && matches!(error, RegistryError::Http(HttpError::Broken { .. })) && tried < LARGE_PART_SIZES
+            {
+                tracing::warn!(digest, %error, "upload interrupted again; uploading the blob in parts of {} bytes", PART_SIZES[tried]);
+                self.rejected_sizes.fetch_max(tried + 1, Ordering::Relaxed);
                 continue;
             }
             attempt += 1;
-            if attempt >= TRIES || !(error.is_transient() || Upload::may_restart(&error)) {
+            if attempt >= MAX_ATTEMPTS || !(error.is_transient() || Upload::may_restart(&error)) {
                 if let Some(upload) = session {
                     upload.cancel().await;
                 }
-                return Err(error).with_context(named);
+                return Err(error).with_context(context);
             }
             tracing::warn!(digest, %error, attempt, "upload interrupted");
-            tokio::time::sleep(pause(attempt, error.retry_after())).await;
+            tokio::time::sleep(retry_delay(attempt, error.retry_after())).await;
         }
     }
 
@@ -234,7 +235,7 @@ impl Destination {
         while upload.sent() < size {
             let at = upload.sent();
             let end = part.map_or(size, |part| size.min(at.saturating_add(part.max(upload.least_part()))));
-            let bytes = pieces(Arc::clone(file), at..end);
+            let bytes = stream_range(Arc::clone(file), at..end);
             // A monolithic upload needs no `Content-Range`.
             match (at, end) == (0, size) {
                 true => upload.stream(Some(size), bytes).await?,
@@ -246,14 +247,20 @@ impl Destination {
     }
 
     /// Copies a blob from `origin` unless the target has it or can mount it. Returns whether it was uploaded.
-    pub(super) async fn bring(&self, origin: &Place, blob: &Descriptor, work_dir: &Path) -> anyhow::Result<bool> {
-        if let Place::Repository { client, name } = &self.place {
-            let there = persist("checking for a blob", async || Ok(client.has_blob(name, &blob.digest).await?)).await?;
-            if there {
+    pub(super) async fn copy_blob(
+        &self,
+        origin: &Location,
+        blob: &Descriptor,
+        work_dir: &Path,
+    ) -> anyhow::Result<bool> {
+        if let Location::Repository { client, name } = &self.location {
+            let exists =
+                with_retry("checking for a blob", async || Ok(client.has_blob(name, &blob.digest).await?)).await?;
+            if exists {
                 return Ok(false);
             }
             if let Some(sibling) = &self.sibling {
-                let mounting = persist("mounting a blob from another repository", async || {
+                let mounting = with_retry("mounting a blob from another repository", async || {
                     Ok(client.mount_blob(name, &blob.digest, sibling).await?)
                 });
                 match mounting.await? {
@@ -263,18 +270,18 @@ impl Destination {
                 }
             }
         }
-        let spool = download::keep(origin, blob, work_dir).await?;
+        let spool = download::to_temp_file(origin, blob, work_dir).await?;
         self.push(&blob.digest, blob.size, &spool).await
     }
 
     /// Pushes a blob from memory.
     pub(super) async fn push_bytes(&self, digest: &str, bytes: Bytes) -> anyhow::Result<()> {
-        match &self.place {
-            Place::Repository { client, name } => {
-                let what = format!("pushing blob {digest} to {}", self.place);
-                persist(&what, async || Ok(client.push_blob(name, digest, bytes.clone()).await?)).await
+        match &self.location {
+            Location::Repository { client, name } => {
+                let what = format!("pushing blob {digest} to {}", self.location);
+                with_retry(&what, async || Ok(client.push_blob(name, digest, bytes.clone()).await?)).await
             }
-            Place::Layout(layout) => {
+            Location::Layout(layout) => {
                 let (layout, digest) = (Arc::clone(layout), digest.to_owned());
                 blocking(move || layout.add_bytes(&digest, &bytes)).await?;
                 Ok(())
@@ -284,33 +291,33 @@ impl Destination {
 
     /// Pushes a manifest or index that others refer to by its digest.
     pub(super) async fn put(&self, digest: &str, media_type: &str, bytes: &Bytes) -> anyhow::Result<()> {
-        match &self.place {
-            Place::Repository { client, name } => {
-                persist("pushing a manifest", async || {
+        match &self.location {
+            Location::Repository { client, name } => {
+                with_retry("pushing a manifest", async || {
                     Ok(client.put_manifest(name, digest, media_type, bytes.clone()).await?)
                 })
                 .await?;
                 Ok(())
             }
-            Place::Layout(_) => self.push_bytes(digest, bytes.clone()).await,
+            Location::Layout(_) => self.push_bytes(digest, bytes.clone()).await,
         }
     }
 
     /// Registers a manifest as a referrer of its subject. Without the referrers API, updates the index under the fallback tag.
     pub(super) async fn refer(&self, mut descriptor: Descriptor, bytes: &Bytes) -> anyhow::Result<()> {
         let manifest: Manifest = serde_json::from_slice(bytes).context("reading the new manifest")?;
-        let (Place::Repository { client, name }, Some(subject)) = (&self.place, &manifest.subject) else {
+        let (Location::Repository { client, name }, Some(subject)) = (&self.location, &manifest.subject) else {
             return Ok(());
         };
         let (digest, media_type) = (&descriptor.digest, &descriptor.media_type);
-        let listed = persist("pushing a referrer", async || {
+        let listed = with_retry("pushing a referrer", async || {
             Ok(client.put_referrer(name, digest, media_type, bytes.clone()).await?)
         });
         if listed.await? {
             return Ok(());
         }
         let known =
-            persist("listing referrers", async || Ok(client.referrers(name, &subject.digest, None).await?)).await?;
+            with_retry("listing referrers", async || Ok(client.referrers(name, &subject.digest, None).await?)).await?;
         let mut index: Index =
             serde_json::from_value(serde_json::to_value(&known)?).context("reading the list of referrers")?;
         if index.manifests.iter().any(|entry| entry.digest == descriptor.digest) {
@@ -327,9 +334,9 @@ impl Destination {
 
     /// Tags a manifest or index, which makes the image visible.
     pub(super) async fn tag(&self, media_type: &str, bytes: &Bytes) -> anyhow::Result<()> {
-        match &self.place {
-            Place::Repository { .. } => self.put(self.name.tag().unwrap_or("latest"), media_type, bytes).await,
-            Place::Layout(layout) => {
+        match &self.location {
+            Location::Repository { .. } => self.put(self.name.tag().unwrap_or("latest"), media_type, bytes).await,
+            Location::Layout(layout) => {
                 let (layout, name) = (Arc::clone(layout), self.name.clone());
                 let (media_type, bytes) = (media_type.to_owned(), bytes.clone());
                 blocking(move || layout.name(&name, &media_type, &bytes)).await?;

@@ -15,11 +15,11 @@ use tokio::sync::Semaphore;
 
 use super::bundle;
 use super::download;
-use super::place::{Place, PlaceError};
+use super::location::{Location, LocationError};
 use super::progress::LayerBar;
-use super::retry::{TRIES, pause, persist};
+use super::retry::{MAX_ATTEMPTS, retry_delay, with_retry};
 use crate::oci::Descriptor;
-use crate::verify::{self, Inventory, Rigour, Sound, VerifyError};
+use crate::verify::{self, CompareMode, Inventory, VerifiedBlob, VerifyError};
 
 /// The size limit of a bootstrap layer's other files: chunk tables, with 24 bytes per chunk or 32 KiB per gzip seek point.
 const MAX_TABLES: u64 = 512 << 20;
@@ -27,30 +27,30 @@ const MAX_TABLES: u64 = 512 << 20;
 type Image = Bootstrap<Vec<u8>>;
 
 /// Reads the bootstrap of an image.
-pub(super) async fn bootstrap(place: &Place, layer: &Descriptor) -> anyhow::Result<Image> {
-    let bytes = bootstrap_bytes(place, layer).await?;
+pub(super) async fn bootstrap(location: &Location, layer: &Descriptor) -> anyhow::Result<Image> {
+    let bytes = bootstrap_bytes(location, layer).await?;
     Ok(tokio::task::spawn_blocking(move || Bootstrap::open(bytes))
         .await
         .context("the task that reads the bootstrap failed")??)
 }
 
 /// Reads the raw bootstrap of an image.
-pub(super) async fn bootstrap_bytes(place: &Place, layer: &Descriptor) -> anyhow::Result<Vec<u8>> {
-    unpacked(place, layer, bundle::bootstrap).await
+pub(super) async fn bootstrap_bytes(location: &Location, layer: &Descriptor) -> anyhow::Result<Vec<u8>> {
+    unpacked(location, layer, bundle::bootstrap).await
 }
 
 /// Reads all files of a bootstrap layer, with their names.
-pub(super) async fn members(place: &Place, layer: &Descriptor) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
-    unpacked(place, layer, |input| bundle::members(input, MAX_TABLES)).await
+pub(super) async fn members(location: &Location, layer: &Descriptor) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
+    unpacked(location, layer, |input| bundle::members(input, MAX_TABLES)).await
 }
 
 async fn unpacked<T: Send + 'static>(
-    place: &Place,
+    location: &Location,
     layer: &Descriptor,
-    unpack: impl FnOnce(download::Pieces) -> anyhow::Result<T> + Send + 'static,
+    unpack: impl FnOnce(download::DownloadReader) -> anyhow::Result<T> + Send + 'static,
 ) -> anyhow::Result<T> {
-    let (download, input) = download::pieces();
-    let fetching = tokio::spawn(download::fetch(place.clone(), layer.clone(), download, LayerBar::hidden()));
+    let (download, input) = download::channel();
+    let fetching = tokio::spawn(download::fetch(location.clone(), layer.clone(), download, LayerBar::hidden()));
     let unpacking = tokio::task::spawn_blocking(move || unpack(input));
     let (fetched, bytes) = tokio::join!(fetching, unpacking);
     // A download error comes first, since it explains any unpacking error.
@@ -62,62 +62,62 @@ async fn unpacked<T: Send + 'static>(
 
 /// A blob that was read back and verified.
 #[derive(Debug)]
-pub(super) struct Checked {
+pub(super) struct CheckedBlob {
     info: BlobInfo,
-    sound: Sound,
+    verified: VerifiedBlob,
     /// CPU time of decoding and verifying, excluding the download.
     pub(super) cpu: Duration,
 }
 
-impl Checked {
+impl CheckedBlob {
     pub(super) fn id(&self) -> &BlobId {
         &self.info.id
     }
 
     /// Returns whether `info` describes the blob as it was verified.
-    fn is(&self, info: &BlobInfo) -> bool {
+    fn matches(&self, info: &BlobInfo) -> bool {
         let of = |info: &BlobInfo| (info.table.clone(), info.compressor, info.algorithm, info.cipher.clone());
         of(&self.info) == of(info)
     }
 }
 
-/// Verifies the blobs that are not in `checked`, `at_once` at a time, and compares the image with the source. Returns the number of entries
-/// and the total CPU time, including that of `checked`.
+/// Verifies the blobs that are not in `checked`, `concurrency` at a time, and compares the image with the source. Returns the number of
+/// entries and the total CPU time, including that of `checked`.
 pub(super) async fn compare(
-    place: &Place,
+    location: &Location,
     image: Image,
     mut source: Inventory,
-    (algorithm, rigour): (Algorithm, Rigour),
-    at_once: usize,
-    checked: HashMap<BlobId, Checked>,
+    (algorithm, mode): (Algorithm, CompareMode),
+    concurrency: usize,
+    checked: HashMap<BlobId, CheckedBlob>,
 ) -> anyhow::Result<(u64, Duration)> {
     let image = Arc::new(image);
-    let turn = Semaphore::new(at_once);
+    let slots = Semaphore::new(concurrency);
     let mut checked = checked;
     let before: Duration = checked.values().map(|checked| checked.cpu).sum();
     let blobs = image.blobs().iter().enumerate().map(|(number, info)| {
-        let known = checked.remove(&info.id).filter(|known| known.is(info));
-        let (image, turn) = (Arc::clone(&image), &turn);
+        let known = checked.remove(&info.id).filter(|known| known.matches(info));
+        let (image, slots) = (Arc::clone(&image), &slots);
         async move {
-            let _turn = turn.acquire().await.context("stopped")?;
+            let _slot = slots.acquire().await.context("stopped")?;
             let number = u16::try_from(number).unwrap_or(u16::MAX);
             match known {
                 None => {
-                    let (named, cpu) = timed(move || image.chunks(number)).await?;
-                    let named = Arc::new(named.map_err(VerifyError::Tables)?);
-                    Ok((blob(place, info, named).await?.sound, cpu))
+                    let (referenced, cpu) = timed(move || image.chunks(number)).await?;
+                    let referenced = Arc::new(referenced.map_err(VerifyError::Tables)?);
+                    Ok((blob(location, info, referenced).await?.verified, cpu))
                 }
-                Some(Checked { sound, .. }) => {
-                    let agreeing = timed(move || sound.is_named_by(&image, number).map(|()| sound)).await?;
+                Some(CheckedBlob { verified, .. }) => {
+                    let agreeing = timed(move || verified.is_named_by(&image, number).map(|()| verified)).await?;
                     anyhow::Ok((agreeing.0?, agreeing.1))
                 }
             }
         }
     });
-    let (sound, cpu): (Vec<_>, Vec<_>) =
+    let (verified, cpu): (Vec<_>, Vec<_>) =
         futures::future::try_join_all(blobs.collect::<Vec<_>>()).await?.into_iter().unzip();
     let shared = Arc::clone(&image);
-    let (entries, comparing) = timed(move || verify::compare(&shared, &sound, &mut source, algorithm, rigour)).await?;
+    let (entries, comparing) = timed(move || verify::compare(&shared, &verified, &mut source, algorithm, mode)).await?;
     Ok((entries?, before + cpu.into_iter().sum::<Duration>() + comparing))
 }
 
@@ -133,50 +133,59 @@ async fn timed<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> 
 }
 
 /// Fetches a blob's own chunk table and joins it with the bootstrap's chunks.
-async fn own_table(place: &Place, info: &BlobInfo, named: Arc<ChunkTable>) -> anyhow::Result<Arc<ChunkTable>> {
-    let Some(table) = &info.table else { return Ok(named) };
+async fn own_table(
+    location: &Location,
+    info: &BlobInfo,
+    referenced: Arc<ChunkTable>,
+) -> anyhow::Result<Arc<ChunkTable>> {
+    let Some(table) = &info.table else { return Ok(referenced) };
     let object = format!("sha256:{}", info.table_object());
     let range = table.with_header();
     let len = range.end - range.start;
-    let bytes =
-        persist("reading a chunk table back", async || place.blob(&object, Some(range.clone())).await?.read(len).await)
-            .await?;
+    let bytes = with_retry("reading a chunk table back", async || {
+        location.blob(&object, Some(range.clone())).await?.read(len).await
+    })
+    .await?;
     let info = info.clone();
-    Ok(timed(move || verify::chunks(&info, named, &bytes)).await?.0?)
+    Ok(timed(move || verify::chunks(&info, referenced, &bytes)).await?.0?)
 }
 
 /// Reads a blob back and verifies every referenced chunk.
-pub(super) async fn blob(place: &Place, info: &BlobInfo, named: Arc<ChunkTable>) -> anyhow::Result<Checked> {
+pub(super) async fn blob(
+    location: &Location,
+    info: &BlobInfo,
+    referenced: Arc<ChunkTable>,
+) -> anyhow::Result<CheckedBlob> {
     let digest = format!("sha256:{}", info.id);
-    let table = own_table(place, info, named).await?;
+    let table = own_table(location, info, referenced).await?;
     let mut attempt = 0;
     loop {
-        let (download, input) = download::pieces();
+        let (download, input) = download::channel();
         let (of, read) = (info.clone(), Arc::clone(&table));
         let checking = tokio::spawn(timed(move || verify::check_blob(&of, read, input)));
         let sending = async {
-            let mut stream = place.blob(&digest, None).await?;
-            while let Some(piece) = stream.next().await? {
+            let mut stream = location.blob(&digest, None).await?;
+            while let Some(bytes) = stream.next().await? {
                 // The checker stops after the last chunk.
-                if !download.send(piece).await {
+                if !download.send(bytes).await {
                     break;
                 }
             }
-            Ok::<_, PlaceError>(())
+            Ok::<_, LocationError>(())
         };
         let sent = sending.await;
         drop(download);
         let (checked, cpu) = checking.await.context("the verification task failed")??;
         match sent {
             Ok(()) => {
-                return Ok(Checked { info: info.clone(), sound: checked?, cpu });
+                return Ok(CheckedBlob { info: info.clone(), verified: checked?, cpu });
             }
             Err(error) => {
                 attempt += 1;
-                if attempt >= TRIES || !error.is_transient() {
+                if attempt >= MAX_ATTEMPTS || !error.is_transient() {
                     return Err(error).with_context(|| format!("reading blob {digest} back"));
                 }
-                tokio::time::sleep(pause(attempt, error.retry_after())).await;
+                tokio::time::sleep(retry_delay(attempt, error.retry_after())).await;
             }
         }
     }

@@ -11,28 +11,28 @@ use std::os::unix::ffi::OsStrExt as _;
 use nydus_rafs::{Node, NodeId, NodeKind, Stat, Tree};
 
 use super::MergeError;
-use crate::layer::{Implied, Layer, acl, made_in};
-use crate::path::{self, Found, Parts, PathError};
+use crate::layer::{Implied, Layer, acl, implied_dir};
+use crate::path::{self, Parts, PathError, PathLookup};
 
 /// Gives the implied directories of `layer` their attributes from the layers `below`, which are ordered lowest first.
 pub(super) fn inherit(below: &[Layer], layer: &mut Layer, number: usize) -> Result<(), MergeError> {
     if layer.implied.is_empty() {
         return Ok(());
     }
-    let mut places = Vec::new();
-    collect(layer, (Tree::ROOT, Tree::ROOT), &mut Parts::new(), &mut places);
+    let mut dirs = Vec::new();
+    collect(layer, (Tree::ROOT, Tree::ROOT), &mut Parts::new(), &mut dirs);
     // The state of directories before the layer listed them.
     let mut before = BTreeMap::new();
-    for Place { id, parent, how, parts } in places {
-        let mut found = Looked::Unknown;
+    for ImpliedDir { id, parent, how, parts } in dirs {
+        let mut found = Lookup::Missing;
         for (at, lower) in below.iter().enumerate().rev() {
-            found = look(lower, &parts).map_err(|source| MergeError {
+            found = lookup(lower, &parts).map_err(|source| MergeError {
                 layer: number,
                 path: parts.iter().map(|part| format!("/{}", part.display())).collect(),
                 below: at,
                 source,
             })?;
-            if !matches!(found, Looked::Unknown) {
+            if !matches!(found, Lookup::Missing) {
                 break;
             }
         }
@@ -42,55 +42,59 @@ pub(super) fn inherit(below: &[Layer], layer: &mut Layer, number: usize) -> Resu
             Some(Implied::Xattrs { since }) if id < *since => before.get(&parent),
             _ => None,
         };
-        let made = match (found, above) {
-            (Looked::Directory(stat, xattrs), above) => {
-                let mut made = made_in(above.unwrap_or_else(|| layer.tree.node(parent)));
-                acl::set_permissions(&mut made.xattrs, stat.permissions);
-                made.stat = stat;
-                made.xattrs.extend(xattrs);
-                Some(made)
+        let created = match (found, above) {
+            (Lookup::Directory(stat, xattrs), above) => {
+                let mut created = implied_dir(above.unwrap_or_else(|| layer.tree.node(parent)));
+                acl::set_permissions(&mut created.xattrs, stat.permissions);
+                created.stat = stat;
+                created.xattrs.extend(xattrs);
+                Some(created)
             }
-            (_, above) => above.map(made_in),
+            (_, above) => above.map(implied_dir),
         };
         let default = |node: &Node| node.xattrs.get(OsStr::new(acl::DEFAULT)).cloned();
-        let default = match made {
-            Some(made) => {
-                let default = default(&made);
-                let (settled, timed) = (layer.making.is_settled(id), layer.making.is_timed(id));
+        let default = match created {
+            Some(created) => {
+                let default = default(&created);
+                let (explicit_acl, explicit_mtime) =
+                    (layer.history.has_explicit_acl(id), layer.history.has_explicit_mtime(id));
                 let node = layer.tree.node_mut(id);
                 if how == Implied::All {
-                    let Stat { mtime, mtime_nsec, .. } = if timed { node.stat.clone() } else { made.stat.clone() };
-                    (node.stat, node.xattrs) = (Stat { mtime, mtime_nsec, ..made.stat }, made.xattrs);
+                    let Stat { mtime, mtime_nsec, .. } =
+                        if explicit_mtime { node.stat.clone() } else { created.stat.clone() };
+                    (node.stat, node.xattrs) = (Stat { mtime, mtime_nsec, ..created.stat }, created.xattrs);
                 } else {
-                    for (name, value) in made.xattrs.iter().filter(|(name, _)| !(settled && *name == acl::ACCESS)) {
+                    for (name, value) in
+                        created.xattrs.iter().filter(|(name, _)| !(explicit_acl && *name == acl::ACCESS))
+                    {
                         node.xattrs.entry(name.clone()).or_insert_with(|| value.clone());
                     }
                     acl::set_permissions(&mut node.xattrs, node.stat.permissions);
-                    before.insert(id, made);
+                    before.insert(id, created);
                 }
                 default
             }
-            None if layer.making.was_listed(id) => None,
+            None if layer.history.has_late_default_acl(id) => None,
             None => default(layer.tree.node(id)),
         };
         if let Some(default) = default {
-            hand_down(layer, id, &default);
+            propagate_acl(layer, id, &default);
         }
     }
     Ok(())
 }
 
 /// Recursively applies an inherited default ACL to the nodes that the layer created in `dir`.
-fn hand_down(layer: &mut Layer, dir: NodeId, default: &[u8]) {
-    let Layer { tree, implied, making, .. } = layer;
+fn propagate_acl(layer: &mut Layer, dir: NodeId, default: &[u8]) {
+    let Layer { tree, implied, history, .. } = layer;
     let names = tree.children(dir).into_iter().flat_map(BTreeMap::values).copied();
-    let mut heirs = Vec::new();
-    for made in making.made_in(dir, names) {
-        let node = tree.node_mut(made);
+    let mut subdirs = Vec::new();
+    for created in history.created_in(dir, names) {
+        let node = tree.node_mut(created);
         if let NodeKind::Symlink(_) = node.kind {
             continue;
         }
-        if !making.is_settled(made) {
+        if !history.has_explicit_acl(created) {
             node.xattrs.entry(acl::ACCESS.into()).or_insert_with(|| default.to_vec());
             acl::set_permissions(&mut node.xattrs, node.stat.permissions);
         }
@@ -100,17 +104,17 @@ fn hand_down(layer: &mut Layer, dir: NodeId, default: &[u8]) {
                 node.xattrs.insert(acl::DEFAULT.into(), default.to_vec());
             }
             // `inherit` handles implied directories itself.
-            if (!own || making.was_listed(made)) && !implied.contains_key(&made) {
-                heirs.push(made);
+            if (!own || history.has_late_default_acl(created)) && !implied.contains_key(&created) {
+                subdirs.push(created);
             }
         }
     }
-    for heir in heirs {
-        hand_down(layer, heir, default);
+    for subdir in subdirs {
+        propagate_acl(layer, subdir, default);
     }
 }
 
-struct Place {
+struct ImpliedDir {
     id: NodeId,
     parent: NodeId,
     how: Implied,
@@ -118,38 +122,38 @@ struct Place {
 }
 
 /// Collects the implied directories at and below `dir`, parents first.
-fn collect(layer: &Layer, (parent, dir): (NodeId, NodeId), parts: &mut Parts, places: &mut Vec<Place>) {
+fn collect(layer: &Layer, (parent, dir): (NodeId, NodeId), parts: &mut Parts, dirs: &mut Vec<ImpliedDir>) {
     if let Some(&how) = layer.implied.get(&dir) {
-        places.push(Place { id: dir, parent, how, parts: parts.clone() });
+        dirs.push(ImpliedDir { id: dir, parent, how, parts: parts.clone() });
     }
     let NodeKind::Directory(children) = &layer.tree.node(dir).kind else { return };
     for (name, &id) in children {
         if let NodeKind::Directory(_) = layer.tree.node(id).kind {
             parts.push((**name).to_owned());
-            collect(layer, (dir, id), parts, places);
+            collect(layer, (dir, id), parts, dirs);
             parts.pop();
         }
     }
 }
 
 /// The result of looking up a path in a lower layer.
-enum Looked {
-    Unknown,
+enum Lookup {
+    Missing,
     /// A whiteout or non-directory, from which nothing is inherited.
     Replaced,
     Directory(Stat, BTreeMap<OsString, Vec<u8>>),
 }
 
-fn look(lower: &Layer, parts: &Parts) -> Result<Looked, PathError> {
+fn lookup(lower: &Layer, parts: &Parts) -> Result<Lookup, PathError> {
     let parts = path::resolve(&lower.tree, parts.clone())?;
     let id = match path::find(&lower.tree, &parts) {
-        Found::Node(id) => id,
-        Found::Nothing | Found::BehindLink => return Ok(Looked::Unknown),
-        Found::Whiteout => return Ok(Looked::Replaced),
-        Found::NotADirectory => return Err(PathError::NotADirectory),
+        PathLookup::Node(id) => id,
+        PathLookup::Missing | PathLookup::BehindLink => return Ok(Lookup::Missing),
+        PathLookup::Whiteout => return Ok(Lookup::Replaced),
+        PathLookup::NotADirectory => return Err(PathError::NotADirectory),
     };
     let node = lower.tree.node(id);
-    let NodeKind::Directory(_) = node.kind else { return Ok(Looked::Replaced) };
+    let NodeKind::Directory(_) = node.kind else { return Ok(Lookup::Replaced) };
     let kept = node.xattrs.iter().filter(|(name, _)| !name.as_bytes().starts_with(b"trusted."));
-    Ok(Looked::Directory(node.stat.clone(), kept.map(|(name, value)| (name.clone(), value.clone())).collect()))
+    Ok(Lookup::Directory(node.stat.clone(), kept.map(|(name, value)| (name.clone(), value.clone())).collect()))
 }

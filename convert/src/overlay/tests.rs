@@ -1,7 +1,7 @@
 use super::*;
 use crate::layer::tests::{layer, listing};
 use crate::layer::{Rules, acl as list};
-use crate::tar::made::{Item, item};
+use crate::tar::builder::{Item, item};
 
 fn merged(layers: &[&[Item]]) -> Merged {
     let rules = |index| if index == 0 { Rules::Lowest } else { Rules::Upper };
@@ -14,7 +14,7 @@ fn listed(layers: &[&[Item]]) -> Vec<String> {
 }
 
 #[test]
-fn whiteouts_take_away_what_lies_below_and_are_not_seen() {
+fn whiteouts_remove_lower_entries() {
     let lower = [item("a/f", b'0'), item("a/g", b'0'), item("b/x/y", b'0'), item("lone", b'0')];
     let upper = [item("a/.wh.f", b'0'), item(".wh.b", b'0'), item(".wh.nothing", b'0')];
     assert_eq!(listed(&[&lower, &upper]), ["d755 /a", "-644 /a/g", "-644 /lone"]);
@@ -22,7 +22,7 @@ fn whiteouts_take_away_what_lies_below_and_are_not_seen() {
 }
 
 #[test]
-fn each_kind_of_whiteouts_hides_by_its_own_sign_only() {
+fn whiteout_formats_are_independent() {
     let lower = [item("a", b'0'), item("b", b'0')];
     let upper = [item(".wh.a", b'0'), item("b", b'3')];
     let shown = |whiteouts| {
@@ -37,7 +37,7 @@ fn each_kind_of_whiteouts_hides_by_its_own_sign_only() {
 }
 
 #[test]
-fn an_opaque_directory_shows_only_its_own_entries_but_an_opaque_root_hides_nothing() {
+fn opaque_directory_hides_lower_except_root() {
     let lower = [item("d/old", b'0'), item("d/both", b'0').mode(0o600), item("r", b'0')];
     let upper = [item("d/both", b'0'), item("d/.wh..wh..opq", b'0'), item(".wh..wh..opq", b'0')];
     assert_eq!(listed(&[&lower, &upper]), ["d755 /d", "-644 /d/both", "-644 /r"]);
@@ -46,7 +46,7 @@ fn an_opaque_directory_shows_only_its_own_entries_but_an_opaque_root_hides_nothi
 }
 
 #[test]
-fn directories_join_and_other_things_replace() {
+fn directories_merge_and_files_replace() {
     let lower = [item("d", b'5').mode(0o700), item("d/f", b'0'), item("x/y", b'0'), item("f", b'0')];
     let upper = [
         item("d", b'5').mode(0o711),
@@ -63,14 +63,14 @@ fn directories_join_and_other_things_replace() {
 }
 
 #[test]
-fn whiteouts_in_directories_that_only_the_upper_layer_has_leave_nothing() {
+fn whiteouts_in_new_directories_are_dropped() {
     let upper =
         [item("d", b'5').mode(0o755), item("d/e", b'5').mode(0o755), item("d/e/.wh.gone", b'0'), item("d/f", b'0')];
     assert_eq!(listed(&[&[item("x", b'0')], &upper]), ["d755 /d", "d755 /d/e", "-644 /d/f", "-644 /x"]);
 }
 
 #[test]
-fn implied_directories_keep_the_attributes_from_below() {
+fn implied_directories_keep_lower_attributes() {
     let lower = [
         Item { ids: (7, 8), mtime: 99, ..item("tmp", b'5').mode(0o1777).record("SCHILY.xattr.user.a", "1") },
         item("usr/lib", b'5').mode(0o751),
@@ -87,7 +87,7 @@ fn implied_directories_keep_the_attributes_from_below() {
 }
 
 #[test]
-fn implied_directories_without_any_below_take_the_group_and_the_default_acl_that_are_handed_down() {
+fn new_implied_directories_inherit_group_and_acl() {
     let acl = b"\x02\0\0\0\x01\0\x07\0\xff\xff\xff\xff\x02\0\x05\0\x05\0\0\0\x04\0\x05\0\xff\xff\xff\xff\x10\0\x05\0\xff\xff\xff\xff\x20\0\0\0\xff\xff\xff\xff";
     let dir = |name| Item { ids: (7, 8), ..item(name, b'5').mode(0o2770) };
     let lower = [dir("g"), dir("h").record("SCHILY.xattr.system.posix_acl_default", acl)];
@@ -101,17 +101,17 @@ fn implied_directories_without_any_below_take_the_group_and_the_default_acl_that
 /// A list that gives user 5 the permissions `bits`, or one that says no more than permissions can.
 fn acl(bits: Option<u8>) -> Vec<u8> {
     let entry = |tag: u8, bits: u8, id: [u8; 4]| [[tag, 0, bits, 0], id].concat();
-    let (nobody, mut list) = ([0xff; 4], vec![2, 0, 0, 0]);
-    list.extend(entry(0x01, 7, nobody));
+    let (no_id, mut list) = ([0xff; 4], vec![2, 0, 0, 0]);
+    list.extend(entry(0x01, 7, no_id));
     list.extend(bits.map(|bits| entry(0x02, bits, [5, 0, 0, 0])).unwrap_or_default());
-    list.extend(entry(0x04, 5, nobody));
-    list.extend(bits.map(|_| entry(0x10, 5, nobody)).unwrap_or_default());
-    list.extend(entry(0x20, 0, nobody));
+    list.extend(entry(0x04, 5, no_id));
+    list.extend(bits.map(|_| entry(0x10, 5, no_id)).unwrap_or_default());
+    list.extend(entry(0x20, 0, no_id));
     list
 }
 
 #[test]
-fn a_default_acl_from_below_is_for_what_was_made_there_and_then() {
+fn lower_default_acl_follows_creation_order() {
     let record = |name: &str| format!("SCHILY.xattr.system.posix_acl_{name}");
     let lower = [item("d", b'5').mode(0o755).record(record("default"), acl(Some(4)))];
     let upper = [
@@ -140,7 +140,7 @@ fn a_default_acl_from_below_is_for_what_was_made_there_and_then() {
 }
 
 #[test]
-fn what_was_implied_before_its_directory_was_listed_has_the_group_from_below() {
+fn implied_before_listing_inherits_lower_group() {
     let dir = |gid, mode| Item { ids: (0, gid), ..item("d", b'5').mode(mode) };
     let upper = [item("d/before/f", b'0'), dir(2, 0o2755), item("d/after/f", b'0')];
     let merged = merged(&[&[dir(1, 0o2755)], &upper]);
@@ -149,7 +149,7 @@ fn what_was_implied_before_its_directory_was_listed_has_the_group_from_below() {
 }
 
 #[test]
-fn the_time_of_a_directory_whose_name_became_a_link_goes_to_what_the_link_leads_to() {
+fn directory_mtime_follows_replacing_symlink() {
     let dir = Item { mtime: 77, ..item("b", b'5') };
     let merged = merged(&[&[item("a", b'5')], &[dir, item("b", b'2').link("a/x/y"), item("b/f", b'0')]]);
     let time = |path: &str| merged.tree.node(merged.tree.find(std::path::Path::new(path)).unwrap()).stat.mtime;
@@ -157,7 +157,7 @@ fn the_time_of_a_directory_whose_name_became_a_link_goes_to_what_the_link_leads_
 }
 
 #[test]
-fn a_directory_listed_after_its_entries_keeps_only_attributes_of_its_own_and_those_from_below() {
+fn late_listed_directory_merges_xattrs() {
     let lower = [item("d", b'5').mode(0o700).record("SCHILY.xattr.user.a", "1").record("SCHILY.xattr.user.b", "1")];
     let upper = [item("d/f", b'0'), item("d", b'5').mode(0o711).record("SCHILY.xattr.user.b", "2")];
     let merged = merged(&[&lower, &upper]);
@@ -167,7 +167,7 @@ fn a_directory_listed_after_its_entries_keeps_only_attributes_of_its_own_and_tho
 }
 
 #[test]
-fn hard_links_stay_together_and_names_need_not_be_text() {
+fn hard_links_with_binary_names_survive() {
     let name = b"caf\xe9";
     let lower = [item(name, b'0').body("x"), item("l", b'1').link(name)];
     let merged = merged(&[&lower, &[item([b".wh.", &name[..]].concat(), b'0')]]);
@@ -179,13 +179,13 @@ fn hard_links_stay_together_and_names_need_not_be_text() {
 }
 
 #[test]
-fn a_device_with_number_zero_is_a_whiteout_to_the_kernel() {
+fn zero_device_is_whiteout() {
     let lower = [item("f", b'0'), item("g", b'0')];
     assert_eq!(listed(&[&lower, &[item("f", b'3')]]), ["-644 /g"]);
 }
 
 #[test]
-fn an_unlisted_directory_below_a_file_of_a_lower_layer_is_refused_as_containerd_does() {
+fn implied_directory_under_lower_file_fails() {
     let layers = |upper: &[Item]| {
         vec![layer(Rules::Lowest, [item("a", b'0')]).unwrap(), layer(Rules::Upper, upper.to_vec()).unwrap()]
     };

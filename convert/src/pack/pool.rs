@@ -27,26 +27,26 @@ pub struct Pool {
 
 #[derive(Debug, Default)]
 struct Queue {
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<QueueState>,
     changed: Condvar,
 }
 
 /// Jobs ordered by descending weight, then by arrival.
 #[derive(Default)]
-struct Waiting {
+struct QueueState {
     jobs: BTreeMap<(Reverse<u64>, u64), Work>,
-    came: u64,
+    next_number: u64,
     closed: bool,
 }
 
-impl std::fmt::Debug for Waiting {
+impl std::fmt::Debug for QueueState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Waiting").field("jobs", &self.jobs.len()).field("closed", &self.closed).finish()
     }
 }
 
 impl Queue {
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
+    fn lock(&self) -> MutexGuard<'_, QueueState> {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -66,9 +66,9 @@ impl Queue {
 }
 
 /// Closes the queue and drops all jobs if a worker panics, so that no packer waits forever.
-struct Alive<'q>(&'q Queue);
+struct PanicGuard<'q>(&'q Queue);
 
-impl Drop for Alive<'_> {
+impl Drop for PanicGuard<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let mut waiting = self.0.lock();
@@ -88,11 +88,11 @@ impl Pool {
         for number in 0..threads {
             let queue = Arc::clone(&pool.queue);
             let work = move || {
-                let alive = Alive(&queue);
+                let guard = PanicGuard(&queue);
                 while let Some(work) = queue.next() {
                     work();
                 }
-                drop(alive);
+                drop(guard);
             };
             pool.threads.push(std::thread::Builder::new().name(format!("pack-{number}")).spawn(work)?);
         }
@@ -109,14 +109,14 @@ impl Pool {
         self.threads.len()
     }
 
-    pub(super) fn hand_out(&self, job: Job) -> Result<(), PackError> {
+    pub(super) fn submit(&self, job: Job) -> Result<(), PackError> {
         let mut waiting = self.queue.lock();
         if waiting.closed {
             return Err(PackError::Stopped);
         }
-        let place = (Reverse(job.weight), waiting.came);
-        waiting.came += 1;
-        waiting.jobs.insert(place, job.work);
+        let key = (Reverse(job.weight), waiting.next_number);
+        waiting.next_number += 1;
+        waiting.jobs.insert(key, job.work);
         drop(waiting);
         self.queue.changed.notify_one();
         Ok(())
@@ -140,23 +140,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_job_that_panics_is_an_error_for_all_that_wait() {
+    fn panicking_job_fails_all_waiters() {
         let pool = Pool::start(1).unwrap();
         let (sender, answers) = channel::<()>();
         let other = sender.clone();
-        let fall = move || {
+        let panicking = move || {
             let _held = sender;
             panic!("as a test wants it");
         };
-        pool.hand_out(Job { weight: 1, work: Box::new(fall) }).unwrap();
+        pool.submit(Job { weight: 1, work: Box::new(panicking) }).unwrap();
         // The worker may have panicked already.
-        drop(pool.hand_out(Job { weight: 0, work: Box::new(move || other.send(()).unwrap()) }));
-        assert!(answers.recv().is_err(), "the second was served by nobody");
-        assert!(pool.hand_out(Job { weight: 0, work: Box::new(|| {}) }).is_err());
+        drop(pool.submit(Job { weight: 0, work: Box::new(move || other.send(()).unwrap()) }));
+        assert!(answers.recv().is_err(), "the second job is dropped");
+        assert!(pool.submit(Job { weight: 0, work: Box::new(|| {}) }).is_err());
     }
 
     #[test]
-    fn what_weighs_most_is_served_first_and_equals_in_the_order_in_which_they_came() {
+    fn jobs_run_by_weight_then_arrival() {
         let pool = Pool::start(1).unwrap();
         let (started, has_started) = channel();
         let (go, gone) = channel::<()>();
@@ -164,13 +164,13 @@ mod tests {
             started.send(()).unwrap();
             let _held = gone.recv();
         };
-        pool.hand_out(Job { weight: 0, work: Box::new(hold) }).unwrap();
+        pool.submit(Job { weight: 0, work: Box::new(hold) }).unwrap();
         has_started.recv().unwrap();
         let (sender, served) = channel();
         for (name, weight) in [("light", 1), ("first", 7), ("second", 7), ("heavy", 9)] {
             let sender = sender.clone();
             let work = move || sender.send(name).unwrap();
-            pool.hand_out(Job { weight, work: Box::new(work) }).unwrap();
+            pool.submit(Job { weight, work: Box::new(work) }).unwrap();
         }
         drop((go, sender));
         assert_eq!(served.iter().collect::<Vec<_>>(), ["heavy", "first", "second", "light"]);

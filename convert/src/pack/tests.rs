@@ -18,22 +18,22 @@ fn pack(threads: usize, compressor: Compressor) -> (Bodies, Digest, usize) {
     let pool = Pool::start(threads).unwrap();
     let mut packer =
         Packer::new(&pool, Recipe { compressor, ..small() }, &Arc::default(), Form::InlineToc, Vec::new()).unwrap();
-    let mut places = Vec::new();
+    let mut references = Vec::new();
     for chunk in chunks().chunks(7) {
         let body = packer.begin(4096 * 7);
-        for piece in chunk {
-            packer.push(body, piece.clone()).unwrap();
-            places.extend(packer.placed());
+        for bytes in chunk {
+            packer.push(body, bytes.clone()).unwrap();
+            references.extend(packer.placed());
         }
     }
     let Packed { bodies, placed, blob } = packer.finish().unwrap();
-    places.extend(placed);
+    references.extend(placed);
     let count = blob.chunks().len();
-    ((bodies, places), blob.seal().unwrap().finish(b"boot").unwrap().digest, count)
+    ((bodies, references), blob.seal().unwrap().finish(b"boot").unwrap().digest, count)
 }
 
 #[test]
-fn the_blob_does_not_depend_on_how_many_threads_made_it() {
+fn blob_is_independent_of_thread_count() {
     for compressor in [Compressor::None, Compressor::Lz4Block, Compressor::Zstd] {
         let one = pack(1, compressor);
         for threads in [2, 3, 8] {
@@ -43,26 +43,26 @@ fn the_blob_does_not_depend_on_how_many_threads_made_it() {
 }
 
 #[test]
-fn a_chunk_is_stored_once_however_often_it_comes() {
-    let ((_, places), _, count) = pack(4, Compressor::Zstd);
+fn duplicate_chunks_are_stored_once() {
+    let ((_, references), _, count) = pack(4, Compressor::Zstd);
     let different: std::collections::BTreeSet<Vec<u8>> = chunks().into_iter().collect();
     assert_eq!(count, different.len());
-    assert_eq!(places.len(), 400);
+    assert_eq!(references.len(), 400);
 }
 
 #[test]
-fn a_chunk_whose_digest_only_begins_like_that_of_another_is_stored() {
+fn digest_prefix_collision_stores_both_chunks() {
     let pool = Pool::start(1).unwrap();
     for batch_size in [None, Some(8192)] {
         let recipe = Recipe { batch_size, ..small() };
         let mut packer = Packer::new(&pool, recipe, &Arc::default(), Form::InlineToc, Vec::new()).unwrap();
-        for (turn, byte) in [1, 2, 1, 2].into_iter().enumerate() {
+        for (round, byte) in [1, 2, 1, 2].into_iter().enumerate() {
             let body = packer.begin(3000);
             packer.push(body, vec![byte; 3000]).unwrap();
             packer.drain().unwrap();
-            if turn == 0 {
+            if round == 0 {
                 let other = recipe.algorithm.digest(&[2; 3000]);
-                packer.shared.seen.lock().appended.insert(beginning(other), ChunkIndex(0));
+                packer.shared.seen.lock().appended.insert(digest_prefix(other), ChunkIndex(0));
             }
         }
         let Packed { bodies, placed, blob } = packer.finish().unwrap();
@@ -76,7 +76,7 @@ fn a_chunk_whose_digest_only_begins_like_that_of_another_is_stored() {
 }
 
 #[test]
-fn a_full_disk_is_an_error_that_names_the_chunk() {
+fn full_disk_error_names_chunk() {
     struct Full(usize);
     impl Write for Full {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {

@@ -12,7 +12,7 @@ use serde::Deserialize;
 
 /// An error in parsing a file list.
 #[derive(Debug, thiserror::Error)]
-pub enum HotError {
+pub enum FileListError {
     /// The JSON has another shape.
     #[error("the list is not JSON of the form {{\"version\":\"v1\",\"files\":[{{\"path\":\"/a\"}}]}}")]
     Form(#[from] serde_json::Error),
@@ -26,7 +26,7 @@ pub enum HotError {
 
 /// A file to prefetch.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Hot {
+pub struct PrefetchFile {
     /// Its absolute path.
     pub path: PathBuf,
     /// The byte ranges, or `None` for the whole file.
@@ -45,9 +45,9 @@ struct File {
     ranges: Option<Vec<[u64; 2]>>,
 }
 
-impl Hot {
+impl PrefetchFile {
     /// Parses a list in either format. Relative paths are skipped with a warning.
-    pub fn list(text: &[u8]) -> Result<Vec<Self>, HotError> {
+    pub fn list(text: &[u8]) -> Result<Vec<Self>, FileListError> {
         // Paths need not be UTF-8.
         let decoded = decode(text);
         let text = decoded.as_ref().map_or(text, |text| text.as_bytes());
@@ -58,7 +58,7 @@ impl Hot {
         }
         let List { version, files } = from_json(text)?;
         if version != "v1" {
-            return Err(HotError::Version(version));
+            return Err(FileListError::Version(version));
         }
         let mut list = Vec::new();
         for File { path, ranges } in files {
@@ -85,23 +85,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_forms_of_a_list_are_read_and_others_refused() {
-        let hot = |path: &str, ranges: Option<Vec<Range<u64>>>| Hot { path: path.into(), ranges };
+    fn list_parses_json_and_lines() {
+        let file = |path: &str, ranges: Option<Vec<Range<u64>>>| PrefetchFile { path: path.into(), ranges };
         let json = br#" {"version":"v1","files":[{"path":"/a"},{"path":"b"},{"path":"/c","ranges":[[5,10],[1,18446744073709551615]]}]}"#;
-        let list = Hot::list(json).expect("it is well formed");
-        assert_eq!(list, [hot("/a", None), hot("/c", Some(vec![5..15, 1..u64::MAX]))]);
-        assert_eq!(Hot::list(b"/a\n\nb\n/c\n").expect("lines"), [hot("/a", None), hot("/c", None)]);
-        assert_eq!(Hot::list(b" \n").expect("nothing"), []);
-        assert!(matches!(Hot::list(br#"{"version":"v2","files":[]}"#), Err(HotError::Version(_))));
-        assert!(matches!(Hot::list(b"{\"files\":[]}"), Err(HotError::Form(_))));
+        let list = PrefetchFile::list(json).expect("it is well formed");
+        assert_eq!(list, [file("/a", None), file("/c", Some(vec![5..15, 1..u64::MAX]))]);
+        assert_eq!(PrefetchFile::list(b"/a\n\nb\n/c\n").expect("lines"), [file("/a", None), file("/c", None)]);
+        assert_eq!(PrefetchFile::list(b" \n").expect("nothing"), []);
+        assert!(matches!(PrefetchFile::list(br#"{"version":"v2","files":[]}"#), Err(FileListError::Version(_))));
+        assert!(matches!(PrefetchFile::list(b"{\"files\":[]}"), Err(FileListError::Form(_))));
     }
 
     #[test]
-    fn a_piece_is_needed_if_a_byte_of_it_is() {
-        let hot = |range| Hot { path: "/a".into(), ranges: Some(vec![range]) };
+    fn needs_matches_overlapping_ranges() {
+        let file = |range| PrefetchFile { path: "/a".into(), ranges: Some(vec![range]) };
         for (range, needed) in [(0..10, false), (0..11, true), (19..20, true), (20..30, false), (15..15, false)] {
-            assert_eq!(hot(range.clone()).needs(&(10..20)), needed, "{range:?}");
+            assert_eq!(file(range.clone()).needs(&(10..20)), needed, "{range:?}");
         }
-        assert!(Hot { path: "/a".into(), ranges: None }.needs(&(0..1)));
+        assert!(PrefetchFile { path: "/a".into(), ranges: None }.needs(&(0..1)));
     }
 }

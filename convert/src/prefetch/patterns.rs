@@ -57,10 +57,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_below_earlier_ones_and_relative_ones_are_dropped() {
+    fn nested_and_relative_patterns_are_dropped() {
         let patterns = read(&b"/usr/lib\n/usr/lib/python3\n\nrelative\n /usr/library/ \n/../etc//passwd"[..]).unwrap();
-        let wanted = ["/usr/lib", "/usr/library", "/etc/passwd"].map(PathBuf::from);
-        assert_eq!(patterns, wanted);
+        let expected = ["/usr/lib", "/usr/library", "/etc/passwd"].map(PathBuf::from);
+        assert_eq!(patterns, expected);
         assert_eq!(read(&b"/\n/a\n"[..]).unwrap(), [PathBuf::from("/")]);
         assert!(directory(std::path::Path::new("a")).is_err());
     }

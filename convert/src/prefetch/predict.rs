@@ -24,20 +24,20 @@ use files::Files;
 use python::Python;
 
 /// The limits of references per file, and of queued references.
-const MOST_REFERENCES: usize = 4000;
-const MOST_WAITING: usize = 5 * MOST_REFERENCES;
+const MAX_REFERENCES: usize = 4000;
+const MAX_QUEUED: usize = 5 * MAX_REFERENCES;
 /// The limit of references followed per prediction.
-const MOST_FOLLOWED: usize = 100_000;
+const MAX_FOLLOWED: usize = 100_000;
 /// The limit of predicted files.
-const MOST_FILES: usize = 2000;
+const MAX_FILES: usize = 2000;
 /// The limit of their total uncompressed size.
-const MOST_BYTES: u64 = 192 << 20;
+const MAX_BYTES: u64 = 192 << 20;
 /// Larger files are skipped: a start reads little of them, and the prefetch table lists whole files.
-const LARGEST: u64 = 48 << 20;
+const MAX_FILE_SIZE: u64 = 48 << 20;
 /// The limit of library search directories.
-const MOST_DIRECTORIES: usize = 64;
+const MAX_LIBRARY_DIRS: usize = 64;
 /// Larger scripts and modules are not scanned.
-const TEXT: u64 = 1 << 20;
+const MAX_SCRIPT_SIZE: u64 = 1 << 20;
 
 /// Reads parts of the tree's files.
 pub trait Contents {
@@ -61,7 +61,7 @@ pub fn predict(tree: &Tree, command: &Command, contents: &mut dyn Contents) -> V
     };
     let first = shell::simple_command(&command.words, &command.directory, true);
     walk.push(first);
-    while let Some(next) = walk.todo.pop().filter(|_| !walk.is_long()) {
+    while let Some(next) = walk.todo.pop().filter(|_| !walk.is_at_limit()) {
         if walk.followed.insert(next.clone()) {
             walk.follow(next);
         }
@@ -106,12 +106,12 @@ struct Walk<'t> {
 
 impl Walk<'_> {
     fn push(&mut self, mut references: Vec<Reference>) {
-        references.truncate(MOST_WAITING.saturating_sub(self.todo.len()));
+        references.truncate(MAX_QUEUED.saturating_sub(self.todo.len()));
         self.todo.extend(references.into_iter().rev());
     }
 
-    fn is_long(&self) -> bool {
-        self.order.len() >= MOST_FILES || self.bytes >= MOST_BYTES || self.followed.len() >= MOST_FOLLOWED
+    fn is_at_limit(&self) -> bool {
+        self.order.len() >= MAX_FILES || self.bytes >= MAX_BYTES || self.followed.len() >= MAX_FOLLOWED
     }
 
     fn follow(&mut self, reference: Reference) {
@@ -166,7 +166,7 @@ impl Walk<'_> {
         let found = candidates.into_iter().find(|path| self.files.is_file(path));
         // A library's dependencies are often in the same directories.
         let new = search.into_iter().filter(|directory| !self.libraries.contains(directory));
-        let new: Vec<PathBuf> = new.take(MOST_DIRECTORIES.saturating_sub(self.libraries.len())).collect();
+        let new: Vec<PathBuf> = new.take(MAX_LIBRARY_DIRS.saturating_sub(self.libraries.len())).collect();
         self.libraries.extend(new);
         found
     }
@@ -179,7 +179,7 @@ impl Walk<'_> {
         if !self.seen.insert((id, read)) {
             return;
         }
-        if read && (1..=LARGEST).contains(&size) {
+        if read && (1..=MAX_FILE_SIZE).contains(&size) {
             self.bytes += size;
             self.order.push(real.clone());
         }
@@ -196,7 +196,7 @@ impl Walk<'_> {
         }
         let extension = real.extension().and_then(|extension| extension.to_str()).unwrap_or_default();
         let is_script = head.starts_with(b"#!");
-        if !(is_script || matches!(extension, "py" | "js" | "cjs" | "mjs" | "sh")) || size > TEXT {
+        if !(is_script || matches!(extension, "py" | "js" | "cjs" | "mjs" | "sh")) || size > MAX_SCRIPT_SIZE {
             return Vec::new();
         }
         let Some(text) = self.files.contents.read(id, 0..size) else { return Vec::new() };

@@ -5,12 +5,12 @@ use std::io::{self, Read};
 use super::TarError;
 
 #[derive(Debug)]
-pub(super) struct Counted<R> {
+pub(super) struct CountingReader<R> {
     pub(super) inner: R,
     pub(super) at: u64,
 }
 
-impl<R: Read> Counted<R> {
+impl<R: Read> CountingReader<R> {
     pub(super) fn new(inner: R) -> Self {
         Self { inner, at: 0 }
     }

@@ -22,7 +22,7 @@ impl Block {
 
     /// Checks the checksum; some old writers summed signed bytes.
     pub(super) fn check(&self) -> Result<(), String> {
-        let wanted = octal(&self.0[148..156]).ok_or("its checksum is not a number")?;
+        let expected = octal(&self.0[148..156]).ok_or("its checksum is not a number")?;
         let with_blanks = |at: usize, byte: u8| if (148..156).contains(&at) { b' ' } else { byte };
         let mut unsigned = 0_i64;
         let mut signed = 0_i64;
@@ -31,10 +31,10 @@ impl Block {
             unsigned += i64::from(byte);
             signed += i64::from(byte.cast_signed());
         }
-        if wanted == unsigned || wanted == signed {
+        if expected == unsigned || expected == signed {
             Ok(())
         } else {
-            Err(format!("its checksum is {wanted}, expected {unsigned}"))
+            Err(format!("its checksum is {expected}, expected {unsigned}"))
         }
     }
 
@@ -104,7 +104,7 @@ impl Block {
         u64::try_from(size).map_err(|_| format!("its real size is {size}"))
     }
 
-    pub(super) fn sparse_pieces(&self) -> &[u8] {
+    pub(super) fn sparse_segments(&self) -> &[u8] {
         &self.0[386..482]
     }
 
@@ -112,11 +112,11 @@ impl Block {
         self.0[482] != 0
     }
 
-    pub(super) fn continued_pieces(&self) -> &[u8] {
+    pub(super) fn continuation_segments(&self) -> &[u8] {
         &self.0[0..504]
     }
 
-    pub(super) fn continued_continues(&self) -> bool {
+    pub(super) fn continuation_is_extended(&self) -> bool {
         self.0[504] != 0
     }
 }

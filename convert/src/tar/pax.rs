@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_may_hold_newlines_and_equal_signs() {
+    fn value_may_hold_newlines_and_equals() {
         let value = b"a\n9 path=b\n\0=";
         let mut record = b" SCHILY.xattr.user.x=".to_vec();
         record.extend_from_slice(value);
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn times_before_the_epoch_count_nanoseconds_upwards() {
+    fn negative_times_have_positive_nanoseconds() {
         assert_eq!(time(b"-1.5"), Some((-2, 500_000_000)));
         assert_eq!(time(b"-0.25"), Some((-1, 750_000_000)));
         assert_eq!(time(b"12.0000000019"), Some((12, 1)));
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn lengths_that_lie_are_refused() {
+    fn invalid_record_lengths_are_rejected() {
         for body in [&b"3 \n"[..], b"99 a=b\n", b"x a=b\n", b"6 a=bc", b"6 abc\n", b"5 =b\n"] {
             assert!(Records::parse(body).is_err(), "{}", body.escape_ascii());
         }

@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_has_no_room_in_a_block_comes_back_from_records() {
+    fn oversized_fields_round_trip_through_pax() {
         let name = [b'n'; 150];
         for mtime in [(0, 0), (-5, 250_000_000), (1 << 40, 1), (7, 999_999_999), (-1, 0)] {
             let header = Header {

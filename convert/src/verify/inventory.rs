@@ -18,7 +18,7 @@ use crate::pack::BodyDigest;
 use crate::tree::count_names;
 
 /// Up to this many bytes are kept in memory.
-const IN_MEMORY: usize = 1 << 20;
+const MAX_IN_MEMORY: usize = 1 << 20;
 
 /// The content digest of each regular file, indexed by node.
 pub type Contents<'b> = Vec<Option<&'b [u8; 16]>>;
@@ -44,11 +44,11 @@ pub(super) struct Entry<'e> {
     pub(super) mtime_nsec: u32,
     #[serde(borrow)]
     pub(super) xattrs: Vec<(&'e [u8], &'e [u8])>,
-    pub(super) what: What<'e>,
+    pub(super) what: Payload<'e>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum What<'e> {
+pub(super) enum Payload<'e> {
     /// A directory with this many entries, which follow.
     Directory(u64),
     Regular {
@@ -65,15 +65,15 @@ pub(super) enum What<'e> {
 impl Inventory {
     /// Serializes a tree. A large one is spooled in `dir`.
     pub fn write(dir: &Path, tree: &Tree, contents: &Contents<'_>) -> io::Result<Self> {
-        let mut writing = Writing {
+        let mut writer = InventoryWriter {
             tree,
             contents,
             names: count_names(tree),
             record: Vec::new(),
-            out: BufWriter::new(spooled_tempfile_in(IN_MEMORY, dir)),
+            out: BufWriter::new(spooled_tempfile_in(MAX_IN_MEMORY, dir)),
         };
-        writing.entry(&[], Tree::ROOT)?;
-        Ok(Self(writing.out.into_inner().map_err(io::IntoInnerError::into_error)?))
+        writer.entry(&[], Tree::ROOT)?;
+        Ok(Self(writer.out.into_inner().map_err(io::IntoInnerError::into_error)?))
     }
 
     pub(super) fn read(&mut self) -> io::Result<Records<'_>> {
@@ -105,7 +105,7 @@ impl Record {
     }
 }
 
-struct Writing<'t, W> {
+struct InventoryWriter<'t, W> {
     tree: &'t Tree,
     contents: &'t Contents<'t>,
     names: Vec<u32>,
@@ -113,20 +113,20 @@ struct Writing<'t, W> {
     out: W,
 }
 
-impl<W: Write> Writing<'_, W> {
+impl<W: Write> InventoryWriter<'_, W> {
     fn entry(&mut self, name: &[u8], id: NodeId) -> io::Result<()> {
         let node = self.tree.node(id);
         let (stat, names) = (&node.stat, self.names[id.0]);
         let what = match &node.kind {
-            NodeKind::Directory(children) => What::Directory(children.len() as u64),
+            NodeKind::Directory(children) => Payload::Directory(children.len() as u64),
             NodeKind::Regular { size, .. } => {
-                What::Regular { size: *size, content: self.contents.get(id.0).copied().flatten().copied() }
+                Payload::Regular { size: *size, content: self.contents.get(id.0).copied().flatten().copied() }
             }
-            NodeKind::Symlink(target) => What::Symlink(target.as_bytes()),
-            NodeKind::CharDevice(number) => What::CharDevice(*number),
-            NodeKind::BlockDevice(number) => What::BlockDevice(*number),
-            NodeKind::Fifo => What::Fifo,
-            NodeKind::Socket => What::Socket,
+            NodeKind::Symlink(target) => Payload::Symlink(target.as_bytes()),
+            NodeKind::CharDevice(number) => Payload::CharDevice(*number),
+            NodeKind::BlockDevice(number) => Payload::BlockDevice(*number),
+            NodeKind::Fifo => Payload::Fifo,
+            NodeKind::Socket => Payload::Socket,
         };
         let entry = Entry {
             name,

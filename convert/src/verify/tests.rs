@@ -11,7 +11,7 @@ use crate::layer::{Layer, Rules};
 use crate::overlay::{self, Merged};
 use crate::pack::{BodyDigest, Packer, Pool};
 use crate::recipe::Recipe;
-use crate::tar::made::{Item, Made, item};
+use crate::tar::builder::{Item, TarBuilder, item};
 
 struct Image {
     boot: Vec<u8>,
@@ -33,13 +33,13 @@ struct Part {
 }
 
 fn part(pool: &Pool, recipe: Recipe, rules: Rules, items: &[Item]) -> Part {
-    let tar = Made::of(items.to_vec());
+    let tar = TarBuilder::of(items.to_vec());
     let packer = Packer::new(pool, recipe, &Default::default(), Form::InlineToc, Vec::new()).unwrap();
     let (layer, bodies, blob) = pack_tar(&tar[..], rules, recipe.chunk_size, packer).unwrap();
     let sealed = blob.seal().unwrap();
     let (info, chunks) = (sealed.info().cloned(), sealed.chunks().to_vec());
     let finished = sealed.finish(b"").unwrap();
-    let info = info.map(|info| bootstrap::named(info, finished.digest.into()));
+    let info = info.map(|info| bootstrap::with_id(info, finished.digest.into()));
     Part { layer, bodies, info, chunks, stored: finished.out }
 }
 
@@ -74,11 +74,11 @@ impl Image {
             self.blobs.iter().enumerate().map(|(number, stored)| check(&image, number, stored)).collect();
         let contents = self.merged.contents(&self.bodies);
         let mut source = Inventory::write(&std::env::temp_dir(), &self.merged.tree, &contents).unwrap();
-        compare(&image, &sound?, &mut source, algorithm, Rigour::Everything)
+        compare(&image, &sound?, &mut source, algorithm, CompareMode::Everything)
     }
 }
 
-fn check(image: &Bootstrap<&[u8]>, number: usize, stored: &[u8]) -> Result<Sound, VerifyError> {
+fn check(image: &Bootstrap<&[u8]>, number: usize, stored: &[u8]) -> Result<VerifiedBlob, VerifyError> {
     let info = &image.blobs()[number];
     let lost = || VerifyError::Blob { blob: info.id.to_string(), source: io::ErrorKind::UnexpectedEof.into() };
     let table = info.table.as_ref().map(|table| {
@@ -128,11 +128,11 @@ fn sample(compressor: Compressor) -> Image {
 }
 
 #[test]
-fn a_bootstrap_that_names_chunks_otherwise_than_they_were_made_is_refused() {
+fn bootstrap_with_changed_chunks_is_rejected() {
     let image = sample(Compressor::Zstd);
     let boot = Bootstrap::open(&image.boot[..]).unwrap();
     let named = boot.chunks(0).unwrap();
-    Sound(Arc::new(named.clone())).is_named_by(&boot, 0).unwrap();
+    VerifiedBlob(Arc::new(named.clone())).is_named_by(&boot, 0).unwrap();
     let changes: [fn(&mut Chunk); 4] = [
         |chunk| chunk.stored.start += 1,
         |chunk| chunk.plain.start += 4096,
@@ -142,12 +142,12 @@ fn a_bootstrap_that_names_chunks_otherwise_than_they_were_made_is_refused() {
     for (number, change) in changes.into_iter().enumerate() {
         let mut made = named.all().to_vec();
         change(&mut made[0]);
-        assert!(Sound(Arc::new(ChunkTable::new(made))).is_named_by(&boot, 0).is_err(), "change {number}");
+        assert!(VerifiedBlob(Arc::new(ChunkTable::new(made))).is_named_by(&boot, 0).is_err(), "change {number}");
     }
 }
 
 #[test]
-fn a_bootstrap_and_a_table_that_contradict_each_other_are_refused() {
+fn bootstrap_and_table_mismatch_is_rejected() {
     let image = sample(Compressor::Zstd);
     let boot = Bootstrap::open(&image.boot[..]).unwrap();
     let (info, named) = (&boot.blobs()[0], boot.chunks(0).unwrap());
@@ -170,7 +170,7 @@ fn a_bootstrap_and_a_table_that_contradict_each_other_are_refused() {
 }
 
 #[test]
-fn a_sound_image_is_found_equal() {
+fn valid_image_equals_source() {
     for compressor in [Compressor::None, Compressor::Lz4Block, Compressor::Zstd] {
         // Root, etc, five names in it of which one is replaced, copy; the null device is a whiteout.
         assert_eq!(sample(compressor).verify(Algorithm::Blake3).unwrap(), 7);
@@ -178,7 +178,7 @@ fn a_sound_image_is_found_equal() {
 }
 
 #[test]
-fn a_flipped_bit_in_any_chunk_is_found() {
+fn flipped_bit_in_any_chunk_is_detected() {
     let image = Bootstrap::open(sample(Compressor::Zstd).boot).unwrap();
     for blob in 0..2_u16 {
         for chunk in image.chunks(blob).unwrap().all() {
@@ -191,7 +191,7 @@ fn a_flipped_bit_in_any_chunk_is_found() {
 }
 
 #[test]
-fn a_blob_that_is_cut_short_is_found() {
+fn truncated_blob_is_detected() {
     let mut damaged = sample(Compressor::None);
     damaged.blobs[1].truncate(5000);
     assert!(matches!(damaged.verify(Algorithm::Blake3), Err(VerifyError::Blob { .. })));
@@ -225,7 +225,7 @@ fn every_attribute_is_compared() {
 }
 
 #[test]
-fn missing_further_and_renamed_entries_are_found() {
+fn missing_extra_and_renamed_entries_are_detected() {
     let changes: [fn(&mut BTreeMap<Name, NodeId>); 3] = [
         |children| {
             children.remove(OsStr::new("a"));
@@ -248,7 +248,7 @@ fn missing_further_and_renamed_entries_are_found() {
 }
 
 #[test]
-fn an_entry_that_the_image_lacks_is_found_after_all_that_it_has() {
+fn missing_last_entry_is_detected() {
     let mut image = sample(Compressor::Zstd);
     let tree = &mut image.merged.tree;
     let dir = tree.find(std::path::Path::new("/etc")).unwrap();
@@ -262,7 +262,7 @@ fn an_entry_that_the_image_lacks_is_found_after_all_that_it_has() {
 }
 
 #[test]
-fn chunks_in_the_wrong_file_are_found_though_each_is_sound() {
+fn swapped_file_contents_are_detected() {
     let mut image = sample(Compressor::Zstd);
     let find = |path: &str| image.merged.tree.find(std::path::Path::new(path)).unwrap();
     let (a, text) = (find("/etc/a"), find("/etc/text"));
@@ -302,7 +302,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn random_layers_come_back_as_they_went_in(
+    fn random_layers_verify(
         layers in prop::collection::vec(prop::collection::vec(random_item(), 0..12), 1..4),
         lz4 in any::<bool>(),
         sha256 in any::<bool>(),

@@ -19,7 +19,7 @@ pub(super) struct Batches {
 }
 
 /// A finished batch.
-pub(super) struct Complete {
+pub(super) struct FinishedBatch {
     pub(super) members: Vec<ChunkIndex>,
     pub(super) container: Arc<Container>,
     pub(super) stored: Vec<u8>,
@@ -45,7 +45,7 @@ impl Batches {
     }
 
     /// Finishes the open batch, unless it is empty.
-    pub(super) fn take(&mut self, compressor: Compressor, cipher: Option<&Cipher>) -> Option<Complete> {
+    pub(super) fn take(&mut self, compressor: Compressor, cipher: Option<&Cipher>) -> Option<FinishedBatch> {
         if self.members.is_empty() {
             return None;
         }
@@ -63,7 +63,7 @@ impl Batches {
         let batch = Batch { stored_size: stored.len() as u32, plain_size: plain.len() as u32 };
         let container = Arc::new(Container::Batch { batch, codec, cipher: cipher.cloned() });
         self.written.push(Arc::clone(&container));
-        Some(Complete { members: std::mem::take(&mut self.members), container, stored })
+        Some(FinishedBatch { members: std::mem::take(&mut self.members), container, stored })
     }
 
     /// Returns the containers of all finished batches.

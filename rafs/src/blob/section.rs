@@ -225,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn headers_tell_names_and_sizes_beyond_eight_gibibytes() {
+    fn headers_round_trip_sizes_above_8_gib() {
         for size in [0, 1, 511, (1 << 33) - 1, 1 << 33, u64::MAX] {
             let header = tar_header(Section::Table, size);
             assert_eq!(parse_header(&header), Some(("blob.meta".to_owned(), size)));
@@ -240,14 +240,14 @@ mod tests {
     }
 
     #[test]
-    fn a_size_beyond_the_blob_is_an_error() {
+    fn oversized_section_is_rejected() {
         let mut blob = b"short".to_vec();
         blob.extend_from_slice(&tar_header(Section::Bootstrap, 6));
         assert!(matches!(read_bootstrap(&mut Cursor::new(blob)), Err(SectionError::Format(_))));
     }
 
     #[test]
-    fn zeros_are_refused_by_their_beginning() {
+    fn zero_bootstrap_is_rejected_early() {
         let mut zeros = io::repeat(0).take(bootstrap::MAX_SIZE);
         let error = bootstrap::read(&mut zeros, bootstrap::MAX_SIZE).expect_err("no magic");
         assert!(error.to_string().contains("neither RAFS v5 nor RAFS v6"), "{error}");
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_without_a_header_have_no_sections() {
+    fn blob_without_headers_has_no_sections() {
         assert!(locate(&mut Cursor::new(vec![7; 5000])).expect("readable").is_empty());
         assert!(matches!(read_bootstrap(&mut Cursor::new(vec![7; 100])), Err(SectionError::Missing(_))));
     }

@@ -92,7 +92,7 @@ impl BlobTable {
                     return Err(invalid("batch", at + 40 * index as u64, "is too large"));
                 }
                 let batch = Batch { stored_size, plain_size };
-                let codec = coding(info.compressor, u64::from(stored_size), u64::from(plain_size));
+                let codec = codec_for(info.compressor, u64::from(stored_size), u64::from(plain_size));
                 self.containers.push(Arc::new(Container::Batch { batch, codec, cipher: info.cipher.clone() }));
             }
         } else if info.has(features::ZRAN) {
@@ -145,13 +145,13 @@ impl BlobTable {
     pub fn with_digests(self, bootstrap: &ChunkTable) -> Result<ChunkTable, FormatError> {
         let mut chunks = self.chunks;
         for chunk in &mut chunks {
-            if let Some(named) = bootstrap.at(chunk.index, chunk.plain.start) {
-                if named.plain != chunk.plain {
+            if let Some(record) = bootstrap.at(chunk.index, chunk.plain.start) {
+                if record.plain != chunk.plain {
                     let why =
-                        format!("chunk {} ends at {}, not at {}", chunk.index.0, chunk.plain.end, named.plain.end);
+                        format!("chunk {} ends at {}, not at {}", chunk.index.0, chunk.plain.end, record.plain.end);
                     return Err(invalid("chunk table", 16 * u64::from(chunk.index.0), why));
                 }
-                (chunk.digest, chunk.algorithm) = (named.digest, named.algorithm);
+                (chunk.digest, chunk.algorithm) = (record.digest, record.algorithm);
             }
         }
         Ok(ChunkTable::new(chunks))
@@ -165,7 +165,7 @@ impl BlobTable {
     }
 
     /// Writes chunks and their batches or points as a table of version 2, uncompressed.
-    pub(crate) fn to_v2(chunks: &[Chunk], containers: &[Arc<Container>]) -> Contexts {
+    pub(crate) fn to_v2(chunks: &[Chunk], containers: &[Arc<Container>]) -> EncodedTable {
         let mut plain = Vec::with_capacity(chunks.len() * size_of::<ChunkInfoV2>());
         chunks.iter().for_each(|chunk| plain.extend_from_slice(ChunkInfoV2::new(chunk).as_bytes()));
         let at = plain.len() as u64;
@@ -189,12 +189,12 @@ impl BlobTable {
         }
         plain.extend_from_slice(&dictionaries);
         let size = plain.len() as u64 - at;
-        Contexts { plain, at, size, count: containers.len() as u32 }
+        EncodedTable { plain, at, size, count: containers.len() as u32 }
     }
 }
 
 /// A serialized table of version 2, and the position of its batches or points.
-pub(crate) struct Contexts {
+pub(crate) struct EncodedTable {
     pub(crate) plain: Vec<u8>,
     at: u64,
     size: u64,
@@ -235,7 +235,7 @@ fn unpack<'s>(
     if location.plain_size > table_size.saturating_mul(1024) {
         return Err(invalid("chunk table", 0, "implausible compression ratio"));
     }
-    let codec = coding(location.compressor, table_size, location.plain_size);
+    let codec = codec_for(location.compressor, table_size, location.plain_size);
     let plain = codec::decode(codec, &table, location.plain_size as usize)
         .map_err(|error| invalid("chunk table", 0, error.to_string()))?;
     Ok((plain, header))
@@ -251,13 +251,13 @@ fn decrypt<'a>(cipher: Option<&Cipher>, stored: &'a [u8]) -> Result<Cow<'a, [u8]
 }
 
 /// Equal sizes mean that the data is stored uncompressed.
-fn coding(compressor: Compressor, stored_size: u64, plain_size: u64) -> Codec {
+fn codec_for(compressor: Compressor, stored_size: u64, plain_size: u64) -> Codec {
     if stored_size == plain_size { Codec::Plain } else { compressor.codec() }
 }
 
 impl TableHeader {
     /// Records the position of the batches or points of a table of version 2.
-    pub(crate) fn with(mut self, contexts: &Contexts) -> Self {
+    pub(crate) fn with(mut self, contexts: &EncodedTable) -> Self {
         if contexts.count > 0 {
             self.contexts_at = contexts.at.into();
             self.contexts_size = contexts.size.into();
@@ -320,7 +320,7 @@ impl ChunkInfoV1 {
             index: ChunkIndex(index),
             plain: plain_at..plain_at + plain_size,
             stored: stored_at..stored_at + stored_size,
-            codec: coding(info.compressor, stored_size, plain_size),
+            codec: codec_for(info.compressor, stored_size, plain_size),
             encrypted: false,
             algorithm: info.algorithm,
             digest: None,
@@ -426,7 +426,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn chunks_survive_a_table_of_version_1(
+        fn v1_table_round_trips(
             chunks in prop::collection::vec((0u64..1 << 31, 1u64..=1 << 24, 0u64..1 << 40, 1u64..=1 << 24), 1..20)
         ) {
             let chunks: Vec<Chunk> = chunks.into_iter().enumerate().map(|(index, (page, plain, at, stored))| Chunk {
@@ -453,7 +453,7 @@ mod tests {
         }
 
         #[test]
-        fn any_table_of_version_2_is_read_or_refused(
+        fn random_v2_tables_never_panic(
             plain in prop::collection::vec(any::<u8>(), 0..400),
             bits in prop_oneof![Just(features::BATCH), Just(features::ZRAN), Just(0)],
             (count, contexts_at, context_count) in (0u32..8, 0u64..300, 0u32..8),
@@ -462,9 +462,9 @@ mod tests {
             let mut header = TableHeader::new(info.features, count, info.table.as_ref().expect("set"));
             header.contexts_at = contexts_at.into();
             header.context_count = context_count.into();
-            let mut shown = 0;
-            if BlobTable::parse(&info, &header, &plain, &mut |_| shown += 1).is_ok() {
-                prop_assert_eq!(shown, count);
+            let mut visited = 0;
+            if BlobTable::parse(&info, &header, &plain, &mut |_| visited += 1).is_ok() {
+                prop_assert_eq!(visited, count);
             }
         }
     }

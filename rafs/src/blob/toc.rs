@@ -113,7 +113,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_was_written_is_read(
+        fn toc_round_trips(
             digest in any::<[u8; 32]>(),
             start in 0u64..1 << 50,
             len in 0u64..1 << 40,
@@ -126,7 +126,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_read_or_refused(bytes in prop::collection::vec(any::<u8>(), 0..600)) {
+        fn random_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..600)) {
             let _ = Toc::parse(&bytes);
         }
     }

@@ -298,7 +298,7 @@ mod tests {
 
     use proptest::prelude::*;
 
-    use super::sealed::AT_ONCE;
+    use super::sealed::MAX_BUFFERED_BOOTSTRAP;
     use super::*;
     use crate::blob::section;
     use crate::blob::table::BlobTable;
@@ -340,7 +340,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_blob_of_any_form_gives_back_table_digests_and_bootstrap(
+        fn every_blob_form_round_trips(
             contents in prop::collection::vec(prop_oneof![
                 prop::collection::vec(0u8..4, 1..6000),
                 prop::collection::vec(any::<u8>(), 1..30),
@@ -376,8 +376,9 @@ mod tests {
     }
 
     #[test]
-    fn a_bootstrap_too_large_to_be_held_is_the_same_again() {
-        let mut bootstrap: Vec<u8> = (0..AT_ONCE + 4096).map(|at| (at / 1000 * at % 251) as u8).collect();
+    fn streamed_bootstrap_round_trips() {
+        let mut bootstrap: Vec<u8> =
+            (0..MAX_BUFFERED_BOOTSTRAP + 4096).map(|at| (at / 1000 * at % 251) as u8).collect();
         // The reader checks the head, so this is a superblock whose inode table fills the rest.
         let superblock = v5::format::Super {
             magic: v5::format::MAGIC.into(),
@@ -402,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chunk_that_the_second_table_has_no_room_for_is_refused() {
+    fn oversized_chunk_is_rejected_for_v2_table() {
         let plain = vec![0; MAX_CHUNK_V2 as usize + 1];
         let (codec, bytes) = codec::encode(Compressor::Zstd, &plain);
         let digest = Digest([0; 32]);
@@ -416,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chunk_whose_codec_and_sizes_disagree_is_refused() {
+    fn codec_and_size_mismatch_is_rejected() {
         let mut writer = BlobWriter::new(Vec::new(), Options::new(Form::Plain, Compressor::Zstd, Algorithm::Blake3));
         let digest = Digest([0; 32]);
         for (plain_len, codec) in [(3, Codec::Zstd), (4, Codec::Plain), (0, Codec::Plain)] {

@@ -10,11 +10,11 @@ use std::path::Path;
 use smallvec::SmallVec;
 
 /// Names up to this length, which are most, are stored inline.
-const SHORT: usize = 16;
+const INLINE_LEN: usize = 16;
 
 /// The name of an entry; any bytes.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub struct Name(SmallVec<[u8; SHORT]>);
+pub struct Name(SmallVec<[u8; INLINE_LEN]>);
 
 impl Deref for Name {
     type Target = OsStr;
@@ -58,7 +58,7 @@ impl From<&OsStr> for Name {
 impl From<OsString> for Name {
     fn from(name: OsString) -> Self {
         let bytes = name.into_vec();
-        Self(if bytes.len() > SHORT { SmallVec::from_vec(bytes) } else { SmallVec::from_slice(&bytes) })
+        Self(if bytes.len() > INLINE_LEN { SmallVec::from_vec(bytes) } else { SmallVec::from_slice(&bytes) })
     }
 }
 

@@ -113,7 +113,7 @@ pub(crate) struct Image<'a> {
 
 /// An inode and the positions of its trailing data.
 #[derive(Debug, Clone)]
-struct Found<'a> {
+struct InodeView<'a> {
     at: u64,
     inode: &'a Inode,
     kind: Kind,
@@ -126,7 +126,7 @@ struct Found<'a> {
 
 impl<'a> Image<'a> {
     /// Returns the inode of index `index`, from 1 on.
-    fn inode(self, index: u64) -> Result<Found<'a>, FormatError> {
+    fn inode(self, index: u64) -> Result<InodeView<'a>, FormatError> {
         let (table, len) = self.layout.inode_table;
         let Some(position) = index.checked_sub(1).filter(|&position| position < len) else {
             return Err(invalid("inode table", table, format!("there is no inode {index}")));
@@ -154,11 +154,11 @@ impl<'a> Image<'a> {
             xattrs = cursor + 8..cursor + 8 + size;
             cursor = xattrs.end.next_multiple_of(ALIGNMENT);
         }
-        Ok(Found { at, inode, kind, name, symlink, xattrs, chunks_at: cursor })
+        Ok(InodeView { at, inode, kind, name, symlink, xattrs, chunks_at: cursor })
     }
 
     pub(crate) fn attr(self, ino: Ino) -> Result<Attr, FormatError> {
-        let Found { inode, kind, symlink, .. } = self.inode(ino.0)?;
+        let InodeView { inode, kind, symlink, .. } = self.inode(ino.0)?;
         let ids = self.layout.flags.has(Flags::EXPLICIT_IDS);
         let device = matches!(kind, Kind::CharDevice | Kind::BlockDevice);
         Ok(Attr {
@@ -267,7 +267,7 @@ impl<'a> Image<'a> {
         Ok(found.chunks_at - found.at + 80 * chunks - ENTRY_WEIGHT)
     }
 
-    fn records(self, found: &Found<'a>) -> Result<&'a [ChunkRecord], FormatError> {
+    fn records(self, found: &InodeView<'a>) -> Result<&'a [ChunkRecord], FormatError> {
         if found.kind != Kind::Regular {
             return Err(invalid("inode", found.at, format!("{:?} has no data", found.kind)));
         }

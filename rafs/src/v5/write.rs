@@ -16,9 +16,9 @@ use crate::digest::Digest;
 use crate::flags::Flags;
 use crate::metadata::BlobInfo;
 use crate::record::ChunkRecord;
-use crate::sheet::Sheet;
 use crate::tree::{Node, NodeId, NodeKind, Tree};
 use crate::write::input::{Chunks, Options, WriteError, check_name, check_target, xattr_name};
+use crate::write_cache::WriteCache;
 
 /// The size that an entry adds to its directory, besides its name. It is nominal: the format stores no entries.
 const ENTRY_SIZE: u64 = 8;
@@ -29,7 +29,7 @@ pub(crate) fn write<F: Read + Write + Seek>(
     blobs: &[BlobInfo],
     chunks: &Chunks<'_>,
     options: &Options,
-    out: Sheet<F>,
+    out: WriteCache<F>,
 ) -> Result<u64, WriteError> {
     check_blobs(blobs, options)?;
     let numbers = Numbers::assign(tree)?;
@@ -45,8 +45,8 @@ pub(crate) fn write<F: Read + Write + Seek>(
     let extended_at = blob_table_at + blob_table.len() as u64;
     let inodes_at = extended_at + 64 * blobs.len() as u64;
 
-    let (places, end) = writer.places(inodes_at)?;
-    writer.out.reach(end);
+    let (offsets, end) = writer.offsets(inodes_at)?;
+    writer.out.extend_to(end);
     let has_xattrs = numbers.entries.iter().any(|entry| !tree.node(entry.node).xattrs.is_empty());
     let mut flags = Flags::of(options.compressor, options.algorithm).0;
     flags |= if options.explicit_ids { Flags::EXPLICIT_IDS } else { 0 };
@@ -76,7 +76,7 @@ pub(crate) fn write<F: Read + Write + Seek>(
         let number = numbers.number.get(id.0).copied().filter(|&number| number != 0).ok_or(WriteError::Prefetch(id))?;
         writer.put(prefetch_at + 4 * index as u64, &number.to_le_bytes())?;
     }
-    for (position, &at) in places.iter().enumerate() {
+    for (position, &at) in offsets.iter().enumerate() {
         let slot = u32::try_from(at / ALIGNMENT).map_err(|_| WriteError::TooMany("inodes"))?;
         writer.put(inode_table_at + 4 * position as u64, &slot.to_le_bytes())?;
         writer.inode(position, at)?;
@@ -207,7 +207,7 @@ struct Writer<'a, F> {
     numbers: &'a Numbers<'a>,
     /// Digests of inodes, by position.
     digests: Vec<Digest>,
-    out: Sheet<F>,
+    out: WriteCache<F>,
 }
 
 impl<F: Read + Write + Seek> Writer<'_, F> {
@@ -243,20 +243,20 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
     }
 
     /// Returns the offset of each inode by position, and the end of the last.
-    fn places(&self, first: u64) -> Result<(Vec<u64>, u64), WriteError> {
-        let mut places = vec![0; self.numbers.entries.len()];
+    fn offsets(&self, first: u64) -> Result<(Vec<u64>, u64), WriteError> {
+        let mut offsets = vec![0; self.numbers.entries.len()];
         let mut at = first;
         let mut open = vec![0usize];
         while let Some(position) = open.pop() {
             let entry = &self.numbers.entries[position];
-            places[position] = at;
+            offsets[position] = at;
             at = at.saturating_add(record_size(entry.name, self.tree.node(entry.node))?);
             if self.tree.children(entry.node).is_some() {
                 open.extend(self.numbers.children(self.tree, position).rev());
             }
         }
         // Upstream's readers use 32-bit offsets.
-        if at > u64::from(u32::MAX) { Err(WriteError::TooMany("inodes")) } else { Ok((places, at)) }
+        if at > u64::from(u32::MAX) { Err(WriteError::TooMany("inodes")) } else { Ok((offsets, at)) }
     }
 
     fn inode(&mut self, position: usize, at: u64) -> Result<(), WriteError> {

@@ -1,6 +1,6 @@
 //! Writes v6 bootstraps, byte for byte as upstream does.
 //!
-//! Directories refer to inodes by position, so [`Places`] assigns all positions before anything is written.
+//! Directories refer to inodes by position, so [`Placements`] assigns all positions before anything is written.
 
 use std::ffi::OsStr;
 use std::io::{Read, Seek, Write};
@@ -9,23 +9,23 @@ use std::os::unix::ffi::OsStrExt;
 use zerocopy::IntoBytes;
 
 use super::format::*;
-use super::place::{Place, Places, inode_size, with_dots, xattr_count};
+use super::placement::{Placement, Placements, inode_size, with_dots, xattr_count};
 use crate::blob::format::features;
 use crate::chunk::Compressor;
 use crate::digest::Digest;
 use crate::flags::Flags;
 use crate::metadata::{BlobInfo, Kind};
 use crate::record::ChunkRecord;
-use crate::sheet::Sheet;
 use crate::tree::{ChunkRef, Node, NodeId, NodeKind, Tree};
 use crate::write::input::{Chunks, Options, WriteError, xattr_name};
+use crate::write_cache::WriteCache;
 
 /// EROFS devices are numbered from 1 in one byte, and the highest number is unused.
 const MAX_BLOBS: usize = 254;
 /// The size of a record in the chunk table.
 const RECORD_SIZE: u64 = size_of::<ChunkRecord>() as u64;
 /// Blobs are mapped into the linear device at multiples of this.
-const MAPPING: u64 = 512 << 10;
+const MAPPING_ALIGNMENT: u64 = 512 << 10;
 
 /// Writes a tree.
 pub(crate) fn write<F: Read + Write + Seek>(
@@ -33,33 +33,33 @@ pub(crate) fn write<F: Read + Write + Seek>(
     blobs: &[BlobInfo],
     chunks: &Chunks<'_>,
     options: &Options,
-    out: Sheet<F>,
+    out: WriteCache<F>,
 ) -> Result<u64, WriteError> {
     if blobs.len() > MAX_BLOBS {
         return Err(WriteError::TooMany("blobs"));
     }
     let bits = if options.tarfs { TARFS_BITS } else { PAGE_BITS };
-    let places = Places::assign(tree, 1 << bits, options.chunk_size)?;
-    let layout = Layout::new(blobs.len(), if blobs.is_empty() { 0 } else { options.prefetch.len() }, places.end);
+    let placements = Placements::assign(tree, 1 << bits, options.chunk_size)?;
+    let layout = Layout::new(blobs.len(), if blobs.is_empty() { 0 } else { options.prefetch.len() }, placements.end);
     let mut writer = Writer {
         tree,
         options,
         bits,
         layout,
         root: 0,
-        places,
+        placements,
         chunks,
         has_xattrs: options.claim_xattrs,
         record_bytes: 0,
         out,
     };
-    for visit in 0..writer.places.visited.len() {
-        writer.inode(writer.places.visited[visit])?;
+    for visit in 0..writer.placements.visited.len() {
+        writer.inode(writer.placements.visited[visit])?;
     }
     writer.prefetch_table()?;
-    writer.root = writer.place(Tree::ROOT).nid() as u16;
+    writer.root = writer.placement(Tree::ROOT).nid() as u16;
     // Frees the positions: the next step needs as much memory, and does not use them.
-    (writer.places.by_node, writer.places.links) = Default::default();
+    (writer.placements.by_node, writer.placements.links) = Default::default();
     writer.chunk_table()?;
     writer.blobs(blobs)?;
     writer.superblocks(blobs)?;
@@ -89,13 +89,13 @@ struct Writer<'a, F> {
     options: &'a Options,
     bits: u8,
     layout: Layout,
-    places: Places,
+    placements: Placements,
     /// The number of the root's inode.
     root: u16,
     chunks: &'a Chunks<'a>,
     has_xattrs: bool,
     record_bytes: u64,
-    out: Sheet<F>,
+    out: WriteCache<F>,
 }
 
 impl<F: Read + Write + Seek> Writer<'_, F> {
@@ -104,37 +104,37 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
     }
 
     fn inode(&mut self, id: NodeId) -> Result<(), WriteError> {
-        let (node, place) = (self.tree.node(id), self.place(id));
+        let (node, placement) = (self.tree.node(id), self.placement(id));
         let links = match &node.kind {
             NodeKind::Directory(children) => {
                 2 + children.values().filter(|child| self.tree.children(**child).is_some()).count() as u32
             }
-            _ => self.places.links[id.0].saturating_add(node.stat.hidden_links),
+            _ => self.placements.links[id.0].saturating_add(node.stat.hidden_links),
         };
-        let blocks = (self.layout.meta + place.blocks_at()) >> self.bits;
+        let blocks = (self.layout.meta + placement.blocks_at()) >> self.bits;
         let (size, union) = match &node.kind {
             NodeKind::Directory(_) => {
-                let data = self.directory(id, &place);
+                let data = self.directory(id, &placement);
                 let size = data.len() as u64;
-                self.flat(node, &place, &data)?;
+                self.flat(node, &placement, &data)?;
                 (size, blocks)
             }
             NodeKind::Symlink(target) => {
-                self.flat(node, &place, target.as_bytes())?;
+                self.flat(node, &placement, target.as_bytes())?;
                 (target.len() as u64, blocks)
             }
-            NodeKind::Regular { size, chunks } => (*size, u64::from(self.chunk_list(node, &place, *size, chunks)?)),
+            NodeKind::Regular { size, chunks } => (*size, u64::from(self.chunk_list(node, &placement, *size, chunks)?)),
             NodeKind::CharDevice(number) | NodeKind::BlockDevice(number) => (0, u64::from(*number)),
             NodeKind::Fifo | NodeKind::Socket => (0, 0),
         };
         let inode = ExtendedInode {
-            format: (EXTENDED | place.layout << 1).into(),
+            format: (EXTENDED | placement.layout << 1).into(),
             xattr_count: xattr_count(node)?.into(),
             mode: (node.kind.kind().mode() as u16 | node.stat.permissions & 0o7777).into(),
             reserved: 0.into(),
             size: size.into(),
             union: u32::try_from(union).map_err(|_| WriteError::TooMany("blocks"))?.into(),
-            number: place.number.get().into(),
+            number: placement.number.get().into(),
             uid: node.stat.uid.into(),
             gid: node.stat.gid.into(),
             mtime: node.stat.mtime.into(),
@@ -142,7 +142,7 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
             nlink: links.into(),
             reserved2: [0; 16],
         };
-        let at = self.layout.meta + place.at();
+        let at = self.layout.meta + placement.at();
         self.put(at, inode.as_bytes())?;
         let xattrs = xattr_area(node)?;
         self.has_xattrs |= !xattrs.is_empty();
@@ -150,22 +150,22 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
         Ok(())
     }
 
-    fn place(&self, id: NodeId) -> Place {
-        self.places.by_node[id.0].expect("every node with a name was placed")
+    fn placement(&self, id: NodeId) -> Placement {
+        self.placements.by_node[id.0].expect("every node with a name was placed")
     }
 
     /// Writes the data of a directory or symbolic link.
-    fn flat(&mut self, node: &Node, place: &Place, data: &[u8]) -> Result<(), WriteError> {
-        let tail = if place.layout == FLAT_INLINE { data.len() % (1 << self.bits) } else { 0 };
+    fn flat(&mut self, node: &Node, placement: &Placement, data: &[u8]) -> Result<(), WriteError> {
+        let tail = if placement.layout == FLAT_INLINE { data.len() % (1 << self.bits) } else { 0 };
         let (blocks, tail) = data.split_at(data.len() - tail);
         if !blocks.is_empty() {
-            self.put(self.layout.meta + place.blocks_at(), blocks)?;
+            self.put(self.layout.meta + placement.blocks_at(), blocks)?;
         }
-        self.put(self.layout.meta + place.at() + inode_size(node)?, tail)?;
+        self.put(self.layout.meta + placement.at() + inode_size(node)?, tail)?;
         Ok(())
     }
 
-    fn directory(&self, id: NodeId, place: &Place) -> Vec<u8> {
+    fn directory(&self, id: NodeId, placement: &Placement) -> Vec<u8> {
         let children = self.tree.children(id).expect("only directories are asked for");
         let names = with_dots(children.keys().map(|name| &**name));
         let block = 1 << self.bits;
@@ -184,11 +184,11 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
             for name in now {
                 let child = match name.as_bytes() {
                     b"." => id,
-                    b".." => place.parent(),
+                    b".." => placement.parent(),
                     _ => children[*name],
                 };
                 let dirent = Dirent {
-                    nid: self.place(child).nid().into(),
+                    nid: self.placement(child).nid().into(),
                     name_at: (name_at as u16).into(),
                     kind: kind_code(self.tree.node(child).kind.kind()),
                     reserved: 0,
@@ -203,7 +203,13 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
     }
 
     /// Writes the chunk list of a file and returns its format.
-    fn chunk_list(&mut self, node: &Node, place: &Place, size: u64, list: &[ChunkRef]) -> Result<u32, WriteError> {
+    fn chunk_list(
+        &mut self,
+        node: &Node,
+        placement: &Placement,
+        size: u64,
+        list: &[ChunkRef],
+    ) -> Result<u32, WriteError> {
         let chunk_size = u64::from(self.options.chunk_size);
         if size.div_ceil(chunk_size) != list.len() as u64 {
             return Err(WriteError::Chunks { size, chunks: list.len() });
@@ -226,7 +232,7 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
             };
             bytes.extend_from_slice(entry.as_bytes());
         }
-        let at = (place.at() + inode_size(node)?).next_multiple_of(8);
+        let at = (placement.at() + inode_size(node)?).next_multiple_of(8);
         self.put(self.layout.meta + at, &bytes)?;
         // A single extent lets the kernel read a contiguous file with large requests.
         let extent = if contiguous && size > chunk_size { size.checked_next_power_of_two() } else { None };
@@ -235,47 +241,49 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
     }
 
     /// Returns all chunk references in traversal order, each with its index in its file.
-    fn met(&self) -> Result<Vec<(ChunkRef, u32)>, WriteError> {
-        let lists = self.places.visited.iter().map(|&id| match &self.tree.node(id).kind {
+    fn chunk_uses(&self) -> Result<Vec<(ChunkRef, u32)>, WriteError> {
+        let lists = self.placements.visited.iter().map(|&id| match &self.tree.node(id).kind {
             NodeKind::Regular { chunks, .. } => &chunks[..],
             _ => &[],
         });
-        let mut met = Vec::with_capacity(lists.clone().map(<[ChunkRef]>::len).sum());
+        let mut chunk_uses = Vec::with_capacity(lists.clone().map(<[ChunkRef]>::len).sum());
         for list in lists {
             u32::try_from(list.len()).map_err(|_| WriteError::TooMany("chunks of a file"))?;
-            met.extend(list.iter().copied().zip(0..));
+            chunk_uses.extend(list.iter().copied().zip(0..));
         }
-        Ok(met)
+        Ok(chunk_uses)
     }
 
     /// Writes one record per digest and blob, sorted by digest. The last use of a chunk wins.
     fn chunk_table(&mut self) -> Result<(), WriteError> {
-        let met = self.met()?;
-        let digest = |(place, _): (ChunkRef, u32)| self.chunks.get(place).ok().and_then(|chunk| chunk.digest);
+        let chunk_uses = self.chunk_uses()?;
+        let digest = |(chunk_ref, _): (ChunkRef, u32)| self.chunks.get(chunk_ref).ok().and_then(|chunk| chunk.digest);
         let key = |number: u32| {
-            let (place, position) = met[number as usize];
-            (digest((place, position)).map_or([0; 32], |digest| digest.0), place.blob, number)
+            let (chunk_ref, position) = chunk_uses[number as usize];
+            (digest((chunk_ref, position)).map_or([0; 32], |digest| digest.0), chunk_ref.blob, number)
         };
         // Sorts by digest prefix, which almost always decides. Full keys would take four times the memory.
-        let beginning = |digest: Option<Digest>| {
+        let digest_prefix = |digest: Option<Digest>| {
             digest.and_then(|digest| digest.0.first_chunk().copied()).map_or(0, u64::from_be_bytes)
         };
-        let count = u32::try_from(met.len()).map_err(|_| WriteError::TooMany("chunks"))?;
-        let mut order: Vec<(u64, u32)> =
-            (0..count).zip(&met).map(|(number, &met)| (beginning(digest(met)), number)).collect();
+        let count = u32::try_from(chunk_uses.len()).map_err(|_| WriteError::TooMany("chunks"))?;
+        let mut order: Vec<(u64, u32)> = (0..count)
+            .zip(&chunk_uses)
+            .map(|(number, &chunk_uses)| (digest_prefix(digest(chunk_uses)), number))
+            .collect();
         order.sort_unstable_by(|one, other| one.0.cmp(&other.0).then_with(|| key(one.1).cmp(&key(other.1))));
         let mut at = self.layout.chunk_table;
-        let mut met = order.into_iter().map(|(_, number)| met[number as usize]).peekable();
-        while let Some((place, position)) = met.next() {
-            let chunk = self.chunks.get(place)?;
-            if let Some(&(next, _)) = met.peek()
-                && next.blob == place.blob
+        let mut chunk_uses = order.into_iter().map(|(_, number)| chunk_uses[number as usize]).peekable();
+        while let Some((chunk_ref, position)) = chunk_uses.next() {
+            let chunk = self.chunks.get(chunk_ref)?;
+            if let Some(&(next, _)) = chunk_uses.peek()
+                && next.blob == chunk_ref.blob
                 && self.chunks.get(next)?.digest == chunk.digest
             {
                 continue;
             }
             let file_offset = u64::from(position) * u64::from(self.options.chunk_size);
-            self.put(at, ChunkRecord::new(chunk, u32::from(place.blob), file_offset).as_bytes())?;
+            self.put(at, ChunkRecord::new(chunk, u32::from(chunk_ref.blob), file_offset).as_bytes())?;
             at += RECORD_SIZE;
         }
         self.record_bytes = at - self.layout.chunk_table;
@@ -292,7 +300,7 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
             }
             let mut id = [0; 64];
             id[..name.len()].copy_from_slice(name);
-            let start = mapped.next_multiple_of(MAPPING) >> self.bits;
+            let start = mapped.next_multiple_of(MAPPING_ALIGNMENT) >> self.bits;
             let blocks = blob.plain_size >> self.bits;
             mapped = (start + blocks) << self.bits;
             let block = |count: u64| u32::try_from(count).map_err(|_| WriteError::TooMany("blocks"));
@@ -308,8 +316,8 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
     fn prefetch_table(&mut self) -> Result<(), WriteError> {
         if self.layout.prefetch != 0 {
             for (index, &id) in self.options.prefetch.iter().enumerate() {
-                let place = self.places.by_node.get(id.0).copied().flatten().ok_or(WriteError::Prefetch(id))?;
-                let nid = u32::try_from(place.nid()).map_err(|_| WriteError::TooMany("inodes"))?;
+                let placement = self.placements.by_node.get(id.0).copied().flatten().ok_or(WriteError::Prefetch(id))?;
+                let nid = u32::try_from(placement.nid()).map_err(|_| WriteError::TooMany("inodes"))?;
                 self.put(self.layout.prefetch + 4 * index as u64, &nid.to_le_bytes())?;
             }
         }
@@ -333,7 +341,7 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
             block_bits: self.bits,
             ext_slots: 0,
             root_nid: self.root.into(),
-            inos: (self.places.visited.len() as u64).into(),
+            inos: (self.placements.visited.len() as u64).into(),
             build_time: 0.into(),
             build_time_nsec: 0.into(),
             blocks: u32::try_from(blocks).map_err(|_| WriteError::TooMany("blocks"))?.into(),

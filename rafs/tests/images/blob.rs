@@ -11,11 +11,11 @@ use crate::fixtures::fixtures;
 
 fn table(info: &BlobInfo, blob: &[u8]) -> BlobTable {
     let range = info.table.as_ref().expect("a table").with_header();
-    BlobTable::read(info, &blob[range.start as usize..range.end as usize]).expect("a sound table")
+    BlobTable::read(info, &blob[range.start as usize..range.end as usize]).expect("a valid table")
 }
 
 fn open<'a>(variant: &str, file: &str) -> (Bootstrap<&'a [u8]>, &'a [u8]) {
-    let bootstrap = Bootstrap::open(fixtures().get(&format!("out/{variant}/{file}"))).expect("a sound bootstrap");
+    let bootstrap = Bootstrap::open(fixtures().get(&format!("out/{variant}/{file}"))).expect("a valid bootstrap");
     let blobs = fixtures().blobs(variant);
     let named = blobs.get(bootstrap.blobs()[0].id.as_str());
     (bootstrap, named.copied().unwrap_or_else(|| blobs.values().next().expect("a blob")))
@@ -45,7 +45,7 @@ fn chunk_tables_agree_with_bootstraps() {
 }
 
 #[test]
-fn bootstraps_are_found_in_their_blobs() {
+fn inlined_bootstraps_are_found() {
     for variant in ["v6-inline", "v5-inline", "merge6/layer1", "merge6/layer2"] {
         let blobs = fixtures().blobs(variant);
         let blob = blobs.iter().find(|(name, _)| !name.ends_with(".image.boot")).expect("a blob").1;
@@ -58,7 +58,7 @@ fn bootstraps_are_found_in_their_blobs() {
 }
 
 #[test]
-fn digest_sections_hold_the_digests_of_the_bootstrap() {
+fn digest_sections_match_bootstrap() {
     let (bootstrap, blob) = open("v6-toc", "bootstrap");
     let toc = section::read_toc(&mut Cursor::new(blob)).expect("readable").expect("a table of contents");
     let range = toc.get(Section::Digests).expect("digests").stored.clone();
@@ -105,20 +105,20 @@ fn rewrite(variant: &str, file: &str, form: Form) {
             finished.out[..data + 512 * usize::from(form != Form::Plain)],
             blob[..data + 512 * usize::from(form != Form::Plain)]
         );
-        let (ours, theirs) = (table(&written, &finished.out), table(info, blob));
-        assert_eq!(ours, theirs, "{variant}");
+        let (rebuilt, upstream) = (table(&written, &finished.out), table(info, blob));
+        assert_eq!(rebuilt, upstream, "{variant}");
     }
 }
 
 #[test]
-fn plain_blobs_are_written_as_the_established_builder_writes_them() {
+fn plain_blobs_match_upstream() {
     rewrite("v6-lz4_block", "bootstrap", Form::Plain);
     rewrite("v6-none", "bootstrap", Form::Plain);
     rewrite("v6-zstd", "bootstrap", Form::Plain);
 }
 
 #[test]
-fn blobs_of_version_5_are_written_as_the_established_builder_writes_them() {
+fn v5_blobs_match_upstream() {
     for variant in ["v5-lz4_block", "v5-zstd", "v5-aligned", "v5-prefetch", "v5-prefetch-blob"] {
         rewrite(variant, "bootstrap", Form::Plain);
     }
@@ -126,23 +126,23 @@ fn blobs_of_version_5_are_written_as_the_established_builder_writes_them() {
 }
 
 #[test]
-fn inline_blobs_are_written_as_the_established_builder_writes_them() {
+fn inline_blobs_match_upstream() {
     rewrite("v6-inline", "image.boot", Form::Inline);
 }
 
 #[test]
-fn blobs_with_a_table_of_contents_are_written_as_the_established_builder_writes_them() {
+fn toc_blobs_match_upstream() {
     rewrite("v6-toc", "bootstrap", Form::Toc);
     rewrite("merge6/layer1", "image.boot", Form::InlineToc);
     rewrite("merge6/layer2", "image.boot", Form::InlineToc);
 }
 
 #[test]
-fn small_chunks_are_batched_as_the_established_builder_batches_them() {
+fn batches_match_upstream() {
     let (bootstrap, blob) = open("v6-batch", "bootstrap");
     let info = &bootstrap.blobs()[0];
-    let theirs = table(info, blob);
-    let named = theirs.clone().with_digests(&bootstrap.chunks(0).expect("chunks")).expect("the same chunks");
+    let upstream = table(info, blob);
+    let named = upstream.clone().with_digests(&bootstrap.chunks(0).expect("chunks")).expect("the same chunks");
     let options = Options { batch_size: Some(0x40000), ..Options::new(Form::Plain, info.compressor, info.algorithm) };
     let mut writer = BlobWriter::new(Vec::new(), options);
     for chunk in named.all() {
@@ -150,7 +150,7 @@ fn small_chunks_are_batched_as_the_established_builder_batches_them() {
         let (digest, crc32) = (chunk.digest.expect("a digest"), chunk.crc32);
         match chunk.codec {
             Codec::Batch { .. } => {
-                let plain = nydus_rafs::Verified::decode(chunk, stored).expect("sound").into_bytes();
+                let plain = nydus_rafs::Verified::decode(chunk, stored).expect("valid").into_bytes();
                 writer.append_small(digest, crc32, &plain)
             }
             codec => {
@@ -165,7 +165,7 @@ fn small_chunks_are_batched_as_the_established_builder_batches_them() {
     assert_eq!((written.features, written.plain_size), (info.features, info.plain_size));
     let finished = sealed.finish(&[]).expect("memory");
     // Batches are recompressed, and their stored sizes depend on the zstd version. The members, offsets and plain sizes must be equal.
-    let ours = table(&written, &finished.out);
+    let rebuilt = table(&written, &finished.out);
     let places = |table: &BlobTable| -> Vec<_> {
         let batch = |chunk: &nydus_rafs::Chunk| match chunk.container.as_deref() {
             Some(Container::Batch { batch, .. }) => Some(batch.plain_size),
@@ -178,17 +178,17 @@ fn small_chunks_are_batched_as_the_established_builder_batches_them() {
             .map(|chunk| (chunk.plain.clone(), codec(chunk.codec), batch(chunk), chunk.crc32))
             .collect()
     };
-    assert_eq!(places(&ours), places(&theirs));
+    assert_eq!(places(&rebuilt), places(&upstream));
 }
 
 #[test]
-fn tables_of_original_layers_are_written_as_the_established_builder_writes_them() {
-    let bootstrap = Bootstrap::open(fixtures().get("out/v6-zran/bootstrap")).expect("a sound bootstrap");
+fn reference_tables_match_upstream() {
+    let bootstrap = Bootstrap::open(fixtures().get("out/v6-zran/bootstrap")).expect("a valid bootstrap");
     let info = &bootstrap.blobs()[0];
     let meta = fixtures().blobs("v6-zran")[info.meta_digest.to_string().as_str()];
-    let theirs = table(info, meta);
+    let upstream = table(info, meta);
     let named = bootstrap.chunks(0).expect("chunks");
-    let joined = theirs.clone().with_digests(&named).expect("the same chunks");
+    let joined = upstream.clone().with_digests(&named).expect("the same chunks");
     let mut chunks = joined.all().to_vec();
     for chunk in &mut chunks {
         chunk.stored = named.at(chunk.index, chunk.plain.start).expect("named").stored.clone();
@@ -199,26 +199,26 @@ fn tables_of_original_layers_are_written_as_the_established_builder_writes_them(
         compressor: info.compressor,
         algorithm: info.algorithm,
         chunks,
-        points: theirs.containers().to_vec(),
+        points: upstream.containers().to_vec(),
     };
     let sealed = Sealed::reference(Vec::new(), Form::Toc, reference).expect("memory");
     let written = sealed.info().expect("chunks were written").clone();
     assert_eq!((written.features, written.plain_size), (info.features, info.plain_size));
     let builder_id = sealed.builder_id();
     let finished = sealed.finish(&[]).expect("memory");
-    assert_eq!(table(&written, &finished.out), theirs);
+    assert_eq!(table(&written, &finished.out), upstream);
     if finished.out == meta {
         assert_eq!(BlobInfo { meta_digest: builder_id, ..written }, *info);
     }
 }
 
 #[test]
-fn lz4_chunks_are_encoded_as_the_established_builder_encodes_them() {
+fn lz4_chunks_match_upstream() {
     let (bootstrap, blob) = open("v6-lz4_block", "bootstrap");
     for chunk in bootstrap.chunks(0).expect("chunks").all() {
         let stored = &blob[chunk.stored.start as usize..chunk.stored.end as usize];
-        let plain = nydus_rafs::Verified::decode(chunk, stored).expect("sound").into_bytes();
-        let (codec, ours) = nydus_rafs::codec::encode(Compressor::Lz4Block, &plain);
-        assert_eq!((codec, &*ours), (chunk.codec, stored));
+        let plain = nydus_rafs::Verified::decode(chunk, stored).expect("valid").into_bytes();
+        let (codec, rebuilt) = nydus_rafs::codec::encode(Compressor::Lz4Block, &plain);
+        assert_eq!((codec, &*rebuilt), (chunk.codec, stored));
     }
 }

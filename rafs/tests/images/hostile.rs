@@ -15,7 +15,7 @@ fn exercise(bytes: &[u8]) -> bool {
     }
     let mut inos = bootstrap.prefetch().unwrap_or_default();
     inos.extend([0, 1, 127, 128, 1 << 40, u64::MAX / 32, u64::MAX].map(Ino));
-    let sound = match Reading::of(&bootstrap) {
+    let valid = match Reading::of(&bootstrap) {
         Ok(reading) => {
             inos.extend(reading.nodes.into_keys());
             true
@@ -34,14 +34,14 @@ fn exercise(bytes: &[u8]) -> bool {
             let _ = bootstrap.extents(ino, range).map(|extents| extents.count());
         }
     }
-    sound
+    valid
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
     #[test]
-    fn flipped_bits_are_survived(tree in trees(), options in versions(), flips in prop::collection::vec((any::<prop::sample::Index>(), 0u8..8), 1..40)) {
+    fn flipped_bits_never_panic(tree in trees(), options in versions(), flips in prop::collection::vec((any::<prop::sample::Index>(), 0u8..8), 1..40)) {
         let mut bytes = to_bytes(&tree, &options);
         for (at, bit) in flips {
             // Most of an image is unused zeros, so only other bytes are flipped.
@@ -52,12 +52,12 @@ proptest! {
     }
 
     #[test]
-    fn golden_images_survive_changes(
+    fn mutated_golden_images_never_panic(
         which in prop::sample::select(&["v5-inline/image.boot", "v5-prefetch-blob/bootstrap", "v6-inline/image.boot", "v6-tarfs/bootstrap", "chunk-dict/bootstrap"][..]),
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>(), any::<bool>()), 1..30),
     ) {
         let mut bytes = fixtures().get(&format!("out/{which}")).to_vec();
-        prop_assert!(exercise(&bytes), "the image is sound");
+        prop_assert!(exercise(&bytes), "the image is valid");
         let used: Vec<usize> = (0..bytes.len()).filter(|&at| bytes[at] != 0).collect();
         for (at, value, flip) in changes {
             let at = *at.get(&used);
@@ -70,7 +70,7 @@ proptest! {
     }
 
     #[test]
-    fn words_of_any_value_are_survived(
+    fn overwritten_words_never_panic(
         tree in trees(),
         words in prop::collection::vec((any::<prop::sample::Index>(), prop_oneof![Just(0u32), Just(u32::MAX), Just(0xffff), any::<u32>()]), 1..20),
     ) {
@@ -83,20 +83,20 @@ proptest! {
     }
 
     #[test]
-    fn truncated_images_are_survived(tree in trees(), at in any::<prop::sample::Index>()) {
+    fn truncated_images_never_panic(tree in trees(), at in any::<prop::sample::Index>()) {
         let bytes = to_bytes(&tree, &options());
-        prop_assert!(exercise(&bytes), "the whole image is sound");
+        prop_assert!(exercise(&bytes), "the whole image is valid");
         let cut = at.index(bytes.len());
         exercise(&bytes[..cut]);
         exercise(&bytes[..cut / 4096 * 4096]);
     }
 
     #[test]
-    fn random_bytes_are_survived(mut bytes in prop::collection::vec(any::<u8>(), 0..9000), head in any::<bool>()) {
+    fn random_bytes_never_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..9000), head in any::<bool>()) {
         if head && bytes.len() > 1408 {
             // A valid head lets the reader reach the rest.
-            let sound = to_bytes(&nydus_rafs::Tree::new(Default::default()), &options());
-            bytes[..1408].copy_from_slice(&sound[..1408]);
+            let valid = to_bytes(&nydus_rafs::Tree::new(Default::default()), &options());
+            bytes[..1408].copy_from_slice(&valid[..1408]);
             bytes.truncate(bytes.len() / 4096 * 4096);
         }
         exercise(&bytes);
@@ -104,7 +104,7 @@ proptest! {
 }
 
 #[test]
-fn every_byte_of_the_superblocks_may_be_anything() {
+fn mutated_superblocks_never_panic() {
     let bytes = to_bytes(&nydus_rafs::Tree::new(Default::default()), &options());
     for at in (0..4).chain(1024..1700).chain(4096..4700) {
         for value in [0, 1, 0x7f, 0x80, 0xff] {
@@ -116,7 +116,7 @@ fn every_byte_of_the_superblocks_may_be_anything() {
 }
 
 #[test]
-fn a_directory_below_itself_is_an_error() {
+fn directory_cycle_is_rejected() {
     let mut tree = nydus_rafs::Tree::new(Default::default());
     let node = nydus_rafs::Node {
         stat: Default::default(),

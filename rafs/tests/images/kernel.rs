@@ -13,9 +13,9 @@ use proptest::test_runner::TestRunner;
 use crate::trees::{blobs, listing, options, to_bytes, trees};
 
 /// A folder that goes away with the value.
-struct Scratch(PathBuf);
+struct TempDir(PathBuf);
 
-impl Scratch {
+impl TempDir {
     fn new(name: &str) -> Self {
         let path = std::env::temp_dir().join(format!("rafs-{name}-{}", std::process::id()));
         let _ = fs::remove_dir_all(&path);
@@ -24,14 +24,14 @@ impl Scratch {
     }
 }
 
-impl Drop for Scratch {
+impl Drop for TempDir {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.0);
     }
 }
 
 /// Writes image and empty blobs; returns their paths.
-fn lay_out(dir: &Path, bytes: &[u8]) -> (PathBuf, Vec<PathBuf>) {
+fn write_image(dir: &Path, bytes: &[u8]) -> (PathBuf, Vec<PathBuf>) {
     let image = dir.join("image.boot");
     fs::write(&image, bytes).expect("the image");
     let mut devices = Vec::new();
@@ -62,14 +62,14 @@ fn sample() -> Vec<Tree> {
 }
 
 #[test]
-fn fsck_accepts_what_is_written() {
+fn fsck_accepts_written_images() {
     if Command::new("fsck.erofs").arg("--version").output().is_err() {
         skip("fsck.erofs is not installed");
         return;
     }
-    let scratch = Scratch::new("fsck");
+    let scratch = TempDir::new("fsck");
     for tree in sample() {
-        let (image, devices) = lay_out(&scratch.0, &to_bytes(&tree, &options()));
+        let (image, devices) = write_image(&scratch.0, &to_bytes(&tree, &options()));
         let devices = devices.iter().map(|path| format!("--device={}", path.display()));
         let output = Command::new("fsck.erofs").args(devices).arg(&image).output().expect("it runs");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -77,8 +77,8 @@ fn fsck_accepts_what_is_written() {
 }
 
 #[test]
-fn the_kernel_shows_what_is_written() {
-    let scratch = Scratch::new("mount");
+fn kernel_mount_matches_tree() {
+    let scratch = TempDir::new("mount");
     let at = scratch.0.join("mnt");
     fs::create_dir(&at).expect("a mount point");
     for tree in sample() {
@@ -95,28 +95,28 @@ fn the_kernel_shows_what_is_written() {
         }
         let seen = std::panic::catch_unwind(|| {
             let mut seen = BTreeMap::new();
-            look(&at, PathBuf::new(), &mut seen);
+            list_mount(&at, PathBuf::new(), &mut seen);
             seen
         });
         let unmounted = Command::new("umount").arg(&at).status().expect("umount(8)");
         assert!(unmounted.success());
         let seen = seen.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         let bootstrap = Bootstrap::open(&bytes[..]).expect("own bytes");
-        let wanted = listing(&Tree::read(&bootstrap).expect("own bytes"));
-        assert_eq!(seen.keys().collect::<Vec<_>>(), wanted.keys().collect::<Vec<_>>());
+        let expected = listing(&Tree::read(&bootstrap).expect("own bytes"));
+        assert_eq!(seen.keys().collect::<Vec<_>>(), expected.keys().collect::<Vec<_>>());
         for (path, (stat, kind)) in seen {
-            let node = &wanted[&path];
+            let node = &expected[&path];
             assert_eq!(stat, node.0, "{path:?}");
-            let as_wanted = match (&node.2, &kind) {
-                (None, Seen::Directory) => true,
-                (Some(NodeKind::Regular { size, chunks }), Seen::File(content)) => {
+            let matches = match (&node.2, &kind) {
+                (None, Mounted::Directory) => true,
+                (Some(NodeKind::Regular { size, chunks }), Mounted::File(content)) => {
                     let page = |at: usize| fill(chunks[at / 4096].blob, chunks[at / 4096].chunk);
                     content.len() as u64 == *size && content.iter().enumerate().all(|(at, &byte)| byte == page(at))
                 }
-                (Some(wanted), Seen::Other(seen)) => wanted == seen,
+                (Some(expected), Mounted::Other(seen)) => expected == seen,
                 _ => false,
             };
-            assert!(as_wanted, "{path:?}: {kind:?} is not {:?}", node.2);
+            assert!(matches, "{path:?}: {kind:?} is not {:?}", node.2);
         }
     }
 }
@@ -146,14 +146,14 @@ fn disk(bytes: &[u8]) -> Vec<u8> {
 
 /// The type and contents of a mounted file.
 #[derive(Debug)]
-enum Seen {
+enum Mounted {
     Directory,
     File(Vec<u8>),
     Other(NodeKind),
 }
 
 /// Lists the mounted tree recursively.
-fn look(base: &Path, path: PathBuf, seen: &mut BTreeMap<PathBuf, (Stat, Seen)>) {
+fn list_mount(base: &Path, path: PathBuf, seen: &mut BTreeMap<PathBuf, (Stat, Mounted)>) {
     let full = base.join(&path);
     let meta = fs::symlink_metadata(&full).expect("attributes");
     let stat = Stat {
@@ -170,21 +170,21 @@ fn look(base: &Path, path: PathBuf, seen: &mut BTreeMap<PathBuf, (Stat, Seen)>) 
     let number = minor & 0xff | major << 8 | (minor & 0xfff00) << 12;
     let kind = if kind.is_dir() {
         for entry in fs::read_dir(&full).expect("entries") {
-            look(base, path.join(entry.expect("an entry").file_name()), seen);
+            list_mount(base, path.join(entry.expect("an entry").file_name()), seen);
         }
-        Seen::Directory
+        Mounted::Directory
     } else if kind.is_symlink() {
-        Seen::Other(NodeKind::Symlink(fs::read_link(&full).expect("a target").into_os_string()))
+        Mounted::Other(NodeKind::Symlink(fs::read_link(&full).expect("a target").into_os_string()))
     } else if kind.is_fifo() {
-        Seen::Other(NodeKind::Fifo)
+        Mounted::Other(NodeKind::Fifo)
     } else if kind.is_socket() {
-        Seen::Other(NodeKind::Socket)
+        Mounted::Other(NodeKind::Socket)
     } else if kind.is_char_device() {
-        Seen::Other(NodeKind::CharDevice(number))
+        Mounted::Other(NodeKind::CharDevice(number))
     } else if kind.is_block_device() {
-        Seen::Other(NodeKind::BlockDevice(number))
+        Mounted::Other(NodeKind::BlockDevice(number))
     } else {
-        Seen::File(fs::read(&full).expect("data"))
+        Mounted::File(fs::read(&full).expect("data"))
     };
     seen.insert(path, (stat, kind));
 }
@@ -196,7 +196,7 @@ fn skip(why: &str) {
 
 /// Hard links of anything but directories are one inode to the kernel.
 #[test]
-fn hard_linked_symlinks_and_devices_are_one_inode() {
+fn hard_linked_special_files_share_inode() {
     let mut tree = Tree::new(Stat::default());
     for (name, kind) in
         [("s", NodeKind::Symlink("t".into())), ("d", NodeKind::CharDevice(0x103)), ("f", NodeKind::Fifo)]

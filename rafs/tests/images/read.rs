@@ -21,18 +21,18 @@ struct Reader<'a> {
 impl<'a> Reader<'a> {
     fn read(bootstrap: &'a Bootstrap<&'a [u8]>, blobs: BTreeMap<&'a str, &'a [u8]>) -> Self {
         let table = |blob: usize| {
-            let (info, known) = (&bootstrap.blobs()[blob], bootstrap.chunks(blob as u16).expect("chunks"));
+            let (info, referenced) = (&bootstrap.blobs()[blob], bootstrap.chunks(blob as u16).expect("chunks"));
             if !info.has(features::CHUNK_INFO_V2) {
-                return known;
+                return referenced;
             }
             // Only the blob's own table has the positions of members of batches and gzip streams.
             let range = info.table.as_ref().expect("a table").with_header();
             let stored = &blobs[info.table_object().as_str()][range.start as usize..range.end as usize];
-            let table = BlobTable::read(info, stored).expect("a sound table");
-            let file = BlobTable::to_file(info, stored).expect("a sound table");
+            let table = BlobTable::read(info, stored).expect("a valid table");
+            let file = BlobTable::to_file(info, stored).expect("a valid table");
             assert_eq!(BlobTable::of_file(info, &file).expect("its own file"), table);
             assert!(BlobTable::of_file(info, &file[..file.len() - 1]).is_err(), "a file that was cut");
-            table.with_digests(&known).expect("the bootstrap's chunks")
+            table.with_digests(&referenced).expect("the bootstrap's chunks")
         };
         let tables = (0..bootstrap.blobs().len()).map(table).collect();
         let mut reader = Self { bootstrap, blobs, tables, found: BTreeMap::new() };
@@ -133,7 +133,7 @@ impl<'a> Reader<'a> {
                 true => Verified::decode(chunk, stored),
                 false => Verified::trusting(chunk, stored),
             };
-            let plain = verified.expect("a sound chunk").into_bytes();
+            let plain = verified.expect("a valid chunk").into_bytes();
             assert_eq!(content.len() as u64, extent.file.start);
             let skip = (extent.plain.start - chunk.plain.start) as usize;
             content.extend_from_slice(&plain[skip..skip + (extent.plain.end - extent.plain.start) as usize]);
@@ -148,7 +148,7 @@ fn bootstrap_has_digests(bootstrap: &Bootstrap<&[u8]>) -> bool {
 }
 
 /// Known differences between the source tree and upstream's image; see the README in the archive.
-fn known(variant: &str, key: &str, path: &str) -> bool {
+fn is_known_difference(variant: &str, key: &str, path: &str) -> bool {
     let tar = matches!(variant, "v6-tar" | "v6-zran" | "v6-tarfs");
     match key {
         "mtime_nsec" => tar || path == "/",
@@ -161,23 +161,23 @@ fn known(variant: &str, key: &str, path: &str) -> bool {
 }
 
 fn compare(fixtures: &Fixtures, variant: &str, bootstrap: &str, manifest: &str) {
-    let mut opened = Bootstrap::open(fixtures.get(bootstrap)).expect("a sound bootstrap");
+    let mut opened = Bootstrap::open(fixtures.get(bootstrap)).expect("a valid bootstrap");
     let blobs = fixtures.blobs(variant);
     if let Some(name) = blobs.keys().next() {
         opened.name_inlined_blob(&name.parse().expect("a blob's name"));
     }
     let found = Reader::read(&opened, blobs).found;
     let lines = std::str::from_utf8(fixtures.get(manifest)).expect("text").lines();
-    let wanted: BTreeMap<Vec<u8>, Map<String, Value>> = lines
+    let expected: BTreeMap<Vec<u8>, Map<String, Value>> = lines
         .map(|line| {
             let line: Map<String, Value> = serde_json::from_str(line).expect("JSON");
             (hex::decode(line["path_hex"].as_str().expect("text")).expect("hex"), line)
         })
         .collect();
-    assert_eq!(found.keys().collect::<BTreeSet<_>>(), wanted.keys().collect(), "{variant}: paths");
-    assert!(opened.inode_count() <= wanted.len() as u64);
-    for (path, wanted) in &wanted {
-        let (found, text) = (&found[path], wanted["path"].as_str().expect("text"));
+    assert_eq!(found.keys().collect::<BTreeSet<_>>(), expected.keys().collect(), "{variant}: paths");
+    assert!(opened.inode_count() <= expected.len() as u64);
+    for (path, expected) in &expected {
+        let (found, text) = (&found[path], expected["path"].as_str().expect("text"));
         for key in [
             "type",
             "mode",
@@ -192,9 +192,9 @@ fn compare(fixtures: &Fixtures, variant: &str, bootstrap: &str, manifest: &str) 
             "rdev",
             "xattrs",
         ] {
-            let size_of_none = key == "size" && !wanted.contains_key(key);
-            if !size_of_none && !known(variant, key, text) {
-                assert_eq!(found.get(key), wanted.get(key), "{variant}: {key} of {text}");
+            let size_of_none = key == "size" && !expected.contains_key(key);
+            if !size_of_none && !is_known_difference(variant, key, text) {
+                assert_eq!(found.get(key), expected.get(key), "{variant}: {key} of {text}");
             }
         }
     }

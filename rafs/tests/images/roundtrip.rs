@@ -11,7 +11,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn a_tree_survives_being_written_and_read(tree in trees(), options in versions()) {
+    fn tree_round_trips(tree in trees(), options in versions()) {
         let bytes = to_bytes(&tree, &options);
         let bootstrap = Bootstrap::open(&bytes[..]).expect("own bytes");
         let read = Tree::read(&bootstrap).expect("own bytes");
@@ -23,7 +23,7 @@ proptest! {
     }
 
     #[test]
-    fn names_are_found_and_links_are_counted(tree in trees(), options in versions()) {
+    fn lookup_and_link_counts_match_tree(tree in trees(), options in versions()) {
         let bytes = to_bytes(&tree, &options);
         let bootstrap = Bootstrap::open(&bytes[..]).expect("own bytes");
         let reading = Reading::of(&bootstrap).expect("own bytes");
@@ -44,17 +44,17 @@ proptest! {
         }
         for (&ino, id) in &reading.nodes {
             let attr = bootstrap.attr(ino).expect("own bytes");
-            let wanted = match reading.tree.children(*id) {
+            let expected = match reading.tree.children(*id) {
                 Some(children) => 2 + children.values().filter(|id| reading.tree.children(**id).is_some()).count() as u32,
                 None => names[id],
             };
-            prop_assert_eq!(attr.nlink, wanted);
+            prop_assert_eq!(attr.nlink, expected);
             prop_assert_eq!(attr.kind == Kind::Directory, reading.tree.children(*id).is_some());
         }
     }
 
     #[test]
-    fn extents_cover_exactly_what_is_asked_for(tree in trees(), options in versions(), from in 0u64..30_000, len in 0u64..30_000) {
+    fn extents_cover_requested_range(tree in trees(), options in versions(), from in 0u64..30_000, len in 0u64..30_000) {
         let bytes = to_bytes(&tree, &options);
         let bootstrap = Bootstrap::open(&bytes[..]).expect("own bytes");
         let reading = Reading::of(&bootstrap).expect("own bytes");
@@ -76,7 +76,7 @@ proptest! {
 }
 
 #[test]
-fn chunk_records_come_back_with_digest_and_crc() {
+fn chunk_records_keep_digest_and_crc() {
     let (infos, tables) = blobs();
     let mut tree = Tree::new(Default::default());
     let chunks: Vec<_> =
@@ -86,7 +86,7 @@ fn chunk_records_come_back_with_digest_and_crc() {
         tree.add(nydus_rafs::Node { stat: Default::default(), xattrs: Default::default(), kind, implied: false });
     let NodeKind::Directory(children) = &mut tree.node_mut(Tree::ROOT).kind else { panic!("the root is a directory") };
     children.insert("file".into(), file);
-    let bytes = write(&tree, &infos, &tables, &options()).expect("a sound tree");
+    let bytes = write(&tree, &infos, &tables, &options()).expect("a valid tree");
     let bootstrap = Bootstrap::open(bytes).expect("own bytes");
     assert_eq!(bootstrap.chunks(1).expect("chunks"), tables[1]);
     assert_eq!(bootstrap.chunks(0).expect("chunks").all(), []);
@@ -94,10 +94,10 @@ fn chunk_records_come_back_with_digest_and_crc() {
 }
 
 #[test]
-fn an_old_image_that_names_no_digest_has_blake3() {
+fn old_image_defaults_to_blake3() {
     let tree = Tree::new(Default::default());
     let options = Options { version: Version::V5, compressor: Compressor::None, ..options() };
-    let mut bytes = write::<nydus_rafs::ChunkTable>(&tree, &[], &[], &options).expect("a sound tree");
+    let mut bytes = write::<nydus_rafs::ChunkTable>(&tree, &[], &[], &options).expect("a valid tree");
     bytes[16] &= !0xc;
     let bootstrap = Bootstrap::open(&bytes[..]).expect("an old image");
     assert_eq!((bootstrap.flags().algorithm(), bootstrap.flags().compressor()), (Algorithm::Blake3, Compressor::None));
@@ -106,7 +106,7 @@ fn an_old_image_that_names_no_digest_has_blake3() {
 }
 
 #[test]
-fn what_the_format_cannot_hold_is_refused() {
+fn unrepresentable_trees_are_rejected() {
     let (infos, tables) = blobs();
     let node = |kind| nydus_rafs::Node { stat: Default::default(), xattrs: Default::default(), kind, implied: false };
     let chunk = |blob, chunk| nydus_rafs::tree::ChunkRef { blob, chunk: nydus_rafs::ChunkIndex(chunk) };

@@ -74,7 +74,7 @@ enum Shape {
     /// A second name of an earlier node.
     Link(prop::sample::Index),
     /// A directory with this many empty files, which may need several blocks.
-    Crowd(u16),
+    LargeDir(u16),
 }
 
 fn names() -> impl Strategy<Value = Vec<u8>> {
@@ -146,11 +146,11 @@ fn shapes() -> impl Strategy<Value = Shape> {
     prop_oneof![
         8 => kind.prop_map(Shape::Kind),
         1 => any::<prop::sample::Index>().prop_map(Shape::Link),
-        1 => (0u16..400).prop_map(Shape::Crowd),
+        1 => (0u16..400).prop_map(Shape::LargeDir),
     ]
 }
 
-fn hang(tree: &mut Tree, dir: NodeId, name: Vec<u8>, child: NodeId) {
+fn link(tree: &mut Tree, dir: NodeId, name: Vec<u8>, child: NodeId) {
     if let NodeKind::Directory(children) = &mut tree.node_mut(dir).kind {
         children.entry(OsString::from_vec(name).into()).or_insert(child);
     }
@@ -163,8 +163,8 @@ pub(crate) fn trees() -> impl Strategy<Value = Tree> {
         let mut tree = Tree::new(root);
         let mut directories = vec![Tree::ROOT];
         let mut others = Vec::new();
-        for (place, name, shape, stat, xattrs) in steps {
-            let dir = *place.get(&directories);
+        for (parent, name, shape, stat, xattrs) in steps {
+            let dir = *parent.get(&directories);
             let node = |kind| Node { stat: stat.clone(), xattrs: xattrs.clone().into(), kind, implied: false };
             let taken = tree
                 .children(dir)
@@ -175,27 +175,27 @@ pub(crate) fn trees() -> impl Strategy<Value = Tree> {
             match shape {
                 Shape::Link(which) => {
                     if !others.is_empty() {
-                        hang(&mut tree, dir, name, *which.get(&others));
+                        link(&mut tree, dir, name, *which.get(&others));
                     }
                 }
-                Shape::Crowd(count) => {
-                    let crowd = tree.add(node(NodeKind::Directory(BTreeMap::new())));
+                Shape::LargeDir(count) => {
+                    let large_dir = tree.add(node(NodeKind::Directory(BTreeMap::new())));
                     for index in 0..count {
                         let file =
                             tree.add(node(NodeKind::Regular { size: 0, chunks: nydus_rafs::tree::ChunkList::new() }));
-                        hang(
+                        link(
                             &mut tree,
-                            crowd,
+                            large_dir,
                             format!("{index:05}{}", "n".repeat(usize::from(index % 41))).into_bytes(),
                             file,
                         );
                     }
-                    hang(&mut tree, dir, name, crowd);
+                    link(&mut tree, dir, name, large_dir);
                 }
                 Shape::Kind(kind) => {
                     let is_directory = matches!(kind, NodeKind::Directory(_));
                     let id = tree.add(node(kind));
-                    hang(&mut tree, dir, name, id);
+                    link(&mut tree, dir, name, id);
                     if is_directory { directories.push(id) } else { others.push(id) }
                 }
             }
@@ -205,16 +205,16 @@ pub(crate) fn trees() -> impl Strategy<Value = Tree> {
 }
 
 /// The attributes of a node, and its first path.
-type Seen = (Stat, BTreeMap<OsString, Vec<u8>>, Option<NodeKind>, PathBuf);
+type PathInfo = (Stat, BTreeMap<OsString, Vec<u8>>, Option<NodeKind>, PathBuf);
 
 /// Lists a tree by path, without node numbers.
-pub(crate) fn listing(tree: &Tree) -> BTreeMap<PathBuf, Seen> {
+pub(crate) fn listing(tree: &Tree) -> BTreeMap<PathBuf, PathInfo> {
     fn walk(
         tree: &Tree,
         id: NodeId,
         path: PathBuf,
         first: &mut HashMap<NodeId, PathBuf>,
-        all: &mut BTreeMap<PathBuf, Seen>,
+        all: &mut BTreeMap<PathBuf, PathInfo>,
     ) {
         let node = tree.node(id);
         let alias = first.entry(id).or_insert_with(|| path.clone()).clone();

@@ -35,7 +35,7 @@ fn sort_xattrs_v5(bootstrap: &mut [u8]) {
 }
 
 fn sort_xattrs_v6(bootstrap: &mut [u8]) {
-    let opened = Bootstrap::open(&bootstrap[..]).expect("a sound bootstrap");
+    let opened = Bootstrap::open(&bootstrap[..]).expect("a valid bootstrap");
     let meta = u64::from(u32::from_le_bytes(bootstrap[1064..1068].try_into().expect("4 bytes"))) << bootstrap[1036];
     let inodes: Vec<Ino> = Reading::of(&opened).expect("a tree").nodes.into_keys().collect();
     for ino in inodes {
@@ -63,9 +63,9 @@ fn sort_xattrs_v6(bootstrap: &mut [u8]) {
 }
 
 fn rewrite(path: &str) {
-    let mut wanted = fixtures().get(path).to_vec();
-    sort_xattrs(&mut wanted);
-    let bootstrap = Bootstrap::open(&wanted[..]).expect("a sound bootstrap");
+    let mut expected = fixtures().get(path).to_vec();
+    sort_xattrs(&mut expected);
+    let bootstrap = Bootstrap::open(&expected[..]).expect("a valid bootstrap");
     let reading = Reading::of(&bootstrap).expect("a tree");
     let chunks: Vec<ChunkTable> =
         (0..bootstrap.blobs().len()).map(|blob| bootstrap.chunks(blob as u16).expect("chunks")).collect();
@@ -81,10 +81,10 @@ fn rewrite(path: &str) {
         prefetch: bootstrap.prefetch().expect("nids").iter().map(|ino| reading.nodes[ino]).collect(),
     };
     let written = write(&reading.tree, bootstrap.blobs(), &chunks, &options).expect("a tree that was written before");
-    assert_eq!(written.len(), wanted.len(), "{path}");
-    let differences: Vec<String> = (0..wanted.len())
-        .filter(|&at| wanted[at] != written[at])
-        .map(|at| format!("{at:#x}: {:#x} for {:#x}", written[at], wanted[at]))
+    assert_eq!(written.len(), expected.len(), "{path}");
+    let differences: Vec<String> = (0..expected.len())
+        .filter(|&at| expected[at] != written[at])
+        .map(|at| format!("{at:#x}: {:#x} for {:#x}", written[at], expected[at]))
         .take(20)
         .collect();
     assert!(differences.is_empty(), "{path}: {differences:?}");

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 /// A storage backend that flags describe.
 #[derive(Debug, Args)]
-pub(crate) struct Named {
+pub(crate) struct BackendFlags {
     /// Type of a storage backend
     #[arg(long)]
     backend_type: Option<String>,
@@ -22,7 +22,7 @@ pub(crate) struct Named {
     backend_config_file: Option<PathBuf>,
 }
 
-impl Named {
+impl BackendFlags {
     /// Returns the backend, if the flags name one.
     pub(crate) fn config(&self) -> anyhow::Result<Option<Config>> {
         let Some(kind) = &self.backend_type else { return Ok(None) };
@@ -51,7 +51,7 @@ pub(crate) struct Backend {
     #[arg(short = 'D', long, conflicts_with_all = ["blob", "backend_type"])]
     blob_dir: Option<PathBuf>,
     #[command(flatten)]
-    named: Named,
+    flags: BackendFlags,
     /// Configuration of a daemon, whose backend is used
     #[arg(short = 'C', long, conflicts_with_all = ["blob", "blob_dir", "backend_type"])]
     config: Option<PathBuf>,
@@ -60,7 +60,7 @@ pub(crate) struct Backend {
 impl Backend {
     /// Returns the backend that the flags name, by default the bootstrap's directory.
     pub(crate) fn config(&self, bootstrap: &Path) -> anyhow::Result<Config> {
-        if let Some(config) = self.named.config()? {
+        if let Some(config) = self.flags.config()? {
             return Ok(config);
         }
         let (kind, table) = if let Some(path) = &self.config {

@@ -7,7 +7,7 @@ use anyhow::bail;
 use clap::{ArgAction, Args, Subcommand};
 use nydus_convert::image::chunkdict;
 
-use crate::{PrefetchPolicy, command, patterns, say};
+use crate::{PrefetchPolicy, command, log_report, patterns};
 
 #[derive(Debug, Args)]
 pub(crate) struct Chunkdict {
@@ -73,6 +73,6 @@ pub(crate) fn run(flags: Chunkdict, out: &mut impl Write) -> anyhow::Result<()> 
         prefetch,
     })?;
     report.save(flags.output_json.as_ref())?;
-    say(&report);
+    log_report(&report);
     Ok(())
 }

@@ -8,8 +8,8 @@ use nydus_convert::image::compact::{self, Limits};
 use nydus_registry::Config;
 use serde_json::json;
 
-use crate::backend::Named;
-use crate::{dictionary, say};
+use crate::backend::BackendFlags;
+use crate::{dictionary, log_report};
 
 #[derive(Debug, Args)]
 pub(crate) struct Compact {
@@ -20,7 +20,7 @@ pub(crate) struct Compact {
     #[arg(short = 'D', long)]
     blob_dir: PathBuf,
     #[command(flatten)]
-    backend: Named,
+    backend: BackendFlags,
     /// Rewrite blobs with less than this percentage in use; 0 disables it
     #[arg(long, default_value = "0", value_parser = clap::value_parser!(u64).range(0..=99))]
     min_used_ratio: u64,
@@ -69,7 +69,7 @@ pub(crate) fn run(flags: Compact) -> anyhow::Result<()> {
     match report {
         Some(report) => {
             report.save(flags.output_json.as_ref())?;
-            say(&report);
+            log_report(&report);
         }
         None => tracing::info!("nothing to compact: no bootstrap was written"),
     }

@@ -5,15 +5,15 @@ use std::path::PathBuf;
 use anyhow::{Context as _, bail};
 use clap::{Args, ValueEnum};
 use nydus_convert::chunk_size::{BatchSize, ChunkSize};
-use nydus_convert::image::create::{self, BlobPlace, BootstrapPlace, Source};
+use nydus_convert::image::create::{self, BlobTarget, BootstrapTarget, Source};
 use nydus_convert::layer::Whiteouts;
 use nydus_convert::pack::Recipe;
 use nydus_rafs::{Algorithm, BlobId, Compressor, Version};
 
-use crate::{PrefetchPolicy, dictionary, patterns, say};
+use crate::{PrefetchPolicy, dictionary, log_report, patterns};
 
 /// Stored chunk offsets have 40 bits.
-const LARGEST: u64 = 1 << 40;
+const MAX_DATA_SIZE: u64 = 1 << 40;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Kind {
@@ -146,8 +146,8 @@ pub(crate) struct Create {
 }
 
 /// Fails for the first of these unsupported flags that is set.
-fn first<'f>(flags: impl IntoIterator<Item = (&'f str, bool)>) -> anyhow::Result<()> {
-    match flags.into_iter().find(|&(_, asked)| asked) {
+fn reject_unsupported<'f>(flags: impl IntoIterator<Item = (&'f str, bool)>) -> anyhow::Result<()> {
+    match flags.into_iter().find(|&(_, is_set)| is_set) {
         Some((flag, _)) => bail!("{flag} is not supported yet"),
         None => Ok(()),
     }
@@ -183,7 +183,7 @@ fn recipe(flags: &Create, source: Source) -> anyhow::Result<Recipe> {
         recipe.compressor = if source == Source::RawTar { Compressor::None } else { Compressor::Gzip };
         recipe.algorithm = Algorithm::Sha256;
     }
-    let refused = [
+    let conflicts = [
         (
             !packed && !toc && recipe.version == Version::V5,
             "--fs-version 5 cannot describe an original layer: version 6 can",
@@ -226,7 +226,7 @@ fn recipe(flags: &Create, source: Source) -> anyhow::Result<Recipe> {
             "--type tar-tarfs and estargztoc-ref write no blob: remove --blob, --blob-inline-meta and --features",
         ),
     ];
-    match refused.into_iter().find(|&(refused, _)| refused) {
+    match conflicts.into_iter().find(|&(is_set, _)| is_set) {
         Some((_, why)) => bail!("{why}"),
         None => Ok(recipe),
     }
@@ -235,14 +235,14 @@ fn recipe(flags: &Create, source: Source) -> anyhow::Result<Recipe> {
 /// Parses the flags for an eStargz table of contents.
 fn toc(flags: &Create) -> anyhow::Result<Source> {
     let data_size = match flags.blob_data_size.as_deref() {
-        None => LARGEST,
+        None => MAX_DATA_SIZE,
         Some(text) => u64::from_str_radix(text.trim_start_matches("0x"), 16)
             .ok()
-            .filter(|&size| size <= LARGEST)
+            .filter(|&size| size <= MAX_DATA_SIZE)
             .with_context(|| {
                 format!(
                     "invalid value '{text}' for '--blob-data-size <blob-data-size>': expected hexadecimal digits, at \
-             most {LARGEST:x}"
+             most {MAX_DATA_SIZE:x}"
                 )
             })?,
     };
@@ -254,7 +254,7 @@ fn toc(flags: &Create) -> anyhow::Result<Source> {
 }
 
 pub(crate) fn run(flags: Create) -> anyhow::Result<()> {
-    first([
+    reject_unsupported([
         ("--external-blob", flags.external_blob.is_some()),
         ("--blob-offset", flags.blob_offset != "0"),
         ("--attributes", flags.attributes.is_some()),
@@ -282,18 +282,18 @@ pub(crate) fn run(flags: Create) -> anyhow::Result<()> {
     let recipe = recipe(&flags, source)?;
     let prefetch = patterns(flags.prefetch_policy)?;
     let bootstrap = match (flags.bootstrap, flags.blob_inline_meta) {
-        (_, true) => BootstrapPlace::Inline,
-        (Some(path), false) => BootstrapPlace::File(path),
-        (None, false) => BootstrapPlace::Directory,
+        (_, true) => BootstrapTarget::Inline,
+        (Some(path), false) => BootstrapTarget::File(path),
+        (None, false) => BootstrapTarget::Directory,
     };
     let blob = match (flags.blob, flags.blob_dir, flags.blob_cache_dir) {
-        (_, _, Some(dir)) => BlobPlace::Cache(dir),
-        (Some(path), _, _) => BlobPlace::File(path),
-        (None, Some(dir), _) => BlobPlace::Directory(dir),
-        (None, None, _) if bootstrap == BootstrapPlace::Inline => {
+        (_, _, Some(dir)) => BlobTarget::Cache(dir),
+        (Some(path), _, _) => BlobTarget::File(path),
+        (None, Some(dir), _) => BlobTarget::Directory(dir),
+        (None, None, _) if bootstrap == BootstrapTarget::Inline => {
             bail!("--blob or --blob-dir is needed with --blob-inline-meta")
         }
-        (None, None, _) if matches!(source, Source::RawTar | Source::Toc { .. }) => BlobPlace::Nowhere,
+        (None, None, _) if matches!(source, Source::RawTar | Source::Toc { .. }) => BlobTarget::Nowhere,
         (None, None, _) => bail!("--blob or --blob-dir is needed"),
     };
     let request = create::Request {
@@ -316,6 +316,6 @@ pub(crate) fn run(flags: Create) -> anyhow::Result<()> {
     };
     let report = create::create(&request)?;
     report.save(flags.output_json.as_ref())?;
-    say(&report);
+    log_report(&report);
     Ok(())
 }

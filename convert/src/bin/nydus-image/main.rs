@@ -15,7 +15,7 @@ use std::process::ExitCode;
 use anyhow::{Context as _, bail};
 use backend::Backend;
 use clap::{ArgAction, Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand, ValueEnum};
-use nydus_convert::image::inspect::{HELP, Inspector, Unclear};
+use nydus_convert::image::inspect::{HELP, InspectError, Inspector};
 use nydus_convert::image::merge::Incompatible;
 use nydus_convert::image::report::Report;
 use nydus_convert::image::{self, check, report, unpack};
@@ -155,22 +155,22 @@ struct Unpack {
 
 /// Builds the command line. Values are named after their flags, because callers match the usage errors.
 fn command() -> clap::Command {
-    fn named(command: clap::Command) -> clap::Command {
+    fn name_values(command: clap::Command) -> clap::Command {
         let command = command.mut_args(|arg| match arg.get_long().map(str::to_owned) {
             // Leaks each flag name once.
             Some(long) if arg.get_action().takes_values() => arg.value_name(&*long.leak()),
             _ => arg,
         });
-        command.mut_subcommands(named)
+        command.mut_subcommands(name_values)
     }
-    Cli::command().mut_subcommands(named)
+    Cli::command().mut_subcommands(name_values)
 }
 
 fn main() -> ExitCode {
     if let Some(exit) = nydus_package::generate_if_requested(command) {
         return exit;
     }
-    nydus_convert::allocator::be_modest();
+    nydus_convert::allocator::limit_malloc_arenas();
     let cli = Cli::from_arg_matches(&command().get_matches()).unwrap_or_else(|error| error.exit());
     match run(cli) {
         Ok(()) => ExitCode::SUCCESS,
@@ -233,7 +233,7 @@ fn inspect(flags: Inspect, out: &mut impl io::Write) -> anyhow::Result<()> {
     match inspector.request(&request) {
         Ok(answer) => Ok(write!(out, "{answer}")?),
         Err(error) => {
-            if error.downcast_ref::<Unclear>().is_some() {
+            if error.downcast_ref::<InspectError>().is_some() {
                 write!(out, "{HELP}")?;
             }
             Err(error)
@@ -298,7 +298,7 @@ fn dictionary(flag: Option<String>) -> anyhow::Result<Option<PathBuf>> {
     }
 }
 
-fn say(report: &Report) {
+fn log_report(report: &Report) {
     tracing::info!(
         "successfully built RAFS filesystem: \nmeta blob path: {}\ndata blobs: {:?}",
         report.bootstrap,
@@ -311,16 +311,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn callers_find_what_they_look_for_in_the_help_of_create() {
+    fn create_help_lists_probed_flags() {
         let mut cli = command();
         let help = cli.find_subcommand_mut("create").expect("the command is declared above").render_help().to_string();
-        for wanted in ["--batch-size", "--encrypt", "--type", "tar-rafs"] {
-            assert!(help.contains(wanted), "{wanted} is not in\n{help}");
+        for expected in ["--batch-size", "--encrypt", "--type", "tar-rafs"] {
+            assert!(help.contains(expected), "{expected} is not in\n{help}");
         }
     }
 
     #[test]
-    fn flags_that_exclude_each_other_are_named_as_callers_expect() {
+    fn flag_conflicts_use_upstream_wording() {
         let conflicts = [
             ("--blob-dir d", "'--blob-dir <blob-dir>'"),
             ("--blob b", "'--blob <blob>'"),
@@ -331,13 +331,13 @@ mod tests {
             let line = format!("nydus-image create -t targz-ref {flag} --blob-cache-dir c in");
             let error =
                 command().try_get_matches_from(line.split(' ')).expect_err("they exclude each other").to_string();
-            let wanted = format!("argument {name} cannot be used with '--blob-cache-dir <blob-cache-dir>'");
-            assert!(error.contains(&wanted), "{error}");
+            let expected = format!("argument {name} cannot be used with '--blob-cache-dir <blob-cache-dir>'");
+            assert!(error.contains(&expected), "{error}");
         }
     }
 
     #[test]
-    fn the_command_lines_of_the_go_converter_are_taken() {
+    fn go_converter_command_lines_parse() {
         let lines = [
             "nydus-image create --log-level warn --prefetch-policy fs --blob out --whiteout-spec none --fs-version 6 --type tar-rafs --blob-inline-meta --features blob-toc --compressor zstd --chunk-size 0x100000 --batch-size 0 in",
             "nydus-image create --log-level warn --type targz-ref --blob-inline-meta --features blob-toc --blob out in",

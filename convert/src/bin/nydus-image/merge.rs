@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use nydus_convert::image::merge;
 
-use crate::{PrefetchPolicy, dictionary, patterns, say};
+use crate::{PrefetchPolicy, dictionary, log_report, patterns};
 
 #[derive(Debug, Args)]
 pub(crate) struct Merge {
@@ -66,6 +66,6 @@ pub(crate) fn run(flags: Merge) -> anyhow::Result<()> {
         dictionary: dictionary(flags.chunk_dict)?,
     })?;
     report.save(flags.output_json.as_ref())?;
-    say(&report);
+    log_report(&report);
     Ok(())
 }

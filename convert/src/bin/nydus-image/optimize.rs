@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use anyhow::Context as _;
 use clap::Args;
 use nydus_convert::image::{self, optimize};
-use nydus_convert::prefetch::file_list::Hot;
+use nydus_convert::prefetch::file_list::PrefetchFile;
 use nydus_registry::input;
 
 use crate::backend::Backend;
-use crate::say;
+use crate::log_report;
 
 #[derive(Debug, Args)]
 pub(crate) struct Optimize {
@@ -34,7 +34,7 @@ pub(crate) struct Optimize {
 
 pub(crate) fn run(flags: Optimize) -> anyhow::Result<()> {
     let context = || format!("reading the prefetch files {}", flags.prefetch_files.display());
-    let hot = Hot::list(&input::read_named(&flags.prefetch_files, input::MAX_LIST).with_context(context)?)
+    let hot = PrefetchFile::list(&input::read_named(&flags.prefetch_files, input::MAX_LIST).with_context(context)?)
         .with_context(context)?;
     let report = optimize::optimize(
         image::open(&flags.bootstrap)?,
@@ -46,6 +46,6 @@ pub(crate) fn run(flags: Optimize) -> anyhow::Result<()> {
         },
     )?;
     report.save(flags.output_json.as_ref())?;
-    say(&report);
+    log_report(&report);
     Ok(())
 }

@@ -8,8 +8,8 @@ use nydus_convert::nydusify::check::{self, Request, Verdict};
 use nydus_convert::nydusify::progress::Progress;
 use nydus_registry::registry::Reference;
 
+use crate::endpoint::{Endpoint, WorkDir, with_auth_hint};
 use crate::flags::{Insecure, OnePlatform};
-use crate::side::{Side, WorkDir, explained};
 
 #[derive(Debug, Args)]
 pub(crate) struct Check {
@@ -52,9 +52,9 @@ pub(crate) async fn run(flags: &Check, progress: &Progress) -> anyhow::Result<()
     if backends.into_iter().any(Option::is_some) {
         bail!("storage backends are not supported yet: check images whose blobs are in the registry");
     }
-    let target = Side::registry(&flags.target, flags.insecure.target);
-    let source = flags.source.as_ref().map(|name| Side::registry(name, flags.insecure.source));
-    let work_dir = WorkDir::make(&flags.work_dir).context("--work-dir")?;
+    let target = Endpoint::registry(&flags.target, flags.insecure.target);
+    let source = flags.source.as_ref().map(|name| Endpoint::registry(name, flags.insecure.source));
+    let work_dir = WorkDir::create(&flags.work_dir).context("--work-dir")?;
     let request = Request {
         place: target.target().await.context("--target")?,
         target: target.name.clone(),
@@ -66,8 +66,11 @@ pub(crate) async fn run(flags: &Check, progress: &Progress) -> anyhow::Result<()
         work_dir: work_dir.path.clone(),
     };
     let checked = check::check(&request, progress).await;
-    let sides: Vec<&Side> = [Some(&target), source.as_ref()].into_iter().flatten().collect();
-    match checked.map_err(|error| explained(error, &sides)).with_context(|| format!("checking {}", flags.target))? {
+    let endpoints: Vec<&Endpoint> = [Some(&target), source.as_ref()].into_iter().flatten().collect();
+    match checked
+        .map_err(|error| with_auth_hint(error, &endpoints))
+        .with_context(|| format!("checking {}", flags.target))?
+    {
         Verdict::Plain => {
             tracing::info!(image = %flags.target, "not a Nydus image; nothing to check");
         }

@@ -8,8 +8,8 @@ use nydus_convert::nydusify::chunkdict::{self, Request};
 use nydus_convert::nydusify::progress::Progress;
 use nydus_registry::registry::Reference;
 
+use crate::endpoint::{Endpoint, WorkDir, with_auth_hint};
 use crate::flags::{Insecure, Platforms};
-use crate::side::{Side, WorkDir, explained};
 
 #[derive(Debug, Args)]
 pub(crate) struct Chunkdict {
@@ -53,12 +53,13 @@ pub(crate) async fn run(flags: &Chunkdict, progress: &Progress) -> anyhow::Resul
     if flags.backend_type.is_some() || flags.backend_config.is_some() || flags.backend_config_file.is_some() {
         bail!("storage backends are not supported yet: name images whose blobs are in the registry");
     }
-    let target = Side::registry(&flags.target, flags.insecure.target);
-    let sides: Vec<Side> = flags.sources.iter().map(|name| Side::registry(name, flags.insecure.source)).collect();
-    let work_dir = WorkDir::make(&flags.work_dir).context("--work-dir")?;
+    let target = Endpoint::registry(&flags.target, flags.insecure.target);
+    let endpoints: Vec<Endpoint> =
+        flags.sources.iter().map(|name| Endpoint::registry(name, flags.insecure.source)).collect();
+    let work_dir = WorkDir::create(&flags.work_dir).context("--work-dir")?;
     let mut sources = Vec::new();
-    for side in &sides {
-        sources.push((side.source(&work_dir.path).await.context("--sources")?, side.name.clone()));
+    for endpoint in &endpoints {
+        sources.push((endpoint.source(&work_dir.path).await.context("--sources")?, endpoint.name.clone()));
     }
     let request = Request {
         sources,
@@ -67,10 +68,10 @@ pub(crate) async fn run(flags: &Chunkdict, progress: &Progress) -> anyhow::Resul
         wanted: flags.platforms.wanted(),
         work_dir: work_dir.path.clone(),
     };
-    let made = chunkdict::generate(&request, progress).await;
-    let sides: Vec<&Side> = sides.iter().chain([&target]).collect();
-    let digest = made
-        .map_err(|error| explained(error, &sides))
+    let created = chunkdict::generate(&request, progress).await;
+    let endpoints: Vec<&Endpoint> = endpoints.iter().chain([&target]).collect();
+    let digest = created
+        .map_err(|error| with_auth_hint(error, &endpoints))
         .with_context(|| format!("creating the chunk dictionary {}", flags.target))?;
     tracing::info!(target_image = %flags.target, digest, "chunk dictionary created");
     Ok(())

@@ -10,7 +10,7 @@ use anyhow::{Context as _, bail};
 use clap::{Args, ValueEnum};
 use nydus_convert::chunk_size::{BatchSize, ChunkSize};
 use nydus_convert::nydusify::convert::{self, Metrics, Request};
-use nydus_convert::nydusify::known::{Known, Named};
+use nydus_convert::nydusify::dictionary::{ChunkDict, ChunkDictRef};
 use nydus_convert::nydusify::progress::Progress;
 use nydus_convert::pack::Recipe;
 use nydus_convert::prefetch::patterns;
@@ -19,8 +19,8 @@ use nydus_rafs::{Algorithm, Compressor, Version};
 use nydus_registry::registry::Reference;
 use tempfile::NamedTempFile;
 
+use crate::endpoint::{Endpoint, WorkDir, with_auth_hint};
 use crate::flags::{Insecure, Platforms};
-use crate::side::{Side, WorkDir, explained};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 #[value(rename_all = "snake_case")]
@@ -82,13 +82,13 @@ pub(crate) struct Convert {
     #[arg(long, env = "NO_VERIFY")]
     no_verify: bool,
     #[command(flatten)]
-    retired: Retired,
+    ignored: IgnoredFlags,
     /// Align chunks of RAFS version 5 to 4 KiB; those of version 6 always are
     #[arg(long, env = "FS_ALIGN_CHUNK", alias = "backend-aligned-chunk")]
     fs_align_chunk: bool,
     /// Do not store chunks that this nydus image holds: bootstrap:registry:IMAGE or bootstrap:local:PATH
     #[arg(long, env = "CHUNK_DICT", conflicts_with = "oci_ref")]
-    chunk_dict: Option<Named>,
+    chunk_dict: Option<ChunkDictRef>,
     /// Do not check the certificate of the chunk dictionary's registry; plain HTTP is tried as well
     #[arg(long, env = "CHUNK_DICT_INSECURE")]
     chunk_dict_insecure: bool,
@@ -105,12 +105,12 @@ pub(crate) struct Convert {
     #[arg(long, env = "OCI_REF")]
     oci_ref: bool,
     #[command(flatten)]
-    later: Later,
+    unsupported: UnsupportedFlags,
 }
 
 /// Upstream flags that have no effect here. They are accepted with a warning.
 #[derive(Debug, Args)]
-struct Retired {
+struct IgnoredFlags {
     #[arg(long, env = "DOCKER_V2_FORMAT", hide = true)]
     docker_v2_format: bool,
     #[arg(long, env = "NYDUS_IMAGE", hide = true)]
@@ -121,7 +121,7 @@ struct Retired {
     push_retry_delay: Option<String>,
 }
 
-impl Retired {
+impl IgnoredFlags {
     fn warn(&self) {
         let given = [
             (self.docker_v2_format, "--docker-v2-format", "Docker media types are kept unless --oci is given"),
@@ -141,7 +141,7 @@ impl Retired {
 
 /// Upstream flags that are not supported yet. They are parsed, so that the error can name them.
 #[derive(Debug, Args)]
-struct Later {
+struct UnsupportedFlags {
     #[arg(long, hide = true)]
     source_backend_type: Option<String>,
     #[arg(long, hide = true)]
@@ -168,10 +168,10 @@ struct Later {
     reverse: bool,
 }
 
-impl Later {
+impl UnsupportedFlags {
     /// Returns the first unsupported flag that is set.
-    fn first(&self) -> Option<&'static str> {
-        let asked = [
+    fn first_set(&self) -> Option<&'static str> {
+        let is_set = [
             ("--source-backend-type", self.source_backend_type.is_some()),
             ("--source-backend-config", self.source_backend_config.is_some()),
             ("--backend-type", self.backend_type.is_some()),
@@ -182,12 +182,12 @@ impl Later {
             ("--build-cache-tag", self.build_cache_tag.is_some()),
             ("--reverse", self.reverse),
         ];
-        asked.into_iter().find_map(|(flag, asked)| asked.then_some(flag))
+        is_set.into_iter().find_map(|(flag, is_set)| is_set.then_some(flag))
     }
 }
 
 pub(crate) async fn run(flags: &Convert, progress: &Progress) -> anyhow::Result<()> {
-    if let Some(flag) = flags.later.first() {
+    if let Some(flag) = flags.unsupported.first_set() {
         bail!("{flag} is not supported yet; remove it, or use upstream nydusify for this image");
     }
     let source: Reference = flags.source.parse().context("--source")?;
@@ -197,17 +197,17 @@ pub(crate) async fn run(flags: &Convert, progress: &Progress) -> anyhow::Result<
         (None, true) => patterns::read(io::stdin().lock()).context("reading prefetch patterns from standard input")?,
         (None, false) => Vec::new(),
     };
-    flags.retired.warn();
+    flags.ignored.warn();
     let report = flags.output_json.as_deref().map(Report::begin).transpose().context("--output-json")?;
-    let work_dir = WorkDir::make(&flags.work_dir).context("--work-dir")?;
+    let work_dir = WorkDir::create(&flags.work_dir).context("--work-dir")?;
     let plain_http = flags.plain_http;
-    let from = Side {
+    let from = Endpoint {
         name: source.clone(),
         archive: flags.source_archive.clone(),
         insecure: flags.insecure.source,
         plain_http,
     };
-    let to = Side {
+    let to = Endpoint {
         name: target.clone(),
         archive: flags.target_archive.clone(),
         insecure: flags.insecure.target,
@@ -222,25 +222,26 @@ pub(crate) async fn run(flags: &Convert, progress: &Progress) -> anyhow::Result<
         recipe: flags.recipe()?,
         dictionary: match &flags.chunk_dict {
             None => None,
-            Some(named @ Named::File(_)) => Some(Known { named: named.clone(), place: None }),
-            Some(named @ Named::Image(name)) => {
-                let side = Side { name: name.clone(), archive: None, insecure: flags.chunk_dict_insecure, plain_http };
-                let place = side.source(&work_dir.path).await.context("--chunk-dict")?;
-                Some(Known { named: named.clone(), place: Some(place) })
+            Some(named @ ChunkDictRef::File(_)) => Some(ChunkDict { named: named.clone(), place: None }),
+            Some(named @ ChunkDictRef::Image(name)) => {
+                let endpoint =
+                    Endpoint { name: name.clone(), archive: None, insecure: flags.chunk_dict_insecure, plain_http };
+                let location = endpoint.source(&work_dir.path).await.context("--chunk-dict")?;
+                Some(ChunkDict { named: named.clone(), place: Some(location) })
             }
         },
         refer: flags.oci_ref,
         work_dir: work_dir.path.clone(),
         merge_platform: flags.merge_platform,
         referrer: flags.with_referrer,
-        oci: flags.oci_ref || flags.with_referrer || flags.oci && !flags.retired.docker_v2_format,
+        oci: flags.oci_ref || flags.with_referrer || flags.oci && !flags.ignored.docker_v2_format,
         prefetch,
         verify: !flags.no_verify,
     };
     let mut metrics = Metrics::default();
     let outcome = convert::convert(&request, progress, &mut metrics).await;
     let saved = report.map(|report| report.save(outcome.is_ok().then_some(&metrics))).transpose();
-    let outcome = outcome.map_err(|error| explained(error, &[&from, &to]));
+    let outcome = outcome.map_err(|error| with_auth_hint(error, &[&from, &to]));
     let digest = outcome.with_context(|| format!("converting {} to {}", request.source, request.target))?;
     saved.context("--output-json")?;
     tracing::info!(
@@ -261,7 +262,7 @@ impl Convert {
         let version = if self.fs_version == "5" { Version::V5 } else { Version::V6 };
         let chunk_size = self.fs_chunk_size.bytes();
         let batch_size = self.batch_size.bytes();
-        let refused = [
+        let conflicts = [
             (self.oci_ref && version == Version::V5, "--oci-ref needs --fs-version 6"),
             (self.oci_ref && batch_size.is_some(), "--batch-size cannot be used with --oci-ref"),
             (batch_size.is_some() && version == Version::V5, "--batch-size needs --fs-version 6"),
@@ -271,7 +272,7 @@ impl Convert {
                 "--fs-chunk-size is limited to 0x800000 with --batch-size or --oci-ref",
             ),
         ];
-        if let Some((_, why)) = refused.into_iter().find(|(refused, _)| *refused) {
+        if let Some((_, why)) = conflicts.into_iter().find(|(is_set, _)| *is_set) {
             bail!("{why}");
         }
         let (compressor, algorithm) = match self.compressor {
@@ -332,15 +333,15 @@ mod tests {
     fn flags(arguments: &[&str]) -> Convert {
         let given = ["convert", "--source", "registry/group/name:1"];
         #[derive(clap::Parser)]
-        struct Alone {
+        struct TestCli {
             #[command(flatten)]
             flags: Convert,
         }
-        <Alone as clap::Parser>::try_parse_from(given.iter().chain(arguments)).unwrap().flags
+        <TestCli as clap::Parser>::try_parse_from(given.iter().chain(arguments)).unwrap().flags
     }
 
     #[test]
-    fn a_suffix_is_added_to_the_tag_though_it_looks_like_a_flag() {
+    fn target_suffix_may_start_with_hyphen() {
         let flags = flags(&["--target-suffix", "-nydus"]);
         let target = target(&flags, &flags.source.parse().unwrap()).unwrap();
         assert_eq!(target.tag(), Some("1-nydus"));
@@ -349,19 +350,19 @@ mod tests {
     }
 
     #[test]
-    fn the_command_line_of_the_guide_is_taken() {
+    fn documented_command_line_parses() {
         let flags = flags(&["--target", "registry/name:nydus", "--nydus-image", "/usr/bin/nydus-image"]);
-        assert_eq!(flags.later.first(), None);
+        assert_eq!(flags.unsupported.first_set(), None);
         assert_eq!((flags.compressor, flags.fs_chunk_size), (Compression::Zstd, ChunkSize::DEFAULT));
         assert!(!flags.prefetch_patterns && flags.prefetch_dir.is_none(), "nothing is prefetched unless asked");
     }
 
     #[test]
-    fn what_cannot_be_done_yet_is_named() {
-        assert_eq!(flags(&["--target", "t", "--reverse"]).later.first(), Some("--reverse"));
+    fn unsupported_flags_are_named() {
+        assert_eq!(flags(&["--target", "t", "--reverse"]).unsupported.first_set(), Some("--reverse"));
         let two = ["--backend-type", "--build-cache"];
         for flag in two {
-            assert_eq!(flags(&["--target", "t", flag, "0x1000"]).later.first(), Some(flag));
+            assert_eq!(flags(&["--target", "t", flag, "0x1000"]).unsupported.first_set(), Some(flag));
         }
     }
 }

@@ -8,8 +8,8 @@ use nydus_convert::nydusify::copy::{self, Request};
 use nydus_convert::nydusify::progress::Progress;
 use nydus_registry::registry::Reference;
 
+use crate::endpoint::{Endpoint, WorkDir, with_auth_hint};
 use crate::flags::{Insecure, Platforms};
-use crate::side::{Side, WorkDir, explained};
 
 #[derive(Debug, Args)]
 pub(crate) struct Copy {
@@ -33,13 +33,13 @@ pub(crate) struct Copy {
 }
 
 /// Parses `file:///PATH` or an image reference. An image in a file takes its name from the `other` endpoint.
-fn side(text: &str, other: &str, insecure: bool) -> anyhow::Result<Side> {
+fn parse_endpoint(text: &str, other: &str, insecure: bool) -> anyhow::Result<Endpoint> {
     let (name, archive) = match text.strip_prefix("file://") {
         Some(path) => (other.strip_prefix("file://").map_or(other, |_| "image"), Some(PathBuf::from(path))),
         None => (text, None),
     };
     let name: Reference = name.parse()?;
-    Ok(Side { name, archive, insecure, plain_http: false })
+    Ok(Endpoint { name, archive, insecure, plain_http: false })
 }
 
 pub(crate) async fn run(flags: &Copy, progress: &Progress) -> anyhow::Result<()> {
@@ -52,9 +52,9 @@ pub(crate) async fn run(flags: &Copy, progress: &Progress) -> anyhow::Result<()>
             );
         }
     }
-    let source = side(&flags.source, &flags.target, flags.insecure.source).context("--source")?;
-    let target = side(&flags.target, &flags.source, flags.insecure.target).context("--target")?;
-    let work_dir = WorkDir::make(&flags.work_dir).context("--work-dir")?;
+    let source = parse_endpoint(&flags.source, &flags.target, flags.insecure.source).context("--source")?;
+    let target = parse_endpoint(&flags.target, &flags.source, flags.insecure.target).context("--target")?;
+    let work_dir = WorkDir::create(&flags.work_dir).context("--work-dir")?;
     let request = Request {
         origin: source.source(&work_dir.path).await.context("--source")?,
         destination: target.target().await.context("--target")?,
@@ -65,7 +65,7 @@ pub(crate) async fn run(flags: &Copy, progress: &Progress) -> anyhow::Result<()>
     };
     let copied = copy::copy(&request, progress).await;
     let digest = copied
-        .map_err(|error| explained(error, &[&source, &target]))
+        .map_err(|error| with_auth_hint(error, &[&source, &target]))
         .with_context(|| format!("copying {} to {}", flags.source, flags.target))?;
     tracing::info!(target_image = %flags.target, digest, "copied");
     Ok(())

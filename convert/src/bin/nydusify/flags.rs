@@ -1,7 +1,7 @@
 //! Flags that several commands share.
 
 use clap::Args;
-use nydus_convert::nydusify::fetch::Wanted;
+use nydus_convert::nydusify::fetch::PlatformFilter;
 use nydus_convert::oci::Platform;
 
 /// TLS verification of the source and target registries.
@@ -27,8 +27,8 @@ pub(crate) struct Platforms {
 }
 
 impl Platforms {
-    pub(crate) fn wanted(&self) -> Wanted {
-        Wanted::of(self.all_platforms, &self.platform)
+    pub(crate) fn wanted(&self) -> PlatformFilter {
+        PlatformFilter::of(self.all_platforms, &self.platform)
     }
 }
 
@@ -41,7 +41,7 @@ pub(crate) struct OnePlatform {
 }
 
 impl OnePlatform {
-    pub(crate) fn wanted(&self) -> Wanted {
-        Wanted::of(false, &self.platform)
+    pub(crate) fn wanted(&self) -> PlatformFilter {
+        PlatformFilter::of(false, &self.platform)
     }
 }

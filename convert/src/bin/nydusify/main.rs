@@ -4,10 +4,10 @@ mod check;
 mod chunkdict;
 mod convert;
 mod copy;
+mod endpoint;
 mod flags;
 mod mount;
 mod optimize;
-mod side;
 
 use std::io::{self, IsTerminal as _, Write as _};
 use std::path::PathBuf;
@@ -78,7 +78,7 @@ fn main() -> ExitCode {
     if let Some(exit) = nydus_package::generate_if_requested(Cli::command) {
         return exit;
     }
-    nydus_convert::allocator::be_modest();
+    nydus_convert::allocator::limit_malloc_arenas();
     let cli = match parse() {
         Ok(cli) => cli,
         Err(error) => {
@@ -142,21 +142,21 @@ fn from_environment(command: clap::Command) -> clap::Command {
 
 fn run(cli: Cli, progress: &Progress) -> anyhow::Result<()> {
     drop(rustls::crypto::ring::default_provider().install_default());
-    side::wait_for_blobs(Duration::from_secs(cli.blob_timeout));
+    endpoint::set_blob_timeout(Duration::from_secs(cli.blob_timeout));
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the runtime")?;
     match cli.command {
         Command::Convert(flags) => runtime.block_on(convert::run(&flags, progress)),
         Command::Check(flags) => runtime.block_on(check::run(&flags, progress)),
         Command::Mount(flags) => runtime.block_on(mount::run(&flags)),
         Command::Copy(flags) => runtime.block_on(copy::run(&flags, progress)),
-        Command::Build(_) => not_yet("build"),
+        Command::Build(_) => unsupported("build"),
         Command::Optimize(flags) => runtime.block_on(optimize::run(&flags, progress)),
-        Command::Commit(_) => not_yet("commit"),
+        Command::Commit(_) => unsupported("commit"),
         Command::Chunkdict(flags) => runtime.block_on(chunkdict::run(&flags, progress)),
     }
 }
 
-fn not_yet(command: &str) -> anyhow::Result<()> {
+fn unsupported(command: &str) -> anyhow::Result<()> {
     bail!("`nydusify {command}` is not supported yet; use upstream nydusify")
 }
 

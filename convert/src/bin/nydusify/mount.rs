@@ -9,8 +9,8 @@ use nydus_registry::private;
 use nydus_registry::registry::Reference;
 use tokio::signal::unix::{SignalKind, signal};
 
+use crate::endpoint::{self, Endpoint, WorkDir, with_auth_hint};
 use crate::flags::OnePlatform;
-use crate::side::{self, Side, WorkDir, explained};
 
 #[derive(Debug, Args)]
 pub(crate) struct Mount {
@@ -49,8 +49,8 @@ pub(crate) async fn run(flags: &Mount) -> anyhow::Result<()> {
     let beside = std::env::current_exe().ok().and_then(|own| Some(own.parent()?.join("nydusd")));
     let nydusd =
         flags.nydusd.clone().or_else(|| beside.filter(|path| path.is_file())).unwrap_or_else(|| "nydusd".into());
-    let target = Side::registry(&flags.target, flags.target_insecure);
-    let work_dir = WorkDir::make(&flags.work_dir).context("--work-dir")?;
+    let target = Endpoint::registry(&flags.target, flags.target_insecure);
+    let work_dir = WorkDir::create(&flags.work_dir).context("--work-dir")?;
     let own = tempfile::Builder::new()
         .prefix("nydusify-mount-")
         .permissions(private::directory_permissions())
@@ -63,18 +63,18 @@ pub(crate) async fn run(flags: &Mount) -> anyhow::Result<()> {
         mount_path: flags.mount_path.clone(),
         prefetch: flags.prefetch,
         insecure: flags.target_insecure,
-        credential: side::account(flags.target.registry()).await?,
+        credential: endpoint::account(flags.target.registry()).await?,
         work_dir: std::path::absolute(own.path()).context("--work-dir")?,
         nydusd,
     };
     let mut terminate = signal(SignalKind::terminate()).context("catching SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("catching SIGINT")?;
-    let enough = async {
+    let shutdown = async {
         tokio::select! {
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
         }
     };
-    let mounted = mount::mount(&request, enough).await;
-    mounted.map_err(|error| explained(error, &[&target])).with_context(|| format!("mounting {}", flags.target))
+    let mounted = mount::mount(&request, shutdown).await;
+    mounted.map_err(|error| with_auth_hint(error, &[&target])).with_context(|| format!("mounting {}", flags.target))
 }

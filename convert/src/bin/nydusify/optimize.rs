@@ -9,8 +9,8 @@ use nydus_convert::nydusify::progress::Progress;
 use nydus_registry::input;
 use nydus_registry::registry::Reference;
 
+use crate::endpoint::{self, Endpoint, WorkDir, with_auth_hint};
 use crate::flags::{Insecure, OnePlatform};
-use crate::side::{self, Side, WorkDir, explained};
 
 #[derive(Debug, Args)]
 pub(crate) struct Optimize {
@@ -50,15 +50,17 @@ pub(crate) async fn run(flags: &Optimize, progress: &Progress) -> anyhow::Result
     if backend || flags.source_backend_config_file.is_some() {
         bail!("storage backends are not supported yet: name an image whose blobs are in the registry");
     }
-    let (source, target) =
-        (Side::registry(&flags.source, flags.insecure.source), Side::registry(&flags.target, flags.insecure.target));
+    let (source, target) = (
+        Endpoint::registry(&flags.source, flags.insecure.source),
+        Endpoint::registry(&flags.target, flags.insecure.target),
+    );
     let list = input::read_named(&flags.prefetch_files, input::MAX_LIST);
-    let work_dir = WorkDir::make(&flags.work_dir).context("--work-dir")?;
+    let work_dir = WorkDir::create(&flags.work_dir).context("--work-dir")?;
     let request = Request {
         source: source.name.clone(),
         origin: source.target().await.context("--source")?,
         insecure: flags.insecure.source,
-        credential: side::account(flags.source.registry()).await?,
+        credential: endpoint::account(flags.source.registry()).await?,
         target: target.name.clone(),
         destination: target.target().await.context("--target")?,
         wanted: flags.platform.wanted(),
@@ -67,7 +69,7 @@ pub(crate) async fn run(flags: &Optimize, progress: &Progress) -> anyhow::Result
     };
     let optimized = optimize::optimize(&request, progress).await;
     let digest = optimized
-        .map_err(|error| explained(error, &[&source, &target]))
+        .map_err(|error| with_auth_hint(error, &[&source, &target]))
         .with_context(|| format!("optimizing {} to {}", flags.source, flags.target))?;
     tracing::info!(target_image = %flags.target, digest, "optimized");
     Ok(())

@@ -4,14 +4,14 @@ use nydus_rafs::{Algorithm, Bootstrap, Compressor, NodeKind, Tree};
 
 use super::*;
 use crate::image::{check, merge};
-use crate::tar::made::{Made, item};
+use crate::tar::builder::{TarBuilder, item};
 
 fn request(source: Source, path: &Path, out: &Path) -> Request {
     Request {
         source,
         path: path.to_owned(),
-        blob: BlobPlace::Directory(out.to_owned()),
-        bootstrap: BootstrapPlace::File(out.join("bootstrap")),
+        blob: BlobTarget::Directory(out.to_owned()),
+        bootstrap: BootstrapTarget::File(out.join("bootstrap")),
         toc: false,
         blob_id: None,
         recipe: Recipe { compressor: Compressor::Lz4Block, chunk_size: 4096, ..Recipe::default() },
@@ -25,11 +25,11 @@ fn request(source: Source, path: &Path, out: &Path) -> Request {
 
 fn tar(path: &Path, layer: &[(&str, &[u8])]) {
     let items = layer.iter().map(|(name, body)| item(name, b'0').body(body));
-    fs::write(path, Made::of(items)).unwrap();
+    fs::write(path, TarBuilder::of(items)).unwrap();
 }
 
 #[test]
-fn a_directory_and_a_tar_of_it_make_the_same_blob_named_by_its_digest() {
+fn directory_and_tar_give_same_blob() {
     let dir = tempfile::tempdir().unwrap();
     let (tree, out) = (dir.path().join("tree"), dir.path().join("out"));
     fs::create_dir(&tree).unwrap();
@@ -50,18 +50,18 @@ fn a_directory_and_a_tar_of_it_make_the_same_blob_named_by_its_digest() {
 }
 
 #[test]
-fn layers_merge_by_the_names_of_their_files_and_implied_directories_keep_what_is_below() {
+fn merge_keeps_lower_implied_attributes() {
     let dir = tempfile::tempdir().unwrap();
     let archive = dir.path().join("tar");
     let lower = [item("d", b'5').mode(0o1777), item("d/gone", b'0').body("x"), item("d/kept", b'0').body("y")];
     let upper = [item("d/.wh.gone", b'0'), item("d/new", b'0').body("z")];
     let mut sources = Vec::new();
     for (number, items) in [lower.to_vec(), upper.to_vec()].into_iter().enumerate() {
-        fs::write(&archive, Made::of(items)).unwrap();
+        fs::write(&archive, TarBuilder::of(items)).unwrap();
         let blob = dir.path().join(format!("blob{number}"));
         let request = Request {
-            blob: BlobPlace::File(blob.clone()),
-            bootstrap: BootstrapPlace::Inline,
+            blob: BlobTarget::File(blob.clone()),
+            bootstrap: BootstrapTarget::Inline,
             toc: true,
             ..request(Source::Tar, &archive, dir.path())
         };
@@ -89,7 +89,7 @@ fn layers_merge_by_the_names_of_their_files_and_implied_directories_keep_what_is
 }
 
 #[test]
-fn layers_of_different_chunk_sizes_do_not_merge() {
+fn merge_rejects_different_chunk_sizes() {
     let dir = tempfile::tempdir().unwrap();
     let archive = dir.path().join("tar");
     tar(&archive, &[("a", b"x")]);
@@ -98,7 +98,7 @@ fn layers_of_different_chunk_sizes_do_not_merge() {
         let mut request = request(Source::Tar, &archive, dir.path());
         request.recipe.chunk_size = chunk_size;
         let path = dir.path().join(chunk_size.to_string());
-        request.bootstrap = BootstrapPlace::File(path.clone());
+        request.bootstrap = BootstrapTarget::File(path.clone());
         create(&request).unwrap();
         sources.push(path);
     }
@@ -129,14 +129,14 @@ fn long(text: &str) -> String {
 }
 
 #[test]
-fn chunks_of_a_dictionary_are_not_stored_again_in_either_version() {
+fn dictionary_chunks_are_not_stored_again() {
     for version in [nydus_rafs::Version::V5, nydus_rafs::Version::V6] {
         let dir = tempfile::tempdir().unwrap();
         let archive = dir.path().join("tar");
         let recipe = Recipe { version, compressor: Compressor::None, chunk_size: 4096, ..Recipe::default() };
         let of = |name: &str| Request {
             recipe,
-            bootstrap: BootstrapPlace::File(dir.path().join(name)),
+            bootstrap: BootstrapTarget::File(dir.path().join(name)),
             ..request(Source::Tar, &archive, dir.path())
         };
         tar(&archive, &[("a", long("one").as_bytes()), ("b", long("two").as_bytes())]);
@@ -147,9 +147,9 @@ fn chunks_of_a_dictionary_are_not_stored_again_in_either_version() {
         assert_eq!((more.blobs.len(), &more.blobs[1]), (2, &base.blobs[0]));
         let stored = fs::read(dir.path().join(&more.blobs[0])).unwrap();
         assert!(!stored.windows(3).any(|bytes| bytes == b"two"), "the dictionary has it");
-        let wanted = [("d/", ""), ("d/c", "two"), ("e", "three")];
+        let expected = [("d/", ""), ("d/c", "two"), ("e", "three")];
         let found = contents(&dir.path().join("more"), dir.path());
-        assert_eq!(found, wanted.map(|(name, body)| (name.to_owned(), body.to_owned())));
+        assert_eq!(found, expected.map(|(name, body)| (name.to_owned(), body.to_owned())));
         let unlike = Request { dictionary: Some(dir.path().join("base")), ..of("unlike") };
         let unlike = Request { recipe: Recipe { chunk_size: 8192, ..recipe }, ..unlike };
         assert!(format!("{:#}", create(&unlike).unwrap_err()).contains("its chunk size is 4096"));
@@ -160,7 +160,7 @@ fn chunks_of_a_dictionary_are_not_stored_again_in_either_version() {
     tar(&archive, &[("a", long("one").as_bytes())]);
     let v5 = |compressor, name: &str| {
         let recipe = Recipe { version: nydus_rafs::Version::V5, compressor, chunk_size: 4096, ..Recipe::default() };
-        let bootstrap = BootstrapPlace::File(dir.path().join(name));
+        let bootstrap = BootstrapTarget::File(dir.path().join(name));
         Request { recipe, bootstrap, ..request(Source::Tar, &archive, dir.path()) }
     };
     create(&v5(Compressor::Zstd, "base")).unwrap();
@@ -170,7 +170,7 @@ fn chunks_of_a_dictionary_are_not_stored_again_in_either_version() {
 }
 
 #[test]
-fn a_directory_is_laid_on_its_parent_with_its_whiteouts_and_opaque_directories() {
+fn parent_merge_applies_whiteouts() {
     let dir = tempfile::tempdir().unwrap();
     let (tree, out) = (dir.path().join("tree"), dir.path().join("out"));
     for path in ["tree/d/old", "out"] {
@@ -187,18 +187,18 @@ fn a_directory_is_laid_on_its_parent_with_its_whiteouts_and_opaque_directories()
     }
     let bootstrap = out.join("upper");
     let upper = Request {
-        bootstrap: BootstrapPlace::File(bootstrap.clone()),
+        bootstrap: BootstrapTarget::File(bootstrap.clone()),
         parent: Some(out.join("bootstrap")),
         ..request(Source::Directory(Whiteouts::Oci), &tree, &out)
     };
     let report = create(&upper).unwrap();
     assert_eq!(report.blobs.len(), 2, "the parent's and its own");
-    let wanted = [("b", "two"), ("d/", ""), ("d/new", "four")];
-    assert_eq!(contents(&bootstrap, &out), wanted.map(|(name, body)| (name.to_owned(), body.to_owned())));
+    let expected = [("b", "two"), ("d/", ""), ("d/new", "four")];
+    assert_eq!(contents(&bootstrap, &out), expected.map(|(name, body)| (name.to_owned(), body.to_owned())));
 }
 
 #[test]
-fn names_of_whiteouts_are_only_names_where_whiteouts_are_of_another_kind() {
+fn other_whiteout_formats_keep_wh_names() {
     for whiteouts in [Whiteouts::Overlayfs, Whiteouts::None] {
         let dir = tempfile::tempdir().unwrap();
         let (tree, out) = (dir.path().join("tree"), dir.path().join("out"));
@@ -211,18 +211,18 @@ fn names_of_whiteouts_are_only_names_where_whiteouts_are_of_another_kind() {
         fs::write(tree.join(".wh.a"), "").unwrap();
         let bootstrap = out.join("upper");
         let upper = Request {
-            bootstrap: BootstrapPlace::File(bootstrap.clone()),
+            bootstrap: BootstrapTarget::File(bootstrap.clone()),
             parent: Some(out.join("bootstrap")),
             ..request(Source::Directory(whiteouts), &tree, &out)
         };
         create(&upper).unwrap();
-        let wanted = [(".wh.a", ""), (".wh.below", "two"), ("a", "one")];
-        assert_eq!(contents(&bootstrap, &out), wanted.map(|(name, body)| (name.to_owned(), body.to_owned())));
+        let expected = [(".wh.a", ""), (".wh.below", "two"), ("a", "one")];
+        assert_eq!(contents(&bootstrap, &out), expected.map(|(name, body)| (name.to_owned(), body.to_owned())));
     }
 }
 
 #[test]
-fn a_cache_holds_plain_chunks_at_their_plain_addresses() {
+fn cache_stores_chunks_at_plain_offsets() {
     let dir = tempfile::tempdir().unwrap();
     let archive = dir.path().join("tar");
     tar(&archive, &[("a", b"one"), ("b", &[7; 5000])]);
@@ -233,7 +233,7 @@ fn a_cache_holds_plain_chunks_at_their_plain_addresses() {
     let recipe = Recipe { compressor: Compressor::None, chunk_size: 4096, ..Recipe::default() };
     for (source, path) in [(Source::Tar, &archive), (Source::Reference, &gzip)] {
         let request =
-            Request { recipe, blob: BlobPlace::Cache(dir.path().to_owned()), ..request(source, path, dir.path()) };
+            Request { recipe, blob: BlobTarget::Cache(dir.path().to_owned()), ..request(source, path, dir.path()) };
         let report = create(&request).unwrap();
         let data = fs::read(dir.path().join(format!("{}.blob.data", report.blobs[0]))).unwrap();
         assert_eq!(
@@ -246,7 +246,7 @@ fn a_cache_holds_plain_chunks_at_their_plain_addresses() {
 }
 
 #[test]
-fn layers_known_from_their_tables_of_contents_are_laid_on_one_another() {
+fn estargz_layers_merge_onto_parent() {
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str, offset: u64| {
         serde_json::json!({"name": name, "type": "reg", "size": 5, "mode": 0o644, "offset": offset,
@@ -268,8 +268,8 @@ fn layers_known_from_their_tables_of_contents_are_laid_on_one_another() {
         let source = Source::Toc { data_size: 1000, chunk_size: None, image: true };
         let bootstrap = dir.path().join(format!("boot{number}"));
         let request = Request {
-            blob: BlobPlace::Nowhere,
-            bootstrap: BootstrapPlace::File(bootstrap.clone()),
+            blob: BlobTarget::Nowhere,
+            bootstrap: BootstrapTarget::File(bootstrap.clone()),
             blob_id: Some(Algorithm::Sha256.digest(&[number as u8]).into()),
             recipe: Recipe { compressor: Compressor::Gzip, algorithm: Algorithm::Sha256, ..Recipe::default() },
             parent,

@@ -4,7 +4,7 @@ use nydus_rafs::{NodeKind, Verified};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::path::{self, Found};
+use crate::path::{self, PathLookup};
 
 fn id() -> BlobId {
     "a".repeat(64).parse().expect("a name")
@@ -12,15 +12,15 @@ fn id() -> BlobId {
 
 /// Builds the members and the table of a layer.
 #[derive(Default)]
-struct Made {
+struct EstargzBuilder {
     blob: Vec<u8>,
     entries: Vec<Value>,
 }
 
-impl Made {
-    /// Adds a file, cut into chunks of `cut` bytes.
-    fn file(&mut self, name: &str, body: &[u8], cut: usize) {
-        for (number, plain) in body.chunks(cut).enumerate() {
+impl EstargzBuilder {
+    /// Adds a file, cut into chunks of `chunk_size` bytes.
+    fn file(&mut self, name: &str, body: &[u8], chunk_size: usize) {
+        for (number, plain) in body.chunks(chunk_size).enumerate() {
             let mut entry = json!({
                 "name": name, "type": if number == 0 { "reg" } else { "chunk" }, "offset": self.blob.len(),
                 "chunkDigest": format!("sha256:{}", Algorithm::Sha256.digest(plain)),
@@ -29,9 +29,9 @@ impl Made {
                 entry["size"] = json!(body.len());
                 entry["mode"] = json!(0o644);
             } else {
-                entry["chunkOffset"] = json!(number * cut);
+                entry["chunkOffset"] = json!(number * chunk_size);
             }
-            if number * cut + plain.len() < body.len() {
+            if number * chunk_size + plain.len() < body.len() {
                 entry["chunkSize"] = json!(plain.len());
             }
             self.entries.push(entry);
@@ -50,7 +50,7 @@ impl Made {
         json!({"version": 1, "entries": self.entries}).to_string().into_bytes()
     }
 
-    fn raw(&self) -> Result<Raw, EstargzError> {
+    fn raw(&self) -> Result<RawLayer, EstargzError> {
         Toc::parse(&self.json())?.layer(Rules::Lowest, id(), self.blob.len() as u64)
     }
 }
@@ -63,13 +63,13 @@ fn noise(len: u32) -> Vec<u8> {
 }
 
 /// Reads a file of the layer through its chunks.
-fn read(made: &Made, raw: &Raw, name: &str) -> Vec<u8> {
-    let Found::Node(node) = path::find(&raw.layer.tree, &path::clean(name.as_bytes())) else { panic!("{name}") };
+fn read(layer: &EstargzBuilder, raw: &RawLayer, name: &str) -> Vec<u8> {
+    let PathLookup::Node(node) = path::find(&raw.layer.tree, &path::clean(name.as_bytes())) else { panic!("{name}") };
     let NodeKind::Regular { size, chunks } = &raw.layer.tree.node(node).kind else { panic!("{name} is no file") };
     let mut bytes = Vec::new();
     for place in chunks {
         let chunk = &raw.chunks[place.chunk.0 as usize];
-        let stored = &made.blob[chunk.stored.start as usize..chunk.stored.end as usize];
+        let stored = &layer.blob[chunk.stored.start as usize..chunk.stored.end as usize];
         bytes.extend_from_slice(Verified::decode(chunk, stored).expect("its own bytes").bytes());
     }
     assert_eq!(*size, bytes.len() as u64);
@@ -77,31 +77,32 @@ fn read(made: &Made, raw: &Raw, name: &str) -> Vec<u8> {
 }
 
 #[test]
-fn every_file_is_read_from_the_members_that_the_table_names() {
-    let mut made = Made::default();
+fn files_decode_from_toc_members() {
+    let mut layer = EstargzBuilder::default();
     let big = noise(20_000);
-    made.file("dir/big", &big, 8192);
-    made.file("again", &big[..8192], 8192);
-    made.file("empty", b"", 8192);
-    made.file("small", b"text", 8192);
-    made.entries.push(json!({"name": "link", "type": "hardlink", "linkName": "small", "mode": 0o600}));
-    made.entries
+    layer.file("dir/big", &big, 8192);
+    layer.file("again", &big[..8192], 8192);
+    layer.file("empty", b"", 8192);
+    layer.file("small", b"text", 8192);
+    layer.entries.push(json!({"name": "link", "type": "hardlink", "linkName": "small", "mode": 0o600}));
+    layer
+        .entries
         .push(json!({"name": "sym", "type": "symlink", "linkName": "dir/big", "modtime": "2001-09-09T01:46:40Z"}));
-    made.entries.push(json!({"name": "dev", "type": "char", "devMajor": 1, "devMinor": 3, "mode": 0o4755,
+    layer.entries.push(json!({"name": "dev", "type": "char", "devMajor": 1, "devMinor": 3, "mode": 0o4755,
         "xattrs": {"user.a": "AAE="}}));
-    let toc = Toc::parse(&made.json()).expect("a table");
+    let toc = Toc::parse(&layer.json()).expect("a table");
     assert_eq!(toc.chunk_size(None).expect("a size"), 8192);
     assert!(matches!(toc.chunk_size(Some(4096)), Err(EstargzError::ChunkSize { found: 8192, wanted: 4096 })));
-    let raw = made.raw().expect("a layer");
-    for (name, want) in
+    let raw = layer.raw().expect("a layer");
+    for (name, expected) in
         [("dir/big", &big[..]), ("again", &big[..8192]), ("empty", b""), ("small", b"text"), ("link", b"text")]
     {
-        assert_eq!(read(&made, &raw, name), want, "{name}");
+        assert_eq!(read(&layer, &raw, name), expected, "{name}");
     }
     // Equal chunks are deduplicated.
     assert_eq!(raw.chunks.len(), 4);
     let find = |name: &str| match path::find(&raw.layer.tree, &path::clean(name.as_bytes())) {
-        Found::Node(node) => raw.layer.tree.node(node).clone(),
+        PathLookup::Node(node) => raw.layer.tree.node(node).clone(),
         other => panic!("{name}: {other:?}"),
     };
     assert_eq!(find("sym").stat.mtime, 1_000_000_000);
@@ -110,22 +111,22 @@ fn every_file_is_read_from_the_members_that_the_table_names() {
 }
 
 #[test]
-fn layers_without_large_files_fit_into_images_of_any_large_enough_chunk_size() {
-    let mut made = Made::default();
-    made.file("a", &noise(5000), 1 << 20);
-    let toc = Toc::parse(&made.json()).expect("a table");
+fn small_files_fit_any_sufficient_chunk_size() {
+    let mut layer = EstargzBuilder::default();
+    layer.file("a", &noise(5000), 1 << 20);
+    let toc = Toc::parse(&layer.json()).expect("a table");
     assert_eq!(toc.chunk_size(None).expect("a size"), 4 << 20);
     assert_eq!(toc.chunk_size(Some(8192)).expect("a size"), 8192);
     assert!(toc.chunk_size(Some(4096)).is_err());
 }
 
 #[test]
-fn what_cannot_be_read_by_itself_is_named() {
+fn invalid_toc_entries_are_reported() {
     let good = || {
-        let mut made = Made::default();
-        made.file("first", &noise(9000), 4096);
-        made.file("second", b"text", 4096);
-        made
+        let mut layer = EstargzBuilder::default();
+        layer.file("first", &noise(9000), 4096);
+        layer.file("second", b"text", 4096);
+        layer
     };
     assert!(good().raw().is_ok());
     let table: [(&str, &str, Damage); 12] = [
@@ -147,24 +148,24 @@ fn what_cannot_be_read_by_itself_is_named() {
         ("RFC 3339", "no time", |entries| entries[3]["modtime"] = json!("yesterday")),
         ("base64", "an attribute", |entries| entries[3]["xattrs"] = json!({"user.a": "?"})),
     ];
-    for (wanted, name, damage) in table {
-        let mut made = good();
-        damage(&mut made.entries);
-        let error = made.raw().expect_err(name).to_string();
-        assert!(error.contains(wanted), "{name}: {error}");
+    for (expected, name, damage) in table {
+        let mut layer = good();
+        damage(&mut layer.entries);
+        let error = layer.raw().expect_err(name).to_string();
+        assert!(error.contains(expected), "{name}: {error}");
     }
     let toc = |text: &str| Toc::parse(text.as_bytes()).expect_err("not a table");
     assert!(matches!(toc("{"), EstargzError::Json(_)));
     assert!(matches!(toc(r#"{"version":2,"entries":[]}"#), EstargzError::Version(2)));
-    let mut uneven = Made::default();
+    let mut uneven = EstargzBuilder::default();
     uneven.file("a", &noise(9000), 5000);
     let toc = Toc::parse(&uneven.json()).expect("a table");
     assert!(matches!(toc.chunk_size(None), Err(EstargzError::Uneven(5000))));
 }
 
 #[test]
-fn times_are_read_as_rfc_3339_has_them() {
-    for (text, want) in [
+fn rfc3339_times_parse() {
+    for (text, expected) in [
         ("1970-01-01T00:00:00Z", Some((0, 0))),
         ("2024-02-29T12:34:56Z", Some((1_709_210_096, 0))),
         ("2024-02-29T12:34:56.5+01:00", Some((1_709_206_496, 500_000_000))),
@@ -177,6 +178,6 @@ fn times_are_read_as_rfc_3339_has_them() {
         ("\u{e9}024-02-29T12:34:56Z", None),
         ("", None),
     ] {
-        assert_eq!(instant(text), want, "{text}");
+        assert_eq!(parse_rfc3339(text), expected, "{text}");
     }
 }

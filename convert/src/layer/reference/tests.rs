@@ -3,11 +3,11 @@ use std::io::Write as _;
 use nydus_rafs::Verified;
 
 use super::*;
-use crate::tar::made::{Made, item};
+use crate::tar::builder::{TarBuilder, item};
 
 fn layer() -> Vec<u8> {
     let big: Vec<u8> = (0..50_000_u32).map(|at| (at.wrapping_mul(0x9e37_79b9) >> 13) as u8).collect();
-    Made::of([
+    TarBuilder::of([
         item("d", b'5').mode(0o755),
         item("d/big", b'0').body(&big),
         item("d/again", b'0').body(&big),
@@ -24,13 +24,13 @@ fn gzip(tar: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn every_chunk_of_a_layer_is_read_from_where_it_lies() {
+fn chunks_decode_from_original_layer() {
     let tar = layer();
     for stream in [gzip(&tar), tar.clone()] {
-        let referred = read(&stream[..], Rules::Alone, 4096).unwrap();
-        let Reference { id, stored_size, chunks, points, .. } = referred.reference;
+        let indexed = read(&stream[..], Rules::Alone, 4096).unwrap();
+        let Reference { id, stored_size, chunks, points, .. } = indexed.reference;
         assert_eq!(id.digest(), Some(Algorithm::Sha256.digest(&stream)));
-        assert_eq!((stored_size, referred.tar), (stream.len() as u64, Algorithm::Sha256.digest(&tar)));
+        assert_eq!((stored_size, indexed.tar), (stream.len() as u64, Algorithm::Sha256.digest(&tar)));
         // 50,000 bytes in 13 chunks, once, and the small file's.
         assert_eq!(chunks.len(), 14);
         for chunk in with_points(&chunks, &points) {
@@ -42,7 +42,7 @@ fn every_chunk_of_a_layer_is_read_from_where_it_lies() {
 }
 
 #[test]
-fn a_raw_tar_is_its_own_blob() {
+fn raw_tar_is_its_own_blob() {
     let tar = layer();
     let raw = read_raw(&tar[..], Rules::Alone, 1 << 20).unwrap();
     let info = raw.info.unwrap();
@@ -54,8 +54,8 @@ fn a_raw_tar_is_its_own_blob() {
 }
 
 #[test]
-fn what_cannot_be_referred_to_is_named() {
-    let sparse = Made::of([item("GNUSparseFile.0/holes", b'0')
+fn unreferenceable_layers_are_rejected() {
+    let sparse = TarBuilder::of([item("GNUSparseFile.0/holes", b'0')
         .record("GNU.sparse.major", "1")
         .record("GNU.sparse.minor", "0")
         .record("GNU.sparse.name", "holes")

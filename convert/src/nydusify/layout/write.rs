@@ -22,7 +22,7 @@ use crate::oci::{Descriptor, Index, names};
 const VERSION: &[u8] = br#"{"imageLayoutVersion":"1.0.0"}"#;
 
 #[derive(Debug)]
-pub(super) enum Writing {
+pub(super) enum Writer {
     Directory(PathBuf),
     Archive(Tar),
 }
@@ -36,7 +36,7 @@ pub(super) struct Tar {
     end: u64,
 }
 
-impl Writing {
+impl Writer {
     pub(super) fn span(&self, name: &str) -> Option<Span> {
         match self {
             Self::Directory(dir) => {
@@ -96,9 +96,9 @@ impl Layout {
     /// Creates a layout: a directory if `path` is one or ends in `/`, otherwise an archive.
     pub fn create(path: &Path) -> Result<Self, LayoutError> {
         let failed = |source| LayoutError::File { what: "writing", path: path.to_owned(), source };
-        let writing = if path.is_dir() || path.as_os_str().as_encoded_bytes().ends_with(b"/") {
+        let writer = if path.is_dir() || path.as_os_str().as_encoded_bytes().ends_with(b"/") {
             std::fs::create_dir_all(path.join("blobs/sha256")).map_err(failed)?;
-            Writing::Directory(path.to_owned())
+            Writer::Directory(path.to_owned())
         } else {
             let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
             let temporary = NamedTempFile::new_in(dir).map_err(failed)?;
@@ -108,14 +108,14 @@ impl Layout {
             for name in ["blobs/", "blobs/sha256/"] {
                 tar.add(name, 0, &mut |_| Ok(())).map_err(failed)?;
             }
-            Writing::Archive(tar)
+            Writer::Archive(tar)
         };
-        Ok(Self { path: path.to_owned(), root: None, state: Mutex::new(State::Writing(writing)) })
+        Ok(Self { path: path.to_owned(), root: None, state: Mutex::new(State::Writing(writer)) })
     }
 
-    fn write<T>(&self, write: impl FnOnce(&mut Writing) -> io::Result<T>) -> Result<T, LayoutError> {
+    fn write<T>(&self, write: impl FnOnce(&mut Writer) -> io::Result<T>) -> Result<T, LayoutError> {
         let result = match &mut *self.state() {
-            State::Writing(writing) => write(writing),
+            State::Writing(writer) => write(writer),
             State::Directory | State::Archive(_) => Err(io::ErrorKind::ReadOnlyFilesystem.into()),
         };
         result.map_err(|source| LayoutError::File { what: "writing", path: self.path.clone(), source })
@@ -124,17 +124,17 @@ impl Layout {
     /// Adds the first `size` bytes of `file` as a blob. Returns false if it already exists.
     pub(in crate::nydusify) fn add(&self, digest: &str, size: u64, file: &File) -> Result<bool, LayoutError> {
         let name = blob_name(digest);
-        self.write(|writing| {
-            if writing.span(&name).is_some() {
+        self.write(|writer| {
+            if writer.span(&name).is_some() {
                 return Ok(false);
             }
             let mut at = 0;
-            let mut piece = vec![0; 256 << 10];
-            writing.add(&name, size, &mut |out| {
+            let mut buffer = vec![0; 256 << 10];
+            writer.add(&name, size, &mut |out| {
                 while at < size {
-                    let len = usize::try_from(size - at).unwrap_or(usize::MAX).min(piece.len());
-                    file.read_exact_at(&mut piece[..len], at)?;
-                    out.write_all(&piece[..len])?;
+                    let len = usize::try_from(size - at).unwrap_or(usize::MAX).min(buffer.len());
+                    file.read_exact_at(&mut buffer[..len], at)?;
+                    out.write_all(&buffer[..len])?;
                     at += len as u64;
                 }
                 Ok(())
@@ -146,11 +146,11 @@ impl Layout {
     /// Adds a blob from memory. Returns false if it already exists.
     pub(in crate::nydusify) fn add_bytes(&self, digest: &str, bytes: &Bytes) -> Result<bool, LayoutError> {
         let name = blob_name(digest);
-        self.write(|writing| {
-            if writing.span(&name).is_some() {
+        self.write(|writer| {
+            if writer.span(&name).is_some() {
                 return Ok(false);
             }
-            writing.add(&name, bytes.len() as u64, &mut |out| out.write_all(bytes))?;
+            writer.add(&name, bytes.len() as u64, &mut |out| out.write_all(bytes))?;
             Ok(true)
         })
     }
@@ -180,11 +180,11 @@ impl Layout {
         let earlier = root.annotations[IMAGE_NAME].clone();
         index.manifests.retain(|entry| entry.annotations.get(IMAGE_NAME) != Some(&earlier));
         index.manifests.push(root);
-        let index = serde_json::to_vec(&index).map_err(|error| self.odd("index.json", error.to_string()))?;
-        self.write(|writing| {
-            writing.add("oci-layout", VERSION.len() as u64, &mut |out| out.write_all(VERSION))?;
-            writing.add("index.json", index.len() as u64, &mut |out| out.write_all(&index))?;
-            if let Writing::Archive(tar) = writing
+        let index = serde_json::to_vec(&index).map_err(|error| self.invalid("index.json", error.to_string()))?;
+        self.write(|writer| {
+            writer.add("oci-layout", VERSION.len() as u64, &mut |out| out.write_all(VERSION))?;
+            writer.add("index.json", index.len() as u64, &mut |out| out.write_all(&index))?;
+            if let Writer::Archive(tar) = writer
                 && let Some(mut temporary) = tar.temporary.take()
             {
                 temporary.write_all(&[0; 1024])?;

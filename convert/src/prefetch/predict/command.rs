@@ -20,7 +20,7 @@ pub struct Command {
 }
 
 /// The default if the image sets no `PATH`.
-const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 impl Command {
     /// Reads the command from an OCI or Docker image configuration; `None` if there is none.
@@ -35,7 +35,7 @@ impl Command {
         let directory = config.get("WorkingDir").and_then(Value::as_str).unwrap_or_default();
         (!words.is_empty()).then(|| Self {
             words,
-            path: paths(variable("PATH").unwrap_or(PATH)),
+            path: paths(variable("PATH").unwrap_or(DEFAULT_PATH)),
             directory: PathBuf::from("/").join(directory),
             locale: locale.filter(|name| !matches!(*name, "C" | "POSIX")).map(str::to_owned),
             python_path: variable("PYTHONPATH").map(paths).unwrap_or_default(),
@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_configuration_names_the_command_and_its_surroundings() {
+    fn command_is_read_from_config() {
         let config = json!({"config": {
             "Entrypoint": ["/entry.sh"], "Cmd": ["server", "--port=1"], "WorkingDir": "/app",
             "Env": ["PATH=/opt/bin:/bin", "LANG=C.UTF-8", "PYTHONPATH=/app/lib::relative"],

@@ -26,7 +26,7 @@ pub(super) struct Files<'t> {
 }
 
 /// The limit of entries listed per directory.
-const MOST_ENTRIES: usize = 256;
+const MAX_ENTRIES: usize = 256;
 
 impl<'t> Files<'t> {
     pub(super) fn new(tree: &'t Tree, contents: &'t mut dyn Contents) -> Self {
@@ -72,8 +72,8 @@ impl<'t> Files<'t> {
         self.directory(path).is_some()
     }
 
-    /// Lists up to [`MOST_ENTRIES`] paths in a directory whose names start with `prefix`.
-    pub(super) fn beginning_with(&self, path: &Path, prefix: &str) -> Vec<PathBuf> {
+    /// Lists up to [`MAX_ENTRIES`] paths in a directory whose names start with `prefix`.
+    pub(super) fn list_prefixed(&self, path: &Path, prefix: &str) -> Vec<PathBuf> {
         let Some((children, real)) = self.find(path).and_then(|(id, real)| Some((self.tree.children(id)?, real)))
         else {
             return Vec::new();
@@ -81,18 +81,18 @@ impl<'t> Files<'t> {
         let from = (Bound::Included(OsStr::new(prefix)), Bound::Unbounded);
         let names = children.range::<OsStr, _>(from).map(|(name, _)| name);
         let names = names.take_while(|name| name.as_bytes().starts_with(prefix.as_bytes()));
-        names.take(MOST_ENTRIES).map(|name| real.join(name)).collect()
+        names.take(MAX_ENTRIES).map(|name| real.join(name)).collect()
     }
 
     pub(super) fn list(&self, path: &Path) -> Vec<PathBuf> {
-        self.beginning_with(path, "")
+        self.list_prefixed(path, "")
     }
 
-    /// Reads a file of at most `most` bytes.
-    pub(super) fn text(&mut self, path: &Path, most: u64) -> Option<Vec<u8>> {
+    /// Reads a file of at most `limit` bytes.
+    pub(super) fn text(&mut self, path: &Path, limit: u64) -> Option<Vec<u8>> {
         let (id, _) = self.find(path)?;
         match self.tree.node(id).kind {
-            NodeKind::Regular { size, .. } if size <= most => self.contents.read(id, 0..size),
+            NodeKind::Regular { size, .. } if size <= limit => self.contents.read(id, 0..size),
             _ => None,
         }
     }

@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use serde_json::Value;
 
 use super::files::Files;
-use super::{MOST_REFERENCES, Reference};
+use super::{MAX_REFERENCES, Reference};
 
 /// The size limit of a `package.json`.
-const PACKAGE: u64 = 128 << 10;
+const MAX_PACKAGE_JSON: u64 = 128 << 10;
 
 /// The `exports` conditions that Node.js supports, in the order tried here.
 const CONDITIONS: [&str; 5] = [".", "node", "require", "import", "default"];
@@ -18,7 +18,7 @@ pub(super) fn imports(text: &[u8], directory: &Path) -> Vec<Reference> {
     let text = String::from_utf8_lossy(text);
     let mut found: Vec<(usize, String)> = Vec::new();
     for before in ["require(", "from ", "import ", "import("] {
-        for (at, _) in text.match_indices(before).take(MOST_REFERENCES) {
+        for (at, _) in text.match_indices(before).take(MAX_REFERENCES) {
             let rest = &text[at + before.len()..];
             let Some(quote) = rest.chars().next().filter(|quote| matches!(quote, '"' | '\'')) else { continue };
             if let Some((name, _)) =
@@ -66,9 +66,9 @@ fn look_up(files: &mut Files<'_>, path: &Path) -> Vec<Reference> {
         return vec![Reference::File(path)];
     }
     let package = path.join("package.json");
-    let text = files.text(&package, PACKAGE);
-    let described: Option<Value> = text.as_ref().and_then(|text| serde_json::from_slice(text).ok());
-    let main = described.as_ref().and_then(|package| main(package.get("exports")).or(package.get("main")?.as_str()));
+    let text = files.text(&package, MAX_PACKAGE_JSON);
+    let manifest: Option<Value> = text.as_ref().and_then(|text| serde_json::from_slice(text).ok());
+    let main = manifest.as_ref().and_then(|package| main(package.get("exports")).or(package.get("main")?.as_str()));
     let main = main.map(|main| path.join(main)).into_iter();
     let candidates = main.flat_map(|main| {
         let mut script = main.clone().into_os_string();
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn modules_with_constant_names_are_found() {
+    fn constant_imports_are_found() {
         let text = b"const a = require('./a'), b = require(name);\nimport c from \"c/d\"\nimport 'e'\nrequire('";
         let names: Vec<String> = imports(text, Path::new("/"))
             .into_iter()

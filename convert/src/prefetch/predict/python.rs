@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use nydus_rafs::NodeKind;
 
 use super::files::Files;
-use super::{MOST_REFERENCES, Reference};
+use super::{MAX_REFERENCES, Reference};
 
 /// Imports that are indented further are in methods, which mostly do not run at startup.
-const DEEPEST: usize = 4;
+const MAX_INDENT: usize = 4;
 
 /// Modules that are frozen into the interpreter since 3.11.
 const FROZEN: [&str; 17] = [
@@ -33,7 +33,7 @@ const FROZEN: [&str; 17] = [
 ];
 
 /// Modules that each start imports.
-const FIRST: [&str; 14] = [
+const STARTUP_MODULES: [&str; 14] = [
     "encodings",
     "encodings.aliases",
     "encodings.utf_8",
@@ -80,7 +80,7 @@ impl Python {
     /// Returns the modules that the interpreter imports before the program.
     pub(super) fn first(&self) -> Vec<Reference> {
         let module = |name: &&str| Reference::Module { name: (*name).to_owned(), level: 0, from: PathBuf::from("/") };
-        FIRST.iter().map(module).collect()
+        STARTUP_MODULES.iter().map(module).collect()
     }
 
     /// Returns the files that are read to import `name` from the directory `from`.
@@ -126,7 +126,7 @@ impl Python {
             let known = file.strip_prefix(name).is_some_and(|rest| matches!(rest, ".so" | ".abi3.so"));
             known || file.starts_with(&tag) && file.ends_with(".so")
         };
-        let candidates = files.beginning_with(directory, &format!("{name}."));
+        let candidates = files.list_prefixed(directory, &format!("{name}."));
         candidates.into_iter().find(is_extension).map(Reference::File).into_iter().collect()
     }
 
@@ -171,9 +171,9 @@ pub(super) fn imports(text: &[u8], directory: &Path) -> Vec<Reference> {
     };
     let mut references = Vec::new();
     let mut lines = text.lines();
-    while let Some(line) = lines.next().filter(|_| references.len() < MOST_REFERENCES) {
+    while let Some(line) = lines.next().filter(|_| references.len() < MAX_REFERENCES) {
         let statement = line.trim_start();
-        if line.len() - statement.len() > DEEPEST {
+        if line.len() - statement.len() > MAX_INDENT {
             continue;
         }
         if let Some(names) = statement.strip_prefix("import ") {
@@ -197,7 +197,7 @@ pub(super) fn imports(text: &[u8], directory: &Path) -> Vec<Reference> {
             let dot = if from.ends_with('.') { "" } else { "." };
             let names = names.split(['(', ')', ',']).filter_map(|name| name.split_whitespace().next());
             // Each may be a module of that package, too.
-            let names = names.filter(|name| is_name(name)).take(MOST_REFERENCES);
+            let names = names.filter(|name| is_name(name)).take(MAX_REFERENCES);
             references.extend(names.map(|name| module(&format!("{from}{dot}{name}"))));
         }
     }
@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn imports_are_read_as_far_as_they_run_at_a_start() {
+    fn only_startup_imports_are_found() {
         let text = b"import os, sys as s\nfrom . import (a,  # first\n    b)\nfrom ..up.x import y as z\ntry:\n    import fast\nexcept ImportError:\n    pass\nclass C:\n    def f(self):\n        import late\nimported = 1\n";
         let names: Vec<(String, usize)> = imports(text, Path::new("/d"))
             .into_iter()
@@ -223,8 +223,8 @@ mod tests {
                 other => panic!("{other:?}"),
             })
             .collect();
-        let wanted = [("os", 0), ("sys", 0), ("", 1), ("a", 1), ("b", 1), ("up.x", 2), ("up.x.y", 2), ("fast", 0)];
-        assert_eq!(names, wanted.map(|(name, level)| (name.to_owned(), level)));
+        let expected = [("os", 0), ("sys", 0), ("", 1), ("a", 1), ("b", 1), ("up.x", 2), ("up.x.y", 2), ("fast", 0)];
+        assert_eq!(names, expected.map(|(name, level)| (name.to_owned(), level)));
         assert_eq!((version("python3.11"), version("python3"), version("python3.x")), (Some(11), None, None));
     }
 }

@@ -3,11 +3,11 @@
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
-use super::{MOST_REFERENCES, Reference};
+use super::{MAX_REFERENCES, Reference};
 
 /// The size limits of one expanded command, and of all commands of a script.
-const LONGEST: usize = 64 << 10;
-const MOST_TEXT: usize = 2 << 20;
+const MAX_COMMAND_LEN: usize = 64 << 10;
+const MAX_EXPANDED_LEN: usize = 2 << 20;
 
 /// Shell builtins, for which no file is read.
 const BUILTINS: [&str; 12] =
@@ -57,13 +57,13 @@ pub(super) fn commands(text: &[u8], directory: &Path, container: bool) -> Vec<Re
     let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
     let (mut directory, mut variables) = (directory.to_owned(), HashMap::new());
     let mut references = Vec::new();
-    let mut left = MOST_TEXT;
+    let mut left = MAX_EXPANDED_LEN;
     for command in lines.flat_map(|line| {
         line.replace("$(", "(").split([';', '|', '&', '(', ')', '`']).map(str::to_owned).collect::<Vec<_>>()
     }) {
         let command = expand(command.trim(), &variables);
         left = match left.checked_sub(command.len() + 1) {
-            Some(left) if references.len() < MOST_REFERENCES => left,
+            Some(left) if references.len() < MAX_REFERENCES => left,
             _ => break,
         };
         let words: Vec<String> =
@@ -100,7 +100,7 @@ fn expand(text: &str, variables: &HashMap<String, String>) -> String {
             Some(value) => expanded.extend([value, rest]),
             None => expanded.extend(["$", part]),
         }
-        if expanded.len() > LONGEST {
+        if expanded.len() > MAX_COMMAND_LEN {
             return text.to_owned();
         }
     }
@@ -161,13 +161,14 @@ mod tests {
     }
 
     #[test]
-    fn scripts_name_programs_and_files() {
+    fn scripts_reference_programs_and_files() {
         let script = b"#!/bin/bash -e\n# comment: rm -rf /\nset -e\n. /etc/profile\nif [ -n \"$X\" ]; then gosu app server /app/a.conf & fi\nexec python3 /app/main.py \"$@\"\n";
         assert_eq!(interpreter(script), [program("/bin/bash")]);
         assert_eq!(interpreter(b"#!/usr/bin/env -S A=1 node\n"), [program("/usr/bin/env"), program("node")]);
         let found = commands(script, Path::new("/"), false);
-        for wanted in [program("gosu"), program("server"), program("python3"), Reference::File("/app/main.py".into())] {
-            assert!(found.contains(&wanted), "{wanted:?} in {found:?}");
+        for expected in [program("gosu"), program("server"), program("python3"), Reference::File("/app/main.py".into())]
+        {
+            assert!(found.contains(&expected), "{expected:?} in {found:?}");
         }
         for other in ["rm", "[", "$@"] {
             assert!(!found.contains(&program(other)), "{other} in {found:?}");
@@ -175,11 +176,11 @@ mod tests {
     }
 
     #[test]
-    fn constant_variables_and_directories_are_followed() {
+    fn constant_variables_and_cd_are_tracked() {
         let script = b"B=/opt/bin\nU='gosu app'\nA=$A$A\ncd /srv\n$U ${B}/server --x=$Y\necho $(exec node main.js)\n";
         let found = commands(script, Path::new("/"), false);
-        for wanted in [program("gosu"), program("node"), Reference::File("/srv/main.js".into())] {
-            assert!(found.contains(&wanted), "{wanted:?} in {found:?}");
+        for expected in [program("gosu"), program("node"), Reference::File("/srv/main.js".into())] {
+            assert!(found.contains(&expected), "{expected:?} in {found:?}");
         }
         assert!(found.iter().any(|reference| matches!(reference, Reference::Program(path) | Reference::File(path) if path.ends_with("opt/bin/server"))), "{found:?}");
         let doubling = format!("A=xxxxxxxx\n{}", "A=$A$A$A$A\n".repeat(1000));
@@ -187,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn the_command_of_a_container_may_hold_another_one() {
+    fn container_command_may_nest_commands() {
         let words = |text: &str| -> Vec<String> { text.split(' ').map(str::to_owned).collect() };
         let found = simple_command(&words("/entry.sh postgres -c x=1"), Path::new("/"), true);
         assert_eq!(found[..2], [program("/entry.sh"), program("postgres")]);

@@ -74,7 +74,7 @@ impl Image {
 const STATIC: &[u8] = b"\x7fELF\x02\x01\x01\0\0\0\0\0\0\0\0\0\x02\0\x3e\0\x01\0\0\0\0\0\0\0\0\0\0\0\x40\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x40\0\x38\0\0\0\0\0\0\0\0\0";
 
 #[test]
-fn a_script_leads_to_its_interpreter_and_that_program_to_its_modules() {
+fn script_leads_to_interpreter_and_modules() {
     let lib = "/usr/lib/python3.11";
     let mut image = Image::new(
         &[
@@ -93,7 +93,7 @@ fn a_script_leads_to_its_interpreter_and_that_program_to_its_modules() {
         ],
         &[("/bin/sh", "dash"), ("/bin/python3", "../usr/bin/python3.11")],
     );
-    let wanted = [
+    let expected = [
         "/app/start.sh",
         "/bin/dash",
         "/usr/bin/python3.11",
@@ -104,12 +104,12 @@ fn a_script_leads_to_its_interpreter_and_that_program_to_its_modules() {
         "/app/own/part.py",
         "/app/own/other.py",
     ];
-    assert_eq!(image.start(&["./start.sh"]), wanted);
+    assert_eq!(image.start(&["./start.sh"]), expected);
     assert_eq!(image.start(&["nothing"]), [""; 0]);
 }
 
 #[test]
-fn bytecode_that_belongs_to_its_source_is_read_in_its_place() {
+fn valid_bytecode_replaces_source() {
     let bytecode =
         |size: u32| [&[0, 0, 0, 0][..], &0u32.to_le_bytes(), &0u32.to_le_bytes(), &size.to_le_bytes()].concat();
     let (valid, stale) = (bytecode(11), bytecode(12));
@@ -125,7 +125,7 @@ fn bytecode_that_belongs_to_its_source_is_read_in_its_place() {
         ],
         &[],
     );
-    let wanted = [
+    let expected = [
         "/bin/python3.9",
         "/app/main.py",
         "/app/__pycache__/a.cpython-39.pyc",
@@ -133,11 +133,11 @@ fn bytecode_that_belongs_to_its_source_is_read_in_its_place() {
         "/app/__pycache__/c.cpython-39.pyc",
         "/app/c.py",
     ];
-    assert_eq!(image.start(&["python3.9", "main.py"]), wanted);
+    assert_eq!(image.start(&["python3.9", "main.py"]), expected);
 }
 
 #[test]
-fn a_node_program_leads_to_its_packages() {
+fn node_program_leads_to_packages() {
     let mut image = Image::new(
         &[
             ("/bin/node", STATIC),
@@ -148,28 +148,28 @@ fn a_node_program_leads_to_its_packages() {
         ],
         &[],
     );
-    let wanted = [
+    let expected = [
         "/bin/node",
         "/app/server.js",
         "/app/node_modules/web/package.json",
         "/app/node_modules/web/main.js",
         "/app/lib/index.js",
     ];
-    assert_eq!(image.start(&["node", "server.js"]), wanted);
+    assert_eq!(image.start(&["node", "server.js"]), expected);
 }
 
 #[test]
-fn files_that_refer_to_each_other_without_end_are_bounded() {
+fn endless_references_are_bounded() {
     let names: Vec<(String, String)> =
         (0..3000u32).map(|n| (format!("/app/m{n}.py"), format!("import m{}, m{}", n + 1, n / 2))).collect();
     let mut files: Vec<(&str, &[u8])> = names.iter().map(|(path, text)| (path.as_str(), text.as_bytes())).collect();
     files.push(("/bin/python3.9", STATIC));
     let mut image = Image::new(&files, &[("/app/loop", "loop")]);
-    assert_eq!(image.start(&["python3.9", "m0.py", "loop"]).len(), MOST_FILES);
+    assert_eq!(image.start(&["python3.9", "m0.py", "loop"]).len(), MAX_FILES);
 }
 
 #[test]
-fn files_that_are_made_to_cost_much_do_not() {
+fn hostile_scripts_have_bounded_cost() {
     let (name, names) = ("n".repeat(200_000), "a,".repeat(200_000));
     let script = format!("A='x {}'\n{}", ". ".repeat(30_000), "$A\ncd deeper\n".repeat(50_000));
     let module = format!(
@@ -182,7 +182,7 @@ fn files_that_are_made_to_cost_much_do_not() {
         shell::commands(script.as_bytes(), Path::new("/"), false).iter().filter(|found| **found == variable).count()
             < 100
     );
-    assert!(python::imports(module.as_bytes(), Path::new("/")).len() <= 2 * MOST_REFERENCES);
+    assert!(python::imports(module.as_bytes(), Path::new("/")).len() <= 2 * MAX_REFERENCES);
     let mut image = Image::new(
         &[("/bin/python3.9", STATIC), ("/app/main.py", module.as_bytes()), ("/app/start.sh", script.as_bytes())],
         &[],

@@ -19,7 +19,7 @@ impl<W: Write> Hashing<W> {
     }
 
     pub(super) fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.write_unnoticed(bytes)?;
+        self.write_skipping_builder(bytes)?;
         if let Some(builder) = &mut self.builder {
             builder.update(bytes);
         }
@@ -27,7 +27,7 @@ impl<W: Write> Hashing<W> {
     }
 
     /// Writes bytes that upstream's hash omits.
-    pub(super) fn write_unnoticed(&mut self, bytes: &[u8]) -> io::Result<()> {
+    pub(super) fn write_skipping_builder(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.out.write_all(bytes)?;
         self.sha256.update(bytes);
         self.at += bytes.len() as u64;

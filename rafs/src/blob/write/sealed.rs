@@ -18,9 +18,9 @@ use crate::digest::{Algorithm, BlobId, Digest, Sha256};
 use crate::metadata::{BlobInfo, TableLocation};
 
 /// The number of digests per write.
-const AT_A_TIME: usize = 4096;
+const DIGESTS_PER_WRITE: usize = 4096;
 /// Bootstraps up to this many bytes are compressed in memory, and larger ones as a stream.
-pub(super) const AT_ONCE: u64 = 4 << 20;
+pub(super) const MAX_BUFFERED_BOOTSTRAP: u64 = 4 << 20;
 
 /// A blob whose chunks are complete.
 #[derive(Debug)]
@@ -127,14 +127,14 @@ impl<W: Write> Sealed<W> {
         let mut toc = self.toc_bytes;
         if self.form.inline() {
             let at = out.at;
-            let mut plain = Digesting { from: bootstrap.by_ref().take(len), sha256: Sha256::default(), len: 0 };
+            let mut plain = HashingReader { from: bootstrap.by_ref().take(len), sha256: Sha256::default(), len: 0 };
             let codec = match self.form.toc() {
                 false => {
-                    io::copy(&mut plain, &mut Forward(out))?;
+                    io::copy(&mut plain, &mut WriteAdapter(out))?;
                     Codec::Plain
                 }
-                true if len > AT_ONCE => {
-                    codec::compress_stream(&mut plain, len, Forward(out))?;
+                true if len > MAX_BUFFERED_BOOTSTRAP => {
+                    codec::compress_stream(&mut plain, len, WriteAdapter(out))?;
                     Codec::Zstd
                 }
                 true => {
@@ -213,11 +213,11 @@ pub(super) fn write_tables<W: Write>(
         let at = out.at;
         out.builder = Some(out.sha256.clone());
         let mut hash = Sha256::default();
-        for some in chunks.chunks(AT_A_TIME) {
+        for some in chunks.chunks(DIGESTS_PER_WRITE) {
             let digests: Vec<[u8; 32]> =
                 some.iter().map(|chunk| chunk.digest.map_or([0; 32], |digest| digest.0)).collect();
             hash.update(digests.as_flattened());
-            out.write_unnoticed(digests.as_flattened())?;
+            out.write_skipping_builder(digests.as_flattened())?;
         }
         let size = out.at - at;
         entry(Section::Digests, Codec::Plain, hash.finish(), at..out.at, size);
@@ -243,13 +243,13 @@ fn toc_with_header(toc: &Toc) -> Vec<u8> {
 }
 
 /// Counts and hashes what is read.
-struct Digesting<R> {
+struct HashingReader<R> {
     from: R,
     sha256: Sha256,
     len: u64,
 }
 
-impl<R: Read> Read for Digesting<R> {
+impl<R: Read> Read for HashingReader<R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let len = self.from.read(into)?;
         self.sha256.update(&into[..len]);
@@ -259,9 +259,9 @@ impl<R: Read> Read for Digesting<R> {
 }
 
 /// Adapts [`Hashing`] to [`Write`].
-struct Forward<'h, W>(&'h mut Hashing<W>);
+struct WriteAdapter<'h, W>(&'h mut Hashing<W>);
 
-impl<W: Write> Write for Forward<'_, W> {
+impl<W: Write> Write for WriteAdapter<'_, W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.write(bytes)?;
         Ok(bytes.len())

@@ -73,7 +73,7 @@ impl Layout {
 
 fn check_erofs(bytes: View<'_>, erofs: &ErofsSuper, flags: Flags) -> Result<(), FormatError> {
     let bad = |field: u64, why: String| Err(invalid("EROFS superblock", SUPER_AT + field, why));
-    let wanted_bits = if flags.has(Flags::TARFS) { TARFS_BITS } else { PAGE_BITS };
+    let expected_bits = if flags.has(Flags::TARFS) { TARFS_BITS } else { PAGE_BITS };
     if erofs.magic.get() != MAGIC {
         return bad(0, format!("magic {:#x} is not that of EROFS", erofs.magic));
     }
@@ -83,8 +83,8 @@ fn check_erofs(bytes: View<'_>, erofs: &ErofsSuper, flags: Flags) -> Result<(), 
     if erofs.feature_compat.get() & COMPAT_RAFS == 0 {
         return bad(8, "it is not marked as a RAFS image".into());
     }
-    if erofs.block_bits != wanted_bits {
-        return bad(12, format!("blocks of 2^{} bytes, expected 2^{wanted_bits}", erofs.block_bits));
+    if erofs.block_bits != expected_bits {
+        return bad(12, format!("blocks of 2^{} bytes, expected 2^{expected_bits}", erofs.block_bits));
     }
     if erofs.ext_slots != 0 || erofs.xattr_block.get() != 0 || erofs.union.get() != 0 {
         return bad(13, "extension slots and shared attributes are not expected".into());
@@ -98,7 +98,7 @@ fn check_erofs(bytes: View<'_>, erofs: &ErofsSuper, flags: Flags) -> Result<(), 
     if erofs.inos.get() == 0 {
         return bad(16, "no inodes".into());
     }
-    if !bytes.len().is_multiple_of(1 << wanted_bits) {
+    if !bytes.len().is_multiple_of(1 << expected_bits) {
         return bad(0, format!("{} bytes are not whole blocks", bytes.len()));
     }
     Ok(())

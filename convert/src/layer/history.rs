@@ -13,57 +13,57 @@ use super::acl;
 
 /// Holds only the exceptions. Any other node was created in its current directory, whose default ACL did not change.
 #[derive(Debug, Default)]
-pub(crate) struct Making {
+pub(crate) struct History {
     /// The original directory of each hard-linked file.
-    linked: BTreeMap<NodeId, NodeId>,
+    origin_dirs: BTreeMap<NodeId, NodeId>,
     /// For each directory that got a default ACL after its creation, the first node created after that.
-    listed: BTreeMap<NodeId, NodeId>,
+    late_default_acls: BTreeMap<NodeId, NodeId>,
     /// Nodes with an explicit access ACL. The tree omits such an ACL if it is equivalent to the mode.
-    settled: BTreeSet<NodeId>,
+    explicit_acls: BTreeSet<NodeId>,
     /// Nodes that got the mtime of a listed directory that once had their path.
-    timed: BTreeSet<NodeId>,
+    explicit_mtimes: BTreeSet<NodeId>,
 }
 
-impl Making {
+impl History {
     /// Records a hard link to `file`, whose existing name is in `dir`.
-    pub(crate) fn link(&mut self, file: NodeId, dir: NodeId) {
-        self.linked.entry(file).or_insert(dir);
+    pub(crate) fn record_link(&mut self, file: NodeId, dir: NodeId) {
+        self.origin_dirs.entry(file).or_insert(dir);
     }
 
     /// Records that the existing `dir` gets a default ACL. `next` is the next node to be created.
-    pub(crate) fn list(&mut self, dir: NodeId, next: NodeId) {
-        self.listed.entry(dir).or_insert(next);
+    pub(crate) fn record_default_acl(&mut self, dir: NodeId, next: NodeId) {
+        self.late_default_acls.entry(dir).or_insert(next);
     }
 
     /// Records whether an entry sets an access ACL on `node`.
-    pub(crate) fn give(&mut self, node: NodeId, xattrs: &BTreeMap<OsString, Vec<u8>>) {
+    pub(crate) fn record_xattrs(&mut self, node: NodeId, xattrs: &BTreeMap<OsString, Vec<u8>>) {
         if xattrs.contains_key(OsStr::new(acl::ACCESS)) {
-            self.settled.insert(node);
+            self.explicit_acls.insert(node);
         }
     }
 
-    pub(crate) fn is_settled(&self, node: NodeId) -> bool {
-        self.settled.contains(&node)
+    pub(crate) fn has_explicit_acl(&self, node: NodeId) -> bool {
+        self.explicit_acls.contains(&node)
     }
 
     /// Records that `node` got the mtime of a listed directory.
-    pub(crate) fn time(&mut self, node: NodeId) {
-        self.timed.insert(node);
+    pub(crate) fn record_mtime(&mut self, node: NodeId) {
+        self.explicit_mtimes.insert(node);
     }
 
-    pub(crate) fn is_timed(&self, node: NodeId) -> bool {
-        self.timed.contains(&node)
+    pub(crate) fn has_explicit_mtime(&self, node: NodeId) -> bool {
+        self.explicit_mtimes.contains(&node)
     }
 
-    pub(crate) fn was_listed(&self, dir: NodeId) -> bool {
-        self.listed.contains_key(&dir)
+    pub(crate) fn has_late_default_acl(&self, dir: NodeId) -> bool {
+        self.late_default_acls.contains_key(&dir)
     }
 
     /// Returns the nodes created in `dir` before it got its own default ACL. `names` are its current children.
-    pub(crate) fn made_in(&self, dir: NodeId, names: impl Iterator<Item = NodeId>) -> Vec<NodeId> {
-        let strangers = self.linked.iter().filter(|&(_, &made)| made == dir).map(|(&file, _)| file);
-        let own = names.filter(|file| !self.linked.contains_key(file));
-        let until = self.listed.get(&dir);
-        own.chain(strangers).filter(|made| until.is_none_or(|until| made < until)).collect()
+    pub(crate) fn created_in(&self, dir: NodeId, names: impl Iterator<Item = NodeId>) -> Vec<NodeId> {
+        let linked_away = self.origin_dirs.iter().filter(|&(_, &created)| created == dir).map(|(&file, _)| file);
+        let own = names.filter(|file| !self.origin_dirs.contains_key(file));
+        let until = self.late_default_acls.get(&dir);
+        own.chain(linked_away).filter(|created| until.is_none_or(|until| created < until)).collect()
     }
 }

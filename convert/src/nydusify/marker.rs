@@ -10,29 +10,29 @@ use std::path::{Path, PathBuf};
 use nydus_rafs::Algorithm;
 use nydus_registry::private;
 
-use super::place::Place;
+use super::location::Location;
 
 /// An empty file, named after the target.
 #[derive(Debug)]
-pub(super) struct Unfinished(PathBuf);
+pub(super) struct UploadMarker(PathBuf);
 
-impl Unfinished {
+impl UploadMarker {
     /// Returns the marker for `target`, without creating it.
-    pub(super) fn new(work_dir: &Path, target: &Place) -> Self {
+    pub(super) fn new(work_dir: &Path, target: &Location) -> Self {
         let name = Algorithm::Sha256.digest(target.to_string().as_bytes());
         Self(work_dir.join(format!("unfinished-{name}")))
     }
 
-    pub(super) fn is_noted(&self) -> bool {
+    pub(super) fn exists(&self) -> bool {
         self.0.exists()
     }
 
-    pub(super) fn note(&self) -> io::Result<()> {
+    pub(super) fn create(&self) -> io::Result<()> {
         private::write(&self.0, "")
     }
 
     /// Removes the marker. A stale one only delays the uploads of the next conversion.
-    pub(super) fn forget(&self) {
+    pub(super) fn remove(&self) {
         match fs::remove_file(&self.0) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 tracing::debug!(%error, note = %self.0.display(), "cannot delete marker file in the work directory");

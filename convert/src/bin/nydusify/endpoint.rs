@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use nydus_convert::nydusify::layout::Layout;
-use nydus_convert::nydusify::place::{Place, PlaceError};
+use nydus_convert::nydusify::location::{Location, LocationError};
 use nydus_registry::Credential;
 use nydus_registry::credentials::docker_config;
 use nydus_registry::http::{Pools, Proxy, Timeouts, Tls};
@@ -18,11 +18,11 @@ use nydus_registry::registry::{Client, ClientOptions, Reference, RegistryError, 
 static POOLS: LazyLock<Pools> = LazyLock::new(Pools::default);
 
 /// The timeout for the first byte of a blob.
-static PATIENCE: OnceLock<Duration> = OnceLock::new();
+static BLOB_TIMEOUT: OnceLock<Duration> = OnceLock::new();
 
-/// Sets [`PATIENCE`]; only the first call has an effect.
-pub(crate) fn wait_for_blobs(limit: Duration) {
-    PATIENCE.get_or_init(|| limit);
+/// Sets [`BLOB_TIMEOUT`]; only the first call has an effect.
+pub(crate) fn set_blob_timeout(limit: Duration) {
+    BLOB_TIMEOUT.get_or_init(|| limit);
 }
 
 /// Returns the registry's credential from Docker's configuration. Falls back to anonymous access, since the registry may be public.
@@ -38,7 +38,7 @@ pub(crate) async fn account(registry: &str) -> anyhow::Result<Credential> {
 
 /// The source or the target of a command.
 #[derive(Debug, Clone)]
-pub(crate) struct Side {
+pub(crate) struct Endpoint {
     pub(crate) name: Reference,
     /// The archive or OCI layout directory, if the image is not in a registry.
     pub(crate) archive: Option<PathBuf>,
@@ -47,29 +47,29 @@ pub(crate) struct Side {
     pub(crate) plain_http: bool,
 }
 
-impl Side {
+impl Endpoint {
     /// Returns an endpoint in a registry whose scheme is detected.
     pub(crate) fn registry(name: &Reference, insecure: bool) -> Self {
         Self { name: name.clone(), archive: None, insecure, plain_http: false }
     }
 
     /// Opens the location for reading.
-    pub(crate) async fn source(&self, work_dir: &Path) -> anyhow::Result<Place> {
+    pub(crate) async fn source(&self, work_dir: &Path) -> anyhow::Result<Location> {
         let Some(path) = self.archive.clone() else { return self.repository().await };
         let (name, work_dir) = (self.name.clone(), work_dir.to_owned());
         let opening = tokio::task::spawn_blocking(move || Layout::open(&path, &name, &work_dir));
-        Ok(Place::Layout(Arc::new(opening.await.context("the task that reads the archive failed")??)))
+        Ok(Location::Layout(Arc::new(opening.await.context("the task that reads the archive failed")??)))
     }
 
     /// Opens the location for writing.
-    pub(crate) async fn target(&self) -> anyhow::Result<Place> {
+    pub(crate) async fn target(&self) -> anyhow::Result<Location> {
         match &self.archive {
-            Some(path) => Ok(Place::Layout(Arc::new(Layout::create(path)?))),
+            Some(path) => Ok(Location::Layout(Arc::new(Layout::create(path)?))),
             None => self.repository().await,
         }
     }
 
-    async fn repository(&self) -> anyhow::Result<Place> {
+    async fn repository(&self) -> anyhow::Result<Location> {
         let credential = account(self.name.registry()).await?;
         let options = ClientOptions {
             scheme: if self.plain_http { Scheme::Http } else { Scheme::Auto },
@@ -82,10 +82,10 @@ impl Side {
         };
         let client = Client::for_reference(&self.name, options)
             .with_context(|| format!("creating the client for {}", self.name.registry()))?;
-        if let Some(limit) = PATIENCE.get() {
+        if let Some(limit) = BLOB_TIMEOUT.get() {
             client.wait_for_whole_blobs(*limit);
         }
-        Ok(Place::Repository { client, name: self.name.repository().to_owned() })
+        Ok(Location::Repository { client, name: self.name.repository().to_owned() })
     }
 
     /// Returns the flag that set the location: `name` or its `-archive` variant.
@@ -94,12 +94,12 @@ impl Side {
     }
 
     /// Describes the credential that was used, if `error` is a 401 or 403 from this registry.
-    pub(crate) fn explain(&self, error: &anyhow::Error) -> Option<String> {
+    pub(crate) fn auth_hint(&self, error: &anyhow::Error) -> Option<String> {
         if self.archive.is_some() {
             return None;
         }
-        let found = |cause: &(dyn std::error::Error + 'static)| match cause.downcast_ref::<PlaceError>() {
-            Some(PlaceError::Registry(error)) => Some(error.clone()),
+        let found = |cause: &(dyn std::error::Error + 'static)| match cause.downcast_ref::<LocationError>() {
+            Some(LocationError::Registry(error)) => Some(error.clone()),
             _ => cause.downcast_ref::<RegistryError>().cloned(),
         };
         let error = error.chain().find_map(found)?;
@@ -140,8 +140,8 @@ impl Side {
 }
 
 /// Adds the credentials that were used to an authorization error.
-pub(crate) fn explained(error: anyhow::Error, sides: &[&Side]) -> anyhow::Error {
-    let mut lines: Vec<String> = sides.iter().filter_map(|side| side.explain(&error)).collect();
+pub(crate) fn with_auth_hint(error: anyhow::Error, endpoints: &[&Endpoint]) -> anyhow::Error {
+    let mut lines: Vec<String> = endpoints.iter().filter_map(|endpoint| endpoint.auth_hint(&error)).collect();
     lines.dedup();
     match lines.is_empty() {
         true => error,
@@ -152,20 +152,20 @@ pub(crate) fn explained(error: anyhow::Error, sides: &[&Side]) -> anyhow::Error 
 /// The work directory. Dropping it removes the directory if this run created it.
 pub(crate) struct WorkDir {
     pub(crate) path: PathBuf,
-    made: bool,
+    created: bool,
 }
 
 impl WorkDir {
-    pub(crate) fn make(path: &Path) -> anyhow::Result<Self> {
-        let made = !path.exists();
+    pub(crate) fn create(path: &Path) -> anyhow::Result<Self> {
+        let created = !path.exists();
         private::create_dir(path).with_context(|| format!("creating the work directory {}", path.display()))?;
-        Ok(Self { path: path.to_owned(), made })
+        Ok(Self { path: path.to_owned(), created })
     }
 }
 
 impl Drop for WorkDir {
     fn drop(&mut self) {
-        if self.made
+        if self.created
             && let Err(error) = std::fs::remove_dir(&self.path)
             // An unfinished conversion leaves a marker file for the next one.
             && error.kind() != ErrorKind::DirectoryNotEmpty
@@ -182,10 +182,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_work_directory_is_private_and_an_existing_one_keeps_its_mode() {
+    fn only_new_work_dir_is_private() {
         let shared = tempfile::tempdir().unwrap();
         std::fs::set_permissions(shared.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
-        let mode = |path: &Path| WorkDir::make(path).unwrap().path.metadata().unwrap().permissions().mode() & 0o777;
+        let mode = |path: &Path| WorkDir::create(path).unwrap().path.metadata().unwrap().permissions().mode() & 0o777;
         assert_eq!([mode(&shared.path().join("new")), mode(shared.path())], [0o700, 0o755]);
     }
 }

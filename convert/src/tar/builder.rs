@@ -3,7 +3,7 @@
 use super::BLOCK;
 
 #[derive(Debug, Default)]
-pub(crate) struct Made {
+pub(crate) struct TarBuilder {
     pub(crate) bytes: Vec<u8>,
 }
 
@@ -101,13 +101,13 @@ pub(crate) fn record(key: &[u8], value: &[u8]) -> Vec<u8> {
     [len.to_string().as_bytes(), b" ", key, b"=", value, b"\n"].concat()
 }
 
-impl Made {
+impl TarBuilder {
     pub(crate) fn of(items: impl IntoIterator<Item = Item>) -> Vec<u8> {
-        let mut made = Self::default();
+        let mut archive = Self::default();
         for item in items {
-            made.push(&item);
+            archive.push(&item);
         }
-        made.end()
+        archive.end()
     }
 
     pub(crate) fn push(&mut self, item: &Item) {

@@ -5,18 +5,18 @@
 
 use std::io::{self, Read, Seek, SeekFrom, Write};
 
-const WINDOW: u64 = 128 << 10;
+const WINDOW_SIZE: u64 = 128 << 10;
 
-const WINDOWS: usize = 16;
+const MAX_WINDOWS: usize = 16;
 
 /// A file with a write-back cache. The file must start empty.
 #[derive(Debug)]
-pub(crate) struct Sheet<F> {
+pub(crate) struct WriteCache<F> {
     file: F,
     /// The length including cached windows.
     len: u64,
     /// The length of the underlying file.
-    reaches: u64,
+    file_len: u64,
     /// Most recently used first.
     windows: Vec<Window>,
 }
@@ -28,9 +28,9 @@ struct Window {
     bytes: Vec<u8>,
 }
 
-impl<F: Read + Write + Seek> Sheet<F> {
+impl<F: Read + Write + Seek> WriteCache<F> {
     pub(crate) fn new(file: F) -> Self {
-        Self { file, len: 0, reaches: 0, windows: Vec::new() }
+        Self { file, len: 0, file_len: 0, windows: Vec::new() }
     }
 
     pub(crate) fn len(&self) -> u64 {
@@ -41,16 +41,16 @@ impl<F: Read + Write + Seek> Sheet<F> {
     pub(crate) fn put(&mut self, mut at: u64, mut bytes: &[u8]) -> io::Result<()> {
         self.len = self.len.max(at + bytes.len() as u64);
         while !bytes.is_empty() {
-            let inside = (at % WINDOW) as usize;
-            let now = bytes.len().min(WINDOW as usize - inside);
-            self.window(at / WINDOW)?.bytes[inside..inside + now].copy_from_slice(&bytes[..now]);
+            let inside = (at % WINDOW_SIZE) as usize;
+            let now = bytes.len().min(WINDOW_SIZE as usize - inside);
+            self.window(at / WINDOW_SIZE)?.bytes[inside..inside + now].copy_from_slice(&bytes[..now]);
             (at, bytes) = (at + now as u64, &bytes[now..]);
         }
         Ok(())
     }
 
     /// Extends the file to at least `len` bytes.
-    pub(crate) fn reach(&mut self, len: u64) {
+    pub(crate) fn extend_to(&mut self, len: u64) {
         self.len = self.len.max(len);
     }
 
@@ -58,9 +58,9 @@ impl<F: Read + Write + Seek> Sheet<F> {
     pub(crate) fn finish(mut self) -> io::Result<u64> {
         self.windows.sort_by_key(|window| window.number);
         for window in std::mem::take(&mut self.windows) {
-            self.bring(&window)?;
+            self.write_back(&window)?;
         }
-        if self.reaches < self.len {
+        if self.file_len < self.len {
             self.file.seek(SeekFrom::Start(self.len - 1))?;
             self.file.write_all(&[0])?;
         }
@@ -75,30 +75,30 @@ impl<F: Read + Write + Seek> Sheet<F> {
             return Ok(&mut self.windows[0]);
         }
         let mut window = match self.windows.len() {
-            WINDOWS.. => self.windows.pop(),
+            MAX_WINDOWS.. => self.windows.pop(),
             _ => None,
         };
         if let Some(window) = &window {
-            self.bring(window)?;
+            self.write_back(window)?;
         }
-        let mut bytes = window.take().map_or_else(|| vec![0; WINDOW as usize], |window| window.bytes);
-        let start = number * WINDOW;
-        let there = self.reaches.saturating_sub(start).min(WINDOW) as usize;
-        if there > 0 {
+        let mut bytes = window.take().map_or_else(|| vec![0; WINDOW_SIZE as usize], |window| window.bytes);
+        let start = number * WINDOW_SIZE;
+        let on_disk = self.file_len.saturating_sub(start).min(WINDOW_SIZE) as usize;
+        if on_disk > 0 {
             self.file.seek(SeekFrom::Start(start))?;
-            self.file.read_exact(&mut bytes[..there])?;
+            self.file.read_exact(&mut bytes[..on_disk])?;
         }
-        bytes[there..].fill(0);
+        bytes[on_disk..].fill(0);
         self.windows.insert(0, Window { number, bytes });
         Ok(&mut self.windows[0])
     }
 
-    fn bring(&mut self, window: &Window) -> io::Result<()> {
-        let start = window.number * WINDOW;
-        let bytes = &window.bytes[..self.len.saturating_sub(start).min(WINDOW) as usize];
+    fn write_back(&mut self, window: &Window) -> io::Result<()> {
+        let start = window.number * WINDOW_SIZE;
+        let bytes = &window.bytes[..self.len.saturating_sub(start).min(WINDOW_SIZE) as usize];
         self.file.seek(SeekFrom::Start(start))?;
         self.file.write_all(bytes)?;
-        self.reaches = self.reaches.max(start + bytes.len() as u64);
+        self.file_len = self.file_len.max(start + bytes.len() as u64);
         Ok(())
     }
 }
@@ -113,24 +113,24 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_put_anywhere_is_there_and_the_rest_is_zero(
-            puts in prop::collection::vec((0..40 * WINDOW, prop_oneof![1usize..200, Just(WINDOW as usize + 7)]), 0..80),
-            reach in 0..50 * WINDOW,
+        fn random_writes_match_model(
+            puts in prop::collection::vec((0..40 * WINDOW_SIZE, prop_oneof![1usize..200, Just(WINDOW_SIZE as usize + 7)]), 0..80),
+            extend_to in 0..50 * WINDOW_SIZE,
         ) {
-            let (mut file, mut wanted) = (Cursor::new(Vec::new()), Vec::new());
-            let mut sheet = Sheet::new(&mut file);
+            let (mut file, mut expected) = (Cursor::new(Vec::new()), Vec::new());
+            let mut cache = WriteCache::new(&mut file);
             for (turn, &(at, len)) in puts.iter().enumerate() {
                 let bytes = vec![turn as u8 + 1; len];
                 let (start, end) = (at as usize, at as usize + len);
-                wanted.resize(wanted.len().max(end), 0);
-                wanted[start..end].copy_from_slice(&bytes);
-                sheet.put(at, &bytes).expect("memory");
-                prop_assert_eq!(sheet.len(), wanted.len() as u64);
+                expected.resize(expected.len().max(end), 0);
+                expected[start..end].copy_from_slice(&bytes);
+                cache.put(at, &bytes).expect("memory");
+                prop_assert_eq!(cache.len(), expected.len() as u64);
             }
-            sheet.reach(reach);
-            wanted.resize(wanted.len().max(reach as usize), 0);
-            prop_assert_eq!(sheet.finish().expect("memory"), wanted.len() as u64);
-            prop_assert!(file.into_inner() == wanted);
+            cache.extend_to(extend_to);
+            expected.resize(expected.len().max(extend_to as usize), 0);
+            prop_assert_eq!(cache.finish().expect("memory"), expected.len() as u64);
+            prop_assert!(file.into_inner() == expected);
         }
     }
 }

@@ -15,8 +15,8 @@ use nydus_rafs::tree::ChunkRef;
 use nydus_rafs::write::WriteError;
 use nydus_rafs::{BlobId, BlobInfo, Bootstrap, Chunk, ChunkIndex, Digest, Node, NodeId, NodeKind, Stat, Tree};
 
-use super::{DictionaryError, KnownBlob, fits};
-use crate::bootstrap::{self, Blob, Style, Written};
+use super::{DictionaryBlob, DictionaryError, check_compatible};
+use crate::bootstrap::{self, Blob, SpooledBootstrap, Style};
 use crate::recipe::Recipe;
 
 /// Features of blobs that are never selected: original layers, external data, and upstream's dictionary blobs, which have no size.
@@ -24,11 +24,11 @@ const UNUSABLE: u32 =
     features::ZRAN | features::SEPARATE | features::TARFS | features::EXTERNAL | features::CHUNKDICT_GENERATED;
 
 /// The limit of RAFS v6.
-const MOST: usize = 254;
+const MAX_BLOBS: usize = 254;
 
 /// Collects the chunks of images, by blob.
 #[derive(Debug, Default)]
-pub struct Gathering {
+pub struct DictionaryBuilder {
     recipe: Option<Recipe>,
     images: usize,
     /// In the order of first use.
@@ -38,14 +38,14 @@ pub struct Gathering {
     holders: HashMap<(Digest, u64), (usize, usize)>,
 }
 
-impl Gathering {
+impl DictionaryBuilder {
     /// Adds an image.
     ///
     /// # Errors
     ///
     /// If it cannot be read, or its chunk settings differ from those of earlier images.
     pub fn add<B: AsRef<[u8]>>(&mut self, image: &Bootstrap<B>) -> Result<(), DictionaryError> {
-        fits(image, *self.recipe.get_or_insert_with(|| Recipe::of(image)))?;
+        check_compatible(image, *self.recipe.get_or_insert_with(|| Recipe::of(image)))?;
         self.images += 1;
         for (number, info) in (0..).zip(image.blobs()) {
             if info.id.as_str() == BlobInfo::PLACEHOLDER {
@@ -76,58 +76,58 @@ impl Gathering {
     /// # Errors
     ///
     /// If there is no image.
-    pub fn choose(self) -> Result<Common, DictionaryError> {
+    pub fn choose(self) -> Result<SharedBlobs, DictionaryError> {
         let recipe = self.recipe.ok_or(DictionaryError::Empty)?;
-        let enough = self.images.min(2);
+        let min_images = self.images.min(2);
         let shared = |chunk: &Chunk| {
             let name = (chunk.digest?, chunk.plain_len());
-            self.holders.get(&name).is_some_and(|&(count, _)| count >= enough).then_some(name)
+            self.holders.get(&name).is_some_and(|&(count, _)| count >= min_images).then_some(name)
         };
-        let saves = |chunks: &BTreeMap<ChunkIndex, Chunk>| -> u64 {
+        let savings = |chunks: &BTreeMap<ChunkIndex, Chunk>| -> u64 {
             chunks
                 .values()
                 .filter(|chunk| shared(chunk).is_some())
                 .map(|chunk| chunk.stored.end - chunk.stored.start)
                 .sum()
         };
-        let mut ranked: Vec<_> = self.blobs.iter().map(|blob| (saves(&blob.1), blob)).collect();
-        ranked.sort_by_key(|&(saves, _)| Reverse(saves));
-        let mut held = HashSet::new();
+        let mut ranked: Vec<_> = self.blobs.iter().map(|blob| (savings(&blob.1), blob)).collect();
+        ranked.sort_by_key(|&(savings, _)| Reverse(savings));
+        let mut covered = HashSet::new();
         let mut blobs = Vec::new();
         for (_, (info, chunks)) in ranked {
-            let before = held.len();
-            held.extend(chunks.values().filter_map(shared));
-            if held.len() > before {
-                blobs.push(KnownBlob { info: info.clone(), chunks: chunks.values().cloned().collect() });
+            let before = covered.len();
+            covered.extend(chunks.values().filter_map(shared));
+            if covered.len() > before {
+                blobs.push(DictionaryBlob { info: info.clone(), chunks: chunks.values().cloned().collect() });
             }
         }
-        if blobs.len() > MOST {
+        if blobs.len() > MAX_BLOBS {
             tracing::warn!(
-                left_out = blobs.len() - MOST,
-                "limit of {MOST} blobs reached; skipping those that share the least data"
+                left_out = blobs.len() - MAX_BLOBS,
+                "limit of {MAX_BLOBS} blobs reached; skipping those that share the least data"
             );
-            blobs.truncate(MOST);
+            blobs.truncate(MAX_BLOBS);
         }
-        Ok(Common { recipe, blobs })
+        Ok(SharedBlobs { recipe, blobs })
     }
 }
 
 /// The blobs selected for a dictionary.
 #[derive(Debug)]
-pub struct Common {
+pub struct SharedBlobs {
     /// The settings of their chunks.
     pub recipe: Recipe,
     /// The blobs.
-    pub blobs: Vec<KnownBlob>,
+    pub blobs: Vec<DictionaryBlob>,
 }
 
-impl Common {
+impl SharedBlobs {
     /// Writes the dictionary's bootstrap. A large one is spooled in `dir`.
     ///
     /// # Errors
     ///
     /// If the format cannot hold them, or the file cannot be written.
-    pub fn write(&self, dir: &Path, prefetch: &[PathBuf]) -> Result<Written, WriteError> {
+    pub fn write(&self, dir: &Path, prefetch: &[PathBuf]) -> Result<SpooledBootstrap, WriteError> {
         let blobs: Vec<Blob<'_>> =
             self.blobs.iter().map(|blob| Blob { info: blob.info.clone(), chunks: &blob.chunks }).collect();
         bootstrap::write(dir, &self.tree()?, &blobs, self.recipe, prefetch, Style::default())

@@ -10,7 +10,7 @@ use super::layout::{Layout, LayoutError, Span};
 
 /// A repository or layout that holds images.
 #[derive(Debug, Clone)]
-pub enum Place {
+pub enum Location {
     /// A repository.
     Repository {
         /// The registry client.
@@ -24,7 +24,7 @@ pub enum Place {
 
 /// An error in reading from or writing to a location.
 #[derive(Debug, thiserror::Error)]
-pub enum PlaceError {
+pub enum LocationError {
     /// An error of the registry.
     #[error(transparent)]
     Registry(#[from] RegistryError),
@@ -33,7 +33,7 @@ pub enum PlaceError {
     Layout(#[from] LayoutError),
 }
 
-impl PlaceError {
+impl LocationError {
     pub(super) fn registry(&self) -> Option<&RegistryError> {
         match self {
             Self::Registry(error) => Some(error),
@@ -51,7 +51,7 @@ impl PlaceError {
     }
 }
 
-impl std::fmt::Display for Place {
+impl std::fmt::Display for Location {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Repository { client, name } => write!(f, "{}/{name}", client.host()),
@@ -60,9 +60,9 @@ impl std::fmt::Display for Place {
     }
 }
 
-impl Place {
+impl Location {
     /// Reads the manifest or index that a tag or digest names.
-    pub(super) async fn manifest(&self, target: &str) -> Result<Manifest, PlaceError> {
+    pub(super) async fn manifest(&self, target: &str) -> Result<Manifest, LocationError> {
         match self {
             Self::Repository { client, name } => Ok(client.manifest(name, target).await?),
             Self::Layout(layout) => {
@@ -74,7 +74,7 @@ impl Place {
     }
 
     /// Returns the size of a blob.
-    pub(super) async fn size(&self, digest: &str) -> Result<u64, PlaceError> {
+    pub(super) async fn size(&self, digest: &str) -> Result<u64, LocationError> {
         match self {
             Self::Repository { client, name } => Ok(client.blob_size(name, digest).await?),
             Self::Layout(layout) => {
@@ -86,11 +86,11 @@ impl Place {
     }
 
     /// Opens a blob, or a range of it.
-    pub(super) async fn blob(&self, digest: &str, range: Option<Range<u64>>) -> Result<Reading, PlaceError> {
+    pub(super) async fn blob(&self, digest: &str, range: Option<Range<u64>>) -> Result<BlobReader, LocationError> {
         match self {
             Self::Repository { client, name } => {
                 let request = BlobRequest { range, ..BlobRequest::default() };
-                Ok(Reading::Stream(Box::new(client.blob(name, digest, &request).await?)))
+                Ok(BlobReader::Stream(Box::new(client.blob(name, digest, &request).await?)))
             }
             Self::Layout(layout) => {
                 let layout = Arc::clone(layout);
@@ -100,7 +100,7 @@ impl Place {
                     Some(Range { start, end }) => (span.up_to(end), start),
                     None => (span, 0),
                 };
-                Ok(Reading::Span { span, at })
+                Ok(BlobReader::Span { span, at })
             }
         }
     }
@@ -108,27 +108,27 @@ impl Place {
 
 /// A streaming reader of a blob.
 #[derive(Debug)]
-pub(super) enum Reading {
+pub(super) enum BlobReader {
     Stream(Box<BlobStream>),
     Span { span: Span, at: u64 },
 }
 
-impl Reading {
+impl BlobReader {
     /// Returns the next bytes, or `None` at the end.
-    pub(super) async fn next(&mut self) -> Result<Option<Bytes>, PlaceError> {
+    pub(super) async fn next(&mut self) -> Result<Option<Bytes>, LocationError> {
         match self {
             Self::Stream(stream) => Ok(stream.next().await?),
             Self::Span { span, at } => {
                 let (span, from) = (span.clone(), *at);
-                let piece = blocking(move || span.piece(from)).await?;
-                *at += piece.len() as u64;
-                Ok(Some(piece).filter(|piece| !piece.is_empty()))
+                let bytes = blocking(move || span.read_some(from)).await?;
+                *at += bytes.len() as u64;
+                Ok(Some(bytes).filter(|bytes| !bytes.is_empty()))
             }
         }
     }
 
     /// Returns all bytes, or fails if there are more than `limit`.
-    pub(super) async fn read(self, limit: u64) -> Result<Bytes, PlaceError> {
+    pub(super) async fn read(self, limit: u64) -> Result<Bytes, LocationError> {
         match self {
             Self::Stream(stream) => Ok(stream.read(limit).await?),
             Self::Span { span, at } => Ok(blocking(move || span.read(at, limit)).await?),

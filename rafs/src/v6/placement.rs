@@ -14,7 +14,7 @@ use crate::write::input::{WriteError, check_name, check_target, xattr_name};
 
 /// The position of a node, relative to the inode area. Fields have 32 bits to save memory, since there is one per node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct Placement {
     /// Slot of the inode.
     slot: u32,
     /// Slot of its full data blocks, or where they would start if there are none.
@@ -27,7 +27,7 @@ pub(crate) struct Place {
     pub(crate) layout: u16,
 }
 
-impl Place {
+impl Placement {
     fn new((at, blocks_at, layout): (u64, u64, u16), number: u32, parent: NodeId) -> Option<Self> {
         Some(Self {
             slot: u32::try_from(at / SLOT).ok()?,
@@ -59,9 +59,9 @@ impl Place {
 
 /// The positions of all nodes of a tree.
 #[derive(Debug)]
-pub(crate) struct Places {
+pub(crate) struct Placements {
     /// By node; `None` for nodes without a name.
-    pub(crate) by_node: Vec<Option<Place>>,
+    pub(crate) by_node: Vec<Option<Placement>>,
     /// Nodes in the order in which they were visited, once per name.
     pub(crate) visited: Vec<NodeId>,
     /// Number of names of each node.
@@ -70,24 +70,25 @@ pub(crate) struct Places {
     pub(crate) end: u64,
 }
 
-impl Places {
+impl Placements {
     /// Places a directory, then its other entries, then its subdirectories.
     pub(crate) fn assign(tree: &Tree, block: u64, chunk_size: u32) -> Result<Self, WriteError> {
-        let mut space = Space::new(block);
-        let mut places =
+        let mut allocator = Allocator::new(block);
+        let mut placements =
             Self { by_node: vec![None; tree.len()], visited: Vec::new(), links: vec![0; tree.len()], end: 0 };
         let mut directories = vec![(Tree::ROOT, Tree::ROOT, 1)];
         let mut counter = 1;
-        places.visited.push(Tree::ROOT);
-        places.links[Tree::ROOT.0] = 1;
+        placements.visited.push(Tree::ROOT);
+        placements.links[Tree::ROOT.0] = 1;
         while let Some((id, parent, number)) = directories.pop() {
             let Some(children) = tree.children(id) else { return Err(WriteError::Root) };
-            if places.by_node[id.0].is_some() {
+            if placements.by_node[id.0].is_some() {
                 return Err(WriteError::DirectoryTwice(id));
             }
             let size = directory_size(children.keys().map(|name| &**name), block);
-            let lies = space.tailed(inode_size(tree.node(id))?, size);
-            places.by_node[id.0] = Some(Place::new(lies, number, parent).ok_or(WriteError::TooMany("inodes"))?);
+            let allocation = allocator.allocate_with_data(inode_size(tree.node(id))?, size);
+            placements.by_node[id.0] =
+                Some(Placement::new(allocation, number, parent).ok_or(WriteError::TooMany("inodes"))?);
             let first_below = directories.len();
             for (name, &child) in children {
                 check_name(name)?;
@@ -95,35 +96,36 @@ impl Places {
                 if counter > 0x7fff_ffff {
                     return Err(WriteError::TooMany("inodes"));
                 }
-                places.visited.push(child);
-                places.links[child.0] += 1;
+                placements.visited.push(child);
+                placements.links[child.0] += 1;
                 let node = tree.node(child);
                 if let NodeKind::Directory(_) = node.kind {
                     directories.push((child, id, counter));
-                } else if places.by_node[child.0].is_none() {
-                    let lies = place(&mut space, node, chunk_size)?;
-                    places.by_node[child.0] = Some(Place::new(lies, counter, id).ok_or(WriteError::TooMany("inodes"))?);
+                } else if placements.by_node[child.0].is_none() {
+                    let allocation = place(&mut allocator, node, chunk_size)?;
+                    placements.by_node[child.0] =
+                        Some(Placement::new(allocation, counter, id).ok_or(WriteError::TooMany("inodes"))?);
                 }
             }
             directories[first_below..].reverse();
         }
-        places.end = space.at;
-        Ok(places)
+        placements.end = allocator.at;
+        Ok(placements)
     }
 }
 
 /// Places anything but a directory.
-fn place(space: &mut Space, node: &Node, chunk_size: u32) -> Result<(u64, u64, u16), WriteError> {
+fn place(allocator: &mut Allocator, node: &Node, chunk_size: u32) -> Result<(u64, u64, u16), WriteError> {
     let inode = inode_size(node)?;
     Ok(match &node.kind {
         NodeKind::Regular { size, .. } => {
             let list = size.div_ceil(u64::from(chunk_size)).saturating_mul(8);
-            let at = space.take(inode.next_multiple_of(8).saturating_add(list));
+            let at = allocator.take(inode.next_multiple_of(8).saturating_add(list));
             (at, at, CHUNK_BASED)
         }
-        NodeKind::Symlink(target) => space.tailed(inode, target.len() as u64),
+        NodeKind::Symlink(target) => allocator.allocate_with_data(inode, target.len() as u64),
         _ => {
-            let at = space.append(inode);
+            let at = allocator.append(inode);
             (at, at, FLAT_PLAIN)
         }
     })
@@ -149,14 +151,14 @@ fn directory_size<'a>(names: impl Iterator<Item = &'a OsStr>, block: u64) -> u64
 }
 
 /// The allocator of the inode area.
-struct Space {
+struct Allocator {
     block: u64,
     at: u64,
     /// Blocks with free bytes at their end, by the number of free slots.
     free: Vec<VecDeque<u64>>,
 }
 
-impl Space {
+impl Allocator {
     fn new(block: u64) -> Self {
         // The root takes nid 128: nid 0 would be hidden by readdir.
         Self { block, at: PAGE, free: vec![VecDeque::new(); (block / SLOT) as usize] }
@@ -199,7 +201,7 @@ impl Space {
     }
 
     /// Allocates an inode of `inode` bytes with `size` bytes of data. Returns both offsets and the data layout.
-    fn tailed(&mut self, inode: u64, size: u64) -> (u64, u64, u16) {
+    fn allocate_with_data(&mut self, inode: u64, size: u64) -> (u64, u64, u16) {
         let tail = size % self.block;
         if tail != 0 && inode + tail <= self.block {
             let at = self.reuse(inode + tail).unwrap_or_else(|| {

@@ -7,8 +7,8 @@ use anyhow::{Context as _, bail};
 use nydus_rafs::{BlobInfo, Bootstrap};
 use nydus_registry::registry::Reference;
 
-use super::fetch::{self, Wanted};
-use super::place::Place;
+use super::fetch::{self, PlatformFilter};
+use super::location::Location;
 use super::push::Destination;
 use super::readback;
 use crate::dictionary::Dictionary;
@@ -17,14 +17,14 @@ use crate::recipe::Recipe;
 
 /// The value of `--chunk-dict`: `bootstrap:registry:IMAGE` or `bootstrap:local:PATH`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Named {
+pub enum ChunkDictRef {
     /// A nydus image.
     Image(Reference),
     /// A bootstrap in a file; its blobs are in the target already.
     File(PathBuf),
 }
 
-impl FromStr for Named {
+impl FromStr for ChunkDictRef {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -40,31 +40,31 @@ impl FromStr for Named {
 
 /// A chunk dictionary and its location.
 #[derive(Debug, Clone)]
-pub struct Known {
+pub struct ChunkDict {
     /// The image or file.
-    pub named: Named,
+    pub named: ChunkDictRef,
     /// The location of the image; `None` for a file.
-    pub place: Option<Place>,
+    pub place: Option<Location>,
 }
 
-impl Known {
+impl ChunkDict {
     pub(super) async fn load(&self, recipe: Recipe) -> anyhow::Result<Dictionary> {
         let image = match (&self.named, &self.place) {
-            (Named::Image(name), Some(place)) => {
-                let wanted = Wanted::of(false, &[]);
-                let (found, _) = fetch::manifests(place, name.target(), &wanted, true)
+            (ChunkDictRef::Image(name), Some(location)) => {
+                let wanted = PlatformFilter::of(false, &[]);
+                let (found, _) = fetch::manifests(location, name.target(), &wanted, true)
                     .await
                     .with_context(|| format!("reading the chunk dictionary {name}"))?;
                 let layer =
                     found.iter().filter_map(|found| found.manifest.layers.last()).find(|layer| layer.is_nydus());
                 let Some(layer) = layer else { bail!("the chunk dictionary {name} is not a nydus image") };
-                readback::bootstrap(place, layer).await?
+                readback::bootstrap(location, layer).await?
             }
-            (Named::File(path), _) => {
+            (ChunkDictRef::File(path), _) => {
                 let bytes = crate::image::read(path).with_context(|| format!("reading {}", path.display()))?;
                 Bootstrap::open(bytes).with_context(|| format!("reading {}", path.display()))?
             }
-            (Named::Image(name), None) => bail!("no registry is configured for the chunk dictionary {name}"),
+            (ChunkDictRef::Image(name), None) => bail!("no registry is configured for the chunk dictionary {name}"),
         };
         let mut dictionary = Dictionary::default();
         dictionary.add(&image, recipe).context("using the chunk dictionary")?;
@@ -72,21 +72,21 @@ impl Known {
     }
 
     /// Ensures that the target has a blob of the dictionary, and returns its descriptor.
-    pub(super) async fn bring(
+    pub(super) async fn copy_blob(
         &self,
         info: &BlobInfo,
         destination: &Destination,
         work_dir: &std::path::Path,
     ) -> anyhow::Result<Descriptor> {
         let digest = format!("sha256:{}", info.id);
-        let place = self.place.as_ref().unwrap_or(&destination.place);
-        let size = place.size(&digest).await.with_context(|| {
-            format!("blob {digest} of the chunk dictionary is not in {place}; name the dictionary as bootstrap:registry:IMAGE")
+        let location = self.place.as_ref().unwrap_or(&destination.location);
+        let size = location.size(&digest).await.with_context(|| {
+            format!("blob {digest} of the chunk dictionary is not in {location}; name the dictionary as bootstrap:registry:IMAGE")
         })?;
         let mut blob = Descriptor::new(names::NYDUS_BLOB, &digest, size);
         if self.place.is_some() {
-            let to = Destination::new(destination.place.clone(), destination.name.clone(), place);
-            to.bring(place, &blob, work_dir).await.with_context(|| format!("copying blob {digest}"))?;
+            let to = Destination::new(destination.location.clone(), destination.name.clone(), location);
+            to.copy_blob(location, &blob, work_dir).await.with_context(|| format!("copying blob {digest}"))?;
         }
         blob.annotations.insert(names::ANNOTATION_BLOB.into(), "true".into());
         Ok(blob)
