@@ -66,7 +66,7 @@ pub(crate) struct Placements {
     pub(crate) visited: Vec<NodeId>,
     /// Number of names of each node.
     pub(crate) links: Vec<u32>,
-    /// Where the inode area ends.
+    /// The end of the inode area.
     pub(crate) end: u64,
 }
 
