@@ -7,19 +7,20 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use nydus_rafs::{Bootstrap, Node, NodeKind, Stat, Tree};
+use nydus_test_support::needs::{Need, met, program, skip};
 use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::TestRunner;
 
 use crate::trees::{blobs, listing, options, to_bytes, trees};
 
-/// A folder that goes away with the value.
+/// A directory that is removed on drop.
 struct TempDir(PathBuf);
 
 impl TempDir {
     fn new(name: &str) -> Self {
         let path = std::env::temp_dir().join(format!("rafs-{name}-{}", std::process::id()));
         let _ = fs::remove_dir_all(&path);
-        fs::create_dir_all(&path).expect("a scratch folder");
+        fs::create_dir_all(&path).expect("a temporary directory");
         Self(path)
     }
 }
@@ -63,21 +64,27 @@ fn sample() -> Vec<Tree> {
 
 #[test]
 fn fsck_accepts_written_images() {
-    if Command::new("fsck.erofs").arg("--version").output().is_err() {
-        skip("fsck.erofs is not installed");
+    if !met(&[Need::Program("fsck.erofs")]) {
         return;
     }
+    let fsck = program("fsck.erofs").expect("checked above");
     let scratch = TempDir::new("fsck");
     for tree in sample() {
         let (image, devices) = write_image(&scratch.0, &to_bytes(&tree, &options()));
         let devices = devices.iter().map(|path| format!("--device={}", path.display()));
-        let output = Command::new("fsck.erofs").args(devices).arg(&image).output().expect("it runs");
+        let output = Command::new(&fsck).args(devices).arg(&image).output().expect("it runs");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     }
 }
 
 #[test]
 fn kernel_mount_matches_tree() {
+    if !met(&[Need::Root, Need::ErofsFiles, Need::Program("mount")]) {
+        return;
+    }
+    if !Path::new("/dev/loop-control").exists() {
+        return skip("loop devices");
+    }
     let scratch = TempDir::new("mount");
     let at = scratch.0.join("mnt");
     fs::create_dir(&at).expect("a mount point");
@@ -86,13 +93,8 @@ fn kernel_mount_matches_tree() {
         let image = scratch.0.join("disk");
         fs::write(&image, disk(&bytes)).expect("the image");
         let mount = Command::new("mount").args(["-t", "erofs", "-o", "ro,loop"]).arg(&image).arg(&at).output();
-        match mount {
-            Ok(output) if output.status.success() => {}
-            Ok(output) => {
-                return skip(&format!("EROFS cannot be mounted: {}", String::from_utf8_lossy(&output.stderr)));
-            }
-            Err(error) => return skip(&format!("mount(8) cannot be run: {error}")),
-        }
+        let mount = mount.expect("mount(8)");
+        assert!(mount.status.success(), "{}", String::from_utf8_lossy(&mount.stderr));
         let seen = std::panic::catch_unwind(|| {
             let mut seen = BTreeMap::new();
             list_mount(&at, PathBuf::new(), &mut seen);
@@ -187,11 +189,6 @@ fn list_mount(base: &Path, path: PathBuf, seen: &mut BTreeMap<PathBuf, (Stat, Mo
         Mounted::File(fs::read(&full).expect("data"))
     };
     seen.insert(path, (stat, kind));
-}
-
-#[expect(clippy::print_stderr, reason = "whoever runs the tests must see what was not tested")]
-fn skip(why: &str) {
-    eprintln!("skipped: {why}");
 }
 
 /// Hard links of anything but directories are one inode to the kernel.
