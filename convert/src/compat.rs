@@ -15,6 +15,22 @@ pub mod source {
     pub use crate::layer::directory;
 }
 
+impl crate::oci::Platform {
+    /// Returns whether an image for `offered` runs on this platform.
+    #[deprecated]
+    pub fn accepts(&self, offered: &Self) -> bool {
+        self.distance(offered).is_some()
+    }
+}
+
+impl crate::nydusify::progress::Progress {
+    /// Draws no bars.
+    #[deprecated]
+    pub fn hidden() -> Self {
+        Self::new(false)
+    }
+}
+
 pub(crate) mod prefetch {
     #[deprecated = "use `prefetch::patterns`"]
     pub use crate::prefetch::patterns::{directory, read};

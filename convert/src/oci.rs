@@ -288,11 +288,6 @@ impl Platform {
         Self { architecture: architecture.to_owned(), os, variant, ..self.clone() }
     }
 
-    /// Returns whether an image for `offered` runs on this platform.
-    pub fn accepts(&self, offered: &Self) -> bool {
-        self.distance(offered).is_some()
-    }
-
     /// Ranks `offered` for this platform, lower being better; `None` if it does not run here.
     pub(crate) fn distance(&self, offered: &Self) -> Option<u32> {
         let (wanted, offered) = (self.normalized(), offered.normalized());

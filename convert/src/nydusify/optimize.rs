@@ -30,7 +30,7 @@ use crate::recipe::Recipe;
 /// The path of the file list in the bootstrap layer.
 const LIST: &str = "image/prefetch.files";
 
-/// The arguments of [`optimize`].
+/// The arguments of [`optimize()`].
 #[derive(Debug)]
 pub struct Request {
     /// The source image.

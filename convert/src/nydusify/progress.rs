@@ -14,14 +14,12 @@ pub struct Progress {
 impl Progress {
     /// Draws bars on standard error if it is a terminal.
     pub fn on_stderr() -> Self {
-        let terminal = io::stderr().is_terminal();
-        let target = if terminal { ProgressDrawTarget::stderr() } else { ProgressDrawTarget::hidden() };
-        Self { bars: MultiProgress::with_draw_target(target), terminal }
+        Self::new(io::stderr().is_terminal())
     }
 
-    /// Draws nothing.
-    pub fn hidden() -> Self {
-        Self { bars: MultiProgress::with_draw_target(ProgressDrawTarget::hidden()), terminal: false }
+    pub(crate) fn new(terminal: bool) -> Self {
+        let target = if terminal { ProgressDrawTarget::stderr() } else { ProgressDrawTarget::hidden() };
+        Self { bars: MultiProgress::with_draw_target(target), terminal }
     }
 
     /// Returns the bar of one layer.
