@@ -6,6 +6,7 @@
 use std::io::{self, Read, Seek, SeekFrom};
 use std::ops::Range;
 
+pub use super::toc::Section;
 use super::toc::{self, Toc};
 use crate::bootstrap::{self, HEAD_SIZE};
 use crate::chunk::Codec;
@@ -14,44 +15,6 @@ use crate::error::{DecodeError, FormatError, invalid};
 
 /// Size of a tar header.
 pub const HEADER_SIZE: u64 = 512;
-
-/// A section of a blob.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Section {
-    /// The chunks.
-    Data,
-    /// The chunk table. Its tar header also covers the table's header.
-    Table,
-    /// The header of the chunk table; in tables of contents only.
-    TableHeader,
-    /// Digests of the chunks.
-    Digests,
-    /// The bootstrap.
-    Bootstrap,
-    /// The table of contents.
-    Toc,
-}
-
-impl Section {
-    const ALL: [Self; 6] = [Self::Data, Self::Table, Self::TableHeader, Self::Digests, Self::Bootstrap, Self::Toc];
-
-    /// Returns the section's name in tar headers and tables of contents.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Data => "image.blob",
-            Self::Table => "blob.meta",
-            Self::TableHeader => "blob.meta.header",
-            Self::Digests => "blob.digest",
-            Self::Bootstrap => "image.boot",
-            Self::Toc => "rafs.blob.toc",
-        }
-    }
-
-    /// Returns the section of this name.
-    pub fn from_name(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|section| section.name() == name)
-    }
-}
 
 /// Returns the tar header that follows `size` bytes of `section`.
 pub fn tar_header(section: Section, size: u64) -> [u8; 512] {

@@ -5,7 +5,6 @@ use std::ops::Range;
 use zerocopy::IntoBytes;
 
 use super::format;
-use super::section::Section;
 use crate::chunk::Codec;
 use crate::digest::Digest;
 use crate::error::{FormatError, invalid};
@@ -18,6 +17,45 @@ pub(crate) const MAX_SIZE: u64 = 4096;
 const PLAIN: u32 = 1;
 const ZSTD: u32 = 2;
 const LZ4_BLOCK: u32 = 4;
+
+/// A section of a blob.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Section {
+    /// The chunks.
+    Data,
+    /// The chunk table. Its tar header also covers the table's header.
+    Table,
+    /// The header of the chunk table; in tables of contents only.
+    TableHeader,
+    /// Digests of the chunks.
+    Digests,
+    /// The bootstrap.
+    Bootstrap,
+    /// The table of contents.
+    Toc,
+}
+
+impl Section {
+    pub(super) const ALL: [Self; 6] =
+        [Self::Data, Self::Table, Self::TableHeader, Self::Digests, Self::Bootstrap, Self::Toc];
+
+    /// Returns the section's name in tar headers and tables of contents.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Data => "image.blob",
+            Self::Table => "blob.meta",
+            Self::TableHeader => "blob.meta.header",
+            Self::Digests => "blob.digest",
+            Self::Bootstrap => "image.boot",
+            Self::Toc => "rafs.blob.toc",
+        }
+    }
+
+    /// Returns the section of this name.
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|section| section.name() == name)
+    }
+}
 
 /// One section.
 #[derive(Debug, Clone, PartialEq, Eq)]
