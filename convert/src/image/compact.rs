@@ -214,10 +214,10 @@ mod tests {
             ("small ones go together, into the smallest", &[blob(60, 60), blob(50, 50)], &[Into(1), Into(1)]),
             ("no more than fits", &[blob(90, 90), blob(70, 70), blob(80, 80)], &[Keep, Into(1), Into(1)]),
             ("a single small one stays", &[blob(60, 60), blob(500, 500)], &[Keep, Keep]),
-            ("what nothing uses goes", &[blob(0, 500), fixed(0, 10), blob(500, 500)], &[Drop, Drop, Keep]),
-            ("what is hollow is made anew", &[blob(249, 500), blob(250, 500)], &[Into(0), Keep]),
-            ("and put to others if little is left", &[blob(20, 500), blob(60, 60)], &[Into(0), Into(0)]),
-            ("what is fixed or of another kind stays", &[fixed(1, 90), blob(60, 60), other(5, 5)], &[Keep, Keep, Keep]),
+            ("unused blobs are dropped", &[blob(0, 500), fixed(0, 10), blob(500, 500)], &[Drop, Drop, Keep]),
+            ("underused blobs are rewritten", &[blob(249, 500), blob(250, 500)], &[Into(0), Keep]),
+            ("and merged if little is left", &[blob(20, 500), blob(60, 60)], &[Into(0), Into(0)]),
+            ("immutable and unlike blobs stay", &[fixed(1, 90), blob(60, 60), other(5, 5)], &[Keep, Keep, Keep]),
         ];
         for (name, blobs, expected) in cases {
             assert_eq!(plan(blobs, limits), expected, "{name}");

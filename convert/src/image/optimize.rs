@@ -49,7 +49,7 @@ pub fn optimize(image: Bootstrap<Vec<u8>>, request: &Request<'_>) -> anyhow::Res
         bail!("cannot optimize a raw tar image: convert it without tar-tarfs");
     }
     let mut rewriter = Rewriter::of(&image)?;
-    let (mut selected, whole) = selected(&rewriter, request.hot);
+    let (mut selected, whole) = select_chunks(&rewriter, request.hot);
     // Chunks that are already in a prefetch blob stay there.
     selected
         .retain(|from| image.blobs().get(usize::from(from.blob)).is_none_or(|blob| !blob.has(features::PREFETCH_BLOB)));
@@ -102,10 +102,10 @@ fn recipe(image: Recipe, encrypt: bool, aligned: bool) -> Recipe {
 }
 
 /// Returns the chunks to prefetch, deduplicated and in list order, and the files that are listed whole.
-fn selected(image: &Rewriter, hot: &[PrefetchFile]) -> (Vec<ChunkRef>, Vec<PathBuf>) {
+fn select_chunks(image: &Rewriter, files: &[PrefetchFile]) -> (Vec<ChunkRef>, Vec<PathBuf>) {
     let (mut selected, mut seen, mut whole) = (Vec::new(), std::collections::HashSet::new(), Vec::new());
     let chunk_size = u64::from(image.recipe.chunk_size);
-    for file in hot {
+    for file in files {
         let node = image.tree.find(&file.path).map(|id| &image.tree.node(id).kind);
         let Some(NodeKind::Regular { size, chunks }) = node else {
             tracing::warn!(path = %file.path.display(), "prefetch file skipped: not in the image");

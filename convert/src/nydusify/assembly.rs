@@ -120,7 +120,11 @@ pub(super) fn merge(
         bodies.push(layer_bodies);
         let index = u16::try_from(index).context("an image has at most 65,535 layers")?;
         blob_of.push(*by_digest.entry(digest).or_insert(index));
-        blobs.push(info.map(|info| ImageBlob { info: with_digest(info, digest), chunks, built: Some((digest, file)) }));
+        blobs.push(info.map(|info| ImageBlob {
+            info: with_final_digest(info, digest),
+            chunks,
+            built: Some((digest, file)),
+        }));
     }
     for known in dictionary.blobs() {
         blob_of.push(u16::try_from(blob_of.len()).context("an image has at most 65,535 blobs")?);
@@ -178,7 +182,7 @@ pub(super) fn merge(
 }
 
 /// Records a blob's digest: as its ID, or as its meta digest if the ID is that of a referenced layer.
-pub(super) fn with_digest(info: BlobInfo, digest: Digest) -> BlobInfo {
+pub(super) fn with_final_digest(info: BlobInfo, digest: Digest) -> BlobInfo {
     let info = match info.has(features::SEPARATE) {
         true => BlobInfo { meta_digest: digest, ..info },
         false => BlobInfo { id: digest.into(), ..info },

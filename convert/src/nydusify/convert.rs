@@ -424,7 +424,7 @@ impl BuiltBlob {
             digest: converted.digest,
             size: converted.size,
             file: Arc::clone(&converted.file),
-            info: converted.info.clone().map(|info| assembly::with_digest(info, converted.digest)),
+            info: converted.info.clone().map(|info| assembly::with_final_digest(info, converted.digest)),
             chunks: Arc::clone(&converted.chunks),
             refers: converted.original.is_some(),
         }

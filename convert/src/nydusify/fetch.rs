@@ -98,7 +98,7 @@ async fn platform(location: &Location, entry: &Descriptor) -> Option<Platform> {
 /// Rejects a document that is both an index and a manifest, since clients would disagree on its meaning.
 fn reject_ambiguous(bytes: &[u8]) -> anyhow::Result<()> {
     #[derive(serde::Deserialize)]
-    struct Both {
+    struct TopLevelKeys {
         #[serde(default)]
         manifests: Option<serde::de::IgnoredAny>,
         #[serde(default)]
@@ -106,8 +106,8 @@ fn reject_ambiguous(bytes: &[u8]) -> anyhow::Result<()> {
         #[serde(default)]
         layers: Option<serde::de::IgnoredAny>,
     }
-    let both: Both = serde_json::from_slice(bytes).context("the source's document is not a JSON object")?;
-    if both.manifests.is_some() && (both.config.is_some() || both.layers.is_some()) {
+    let keys: TopLevelKeys = serde_json::from_slice(bytes).context("the source's document is not a JSON object")?;
+    if keys.manifests.is_some() && (keys.config.is_some() || keys.layers.is_some()) {
         bail!("the source's document is ambiguous: it is both an index and a manifest");
     }
     Ok(())

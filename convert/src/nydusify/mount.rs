@@ -64,8 +64,8 @@ pub async fn mount(request: &Request, shutdown: impl Future<Output = ()>) -> any
         "mode": "direct", "digest_validate": true, "enable_xattr": true,
         "fs_prefetch": {"enable": request.prefetch, "threads_count": 10},
     });
-    private(&config, document.to_string().as_bytes())?;
-    private(&boot, &bytes)?;
+    write_private(&config, document.to_string().as_bytes())?;
+    write_private(&boot, &bytes)?;
     std::fs::create_dir_all(&request.mount_path)
         .with_context(|| format!("creating the directory {}", request.mount_path.display()))?;
 
@@ -110,6 +110,6 @@ pub(super) async fn backend(
 }
 
 /// Writes a file that only its owner can read: the configuration holds the credential.
-fn private(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
+fn write_private(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
     nydus_registry::private::write(path, bytes).with_context(|| format!("writing {}", path.display()))
 }

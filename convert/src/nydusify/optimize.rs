@@ -66,7 +66,7 @@ struct Optimized {
 ///
 /// If the source is not a Nydus image or has none of the listed files, or a read or push fails.
 pub async fn optimize(request: &Request, progress: &Progress) -> anyhow::Result<String> {
-    let hot = PrefetchFile::list(&request.list).context("reading the prefetch files")?;
+    let files = PrefetchFile::list(&request.list).context("reading the prefetch files")?;
     let Location::Repository { client, name } = &request.origin else {
         bail!("only images in a registry can be optimized")
     };
@@ -80,7 +80,7 @@ pub async fn optimize(request: &Request, progress: &Progress) -> anyhow::Result<
     let boot = boot.with_context(|| format!("the bootstrap layer holds no {BOOTSTRAP}"))?;
     let registry = backend(client, name, request.insecure, &request.credential).await?;
     let work_dir = request.work_dir.clone();
-    let building = tokio::task::spawn_blocking(move || build(boot, &registry, &hot, &work_dir));
+    let building = tokio::task::spawn_blocking(move || build(boot, &registry, &files, &work_dir));
     let Optimized { bootstrap, info, file } = building.await.context("optimizing stopped")??;
 
     let destination = Destination::new(request.destination.clone(), request.target.clone(), &request.origin);
@@ -123,7 +123,7 @@ pub async fn optimize(request: &Request, progress: &Progress) -> anyhow::Result<
 fn build(
     bootstrap: Vec<u8>,
     registry: &serde_json::Value,
-    hot: &[PrefetchFile],
+    files: &[PrefetchFile],
     work_dir: &std::path::Path,
 ) -> anyhow::Result<Optimized> {
     let image = Bootstrap::open(bootstrap).context("the bootstrap cannot be read")?;
@@ -135,7 +135,10 @@ fn build(
         .context("--work-dir")?;
     let output = dir.path().join("bootstrap");
     let backend = Config::from_parts("registry", registry.clone())?;
-    optimize::optimize(image, &optimize::Request { backend: &backend, hot, blob_dir: dir.path(), output: &output })?;
+    optimize::optimize(
+        image,
+        &optimize::Request { backend: &backend, hot: files, blob_dir: dir.path(), output: &output },
+    )?;
     let bootstrap = std::fs::read(&output).context("reading the bootstrap back")?;
     let built = Bootstrap::open(&bootstrap[..]).context("reading the bootstrap back")?;
     let Some(info) = built.blobs().get(before).cloned() else {

@@ -70,11 +70,11 @@ fn image(recipe: Recipe, layers: &[&[Item]]) -> Image {
 impl Image {
     fn verify(&self, algorithm: Algorithm) -> Result<u64, VerifyError> {
         let image = Bootstrap::open(&self.boot[..]).map_err(VerifyError::Tables)?;
-        let sound: Result<Vec<_>, _> =
+        let verified: Result<Vec<_>, _> =
             self.blobs.iter().enumerate().map(|(number, stored)| check(&image, number, stored)).collect();
         let contents = self.merged.contents(&self.bodies);
         let mut source = Inventory::write(&std::env::temp_dir(), &self.merged.tree, &contents).unwrap();
-        compare(&image, &sound?, &mut source, algorithm, CompareMode::Everything)
+        compare(&image, &verified?, &mut source, algorithm, CompareMode::Everything)
     }
 }
 
@@ -140,9 +140,9 @@ fn bootstrap_with_changed_chunks_is_rejected() {
         |chunk| chunk.index.0 += 1000,
     ];
     for (number, change) in changes.into_iter().enumerate() {
-        let mut made = named.all().to_vec();
-        change(&mut made[0]);
-        assert!(VerifiedBlob(Arc::new(ChunkTable::new(made))).is_named_by(&boot, 0).is_err(), "change {number}");
+        let mut built = named.all().to_vec();
+        change(&mut built[0]);
+        assert!(VerifiedBlob(Arc::new(ChunkTable::new(built))).is_named_by(&boot, 0).is_err(), "change {number}");
     }
 }
 
@@ -287,13 +287,13 @@ fn random_item() -> impl Strategy<Value = Item> {
                 (true, None) => format!(".wh.{name}"),
             };
             let kind = if whiteout { b'0' } else { kind };
-            let made = Item { ids: (owner, owner), ..item(name, kind).mode(mode) };
-            let made = match kind {
-                b'0' if !whiteout => made.body(body),
-                b'2' => made.link("target"),
-                _ => made,
+            let built = Item { ids: (owner, owner), ..item(name, kind).mode(mode) };
+            let built = match kind {
+                b'0' if !whiteout => built.body(body),
+                b'2' => built.link("target"),
+                _ => built,
             };
-            if xattr { made.record("SCHILY.xattr.user.x", "1\n2") } else { made }
+            if xattr { built.record("SCHILY.xattr.user.x", "1\n2") } else { built }
         },
     )
 }

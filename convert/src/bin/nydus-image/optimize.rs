@@ -34,13 +34,13 @@ pub(crate) struct Optimize {
 
 pub(crate) fn run(flags: Optimize) -> anyhow::Result<()> {
     let context = || format!("reading the prefetch files {}", flags.prefetch_files.display());
-    let hot = PrefetchFile::list(&input::read_named(&flags.prefetch_files, input::MAX_LIST).with_context(context)?)
+    let files = PrefetchFile::list(&input::read_named(&flags.prefetch_files, input::MAX_LIST).with_context(context)?)
         .with_context(context)?;
     let report = optimize::optimize(
         image::open(&flags.bootstrap)?,
         &optimize::Request {
             backend: &flags.backend.config(&flags.bootstrap)?,
-            hot: &hot,
+            hot: &files,
             blob_dir: &flags.output_blob_dir,
             output: &flags.output_bootstrap,
         },
