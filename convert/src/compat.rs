@@ -1,4 +1,4 @@
-//! Deprecated paths and names of the released library. A module that had such names re-exports its namesake here.
+//! Deprecated paths and names of the released library. Each `pub(crate)` module is re-exported by the module of that name.
 
 #[deprecated = "use `prefetch::predict`"]
 pub use crate::prefetch::predict as startup;

@@ -57,7 +57,8 @@ mod tests {
     use nydus_rafs::{Bootstrap, Version};
 
     use super::*;
-    use crate::image::create::{self, BlobTarget, BootstrapTarget, PrefetchPolicy, Source, create};
+    use crate::image::create::tests::request;
+    use crate::image::create::{self, Source, create};
     use crate::layer::Whiteouts;
     use crate::recipe::Recipe;
 
@@ -70,20 +71,8 @@ mod tests {
             fs::write(tree.join(file), bytes)?;
         }
         let bootstrap = out.join("bootstrap");
-        let report = create(&create::Request {
-            source: Source::Directory(Whiteouts::Oci),
-            path: tree,
-            blob: BlobTarget::Directory(out),
-            bootstrap: BootstrapTarget::File(bootstrap.clone()),
-            toc: false,
-            blob_id: None,
-            recipe: Recipe { version, chunk_size: 4096, ..Recipe::default() },
-            prefetch: Vec::new(),
-            prefetch_policy: PrefetchPolicy::None,
-            repeatable: false,
-            parent: None,
-            dictionary: None,
-        })?;
+        let recipe = Recipe { version, chunk_size: 4096, ..Recipe::default() };
+        let report = create(&create::Request { recipe, ..request(Source::Directory(Whiteouts::Oci), &tree, &out) })?;
         Ok((bootstrap, report.blobs.concat()))
     }
 

@@ -337,4 +337,4 @@ fn read<W: Write>(request: &Request, dictionary: &Arc<Dictionary>, lowest: bool,
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

@@ -10,7 +10,7 @@ use nydus_rafs::{Compressor, NodeId, NodeKind, Stat, Tree, Version};
 use nydus_registry::Config;
 use proptest::prelude::*;
 
-use super::create::{BlobTarget, BootstrapTarget, PrefetchPolicy, Request, Source, create};
+use super::create::{BlobTarget, BootstrapTarget, Request, Source, create};
 use super::{merge, open, unpack};
 use crate::layer::{BodyId, LayerBuilder, Rules};
 use crate::recipe::Recipe;
@@ -143,20 +143,7 @@ fn recipes() -> impl Strategy<Value = (Recipe, bool)> {
 }
 
 fn request(source: Source, path: &Path, dir: &Path, recipe: Recipe, toc: bool) -> Request {
-    Request {
-        source,
-        path: path.to_owned(),
-        blob: BlobTarget::Directory(dir.to_owned()),
-        bootstrap: BootstrapTarget::File(dir.join("bootstrap")),
-        toc,
-        blob_id: None,
-        recipe,
-        prefetch: Vec::new(),
-        prefetch_policy: PrefetchPolicy::None,
-        repeatable: false,
-        parent: None,
-        dictionary: None,
-    }
+    Request { recipe, toc, ..super::create::tests::request(source, path, dir) }
 }
 
 fn unpacked(bootstrap: &Path, blobs: &Path) -> Vec<u8> {

@@ -97,14 +97,7 @@ pub fn read(input: impl Read, rules: Rules, chunk_size: u32) -> Result<IndexedLa
         LayerCompression::Plain => (Stream::Plain(input), Compressor::None),
         LayerCompression::Zstd => return Err(ReferenceError::Zstd),
     };
-    let mut scanner = Scanner {
-        archive: Archive::new(Hashing::new(stream)),
-        chunk_size,
-        chunks: Vec::new(),
-        plain_size: 0,
-        by_digest: HashMap::new(),
-        bodies: Vec::new(),
-    };
+    let mut scanner = Scanner::new(stream, chunk_size);
     let (layer, bodies) = scanner.layer(rules, true)?;
     let Scanner { archive, chunks, .. } = scanner;
     let (stream, tar) = archive.into_inner().finish();
@@ -144,14 +137,7 @@ pub fn read_raw(input: impl Read, rules: Rules, chunk_size: u32) -> Result<RawLa
     if LayerCompression::of(start) != LayerCompression::Plain {
         return Err(ReferenceError::Compressed);
     }
-    let mut scanner = Scanner {
-        archive: Archive::new(Hashing::new(Stream::Plain(input))),
-        chunk_size,
-        chunks: Vec::new(),
-        plain_size: 0,
-        by_digest: HashMap::new(),
-        bodies: Vec::new(),
-    };
+    let mut scanner = Scanner::new(Stream::Plain(input), chunk_size);
     let (layer, _) = scanner.layer(rules, false)?;
     let Scanner { archive, chunks, .. } = scanner;
     let (Stream::Plain(input), _) = archive.into_inner().finish() else { unreachable!("it was made of a plain one") };
@@ -176,6 +162,11 @@ struct Scanner<R> {
 }
 
 impl<R: Read> Scanner<R> {
+    fn new(stream: Stream<R>, chunk_size: u32) -> Self {
+        let archive = Archive::new(Hashing::new(stream));
+        Self { archive, chunk_size, chunks: Vec::new(), plain_size: 0, by_digest: HashMap::new(), bodies: Vec::new() }
+    }
+
     /// Reads all entries. With `hashed`, chunks are hashed and deduplicated.
     fn layer(&mut self, rules: Rules, hashed: bool) -> Result<(Layer, Vec<BodyDigest>), ReferenceError> {
         let mut builder = LayerBuilder::new(rules);

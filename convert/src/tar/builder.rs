@@ -1,6 +1,7 @@
 //! Builds tars for tests, block by block.
 
 use super::BLOCK;
+pub(crate) use super::write::record;
 
 #[derive(Debug, Default)]
 pub(crate) struct TarBuilder {
@@ -89,16 +90,6 @@ pub(crate) fn sealed(mut block: [u8; BLOCK]) -> [u8; BLOCK] {
     let sum: u32 = block.iter().map(|&byte| u32::from(byte)).sum();
     block[148..156].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());
     block
-}
-
-/// Returns a pax record, its own length included.
-pub(crate) fn record(key: &[u8], value: &[u8]) -> Vec<u8> {
-    let rest = key.len() + value.len() + 3;
-    let mut len = rest + 1;
-    while len != rest + len.to_string().len() {
-        len = rest + len.to_string().len();
-    }
-    [len.to_string().as_bytes(), b" ", key, b"=", value, b"\n"].concat()
 }
 
 impl TarBuilder {

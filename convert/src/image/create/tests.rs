@@ -6,7 +6,7 @@ use super::*;
 use crate::image::{check, merge};
 use crate::tar::builder::{TarBuilder, item};
 
-fn request(source: Source, path: &Path, out: &Path) -> Request {
+pub(crate) fn request(source: Source, path: &Path, out: &Path) -> Request {
     Request {
         source,
         path: path.to_owned(),
