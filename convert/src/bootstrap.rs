@@ -1,4 +1,4 @@
-//! From a tree and the blobs that hold its files to a bootstrap.
+//! Writing the bootstrap of a tree and its blobs.
 
 use std::collections::HashMap;
 use std::io::{self, Read, Seek as _};
@@ -9,65 +9,59 @@ use nydus_rafs::write::{self, WriteError};
 use nydus_rafs::{BlobId, BlobInfo, Chunk, Digest, NodeId, NodeKind, Tree};
 use tempfile::{SpooledTempFile, spooled_tempfile_in};
 
-use crate::layer::stream::Hashing;
-use crate::pack::Recipe;
+pub use crate::compat::bootstrap::*;
+use crate::hashing::Hashing;
+use crate::recipe::Recipe;
+use crate::tree::nodes;
 
 /// A blob that a tree refers to.
 #[derive(Debug, Clone)]
 pub struct Blob<'c> {
-    /// What the bootstrap says of it.
+    /// Its entry in the blob table.
     pub info: BlobInfo,
     /// Its chunks.
     pub chunks: &'c [Chunk],
 }
 
-/// Which of the optional things a bootstrap says.
+/// Optional features of a bootstrap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Style {
-    /// Owners are left out, so that readers report their own.
+    /// Omits owners, so that readers report their own.
     pub repeatable: bool,
     /// The blob is a raw tar.
     pub tarfs: bool,
-    /// Extended attributes are announced whether there are any or not, as established tools do when they merge.
+    /// Sets the xattr flag even without extended attributes, as upstream's merge does.
     pub merged: bool,
 }
 
 /// Bootstraps up to this many bytes are kept in memory.
-const IN_MEMORY: usize = 1 << 20;
+const MAX_IN_MEMORY: usize = 1 << 20;
 
-/// A bootstrap that is written. A large one lies in a file without a name.
+/// A serialized bootstrap. A large one is spooled to an unnamed file.
 #[derive(Debug)]
-pub struct Written {
+pub struct SpooledBootstrap {
     file: SpooledTempFile,
     len: u64,
 }
 
-impl Written {
+impl SpooledBootstrap {
     /// Returns the number of bytes.
     pub fn len(&self) -> u64 {
         self.len
     }
 
-    /// Returns false: there always is a superblock.
+    /// Returns false: a bootstrap always has a superblock.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Reads it from its beginning.
-    ///
-    /// # Errors
-    ///
-    /// From the system.
+    /// Returns a reader positioned at the start.
     pub fn read(&mut self) -> io::Result<impl Read> {
         self.file.rewind()?;
         Ok((&mut self.file).take(self.len))
     }
 
-    /// Returns its SHA-256.
-    ///
-    /// # Errors
-    ///
-    /// From the system.
+    /// Returns the SHA-256 of the bootstrap.
     pub fn digest(&mut self) -> io::Result<Digest> {
         let mut hashing = Hashing::new(io::sink());
         io::copy(&mut self.read()?, &mut hashing)?;
@@ -75,7 +69,7 @@ impl Written {
     }
 }
 
-/// Writes the bootstrap of a tree; `prefetch` lists the paths that a node shall fetch first. If it is large, it goes into `dir`.
+/// Writes the bootstrap of a tree, with `prefetch` as its prefetch table. A large one is spooled in `dir`.
 ///
 /// # Errors
 ///
@@ -87,7 +81,7 @@ pub fn write(
     recipe: Recipe,
     prefetch: &[PathBuf],
     style: Style,
-) -> Result<Written, WriteError> {
+) -> Result<SpooledBootstrap, WriteError> {
     let infos: Vec<BlobInfo> = blobs.iter().map(|blob| blob.info.clone()).collect();
     let tables: Vec<&[Chunk]> = blobs.iter().map(|blob| blob.chunks).collect();
     let options = write::Options {
@@ -100,22 +94,21 @@ pub fn write(
         tarfs: style.tarfs,
         prefetch: tree.prefetch(prefetch.iter().map(PathBuf::as_path)),
     };
-    let mut file = spooled_tempfile_in(IN_MEMORY, dir);
+    let mut file = spooled_tempfile_in(MAX_IN_MEMORY, dir);
     let len = write::write_into(tree, &infos, &tables, &options, &mut file)?;
-    Ok(Written { file, len })
+    Ok(SpooledBootstrap { file, len })
 }
 
-/// Gives a blob that was made with its bootstrap inside the name that it has now.
-pub fn named(info: BlobInfo, id: BlobId) -> BlobInfo {
+/// Sets the final ID of a blob that was built with an inlined bootstrap.
+pub fn with_id(info: BlobInfo, id: BlobId) -> BlobInfo {
     BlobInfo { id, features: info.features & !features::INLINED_FS_META, ..info }
 }
 
-/// Numbers the blobs of a tree by their first use and returns the old numbers in the new order.
+/// Renumbers the blobs of a tree by first use, and returns the old numbers in the new order.
 ///
-/// `same` maps old numbers to the one that stands for them, for layers that made the same blob. Those of `first` come
-/// first, used or not; else blobs that no file uses are not in the result. Files are met as the format visits them: those
-/// of a directory, then its directories.
-pub fn number_blobs(tree: &mut Tree, same: &[u16], first: &[u16]) -> Vec<u16> {
+/// `canonical` maps each old number to a canonical one, for layers that produced the same blob. The blobs in `first` come first, used or
+/// not; other unused blobs are dropped. Files are visited in the format's order: those of a directory, then its subdirectories.
+pub fn number_blobs(tree: &mut Tree, canonical: &[u16], first: &[u16]) -> Vec<u16> {
     let mut order = first.to_vec();
     let mut new: HashMap<u16, u16> = (0..).zip(first).map(|(position, &old)| (old, position)).collect();
     let mut todo = vec![Tree::ROOT];
@@ -128,7 +121,7 @@ pub fn number_blobs(tree: &mut Tree, same: &[u16], first: &[u16]) -> Vec<u16> {
                 NodeKind::Directory(_) => directories.push(id),
                 NodeKind::Regular { chunks, .. } => {
                     for chunk in chunks {
-                        let old = same[usize::from(chunk.blob)];
+                        let old = canonical[usize::from(chunk.blob)];
                         new.entry(old).or_insert_with(|| {
                             order.push(old);
                             u16::try_from(order.len() - 1).expect("no more than there are old ones")
@@ -143,23 +136,9 @@ pub fn number_blobs(tree: &mut Tree, same: &[u16], first: &[u16]) -> Vec<u16> {
     for id in nodes(tree) {
         if let NodeKind::Regular { chunks, .. } = &mut tree.node_mut(id).kind {
             for chunk in chunks {
-                chunk.blob = new[&same[usize::from(chunk.blob)]];
+                chunk.blob = new[&canonical[usize::from(chunk.blob)]];
             }
         }
     }
     order
-}
-
-/// Returns every node that has a name, once.
-pub(crate) fn nodes(tree: &Tree) -> Vec<NodeId> {
-    let mut found = vec![Tree::ROOT];
-    let mut seen = std::collections::HashSet::from([Tree::ROOT]);
-    let mut next = 0;
-    while let Some(&id) = found.get(next) {
-        next += 1;
-        if let NodeKind::Directory(children) = &tree.node(id).kind {
-            found.extend(children.values().copied().filter(|child| seen.insert(*child)));
-        }
-    }
-    found
 }

@@ -1,16 +1,16 @@
-//! Makes RAFS images.
+//! Builds RAFS images.
 //!
-//! [`tar`] reads a layer, [`layer`] puts its entries into a tree, [`pack`] makes its file bodies into a blob, and
-//! [`overlay`] lays the trees of all layers on one another; [`bootstrap`] writes the tree, and [`verify`] compares what
-//! was made with where it came from. `nydus-image` does this for files ([`image`]), `nydusify` for images in
-//! registries ([`nydusify`]).
+//! [`tar`] reads a layer, [`layer`] builds its tree, [`pack`] writes its file contents to a blob, and [`overlay`] merges the trees of all
+//! layers. [`bootstrap`] writes the merged tree, and [`verify`] compares the result with its source. `nydus-image` does this for local
+//! files ([`image`]), `nydusify` for images in registries ([`nydusify`]).
 #![deny(unsafe_code)]
 
 pub mod allocator;
 pub mod bootstrap;
 pub mod chunk_size;
+mod compat;
 pub mod dictionary;
-pub mod hot;
+mod hashing;
 pub mod image;
 pub mod layer;
 pub mod nydusify;
@@ -20,8 +20,10 @@ pub mod pack;
 pub(crate) mod path;
 pub mod prefetch;
 mod priority;
-pub mod source;
-pub mod startup;
+mod recipe;
 pub mod tar;
+mod tree;
 pub mod verify;
 mod zran;
+
+pub use compat::*;

@@ -1,10 +1,8 @@
-//! The made image against its source, entry by entry and byte by byte.
+//! Compares a converted image with its source, entry by entry and byte by byte.
 //!
-//! What is checked is what a node will read: the bootstrap as it was pushed, opened by the reader, and every chunk of
-//! every blob as it was pushed, decoded and checked against the bootstrap's digest by the only door through which
-//! nydusd lets bytes pass. What it is compared with comes from the source alone: the merged tree, and for each file a
-//! digest folded from its pieces while the layer's tar was read. Where a piece went, and whether it was stored once or
-//! twice, is not part of that digest; so a file whose chunks were mixed up is found even if each chunk is sound.
+//! The image is read as a node would read it: the pushed bootstrap is opened, and every pushed chunk is decoded and verified by the code
+//! that nydusd uses. The expected values come from the source alone: the merged tree, and a digest of each file computed while the tar was
+//! read. That digest does not depend on the position or deduplication of chunks, so it detects valid chunks in the wrong file.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -16,14 +14,15 @@ use nydus_rafs::blob::table::BlobTable;
 use nydus_rafs::verified::{ChunkError, Decoder};
 use nydus_rafs::{Algorithm, BlobInfo, Bootstrap, Chunk, ChunkTable, Digest, Extent, FormatError, Ino, Kind};
 
+pub use crate::compat::verify::*;
 use crate::pack::{BodyDigest, fold};
 
 mod inventory;
 
 pub use inventory::{Contents, Inventory};
-use inventory::{Entry, Records, What};
+use inventory::{Entry, Payload, Records};
 
-/// What differs, or why it cannot be told.
+/// A difference between an image and its source, or an error in comparing them.
 #[derive(Debug, thiserror::Error)]
 pub enum VerifyError {
     /// The bootstrap cannot be read.
@@ -31,30 +30,30 @@ pub enum VerifyError {
     Metadata {
         /// The entry.
         path: String,
-        /// What is wrong.
+        /// The cause.
         #[source]
         source: FormatError,
     },
-    /// An entry is not as in the source.
+    /// An entry differs from the source.
     #[error("`{path}` has {what} {found} and the source has {wanted}")]
     Differs {
         /// The entry.
         path: String,
-        /// What differs.
+        /// The attribute.
         what: &'static str,
-        /// In the made image.
+        /// The image's value.
         found: String,
-        /// In the source.
+        /// The source's value.
         wanted: String,
     },
-    /// A chunk is not what the bootstrap says.
+    /// A chunk does not match the bootstrap.
     #[error("chunk {chunk} of blob {blob} is corrupt")]
     Chunk {
         /// The blob.
         blob: String,
         /// The chunk.
         chunk: u32,
-        /// What is wrong.
+        /// The cause.
         #[source]
         source: ChunkError,
     },
@@ -63,123 +62,116 @@ pub enum VerifyError {
     Blob {
         /// The blob.
         blob: String,
-        /// What failed.
+        /// The cause.
         #[source]
         source: io::Error,
     },
     /// The image's tables contradict each other.
     #[error("could not read the tables of the image")]
     Tables(#[source] FormatError),
-    /// What the source holds cannot be read.
+    /// The source's file list cannot be read.
     #[error("could not read the source's file list in the work directory")]
     Inventory(#[source] io::Error),
 }
 
-/// What is compared.
+/// The attributes to compare.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Rigour {
-    /// Everything.
+pub enum CompareMode {
+    /// All attributes.
     Everything,
-    /// All but times and the root directory's attributes, which established builders do not keep and established checkers do not
-    /// look at.
+    /// All but times and the root's attributes, which upstream's builder does not keep and its checker ignores.
     Established,
 }
 
-/// A blob whose stored bytes were read back, and its chunks: those that have a digest match it.
+/// The chunks of a blob that was read back. Those with a digest were verified.
 #[derive(Debug)]
-pub struct Sound(Arc<ChunkTable>);
+pub struct VerifiedBlob(Arc<ChunkTable>);
 
-impl Sound {
-    /// Returns digest and number of plain bytes of a chunk.
+impl VerifiedBlob {
+    /// Returns the digest and plain length of a chunk.
     fn get(&self, extent: &Extent) -> Option<(Digest, u64)> {
         let chunk = self.0.at(extent.chunk, extent.plain.start)?;
         Some((chunk.digest?, chunk.plain_len()))
     }
 
-    /// Checks that image `image` has each chunk of its blob `blob` where it was checked, with the same digest.
-    ///
-    /// # Errors
-    ///
-    /// The first that it has elsewhere.
+    /// Checks that each chunk of blob number `blob` in `image` has the position and digest that were verified.
     pub fn is_named_by<B: AsRef<[u8]>>(&self, image: &Bootstrap<B>, blob: u16) -> Result<(), VerifyError> {
-        let mut wrong = None;
-        let shown = image.visit_chunks(blob, |named| {
-            let own = self.0.at(named.index, named.plain.start);
-            if !own.is_some_and(|own| own.digest == named.digest && same_place(&named, own)) {
-                wrong.get_or_insert(named);
+        let mut mismatch = None;
+        let visited = image.visit_chunks(blob, |referenced| {
+            let own = self.0.at(referenced.index, referenced.plain.start);
+            if !own.is_some_and(|own| own.digest == referenced.digest && same_position(&referenced, own)) {
+                mismatch.get_or_insert(referenced);
             }
         });
-        shown.map_err(VerifyError::Tables)?;
-        match (wrong, image.blobs().get(usize::from(blob))) {
-            (Some(chunk), Some(info)) => Err(elsewhere(info, &chunk)),
+        visited.map_err(VerifyError::Tables)?;
+        match (mismatch, image.blobs().get(usize::from(blob))) {
+            (Some(chunk), Some(info)) => Err(misplaced(info, &chunk)),
             _ => Ok(()),
         }
     }
 }
 
-/// Tells whether a chunk that an image names lies where the blob's own table has it.
-fn same_place(named: &Chunk, own: &Chunk) -> bool {
-    // Of a part of something larger the bootstrap does not tell where it is stored.
-    own.container.is_some() || (&own.plain, &own.stored, own.codec) == (&named.plain, &named.stored, named.codec)
+/// Returns whether the bootstrap and the blob's own table agree on a chunk's position.
+fn same_position(referenced: &Chunk, own: &Chunk) -> bool {
+    // The bootstrap has no stored range for members of a batch or gzip stream.
+    own.container.is_some()
+        || (&own.plain, &own.stored, own.codec) == (&referenced.plain, &referenced.stored, referenced.codec)
 }
 
-fn elsewhere(info: &BlobInfo, chunk: &Chunk) -> VerifyError {
+fn misplaced(info: &BlobInfo, chunk: &Chunk) -> VerifyError {
     let why = format!("its table does not have chunk {} where the bootstrap has it", chunk.index.0);
     VerifyError::Blob { blob: info.id.to_string(), source: io::Error::new(io::ErrorKind::InvalidData, why) }
 }
 
-/// Checks that the chunks of blob `info` that an image names are those of the blob's own table (from the bytes that
-/// `TableLocation::with_header` names): some daemons go by one, some by the other. Returns
-/// `named`, with what only the other knows if they are parts of something larger.
+/// Checks the bootstrap's chunks, `referenced`, against the blob's own `table`, since daemons may use either. `table` holds the bytes of
+/// `TableLocation::with_header`.
 ///
-/// # Errors
-///
-/// If the two contradict each other.
-pub fn chunks(info: &BlobInfo, named: Arc<ChunkTable>, table: &[u8]) -> Result<Arc<ChunkTable>, VerifyError> {
-    let (mut found, mut parts, mut wrong) = (0, false, None);
-    let shown = BlobTable::visit(info, table, |own| {
+/// Returns `referenced`, with the context from `table` for members of batches and gzip streams.
+pub fn chunks(info: &BlobInfo, referenced: Arc<ChunkTable>, table: &[u8]) -> Result<Arc<ChunkTable>, VerifyError> {
+    let (mut found, mut parts, mut mismatch) = (0, false, None);
+    let visited = BlobTable::visit(info, table, |own| {
         parts |= own.container.is_some();
-        match named.at(own.index, own.plain.start) {
-            Some(named) if same_place(named, &own) => found += 1,
-            Some(named) => wrong = wrong.or(Some(named)),
+        match referenced.at(own.index, own.plain.start) {
+            Some(referenced) if same_position(referenced, &own) => found += 1,
+            Some(referenced) => mismatch = mismatch.or(Some(referenced)),
             None => {}
         }
     });
-    shown.map_err(VerifyError::Tables)?;
-    if let Some(chunk) = wrong {
-        return Err(elsewhere(info, chunk));
+    visited.map_err(VerifyError::Tables)?;
+    if let Some(chunk) = mismatch {
+        return Err(misplaced(info, chunk));
     }
-    if found < named.all().len() {
-        // Of each that it does name there is one, or else the image itself names it twice.
+    if found < referenced.all().len() {
+        // Either a chunk is missing from the table, or the bootstrap lists one twice.
         let own = BlobTable::read(info, table).map_err(VerifyError::Tables)?;
         let own = ChunkTable::new(own.chunks().to_vec());
-        let missing = named.all().iter().find(|chunk| own.at(chunk.index, chunk.plain.start).is_none());
+        let missing = referenced.all().iter().find(|chunk| own.at(chunk.index, chunk.plain.start).is_none());
         if let Some(chunk) = missing {
-            return Err(elsewhere(info, chunk));
+            return Err(misplaced(info, chunk));
         }
     }
     if !parts {
-        return Ok(named);
+        return Ok(referenced);
     }
-    let joined = BlobTable::read(info, table).and_then(|own| own.with_digests(&named));
+    let joined = BlobTable::read(info, table).and_then(|own| own.with_digests(&referenced));
     Ok(Arc::new(joined.map_err(VerifyError::Tables)?))
 }
 
-/// Reads blob `info` from its first byte on, decodes every one of `table` that the image refers to and checks it.
+/// Reads a blob from its start, and decodes and verifies every referenced chunk of `table`.
 ///
 /// # Errors
 ///
 /// If a chunk does not match, or the blob cannot be read.
-pub fn check_blob(info: &BlobInfo, table: Arc<ChunkTable>, mut stored: impl Read) -> Result<Sound, VerifyError> {
+pub fn check_blob(info: &BlobInfo, table: Arc<ChunkTable>, mut stored: impl Read) -> Result<VerifiedBlob, VerifyError> {
     let failed = |source| VerifyError::Blob { blob: info.id.to_string(), source };
     // Chunks that the image does not refer to have no digest.
     let mut chunks: Vec<_> = table.all().iter().filter(|chunk| chunk.digest.is_some()).collect();
     chunks.sort_by_key(|chunk| (chunk.stored.start, chunk.stored.end, chunk.index));
     let mut at = 0_u64;
     let mut buffer = Vec::new();
-    for together in chunks.chunk_by(|one, other| one.stored == other.stored) {
-        let first = together[0];
-        // What is fed to inflate from one point of a gzip stream may reach into what is fed from the next.
+    for group in chunks.chunk_by(|one, other| one.stored == other.stored) {
+        let first = group[0];
+        // The stored ranges of adjacent gzip seek points may overlap.
         let shared = usize::try_from(at.saturating_sub(first.stored.start)).unwrap_or(usize::MAX);
         let len = usize::try_from(first.stored.end - first.stored.start).unwrap_or(usize::MAX);
         if shared > buffer.len().min(len) {
@@ -191,7 +183,7 @@ pub fn check_blob(info: &BlobInfo, table: Arc<ChunkTable>, mut stored: impl Read
         stored.read_exact(&mut buffer[shared..]).map_err(failed)?;
         at = first.stored.end;
         let mut decoder = Decoder::default();
-        for chunk in together {
+        for chunk in group {
             let verified = decoder.decode(chunk, &buffer).map(drop);
             verified.map_err(|source| VerifyError::Chunk {
                 blob: info.id.to_string(),
@@ -200,7 +192,7 @@ pub fn check_blob(info: &BlobInfo, table: Arc<ChunkTable>, mut stored: impl Read
             })?;
         }
     }
-    Ok(Sound(table))
+    Ok(VerifiedBlob(table))
 }
 
 fn skip(from: &mut impl Read, len: u64) -> io::Result<()> {
@@ -208,34 +200,30 @@ fn skip(from: &mut impl Read, len: u64) -> io::Result<()> {
     if skipped == len { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
 }
 
-/// Compares the whole image with its source; `sound` holds what [`check_blob`] found for each of the image's blobs.
+/// Compares an image with its source, and fails at the first difference. `blobs` holds the result of [`check_blob`] for each blob.
 ///
-/// Returns how many entries were compared.
-///
-/// # Errors
-///
-/// The first difference.
+/// Returns the number of entries compared.
 pub fn compare<B: AsRef<[u8]>>(
     image: &Bootstrap<B>,
-    sound: &[Sound],
+    blobs: &[VerifiedBlob],
     source: &mut Inventory,
     algorithm: Algorithm,
-    rigour: Rigour,
+    mode: CompareMode,
 ) -> Result<u64, VerifyError> {
     let mut source = source.read().map_err(VerifyError::Inventory)?;
     let root = source.next().map_err(VerifyError::Inventory)?;
-    let mut comparison = Comparison { image, sound, source, algorithm, rigour, seen: HashMap::new(), entries: 0 };
+    let mut comparison = Comparison { image, blobs, source, algorithm, mode, seen: HashMap::new(), entries: 0 };
     comparison.entry(image.root(), &root.entry().map_err(VerifyError::Inventory)?, &mut Vec::new())?;
     Ok(comparison.entries)
 }
 
 struct Comparison<'c, B> {
     image: &'c Bootstrap<B>,
-    sound: &'c [Sound],
+    blobs: &'c [VerifiedBlob],
     source: Records<'c>,
     algorithm: Algorithm,
-    rigour: Rigour,
-    /// Which inode the names of a file of several names led to.
+    mode: CompareMode,
+    /// The inode of each hard-linked source node.
     seen: HashMap<usize, Ino>,
     entries: u64,
 }
@@ -254,18 +242,18 @@ impl<B: AsRef<[u8]>> Comparison<'_, B> {
         let metadata = |source| VerifyError::Metadata { path: text(path), source };
         let attr = self.image.attr(ino).map_err(metadata)?;
         let (kind, rdev) = match wanted.what {
-            What::Directory(_) => (Kind::Directory, 0),
-            What::Regular { .. } => (Kind::Regular, 0),
-            What::Symlink(_) => (Kind::Symlink, 0),
-            What::CharDevice(rdev) => (Kind::CharDevice, rdev),
-            What::BlockDevice(rdev) => (Kind::BlockDevice, rdev),
-            What::Fifo => (Kind::Fifo, 0),
-            What::Socket => (Kind::Socket, 0),
+            Payload::Directory(_) => (Kind::Directory, 0),
+            Payload::Regular { .. } => (Kind::Regular, 0),
+            Payload::Symlink(_) => (Kind::Symlink, 0),
+            Payload::CharDevice(rdev) => (Kind::CharDevice, rdev),
+            Payload::BlockDevice(rdev) => (Kind::BlockDevice, rdev),
+            Payload::Fifo => (Kind::Fifo, 0),
+            Payload::Socket => (Kind::Socket, 0),
         };
         if attr.kind != kind {
             return Err(differs(path, "type", format!("{:?}", attr.kind), format!("{kind:?}")));
         }
-        let lenient = self.rigour == Rigour::Established;
+        let lenient = self.mode == CompareMode::Established;
         if !(lenient && path.is_empty()) {
             let mode = |permissions| format!("{permissions:04o}");
             let ids = (attr.uid.unwrap_or(0), attr.gid.unwrap_or(0));
@@ -289,19 +277,19 @@ impl<B: AsRef<[u8]>> Comparison<'_, B> {
             found.sort_unstable();
             let found: Vec<_> = found.iter().map(|(name, value)| (name.as_bytes(), &value[..])).collect();
             if found != wanted.xattrs {
-                return Err(differs(path, "extended attributes", shown(&found), shown(&wanted.xattrs)));
+                return Err(differs(path, "extended attributes", format_xattrs(&found), format_xattrs(&wanted.xattrs)));
             }
         }
         match wanted.what {
-            What::Directory(entries) => self.directory(ino, entries, path),
-            What::Symlink(target) => {
+            Payload::Directory(entries) => self.directory(ino, entries, path),
+            Payload::Symlink(target) => {
                 let found = self.image.readlink(ino).map_err(metadata)?;
                 if found.as_bytes() != target {
                     return Err(differs(path, "target", found.display(), OsStr::from_bytes(target).display()));
                 }
                 Ok(())
             }
-            What::Regular { size, content } => {
+            Payload::Regular { size, content } => {
                 if attr.size != size {
                     return Err(differs(path, "size", attr.size, size));
                 }
@@ -313,7 +301,7 @@ impl<B: AsRef<[u8]>> Comparison<'_, B> {
                         Some(before) if before != ino => {
                             return Err(differs(path, "inode", ino.0, before.0));
                         }
-                        // The same inode: its bytes were compared under the first name.
+                        // The contents were compared under the first name.
                         Some(_) => return Ok(()),
                         None => {}
                     }
@@ -332,12 +320,12 @@ impl<B: AsRef<[u8]>> Comparison<'_, B> {
             if entry.name == OsStr::new(".") || entry.name == OsStr::new("..") {
                 continue;
             }
-            let further = || differs(path, "the entry", entry.name.display(), "another or none there");
-            left = left.checked_sub(1).ok_or_else(further)?;
+            let unexpected = || differs(path, "the entry", entry.name.display(), "another or none there");
+            left = left.checked_sub(1).ok_or_else(unexpected)?;
             let record = self.source.next().map_err(VerifyError::Inventory)?;
             let wanted = record.entry().map_err(VerifyError::Inventory)?;
             if wanted.name != entry.name.as_bytes() {
-                return Err(further());
+                return Err(unexpected());
             }
             let found = image.lookup(ino, entry.name).map_err(|source| metadata(path, source))?;
             if found != Some(entry.ino) {
@@ -363,7 +351,7 @@ impl<B: AsRef<[u8]>> Comparison<'_, B> {
         let mut folded = None;
         for extent in self.image.extents(ino, 0..size).map_err(metadata)? {
             let extent = extent.map_err(metadata)?;
-            let chunk = self.sound.get(usize::from(extent.blob)).and_then(|sound| sound.get(&extent));
+            let chunk = self.blobs.get(usize::from(extent.blob)).and_then(|blobs| blobs.get(&extent));
             let Some((digest, len)) = chunk else {
                 return Err(differs(path, "a chunk", "that is in no blob", "its bytes"));
             };
@@ -389,7 +377,7 @@ fn time(seconds: i64, nanos: u32) -> String {
     format!("{seconds}.{nanos:09}")
 }
 
-fn shown(xattrs: &[(&[u8], &[u8])]) -> String {
+fn format_xattrs(xattrs: &[(&[u8], &[u8])]) -> String {
     let one =
         |(name, value): &(&[u8], &[u8])| format!("{}={}", OsStr::from_bytes(name).display(), value.escape_ascii());
     xattrs.iter().map(one).collect::<Vec<_>>().join(" ")

@@ -1,41 +1,41 @@
-//! AES-128-XTS as encrypted blobs have it.
+//! AES-128-XTS for encrypted blobs.
 //!
-//! Every chunk, every batch, the chunk table and its header are encrypted by themselves, all with the same key
-//! and tweak. XTS wants at least 16 bytes: shorter pieces are filled up to 16 and marked by two more bytes.
+//! Each chunk, each batch, the chunk table and its header are encrypted separately, with the same key and tweak. XTS needs at least 16
+//! bytes, so shorter inputs are padded to 16 and followed by a 2-byte marker.
 
 use aes::Aes128;
 use aes::cipher::KeyInit;
 use xts_mode::Xts128;
 
-use crate::codec::DecodeError;
+use crate::error::DecodeError;
 
-/// Marks a piece that was filled up.
-const MARK: [u8; 2] = [0x78, 0x90];
+/// Marks a padded input.
+const PADDING_MARKER: [u8; 2] = [0x78, 0x90];
 
 /// The key of an encrypted blob.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Cipher {
     /// Two keys of 16 bytes each.
     pub key: [u8; 32],
-    /// The tweak, the same for every piece.
+    /// The tweak, which is the same for every input.
     pub iv: [u8; 16],
 }
 
 impl std::fmt::Debug for Cipher {
-    /// Keys do not belong into logs.
+    /// Keeps the key out of logs.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Cipher(..)")
     }
 }
 
 impl Cipher {
-    /// Encrypts one piece; one of less than 16 bytes becomes one of 18.
+    /// Encrypts `plain`. Inputs below 16 bytes become 18 bytes.
     pub fn encrypt(&self, plain: &[u8]) -> Vec<u8> {
         let mut stored = plain.to_vec();
         if plain.len() < 16 {
-            // Less than 16: the number of bytes to fill up fits into one of them.
+            // Each padding byte holds the length of the padding.
             stored.resize(16, (16 - plain.len()) as u8);
-            stored.extend_from_slice(&MARK);
+            stored.extend_from_slice(&PADDING_MARKER);
         }
         let half =
             |range: std::ops::Range<usize>| Aes128::new_from_slice(&self.key[range]).expect("a key has 16 bytes");
@@ -43,7 +43,7 @@ impl Cipher {
         stored
     }
 
-    /// Decrypts one piece.
+    /// Decrypts `stored` and removes any padding.
     pub fn decrypt(&self, stored: &[u8]) -> Result<Vec<u8>, DecodeError> {
         if stored.len() < 16 {
             return Err(DecodeError::Length { wanted: 16, found: stored.len() });
@@ -55,7 +55,7 @@ impl Cipher {
         };
         let mut plain = stored.to_vec();
         Xts128::new(cipher(data)?, cipher(tweak)?).decrypt_sector(&mut plain, self.iv.into());
-        if plain.len() == 18 && plain[16..] == MARK {
+        if plain.len() == 18 && plain[16..] == PADDING_MARKER {
             plain.truncate(16usize.saturating_sub(usize::from(plain[15])));
         }
         Ok(plain)
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_of_any_length_are_decrypted() {
+    fn any_length_round_trips() {
         let cipher = Cipher { key: std::array::from_fn(|at| at as u8), iv: [7; 16] };
         for len in (1..70).chain([4096, 5000]) {
             let plain: Vec<u8> = (0..len).map(|at| at as u8).collect();

@@ -1,12 +1,12 @@
-//! Digests of chunks and names of blobs.
+//! Chunk digests and blob IDs.
 
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use crate::sha256::Sha256;
+use ring::digest::{Context, SHA256};
 
-/// The hash functions a RAFS image may name its chunks with.
+/// The digest algorithms of chunks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Algorithm {
     /// BLAKE3, the default of the builder.
@@ -79,24 +79,24 @@ impl fmt::Debug for Digest {
     }
 }
 
-/// The name of a blob: the hexadecimal SHA-256 of its bytes, or whatever its builder was told to call it.
+/// The ID of a blob: its hexadecimal SHA-256, or a custom name given to the builder.
 ///
 /// It is safe to use as a file name: 1 to 255 bytes, no `/`, no NUL, neither `.` nor `..`.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct BlobId(Arc<str>);
 
-/// Text that cannot name a blob.
+/// An invalid blob ID.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid blob ID `{0}`: expected 1 to 255 bytes without `/` and NUL")]
 pub struct InvalidBlobId(String);
 
 impl BlobId {
-    /// Returns the name as text.
+    /// Returns the ID as text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// Returns the digest that the name spells, if it spells one.
+    /// Returns the ID as a digest, if it is one.
     pub fn digest(&self) -> Option<Digest> {
         self.0.parse().ok()
     }
@@ -126,5 +126,50 @@ impl fmt::Display for BlobId {
 impl fmt::Debug for BlobId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
+    }
+}
+
+/// A SHA-256 hasher. It uses `ring`, whose assembly is twice as fast as `sha2` on CPUs without SHA instructions.
+#[derive(Clone)]
+pub struct Sha256(Context);
+
+impl Default for Sha256 {
+    fn default() -> Self {
+        Self(Context::new(&SHA256))
+    }
+}
+
+impl fmt::Debug for Sha256 {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Sha256")
+    }
+}
+
+impl Sha256 {
+    /// Hashes more bytes.
+    pub fn update(&mut self, bytes: &[u8]) {
+        self.0.update(bytes);
+    }
+
+    /// Returns the digest of all bytes.
+    pub fn finish(self) -> Digest {
+        Digest(self.0.finish().as_ref().try_into().expect("SHA-256 has 32 bytes"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sha2::Digest as _;
+
+    use super::*;
+
+    #[test]
+    fn incremental_sha256_matches_sha2() {
+        let bytes: Vec<u8> = (0..100_000_u32).map(|at| (at.wrapping_mul(at) >> 7) as u8).collect();
+        for step in [1, 63, 64, 4097, 100_000] {
+            let mut hash = Sha256::default();
+            bytes.chunks(step).for_each(|some| hash.update(some));
+            assert_eq!(hash.finish().0[..], sha2::Sha256::digest(&bytes)[..], "{step} bytes at a time");
+        }
     }
 }

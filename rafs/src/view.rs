@@ -1,15 +1,14 @@
-//! Bytes of a stranger: every access is checked, none panics.
+//! Bounds-checked access to untrusted bytes.
 
 use zerocopy::{FromBytes, Immutable, KnownLayout, Unaligned};
 
-use crate::bootstrap::FormatError;
+use crate::error::FormatError;
 
-/// Bytes whose offsets come from the bytes themselves.
+/// A byte slice that is indexed by untrusted offsets.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct View<'a>(pub(crate) &'a [u8]);
 
 impl<'a> View<'a> {
-    /// Returns the number of bytes.
     pub(crate) fn len(self) -> u64 {
         self.0.len() as u64
     }
@@ -44,17 +43,12 @@ impl<'a> View<'a> {
     }
 }
 
-/// Makes the error for a field that holds what it must not.
-pub(crate) fn invalid(what: &'static str, at: u64, why: impl Into<String>) -> FormatError {
-    FormatError::Invalid { what, at, why: why.into() }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn access_beyond_the_end_is_an_error_for_any_offset() {
+    fn out_of_bounds_access_fails() {
         let view = View(&[0; 16]);
         for (at, len) in [(0, 17), (17, 0), (16, 1), (u64::MAX, 1), (1, u64::MAX)] {
             assert!(view.bytes("test", at, len).is_err(), "{at} {len}");

@@ -1,4 +1,4 @@
-//! `nydus-image create`: a directory or tar to a blob and a bootstrap.
+//! `nydus-image create`: builds a blob and a bootstrap from a directory or tar.
 
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, BufWriter, Write};
@@ -11,84 +11,86 @@ use nydus_rafs::blob::write::{Finished, Form, Sealed};
 use nydus_rafs::{BlobId, BlobInfo, Bootstrap, Chunk, NodeKind, Tree};
 use nydus_registry::input;
 
-pub use super::output::{BlobPlace, BootstrapPlace};
-use super::output::{BootstrapFile, Output, beside, keep_blob, open_blob};
+pub use super::output::{BlobTarget, BootstrapTarget};
+use super::output::{BootstrapFile, Output, open_blob, persist_blob, temp_dir_for};
 use super::report::{Report, Trace};
 use super::{cache, open};
 use crate::bootstrap::{self, Blob, Style};
+pub use crate::compat::output::*;
 use crate::dictionary::Dictionary;
-use crate::layer::stream::{self, Packing};
-use crate::layer::{Layer, Rules, Whiteouts, estargz, reference};
+use crate::layer::stream::{self, LayerCompression};
+use crate::layer::{Layer, Rules, Whiteouts, directory, estargz, reference};
 use crate::overlay;
-use crate::pack::{Packer, Pool, Recipe};
-use crate::source::directory;
+use crate::pack::{Packer, Pool};
+use crate::recipe::Recipe;
+use crate::tree::nodes;
 
-/// What to make an image from.
+/// The type of the source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Source {
     /// A directory.
     Directory(Whiteouts),
     /// A tar, compressed or not.
     Tar,
-    /// A tar or gzip stream whose files stay where they are; what is made is a chunk table.
+    /// A tar or gzip stream that is referenced in place; only a chunk table is built.
     Reference,
     /// A tar that is mounted as it is.
     RawTar,
-    /// The table of contents of an eStargz layer, whose files stay where they are.
+    /// The table of contents of an eStargz layer, which is referenced in place.
     Toc {
-        /// Where the layer's chunks end, in bytes.
+        /// The offset at which the layer's chunks end.
         data_size: u64,
-        /// The chunk size that the image shall have; that of the layer, or of its parent, otherwise.
+        /// The image's chunk size; by default that of the layer or its parent.
         chunk_size: Option<u32>,
-        /// Whether what is made is an image. It is a layer for a later merge otherwise, which keeps its whiteouts.
+        /// Builds an image, rather than a layer that keeps its whiteouts for a later merge.
         image: bool,
     },
 }
 
-/// What is made of the patterns of files that are needed first.
+/// The effect of prefetch patterns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum PrefetchPolicy {
-    /// Nothing.
+    /// They are ignored.
     #[default]
     None,
-    /// They come first in the blob, and the bootstrap lists them.
+    /// The files come first in the blob, and the bootstrap lists them.
     Table,
-    /// They come first in the blob, and the bootstrap tells how far to read ahead (version 5 only).
+    /// The files come first in the blob, and the bootstrap records the readahead size (RAFS v5 only).
     ReadAhead,
 }
 
-/// What to make, and how.
+/// The arguments of [`create`].
 #[derive(Debug, Clone)]
 pub struct Request {
-    /// The kind of source.
+    /// The type of the source.
     pub source: Source,
-    /// The source.
+    /// The path of the source.
     pub path: PathBuf,
-    /// Where the blob goes.
-    pub blob: BlobPlace,
-    /// Where the bootstrap goes.
-    pub bootstrap: BootstrapPlace,
+    /// The destination of the blob.
+    pub blob: BlobTarget,
+    /// The destination of the bootstrap.
+    pub bootstrap: BootstrapTarget,
     /// Whether the blob ends with a table of contents.
     pub toc: bool,
-    /// The blob's id, if it shall not be its digest.
+    /// The blob's ID; by default its digest.
     pub blob_id: Option<BlobId>,
-    /// How chunks are made.
+    /// The chunk settings.
     pub recipe: Recipe,
-    /// What is fetched first.
+    /// The prefetch patterns.
     pub prefetch: Vec<PathBuf>,
-    /// What is made of that.
+    /// The effect of the patterns.
     pub prefetch_policy: PrefetchPolicy,
-    /// Whether owners are left out.
+    /// Omits owners.
     pub repeatable: bool,
-    /// The bootstrap of the image on which the source is laid.
+    /// The bootstrap of the lower image.
     pub parent: Option<PathBuf>,
-    /// The bootstrap of an image whose chunks need not be stored again.
+    /// The bootstrap of a chunk dictionary.
     pub dictionary: Option<PathBuf>,
 }
 
 impl Request {
     fn form(&self) -> Form {
-        match (self.bootstrap == BootstrapPlace::Inline, self.toc) {
+        match (self.bootstrap == BootstrapTarget::Inline, self.toc) {
             (true, true) => Form::InlineToc,
             (true, false) => Form::Inline,
             (false, true) => Form::Toc,
@@ -96,24 +98,24 @@ impl Request {
         }
     }
 
-    /// Returns where a bootstrap too large for memory lies until it is where it belongs.
+    /// Returns the directory for spooling a large bootstrap.
     fn spool_dir(&self) -> PathBuf {
         match (&self.bootstrap, &self.blob) {
-            (BootstrapPlace::File(path), _) | (BootstrapPlace::Inline, BlobPlace::File(path)) => beside(path),
-            (_, BlobPlace::Directory(dir) | BlobPlace::Cache(dir)) => dir.clone(),
+            (BootstrapTarget::File(path), _) | (BootstrapTarget::Inline, BlobTarget::File(path)) => temp_dir_for(path),
+            (_, BlobTarget::Directory(dir) | BlobTarget::Cache(dir)) => dir.clone(),
             _ => std::env::temp_dir(),
         }
     }
 }
 
-/// The image below, as a layer.
+/// The lower image, as a layer.
 struct Parent {
     layer: Layer,
-    /// How many blobs it has; they are the first of the dictionary.
+    /// The number of its blobs, which come first in the dictionary.
     blobs: usize,
 }
 
-/// A blob whose chunks are complete, and the tree of its files.
+/// A layer's tree and its sealed blob.
 struct Packed<W> {
     layer: Layer,
     sealed: Option<Sealed<W>>,
@@ -121,13 +123,9 @@ struct Packed<W> {
     chunks: Vec<Chunk>,
 }
 
-/// Makes an image.
-///
-/// # Errors
-///
-/// If the source cannot be read or the result cannot be written.
+/// Builds an image.
 pub fn create(request: &Request) -> anyhow::Result<Report> {
-    let begun = Instant::now();
+    let start = Instant::now();
     let mut trace = Trace::default();
     let mut dictionary = Dictionary::default();
     let below = request.parent.as_deref().map(open).transpose()?;
@@ -154,7 +152,7 @@ pub fn create(request: &Request) -> anyhow::Result<Report> {
         dictionary.add(&image, request.recipe).with_context(context)?;
     }
     let dictionary = Arc::new(dictionary);
-    let (out, place) = open_blob(&request.blob)?;
+    let (out, blob_dir) = open_blob(&request.blob)?;
     let lowest = parent.is_none();
     let Packed { mut layer, sealed, info, chunks } = match (toc, request.source) {
         (Some(toc), Source::Toc { data_size, image, .. }) => {
@@ -169,14 +167,14 @@ pub fn create(request: &Request) -> anyhow::Result<Report> {
         }
         _ => read(request, &dictionary, lowest, BufWriter::with_capacity(256 << 10, out))?,
     };
-    // Nobody asks any more which body was whose.
+    // The mapping from bodies to nodes is no longer needed.
     layer.bodies = Vec::new();
-    trace.took("build_tree", begun.elapsed());
+    trace.took("build_tree", start.elapsed());
 
     let writing = Instant::now();
-    let inline = request.bootstrap == BootstrapPlace::Inline;
-    let marked = !matches!(request.source, Source::Toc { image: true, .. });
-    let (tree, used) = lay(layer, parent, &dictionary, marked)?;
+    let inline = request.bootstrap == BootstrapTarget::Inline;
+    let mark_implied = !matches!(request.source, Source::Toc { image: true, .. });
+    let (tree, used) = merge_with_parent(layer, parent, &dictionary, mark_implied)?;
     let own = info.as_ref().map(|info| Blob { info: info.clone(), chunks: &chunks });
     let mut blobs = Vec::new();
     for number in used {
@@ -201,7 +199,7 @@ pub fn create(request: &Request) -> anyhow::Result<Report> {
         let finished = boot.read().and_then(|boot| sealed.finish_from(boot, len));
         let Finished { out, size, builder_id, .. } = finished.context("writing the blob")?;
         let out = out.into_inner().map_err(io::IntoInnerError::into_error).context("writing the blob")?;
-        // A bootstrap inside the blob could not know the blob's name, nor that of the object with the chunk table.
+        // An inlined bootstrap has a placeholder for the ID of the blob, or of the object with the chunk table.
         let name = if request.source == Source::Reference || inline || info.is_none() {
             builder_id.into()
         } else {
@@ -212,29 +210,29 @@ pub fn create(request: &Request) -> anyhow::Result<Report> {
                 *id = BlobId::clone(&name);
             }
         }
-        if let (BlobPlace::Cache(dir), Output::Named(file)) = (&request.blob, &out) {
+        if let (BlobTarget::Cache(dir), Output::Named(file)) = (&request.blob, &out) {
             if let Some(info) = &info {
                 let layer = (request.source == Source::Reference).then(|| File::open(&request.path)).transpose()?;
-                cache::keep(dir, layer.as_ref().unwrap_or(file), file, info, &chunks)?;
+                cache::persist(dir, layer.as_ref().unwrap_or(file), file, info, &chunks)?;
             }
         } else {
-            keep_blob(out, place, &name, size > 0)?;
+            persist_blob(out, blob_dir, &name, size > 0)?;
         }
     }
     let file = match (&request.bootstrap, &request.blob) {
-        (BootstrapPlace::Inline, _) => None,
-        (BootstrapPlace::File(path), _) => Some(BootstrapFile::Named(path)),
-        (BootstrapPlace::Directory, BlobPlace::Directory(dir)) => Some(BootstrapFile::In(dir)),
-        (BootstrapPlace::Directory, _) => bail!("the bootstrap needs --bootstrap or --blob-dir"),
+        (BootstrapTarget::Inline, _) => None,
+        (BootstrapTarget::File(path), _) => Some(BootstrapFile::Named(path)),
+        (BootstrapTarget::Directory, BlobTarget::Directory(dir)) => Some(BootstrapFile::In(dir)),
+        (BootstrapTarget::Directory, _) => bail!("the bootstrap needs --bootstrap or --blob-dir"),
     };
-    let bootstrap_path = file.map(|file| file.keep(&mut boot)).transpose()?;
-    trace.took("total_build", begun.elapsed());
+    let bootstrap_path = file.map(|file| file.persist(&mut boot)).transpose()?;
+    trace.took("total_build", start.elapsed());
     let size: u64 = chunks.iter().map(|chunk| chunk.plain.end - chunk.plain.start).sum();
     trace.registered_events.insert("blob_uncompressed_size", size.into());
     Ok(Report::new(bootstrap_path.as_deref(), &ids, request.recipe.version, request.recipe.compressor, trace))
 }
 
-/// Takes the image below, and adds its blobs to the dictionary.
+/// Loads the lower image and adds its blobs to the dictionary.
 fn parent(
     path: &Path,
     image: &Bootstrap<Vec<u8>>,
@@ -244,9 +242,9 @@ fn parent(
     let context = || format!("using {} as parent", path.display());
     dictionary.add(image, recipe).with_context(context)?;
     let mut layer = Layer::of_image(image).with_context(context)?;
-    // Whatever it holds by now is meant to be seen.
+    // The parent is already merged, so none of its entries is a whiteout.
     layer.whiteouts = Whiteouts::None;
-    for id in bootstrap::nodes(&layer.tree) {
+    for id in nodes(&layer.tree) {
         if let NodeKind::Regular { chunks, .. } = &mut layer.tree.node_mut(id).kind {
             chunks.iter_mut().for_each(|chunk| chunk.blob += 1);
         }
@@ -254,23 +252,23 @@ fn parent(
     Ok(Parent { layer, blobs: image.blobs().len() })
 }
 
-/// Lays the new layer on its parent, if it has one, and numbers the blobs that files use. Without a parent implied
-/// directories are marked, if a later merge shall find them `marked`.
+/// Merges the new layer onto its parent, if any, and renumbers the blobs in use. Without a parent, `mark_implied` marks the implied
+/// directories for a later merge.
 ///
-/// Returns the tree and, in their order, the blobs as bodies number them.
-fn lay(
+/// Returns the tree and the old blob numbers in the new order.
+fn merge_with_parent(
     mut layer: Layer,
     parent: Option<Parent>,
     dictionary: &Dictionary,
-    marked: bool,
+    mark_implied: bool,
 ) -> anyhow::Result<(Tree, Vec<u16>)> {
     let known = u16::try_from(dictionary.blobs().len()).context("too many blobs")?;
     let Some(parent) = parent else {
-        if marked {
+        if mark_implied {
             layer.mark_implied();
         }
-        let same: Vec<u16> = (0..=known).collect();
-        let order = bootstrap::number_blobs(&mut layer.tree, &same, &[]);
+        let canonical: Vec<u16> = (0..=known).collect();
+        let order = bootstrap::number_blobs(&mut layer.tree, &canonical, &[]);
         return Ok((layer.tree, order));
     };
     let root = layer.tree.node(Tree::ROOT);
@@ -280,10 +278,10 @@ fn lay(
     let mut tree = overlay::merge(vec![parent.layer, layer])?.tree;
     let root = tree.node_mut(Tree::ROOT);
     (root.stat, root.xattrs) = (stat, xattrs);
-    // Two layers, the second of which has the own blob; the dictionary's follow.
-    let same: Vec<u16> = (0..known + 2).collect();
+    // Blobs 0 and 1 belong to the two layers, 1 being the new blob; the dictionary's follow.
+    let canonical: Vec<u16> = (0..known + 2).collect();
     let first: Vec<u16> = (2..).take(parent.blobs).collect();
-    let order = bootstrap::number_blobs(&mut tree, &same, &first);
+    let order = bootstrap::number_blobs(&mut tree, &canonical, &first);
     Ok((tree, order.into_iter().map(|number| number - 1).collect()))
 }
 
@@ -293,14 +291,14 @@ fn read<W: Write>(request: &Request, dictionary: &Arc<Dictionary>, lowest: bool,
     let open = || File::open(path).with_context(|| format!("opening {}", path.display()));
     match request.source {
         Source::Reference => {
-            let referred = reference::read(open()?, Rules::Alone, chunk_size).with_context(context)?;
-            let mut sealed = Sealed::reference(out, request.form(), referred.reference).context("writing the blob")?;
+            let indexed = reference::read(open()?, Rules::Alone, chunk_size).with_context(context)?;
+            let mut sealed = Sealed::reference(out, request.form(), indexed.reference).context("writing the blob")?;
             let (info, chunks) = (sealed.info().cloned(), sealed.take_chunks());
             let info = info.map(|info| match info.meta_size {
                 0 => info,
                 _ => BlobInfo { meta_digest: sealed.builder_id(), ..info },
             });
-            Ok(Packed { layer: referred.layer, sealed: Some(sealed), info, chunks })
+            Ok(Packed { layer: indexed.layer, sealed: Some(sealed), info, chunks })
         }
         Source::RawTar => {
             let raw = reference::read_raw(open()?, Rules::Alone, chunk_size).with_context(context)?;
@@ -320,8 +318,8 @@ fn read<W: Write>(request: &Request, dictionary: &Arc<Dictionary>, lowest: bool,
                 }
                 _ => {
                     let mut input = BufReader::with_capacity(256 << 10, open()?);
-                    let packing = Packing::of(input.fill_buf().with_context(context)?);
-                    let tar = packing.open(input).context("opening the archive")?;
+                    let compression = LayerCompression::of(input.fill_buf().with_context(context)?);
+                    let tar = compression.open(input).context("opening the archive")?;
                     stream::pack_tar(tar, Rules::Alone, chunk_size, packer)
                         .with_context(|| format!("unpacking {}", path.display()))?
                 }
@@ -329,8 +327,8 @@ fn read<W: Write>(request: &Request, dictionary: &Arc<Dictionary>, lowest: bool,
             let mut sealed = blob.seal().context("writing the blob")?;
             let id = request.blob_id.clone().unwrap_or_else(|| sealed.builder_id().into());
             let info = sealed.info().cloned().map(|info| match request.bootstrap {
-                BootstrapPlace::Inline => info,
-                BootstrapPlace::File(_) | BootstrapPlace::Directory => BlobInfo { id, ..info },
+                BootstrapTarget::Inline => info,
+                BootstrapTarget::File(_) | BootstrapTarget::Directory => BlobInfo { id, ..info },
             });
             let chunks = sealed.take_chunks();
             Ok(Packed { layer, sealed: Some(sealed), info, chunks })
@@ -339,4 +337,4 @@ fn read<W: Write>(request: &Request, dictionary: &Arc<Dictionary>, lowest: bool,
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

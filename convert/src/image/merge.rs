@@ -1,4 +1,4 @@
-//! `nydus-image merge`: the bootstraps of layers, lowest first, to the bootstrap of an image.
+//! `nydus-image merge`: merges the bootstraps of layers into that of an image.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -12,12 +12,13 @@ use super::output::BootstrapFile;
 use super::report::{Report, Trace};
 use super::{open, stem};
 use crate::bootstrap::{self, Blob, Style};
-use crate::dictionary::{Dictionary, KnownBlob};
+use crate::dictionary::{Dictionary, DictionaryBlob};
 use crate::layer::Layer;
 use crate::overlay;
-use crate::pack::Recipe;
+use crate::recipe::Recipe;
+use crate::tree::nodes;
 
-/// Layers that cannot be in one image.
+/// Layers whose settings conflict.
 #[derive(Debug, thiserror::Error)]
 #[error("Inconsistent RAFS Filesystem: Inconsistent configuration of {what}: {one} vs {other}")]
 pub struct Incompatible {
@@ -26,20 +27,20 @@ pub struct Incompatible {
     other: String,
 }
 
-/// What to merge, and how. Lists are empty or have one value for each source.
+/// The arguments of [`merge`]. Each list of blob properties is empty or has one value per source.
 #[derive(Debug, Clone, Default)]
 pub struct Request {
     /// The bootstraps, lowest first.
     pub sources: Vec<PathBuf>,
-    /// Where the result goes; named by its digest in `blob_dir` otherwise.
+    /// The output file. Without it, the result is stored in `blob_dir` under its digest.
     pub bootstrap: Option<PathBuf>,
-    /// A directory for the result.
+    /// The output directory.
     pub blob_dir: Option<PathBuf>,
-    /// What is fetched first.
+    /// The prefetch patterns.
     pub prefetch: Vec<PathBuf>,
-    /// Names of the blobs; of the objects with the chunk tables where these are separate.
+    /// Digests of the blobs, or of the objects with the chunk tables where these are separate.
     pub blob_digests: Vec<String>,
-    /// Names of the blobs.
+    /// IDs of the blobs.
     pub original_blob_ids: Vec<String>,
     /// Sizes of the blobs, or of the objects with the chunk tables.
     pub blob_sizes: Vec<u64>,
@@ -47,30 +48,30 @@ pub struct Request {
     pub toc_digests: Vec<String>,
     /// Sizes of the tables of contents.
     pub toc_sizes: Vec<u32>,
-    /// The bootstrap of the image on which the layers are laid.
+    /// The bootstrap of the lower image.
     pub parent: Option<PathBuf>,
-    /// The bootstrap of an image whose blobs layers may refer to besides their own.
+    /// The bootstrap of the chunk dictionary that the layers were built with.
     pub dictionary: Option<PathBuf>,
 }
 
 /// A layer and its own blob.
-struct Part {
+struct LoadedLayer {
     layer: Layer,
-    blob: Option<KnownBlob>,
+    blob: Option<DictionaryBlob>,
 }
 
-/// What all layers have in common.
-fn common(image: &Bootstrap<Vec<u8>>) -> (Recipe, Flags) {
+/// Returns the settings that all layers must share.
+fn settings(image: &Bootstrap<Vec<u8>>) -> (Recipe, Flags) {
     (Recipe::of(image), image.flags())
 }
 
-/// Merges.
+/// Merges the layers.
 ///
 /// # Errors
 ///
-/// [`Incompatible`] if the layers cannot be in one image, and whatever reading and writing brings.
+/// [`Incompatible`] if their settings conflict, or an error in reading or writing.
 pub fn merge(request: &Request) -> anyhow::Result<Report> {
-    let begun = Instant::now();
+    let start = Instant::now();
     let mut trace = Trace::default();
     request.check_lists()?;
     let mut images = Vec::new();
@@ -78,10 +79,10 @@ pub fn merge(request: &Request) -> anyhow::Result<Report> {
         images.push(open(path)?);
     }
     let parent = request.parent.as_deref().map(open).transpose()?;
-    let (recipe, flags) = parent.iter().chain(&images).next().map(common).context("nothing to merge")?;
+    let (recipe, flags) = parent.iter().chain(&images).next().map(settings).context("nothing to merge")?;
     for image in &images {
-        let (own, own_flags) = common(image);
-        compatible(recipe, flags, own, own_flags)?;
+        let (own, own_flags) = settings(image);
+        check_compatible(recipe, flags, own, own_flags)?;
     }
     let mut dictionary = Dictionary::default();
     if let (Some(path), Some(image)) = (&request.parent, &parent) {
@@ -93,45 +94,46 @@ pub fn merge(request: &Request) -> anyhow::Result<Report> {
     }
     let mut parts = Vec::new();
     if let Some(image) = &parent {
-        parts.push(part(image, image.blobs(), &dictionary)?);
+        parts.push(load_layer(image, image.blobs(), &dictionary)?);
     }
     for (index, (path, image)) in request.sources.iter().zip(&images).enumerate() {
         let context = || format!("reading {}", path.display());
-        let infos = request.names(index, image.blobs(), &dictionary).with_context(context)?;
-        parts.push(part(image, &infos, &dictionary).with_context(context)?);
+        let infos = request.complete_blobs(index, image.blobs(), &dictionary).with_context(context)?;
+        parts.push(load_layer(image, &infos, &dictionary).with_context(context)?);
     }
-    trace.took("load_tree_from_bootstrap", begun.elapsed());
+    trace.took("load_tree_from_bootstrap", start.elapsed());
 
     let writing = Instant::now();
     let mut layers = Vec::new();
     let mut blobs = Vec::new();
-    let mut same = Vec::new();
+    let mut canonical = Vec::new();
     let mut by_id: HashMap<BlobId, u16> = HashMap::new();
     let known = dictionary.blobs().iter().map(|blob| (None, Some(blob.clone())));
     let parts = parts.into_iter().map(|part| (Some(part.layer), part.blob));
     for (index, (layer, blob)) in parts.chain(known).enumerate() {
         let index = u16::try_from(index).context("at most 65,535 layers can be merged")?;
-        same.push(blob.as_ref().map_or(index, |blob| *by_id.entry(blob.info.id.clone()).or_insert(index)));
+        canonical.push(blob.as_ref().map_or(index, |blob| *by_id.entry(blob.info.id.clone()).or_insert(index)));
         layers.extend(layer);
         blobs.push(blob);
     }
     let mut merged = overlay::merge(layers)?;
     let mut used = Vec::new();
-    for index in bootstrap::number_blobs(&mut merged.tree, &same, &[]) {
+    for index in bootstrap::number_blobs(&mut merged.tree, &canonical, &[]) {
         used.push(blobs[usize::from(index)].take().context("a file refers to a layer without data")?);
     }
-    let slots: Vec<Blob<'_>> = used.iter().map(|blob| Blob { info: blob.info.clone(), chunks: &blob.chunks }).collect();
+    let entries: Vec<Blob<'_>> =
+        used.iter().map(|blob| Blob { info: blob.info.clone(), chunks: &blob.chunks }).collect();
     let style = Style { repeatable: !flags.has(Flags::EXPLICIT_IDS), tarfs: flags.has(Flags::TARFS), merged: true };
-    let place = BootstrapFile::named(request.bootstrap.as_deref(), request.blob_dir.as_deref())?;
-    let mut boot = bootstrap::write(&place.spool_dir(), &merged.tree, &slots, recipe, &request.prefetch, style)?;
-    let path = place.keep(&mut boot)?;
+    let output = BootstrapFile::named(request.bootstrap.as_deref(), request.blob_dir.as_deref())?;
+    let mut boot = bootstrap::write(&output.spool_dir(), &merged.tree, &entries, recipe, &request.prefetch, style)?;
+    let path = output.persist(&mut boot)?;
     trace.took("dump_bootstrap", writing.elapsed());
     let ids: Vec<BlobId> = used.into_iter().map(|blob| blob.info.id).collect();
     Ok(Report::new(Some(&path), &ids, recipe.version, recipe.compressor, trace))
 }
 
-/// Takes a layer out of its bootstrap; its files refer to blobs as [`Dictionary`] numbers them.
-fn part(image: &Bootstrap<Vec<u8>>, infos: &[BlobInfo], dictionary: &Dictionary) -> anyhow::Result<Part> {
+/// Loads a layer from its bootstrap, with blobs numbered as in [`Dictionary`].
+fn load_layer(image: &Bootstrap<Vec<u8>>, infos: &[BlobInfo], dictionary: &Dictionary) -> anyhow::Result<LoadedLayer> {
     let mut layer = Layer::of_image(image)?;
     let mut blob = None;
     let mut numbers = Vec::new();
@@ -145,20 +147,20 @@ fn part(image: &Bootstrap<Vec<u8>>, infos: &[BlobInfo], dictionary: &Dictionary)
                     infos.len()
                 );
             }
-            blob = Some(KnownBlob { info: info.clone(), chunks: image.chunks(index)?.all().to_vec() });
+            blob = Some(DictionaryBlob { info: info.clone(), chunks: image.chunks(index)?.all().to_vec() });
         }
     }
-    for id in bootstrap::nodes(&layer.tree) {
+    for id in nodes(&layer.tree) {
         if let NodeKind::Regular { chunks, .. } = &mut layer.tree.node_mut(id).kind {
             for chunk in chunks {
                 chunk.blob = numbers[usize::from(chunk.blob)];
             }
         }
     }
-    Ok(Part { layer, blob })
+    Ok(LoadedLayer { layer, blob })
 }
 
-fn compatible(one: Recipe, one_flags: Flags, other: Recipe, other_flags: Flags) -> Result<(), Incompatible> {
+fn check_compatible(one: Recipe, one_flags: Flags, other: Recipe, other_flags: Flags) -> Result<(), Incompatible> {
     let ids = |flags: Flags| flags.has(Flags::EXPLICIT_IDS).to_string();
     let tarfs = |flags: Flags| flags.has(Flags::TARFS).to_string();
     let pairs = [
@@ -167,7 +169,7 @@ fn compatible(one: Recipe, one_flags: Flags, other: Recipe, other_flags: Flags) 
         ("tarfs_mode", tarfs(other_flags), tarfs(one_flags)),
         ("version", other.version.number().to_string(), one.version.number().to_string()),
     ];
-    // The older form names one digest and one compressor for all blobs.
+    // RAFS v5 has one digest algorithm and one compressor for all blobs.
     let of_v5 = [
         ("digester", format!("{:?}", other.algorithm), format!("{:?}", one.algorithm)),
         ("compressor", format!("{:?}", other.compressor), format!("{:?}", one.compressor)),
@@ -197,8 +199,13 @@ impl Request {
         Ok(())
     }
 
-    /// Names the blobs of a source, all but those of the dictionary.
-    fn names(&self, index: usize, infos: &[BlobInfo], dictionary: &Dictionary) -> anyhow::Result<Vec<BlobInfo>> {
+    /// Completes the blob entries of a source, except those of the dictionary.
+    fn complete_blobs(
+        &self,
+        index: usize,
+        infos: &[BlobInfo],
+        dictionary: &Dictionary,
+    ) -> anyhow::Result<Vec<BlobInfo>> {
         let name = |info: &BlobInfo| match dictionary.find(info) {
             Some(_) => Ok(info.clone()),
             None => self.name(index, info.clone()),
@@ -206,7 +213,7 @@ impl Request {
         infos.iter().map(name).collect()
     }
 
-    /// Gives a blob what only the caller knows: its name, size and table of contents.
+    /// Completes a blob entry with the ID, size and table of contents from the request.
     fn name(&self, index: usize, info: BlobInfo) -> anyhow::Result<BlobInfo> {
         let separate = info.has(features::SEPARATE);
         let mut info = info.clone();
@@ -244,6 +251,6 @@ impl Request {
             info.toc_size = size;
         }
         let id = info.id.clone();
-        Ok(bootstrap::named(info, id))
+        Ok(bootstrap::with_id(info, id))
     }
 }

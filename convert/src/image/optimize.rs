@@ -1,7 +1,7 @@
-//! `nydus-image optimize`: copies what a start of an image needs into a small blob of its own, and has the files refer to it.
+//! `nydus-image optimize`: copies the chunks that an image reads at startup into a separate blob, and points the files to it.
 //!
-//! A daemon fetches that blob first, in few requests. Whatever is copied is compared with its digest; original layers, batches and
-//! encrypted blobs are decoded, and what was encrypted is so again with a key of its own.
+//! nydusd fetches that blob first, in few requests. Every copied chunk is verified. Chunks of original layers, batches and encrypted blobs
+//! are decoded, and encrypted data is encrypted again with a new key.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -19,93 +19,93 @@ use super::contents::Contents;
 use super::copy::Copy;
 use super::output::BootstrapFile;
 use super::report::{Report, Trace};
-use super::rewrite::Rewriting;
+use super::rewrite::Rewriter;
 use crate::bootstrap::Blob;
-use crate::hot::Hot;
-use crate::pack::Recipe;
+use crate::prefetch::file_list::PrefetchFile;
+use crate::recipe::Recipe;
 
-/// What to optimize for, and where the result goes.
+/// The arguments of [`optimize`].
 #[derive(Debug)]
 pub struct Request<'r> {
-    /// Where the blobs are.
+    /// The backend that holds the blobs.
     pub backend: &'r Config,
-    /// What is needed, in order.
-    pub hot: &'r [Hot],
-    /// Where the new blob goes, under its digest.
+    /// The files to prefetch, in order.
+    pub hot: &'r [PrefetchFile],
+    /// The directory for the new blob, which is named by digest.
     pub blob_dir: &'r Path,
-    /// Where the new bootstrap goes.
+    /// The file for the new bootstrap.
     pub output: &'r Path,
 }
 
-/// Optimizes an image. The new blob is the last of the image; there is none if that would bring nothing.
+/// Optimizes an image. The new blob is the image's last, and is omitted if it would not help.
 ///
 /// # Errors
 ///
 /// If the image or a blob is damaged or missing, or the result cannot be written.
 pub fn optimize(image: Bootstrap<Vec<u8>>, request: &Request<'_>) -> anyhow::Result<Report> {
-    let begun = Instant::now();
+    let start = Instant::now();
     let mut trace = Trace::default();
     if image.flags().has(Flags::TARFS) {
         bail!("cannot optimize a raw tar image: convert it without tar-tarfs");
     }
-    let mut rewriting = Rewriting::of(&image)?;
-    let (mut wanted, whole) = wanted(&rewriting, request.hot);
-    // What such a blob holds already stays there.
-    wanted
+    let mut rewriter = Rewriter::of(&image)?;
+    let (mut selected, whole) = select_chunks(&rewriter, request.hot);
+    // Chunks that are already in a prefetch blob stay there.
+    selected
         .retain(|from| image.blobs().get(usize::from(from.blob)).is_none_or(|blob| !blob.has(features::PREFETCH_BLOB)));
     let mut blobs: Vec<(BlobInfo, Vec<Chunk>)> = Vec::new();
     for (number, info) in (0..).zip(image.blobs()) {
         blobs.push((info.clone(), image.chunks(number)?.all().to_vec()));
     }
-    trace.took("load_tree_from_bootstrap", begun.elapsed());
+    trace.took("load_tree_from_bootstrap", start.elapsed());
 
     let writing = Instant::now();
     let number = u16::try_from(blobs.len()).context("too many blobs")?;
     let mut contents = Contents::open(image, request.backend)?;
-    let mut places: HashMap<ChunkRef, ChunkRef> = HashMap::new();
-    if wanted.is_empty() {
+    let mut moves: HashMap<ChunkRef, ChunkRef> = HashMap::new();
+    if selected.is_empty() {
         tracing::warn!("no blob written: the prefetch files are not in the image, or already optimized");
     } else {
-        let encrypt = wanted.iter().any(|from| blobs[usize::from(from.blob)].0.cipher.is_some());
+        let encrypt = selected.iter().any(|from| blobs[usize::from(from.blob)].0.cipher.is_some());
         let aligned = |from: &ChunkRef| Some(contents.chunk_at(*from)?.plain.start.is_multiple_of(4096));
-        let aligned = wanted.iter().all(|from| aligned(from).unwrap_or(true));
-        let options = recipe(rewriting.recipe, encrypt, aligned).options(Form::Plain)?;
+        let aligned = selected.iter().all(|from| aligned(from).unwrap_or(true));
+        let options = recipe(rewriter.recipe, encrypt, aligned).options(Form::Plain)?;
         let mut copy = Copy::begin(&mut contents, options, request.blob_dir)?;
-        for from in wanted {
-            let chunk = copy.take(from)?;
-            places.insert(from, ChunkRef { blob: number, chunk });
+        for from in selected {
+            let chunk = copy.copy_chunk(from)?;
+            moves.insert(from, ChunkRef { blob: number, chunk });
         }
         let (mut info, chunks) = copy.finish()?;
         info.features |= features::PREFETCH_BLOB;
         if blobs.iter().any(|(blob, _)| blob.id == info.id) {
             tracing::warn!(blob = %info.id, "image unchanged: the prefetch files cover this whole blob");
-            places.clear();
+            moves.clear();
         } else {
             blobs.push((info, chunks));
         }
     }
-    // Whoever else has the same bytes finds them there, too.
-    rewriting.place(|from| Some(places.get(&from).copied().unwrap_or(from)))?;
-    rewriting.prefetch_first(whole);
-    let slots: Vec<Blob<'_>> = blobs.iter().map(|(info, chunks)| Blob { info: info.clone(), chunks }).collect();
-    let place = BootstrapFile::Named(request.output);
-    let path = place.keep(&mut rewriting.write(&place.spool_dir(), &slots)?)?;
+    // Other files with the same chunks use the new blob too.
+    rewriter.remap(|from| Some(moves.get(&from).copied().unwrap_or(from)))?;
+    rewriter.prefetch_first(whole);
+    let entries: Vec<Blob<'_>> = blobs.iter().map(|(info, chunks)| Blob { info: info.clone(), chunks }).collect();
+    let output = BootstrapFile::Named(request.output);
+    let path = output.persist(&mut rewriter.write(&output.spool_dir(), &entries)?)?;
     trace.took("optimize", writing.elapsed());
     let ids: Vec<BlobId> = blobs.into_iter().map(|(info, _)| info.id).collect();
-    Ok(Report::new(Some(&path), &ids, rewriting.recipe.version, rewriting.recipe.compressor, trace))
+    Ok(Report::new(Some(&path), &ids, rewriter.recipe.version, rewriter.recipe.compressor, trace))
 }
 
-/// Returns how the new blob is made: as the image says, but for original layers, whose compressor is none for chunks.
+/// Returns the settings of the new blob: the image's, with zstd instead of gzip, which only original layers use.
 fn recipe(image: Recipe, encrypt: bool, aligned: bool) -> Recipe {
     let compressor = if image.compressor == Compressor::Gzip { Compressor::Zstd } else { image.compressor };
     Recipe { compressor, encrypt, aligned: aligned || image.version == Version::V6, ..image }
 }
 
-/// Returns the chunks that are needed, each once and in the order of the list, and the files that are needed whole.
-fn wanted(image: &Rewriting, hot: &[Hot]) -> (Vec<ChunkRef>, Vec<PathBuf>) {
-    let (mut wanted, mut seen, mut whole) = (Vec::new(), std::collections::HashSet::new(), Vec::new());
+/// Returns the chunks to prefetch, deduplicated and in list order, and the files that are listed whole.
+fn select_chunks(image: &Rewriter, files: &[PrefetchFile]) -> (Vec<ChunkRef>, Vec<PathBuf>) {
+    let (mut selected, mut seen, mut whole) = (Vec::new(), std::collections::HashSet::new(), Vec::new());
     let chunk_size = u64::from(image.recipe.chunk_size);
-    for file in hot {
+    for file in files {
         let node = image.tree.find(&file.path).map(|id| &image.tree.node(id).kind);
         let Some(NodeKind::Regular { size, chunks }) = node else {
             tracing::warn!(path = %file.path.display(), "prefetch file skipped: not in the image");
@@ -114,12 +114,12 @@ fn wanted(image: &Rewriting, hot: &[Hot]) -> (Vec<ChunkRef>, Vec<PathBuf>) {
         for (&chunk, at) in chunks.iter().zip((0..).step_by(chunk_size as usize)) {
             let bytes: Range<u64> = at..size.to_owned().min(at + chunk_size);
             if file.needs(&bytes) && seen.insert(chunk) {
-                wanted.push(chunk);
+                selected.push(chunk);
             }
         }
         if file.ranges.is_none() {
             whole.push(file.path.clone());
         }
     }
-    (wanted, whole)
+    (selected, whole)
 }

@@ -1,4 +1,4 @@
-//! Where blobs and bootstraps go: files, pipes, directories in which a blob gets its name once that is known.
+//! Destinations of blobs and bootstraps: files, pipes, and directories in which a file is named by its digest.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -7,37 +7,38 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, bail};
 use nydus_rafs::BlobId;
 
-use crate::bootstrap::Written;
+use crate::bootstrap::SpooledBootstrap;
+pub use crate::compat::output::*;
 
-/// Where the bootstrap goes.
+/// The destination of a bootstrap.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum BootstrapPlace {
-    /// Into the blob.
+pub enum BootstrapTarget {
+    /// Inside the blob.
     Inline,
-    /// Into this file.
+    /// This file.
     File(PathBuf),
-    /// Into the directory of the blobs, named by its digest.
+    /// The blob directory, under its digest.
     Directory,
 }
 
-/// Where the blob goes.
+/// The destination of a blob.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum BlobPlace {
-    /// Into this file, which may be a pipe.
+pub enum BlobTarget {
+    /// This file or pipe.
     File(PathBuf),
-    /// Into this directory, named by its id.
+    /// This directory, under its ID.
     Directory(PathBuf),
-    /// Into this directory, in the form in which a daemon's cache holds it.
+    /// This directory, in the format of nydusd's cache.
     Cache(PathBuf),
-    /// Nowhere: only its table and digests matter.
+    /// Discarded: only its table and digests are needed.
     Nowhere,
 }
 
 /// An open blob.
 pub(super) enum Output {
-    /// A file under its own name, or a pipe.
+    /// A file at its final path, or a pipe.
     Named(File),
-    /// A file of the blob directory that gets its name at the end.
+    /// A temporary file in the blob directory, renamed at the end.
     Unnamed(tempfile::NamedTempFile),
     Nowhere,
 }
@@ -60,38 +61,38 @@ impl Write for Output {
     }
 }
 
-/// Opens a file to be written from its beginning, or a pipe.
+/// Opens a file or pipe for sequential writing.
 pub(super) fn open_stream(path: &Path) -> anyhow::Result<File> {
-    // A pipe can be neither truncated nor sought; whoever made it reads what we write.
+    // A pipe cannot be created or truncated.
     let pipe = fs::metadata(path).is_ok_and(|metadata| !metadata.is_file());
     let file = File::options().write(true).create(!pipe).truncate(!pipe).open(path);
     file.with_context(|| format!("opening {}", path.display()))
 }
 
-/// Returns where something too large for memory lies until it goes to `path`: beside it, unless that is a pipe.
-pub(super) fn beside(path: &Path) -> PathBuf {
+/// Returns the directory for temporary files on their way to `path`: its parent, or the system's if `path` is a pipe or device.
+pub(super) fn temp_dir_for(path: &Path) -> PathBuf {
     match fs::metadata(path).is_ok_and(|metadata| !metadata.is_file()) {
         true => std::env::temp_dir(),
         false => path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new(".")).to_owned(),
     }
 }
 
-pub(super) fn open_blob(place: &BlobPlace) -> anyhow::Result<(Output, Option<&Path>)> {
-    match place {
-        BlobPlace::File(path) => Ok((Output::Named(open_stream(path)?), None)),
-        BlobPlace::Directory(dir) => {
+pub(super) fn open_blob(target: &BlobTarget) -> anyhow::Result<(Output, Option<&Path>)> {
+    match target {
+        BlobTarget::File(path) => Ok((Output::Named(open_stream(path)?), None)),
+        BlobTarget::Directory(dir) => {
             let file = tempfile::Builder::new().prefix(".blob-").tempfile_in(dir);
             Ok((Output::Unnamed(file.with_context(|| format!("creating a file in {}", dir.display()))?), Some(dir)))
         }
-        BlobPlace::Cache(dir) => {
+        BlobTarget::Cache(dir) => {
             let file = tempfile::tempfile_in(dir).with_context(|| format!("creating a file in {}", dir.display()))?;
             Ok((Output::Named(file), None))
         }
-        BlobPlace::Nowhere => Ok((Output::Nowhere, None)),
+        BlobTarget::Nowhere => Ok((Output::Nowhere, None)),
     }
 }
 
-pub(super) fn keep_blob(out: Output, dir: Option<&Path>, id: &BlobId, wrote: bool) -> anyhow::Result<()> {
+pub(super) fn persist_blob(out: Output, dir: Option<&Path>, id: &BlobId, wrote: bool) -> anyhow::Result<()> {
     if let (Output::Unnamed(file), Some(dir), true) = (out, dir, wrote) {
         let path = dir.join(id.as_str());
         file.persist(&path).map_err(|error| error.error).with_context(|| format!("writing {}", path.display()))?;
@@ -99,17 +100,16 @@ pub(super) fn keep_blob(out: Output, dir: Option<&Path>, id: &BlobId, wrote: boo
     Ok(())
 }
 
-/// Where a bootstrap goes that is a file of its own.
+/// The destination of a bootstrap that is not inlined.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum BootstrapFile<'p> {
-    /// Into this file.
     Named(&'p Path),
-    /// Into this directory, named by its digest.
+    /// This directory, under its digest.
     In(&'p Path),
 }
 
 impl<'p> BootstrapFile<'p> {
-    /// Takes what `--bootstrap` and `--blob-dir` say.
+    /// Chooses between `--bootstrap` and `--blob-dir`.
     pub(super) fn named(file: Option<&'p Path>, dir: Option<&'p Path>) -> anyhow::Result<Self> {
         match (file, dir) {
             (Some(path), _) => Ok(Self::Named(path)),
@@ -118,55 +118,54 @@ impl<'p> BootstrapFile<'p> {
         }
     }
 
-    /// Returns where it lies, if it is too large for memory, until it is complete.
+    /// Returns the directory for spooling a large bootstrap.
     pub(super) fn spool_dir(self) -> PathBuf {
         match self {
-            Self::Named(path) => beside(path),
+            Self::Named(path) => temp_dir_for(path),
             Self::In(dir) => dir.to_owned(),
         }
     }
 
-    /// Puts it there and returns its path.
-    pub(super) fn keep(self, boot: &mut Written) -> anyhow::Result<PathBuf> {
+    /// Writes the bootstrap and returns its path.
+    pub(super) fn persist(self, boot: &mut SpooledBootstrap) -> anyhow::Result<PathBuf> {
         let context = "reading the bootstrap back";
         let path = match self {
             Self::Named(path) => path.to_owned(),
             Self::In(dir) => dir.join(boot.digest().context(context)?.to_string()),
         };
-        write_whole(&path, boot.read().context(context)?)?;
+        write_atomic(&path, boot.read().context(context)?)?;
         Ok(path)
     }
 }
 
-/// Writes a file so that under its name there is all of it or what was there before.
-pub(super) fn write_whole(path: &Path, mut bytes: impl Read) -> anyhow::Result<()> {
+/// Replaces a file atomically. A pipe or device is written directly.
+pub(super) fn write_atomic(path: &Path, mut bytes: impl Read) -> anyhow::Result<()> {
     let context = || format!("writing {}", path.display());
     if fs::metadata(path).is_ok_and(|metadata| !metadata.is_file()) {
         let copied = File::options().write(true).open(path).and_then(|mut file| io::copy(&mut bytes, &mut file));
         return copied.map(|_| ()).with_context(context);
     }
-    let mut file = fresh(path).with_context(context)?;
+    let mut file = temp_file_for(path).with_context(context)?;
     io::copy(&mut bytes, &mut file).with_context(context)?;
     file.persist(path).map_err(|error| error.error).with_context(context)?;
     Ok(())
 }
 
-/// Has a file written at any place of it, so that under its name there is all of it or what was there before; what is no
-/// file, a device, is written as it is.
-pub(super) fn write_in_place<T>(path: &Path, write: impl FnOnce(&File) -> anyhow::Result<T>) -> anyhow::Result<T> {
+/// Like [`write_atomic`], for a writer that needs random access.
+pub(super) fn write_atomic_with<T>(path: &Path, write: impl FnOnce(&File) -> anyhow::Result<T>) -> anyhow::Result<T> {
     let context = || format!("writing {}", path.display());
     if fs::metadata(path).is_ok_and(|metadata| !metadata.is_file()) {
         let file = File::options().read(true).write(true).open(path).with_context(context)?;
         return write(&file);
     }
-    let file = fresh(path).with_context(context)?;
+    let file = temp_file_for(path).with_context(context)?;
     let written = write(file.as_file())?;
     file.persist(path).map_err(|error| error.error).with_context(context)?;
     Ok(written)
 }
 
-/// Makes a file that is to have this name once it is whole.
-fn fresh(path: &Path) -> io::Result<tempfile::NamedTempFile> {
+/// Creates a temporary file that can be renamed to `path`.
+fn temp_file_for(path: &Path) -> io::Result<tempfile::NamedTempFile> {
     let permissions = std::os::unix::fs::PermissionsExt::from_mode(0o644);
-    tempfile::Builder::new().permissions(permissions).tempfile_in(beside(path))
+    tempfile::Builder::new().permissions(permissions).tempfile_in(temp_dir_for(path))
 }

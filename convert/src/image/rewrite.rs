@@ -1,4 +1,4 @@
-//! An image taken apart, to be written again over other blobs: every file keeps its attributes and bytes.
+//! Rewrites a bootstrap to refer to other blobs. Every file keeps its attributes and contents.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -7,24 +7,24 @@ use anyhow::Context as _;
 use nydus_rafs::tree::{ChunkRef, Reading};
 use nydus_rafs::{Bootstrap, ChunkIndex, Flags, NodeId, NodeKind, Tree};
 
-use crate::bootstrap::{self, Blob, Style, Written};
-use crate::pack::Recipe;
+use crate::bootstrap::{self, Blob, SpooledBootstrap, Style};
+use crate::recipe::Recipe;
+use crate::tree::nodes;
 
-/// What a bootstrap says besides its blobs.
-pub(super) struct Rewriting {
+/// The contents of a bootstrap, except its blob table.
+pub(super) struct Rewriter {
     pub(super) tree: Tree,
     pub(super) recipe: Recipe,
     prefetch: Vec<PathBuf>,
     style: Style,
 }
 
-impl Rewriting {
-    /// Reads an image.
+impl Rewriter {
     pub(super) fn of(image: &Bootstrap<Vec<u8>>) -> anyhow::Result<Self> {
         let Reading { mut tree, nodes } = Reading::of(image).context("reading the files of the image")?;
-        // Names that upper layers took away stay in the count of links.
+        // Link counts include names that upper layers removed.
         let mut names: HashMap<NodeId, u32> = HashMap::new();
-        for id in bootstrap::nodes(&tree) {
+        for id in crate::tree::nodes(&tree) {
             for &child in tree.children(id).into_iter().flat_map(|children| children.values()) {
                 *names.entry(child).or_default() += 1;
             }
@@ -46,22 +46,22 @@ impl Rewriting {
         Ok(Self { tree, recipe: Recipe::of(image), prefetch, style })
     }
 
-    /// Shows every piece of every file, those of a file in their order.
-    pub(super) fn each_chunk(&self, mut show: impl FnMut(ChunkRef)) {
-        for id in bootstrap::nodes(&self.tree) {
+    /// Visits every chunk reference, in file order within each file.
+    pub(super) fn each_chunk(&self, mut visit: impl FnMut(ChunkRef)) {
+        for id in nodes(&self.tree) {
             if let NodeKind::Regular { chunks, .. } = &self.tree.node(id).kind {
-                chunks.iter().copied().for_each(&mut show);
+                chunks.iter().copied().for_each(&mut visit);
             }
         }
     }
 
-    /// Has every piece of every file lie elsewhere; fails for pieces of which nobody knows where they are.
-    pub(super) fn place(&mut self, elsewhere: impl Fn(ChunkRef) -> Option<ChunkRef>) -> anyhow::Result<()> {
-        for id in bootstrap::nodes(&self.tree) {
+    /// Remaps every chunk reference. Fails for a chunk that `map` does not map.
+    pub(super) fn remap(&mut self, map: impl Fn(ChunkRef) -> Option<ChunkRef>) -> anyhow::Result<()> {
+        for id in nodes(&self.tree) {
             if let NodeKind::Regular { chunks, .. } = &mut self.tree.node_mut(id).kind {
                 for chunk in chunks {
                     let ChunkRef { blob, chunk: ChunkIndex(number) } = *chunk;
-                    *chunk = elsewhere(*chunk).with_context(|| {
+                    *chunk = map(*chunk).with_context(|| {
                         format!("a file refers to chunk {number} of blob number {blob}, which is missing from the chunk table")
                     })?;
                 }
@@ -70,8 +70,7 @@ impl Rewriting {
         Ok(())
     }
 
-    /// Has these files fetched before those that were to be fetched first. Everything is not fetched ahead any more: a table
-    /// that names more than the root does not mean it.
+    /// Puts `files` at the front of the prefetch table. Drops the root, which means "everything" only as the sole entry.
     pub(super) fn prefetch_first(&mut self, mut files: Vec<PathBuf>) {
         if !files.is_empty() {
             files.extend(self.prefetch.drain(..).filter(|path| path != Path::new("/")));
@@ -79,13 +78,13 @@ impl Rewriting {
         }
     }
 
-    /// Writes the bootstrap; if it is large, into `dir`.
-    pub(super) fn write(&self, dir: &Path, blobs: &[Blob<'_>]) -> anyhow::Result<Written> {
+    /// Writes the bootstrap. A large one is spooled in `dir`.
+    pub(super) fn write(&self, dir: &Path, blobs: &[Blob<'_>]) -> anyhow::Result<SpooledBootstrap> {
         Ok(bootstrap::write(dir, &self.tree, blobs, self.recipe, &self.prefetch, self.style)?)
     }
 }
 
-/// Returns where nodes are; the first name of each in the order of the tree.
+/// Returns the first path of each node, in tree order.
 fn paths(tree: &Tree, wanted: &[NodeId]) -> Vec<PathBuf> {
     let mut found: HashMap<NodeId, PathBuf> = HashMap::new();
     let mut open = if wanted.is_empty() { Vec::new() } else { vec![(Tree::ROOT, PathBuf::from("/"))] };
@@ -106,7 +105,7 @@ mod tests {
 
     use super::*;
 
-    /// An image of one file in one chunk, to be fetched whole before it is used.
+    /// Returns an image of one file with one chunk, which prefetches everything.
     fn image() -> anyhow::Result<Bootstrap<Vec<u8>>> {
         let place = ChunkRef { blob: 0, chunk: ChunkIndex(0) };
         let chunk = Chunk {
@@ -133,27 +132,27 @@ mod tests {
     }
 
     #[test]
-    fn a_piece_that_is_nowhere_is_an_error() -> anyhow::Result<()> {
-        let mut rewriting = Rewriting::of(&image()?)?;
-        let error = rewriting.place(|_| None).expect_err("it is nowhere");
+    fn remap_rejects_unmapped_chunk() -> anyhow::Result<()> {
+        let mut rewriter = Rewriter::of(&image()?)?;
+        let error = rewriter.remap(|_| None).expect_err("it is nowhere");
         assert!(error.to_string().contains("chunk 0 of blob number 0"), "{error}");
-        rewriting.place(|from| Some(ChunkRef { blob: 7, ..from }))?;
-        let mut met = Vec::new();
-        rewriting.each_chunk(|chunk| met.push(chunk));
-        assert_eq!(met, [ChunkRef { blob: 7, chunk: ChunkIndex(0) }]);
+        rewriter.remap(|from| Some(ChunkRef { blob: 7, ..from }))?;
+        let mut visited = Vec::new();
+        rewriter.each_chunk(|chunk| visited.push(chunk));
+        assert_eq!(visited, [ChunkRef { blob: 7, chunk: ChunkIndex(0) }]);
         Ok(())
     }
 
     #[test]
-    fn what_is_fetched_first_stays_and_what_is_more_urgent_comes_before_it() -> anyhow::Result<()> {
-        let mut rewriting = Rewriting::of(&image()?)?;
-        assert_eq!(rewriting.prefetch, [Path::new("/")]);
-        rewriting.prefetch_first(Vec::new());
-        assert_eq!(rewriting.prefetch, [Path::new("/")], "nothing is more urgent");
-        rewriting.prefetch_first(vec!["/file".into()]);
-        assert_eq!(rewriting.prefetch, [Path::new("/file")], "not everything any more");
-        rewriting.prefetch_first(vec!["/first".into()]);
-        assert_eq!(rewriting.prefetch, [Path::new("/first"), Path::new("/file")]);
+    fn prefetch_first_prepends_files() -> anyhow::Result<()> {
+        let mut rewriter = Rewriter::of(&image()?)?;
+        assert_eq!(rewriter.prefetch, [Path::new("/")]);
+        rewriter.prefetch_first(Vec::new());
+        assert_eq!(rewriter.prefetch, [Path::new("/")], "nothing is more urgent");
+        rewriter.prefetch_first(vec!["/file".into()]);
+        assert_eq!(rewriter.prefetch, [Path::new("/file")], "not everything any more");
+        rewriter.prefetch_first(vec!["/first".into()]);
+        assert_eq!(rewriter.prefetch, [Path::new("/first"), Path::new("/file")]);
         Ok(())
     }
 }

@@ -1,8 +1,7 @@
-//! The hash tree with which the kernel (dm-verity, format 1, without salt) checks each block of a device as it reads it.
+//! The dm-verity hash tree of a device (format 1, no salt).
 //!
-//! Each block has its SHA-256 in a page of 4,096 bytes, each page its own in a page above, until one page is left: its
-//! digest is the root. The pages lie behind the device, the topmost level first. What a page has left over holds the
-//! digest of a page of zeros, as established tools leave it.
+//! The SHA-256 of each block is stored in a page of 4,096 bytes, and that of each page in the next level, up to a single page whose digest
+//! is the root hash. The levels follow the device, topmost first. As in upstream, unused slots hold the digest of a zero page.
 
 use std::fmt;
 use std::fs::File;
@@ -14,11 +13,11 @@ use nydus_rafs::{Algorithm, Digest};
 /// Size of a page of digests.
 const PAGE: u64 = 4096;
 /// Digests in a page.
-const FAN: u64 = PAGE / 32;
-/// How much is read at once, in bytes.
-const PIECE: u64 = 512 << 10;
+const DIGESTS_PER_PAGE: u64 = PAGE / 32;
+/// The read size, in bytes.
+const READ_SIZE: u64 = 512 << 10;
 
-/// What who mounts the device has to know. Shown as the options of `veritysetup`, in the words that callers look for.
+/// The parameters of a hash tree. Displays as `veritysetup` options, in the wording that callers match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Verity {
     block: u64,
@@ -38,7 +37,7 @@ impl fmt::Display for Verity {
     }
 }
 
-/// Blocks that lie one after the other.
+/// A run of consecutive blocks.
 #[derive(Debug, Clone, Copy)]
 struct Level {
     at: u64,
@@ -47,13 +46,13 @@ struct Level {
 }
 
 impl Verity {
-    /// Writes the tree of a device of `blocks` blocks behind it.
+    /// Appends the hash tree to a device of `blocks` blocks.
     pub(super) fn append(file: &File, block: u64, blocks: u64) -> io::Result<Self> {
         let at = (block * blocks).next_multiple_of(PAGE);
         let mut sizes = Vec::new();
         let mut left = blocks;
         while left > 1 {
-            left = left.div_ceil(FAN);
+            left = left.div_ceil(DIGESTS_PER_PAGE);
             sizes.push(left);
         }
         let mut level = Level { at: 0, block, blocks };
@@ -70,17 +69,17 @@ impl Verity {
 }
 
 impl Level {
-    /// Writes the digest of each block into pages from byte `to` on.
+    /// Writes the digest of each block into pages that start at offset `to`.
     fn hash(self, file: &File, to: u64) -> io::Result<()> {
         let unused = Algorithm::Sha256.digest(&[0; PAGE as usize]);
         let mut page = Vec::with_capacity(PAGE as usize);
         let mut to = to;
         let end = self.at + self.block * self.blocks;
-        let mut piece = Vec::new();
-        for at in (self.at..end).step_by(PIECE as usize) {
-            piece.resize(PIECE.min(end - at) as usize, 0);
-            file.read_exact_at(&mut piece, at)?;
-            for block in piece.chunks(self.block as usize) {
+        let mut buffer = Vec::new();
+        for at in (self.at..end).step_by(READ_SIZE as usize) {
+            buffer.resize(READ_SIZE.min(end - at) as usize, 0);
+            file.read_exact_at(&mut buffer, at)?;
+            for block in buffer.chunks(self.block as usize) {
                 page.extend_from_slice(&Algorithm::Sha256.digest(block).0);
                 if page.len() as u64 == PAGE {
                     file.write_all_at(&page, to)?;

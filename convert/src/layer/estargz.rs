@@ -1,11 +1,9 @@
-//! A layer whose files stay where they are, known from its own table of contents: an eStargz layer.
+//! Builds a layer from an eStargz table of contents, without reading the layer itself.
 //!
-//! Nothing but the table is read. It names for each chunk the gzip member in which it begins and its digest; what
-//! is made is the layer's tree and the place of every chunk. Only layers in which each chunk has a member and a digest of its
-//! own, and all chunks of a file but the last have the same size, can be described so. The members of which a table does not
-//! speak hold tar headers.
+//! The table gives each chunk's digest and the gzip member in which it starts. This works only if each chunk has its own member and digest,
+//! and all chunks of a file but the last have the same size. Members that the table does not mention hold tar headers.
 //!
-//! The table's times are whole seconds, and it does not list the file that it is itself.
+//! The table's times are whole seconds, and the table does not list itself.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsString;
@@ -18,42 +16,42 @@ use nydus_rafs::{Algorithm, BlobId, BlobInfo, Chunk, ChunkIndex, Codec, Compress
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
-use super::reference::{PAGE, Raw};
+use super::reference::{PAGE, RawLayer};
 use super::{BodyId, LayerBuilder, LayerError, Rules};
 use crate::tar::{Entry, EntryKind};
 
-/// The sizes that chunks of an image may have.
+/// The valid chunk sizes of an image.
 const CHUNK_SIZES: std::ops::RangeInclusive<u64> = 4096..=16 << 20;
-/// What builders of such layers cut files into when they are not told otherwise.
-const USUAL_CHUNK_SIZE: u64 = 4 << 20;
+/// The default chunk size of eStargz builders.
+const DEFAULT_CHUNK_SIZE: u64 = 4 << 20;
 /// More entries than any layer has.
 const MAX_ENTRIES: usize = 1 << 20;
 /// Chunks of one blob are numbered with 24 bits.
 const MAX_CHUNKS: usize = 0xff_ffff;
 
-/// Why a layer cannot be described by its table of contents.
+/// An error in using a table of contents.
 #[derive(Debug, thiserror::Error)]
 pub enum EstargzError {
-    /// It is no table of contents.
+    /// The JSON is invalid.
     #[error("the table of contents is not valid")]
     Json(#[from] serde_json::Error),
-    /// It is one of another kind.
+    /// The version is unknown.
     #[error("the table of contents has version {0}, and only version 1 is known")]
     Version(i64),
-    /// An entry makes no sense.
+    /// An entry is invalid.
     #[error("`{name}`, entry {number} of the table of contents, {why}")]
     Entry {
         /// Its name.
         name: String,
         /// Its number, from 0.
         number: usize,
-        /// What is wrong.
+        /// The cause.
         why: String,
     },
     /// An entry cannot be unpacked.
     #[error(transparent)]
     Layer(#[from] LayerError),
-    /// Its chunks cannot be those of the image.
+    /// The chunk size differs from the image's.
     #[error("its files are cut into chunks of {found} bytes, the image has {wanted}")]
     ChunkSize {
         /// The layer's.
@@ -61,10 +59,10 @@ pub enum EstargzError {
         /// The image's.
         wanted: u64,
     },
-    /// A chunk size that no image has.
+    /// The chunk size is not valid for RAFS.
     #[error("its files are cut into chunks of {0} bytes, not a power of two from 4,096 to 16,777,216")]
     Uneven(u64),
-    /// There are too many.
+    /// There are too many chunks.
     #[error("it has more than 16,777,215 chunks")]
     TooMany,
 }
@@ -76,7 +74,7 @@ struct Document {
     entries: Vec<TocEntry>,
 }
 
-/// Reads entries until there are too many: a few bytes would promise more memory than there is.
+/// Deserializes at most [`MAX_ENTRIES`] entries: an entry needs far more memory than JSON.
 fn bounded<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<TocEntry>, D::Error> {
     struct Entries;
     impl<'de> Visitor<'de> for Entries {
@@ -100,7 +98,6 @@ fn bounded<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<TocEntry>, D::Error
     from.deserialize_seq(Entries)
 }
 
-/// An entry as it is in the table.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct TocEntry {
@@ -123,113 +120,115 @@ struct TocEntry {
     chunk_digest: String,
 }
 
-/// A chunk of a file, as the table tells it.
 #[derive(Debug)]
-struct Part {
+struct TocChunk {
     at: u64,
     len: u64,
     digest: Digest,
 }
 
-/// A file and its parts.
 #[derive(Debug)]
-struct Item {
+struct TocFile {
     entry: Entry,
-    parts: Vec<Part>,
+    parts: Vec<TocChunk>,
 }
 
-/// A table of contents that was understood.
+/// A parsed table of contents.
 #[derive(Debug)]
 pub struct Toc {
-    items: Vec<Item>,
-    /// What the files with several chunks are cut into, if there are any.
-    cut: Option<u64>,
-    /// The largest file of one chunk.
+    items: Vec<TocFile>,
+    /// The chunk size of files with several chunks, if there are any.
+    split_size: Option<u64>,
+    /// The size of the largest single-chunk file.
     largest: u64,
 }
 
 impl Toc {
-    /// Understands a table of contents, JSON.
+    /// Parses the JSON of a table of contents.
     ///
     /// # Errors
     ///
-    /// If it is not valid, or the layer's chunks cannot be read by themselves.
+    /// If it is invalid, or the layer's chunks cannot be read individually.
     pub fn parse(json: &[u8]) -> Result<Self, EstargzError> {
         let document: Document = nydus_registry::text::from_json(json)?;
         if document.version != 1 {
             return Err(EstargzError::Version(document.version));
         }
-        let mut toc = Self { items: Vec::new(), cut: None, largest: 0 };
+        let mut toc = Self { items: Vec::new(), split_size: None, largest: 0 };
         let mut entries = document.entries.into_iter().enumerate().peekable();
         while let Some((number, first)) = entries.next() {
             let name = first.name.clone();
-            let refused = |why: String| EstargzError::Entry { name: name.clone(), number, why };
+            let entry_error = |why: String| EstargzError::Entry { name: name.clone(), number, why };
             if format!("{name}{}", first.link_name).contains(char::REPLACEMENT_CHARACTER) {
-                return Err(refused("has a name that is not UTF-8".to_owned()));
+                return Err(entry_error("has a name that is not UTF-8".to_owned()));
             }
             let size = first.size;
             let mut parts = Vec::new();
-            let entry = first.entry(number).map_err(refused)?;
+            let entry = first.entry(number).map_err(entry_error)?;
             if entry.kind == EntryKind::Regular && size > 0 {
-                parts.push(first.part(0, size).map_err(refused)?);
+                parts.push(first.part(0, size).map_err(entry_error)?);
                 let mut end = parts[0].len;
                 while let Some((number, next)) = entries.next_if(|(_, next)| next.kind == "chunk") {
-                    let refused = |why| EstargzError::Entry { name: next.name.clone(), number, why };
+                    let entry_error = |why| EstargzError::Entry { name: next.name.clone(), number, why };
                     if next.name != name {
-                        return Err(refused(format!("is a chunk of another file than `{name}` before it")));
+                        return Err(entry_error(format!("is a chunk of another file than `{name}` before it")));
                     }
-                    let part = next.part(end, size).map_err(refused)?;
+                    let part = next.part(end, size).map_err(entry_error)?;
                     end += part.len;
                     parts.push(part);
                 }
                 if end != size {
-                    return Err(refused(format!("has {size} bytes and chunks of {end}")));
+                    return Err(entry_error(format!("has {size} bytes and chunks of {end}")));
                 }
             }
-            toc.measure(&parts).map_err(refused)?;
-            toc.items.push(Item { entry, parts });
+            toc.record_chunk_sizes(&parts).map_err(entry_error)?;
+            toc.items.push(TocFile { entry, parts });
         }
         Ok(toc)
     }
 
-    /// Notes into what a file is cut.
-    fn measure(&mut self, parts: &[Part]) -> Result<(), String> {
+    /// Records and checks the chunk sizes of a file.
+    fn record_chunk_sizes(&mut self, parts: &[TocChunk]) -> Result<(), String> {
         if let [part] = parts {
             self.largest = self.largest.max(part.len);
             return Ok(());
         }
         let Some((last, before)) = parts.split_last() else { return Ok(()) };
         for part in before {
-            let cut = *self.cut.get_or_insert(part.len);
-            if part.len != cut {
-                return Err(format!("has a chunk of {} bytes where others have {cut}", part.len));
+            let split_size = *self.split_size.get_or_insert(part.len);
+            if part.len != split_size {
+                return Err(format!("has a chunk of {} bytes where others have {split_size}", part.len));
             }
         }
-        match self.cut {
-            Some(cut) if last.len > cut => {
-                Err(format!("ends in a chunk of {} bytes where others have {cut}", last.len))
+        match self.split_size {
+            Some(split_size) if last.len > split_size => {
+                Err(format!("ends in a chunk of {} bytes where others have {split_size}", last.len))
             }
             _ => Ok(()),
         }
     }
 
-    /// Returns the size of the chunks of an image with this layer, in bytes; `wanted` is that of the layers below.
+    /// Returns the chunk size for an image with this layer, in bytes. `wanted` is that of the lower layers.
     ///
     /// # Errors
     ///
-    /// If the layer cannot be in such an image, or in none.
+    /// If the layer's chunks do not fit `wanted`, or any valid chunk size.
     pub fn chunk_size(&self, wanted: Option<u32>) -> Result<u32, EstargzError> {
-        if let Some(cut) = self.cut.filter(|cut| !cut.is_power_of_two() || !CHUNK_SIZES.contains(cut)) {
-            return Err(EstargzError::Uneven(cut));
+        if let Some(split_size) =
+            self.split_size.filter(|split_size| !split_size.is_power_of_two() || !CHUNK_SIZES.contains(split_size))
+        {
+            return Err(EstargzError::Uneven(split_size));
         }
-        let least =
-            self.cut.unwrap_or(USUAL_CHUNK_SIZE).max(self.largest.checked_next_power_of_two().unwrap_or(u64::MAX));
-        let size = match (wanted, self.cut) {
-            (Some(wanted), Some(cut)) if u64::from(wanted) != cut => {
-                return Err(EstargzError::ChunkSize { found: cut, wanted: wanted.into() });
+        let least = self
+            .split_size
+            .unwrap_or(DEFAULT_CHUNK_SIZE)
+            .max(self.largest.checked_next_power_of_two().unwrap_or(u64::MAX));
+        let size = match (wanted, self.split_size) {
+            (Some(wanted), Some(split_size)) if u64::from(wanted) != split_size => {
+                return Err(EstargzError::ChunkSize { found: split_size, wanted: wanted.into() });
             }
             (Some(wanted), _) => u64::from(wanted),
-            (None, Some(cut)) => cut,
+            (None, Some(split_size)) => split_size,
             (None, None) => least,
         };
         if self.largest > size {
@@ -238,20 +237,20 @@ impl Toc {
         u32::try_from(size).ok().filter(|_| CHUNK_SIZES.contains(&size)).ok_or(EstargzError::Uneven(size))
     }
 
-    /// Makes the layer: blob `id`, whose chunks end before byte `data_size`.
+    /// Builds the layer for blob `id`, whose chunks end at offset `data_size`.
     ///
     /// # Errors
     ///
-    /// If an entry cannot be unpacked or a chunk lies where it cannot.
-    pub fn layer(self, rules: Rules, id: BlobId, data_size: u64) -> Result<Raw, EstargzError> {
-        // A member ends where the next begins of which the table speaks.
-        let mut begins: Vec<u64> = self.items.iter().flat_map(|item| &item.parts).map(|part| part.at).collect();
-        begins.sort_unstable();
-        let end = |at: u64| begins.get(begins.partition_point(|&begin| begin <= at)).copied().unwrap_or(data_size);
+    /// If an entry cannot be unpacked or a chunk is out of range.
+    pub fn layer(self, rules: Rules, id: BlobId, data_size: u64) -> Result<RawLayer, EstargzError> {
+        // A member ends at the next offset in the table.
+        let mut offsets: Vec<u64> = self.items.iter().flat_map(|item| &item.parts).map(|part| part.at).collect();
+        offsets.sort_unstable();
+        let end = |at: u64| offsets.get(offsets.partition_point(|&begin| begin <= at)).copied().unwrap_or(data_size);
         let mut builder = LayerBuilder::new(rules);
         let (mut chunks, mut bodies, mut plain_size) = (Vec::new(), 0, 0_u64);
-        let mut known: HashMap<Digest, ChunkIndex> = HashMap::new();
-        for (number, Item { entry, parts }) in self.items.into_iter().enumerate() {
+        let mut by_digest: HashMap<Digest, ChunkIndex> = HashMap::new();
+        for (number, TocFile { entry, parts }) in self.items.into_iter().enumerate() {
             let name = entry.name();
             let body = LayerBuilder::wants_body(&entry).then_some(BodyId(bodies));
             builder.add(entry, body)?;
@@ -263,7 +262,7 @@ impl Toc {
                     let why = format!("has a chunk at bytes {stored:?} of a layer with {data_size}");
                     return Err(EstargzError::Entry { name, number, why });
                 }
-                let index = match known.get(&part.digest) {
+                let index = match by_digest.get(&part.digest) {
                     Some(&index) => index,
                     None if chunks.len() >= MAX_CHUNKS => return Err(EstargzError::TooMany),
                     None => {
@@ -280,7 +279,7 @@ impl Toc {
                             crc32: None,
                         });
                         plain_size = (plain_size + part.len).next_multiple_of(PAGE);
-                        known.insert(part.digest, index);
+                        by_digest.insert(part.digest, index);
                         index
                     }
                 };
@@ -299,12 +298,12 @@ impl Toc {
             chunk_count: u32::try_from(chunks.len()).unwrap_or(u32::MAX),
             ..BlobInfo::new(id, Compressor::Gzip, Algorithm::Sha256)
         });
-        Ok(Raw { layer, info, chunks })
+        Ok(RawLayer { layer, info, chunks })
     }
 }
 
 impl TocEntry {
-    /// Reads it as the header of a tar entry.
+    /// Converts the entry to a tar header.
     fn entry(&self, number: usize) -> Result<Entry, String> {
         let kind = match &*self.kind {
             "dir" => EntryKind::Directory,
@@ -325,7 +324,9 @@ impl TocEntry {
         }
         let (mtime, mtime_nsec) = match &*self.modtime {
             "" => (0, 0),
-            text => instant(text).ok_or_else(|| format!("has the time {text:?}, which is not in RFC 3339 format"))?,
+            text => {
+                parse_rfc3339(text).ok_or_else(|| format!("has the time {text:?}, which is not in RFC 3339 format"))?
+            }
         };
         Ok(Entry {
             path: self.name.clone().into_bytes(),
@@ -344,8 +345,8 @@ impl TocEntry {
         })
     }
 
-    /// Reads it as a chunk that begins `begin` bytes into a file of `size` bytes.
-    fn part(&self, begin: u64, size: u64) -> Result<Part, String> {
+    /// Converts the entry to a chunk at offset `begin` of a file of `size` bytes.
+    fn part(&self, begin: u64, size: u64) -> Result<TocChunk, String> {
         let left = size.checked_sub(begin).filter(|&left| left > 0).ok_or("has a chunk after its end")?;
         if self.chunk_offset != begin {
             return Err(format!("has a chunk at byte {}, expected {begin}", self.chunk_offset));
@@ -361,12 +362,12 @@ impl TocEntry {
         }
         let digest = self.chunk_digest.strip_prefix("sha256:").and_then(|hex| hex.parse().ok());
         let digest = digest.ok_or("has a chunk without a sha256 digest of its own")?;
-        Ok(Part { at: self.offset, len, digest })
+        Ok(TocChunk { at: self.offset, len, digest })
     }
 }
 
-/// Reads a time of RFC 3339: seconds since 1970 and nanoseconds.
-fn instant(text: &str) -> Option<(i64, u32)> {
+/// Parses an RFC 3339 time into seconds since 1970 and nanoseconds.
+fn parse_rfc3339(text: &str) -> Option<(i64, u32)> {
     let number = |from: usize, to: usize| -> Option<i64> {
         let digits = text.get(from..to).filter(|digits| digits.bytes().all(|digit| digit.is_ascii_digit()))?;
         digits.parse().ok()

@@ -1,7 +1,6 @@
-//! A layer whose files stay where they are: in the original tar or gzip stream.
+//! Indexes a layer whose data stays in the original tar or gzip stream.
 //!
-//! The layer is read as when it is packed, but its bytes are only named. What is made is a chunk table: where in the
-//! stream each chunk is, and for a gzip stream the points at which it can be entered.
+//! The result is a chunk table: the position of each chunk in the stream and, for gzip, the seek points.
 
 use std::collections::HashMap;
 use std::io::{self, BufRead as _, BufReader, Read};
@@ -12,31 +11,33 @@ use nydus_rafs::blob::write::{MAX_CHUNK_V2, Reference};
 use nydus_rafs::tree::ChunkRef;
 use nydus_rafs::{Algorithm, BlobInfo, Chunk, ChunkIndex, Codec, Compressor, Container, Digest};
 
-use super::stream::{Hashing, Packing, StreamError};
+use super::stream::{LayerCompression, StreamError};
 use super::{Layer, LayerBuilder, Rules};
+pub use crate::compat::reference::*;
+use crate::hashing::Hashing;
 use crate::layer::BodyId;
 use crate::pack::{BodyDigest, fold};
 use crate::tar::{Archive, TarError};
 use crate::zran::Indexer;
 
-/// Plain addresses of chunks are multiples of this.
+/// The alignment of plain offsets.
 pub(super) const PAGE: u64 = 4096;
 
-/// Why a layer cannot be referred to.
+/// An error in indexing a layer.
 #[derive(Debug, thiserror::Error)]
 pub enum ReferenceError {
     /// It cannot be read.
     #[error(transparent)]
     Layer(#[from] StreamError),
-    /// A sparse file: its holes are nowhere in the stream.
+    /// A sparse file, whose holes are not in the stream.
     #[error("`{0}` is a sparse file, which cannot be referenced: convert the layer instead")]
     Sparse(String),
-    /// It is compressed with something that cannot be entered in the middle.
+    /// The layer is compressed with zstd, which has no seek points.
     #[error(
         "it is compressed with zstd: only gzip layers and plain tars can be referred to; convert the layer instead"
     )]
     Zstd,
-    /// Raw tars are not compressed.
+    /// A raw tar is required, but the layer is compressed.
     #[error("it is compressed: tar-tarfs needs an uncompressed tar")]
     Compressed,
     /// Chunks too large for the table.
@@ -56,20 +57,20 @@ impl From<super::LayerError> for ReferenceError {
     }
 }
 
-/// What is made of a layer.
+/// An indexed layer.
 #[derive(Debug)]
-pub struct Referred {
+pub struct IndexedLayer {
     /// The tree; its files refer to blob 0.
     pub layer: Layer,
-    /// What the files hold.
+    /// The digests of the file contents.
     pub bodies: Vec<BodyDigest>,
-    /// The chunk table in the making.
+    /// The contents of the chunk table.
     pub reference: Reference,
     /// Digest of the tar.
     pub tar: Digest,
 }
 
-/// Where the plain bytes of a tar come from.
+/// The uncompressed tar.
 enum Stream<R> {
     Gzip(Box<Indexer<R>>),
     Plain(R),
@@ -84,32 +85,21 @@ impl<R: Read> Read for Stream<R> {
     }
 }
 
-/// Reads the layer `input`, a gzip stream or a tar, to its end.
-///
-/// # Errors
-///
-/// If it is neither, is damaged, or holds what cannot be referred to.
-pub fn read(input: impl Read, rules: Rules, chunk_size: u32) -> Result<Referred, ReferenceError> {
+/// Indexes a gzip stream or tar, reading it to its end.
+pub fn read(input: impl Read, rules: Rules, chunk_size: u32) -> Result<IndexedLayer, ReferenceError> {
     if chunk_size > MAX_CHUNK_V2 {
         return Err(ReferenceError::ChunkSize(chunk_size));
     }
     let mut input = BufReader::with_capacity(256 << 10, Hashing::new(input));
     let start = input.fill_buf().map_err(|source| TarError::Read { at: 0, source })?;
-    let (stream, compressor) = match Packing::of(start) {
-        Packing::Gzip => (Stream::Gzip(Box::new(Indexer::new(input))), Compressor::Gzip),
-        Packing::Plain => (Stream::Plain(input), Compressor::None),
-        Packing::Zstd => return Err(ReferenceError::Zstd),
+    let (stream, compressor) = match LayerCompression::of(start) {
+        LayerCompression::Gzip => (Stream::Gzip(Box::new(Indexer::new(input))), Compressor::Gzip),
+        LayerCompression::Plain => (Stream::Plain(input), Compressor::None),
+        LayerCompression::Zstd => return Err(ReferenceError::Zstd),
     };
-    let mut reading = Reading {
-        archive: Archive::new(Hashing::new(stream)),
-        chunk_size,
-        chunks: Vec::new(),
-        plain_size: 0,
-        known: HashMap::new(),
-        bodies: Vec::new(),
-    };
-    let (layer, bodies) = reading.layer(rules, true)?;
-    let Reading { archive, chunks, .. } = reading;
+    let mut scanner = Scanner::new(stream, chunk_size);
+    let (layer, bodies) = scanner.layer(rules, true)?;
+    let Scanner { archive, chunks, .. } = scanner;
     let (stream, tar) = archive.into_inner().finish();
     let (input, points) = match stream {
         Stream::Gzip(indexer) => indexer.finish(),
@@ -118,10 +108,10 @@ pub fn read(input: impl Read, rules: Rules, chunk_size: u32) -> Result<Referred,
     let (id, stored_size) = finish(input)?;
     let algorithm = Algorithm::Sha256;
     let reference = Reference { id: id.into(), stored_size, compressor, algorithm, chunks, points };
-    Ok(Referred { layer, bodies, reference, tar })
+    Ok(IndexedLayer { layer, bodies, reference, tar })
 }
 
-/// Reads what is left and returns digest and size of all.
+/// Drains the input and returns its digest and size.
 fn finish<R: Read>(mut input: BufReader<Hashing<R>>) -> Result<(Digest, u64), ReferenceError> {
     io::copy(&mut input, &mut io::sink()).map_err(|source| TarError::Read { at: 0, source })?;
     let hashing = input.into_inner();
@@ -129,38 +119,27 @@ fn finish<R: Read>(mut input: BufReader<Hashing<R>>) -> Result<(Digest, u64), Re
     Ok((hashing.finish().1, size))
 }
 
-/// A layer that is a blob as it is.
+/// A layer that is used as a blob unchanged.
 #[derive(Debug)]
-pub struct Raw {
+pub struct RawLayer {
     /// The tree; its files refer to blob 0.
     pub layer: Layer,
-    /// What a bootstrap says of the blob; `None` if it holds no data.
+    /// The blob table entry; `None` if the layer has no data.
     pub info: Option<BlobInfo>,
-    /// Where the files are in it.
+    /// The blob's chunks.
     pub chunks: Vec<Chunk>,
 }
 
-/// Reads the tar `input` to its end, to be mounted as it is.
-///
-/// # Errors
-///
-/// If it is compressed, damaged, or holds what cannot be referred to.
-pub fn read_raw(input: impl Read, rules: Rules, chunk_size: u32) -> Result<Raw, ReferenceError> {
+/// Indexes an uncompressed tar that is mounted as it is, reading it to its end.
+pub fn read_raw(input: impl Read, rules: Rules, chunk_size: u32) -> Result<RawLayer, ReferenceError> {
     let mut input = BufReader::with_capacity(256 << 10, Hashing::new(input));
     let start = input.fill_buf().map_err(|source| TarError::Read { at: 0, source })?;
-    if Packing::of(start) != Packing::Plain {
+    if LayerCompression::of(start) != LayerCompression::Plain {
         return Err(ReferenceError::Compressed);
     }
-    let mut reading = Reading {
-        archive: Archive::new(Hashing::new(Stream::Plain(input))),
-        chunk_size,
-        chunks: Vec::new(),
-        plain_size: 0,
-        known: HashMap::new(),
-        bodies: Vec::new(),
-    };
-    let (layer, _) = reading.layer(rules, false)?;
-    let Reading { archive, chunks, .. } = reading;
+    let mut scanner = Scanner::new(Stream::Plain(input), chunk_size);
+    let (layer, _) = scanner.layer(rules, false)?;
+    let Scanner { archive, chunks, .. } = scanner;
     let (Stream::Plain(input), _) = archive.into_inner().finish() else { unreachable!("it was made of a plain one") };
     let (id, size) = finish(input)?;
     let info = (!chunks.is_empty()).then(|| BlobInfo {
@@ -170,25 +149,30 @@ pub fn read_raw(input: impl Read, rules: Rules, chunk_size: u32) -> Result<Raw, 
         features: features::TARFS | features::CAP_TAR_TOC,
         ..BlobInfo::new(id.into(), Compressor::None, Algorithm::Sha256)
     });
-    Ok(Raw { layer, info, chunks })
+    Ok(RawLayer { layer, info, chunks })
 }
 
-struct Reading<R> {
+struct Scanner<R> {
     archive: Archive<Hashing<Stream<R>>>,
     chunk_size: u32,
     chunks: Vec<Chunk>,
     plain_size: u64,
-    known: HashMap<Digest, ChunkIndex>,
+    by_digest: HashMap<Digest, ChunkIndex>,
     bodies: Vec<BodyDigest>,
 }
 
-impl<R: Read> Reading<R> {
-    /// Reads all entries; `named` tells whether chunks get digests, and so are found again.
-    fn layer(&mut self, rules: Rules, named: bool) -> Result<(Layer, Vec<BodyDigest>), ReferenceError> {
+impl<R: Read> Scanner<R> {
+    fn new(stream: Stream<R>, chunk_size: u32) -> Self {
+        let archive = Archive::new(Hashing::new(stream));
+        Self { archive, chunk_size, chunks: Vec::new(), plain_size: 0, by_digest: HashMap::new(), bodies: Vec::new() }
+    }
+
+    /// Reads all entries. With `hashed`, chunks are hashed and deduplicated.
+    fn layer(&mut self, rules: Rules, hashed: bool) -> Result<(Layer, Vec<BodyDigest>), ReferenceError> {
         let mut builder = LayerBuilder::new(rules);
         loop {
             let entry = self.archive.next_entry()?;
-            builder.make_way(self.archive.take_globals())?;
+            builder.apply_globals(self.archive.take_globals())?;
             let Some(entry) = entry else { break };
             let (size, name) = (entry.size, entry.name());
             let body = LayerBuilder::wants_body(&entry).then(|| {
@@ -204,8 +188,8 @@ impl<R: Read> Reading<R> {
             while left > 0 {
                 let len = left.min(u64::from(self.chunk_size));
                 left -= len;
-                let place = if named { self.chunk(len, body)? } else { self.raw_chunk(len)? };
-                builder.place_chunk((body, ChunkRef { blob: 0, chunk: place }));
+                let chunk_index = if hashed { self.chunk(len, body)? } else { self.raw_chunk(len)? };
+                builder.place_chunk((body, ChunkRef { blob: 0, chunk: chunk_index }));
             }
         }
         self.archive.drain()?;
@@ -226,7 +210,7 @@ impl<R: Read> Reading<R> {
         let digest = Algorithm::Sha256.digest(&plain);
         let folded = &mut self.bodies[body.0];
         *folded = fold(Algorithm::Sha256, *folded, digest);
-        if let Some(&index) = self.known.get(&digest) {
+        if let Some(&index) = self.by_digest.get(&digest) {
             return Ok(index);
         }
         let (start, crc32) = (self.plain_size, Some(crc32c::crc32c(&plain)));
@@ -242,11 +226,11 @@ impl<R: Read> Reading<R> {
             container: None,
             crc32,
         });
-        self.known.insert(digest, index);
+        self.by_digest.insert(digest, index);
         Ok(index)
     }
 
-    /// Nothing is named or found again in a raw tar: the kernel reads it as it is.
+    /// Chunks of a raw tar are neither hashed nor deduplicated: the kernel reads the tar directly.
     fn raw_chunk(&mut self, len: u64) -> Result<ChunkIndex, ReferenceError> {
         let at = self.archive.position();
         self.archive.skip_part(len)?;
@@ -270,9 +254,9 @@ impl<R: Read> Reading<R> {
     }
 }
 
-/// Gives chunks of a gzip stream the points that they are read through, to be read as a node reads them.
+/// Attaches the seek points to the chunks of a gzip stream, so that they can be decoded.
 pub fn with_points(chunks: &[Chunk], points: &[Arc<Container>]) -> Vec<Chunk> {
-    let place = |chunk: &Chunk| {
+    let chunk_index = |chunk: &Chunk| {
         let mut chunk = chunk.clone();
         if let Codec::Zran { context, .. } = chunk.codec
             && let Some(container) = points.get(context as usize)
@@ -283,7 +267,7 @@ pub fn with_points(chunks: &[Chunk], points: &[Arc<Container>]) -> Vec<Chunk> {
         }
         chunk
     };
-    chunks.iter().map(place).collect()
+    chunks.iter().map(chunk_index).collect()
 }
 
 #[cfg(test)]

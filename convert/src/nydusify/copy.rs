@@ -1,38 +1,38 @@
-//! `nydusify copy`: images as they are, from one place to another.
+//! `nydusify copy`: copies images unchanged.
 //!
-//! Blobs that the target has are not sent again; those in another repository of the same registry are mounted from
-//! there. A layer that only refers to an original one is useless without it, so that one comes along.
+//! Blobs that the target has are skipped, and those in another repository of the same registry are mounted. A layer that references an
+//! original layer is copied together with it.
 
 use std::path::Path;
 
 use anyhow::Context as _;
 use nydus_registry::registry::Reference;
 
-use super::convert::join;
-use super::fetch::{self, Found, Wanted};
-use super::place::Place;
+use super::draft::join;
+use super::fetch::{self, FetchedManifest, PlatformFilter};
+use super::location::Location;
 use super::progress::Progress;
 use super::push::Destination;
 use crate::oci::{Descriptor, names};
 
-/// What to copy, and where to.
+/// The arguments of [`copy`].
 #[derive(Debug, Clone)]
 pub struct Request {
     /// The source image.
     pub source: Reference,
-    /// Where it lies.
-    pub origin: Place,
-    /// The target image; a tag.
+    /// The location of the source.
+    pub origin: Location,
+    /// The target image; must be a tag.
     pub target: Reference,
-    /// Where it goes.
-    pub destination: Place,
-    /// Which platforms of an index.
-    pub wanted: Wanted,
-    /// Where blobs lie on their way; must exist.
+    /// The location of the target.
+    pub destination: Location,
+    /// The platforms to select from an index.
+    pub wanted: PlatformFilter,
+    /// An existing directory for temporary files.
     pub work_dir: std::path::PathBuf,
 }
 
-/// Copies an image; returns the digest of what the target's tag names.
+/// Copies an image and returns its digest.
 ///
 /// # Errors
 ///
@@ -46,9 +46,9 @@ pub async fn copy(request: &Request, progress: &Progress) -> anyhow::Result<Stri
         image(&request.origin, &destination, found, &request.work_dir, progress).await?;
     }
     let (media_type, bytes) = match (<[_; 1]>::try_from(found), index) {
-        (Ok([Found { descriptor, bytes, .. }]), _) => (descriptor.media_type, bytes),
+        (Ok([FetchedManifest { descriptor, bytes, .. }]), _) => (descriptor.media_type, bytes),
         (Err(several), index) => {
-            for Found { descriptor, bytes, .. } in &several {
+            for FetchedManifest { descriptor, bytes, .. } in &several {
                 destination.put(&descriptor.digest, &descriptor.media_type, bytes).await?;
             }
             join(several.into_iter().map(|found| found.descriptor).collect(), index, false)?
@@ -58,39 +58,39 @@ pub async fn copy(request: &Request, progress: &Progress) -> anyhow::Result<Stri
     Ok(Descriptor::of(&media_type, &bytes).digest)
 }
 
-/// Brings everything that a manifest names.
+/// Copies the layers and configuration of a manifest.
 pub(super) async fn image(
-    origin: &Place,
+    origin: &Location,
     destination: &Destination,
-    found: &Found,
+    found: &FetchedManifest,
     work_dir: &Path,
     progress: &Progress,
 ) -> anyhow::Result<()> {
-    let Found { manifest, .. } = found;
+    let FetchedManifest { manifest, .. } = found;
     layers(origin, destination, &manifest.layers, work_dir, progress).await?;
     let config = fetch::blob(origin, &manifest.config, fetch::MAX_CONFIG).await?;
     destination.push_bytes(&manifest.config.digest, config).await
 }
 
-/// Brings layers, and the original ones that they refer to.
+/// Copies layers, and the original layers that they reference.
 pub(super) async fn layers(
-    origin: &Place,
+    origin: &Location,
     destination: &Destination,
     layers: &[Descriptor],
     work_dir: &Path,
     progress: &Progress,
 ) -> anyhow::Result<()> {
     for layer in layers {
-        let bar = progress.layer(super::convert::short(&layer.digest), layer.size);
-        bar.say("copying");
-        let bring = async |blob: &Descriptor| {
+        let bar = progress.layer(&layer.digest, layer.size);
+        bar.set_status("copying");
+        let copy_blob = async |blob: &Descriptor| {
             let named = || format!("copying {blob}");
-            destination.bring(origin, blob, work_dir).await.with_context(named)
+            destination.copy_blob(origin, blob, work_dir).await.with_context(named)
         };
-        let sent = bring(layer).await?;
+        let sent = copy_blob(layer).await?;
         if let Some(original) = layer.annotations.get(names::ANNOTATION_REF) {
             let size = origin.size(original).await.with_context(|| format!("the original layer {original}"))?;
-            bring(&Descriptor::new(names::OCI_LAYER_GZIP, original, size)).await?;
+            copy_blob(&Descriptor::new(names::OCI_LAYER_GZIP, original, size)).await?;
         }
         bar.end(if sent { "copied" } else { "was there" });
     }

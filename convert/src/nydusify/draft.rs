@@ -1,4 +1,4 @@
-//! An image whose blobs are in the target, on its way to a manifest.
+//! Pushes the bootstrap layer and configuration of an image, and builds its manifest.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -8,23 +8,22 @@ use bytes::Bytes;
 use nydus_rafs::Version;
 
 use super::bundle::Bundle;
-use super::push::{Begun, Destination};
-use crate::oci::{Annotations, Descriptor, Manifest, names};
+use super::push::{Destination, EarlyUpload};
+use crate::oci::{Annotations, Descriptor, Index, Manifest, names};
 
-/// An image that is in the target, and whose manifest is missing.
+/// A pushed image that still lacks its manifest.
 pub(super) struct Draft {
-    /// All layers, the bootstrap's the last.
+    /// All layers; the bootstrap layer is last.
     pub(super) layers: Vec<Descriptor>,
     config: Bytes,
 }
 
 impl Draft {
-    /// Brings what the blobs `layers` lack: the bootstrap layer, of which some may be on its way, and the image's configuration,
-    /// which gets their digests.
+    /// Pushes the bootstrap layer, whose upload may have started, and the configuration with the new diff IDs.
     pub(super) async fn complete(
         destination: &Destination,
         mut layers: Vec<Descriptor>,
-        (bundle, begun): (&Bundle<Arc<File>>, Option<Begun>),
+        (bundle, early): (&Bundle<Arc<File>>, Option<EarlyUpload>),
         version: Version,
         docker: bool,
         config: &mut serde_json::Value,
@@ -41,13 +40,13 @@ impl Draft {
         let config = Bytes::from(serde_json::to_vec(config).context("writing the image's configuration")?);
         let digests = [format!("sha256:{}", bundle.digest), Descriptor::of("", &config).digest];
         tokio::try_join!(
-            destination.end(&digests[0], size, &bundle.out, begun),
+            destination.end(&digests[0], size, &bundle.out, early),
             destination.push_bytes(&digests[1], config.clone())
         )?;
         Ok(Self { layers, config })
     }
 
-    /// Writes the manifest; `kinds` are its media type and that of the configuration.
+    /// Builds the manifest, given its media type and that of the configuration.
     pub(super) fn manifest(
         self,
         (media_type, config_type): (&str, &str),
@@ -71,8 +70,7 @@ fn extend_config(config: &mut serde_json::Value, mut diff_ids: Vec<String>, boot
     diff_ids.push(bootstrap);
     let object = config.as_object_mut().context("the image's configuration is not an object")?;
     let mut entry = serde_json::json!({ "created_by": "Nydus Converter", "comment": "Nydus Bootstrap Layer" });
-    // nerdctl takes the last entry's time without looking whether there is one. The source's, so that the same source
-    // always makes the same image.
+    // nerdctl reads the last entry's time without checking that it exists. Using the source's time keeps the image reproducible.
     let created = object.get("created").filter(|created| created.is_string()).cloned();
     entry["created"] = created.unwrap_or_else(|| "1970-01-01T00:00:00Z".into());
     match object.entry("history").or_insert_with(|| serde_json::json!([])) {
@@ -85,6 +83,19 @@ fn extend_config(config: &mut serde_json::Value, mut diff_ids: Vec<String>, boot
     Ok(())
 }
 
+/// Builds an index of `manifests`, with the annotations of the source's index.
+pub(super) fn join(manifests: Vec<Descriptor>, index: Option<Index>, oci: bool) -> anyhow::Result<(String, Bytes)> {
+    let docker = index.as_ref().is_some_and(|index| index.media_type == names::DOCKER_INDEX);
+    let media_type = if docker && !oci { names::DOCKER_INDEX } else { names::OCI_INDEX };
+    let index = Index {
+        schema_version: 2,
+        media_type: media_type.to_owned(),
+        manifests,
+        annotations: index.map(|index| index.annotations).unwrap_or_default(),
+    };
+    Ok((media_type.to_owned(), serde_json::to_vec(&index).context("writing the index")?.into()))
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -92,7 +103,7 @@ mod tests {
     use super::extend_config;
 
     #[test]
-    fn every_entry_of_the_history_that_is_added_has_a_time() -> anyhow::Result<()> {
+    fn added_history_entry_has_time() -> anyhow::Result<()> {
         for (source, time) in [
             (
                 json!({ "created": "2025-01-01T00:00:00Z", "history": [{ "created": "2024-01-01T00:00:00Z" }] }),

@@ -1,69 +1,52 @@
-//! Documents of the source image, each checked against the digest that named it.
+//! Fetches manifests, indexes and configurations, and verifies their digests.
 
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use nydus_rafs::Algorithm;
 
-use super::layer::{self, TRIES, pause};
-use super::place::{Place, PlaceError};
+use super::location::Location;
+use super::retry::with_retry;
+pub use crate::compat::fetch::*;
+use crate::layer::stream::LayerCompression;
 use crate::oci::{Descriptor, Index, Manifest, Platform, names};
 
-/// The largest image configuration that is read. Some carry long histories; none that we know of 1 MiB.
+/// The size limit of an image configuration. Some have long histories, but no known one reaches 1 MiB.
 pub(super) const MAX_CONFIG: u64 = 16 << 20;
 
-/// The most images that are asked for their platform because the index does not say it.
-const MOST_UNNAMED: usize = 16;
-/// The most indexes within an index that are read.
+/// The limit of index entries without a platform whose configuration is fetched.
+const MAX_PLATFORM_LOOKUPS: usize = 16;
+/// The limit of nested indexes.
 const MAX_DEPTH: usize = 8;
 
-/// Runs `ask` again while it fails in a way that may pass.
-pub(super) async fn persist<T>(what: &str, mut ask: impl AsyncFnMut() -> Result<T, PlaceError>) -> anyhow::Result<T> {
-    let mut attempt = 0;
-    loop {
-        match ask().await {
-            Ok(answer) => return Ok(answer),
-            Err(error) => {
-                attempt += 1;
-                if attempt >= TRIES || !error.is_transient() {
-                    return Err(error).with_context(|| what.to_owned());
-                }
-                tracing::warn!(%error, attempt, "{what} failed; retrying");
-                tokio::time::sleep(pause(attempt, error.retry_after())).await;
-            }
-        }
-    }
-}
-
-/// A manifest of the source with the descriptor that names it.
+/// A manifest and its descriptor.
 #[derive(Debug)]
-pub(super) struct Found {
+pub(super) struct FetchedManifest {
     pub(super) descriptor: Descriptor,
     pub(super) manifest: Manifest,
-    /// The manifest as it is.
+    /// The raw manifest.
     pub(super) bytes: Bytes,
 }
 
-/// Reads the manifests of an image: one, or those of an index that `wanted` accepts, with those that are converted already
-/// if `nydus` says so.
+/// Reads the manifest of an image, or those of an index that `wanted` selects. Nydus manifests in an index are included if `nydus` is set.
 pub(super) async fn manifests(
-    place: &Place,
+    location: &Location,
     target: &str,
-    wanted: &Wanted,
+    wanted: &PlatformFilter,
     nydus: bool,
-) -> anyhow::Result<(Vec<Found>, Option<Index>)> {
-    let document = persist("reading the source's manifest", async || place.manifest(target).await).await?;
+) -> anyhow::Result<(Vec<FetchedManifest>, Option<Index>)> {
+    let document = with_retry("reading the source's manifest", async || location.manifest(target).await).await?;
     if !document.is_index() {
         let descriptor = Descriptor::new(&document.media_type, &document.digest, document.bytes.len() as u64);
         let manifest = parse(&document.media_type, &document.bytes)?;
-        return Ok((vec![Found { descriptor, manifest, bytes: document.bytes }], None));
+        return Ok((vec![FetchedManifest { descriptor, manifest, bytes: document.bytes }], None));
     }
     let mut index = parse_index(&document.bytes)?;
     for _ in 0..MAX_DEPTH {
         let Some(at) = index.manifests.iter().position(Descriptor::is_index) else { break };
-        // What an inner index lists counts as listed in its place.
+        // Replaces a nested index with its entries.
         let inner = index.manifests.remove(at);
         let digest = inner.digest.as_str();
-        let document = persist("reading a nested index", async || place.manifest(digest).await).await?;
+        let document = with_retry("reading a nested index", async || location.manifest(digest).await).await?;
         if !document.is_index() {
             bail!("{digest} is a manifest, and the source's index calls it an index: one of the two is damaged");
         }
@@ -73,31 +56,31 @@ pub(super) async fn manifests(
     if let Some(left) = index.manifests.iter().find(|entry| entry.is_index()) {
         bail!("the source's index has more than {MAX_DEPTH} nested indexes, including {}", left.digest);
     }
-    // Lists of one image, and those that small tools make, may leave it to the image to say what it is for.
-    for entry in index.manifests.iter_mut().filter(|entry| entry.platform.is_none()).take(MOST_UNNAMED) {
-        entry.platform = platform(place, entry).await;
+    // Single-image indexes, and those of simple tools, may omit the platform.
+    for entry in index.manifests.iter_mut().filter(|entry| entry.platform.is_none()).take(MAX_PLATFORM_LOOKUPS) {
+        entry.platform = platform(location, entry).await;
     }
     let chosen = wanted.choose(&index, nydus)?;
     let mut found = Vec::new();
     for descriptor in chosen {
         let digest = descriptor.digest.as_str();
-        let document = persist("reading a manifest of the index", async || place.manifest(digest).await).await?;
+        let document = with_retry("reading a manifest of the index", async || location.manifest(digest).await).await?;
         if document.is_index() {
             bail!("{digest} is an index, and the source's index calls it a manifest: one of the two is damaged");
         }
         let manifest = parse(&document.media_type, &document.bytes)?;
-        found.push(Found { descriptor, manifest, bytes: document.bytes });
+        found.push(FetchedManifest { descriptor, manifest, bytes: document.bytes });
     }
     Ok((found, Some(index)))
 }
 
-/// Returns the platform that an image's own configuration names; none if it is no image.
-async fn platform(place: &Place, entry: &Descriptor) -> Option<Platform> {
+/// Returns the platform from an image's configuration; `None` if the entry is not an image.
+async fn platform(location: &Location, entry: &Descriptor) -> Option<Platform> {
     let read = async {
-        let document = place.manifest(&entry.digest).await?;
+        let document = location.manifest(&entry.digest).await?;
         let manifest = parse(&document.media_type, &document.bytes)?;
-        refuse_artifact(&manifest)?;
-        anyhow::Ok(serde_json::from_value::<Platform>(config(place, &manifest.config).await?)?)
+        reject_artifact(&manifest)?;
+        anyhow::Ok(serde_json::from_value::<Platform>(config(location, &manifest.config).await?)?)
     };
     match read.await {
         Ok(platform) => Some(platform).filter(|platform| !platform.os.is_empty() && platform.os != "unknown"),
@@ -112,10 +95,10 @@ async fn platform(place: &Place, entry: &Descriptor) -> Option<Platform> {
     }
 }
 
-/// A document that is an index and a manifest is another image to each reader.
-fn refuse_both(bytes: &[u8]) -> anyhow::Result<()> {
+/// Rejects a document that is both an index and a manifest, since clients would disagree on its meaning.
+fn reject_ambiguous(bytes: &[u8]) -> anyhow::Result<()> {
     #[derive(serde::Deserialize)]
-    struct Both {
+    struct TopLevelKeys {
         #[serde(default)]
         manifests: Option<serde::de::IgnoredAny>,
         #[serde(default)]
@@ -123,15 +106,15 @@ fn refuse_both(bytes: &[u8]) -> anyhow::Result<()> {
         #[serde(default)]
         layers: Option<serde::de::IgnoredAny>,
     }
-    let both: Both = serde_json::from_slice(bytes).context("the source's document is not a JSON object")?;
-    if both.manifests.is_some() && (both.config.is_some() || both.layers.is_some()) {
+    let keys: TopLevelKeys = serde_json::from_slice(bytes).context("the source's document is not a JSON object")?;
+    if keys.manifests.is_some() && (keys.config.is_some() || keys.layers.is_some()) {
         bail!("the source's document is ambiguous: it is both an index and a manifest");
     }
     Ok(())
 }
 
 fn parse_index(bytes: &[u8]) -> anyhow::Result<Index> {
-    refuse_both(bytes)?;
+    reject_ambiguous(bytes)?;
     serde_json::from_slice(bytes).context("the source's index is invalid")
 }
 
@@ -141,7 +124,7 @@ fn parse(media_type: &str, bytes: &[u8]) -> anyhow::Result<Manifest> {
             "the source is a docker schema 1 image, which cannot be converted; pull and push it with a current docker first"
         );
     }
-    refuse_both(bytes)?;
+    reject_ambiguous(bytes)?;
     let mut manifest: Manifest = serde_json::from_slice(bytes).context("the source's manifest is invalid")?;
     if manifest.media_type.is_empty() {
         manifest.media_type = media_type.to_owned();
@@ -149,17 +132,17 @@ fn parse(media_type: &str, bytes: &[u8]) -> anyhow::Result<Manifest> {
     Ok(manifest)
 }
 
-/// Which platforms of an index are wanted.
+/// The platforms to select from an index.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Wanted {
-    /// Every one.
+pub enum PlatformFilter {
+    /// All platforms.
     All,
-    /// These.
+    /// These platforms.
     Platforms(Vec<Platform>),
 }
 
-impl Wanted {
-    /// Takes all, or those that are named, or this machine's.
+impl PlatformFilter {
+    /// Selects all platforms, the `named` ones, or by default the host's.
     pub fn of(all: bool, named: &[Platform]) -> Self {
         match (all, named.is_empty()) {
             (true, _) => Self::All,
@@ -203,7 +186,7 @@ impl Wanted {
                         }
                         bail!("the source has no image for {platform}; it has {}", offered());
                     }
-                    // Of one platform there may be an image of each kind.
+                    // A platform may have both an original and a Nydus image.
                     let accepted = images().filter(|entry| distance(entry) == nearest);
                     for entry in accepted.take(if nydus { usize::MAX } else { 1 }) {
                         if !chosen.contains(entry) {
@@ -217,12 +200,12 @@ impl Wanted {
     }
 }
 
-/// Refuses what is no container image. A configuration of an unknown type is believed if all layers are layers of files.
-pub(super) fn refuse_artifact(manifest: &Manifest) -> anyhow::Result<()> {
+/// Rejects artifacts that are not container images. An unknown configuration type is accepted if all layers are file system layers.
+pub(super) fn reject_artifact(manifest: &Manifest) -> anyhow::Result<()> {
     let kind = manifest.config.media_type.as_str();
     let known = kind == names::OCI_CONFIG || kind == names::DOCKER_CONFIG;
-    let odd = manifest.layers.iter().find(|layer| layer::stated(&layer.media_type).is_err());
-    match odd {
+    let invalid = manifest.layers.iter().find(|layer| declared_compression(&layer.media_type).is_err());
+    match invalid {
         Some(layer) if !known => bail!(
             "the source is not a container image: its configuration has the type `{kind}`, and layer {} the type `{}`",
             layer.digest,
@@ -233,25 +216,59 @@ pub(super) fn refuse_artifact(manifest: &Manifest) -> anyhow::Result<()> {
 }
 
 /// Reads an image's configuration.
-pub(super) async fn config(place: &Place, descriptor: &Descriptor) -> anyhow::Result<serde_json::Value> {
-    let bytes = blob(place, descriptor, MAX_CONFIG).await.context("reading the image's configuration")?;
+pub(super) async fn config(location: &Location, descriptor: &Descriptor) -> anyhow::Result<serde_json::Value> {
+    let bytes = blob(location, descriptor, MAX_CONFIG).await.context("reading the image's configuration")?;
     serde_json::from_slice(&bytes).context("the image's configuration is invalid")
 }
 
 /// Reads a blob into memory and checks its digest.
-pub(super) async fn blob(place: &Place, descriptor: &Descriptor, limit: u64) -> anyhow::Result<Bytes> {
+pub(super) async fn blob(location: &Location, descriptor: &Descriptor, limit: u64) -> anyhow::Result<Bytes> {
     let digest = descriptor.digest.as_str();
-    let bytes = persist("reading a blob", async || place.blob(digest, None).await?.read(limit).await).await?;
+    let bytes = with_retry("reading a blob", async || location.blob(digest, None).await?.read(limit).await).await?;
     if bytes.len() as u64 != descriptor.size {
         bail!(
-            "size mismatch: blob {digest} of {place} has {} bytes, the manifest says {}",
+            "size mismatch: blob {digest} of {location} has {} bytes, the manifest says {}",
             bytes.len(),
             descriptor.size
         );
     }
     let found = format!("sha256:{}", Algorithm::Sha256.digest(&bytes));
     if found != digest {
-        bail!("digest mismatch: blob {digest} of {place} has the digest {found}; push it again");
+        bail!("digest mismatch: blob {digest} of {location} has the digest {found}; push it again");
     }
     Ok(bytes)
+}
+
+/// Returns the compression if the media type determines it, by containerd's rules.
+pub(super) fn declared_compression(media_type: &str) -> anyhow::Result<Option<LayerCompression>> {
+    let plain = ["application/vnd.oci.image.layer.v1.tar", "application/vnd.oci.image.layer.nondistributable.v1.tar"];
+    if plain.contains(&media_type) {
+        return Ok(Some(LayerCompression::Plain));
+    }
+    let docker = media_type.starts_with("application/vnd.docker.image.rootfs.");
+    if !docker && !plain.iter().any(|plain| media_type.strip_prefix(plain).is_some_and(|rest| rest.starts_with('+'))) {
+        bail!("unsupported layer media type `{media_type}`");
+    }
+    Ok(None)
+}
+
+/// Returns the diff IDs of a configuration, and checks that there is one per layer.
+pub(super) fn diff_ids(config: &serde_json::Value, layers: usize) -> anyhow::Result<Vec<String>> {
+    let listed = config.pointer("/rootfs/diff_ids").and_then(serde_json::Value::as_array);
+    // An image without layers may omit the list.
+    let listed = listed.map_or(&[][..], Vec::as_slice);
+    let ids: Option<Vec<String>> = listed.iter().map(|id| id.as_str().map(str::to_owned)).collect();
+    let ids = ids.context("rootfs.diff_ids of the image's configuration is not a list of strings")?;
+    if ids.len() != layers {
+        bail!(
+            "the manifest has {layers} layers and rootfs.diff_ids of the image's configuration has {}: one of the two is damaged",
+            ids.len()
+        );
+    }
+    Ok(ids)
+}
+
+/// Returns the bootstrap layer of a nydus image.
+pub(super) fn bootstrap_layer(found: &FetchedManifest) -> Option<&Descriptor> {
+    found.manifest.layers.last().filter(|layer| layer.annotations.contains_key(names::ANNOTATION_BOOTSTRAP))
 }

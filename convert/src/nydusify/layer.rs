@@ -1,119 +1,108 @@
-//! One layer of the source to one blob of the target, in one streaming pass.
+//! Converts one source layer to one blob, in a single streaming pass.
 //!
-//! registry -> digest -> gunzip -> digest -> tar -> chunks -> blob file. The blob is spooled to a file in the work
-//! directory, because its name is its digest and because a push that breaks off must be able to start again
-//! without the source. The file has no name, so nothing of it is left behind whatever happens.
+//! registry -> digest -> gunzip -> digest -> tar -> chunks -> blob file. The blob is spooled to the work directory, because its digest is
+//! known only at the end and an interrupted upload must restart without the source. The file is unnamed, so a crash leaves nothing behind.
 
 use std::fs::File;
-use std::io::{self, BufRead as _, BufReader, Read};
+use std::io::{BufRead as _, BufReader, Read};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use bytes::{Buf as _, Bytes};
 use nydus_rafs::blob::write::{Finished, Form, Sealed};
-use nydus_rafs::{BlobInfo, ChunkTable, Digest, Sha256, Version};
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use nydus_rafs::{BlobInfo, ChunkTable, Digest, Version};
+use tokio::sync::oneshot;
 
-use super::place::Place;
+use super::download::{DownloadReader, channel, fetch};
+use super::fetch::declared_compression;
+use super::location::Location;
 use super::progress::LayerBar;
 use super::spool::Spool;
 use crate::allocator;
-use crate::bootstrap::{self, Blob, Style, Written};
+use crate::bootstrap::{self, Blob, SpooledBootstrap, Style};
 use crate::dictionary::Dictionary;
-use crate::layer::reference::{self, Referred};
-use crate::layer::stream::{self, Hashing, Packing, StreamError};
+use crate::hashing::Hashing;
+use crate::layer::reference::{self, IndexedLayer};
+use crate::layer::stream::{self, LayerCompression, StreamError};
 use crate::layer::{Layer, Rules};
 use crate::oci::Descriptor;
-use crate::pack::{BodyDigest, Packer, Pool, Recipe};
+use crate::pack::{BodyDigest, Packer, Pool};
 use crate::priority;
-
-/// How often a broken transfer is begun again.
-pub(super) const TRIES: u32 = 5;
-
-/// Bytes of a download that may wait to be worked on.
-const WAITING: u32 = 2 << 20;
-
-/// Returns how long to wait before try number `attempt` (from 1), unless the other side said.
-pub(super) fn pause(attempt: u32, asked: Option<Duration>) -> Duration {
-    asked.unwrap_or(Duration::from_millis(500 << attempt.min(5))).min(Duration::from_secs(60))
-}
+use crate::recipe::Recipe;
 
 /// A converted layer.
 #[derive(Debug)]
-pub(super) struct Made {
+pub(super) struct ConvertedLayer {
     pub(super) layer: Layer,
     pub(super) bodies: Vec<BodyDigest>,
-    /// What a bootstrap says of the blob; `None` if the layer has no data.
+    /// The blob table entry; `None` if the layer has no data.
     pub(super) info: Option<BlobInfo>,
     pub(super) chunks: Arc<ChunkTable>,
     /// The blob.
     pub(super) file: Arc<File>,
     pub(super) digest: Digest,
     pub(super) size: u64,
-    /// The layer that it refers to, if it does not hold the data itself.
+    /// The digest of the referenced layer, if the data stays there.
     pub(super) original: Option<String>,
 }
 
-/// What all layers of a run share.
+/// The state that all layers of a run share.
 #[derive(Debug, Clone)]
-pub(super) struct Workshop {
+pub(super) struct BuildContext {
     pub(super) pool: Arc<Pool>,
     pub(super) recipe: Recipe,
-    /// Whether layers are referred to where they are.
+    /// References the original layers instead of repacking them.
     pub(super) refer: bool,
-    /// What need not be stored again.
     pub(super) dictionary: Arc<Dictionary>,
     pub(super) work_dir: Arc<Path>,
 }
 
-/// Which layer gets a processor, if several are made.
+/// The CPU priority of a layer's thread.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Turn {
-    /// This one: it takes longest.
-    First,
-    /// This one when the others leave any.
-    Later,
+pub(super) enum CpuPriority {
+    /// For the largest layer, which takes longest.
+    Normal,
+    /// For the other layers.
+    Low,
 }
 
-/// Fetches one layer and converts it into `out`. With a `diff_id`, that must be the digest of its bytes uncompressed.
-pub(super) async fn make(
-    workshop: &Workshop,
-    place: &Place,
+/// Fetches a layer and converts it into `out`. Checks the uncompressed digest against `diff_id`, if given.
+pub(super) async fn convert_layer(
+    build: &BuildContext,
+    location: &Location,
     source: &Descriptor,
     (diff_id, rules): (Option<&str>, Rules),
-    turn: Turn,
+    cpu_priority: CpuPriority,
     out: Spool,
     bar: LayerBar,
-) -> anyhow::Result<Made> {
-    let stated = stated(&source.media_type)?;
+) -> anyhow::Result<ConvertedLayer> {
+    let declared_compression = declared_compression(&source.media_type)?;
     if let Some((kind, _)) = source.digest.split_once(':').filter(|(kind, _)| *kind != "sha256") {
         bail!("unsupported digest algorithm {kind}: push the source image with sha256 digests");
     }
-    let (download, input) = pieces();
-    let fetching = tokio::spawn(fetch(place.clone(), source.clone(), download, bar.clone()));
-    let workshop = workshop.clone();
+    let (download, input) = channel();
+    let fetching = tokio::spawn(fetch(location.clone(), source.clone(), download, bar.clone()));
+    let build = build.clone();
     let (original, weight) = (source.digest.clone(), source.size);
     let check = diff_id.is_some();
-    let (making, made) = oneshot::channel();
-    // A thread of its own: one that stood back cannot step forward again.
+    let (sender, converted) = oneshot::channel();
+    // Needs a dedicated thread, because a lowered priority cannot be raised again.
     let work = move || {
-        if turn == Turn::Later {
-            priority::stand_back();
+        if cpu_priority == CpuPriority::Low {
+            priority::lower_thread_priority();
         }
-        let done = match workshop.refer {
-            true => refer(&workshop, input, out, rules, original),
-            false => convert(&workshop, (input, out), stated, (rules, weight), check),
+        let done = match build.refer {
+            true => refer(&build, input, out, rules, original),
+            false => convert(&build, (input, out), declared_compression, (rules, weight), check),
         };
-        // If nobody waits for it any more, that has failed for a reason of its own.
-        drop(making.send(done));
+        // If the receiver is gone, it reports its own error.
+        drop(sender.send(done));
     };
     std::thread::Builder::new().name("layer".into()).spawn(work).context("starting a thread")?;
-    let (fetched, made) = tokio::join!(fetching, made);
-    // A layer that is not what its digest says explains whatever else went wrong.
+    let (fetched, converted) = tokio::join!(fetching, converted);
+    // A download error comes first, since it explains any conversion error.
     fetched.context("the download task failed")??;
-    let (made, plain) = made.context("the conversion task failed")??;
+    let (converted, plain) = converted.context("the conversion task failed")??;
     let plain = plain.map(|plain| format!("sha256:{plain}"));
     if let (Some(plain), Some(diff_id)) = (plain, diff_id)
         && plain != diff_id
@@ -124,95 +113,25 @@ pub(super) async fn make(
         );
     }
     bar.done();
-    Ok(made)
+    Ok(converted)
 }
 
-/// Downloads a blob piece by piece and checks its digest and size; goes on where a broken transfer stopped.
-pub(super) async fn fetch(place: Place, source: Descriptor, download: Download, bar: LayerBar) -> anyhow::Result<()> {
-    let mut hash = Sha256::default();
-    let mut at = 0;
-    let mut attempt = 0;
-    let mut wanted = true;
-    'again: while at < source.size {
-        let failure = match place.blob(&source.digest, (at > 0).then_some(at..source.size)).await {
-            Ok(mut stream) => loop {
-                match stream.next().await {
-                    Ok(Some(piece)) => {
-                        attempt = 0;
-                        at += piece.len() as u64;
-                        if at > source.size {
-                            bail!("size mismatch: {place} sent more than the manifest's {} bytes", source.size);
-                        }
-                        hash.update(&piece);
-                        bar.add(piece.len() as u64);
-                        // A decoder that has seen enough hangs up; the digest still wants the rest.
-                        wanted = wanted && download.send(piece).await;
-                    }
-                    Ok(None) if at < source.size => {
-                        bail!("size mismatch: {place} has {at} bytes, the manifest says {}", source.size);
-                    }
-                    Ok(None) => break 'again,
-                    Err(error) => break error,
-                }
-            },
-            Err(error) => error,
-        };
-        attempt += 1;
-        if attempt >= TRIES || !failure.is_transient() {
-            download.fail();
-            return Err(failure).context("the download failed");
-        }
-        tracing::warn!(digest = source.digest, at, error = %failure, "download interrupted; resuming");
-        tokio::time::sleep(pause(attempt, failure.retry_after())).await;
-    }
-    let found = format!("sha256:{}", hash.finish());
-    if found != source.digest {
-        bail!("digest mismatch: found {found}; the copy in {place} is corrupt, push the source image again");
-    }
-    Ok(())
-}
-
-/// Downloads a blob as it is into a file without a name.
-pub(super) async fn keep(place: &Place, blob: &Descriptor, work_dir: &Path) -> anyhow::Result<Arc<File>> {
-    let trouble = || format!("writing to the work directory {}", work_dir.display());
-    let mut file = tempfile::tempfile_in(work_dir).with_context(trouble)?;
-    let (download, mut input) = pieces();
-    let fetching = tokio::spawn(fetch(place.clone(), blob.clone(), download, LayerBar::hidden()));
-    let writing = tokio::task::spawn_blocking(move || io::copy(&mut input, &mut file).map(|_| file));
-    let (fetched, written) = tokio::join!(fetching, writing);
-    fetched.context("the download task failed")?.with_context(|| format!("reading blob {}", blob.digest))?;
-    Ok(Arc::new(written.context("the download task failed")?.with_context(trouble)?))
-}
-
-/// Returns how a layer is packed if its media type settles that, as containerd reads media types.
-pub(super) fn stated(media_type: &str) -> anyhow::Result<Option<Packing>> {
-    let plain = ["application/vnd.oci.image.layer.v1.tar", "application/vnd.oci.image.layer.nondistributable.v1.tar"];
-    if plain.contains(&media_type) {
-        return Ok(Some(Packing::Plain));
-    }
-    let docker = media_type.starts_with("application/vnd.docker.image.rootfs.");
-    if !docker && !plain.iter().any(|plain| media_type.strip_prefix(plain).is_some_and(|rest| rest.starts_with('+'))) {
-        bail!("unsupported layer media type `{media_type}`");
-    }
-    Ok(None)
-}
-
-/// Makes a blob of the layer's files; tells the digest of the layer uncompressed if somebody is to `check` it.
+/// Packs a layer's files into a blob. With `check`, also returns the layer's uncompressed digest.
 fn convert(
-    workshop: &Workshop,
-    (input, out): (Pieces, Spool),
-    stated: Option<Packing>,
+    build: &BuildContext,
+    (input, out): (DownloadReader, Spool),
+    declared_compression: Option<LayerCompression>,
     (rules, weight): (Rules, u64),
     check: bool,
-) -> anyhow::Result<(Made, Option<Digest>)> {
-    let recipe = workshop.recipe;
-    let packer = Packer::new(&workshop.pool, recipe, &workshop.dictionary, workshop.form(), out)?.weighing(weight);
+) -> anyhow::Result<(ConvertedLayer, Option<Digest>)> {
+    let recipe = build.recipe;
+    let packer = Packer::new(&build.pool, recipe, &build.dictionary, build.form(), out)?.weighing(weight);
     let mut input = BufReader::with_capacity(256 << 10, input);
-    let packing = match stated {
-        Some(packing) => packing,
-        None => Packing::of(input.fill_buf().context("reading the layer")?),
+    let compression = match declared_compression {
+        Some(compression) => compression,
+        None => LayerCompression::of(input.fill_buf().context("reading the layer")?),
     };
-    let mut tar = packing.open(input).context("opening the layer")?;
+    let mut tar = compression.open(input).context("opening the layer")?;
     let pack = |tar: &mut dyn Read| stream::pack_tar(tar, rules, recipe.chunk_size, packer);
     let (packed, plain) = if check {
         let mut tar = Hashing::new(tar);
@@ -221,44 +140,44 @@ fn convert(
         (pack(&mut tar), None)
     };
     let (layer, bodies, blob) = packed.map_err(|error| match error {
-        StreamError::Pack(error) => anyhow::Error::new(error).context(workshop.trouble()),
+        StreamError::Pack(error) => anyhow::Error::new(error).context(build.error_context()),
         error @ StreamError::Layer(_) => error.into(),
     })?;
-    let sealed = blob.seal().with_context(|| workshop.trouble())?;
-    Ok((workshop.finish(layer, bodies, sealed, None)?, plain))
+    let sealed = blob.seal().with_context(|| build.error_context())?;
+    Ok((build.finish(layer, bodies, sealed, None)?, plain))
 }
 
-/// Makes a chunk table of the layer, whose files stay where they are.
+/// Builds only a chunk table, which references the original layer.
 fn refer(
-    workshop: &Workshop,
-    input: Pieces,
+    build: &BuildContext,
+    input: DownloadReader,
     out: Spool,
     rules: Rules,
     original: String,
-) -> anyhow::Result<(Made, Option<Digest>)> {
-    let Referred { layer, bodies, reference, tar } = reference::read(input, rules, workshop.recipe.chunk_size)?;
-    let sealed = Sealed::reference(out, workshop.form(), reference).with_context(|| workshop.trouble())?;
-    Ok((workshop.finish(layer, bodies, sealed, Some(original))?, Some(tar)))
+) -> anyhow::Result<(ConvertedLayer, Option<Digest>)> {
+    let IndexedLayer { layer, bodies, reference, tar } = reference::read(input, rules, build.recipe.chunk_size)?;
+    let sealed = Sealed::reference(out, build.form(), reference).with_context(|| build.error_context())?;
+    Ok((build.finish(layer, bodies, sealed, Some(original))?, Some(tar)))
 }
 
-impl Workshop {
-    /// Opens a file without a name in the work directory.
+impl BuildContext {
+    /// Creates a spool file in the work directory.
     pub(super) fn spool(&self) -> anyhow::Result<Spool> {
         Spool::new(&self.work_dir)
             .with_context(|| format!("creating a file in the work directory {}", self.work_dir.display()))
     }
 
-    fn trouble(&self) -> String {
+    fn error_context(&self) -> String {
         format!("writing to the work directory {} (set by --work-dir)", self.work_dir.display())
     }
 
-    /// Version 5 knows no tables of contents.
+    /// RAFS v5 has no table of contents.
     fn form(&self) -> Form {
         if self.recipe.version == Version::V5 { Form::Inline } else { Form::InlineToc }
     }
 
     /// Writes the layer's own bootstrap.
-    fn bootstrap(&self, layer: &Layer, own: Option<Blob<'_>>) -> anyhow::Result<Written> {
+    fn bootstrap(&self, layer: &Layer, own: Option<Blob<'_>>) -> anyhow::Result<SpooledBootstrap> {
         let write = |tree, blobs: &[Blob<'_>]| {
             bootstrap::write(&self.work_dir, tree, blobs, self.recipe, &[], Style::default())
         };
@@ -267,7 +186,7 @@ impl Workshop {
             let blobs: Vec<_> = own.into_iter().collect();
             return Ok(write(&layer.tree, &blobs)?);
         }
-        // The image's bootstrap will number the blobs in another way.
+        // Renumbers a copy, because the image's bootstrap numbers the blobs differently.
         let mut tree = layer.tree.clone();
         let same: Vec<u16> = (0..=u16::try_from(known.len()).context("too many blobs")?).collect();
         let mut blobs = Vec::new();
@@ -280,95 +199,25 @@ impl Workshop {
         Ok(write(&tree, &blobs)?)
     }
 
-    /// Adds what the layer's own bootstrap says to its blob.
+    /// Appends the layer's own bootstrap to its blob.
     fn finish(
         &self,
         mut layer: Layer,
         bodies: Vec<BodyDigest>,
         mut sealed: Sealed<Spool>,
         original: Option<String>,
-    ) -> anyhow::Result<Made> {
+    ) -> anyhow::Result<ConvertedLayer> {
         let (info, chunks) = (sealed.info().cloned(), Arc::new(ChunkTable::new(sealed.take_chunks())));
         layer.mark_implied();
         let own = info.as_ref().map(|info| Blob { info: info.clone(), chunks: chunks.all() });
         let mut boot = self.bootstrap(&layer, own)?;
         layer.unmark_implied();
         let len = boot.len();
-        let finished = boot.read().and_then(|boot| sealed.finish_from(boot, len)).with_context(|| self.trouble())?;
+        let finished =
+            boot.read().and_then(|boot| sealed.finish_from(boot, len)).with_context(|| self.error_context())?;
         let Finished { out, digest, size, .. } = finished;
-        let file = out.end().with_context(|| self.trouble())?;
-        allocator::give_back(len);
-        Ok(Made { layer, bodies, info, chunks, file, digest, size, original })
-    }
-}
-
-/// Makes the two ends of a download.
-pub(super) fn pieces() -> (Download, Pieces) {
-    let (sender, receiver) = mpsc::unbounded_channel();
-    let room = Arc::new(Semaphore::new(WAITING as usize));
-    (Download { sender, room: Arc::clone(&room) }, Pieces { receiver, piece: Bytes::new(), room })
-}
-
-/// The end of a download that the network feeds. What one read of a connection gives has anything from a few bytes to some
-/// 400 KiB, so what waits is bounded by its bytes.
-#[derive(Debug)]
-pub(super) struct Download {
-    sender: mpsc::UnboundedSender<io::Result<Bytes>>,
-    room: Arc<Semaphore>,
-}
-
-impl Download {
-    /// Waits for room and sends a piece; tells whether anybody still wants it.
-    pub(super) async fn send(&self, piece: Bytes) -> bool {
-        let len = u32::try_from(piece.len()).unwrap_or(WAITING).min(WAITING);
-        tokio::select! {
-            // What is taken is given back by whoever reads the piece.
-            room = self.room.acquire_many(len) => match room {
-                Ok(room) => room.forget(),
-                Err(_) => return false,
-            },
-            () = self.sender.closed() => return false,
-        }
-        self.sender.send(Ok(piece)).is_ok()
-    }
-
-    /// Ends the download before its time.
-    fn fail(&self) {
-        drop(self.sender.send(Err(io::Error::other("the download failed"))));
-    }
-}
-
-/// The download, as the thread that converts reads it.
-#[derive(Debug)]
-pub(super) struct Pieces {
-    receiver: mpsc::UnboundedReceiver<io::Result<Bytes>>,
-    piece: Bytes,
-    room: Arc<Semaphore>,
-}
-
-impl Read for Pieces {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        while self.piece.is_empty() {
-            match self.receiver.blocking_recv() {
-                Some(piece) => self.piece = piece?,
-                None => return Ok(0),
-            }
-            self.room.add_permits(self.piece.len().min(WAITING as usize));
-        }
-        let len = self.piece.len().min(into.len());
-        self.piece.copy_to_slice(&mut into[..len]);
-        Ok(len)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn pauses_double_and_follow_retry_after_up_to_a_minute() {
-        let pauses: Vec<u64> = (1..TRIES).map(|attempt| pause(attempt, None).as_secs()).collect();
-        assert_eq!(pauses, [1, 2, 4, 8]);
-        assert_eq!([30, 3600].map(|seconds| pause(1, Some(Duration::from_secs(seconds))).as_secs()), [30, 60]);
+        let file = out.end().with_context(|| self.error_context())?;
+        allocator::trim_heap(len);
+        Ok(ConvertedLayer { layer, bodies, info, chunks, file, digest, size, original })
     }
 }

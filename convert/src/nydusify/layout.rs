@@ -1,11 +1,10 @@
-//! An OCI layout on disk: a directory, or a tar of one as `docker save` and `ctr images export` write it.
+//! An OCI layout on disk: a directory, or a tar as written by `docker save` and `ctr images export`.
 //!
-//! `oci-layout` says what it is, `index.json` which images it holds, `blobs/sha256/…` are manifests, configurations and
-//! layers alike. Archives of old dockers have neither: their `manifest.json` names a configuration and bare tars, from
-//! which a manifest is made here.
+//! `oci-layout` identifies the format, `index.json` lists the images, and `blobs/sha256/…` holds manifests, configurations and layers.
+//! Archives of old Docker versions have only a `manifest.json` that lists a configuration and bare tars; a manifest is built from it.
 //!
-//! A tar is read once, to know where its members begin; after that they are read where they lie. A compressed one is
-//! unpacked to the work directory first, since nothing in it can be found otherwise.
+//! A tar is scanned once for the offsets of its members, which are then read in place. A compressed tar is not seekable, so it is first
+//! decompressed into the work directory.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -21,13 +20,13 @@ use nydus_registry::registry::{Manifest, Reference};
 use nydus_registry::{input, text};
 use serde::Deserialize;
 
-use crate::layer::stream::Packing;
+use crate::layer::stream::LayerCompression;
 use crate::oci::{Descriptor, Index, names};
 use crate::tar::{Archive, BLOCK, EntryKind, TarError};
 
 mod write;
 
-use write::Writing;
+use write::Writer;
 
 /// The name of an image as containerd writes it.
 const IMAGE_NAME: &str = "io.containerd.image.name";
@@ -36,53 +35,53 @@ const REF_NAME: &str = "org.opencontainers.image.ref.name";
 /// The largest document that is read: an index, a manifest or a configuration.
 const MAX_DOCUMENT: u64 = 16 << 20;
 
-/// The most bytes of tar headers in an archive: 131,072 files.
+/// The size limit of an archive's tar headers: 131,072 files.
 const MAX_LISTING: usize = 64 << 20;
-/// How much is read at once.
-const PIECE: u64 = 256 << 10;
+/// The read size, in bytes.
+const READ_SIZE: u64 = 256 << 10;
 
-/// Why a layout cannot be read or written.
+/// An error in reading or writing a layout.
 #[derive(Debug, thiserror::Error)]
 pub enum LayoutError {
     /// A file cannot be read or written.
     #[error("{what} {}", path.display())]
     File {
-        /// What was tried.
+        /// The operation.
         what: &'static str,
         /// The file.
         path: PathBuf,
-        /// Why not.
+        /// The cause.
         #[source]
         source: io::Error,
     },
-    /// An archive is no tar.
+    /// An archive is not a valid tar.
     #[error("reading the archive {}", path.display())]
     Archive {
         /// The archive.
         path: PathBuf,
-        /// What is wrong.
+        /// The cause.
         #[source]
         source: TarError,
     },
-    /// Something is not in it.
+    /// An entry is missing.
     #[error("{} does not hold {what}", path.display())]
     Missing {
         /// The layout.
         path: PathBuf,
-        /// What was looked for.
+        /// The missing entry.
         what: String,
     },
-    /// A document in it makes no sense.
+    /// A document is invalid.
     #[error("{what} of {} is invalid: {why}", path.display())]
     Document {
         /// The layout.
         path: PathBuf,
-        /// Which document.
+        /// The document.
         what: String,
-        /// What is wrong.
+        /// The cause.
         why: String,
     },
-    /// Several images, and nothing tells which is meant.
+    /// The layout has several images, and the name selects none of them.
     #[error("{} holds several images ({}); name one of them with --source", path.display(), names.join(", "))]
     Several {
         /// The layout.
@@ -90,12 +89,12 @@ pub enum LayoutError {
         /// Their names.
         names: Vec<String>,
     },
-    /// The thread that read or wrote is gone.
+    /// The blocking task was cancelled or panicked.
     #[error("shutting down")]
     Stopped,
 }
 
-/// Bytes within a file.
+/// A byte range of a file.
 #[derive(Debug, Clone)]
 pub(super) struct Span {
     file: Arc<File>,
@@ -122,27 +121,27 @@ impl Span {
     fn digest(&self) -> Result<String, LayoutError> {
         let (mut hash, mut at) = (Sha256::default(), 0);
         loop {
-            let piece = self.piece(at)?;
-            if piece.is_empty() {
+            let bytes = self.read_some(at)?;
+            if bytes.is_empty() {
                 return Ok(format!("sha256:{}", hash.finish()));
             }
-            hash.update(&piece);
-            at += piece.len() as u64;
+            hash.update(&bytes);
+            at += bytes.len() as u64;
         }
     }
 
-    /// Returns the same bytes, but none from byte `end` on.
+    /// Truncates the span to `end` bytes.
     pub(super) fn up_to(mut self, end: u64) -> Self {
         self.range.end = self.range.end.min(self.range.start.saturating_add(end));
         self
     }
 
-    /// Reads some bytes from byte `at` on; none at the end.
-    pub(super) fn piece(&self, at: u64) -> Result<Bytes, LayoutError> {
-        self.read_at(at, self.len().saturating_sub(at).min(PIECE))
+    /// Reads one buffer from offset `at`; empty at the end.
+    pub(super) fn read_some(&self, at: u64) -> Result<Bytes, LayoutError> {
+        self.read_at(at, self.len().saturating_sub(at).min(READ_SIZE))
     }
 
-    /// Reads all bytes from byte `at` on.
+    /// Reads everything from offset `at`.
     pub(super) fn read(&self, at: u64, limit: u64) -> Result<Bytes, LayoutError> {
         let len = self.len().saturating_sub(at);
         if len > limit {
@@ -153,19 +152,19 @@ impl Span {
     }
 }
 
-/// Where the members of an archive begin, and other names for them.
+/// The index of an archive's members.
 #[derive(Debug)]
 struct Members {
     file: Arc<File>,
     spans: HashMap<String, Range<u64>>,
-    /// Symbolic links among them, and digests that are not in a member's name.
+    /// Links, and the digests of members that are not named by digest.
     aliases: HashMap<String, String>,
 }
 
 impl Members {
     fn span(&self, name: &str) -> Option<&Range<u64>> {
         let mut name = name;
-        // A link to a link is possible, a circle of them too.
+        // Links may form chains and cycles.
         for _ in 0..8 {
             match (self.spans.get(name), self.aliases.get(name)) {
                 (Some(span), _) => return Some(span),
@@ -179,34 +178,33 @@ impl Members {
 
 #[derive(Debug)]
 enum State {
-    /// Each blob is a file of its own.
     Directory,
     Archive(Members),
-    Writing(Writing),
+    Writing(Writer),
 }
 
 /// An OCI layout.
 #[derive(Debug)]
 pub struct Layout {
     path: PathBuf,
-    /// The image that is meant, when reading.
+    /// The selected image, when reading.
     root: Option<Root>,
     state: Mutex<State>,
 }
 
-/// The document that an image begins with.
+/// The top-level manifest or index of an image.
 #[derive(Debug)]
 struct Root {
     media_type: String,
     digest: String,
-    /// Its bytes, where no member holds them.
-    made: Option<Bytes>,
+    /// The bytes of a generated manifest.
+    generated: Option<Bytes>,
 }
 
-/// What `docker save` writes into `manifest.json`, one for each image.
+/// An entry of the `manifest.json` of `docker save`.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Saved {
+struct DockerSaveEntry {
     config: String,
     #[serde(default)]
     repo_tags: Option<Vec<String>>,
@@ -219,11 +217,7 @@ fn blob_name(digest: &str) -> String {
 }
 
 impl Layout {
-    /// Opens a layout to read the image that `name` names, or the only one that it holds.
-    ///
-    /// # Errors
-    ///
-    /// [`LayoutError`].
+    /// Opens a layout to read the image `name`, or its only image.
     pub fn open(path: &Path, name: &Reference, work_dir: &Path) -> Result<Self, LayoutError> {
         let file = |source| LayoutError::File { what: "opening", path: path.to_owned(), source };
         let state = if std::fs::metadata(path).map_err(file)?.is_dir() {
@@ -234,23 +228,22 @@ impl Layout {
         let mut layout = Self { path: path.to_owned(), root: None, state: Mutex::new(state) };
         layout.root = Some(match layout.member("index.json") {
             Ok(span) => layout.choose(layout.document("index.json", &span)?, name)?,
-            Err(LayoutError::Missing { .. }) => layout.saved(name)?,
+            Err(LayoutError::Missing { .. }) => layout.legacy_root(name)?,
             Err(error) => return Err(error),
         });
         Ok(layout)
     }
 
-    /// Returns where it is.
+    /// Returns the path of the layout.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // What it guards is whole between any two statements.
+        // The state is consistent between any two statements.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns a blob.
     pub(super) fn blob(&self, digest: &str) -> Result<Span, LayoutError> {
         self.member(&blob_name(digest))
     }
@@ -262,7 +255,7 @@ impl Layout {
                 let range = members.span(name).cloned().ok_or_else(missing)?;
                 Ok(Span { file: Arc::clone(&members.file), path: self.path.clone(), range })
             }
-            State::Writing(writing) => writing.span(name).ok_or_else(missing),
+            State::Writing(writer) => writer.span(name).ok_or_else(missing),
             State::Directory => {
                 let path = self.path.join(name);
                 let failed = |source: io::Error| match source.kind() {
@@ -276,14 +269,14 @@ impl Layout {
     }
 
     fn document<T: serde::de::DeserializeOwned>(&self, what: &str, span: &Span) -> Result<T, LayoutError> {
-        text::from_json(span.read(0, MAX_DOCUMENT)?).map_err(|error| self.odd(what, error.to_string()))
+        text::from_json(span.read(0, MAX_DOCUMENT)?).map_err(|error| self.invalid(what, error.to_string()))
     }
 
-    fn odd(&self, what: &str, why: String) -> LayoutError {
+    fn invalid(&self, what: &str, why: String) -> LayoutError {
         LayoutError::Document { path: self.path.clone(), what: what.to_owned(), why }
     }
 
-    /// Picks an image of `index.json`.
+    /// Selects an image from `index.json`.
     fn choose(&self, index: Index, name: &Reference) -> Result<Root, LayoutError> {
         let whole = name.to_string();
         let named = |entry: &Descriptor| {
@@ -299,7 +292,7 @@ impl Layout {
         };
         let named: Vec<_> = index.manifests.iter().filter(|entry| named(entry)).collect();
         let root =
-            |one: &Descriptor| Root { media_type: one.media_type.clone(), digest: one.digest.clone(), made: None };
+            |one: &Descriptor| Root { media_type: one.media_type.clone(), digest: one.digest.clone(), generated: None };
         match (named.as_slice(), index.manifests.as_slice()) {
             ([one], _) => Ok(root(one)),
             (_, [one]) => Ok(root(one)),
@@ -308,15 +301,15 @@ impl Layout {
         }
     }
 
-    /// Makes a manifest of what an old docker saved.
-    fn saved(&self, name: &Reference) -> Result<Root, LayoutError> {
+    /// Builds a manifest for an archive in Docker's legacy format.
+    fn legacy_root(&self, name: &Reference) -> Result<Root, LayoutError> {
         let span = self.member("manifest.json").map_err(|_| LayoutError::Missing {
             path: self.path.clone(),
             what: "`index.json` or `manifest.json`, so it is not an OCI layout".into(),
         })?;
-        let images: Vec<Saved> = self.document("manifest.json", &span)?;
+        let images: Vec<DockerSaveEntry> = self.document("manifest.json", &span)?;
         let whole = name.to_string();
-        let tags = |image: &Saved| image.repo_tags.clone().unwrap_or_default();
+        let tags = |image: &DockerSaveEntry| image.repo_tags.clone().unwrap_or_default();
         let named = images.iter().find(|image| tags(image).iter().any(|tag| whole.ends_with(tag.as_str())));
         let image = match (named, images.as_slice()) {
             (Some(image), _) | (None, [image]) => image,
@@ -330,12 +323,12 @@ impl Layout {
         };
         let config = self.member(&image.config)?.read(0, MAX_DOCUMENT)?;
         let parsed: serde_json::Value =
-            text::from_json(&config).map_err(|error| self.odd(&image.config, error.to_string()))?;
+            text::from_json(&config).map_err(|error| self.invalid(&image.config, error.to_string()))?;
         let diff_ids = parsed.pointer("/rootfs/diff_ids").and_then(serde_json::Value::as_array);
         let diff_ids: Vec<&str> = diff_ids.into_iter().flatten().filter_map(serde_json::Value::as_str).collect();
         if diff_ids.len() != image.layers.len() {
             let why = format!("it names {} layers, and its configuration {}", image.layers.len(), diff_ids.len());
-            return Err(self.odd("manifest.json", why));
+            return Err(self.invalid("manifest.json", why));
         }
         let digest = |bytes: &[u8]| format!("sha256:{}", Algorithm::Sha256.digest(bytes));
         let config_digest = digest(&config);
@@ -343,11 +336,11 @@ impl Layout {
         let mut aliases = vec![(blob_name(&config_digest), image.config.clone())];
         for (layer, diff_id) in image.layers.iter().zip(diff_ids) {
             let span = self.member(layer)?;
-            // Docker writes bare tars, whose digest is the one that the configuration names; others pack them.
-            let (media_type, digest) = match Packing::of(&span.read_at(0, span.len().min(BLOCK as u64))?) {
-                Packing::Plain => (names::DOCKER_LAYER.to_owned(), diff_id.to_owned()),
-                packing => {
-                    let kind = if packing == Packing::Gzip { "gzip" } else { "zstd" };
+            // Docker writes bare tars, whose digest is the diff ID; other tools compress them.
+            let (media_type, digest) = match LayerCompression::of(&span.read_at(0, span.len().min(BLOCK as u64))?) {
+                LayerCompression::Plain => (names::DOCKER_LAYER.to_owned(), diff_id.to_owned()),
+                compression => {
+                    let kind = if compression == LayerCompression::Gzip { "gzip" } else { "zstd" };
                     (format!("{}.{kind}", names::DOCKER_LAYER), span.digest()?)
                 }
             };
@@ -363,47 +356,47 @@ impl Layout {
         }
         let bytes = manifest.to_string();
         let digest = digest(bytes.as_bytes());
-        Ok(Root { media_type: names::DOCKER_MANIFEST.to_owned(), digest, made: Some(bytes.into()) })
+        Ok(Root { media_type: names::DOCKER_MANIFEST.to_owned(), digest, generated: Some(bytes.into()) })
     }
 
-    /// Reads a manifest or index: the image's own for a tag, else the one of that digest.
+    /// Reads a manifest or index by digest, or that of the selected image for a tag.
     pub(super) fn manifest(&self, target: &str) -> Result<Manifest, LayoutError> {
         let by_digest = target.contains(':');
         let root = self.root.as_ref();
         let bytes = match root.filter(|root| !by_digest || root.digest == target) {
-            Some(Root { made: Some(bytes), .. }) => bytes.clone(),
+            Some(Root { generated: Some(bytes), .. }) => bytes.clone(),
             Some(root) => self.blob(&root.digest)?.read(0, MAX_DOCUMENT)?,
             None => self.blob(target)?.read(0, MAX_DOCUMENT)?,
         };
-        let stated = root.filter(|_| !by_digest).map_or("", |root| root.media_type.as_str());
-        let manifest = Manifest::of(stated, bytes)
-            .ok_or_else(|| self.odd(target, "it is neither a manifest nor an index".to_owned()))?;
+        let declared_compression = root.filter(|_| !by_digest).map_or("", |root| root.media_type.as_str());
+        let manifest = Manifest::of(declared_compression, bytes)
+            .ok_or_else(|| self.invalid(target, "it is neither a manifest nor an index".to_owned()))?;
         let wanted = if by_digest { Some(target) } else { root.map(|root| root.digest.as_str()) };
         match wanted.filter(|wanted| *wanted != manifest.digest) {
-            Some(wanted) => Err(self.odd(wanted, format!("it has the digest {}", manifest.digest))),
+            Some(wanted) => Err(self.invalid(wanted, format!("it has the digest {}", manifest.digest))),
             None => Ok(manifest),
         }
     }
 }
 
-/// Finds the members of an archive.
+/// Indexes the members of an archive.
 fn members(path: &Path, work_dir: &Path) -> Result<Members, LayoutError> {
     let failed = |what: &'static str| move |source| LayoutError::File { what, path: path.to_owned(), source };
     let (file, _) = input::open(path).map_err(failed("opening"))?;
     let mut start = [0; BLOCK];
     let len = file.read_at(&mut start, 0).map_err(failed("reading"))?;
-    let packing = Packing::of(&start[..len]);
-    let (file, tar): (_, Box<dyn io::Read>) = if packing == Packing::Plain {
+    let compression = LayerCompression::of(&start[..len]);
+    let (file, tar): (_, Box<dyn io::Read>) = if compression == LayerCompression::Plain {
         let file = Arc::new(file);
-        (Arc::clone(&file), Box::new(Whole { file, at: 0 }))
+        (Arc::clone(&file), Box::new(PositionalReader { file, at: 0 }))
     } else {
         let plain = tempfile::tempfile_in(work_dir).map(Arc::new).map_err(|source| LayoutError::File {
             what: "creating a file in the work directory",
             path: work_dir.to_owned(),
             source,
         })?;
-        let input = packing.open(BufReader::with_capacity(256 << 10, file)).map_err(failed("opening"))?;
-        (Arc::clone(&plain), Box::new(Unpacking { input, plain }))
+        let input = compression.open(BufReader::with_capacity(256 << 10, file)).map_err(failed("opening"))?;
+        (Arc::clone(&plain), Box::new(TeeReader { input, plain }))
     };
     let mut archive = Archive::new(BufReader::with_capacity(256 << 10, tar));
     let mut members = Members { file, spans: HashMap::new(), aliases: HashMap::new() };
@@ -433,13 +426,13 @@ fn members(path: &Path, work_dir: &Path) -> Result<Members, LayoutError> {
     Ok(members)
 }
 
-/// Keeps what is read of a compressed archive, so that unpacking ends where the tar ends or turns out to be none.
-struct Unpacking<R> {
+/// Copies a decompressed archive to a file as it is read, so that decompression stops where the tar ends or is invalid.
+struct TeeReader<R> {
     input: R,
     plain: Arc<File>,
 }
 
-impl<R: io::Read> io::Read for Unpacking<R> {
+impl<R: io::Read> io::Read for TeeReader<R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let len = self.input.read(into)?;
         io::Write::write_all(&mut self.plain, &into[..len])
@@ -448,13 +441,13 @@ impl<R: io::Read> io::Read for Unpacking<R> {
     }
 }
 
-/// Reads a file from a position of its own.
-struct Whole {
+/// Reads a shared file with a separate cursor.
+struct PositionalReader {
     file: Arc<File>,
     at: u64,
 }
 
-impl io::Read for Whole {
+impl io::Read for PositionalReader {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let len = self.file.read_at(into, self.at)?;
         self.at += len as u64;

@@ -1,4 +1,4 @@
-//! `nydusify mount`: an image's files, served by a nydusd of its own until somebody has seen enough.
+//! `nydusify mount`: serves an image with a dedicated nydusd until interrupted.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -9,48 +9,49 @@ use nydus_registry::Credential;
 use nydus_registry::registry::{Client, Reference};
 use serde_json::{Value, json};
 
-use super::check;
-use super::fetch::{self, Wanted};
-use super::place::Place;
+use super::fetch::{self, PlatformFilter, bootstrap_layer};
+use super::location::Location;
 use super::readback;
 
-/// How long nydusd may take to end after it was asked to.
-const END_LIMIT: Duration = Duration::from_secs(10);
+/// The time that nydusd has to exit after SIGTERM.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What to mount, and how.
+/// The arguments of [`mount`].
 #[derive(Debug)]
 pub struct Request {
-    /// Where the image lies: a repository.
-    pub place: Place,
-    /// Its name there.
+    /// The location of the image; must be a repository.
+    pub place: Location,
+    /// The image.
     pub target: Reference,
-    /// Which image of an index.
-    pub wanted: Wanted,
-    /// Where its files shall appear.
+    /// The platform to select from an index.
+    pub wanted: PlatformFilter,
+    /// The mountpoint.
     pub mount_path: PathBuf,
-    /// Whether nydusd fetches what is not asked for yet.
+    /// Enables prefetch in nydusd.
     pub prefetch: bool,
-    /// Whether certificates go unchecked.
+    /// Skips certificate verification.
     pub insecure: bool,
-    /// Who we are there.
+    /// The credential for the registry.
     pub credential: Credential,
     /// A directory for the bootstrap and the cache.
     pub work_dir: PathBuf,
-    /// The program.
+    /// The nydusd executable.
     pub nydusd: PathBuf,
 }
 
-/// Mounts, and waits until `enough`.
+/// Mounts the image until `shutdown` completes.
 ///
 /// # Errors
 ///
-/// If the image cannot be read or mounted, or nydusd ends by itself.
-pub async fn mount(request: &Request, enough: impl Future<Output = ()>) -> anyhow::Result<()> {
-    let Place::Repository { client, name } = &request.place else { bail!("only images in a registry can be mounted") };
+/// If the image cannot be read or mounted, or nydusd exits early.
+pub async fn mount(request: &Request, shutdown: impl Future<Output = ()>) -> anyhow::Result<()> {
+    let Location::Repository { client, name } = &request.place else {
+        bail!("only images in a registry can be mounted")
+    };
     let (found, _) = fetch::manifests(&request.place, request.target.target(), &request.wanted, true)
         .await
         .with_context(|| format!("reading {}", request.target))?;
-    let bootstrap = found.iter().find_map(check::nydus);
+    let bootstrap = found.iter().find_map(bootstrap_layer);
     let bootstrap = bootstrap.with_context(|| format!("{} is not a nydus image", request.target))?;
     let bytes = readback::bootstrap_bytes(&request.place, bootstrap).await.context("the bootstrap cannot be read")?;
     let (boot, config) = (request.work_dir.join("image.boot"), request.work_dir.join("nydusd.json"));
@@ -63,15 +64,15 @@ pub async fn mount(request: &Request, enough: impl Future<Output = ()>) -> anyho
         "mode": "direct", "digest_validate": true, "enable_xattr": true,
         "fs_prefetch": {"enable": request.prefetch, "threads_count": 10},
     });
-    private(&config, document.to_string().as_bytes())?;
-    private(&boot, &bytes)?;
+    write_private(&config, document.to_string().as_bytes())?;
+    write_private(&boot, &bytes)?;
     std::fs::create_dir_all(&request.mount_path)
         .with_context(|| format!("creating the directory {}", request.mount_path.display()))?;
 
     let mut nydusd = tokio::process::Command::new(&request.nydusd);
     nydusd.arg("fuse").arg("--config").arg(&config).arg("--bootstrap").arg(&boot);
     nydusd.arg("--mountpoint").arg(&request.mount_path).arg("--log-level").arg("warn").stdin(Stdio::null());
-    // What ends this program from the terminal would end nydusd at the same time, before it is waited for.
+    // A separate process group keeps Ctrl-C from reaching nydusd directly.
     let mut nydusd = nydusd
         .process_group(0)
         .kill_on_drop(true)
@@ -82,18 +83,18 @@ pub async fn mount(request: &Request, enough: impl Future<Output = ()>) -> anyho
         ended = nydusd.wait() => {
             bail!("nydusd exited with {}: see its output above", ended.context("waiting for nydusd")?);
         }
-        () = enough => {}
+        () = shutdown => {}
     }
     if let Some(pid) = nydusd.id().and_then(|pid| i32::try_from(pid).ok()) {
         nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGTERM)
             .context("ending nydusd")?;
     }
-    let ended = tokio::time::timeout(END_LIMIT, nydusd.wait()).await;
+    let ended = tokio::time::timeout(EXIT_TIMEOUT, nydusd.wait()).await;
     ended.context("nydusd did not stop: the mount is busy")?.context("waiting for nydusd")?;
     Ok(())
 }
 
-/// Returns what a daemon is told of a repository.
+/// Returns nydusd's backend configuration for a repository.
 pub(super) async fn backend(
     client: &Client,
     repository: &str,
@@ -108,7 +109,7 @@ pub(super) async fn backend(
     }))
 }
 
-/// Writes a file for our eyes only: the configuration holds the credential.
-fn private(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
+/// Writes a file that only its owner can read: the configuration holds the credential.
+fn write_private(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
     nydus_registry::private::write(path, bytes).with_context(|| format!("writing {}", path.display()))
 }

@@ -1,6 +1,6 @@
-//! `nydusify optimize`: a nydus image with what its start needs in a blob of its own.
+//! `nydusify optimize`: moves the startup files of a Nydus image into a separate blob.
 //!
-//! Of the source's blobs only what is needed is read; they are brought to the target as they are.
+//! Only the needed chunks are read from the source's blobs. The blobs themselves are copied unchanged.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -14,74 +14,73 @@ use nydus_registry::{Config, Credential};
 
 use super::assembly::table_file;
 use super::bundle::{self, BOOTSTRAP, Member};
-use super::check::nydus;
 use super::copy;
 use super::draft::Draft;
-use super::fetch::{self, Wanted};
+use super::fetch::{self, PlatformFilter, bootstrap_layer};
+use super::location::Location;
 use super::mount::backend;
-use super::place::Place;
 use super::progress::Progress;
 use super::push::Destination;
 use super::readback;
-use crate::hot::Hot;
 use crate::image::optimize;
 use crate::oci::{Descriptor, names};
-use crate::pack::Recipe;
+use crate::prefetch::file_list::PrefetchFile;
+use crate::recipe::Recipe;
 
-/// The list of what a start needs, as the bootstrap layer keeps it.
+/// The path of the file list in the bootstrap layer.
 const LIST: &str = "image/prefetch.files";
 
-/// What to optimize, and for what.
+/// The arguments of [`optimize()`].
 #[derive(Debug)]
 pub struct Request {
     /// The source image.
     pub source: Reference,
-    /// Where it lies: a repository.
-    pub origin: Place,
-    /// Whether its certificate goes unchecked.
+    /// The location of the source; must be a repository.
+    pub origin: Location,
+    /// Skips verification of the source's certificate.
     pub insecure: bool,
-    /// Who we are there.
+    /// The credential for the source's registry.
     pub credential: Credential,
-    /// The target image; a tag.
+    /// The target image; must be a tag.
     pub target: Reference,
-    /// Where it goes.
-    pub destination: Place,
-    /// Which image of an index.
-    pub wanted: Wanted,
-    /// The list of what a start needs.
+    /// The location of the target.
+    pub destination: Location,
+    /// The platform to select from an index.
+    pub wanted: PlatformFilter,
+    /// The unparsed list of files to prefetch.
     pub list: Vec<u8>,
-    /// Where files lie on their way; must exist.
+    /// An existing directory for temporary files.
     pub work_dir: PathBuf,
 }
 
-/// What was made of bootstrap and list.
+/// The new bootstrap and prefetch blob.
 struct Optimized {
     bootstrap: Vec<u8>,
     info: BlobInfo,
     file: Arc<File>,
 }
 
-/// Optimizes an image; returns the digest of what the target's tag names.
+/// Optimizes and pushes an image, and returns its digest.
 ///
 /// # Errors
 ///
-/// If the source is not a nydus image or has nothing of the list, or if anything cannot be read or pushed.
+/// If the source is not a Nydus image or has none of the listed files, or a read or push fails.
 pub async fn optimize(request: &Request, progress: &Progress) -> anyhow::Result<String> {
-    let hot = Hot::list(&request.list).context("reading the prefetch files")?;
-    let Place::Repository { client, name } = &request.origin else {
+    let files = PrefetchFile::list(&request.list).context("reading the prefetch files")?;
+    let Location::Repository { client, name } = &request.origin else {
         bail!("only images in a registry can be optimized")
     };
     let (found, _) = fetch::manifests(&request.origin, request.source.target(), &request.wanted, true)
         .await
         .with_context(|| format!("reading {}", request.source))?;
-    let image = found.iter().find_map(|found| Some((found, nydus(found)?)));
+    let image = found.iter().find_map(|found| Some((found, bootstrap_layer(found)?)));
     let (found, layer) = image.with_context(|| format!("{} is not a nydus image: convert it first", request.source))?;
     let mut members = readback::members(&request.origin, layer).await.context("the bootstrap cannot be read")?;
     let boot = members.iter().position(|(name, _)| name == BOOTSTRAP).map(|at| members.remove(at).1);
     let boot = boot.with_context(|| format!("the bootstrap layer holds no {BOOTSTRAP}"))?;
     let registry = backend(client, name, request.insecure, &request.credential).await?;
     let work_dir = request.work_dir.clone();
-    let building = tokio::task::spawn_blocking(move || build(boot, &registry, &hot, &work_dir));
+    let building = tokio::task::spawn_blocking(move || build(boot, &registry, &files, &work_dir));
     let Optimized { bootstrap, info, file } = building.await.context("optimizing stopped")??;
 
     let destination = Destination::new(request.destination.clone(), request.target.clone(), &request.origin);
@@ -109,9 +108,10 @@ pub async fn optimize(request: &Request, progress: &Progress) -> anyhow::Result<
     let mut config = fetch::config(&request.origin, &found.manifest.config).await?;
     let docker = found.manifest.media_type == names::DOCKER_MANIFEST;
     let mut draft = Draft::complete(&destination, layers, (&bundle, None), version, docker, &mut config).await?;
-    if let Some(made) = draft.layers.last_mut() {
-        made.annotations = layer.annotations.clone().into_iter().chain(std::mem::take(&mut made.annotations)).collect();
-        made.annotations.insert(names::ANNOTATION_PREFETCH_BLOB.into(), info.id.to_string());
+    if let Some(built) = draft.layers.last_mut() {
+        built.annotations =
+            layer.annotations.clone().into_iter().chain(std::mem::take(&mut built.annotations)).collect();
+        built.annotations.insert(names::ANNOTATION_PREFETCH_BLOB.into(), info.id.to_string());
     }
     let kinds = (found.manifest.media_type.as_str(), found.manifest.config.media_type.as_str());
     let (descriptor, bytes) = draft.manifest(kinds, None, found.manifest.annotations.clone())?;
@@ -119,11 +119,11 @@ pub async fn optimize(request: &Request, progress: &Progress) -> anyhow::Result<
     Ok(descriptor.digest)
 }
 
-/// Makes the new bootstrap and blob in a directory of their own, of which only open files are left.
+/// Builds the new bootstrap and blob in a temporary directory. The blob outlives it as an open file.
 fn build(
     bootstrap: Vec<u8>,
     registry: &serde_json::Value,
-    hot: &[Hot],
+    files: &[PrefetchFile],
     work_dir: &std::path::Path,
 ) -> anyhow::Result<Optimized> {
     let image = Bootstrap::open(bootstrap).context("the bootstrap cannot be read")?;
@@ -135,10 +135,13 @@ fn build(
         .context("--work-dir")?;
     let output = dir.path().join("bootstrap");
     let backend = Config::from_parts("registry", registry.clone())?;
-    optimize::optimize(image, &optimize::Request { backend: &backend, hot, blob_dir: dir.path(), output: &output })?;
+    optimize::optimize(
+        image,
+        &optimize::Request { backend: &backend, hot: files, blob_dir: dir.path(), output: &output },
+    )?;
     let bootstrap = std::fs::read(&output).context("reading the bootstrap back")?;
-    let made = Bootstrap::open(&bootstrap[..]).context("reading the bootstrap back")?;
-    let Some(info) = made.blobs().get(before).cloned() else {
+    let built = Bootstrap::open(&bootstrap[..]).context("reading the bootstrap back")?;
+    let Some(info) = built.blobs().get(before).cloned() else {
         bail!(
             "there is nothing to optimize: the image has none of the prefetch files, or has them in a blob of their own"
         );

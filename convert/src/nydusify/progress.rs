@@ -1,4 +1,4 @@
-//! What a person sees while layers are on their way: a bar per layer on a terminal, a line per layer elsewhere.
+//! Progress output: a bar per layer on a terminal, otherwise log lines.
 
 use std::io::{self, IsTerminal as _, Write};
 
@@ -14,18 +14,18 @@ pub struct Progress {
 impl Progress {
     /// Draws bars on standard error if it is a terminal.
     pub fn on_stderr() -> Self {
-        let terminal = io::stderr().is_terminal();
+        Self::new(io::stderr().is_terminal())
+    }
+
+    pub(crate) fn new(terminal: bool) -> Self {
         let target = if terminal { ProgressDrawTarget::stderr() } else { ProgressDrawTarget::hidden() };
         Self { bars: MultiProgress::with_draw_target(target), terminal }
     }
 
-    /// Draws nothing.
-    pub fn hidden() -> Self {
-        Self { bars: MultiProgress::with_draw_target(ProgressDrawTarget::hidden()), terminal: false }
-    }
-
     /// Returns the bar of one layer.
-    pub(super) fn layer(&self, name: &str, size: u64) -> LayerBar {
+    pub(super) fn layer(&self, digest: &str, size: u64) -> LayerBar {
+        let hex = digest.split_once(':').map_or(digest, |(_, hex)| hex);
+        let name = hex.get(..12).unwrap_or(hex);
         let style = ProgressStyle::with_template("{prefix} [{bar:32}] {bytes:>10}/{total_bytes:<10} {msg}")
             .unwrap_or_else(|_| ProgressStyle::default_bar());
         let bar = self.bars.add(ProgressBar::new(size).with_style(style.progress_chars("=> ")));
@@ -48,7 +48,6 @@ pub(super) struct LayerBar {
 }
 
 impl LayerBar {
-    /// A bar that nobody sees.
     pub(super) fn hidden() -> Self {
         Self { bar: ProgressBar::hidden(), name: String::new(), lines: false }
     }
@@ -57,7 +56,7 @@ impl LayerBar {
         self.bar.inc(bytes);
     }
 
-    pub(super) fn say(&self, what: &'static str) {
+    pub(super) fn set_status(&self, what: &'static str) {
         self.bar.set_message(what);
         if self.lines {
             tracing::info!(layer = self.name, "{what}");
@@ -65,11 +64,11 @@ impl LayerBar {
     }
 
     pub(super) fn done(&self) {
-        self.say("converted");
+        self.set_status("converted");
     }
 
     pub(super) fn end(&self, what: &'static str) {
-        self.say(what);
+        self.set_status(what);
         self.bar.finish();
     }
 }

@@ -1,9 +1,8 @@
-//! Implied directories, which a layer needs and does not (or not first) list.
+//! Implied directories, which a layer uses without listing them first.
 //!
-//! They take the attributes of the same directory in the nearest layer below that has one, except `trusted.*`; where that
-//! layer has a link there, of what the link leads to in that layer. Where no layer has one, they belong to root, or to the
-//! group of a directory above that hands its group down. A default access control list that comes to a directory so goes on
-//! to what the layer made in it.
+//! They inherit the attributes, except `trusted.*`, of the same directory in the nearest lower layer that has it, following symbolic links
+//! within that layer. Otherwise they belong to root, or to the group of a setgid parent. An inherited default ACL also applies to what the
+//! layer created in the directory.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -12,86 +11,90 @@ use std::os::unix::ffi::OsStrExt as _;
 use nydus_rafs::{Node, NodeId, NodeKind, Stat, Tree};
 
 use super::MergeError;
-use crate::layer::{Implied, Layer, acl, made_in};
-use crate::path::{self, Found, Parts, PathError};
+use crate::layer::{Implied, Layer, acl, implied_dir};
+use crate::path::{self, Parts, PathError, PathLookup};
 
-/// Gives the implied directories of `layer` what they take from the layers below, lowest first.
+/// Gives the implied directories of `layer` their attributes from the layers `below`, which are ordered lowest first.
 pub(super) fn inherit(below: &[Layer], layer: &mut Layer, number: usize) -> Result<(), MergeError> {
     if layer.implied.is_empty() {
         return Ok(());
     }
-    let mut places = Vec::new();
-    collect(layer, (Tree::ROOT, Tree::ROOT), &mut Parts::new(), &mut places);
-    // What directories were before the layer listed them.
+    let mut dirs = Vec::new();
+    collect(layer, (Tree::ROOT, Tree::ROOT), &mut Parts::new(), &mut dirs);
+    // The state of directories before the layer listed them.
     let mut before = BTreeMap::new();
-    for Place { id, parent, how, parts } in places {
-        let mut found = Looked::Unknown;
+    for ImpliedDir { id, parent, how, parts } in dirs {
+        let mut found = Lookup::Missing;
         for (at, lower) in below.iter().enumerate().rev() {
-            found = look(lower, &parts).map_err(|source| MergeError {
+            found = lookup(lower, &parts).map_err(|source| MergeError {
                 layer: number,
                 path: parts.iter().map(|part| format!("/{}", part.display())).collect(),
                 below: at,
                 source,
             })?;
-            if !matches!(found, Looked::Unknown) {
+            if !matches!(found, Lookup::Missing) {
                 break;
             }
         }
-        // What its parent was when it was made, unless it took from there then what there was to take.
+        // The parent's state when this directory was created, unless it already inherited from that state then.
         let above = match layer.implied.get(&parent) {
             Some(Implied::All) => Some(layer.tree.node(parent)),
             Some(Implied::Xattrs { since }) if id < *since => before.get(&parent),
             _ => None,
         };
-        let made = match (found, above) {
-            (Looked::Directory(stat, xattrs), above) => {
-                let mut made = made_in(above.unwrap_or_else(|| layer.tree.node(parent)));
-                acl::set_permissions(&mut made.xattrs, stat.permissions);
-                made.stat = stat;
-                made.xattrs.extend(xattrs);
-                Some(made)
+        let created = match (found, above) {
+            (Lookup::Directory(stat, xattrs), above) => {
+                let mut created = implied_dir(above.unwrap_or_else(|| layer.tree.node(parent)));
+                acl::set_permissions(&mut created.xattrs, stat.permissions);
+                created.stat = stat;
+                created.xattrs.extend(xattrs);
+                Some(created)
             }
-            (_, above) => above.map(made_in),
+            (_, above) => above.map(implied_dir),
         };
         let default = |node: &Node| node.xattrs.get(OsStr::new(acl::DEFAULT)).cloned();
-        let default = match made {
-            Some(made) => {
-                let default = default(&made);
-                let (settled, timed) = (layer.making.is_settled(id), layer.making.is_timed(id));
+        let default = match created {
+            Some(created) => {
+                let default = default(&created);
+                let (explicit_acl, explicit_mtime) =
+                    (layer.history.has_explicit_acl(id), layer.history.has_explicit_mtime(id));
                 let node = layer.tree.node_mut(id);
                 if how == Implied::All {
-                    let Stat { mtime, mtime_nsec, .. } = if timed { node.stat.clone() } else { made.stat.clone() };
-                    (node.stat, node.xattrs) = (Stat { mtime, mtime_nsec, ..made.stat }, made.xattrs);
+                    let Stat { mtime, mtime_nsec, .. } =
+                        if explicit_mtime { node.stat.clone() } else { created.stat.clone() };
+                    (node.stat, node.xattrs) = (Stat { mtime, mtime_nsec, ..created.stat }, created.xattrs);
                 } else {
-                    for (name, value) in made.xattrs.iter().filter(|(name, _)| !(settled && *name == acl::ACCESS)) {
+                    for (name, value) in
+                        created.xattrs.iter().filter(|(name, _)| !(explicit_acl && *name == acl::ACCESS))
+                    {
                         node.xattrs.entry(name.clone()).or_insert_with(|| value.clone());
                     }
                     acl::set_permissions(&mut node.xattrs, node.stat.permissions);
-                    before.insert(id, made);
+                    before.insert(id, created);
                 }
                 default
             }
-            None if layer.making.was_listed(id) => None,
+            None if layer.history.has_late_default_acl(id) => None,
             None => default(layer.tree.node(id)),
         };
         if let Some(default) = default {
-            hand_down(layer, id, &default);
+            propagate_acl(layer, id, &default);
         }
     }
     Ok(())
 }
 
-/// Gives what a layer made in `dir` the default access control list that the directory took from below, as far down as it goes.
-fn hand_down(layer: &mut Layer, dir: NodeId, default: &[u8]) {
-    let Layer { tree, implied, making, .. } = layer;
+/// Recursively applies an inherited default ACL to the nodes that the layer created in `dir`.
+fn propagate_acl(layer: &mut Layer, dir: NodeId, default: &[u8]) {
+    let Layer { tree, implied, history, .. } = layer;
     let names = tree.children(dir).into_iter().flat_map(BTreeMap::values).copied();
-    let mut heirs = Vec::new();
-    for made in making.made_in(dir, names) {
-        let node = tree.node_mut(made);
+    let mut subdirs = Vec::new();
+    for created in history.created_in(dir, names) {
+        let node = tree.node_mut(created);
         if let NodeKind::Symlink(_) = node.kind {
             continue;
         }
-        if !making.is_settled(made) {
+        if !history.has_explicit_acl(created) {
             node.xattrs.entry(acl::ACCESS.into()).or_insert_with(|| default.to_vec());
             acl::set_permissions(&mut node.xattrs, node.stat.permissions);
         }
@@ -100,60 +103,57 @@ fn hand_down(layer: &mut Layer, dir: NodeId, default: &[u8]) {
             if !own {
                 node.xattrs.insert(acl::DEFAULT.into(), default.to_vec());
             }
-            // An implied one has its turn by itself.
-            if (!own || making.was_listed(made)) && !implied.contains_key(&made) {
-                heirs.push(made);
+            // `inherit` handles implied directories itself.
+            if (!own || history.has_late_default_acl(created)) && !implied.contains_key(&created) {
+                subdirs.push(created);
             }
         }
     }
-    for heir in heirs {
-        hand_down(layer, heir, default);
+    for subdir in subdirs {
+        propagate_acl(layer, subdir, default);
     }
 }
 
-/// An implied directory.
-struct Place {
+struct ImpliedDir {
     id: NodeId,
     parent: NodeId,
     how: Implied,
     parts: Parts,
 }
 
-/// Collects the implied directories from `dir` down, which lies in `parent`: each after those above it.
-fn collect(layer: &Layer, (parent, dir): (NodeId, NodeId), parts: &mut Parts, places: &mut Vec<Place>) {
+/// Collects the implied directories at and below `dir`, parents first.
+fn collect(layer: &Layer, (parent, dir): (NodeId, NodeId), parts: &mut Parts, dirs: &mut Vec<ImpliedDir>) {
     if let Some(&how) = layer.implied.get(&dir) {
-        places.push(Place { id: dir, parent, how, parts: parts.clone() });
+        dirs.push(ImpliedDir { id: dir, parent, how, parts: parts.clone() });
     }
     let NodeKind::Directory(children) = &layer.tree.node(dir).kind else { return };
     for (name, &id) in children {
         if let NodeKind::Directory(_) = layer.tree.node(id).kind {
             parts.push((**name).to_owned());
-            collect(layer, (dir, id), parts, places);
+            collect(layer, (dir, id), parts, dirs);
             parts.pop();
         }
     }
 }
 
-/// What a layer has at a path.
-enum Looked {
-    /// Nothing.
-    Unknown,
-    /// Something that is no directory, and so nothing to take attributes from.
+/// The result of looking up a path in a lower layer.
+enum Lookup {
+    Missing,
+    /// A whiteout or non-directory, from which nothing is inherited.
     Replaced,
-    /// A directory.
     Directory(Stat, BTreeMap<OsString, Vec<u8>>),
 }
 
-fn look(lower: &Layer, parts: &Parts) -> Result<Looked, PathError> {
+fn lookup(lower: &Layer, parts: &Parts) -> Result<Lookup, PathError> {
     let parts = path::resolve(&lower.tree, parts.clone())?;
     let id = match path::find(&lower.tree, &parts) {
-        Found::Node(id) => id,
-        Found::Nothing | Found::BehindLink => return Ok(Looked::Unknown),
-        Found::Whiteout => return Ok(Looked::Replaced),
-        Found::NotADirectory => return Err(PathError::NotADirectory),
+        PathLookup::Node(id) => id,
+        PathLookup::Missing | PathLookup::BehindLink => return Ok(Lookup::Missing),
+        PathLookup::Whiteout => return Ok(Lookup::Replaced),
+        PathLookup::NotADirectory => return Err(PathError::NotADirectory),
     };
     let node = lower.tree.node(id);
-    let NodeKind::Directory(_) = node.kind else { return Ok(Looked::Replaced) };
+    let NodeKind::Directory(_) = node.kind else { return Ok(Lookup::Replaced) };
     let kept = node.xattrs.iter().filter(|(name, _)| !name.as_bytes().starts_with(b"trusted."));
-    Ok(Looked::Directory(node.stat.clone(), kept.map(|(name, value)| (name.clone(), value.clone())).collect()))
+    Ok(Lookup::Directory(node.stat.clone(), kept.map(|(name, value)| (name.clone(), value.clone())).collect()))
 }

@@ -1,17 +1,16 @@
-//! Reading blocks, and knowing at which byte.
+//! A reader that tracks its offset, for error messages.
 
 use std::io::{self, Read};
 
 use super::TarError;
 
-/// A reader that knows where it is.
 #[derive(Debug)]
-pub(super) struct Counted<R> {
+pub(super) struct CountingReader<R> {
     pub(super) inner: R,
     pub(super) at: u64,
 }
 
-impl<R: Read> Counted<R> {
+impl<R: Read> CountingReader<R> {
     pub(super) fn new(inner: R) -> Self {
         Self { inner, at: 0 }
     }
@@ -29,7 +28,7 @@ impl<R: Read> Counted<R> {
         }
     }
 
-    /// Fills `into`; `false` if there was nothing at all.
+    /// Fills `into`. Returns false if the input was already at its end.
     pub(super) fn read_block(&mut self, into: &mut [u8], what: &'static str) -> Result<bool, TarError> {
         let mut filled = 0;
         while filled < into.len() {

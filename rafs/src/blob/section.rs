@@ -1,60 +1,22 @@
-//! Sections of a blob and the tar headers behind them.
+//! The sections of a blob and their trailing tar headers.
 //!
-//! A section is followed, without padding, by a 512-byte header in the form of GNU tar. Since the header
-//! comes after its data no tar program can read a blob; but a builder need not know a section's size before
-//! it writes it, and a reader walks from the end.
+//! Each section is followed, without padding, by a 512-byte GNU tar header. Tar programs cannot read this, but a builder need not know a
+//! section's size in advance. A reader walks backwards from the end.
 
 use std::io::{self, Read, Seek, SeekFrom};
 use std::ops::Range;
 
+pub use super::toc::Section;
 use super::toc::{self, Toc};
-use crate::bootstrap::{self, FormatError, HEAD_SIZE};
+use crate::bootstrap::{self, HEAD_SIZE};
 use crate::chunk::Codec;
-use crate::codec::{self, DecodeError};
-use crate::view::invalid;
+use crate::codec;
+use crate::error::{DecodeError, FormatError, invalid};
 
 /// Size of a tar header.
 pub const HEADER_SIZE: u64 = 512;
 
-/// A section of a blob.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Section {
-    /// The chunks.
-    Data,
-    /// The chunk table; in tar headers with the header after it.
-    Table,
-    /// The header of the chunk table; in tables of contents only.
-    TableHeader,
-    /// Digests of the chunks.
-    Digests,
-    /// The bootstrap.
-    Bootstrap,
-    /// The table of contents.
-    Toc,
-}
-
-impl Section {
-    const ALL: [Self; 6] = [Self::Data, Self::Table, Self::TableHeader, Self::Digests, Self::Bootstrap, Self::Toc];
-
-    /// Returns the section's name in tar headers and tables of contents.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Data => "image.blob",
-            Self::Table => "blob.meta",
-            Self::TableHeader => "blob.meta.header",
-            Self::Digests => "blob.digest",
-            Self::Bootstrap => "image.boot",
-            Self::Toc => "rafs.blob.toc",
-        }
-    }
-
-    /// Returns the section of this name.
-    pub fn from_name(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|section| section.name() == name)
-    }
-}
-
-/// Makes the tar header that follows `size` bytes of `section`.
+/// Returns the tar header that follows `size` bytes of `section`.
 pub fn tar_header(section: Section, size: u64) -> [u8; 512] {
     let mut header = [0; 512];
     let name = section.name().as_bytes();
@@ -62,7 +24,7 @@ pub fn tar_header(section: Section, size: u64) -> [u8; 512] {
     if size < 1 << 33 {
         header[124..135].copy_from_slice(format!("{size:011o}").as_bytes());
     } else {
-        // Eleven octal digits end at 8 GiB; GNU tar goes on in base 256, marked by the first bit.
+        // Eleven octal digits end at 8 GiB. Above that, GNU tar uses base 256, marked by the top bit.
         header[124] = 0x80;
         header[128..136].copy_from_slice(&size.to_be_bytes());
     }
@@ -90,13 +52,13 @@ fn parse_header(header: &[u8; 512]) -> Option<(String, u64)> {
     Some((std::str::from_utf8(name).ok()?.to_owned(), size))
 }
 
-/// Why a section of a blob could not be read.
+/// An error in reading a section.
 #[derive(Debug, thiserror::Error)]
 pub enum SectionError {
     /// The blob cannot be read.
     #[error("the blob cannot be read")]
     Io(#[from] io::Error),
-    /// It is not built as it should be.
+    /// The blob is malformed.
     #[error(transparent)]
     Format(#[from] FormatError),
     /// The section does not decompress.
@@ -104,7 +66,7 @@ pub enum SectionError {
     Decode {
         /// The section.
         section: Section,
-        /// Why.
+        /// The cause.
         #[source]
         source: DecodeError,
     },
@@ -116,7 +78,7 @@ pub enum SectionError {
     Missing(Section),
 }
 
-/// Finds the sections of a blob, the last one first, by the tar headers behind them.
+/// Locates the sections of a blob by their tar headers, last section first.
 ///
 /// A blob without tar headers has none.
 pub fn locate(blob: &mut (impl Read + Seek)) -> Result<Vec<(Section, Range<u64>)>, SectionError> {
@@ -151,8 +113,7 @@ pub fn read_toc(blob: &mut (impl Read + Seek)) -> Result<Option<Toc>, SectionErr
     }
 }
 
-/// Reads the bootstrap that lies in a blob: through the table of contents where there is one, else by its
-/// tar header.
+/// Reads the bootstrap inlined in a blob, using the table of contents if there is one, and otherwise its tar header.
 pub fn read_bootstrap(blob: &mut (impl Read + Seek)) -> Result<Vec<u8>, SectionError> {
     if let Some(toc) = read_toc(blob)? {
         let entry = toc.get(Section::Bootstrap).ok_or(SectionError::Missing(Section::Bootstrap))?;
@@ -162,7 +123,7 @@ pub fn read_bootstrap(blob: &mut (impl Read + Seek)) -> Result<Vec<u8>, SectionE
         }
         check_bootstrap(blob, &entry.stored, entry.codec, entry.plain_size)?;
         let stored = read_range(blob, &entry.stored)?;
-        // zstd frames promise their size; a false promise must not reserve memory.
+        // The declared size is untrusted and must not cause a large allocation.
         if entry.plain_size > stored.len() as u64 * 4096 {
             return Err(invalid(
                 "table of contents",
@@ -187,7 +148,7 @@ pub fn read_bootstrap(blob: &mut (impl Read + Seek)) -> Result<Vec<u8>, SectionE
     }
 }
 
-/// Checks size and beginning of a stored bootstrap before memory is taken for all of it.
+/// Checks the size and head of a stored bootstrap before allocating memory for all of it.
 fn check_bootstrap(
     blob: &mut (impl Read + Seek),
     stored: &Range<u64>,
@@ -211,7 +172,7 @@ fn check_bootstrap(
     Ok(bootstrap::check_head(&head)?)
 }
 
-/// Reads a range that is known to lie inside the blob.
+/// Reads a range that is known to be inside the blob.
 fn read_range(blob: &mut (impl Read + Seek), range: &Range<u64>) -> io::Result<Vec<u8>> {
     blob.seek(SeekFrom::Start(range.start))?;
     let len = range.end - range.start;
@@ -227,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn headers_tell_names_and_sizes_beyond_eight_gibibytes() {
+    fn headers_round_trip_sizes_above_8_gib() {
         for size in [0, 1, 511, (1 << 33) - 1, 1 << 33, u64::MAX] {
             let header = tar_header(Section::Table, size);
             assert_eq!(parse_header(&header), Some(("blob.meta".to_owned(), size)));
@@ -242,14 +203,14 @@ mod tests {
     }
 
     #[test]
-    fn a_size_beyond_the_blob_is_an_error() {
+    fn oversized_section_is_rejected() {
         let mut blob = b"short".to_vec();
         blob.extend_from_slice(&tar_header(Section::Bootstrap, 6));
         assert!(matches!(read_bootstrap(&mut Cursor::new(blob)), Err(SectionError::Format(_))));
     }
 
     #[test]
-    fn zeros_are_refused_by_their_beginning() {
+    fn zero_bootstrap_is_rejected_early() {
         let mut zeros = io::repeat(0).take(bootstrap::MAX_SIZE);
         let error = bootstrap::read(&mut zeros, bootstrap::MAX_SIZE).expect_err("no magic");
         assert!(error.to_string().contains("neither RAFS v5 nor RAFS v6"), "{error}");
@@ -267,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_without_a_header_have_no_sections() {
+    fn blob_without_headers_has_no_sections() {
         assert!(locate(&mut Cursor::new(vec![7; 5000])).expect("readable").is_empty());
         assert!(matches!(read_bootstrap(&mut Cursor::new(vec![7; 100])), Err(SectionError::Missing(_))));
     }

@@ -5,30 +5,68 @@ use std::ops::Range;
 use zerocopy::IntoBytes;
 
 use super::format;
-use super::section::Section;
-use crate::bootstrap::FormatError;
 use crate::chunk::Codec;
 use crate::digest::Digest;
-use crate::view::{View, invalid};
+use crate::error::{FormatError, invalid};
+use crate::view::View;
 
 /// A table is at most this large: readers fetch no more than the last 4,096 bytes of a blob.
 pub(crate) const MAX_SIZE: u64 = 4096;
 
-/// Compression as the table of contents, and nothing else, numbers it.
+/// Compression codes; only the table of contents uses these values.
 const PLAIN: u32 = 1;
 const ZSTD: u32 = 2;
 const LZ4_BLOCK: u32 = 4;
 
+/// A section of a blob.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Section {
+    /// The chunks.
+    Data,
+    /// The chunk table. Its tar header also covers the table's header.
+    Table,
+    /// The header of the chunk table; in tables of contents only.
+    TableHeader,
+    /// Digests of the chunks.
+    Digests,
+    /// The bootstrap.
+    Bootstrap,
+    /// The table of contents.
+    Toc,
+}
+
+impl Section {
+    pub(super) const ALL: [Self; 6] =
+        [Self::Data, Self::Table, Self::TableHeader, Self::Digests, Self::Bootstrap, Self::Toc];
+
+    /// Returns the section's name in tar headers and tables of contents.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Data => "image.blob",
+            Self::Table => "blob.meta",
+            Self::TableHeader => "blob.meta.header",
+            Self::Digests => "blob.digest",
+            Self::Bootstrap => "image.boot",
+            Self::Toc => "rafs.blob.toc",
+        }
+    }
+
+    /// Returns the section of this name.
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|section| section.name() == name)
+    }
+}
+
 /// One section.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TocEntry {
-    /// Which one.
+    /// The section.
     pub section: Section,
-    /// How it is compressed; the chunks count as not compressed.
+    /// Its compression; the data section counts as uncompressed.
     pub codec: Codec,
-    /// SHA-256 of the plain section; of the chunks as stored, with the tar header behind them.
+    /// SHA-256 of the plain section. For the data section: of the stored bytes and their tar header.
     pub digest: Digest,
-    /// Where it lies.
+    /// Its range in the blob.
     pub stored: Range<u64>,
     /// Its size once decompressed; for the chunks the size of the plain address space.
     pub plain_size: u64,
@@ -42,7 +80,7 @@ pub struct Toc {
 }
 
 impl Toc {
-    /// Reads a table; sections of unknown names are passed over.
+    /// Parses a table, skipping unknown sections.
     pub fn parse(bytes: &[u8]) -> Result<Self, FormatError> {
         let view = View(bytes);
         if !view.len().is_multiple_of(128) {
@@ -86,7 +124,7 @@ impl Toc {
             let flags = match entry.codec {
                 Codec::Zstd => ZSTD,
                 Codec::Lz4Block => LZ4_BLOCK,
-                // Nothing else is written.
+                // Sections never use the other codecs.
                 Codec::Plain | Codec::Gzip | Codec::Zran { .. } | Codec::Batch { .. } => PLAIN,
             };
             let entry = format::TocEntry {
@@ -113,7 +151,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_was_written_is_read(
+        fn toc_round_trips(
             digest in any::<[u8; 32]>(),
             start in 0u64..1 << 50,
             len in 0u64..1 << 40,
@@ -126,7 +164,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_read_or_refused(bytes in prop::collection::vec(any::<u8>(), 0..600)) {
+        fn random_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..600)) {
             let _ = Toc::parse(&bytes);
         }
     }

@@ -1,4 +1,4 @@
-//! Names in directories.
+//! Names of directory entries.
 
 use std::borrow::Borrow;
 use std::ffi::{OsStr, OsString};
@@ -9,12 +9,12 @@ use std::path::Path;
 
 use smallvec::SmallVec;
 
-/// Most names have no more bytes than this, and then need no allocation of their own.
-const SHORT: usize = 16;
+/// Names up to this length, which are most, are stored inline.
+const INLINE_LEN: usize = 16;
 
 /// The name of an entry; any bytes.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub struct Name(SmallVec<[u8; SHORT]>);
+pub struct Name(SmallVec<[u8; INLINE_LEN]>);
 
 impl Deref for Name {
     type Target = OsStr;
@@ -58,7 +58,7 @@ impl From<&OsStr> for Name {
 impl From<OsString> for Name {
     fn from(name: OsString) -> Self {
         let bytes = name.into_vec();
-        Self(if bytes.len() > SHORT { SmallVec::from_vec(bytes) } else { SmallVec::from_slice(&bytes) })
+        Self(if bytes.len() > INLINE_LEN { SmallVec::from_vec(bytes) } else { SmallVec::from_slice(&bytes) })
     }
 }
 

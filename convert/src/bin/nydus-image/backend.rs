@@ -1,4 +1,4 @@
-//! Where a command finds the blobs of an image.
+//! The flags that locate the blobs of an image.
 
 use std::path::{Path, PathBuf};
 
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 /// A storage backend that flags describe.
 #[derive(Debug, Args)]
-pub(crate) struct Named {
+pub(crate) struct BackendFlags {
     /// Type of a storage backend
     #[arg(long)]
     backend_type: Option<String>,
@@ -22,8 +22,8 @@ pub(crate) struct Named {
     backend_config_file: Option<PathBuf>,
 }
 
-impl Named {
-    /// Returns the backend, if there is one.
+impl BackendFlags {
+    /// Returns the backend, if the flags name one.
     pub(crate) fn config(&self) -> anyhow::Result<Option<Config>> {
         let Some(kind) = &self.backend_type else { return Ok(None) };
         if kind == "localfs" {
@@ -51,16 +51,16 @@ pub(crate) struct Backend {
     #[arg(short = 'D', long, conflicts_with_all = ["blob", "backend_type"])]
     blob_dir: Option<PathBuf>,
     #[command(flatten)]
-    named: Named,
+    flags: BackendFlags,
     /// Configuration of a daemon, whose backend is used
     #[arg(short = 'C', long, conflicts_with_all = ["blob", "blob_dir", "backend_type"])]
     config: Option<PathBuf>,
 }
 
 impl Backend {
-    /// Returns the backend that the flags name; without any the directory of the bootstrap.
+    /// Returns the backend that the flags name, by default the bootstrap's directory.
     pub(crate) fn config(&self, bootstrap: &Path) -> anyhow::Result<Config> {
-        if let Some(config) = self.named.config()? {
+        if let Some(config) = self.flags.config()? {
             return Ok(config);
         }
         let (kind, table) = if let Some(path) = &self.config {
@@ -79,7 +79,7 @@ impl Backend {
     }
 }
 
-/// Returns type and table of the backend in a daemon's configuration, old form or new.
+/// Returns the backend's type and settings from a nydusd configuration in the old or new format.
 pub(crate) fn backend_of(document: &Value) -> Option<(String, Value)> {
     if let Some(backend) = document.pointer("/device/backend") {
         return Some((backend.get("type")?.as_str()?.to_owned(), backend.get("config")?.clone()));

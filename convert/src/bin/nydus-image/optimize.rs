@@ -4,12 +4,12 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use clap::Args;
-use nydus_convert::hot::Hot;
 use nydus_convert::image::{self, optimize};
+use nydus_convert::prefetch::file_list::PrefetchFile;
 use nydus_registry::input;
 
 use crate::backend::Backend;
-use crate::say;
+use crate::log_report;
 
 #[derive(Debug, Args)]
 pub(crate) struct Optimize {
@@ -32,21 +32,20 @@ pub(crate) struct Optimize {
     output_json: Option<PathBuf>,
 }
 
-/// Runs the command.
 pub(crate) fn run(flags: Optimize) -> anyhow::Result<()> {
     let context = || format!("reading the prefetch files {}", flags.prefetch_files.display());
-    let hot = Hot::list(&input::read_named(&flags.prefetch_files, input::MAX_LIST).with_context(context)?)
+    let files = PrefetchFile::list(&input::read_named(&flags.prefetch_files, input::MAX_LIST).with_context(context)?)
         .with_context(context)?;
     let report = optimize::optimize(
         image::open(&flags.bootstrap)?,
         &optimize::Request {
             backend: &flags.backend.config(&flags.bootstrap)?,
-            hot: &hot,
+            hot: &files,
             blob_dir: &flags.output_blob_dir,
             output: &flags.output_bootstrap,
         },
     )?;
     report.save(flags.output_json.as_ref())?;
-    say(&report);
+    log_report(&report);
     Ok(())
 }

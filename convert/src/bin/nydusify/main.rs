@@ -1,13 +1,13 @@
-//! `nydusify`: makes RAFS images of container images in registries.
+//! `nydusify`: converts container images in registries to RAFS images.
 
 mod check;
 mod chunkdict;
 mod convert;
 mod copy;
+mod endpoint;
 mod flags;
 mod mount;
 mod optimize;
-mod side;
 
 use std::io::{self, IsTerminal as _, Write as _};
 use std::path::PathBuf;
@@ -67,7 +67,7 @@ enum Command {
     Chunkdict(Box<chunkdict::Chunkdict>),
 }
 
-/// Flags of commands that do not exist yet.
+/// Flags of commands that are not implemented yet.
 #[derive(Debug, Args)]
 struct Rest {
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, hide = true)]
@@ -78,11 +78,11 @@ fn main() -> ExitCode {
     if let Some(exit) = nydus_package::generate_if_requested(Cli::command) {
         return exit;
     }
-    nydus_convert::allocator::be_modest();
+    nydus_convert::allocator::limit_malloc_arenas();
     let cli = match parse() {
         Ok(cli) => cli,
         Err(error) => {
-            // The replaced program knows two exit codes.
+            // Upstream exits with 0 or 1 only.
             let failed = error.use_stderr();
             drop(error.print());
             return if failed { ExitCode::FAILURE } else { ExitCode::SUCCESS };
@@ -90,7 +90,7 @@ fn main() -> ExitCode {
     };
     let progress = Progress::on_stderr();
     if let Err(error) = log_to(&cli, &progress) {
-        // There is no log to write to.
+        // Logging is not set up.
         drop(writeln!(io::stderr(), "Error: {}", text::report(&*error)));
         return ExitCode::FAILURE;
     }
@@ -103,7 +103,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Reads the command line and the environment as the replaced program does.
+/// Parses the command line and the environment as upstream does.
 fn parse() -> Result<Cli, clap::Error> {
     let mut command = Cli::command();
     let mut at = command.clone();
@@ -127,7 +127,7 @@ fn parse() -> Result<Cli, clap::Error> {
     Cli::from_arg_matches(&from_environment(command).try_get_matches_from(args)?)
 }
 
-/// Has variables mean what they mean there: an empty one is as good as none, and one for a flag that is on or off may hold 1 or 0.
+/// Applies upstream's rules to environment variables: an empty one is unset, and a boolean may be 1 or 0.
 fn from_environment(command: clap::Command) -> clap::Command {
     let command = command.mut_args(|arg| {
         let empty = arg.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
@@ -142,21 +142,21 @@ fn from_environment(command: clap::Command) -> clap::Command {
 
 fn run(cli: Cli, progress: &Progress) -> anyhow::Result<()> {
     drop(rustls::crypto::ring::default_provider().install_default());
-    side::wait_for_blobs(Duration::from_secs(cli.blob_timeout));
+    endpoint::set_blob_timeout(Duration::from_secs(cli.blob_timeout));
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the runtime")?;
     match cli.command {
         Command::Convert(flags) => runtime.block_on(convert::run(&flags, progress)),
         Command::Check(flags) => runtime.block_on(check::run(&flags, progress)),
         Command::Mount(flags) => runtime.block_on(mount::run(&flags)),
         Command::Copy(flags) => runtime.block_on(copy::run(&flags, progress)),
-        Command::Build(_) => not_yet("build"),
+        Command::Build(_) => unsupported("build"),
         Command::Optimize(flags) => runtime.block_on(optimize::run(&flags, progress)),
-        Command::Commit(_) => not_yet("commit"),
+        Command::Commit(_) => unsupported("commit"),
         Command::Chunkdict(flags) => runtime.block_on(chunkdict::run(&flags, progress)),
     }
 }
 
-fn not_yet(command: &str) -> anyhow::Result<()> {
+fn unsupported(command: &str) -> anyhow::Result<()> {
     bail!("`nydusify {command}` is not supported yet; use upstream nydusify")
 }
 

@@ -1,7 +1,6 @@
-//! Writing an OCI layout: blobs as they come, `index.json` last.
+//! Writes an OCI layout: blobs as they arrive, `index.json` last.
 //!
-//! A blob of a directory is written under another name first; an archive gets its name when it is whole. So nothing
-//! half-written is ever found under a name that somebody would look for.
+//! Blobs of a directory, and archives as a whole, are written to temporary files and renamed, so no partial file is visible.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -19,17 +18,15 @@ use super::{IMAGE_NAME, Layout, LayoutError, REF_NAME, Span, State, blob_name};
 use crate::nydusify::bundle;
 use crate::oci::{Descriptor, Index, names};
 
-/// What `oci-layout` holds.
+/// The contents of `oci-layout`.
 const VERSION: &[u8] = br#"{"imageLayoutVersion":"1.0.0"}"#;
 
-/// A layout in the making.
 #[derive(Debug)]
-pub(super) enum Writing {
+pub(super) enum Writer {
     Directory(PathBuf),
     Archive(Tar),
 }
 
-/// An archive in the making.
 #[derive(Debug)]
 pub(super) struct Tar {
     temporary: Option<NamedTempFile>,
@@ -39,7 +36,7 @@ pub(super) struct Tar {
     end: u64,
 }
 
-impl Writing {
+impl Writer {
     pub(super) fn span(&self, name: &str) -> Option<Span> {
         match self {
             Self::Directory(dir) => {
@@ -96,16 +93,12 @@ impl Tar {
 }
 
 impl Layout {
-    /// Begins to write a layout: into `path` if that is a directory or ends in `/`, else an archive of that name.
-    ///
-    /// # Errors
-    ///
-    /// [`LayoutError`], where nothing can be written there.
+    /// Creates a layout: a directory if `path` is one or ends in `/`, otherwise an archive.
     pub fn create(path: &Path) -> Result<Self, LayoutError> {
         let failed = |source| LayoutError::File { what: "writing", path: path.to_owned(), source };
-        let writing = if path.is_dir() || path.as_os_str().as_encoded_bytes().ends_with(b"/") {
+        let writer = if path.is_dir() || path.as_os_str().as_encoded_bytes().ends_with(b"/") {
             std::fs::create_dir_all(path.join("blobs/sha256")).map_err(failed)?;
-            Writing::Directory(path.to_owned())
+            Writer::Directory(path.to_owned())
         } else {
             let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
             let temporary = NamedTempFile::new_in(dir).map_err(failed)?;
@@ -115,33 +108,33 @@ impl Layout {
             for name in ["blobs/", "blobs/sha256/"] {
                 tar.add(name, 0, &mut |_| Ok(())).map_err(failed)?;
             }
-            Writing::Archive(tar)
+            Writer::Archive(tar)
         };
-        Ok(Self { path: path.to_owned(), root: None, state: Mutex::new(State::Writing(writing)) })
+        Ok(Self { path: path.to_owned(), root: None, state: Mutex::new(State::Writing(writer)) })
     }
 
-    fn write<T>(&self, write: impl FnOnce(&mut Writing) -> io::Result<T>) -> Result<T, LayoutError> {
+    fn write<T>(&self, write: impl FnOnce(&mut Writer) -> io::Result<T>) -> Result<T, LayoutError> {
         let result = match &mut *self.state() {
-            State::Writing(writing) => write(writing),
+            State::Writing(writer) => write(writer),
             State::Directory | State::Archive(_) => Err(io::ErrorKind::ReadOnlyFilesystem.into()),
         };
         result.map_err(|source| LayoutError::File { what: "writing", path: self.path.clone(), source })
     }
 
-    /// Adds a blob whose bytes are the first `size` of `file`; returns whether it was not there yet.
+    /// Adds the first `size` bytes of `file` as a blob. Returns false if it already exists.
     pub(in crate::nydusify) fn add(&self, digest: &str, size: u64, file: &File) -> Result<bool, LayoutError> {
         let name = blob_name(digest);
-        self.write(|writing| {
-            if writing.span(&name).is_some() {
+        self.write(|writer| {
+            if writer.span(&name).is_some() {
                 return Ok(false);
             }
             let mut at = 0;
-            let mut piece = vec![0; 256 << 10];
-            writing.add(&name, size, &mut |out| {
+            let mut buffer = vec![0; 256 << 10];
+            writer.add(&name, size, &mut |out| {
                 while at < size {
-                    let len = usize::try_from(size - at).unwrap_or(usize::MAX).min(piece.len());
-                    file.read_exact_at(&mut piece[..len], at)?;
-                    out.write_all(&piece[..len])?;
+                    let len = usize::try_from(size - at).unwrap_or(usize::MAX).min(buffer.len());
+                    file.read_exact_at(&mut buffer[..len], at)?;
+                    out.write_all(&buffer[..len])?;
                     at += len as u64;
                 }
                 Ok(())
@@ -150,19 +143,19 @@ impl Layout {
         })
     }
 
-    /// Adds a blob or document that is in memory; returns whether it was not there yet.
+    /// Adds a blob from memory. Returns false if it already exists.
     pub(in crate::nydusify) fn add_bytes(&self, digest: &str, bytes: &Bytes) -> Result<bool, LayoutError> {
         let name = blob_name(digest);
-        self.write(|writing| {
-            if writing.span(&name).is_some() {
+        self.write(|writer| {
+            if writer.span(&name).is_some() {
                 return Ok(false);
             }
-            writing.add(&name, bytes.len() as u64, &mut |out| out.write_all(bytes))?;
+            writer.add(&name, bytes.len() as u64, &mut |out| out.write_all(bytes))?;
             Ok(true)
         })
     }
 
-    /// Names the document `bytes` as the image `name`: the last step, after which the layout is whole.
+    /// Tags the document `bytes` as `name`, which completes the layout.
     pub(in crate::nydusify) fn name(
         &self,
         name: &Reference,
@@ -173,7 +166,7 @@ impl Layout {
         self.add_bytes(&root.digest, bytes)?;
         root.annotations.insert(IMAGE_NAME.into(), name.to_string());
         root.annotations.insert(REF_NAME.into(), name.tag().unwrap_or("latest").to_owned());
-        // Other images of a directory stay.
+        // Keeps the other images of a directory.
         let mut index = match self.member("index.json") {
             Ok(span) => self.document("index.json", &span)?,
             Err(LayoutError::Missing { .. }) => Index {
@@ -187,11 +180,11 @@ impl Layout {
         let earlier = root.annotations[IMAGE_NAME].clone();
         index.manifests.retain(|entry| entry.annotations.get(IMAGE_NAME) != Some(&earlier));
         index.manifests.push(root);
-        let index = serde_json::to_vec(&index).map_err(|error| self.odd("index.json", error.to_string()))?;
-        self.write(|writing| {
-            writing.add("oci-layout", VERSION.len() as u64, &mut |out| out.write_all(VERSION))?;
-            writing.add("index.json", index.len() as u64, &mut |out| out.write_all(&index))?;
-            if let Writing::Archive(tar) = writing
+        let index = serde_json::to_vec(&index).map_err(|error| self.invalid("index.json", error.to_string()))?;
+        self.write(|writer| {
+            writer.add("oci-layout", VERSION.len() as u64, &mut |out| out.write_all(VERSION))?;
+            writer.add("index.json", index.len() as u64, &mut |out| out.write_all(&index))?;
+            if let Writer::Archive(tar) = writer
                 && let Some(mut temporary) = tar.temporary.take()
             {
                 temporary.write_all(&[0; 1024])?;

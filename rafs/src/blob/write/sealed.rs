@@ -1,4 +1,4 @@
-//! What follows the chunks of a blob: their table, digests, the bootstrap where it goes into the blob, the table of contents.
+//! Writes the sections after the chunks: chunk table, digests, inlined bootstrap and table of contents.
 
 use std::borrow::Cow;
 use std::io::{self, Read, Write};
@@ -12,16 +12,15 @@ use crate::blob::format::{TableHeader, features};
 use crate::blob::section::{Section, tar_header};
 use crate::blob::table::BlobTable;
 use crate::blob::toc::{Toc, TocEntry};
-use crate::bootstrap::{BlobInfo, TableLocation};
 use crate::chunk::{Chunk, Codec, Compressor, Container};
 use crate::codec;
-use crate::digest::{Algorithm, BlobId, Digest};
-use crate::sha256::Sha256;
+use crate::digest::{Algorithm, BlobId, Digest, Sha256};
+use crate::metadata::{BlobInfo, TableLocation};
 
-/// Digests that are written together.
-const AT_A_TIME: usize = 4096;
-/// Bootstraps up to this many bytes are compressed at once, and larger ones as they are read.
-pub(super) const AT_ONCE: u64 = 4 << 20;
+/// The number of digests per write.
+const DIGESTS_PER_WRITE: usize = 4096;
+/// Bootstraps up to this many bytes are compressed in memory, and larger ones as a stream.
+pub(super) const MAX_BUFFERED_BOOTSTRAP: u64 = 4 << 20;
 
 /// A blob whose chunks are complete.
 #[derive(Debug)]
@@ -34,22 +33,22 @@ pub struct Sealed<W> {
     pub(super) toc_bytes: Option<Vec<u8>>,
 }
 
-/// A blob that is written.
+/// A complete blob.
 #[derive(Debug)]
 pub struct Finished<W> {
-    /// The writer given at the beginning, not flushed.
+    /// The underlying writer, not flushed.
     pub out: W,
-    /// SHA-256 of all bytes: the name under which a registry keeps the blob.
+    /// SHA-256 of all bytes: the blob's digest in a registry.
     pub digest: Digest,
     /// Number of bytes; 0 for a plain blob without chunks.
     pub size: u64,
-    /// The name that an established builder gives the blob: the same, but for blobs with a digest section.
+    /// Upstream's ID for the blob. It differs from `digest` only if there is a digest section.
     pub builder_id: Digest,
     /// SHA-256 and size of the table of contents with its tar header, if there is one.
     pub toc: Option<(Digest, u32)>,
 }
 
-/// Chunks that lie in an object that is there already: an original layer.
+/// Chunks in an existing object: an original layer.
 #[derive(Debug)]
 pub struct Reference {
     /// Name of the object.
@@ -58,20 +57,16 @@ pub struct Reference {
     pub stored_size: u64,
     /// Gzip if it is a gzip stream, else none.
     pub compressor: Compressor,
-    /// How chunks are named.
+    /// The digest algorithm of the chunks.
     pub algorithm: Algorithm,
     /// The chunks, in the order of their index.
     pub chunks: Vec<Chunk>,
-    /// The points at which the stream is entered, in the order of their index.
+    /// The gzip seek points, in the order of their index.
     pub points: Vec<Arc<Container>>,
 }
 
 impl<W: Write> Sealed<W> {
-    /// Writes the chunk table of `reference` and what follows it into an object of its own.
-    ///
-    /// # Errors
-    ///
-    /// If `out` cannot be written.
+    /// Writes the chunk table of `reference`, and the sections after it, to a separate object.
     pub fn reference(out: W, form: Form, reference: Reference) -> io::Result<Self> {
         let Reference { id, stored_size, compressor, algorithm, chunks, points } = reference;
         let mut out = Hashing::new(out);
@@ -87,7 +82,7 @@ impl<W: Write> Sealed<W> {
             features: form.features() | features::ALIGNED | features::CHUNK_INFO_V2 | features::SEPARATE | zran,
             ..BlobInfo::new(id, compressor, algorithm)
         };
-        // What is stored elsewhere tells nothing of how the table is: it always is zstd.
+        // The table is always zstd, regardless of the layer's compression.
         info.table = Some(write_tables(&mut out, form, &info, &chunks, &points, Compressor::Zstd, &mut toc)?);
         let mut toc_bytes = None;
         if form == Form::Toc {
@@ -99,9 +94,9 @@ impl<W: Write> Sealed<W> {
         Ok(Self { out, form, info: Some(info), chunks, toc, toc_bytes })
     }
 
-    /// Returns what a bootstrap must say of the blob; `None` without chunks, when there is nothing to say.
+    /// Returns the blob's entry for the bootstrap; `None` if it has no chunks.
     ///
-    /// A bootstrap that goes into the blob cannot know its name: it says [`BlobInfo::PLACEHOLDER`].
+    /// The ID is [`BlobInfo::PLACEHOLDER`] if the bootstrap is inlined, since the digest is not known yet.
     pub fn info(&self) -> Option<&BlobInfo> {
         self.info.as_ref()
     }
@@ -111,12 +106,12 @@ impl<W: Write> Sealed<W> {
         &self.chunks
     }
 
-    /// Takes the chunks, in the order of their index; what is still to be written does not need them.
+    /// Takes the chunks, in the order of their index. The remaining sections do not need them.
     pub fn take_chunks(&mut self) -> Vec<Chunk> {
         std::mem::take(&mut self.chunks)
     }
 
-    /// Returns the name that an established builder gives a blob of which this is all.
+    /// Returns upstream's ID for the bytes written so far.
     pub fn builder_id(&self) -> Digest {
         self.out.builder_digest()
     }
@@ -126,20 +121,20 @@ impl<W: Write> Sealed<W> {
         self.finish_from(bootstrap, bootstrap.len() as u64)
     }
 
-    /// As [`Self::finish`], with a bootstrap of `len` bytes that is read from somewhere. A large one is not held in memory.
+    /// Like [`Self::finish`], with a bootstrap of `len` bytes from a reader. A large one is streamed.
     pub fn finish_from(mut self, mut bootstrap: impl Read, len: u64) -> io::Result<Finished<W>> {
         let out = &mut self.out;
         let mut toc = self.toc_bytes;
         if self.form.inline() {
             let at = out.at;
-            let mut plain = Digesting { from: bootstrap.by_ref().take(len), sha256: Sha256::default(), len: 0 };
+            let mut plain = HashingReader { from: bootstrap.by_ref().take(len), sha256: Sha256::default(), len: 0 };
             let codec = match self.form.toc() {
                 false => {
-                    io::copy(&mut plain, &mut Forward(out))?;
+                    io::copy(&mut plain, &mut WriteAdapter(out))?;
                     Codec::Plain
                 }
-                true if len > AT_ONCE => {
-                    codec::compress_stream(&mut plain, len, Forward(out))?;
+                true if len > MAX_BUFFERED_BOOTSTRAP => {
+                    codec::compress_stream(&mut plain, len, WriteAdapter(out))?;
                     Codec::Zstd
                 }
                 true => {
@@ -173,7 +168,7 @@ impl<W: Write> Sealed<W> {
     }
 }
 
-/// Writes the chunk table, and the digests where there is a table of contents to find them by.
+/// Writes the chunk table, and the digests if the blob has a table of contents.
 pub(super) fn write_tables<W: Write>(
     out: &mut Hashing<W>,
     form: Form,
@@ -198,7 +193,6 @@ pub(super) fn write_tables<W: Write>(
         plain_size: plain.len() as u64,
         compressor: if codec == Codec::Plain { Compressor::None } else { compressor },
     };
-    // Where the bootstrap is, is not known to the table.
     let bits = info.features;
     let mut header = TableHeader::new(bits, chunks.len() as u32, &table);
     if let Some(contexts) = &contexts {
@@ -219,11 +213,11 @@ pub(super) fn write_tables<W: Write>(
         let at = out.at;
         out.builder = Some(out.sha256.clone());
         let mut hash = Sha256::default();
-        for some in chunks.chunks(AT_A_TIME) {
+        for some in chunks.chunks(DIGESTS_PER_WRITE) {
             let digests: Vec<[u8; 32]> =
                 some.iter().map(|chunk| chunk.digest.map_or([0; 32], |digest| digest.0)).collect();
             hash.update(digests.as_flattened());
-            out.write_unnoticed(digests.as_flattened())?;
+            out.write_skipping_builder(digests.as_flattened())?;
         }
         let size = out.at - at;
         entry(Section::Digests, Codec::Plain, hash.finish(), at..out.at, size);
@@ -232,7 +226,7 @@ pub(super) fn write_tables<W: Write>(
     Ok(table)
 }
 
-/// Writes the table of contents and notes it in what a bootstrap says of the blob.
+/// Writes the table of contents and records its size and digest in `info`.
 pub(super) fn write_toc<W: Write>(out: &mut Hashing<W>, toc: &Toc, info: &mut BlobInfo) -> io::Result<Vec<u8>> {
     let bytes = toc_with_header(toc);
     info.toc_size = bytes.len() as u32;
@@ -249,13 +243,13 @@ fn toc_with_header(toc: &Toc) -> Vec<u8> {
 }
 
 /// Counts and hashes what is read.
-struct Digesting<R> {
+struct HashingReader<R> {
     from: R,
     sha256: Sha256,
     len: u64,
 }
 
-impl<R: Read> Read for Digesting<R> {
+impl<R: Read> Read for HashingReader<R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let len = self.from.read(into)?;
         self.sha256.update(&into[..len]);
@@ -264,10 +258,10 @@ impl<R: Read> Read for Digesting<R> {
     }
 }
 
-/// Lets a blob be written by what writes to anything.
-struct Forward<'h, W>(&'h mut Hashing<W>);
+/// Adapts [`Hashing`] to [`Write`].
+struct WriteAdapter<'h, W>(&'h mut Hashing<W>);
 
-impl<W: Write> Write for Forward<'_, W> {
+impl<W: Write> Write for WriteAdapter<'_, W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.write(bytes)?;
         Ok(bytes.len())

@@ -1,19 +1,20 @@
-//! What the superblocks and tables of a v6 bootstrap say, checked once.
+//! Validates the superblocks and tables of a v6 bootstrap.
 
 use std::ops::Range;
 
 use super::super::format::*;
 use super::Image;
 use crate::blob::format::features;
-use crate::bootstrap::{BlobInfo, FormatError, Ino, Kind, TableLocation};
 use crate::chunk::Compressor;
 use crate::cipher::Cipher;
 use crate::digest::{Algorithm, Digest};
+use crate::error::{FormatError, invalid};
 use crate::flags::Flags;
+use crate::metadata::{BlobInfo, Ino, Kind, TableLocation};
 use crate::record::MAX_CHUNK_SIZE;
-use crate::view::{View, invalid};
+use crate::view::View;
 
-/// What the superblocks say.
+/// The validated fields of the superblocks.
 #[derive(Debug, Clone)]
 pub(crate) struct Layout {
     pub(crate) flags: Flags,
@@ -21,7 +22,7 @@ pub(crate) struct Layout {
     pub(crate) root: Ino,
     pub(crate) inos: u64,
     pub(super) block_bits: u8,
-    /// Where nid 0 would lie.
+    /// The offset of nid 0.
     pub(super) meta: u64,
     pub(super) chunk_table: Range<u64>,
     pub(super) prefetch: Range<u64>,
@@ -72,7 +73,7 @@ impl Layout {
 
 fn check_erofs(bytes: View<'_>, erofs: &ErofsSuper, flags: Flags) -> Result<(), FormatError> {
     let bad = |field: u64, why: String| Err(invalid("EROFS superblock", SUPER_AT + field, why));
-    let wanted_bits = if flags.has(Flags::TARFS) { TARFS_BITS } else { PAGE_BITS };
+    let expected_bits = if flags.has(Flags::TARFS) { TARFS_BITS } else { PAGE_BITS };
     if erofs.magic.get() != MAGIC {
         return bad(0, format!("magic {:#x} is not that of EROFS", erofs.magic));
     }
@@ -82,8 +83,8 @@ fn check_erofs(bytes: View<'_>, erofs: &ErofsSuper, flags: Flags) -> Result<(), 
     if erofs.feature_compat.get() & COMPAT_RAFS == 0 {
         return bad(8, "it is not marked as a RAFS image".into());
     }
-    if erofs.block_bits != wanted_bits {
-        return bad(12, format!("blocks of 2^{} bytes, expected 2^{wanted_bits}", erofs.block_bits));
+    if erofs.block_bits != expected_bits {
+        return bad(12, format!("blocks of 2^{} bytes, expected 2^{expected_bits}", erofs.block_bits));
     }
     if erofs.ext_slots != 0 || erofs.xattr_block.get() != 0 || erofs.union.get() != 0 {
         return bad(13, "extension slots and shared attributes are not expected".into());
@@ -97,7 +98,7 @@ fn check_erofs(bytes: View<'_>, erofs: &ErofsSuper, flags: Flags) -> Result<(), 
     if erofs.inos.get() == 0 {
         return bad(16, "no inodes".into());
     }
-    if !bytes.len().is_multiple_of(1 << wanted_bits) {
+    if !bytes.len().is_multiple_of(1 << expected_bits) {
         return bad(0, format!("{} bytes are not whole blocks", bytes.len()));
     }
     Ok(())

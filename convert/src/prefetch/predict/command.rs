@@ -4,26 +4,26 @@ use std::path::PathBuf;
 
 use serde_json::Value;
 
-/// What is run, and where it looks for programs and modules.
+/// A command and its search paths.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Command {
-    /// The words of the command: the entry point with its arguments.
+    /// The entry point and its arguments.
     pub words: Vec<String>,
-    /// Where programs are looked up.
+    /// `PATH`.
     pub path: Vec<PathBuf>,
     /// The working directory.
     pub directory: PathBuf,
     /// The locale that programs load.
     pub locale: Option<String>,
-    /// Where Python looks for modules first.
+    /// `PYTHONPATH`.
     pub python_path: Vec<PathBuf>,
 }
 
-/// Where programs are looked up if the image does not say.
-const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+/// The default if the image sets no `PATH`.
+const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 impl Command {
-    /// Reads it from an OCI or Docker image configuration; `None` if the image names no command.
+    /// Reads the command from an OCI or Docker image configuration; `None` if there is none.
     pub fn of(config: &Value) -> Option<Self> {
         let config = config.get("config")?;
         let list =
@@ -35,7 +35,7 @@ impl Command {
         let directory = config.get("WorkingDir").and_then(Value::as_str).unwrap_or_default();
         (!words.is_empty()).then(|| Self {
             words,
-            path: paths(variable("PATH").unwrap_or(PATH)),
+            path: paths(variable("PATH").unwrap_or(DEFAULT_PATH)),
             directory: PathBuf::from("/").join(directory),
             locale: locale.filter(|name| !matches!(*name, "C" | "POSIX")).map(str::to_owned),
             python_path: variable("PYTHONPATH").map(paths).unwrap_or_default(),
@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_configuration_names_the_command_and_its_surroundings() {
+    fn command_is_read_from_config() {
         let config = json!({"config": {
             "Entrypoint": ["/entry.sh"], "Cmd": ["server", "--port=1"], "WorkingDir": "/app",
             "Env": ["PATH=/opt/bin:/bin", "LANG=C.UTF-8", "PYTHONPATH=/app/lib::relative"],

@@ -1,7 +1,7 @@
-//! What a start of an image needs: a list of files, or of parts of them, as observers of starts write it.
+//! The list of files, or byte ranges of files, that an image reads at startup.
 //!
-//! JSON, `{"version": "v1", "files": [{"path": "/a", "ranges": [[offset, size], …]}]}`, without ranges for a whole file; or, as older
-//! tools have it, one absolute path a line.
+//! The format is JSON, `{"version": "v1", "files": [{"path": "/a", "ranges": [[offset, size], …]}]}`, where a file without ranges is read
+//! whole. Older tools write one absolute path per line.
 
 use std::io;
 use std::ops::Range;
@@ -10,26 +10,26 @@ use std::path::PathBuf;
 use nydus_registry::text::{decode, from_json};
 use serde::Deserialize;
 
-/// Why a list cannot be taken.
+/// An error in parsing a file list.
 #[derive(Debug, thiserror::Error)]
-pub enum HotError {
-    /// It is not JSON of this form.
+pub enum FileListError {
+    /// The JSON has another shape.
     #[error("the list is not JSON of the form {{\"version\":\"v1\",\"files\":[{{\"path\":\"/a\"}}]}}")]
     Form(#[from] serde_json::Error),
-    /// It is of a kind that nobody knew.
+    /// The version is unknown.
     #[error("unsupported prefetch file version: {0} (expected v1)")]
     Version(String),
-    /// It cannot be read.
+    /// The lines cannot be read.
     #[error("the list cannot be read as lines")]
     Lines(#[from] io::Error),
 }
 
-/// A file that is needed.
+/// A file to prefetch.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Hot {
+pub struct PrefetchFile {
     /// Its absolute path.
     pub path: PathBuf,
-    /// Which bytes of it; all of them if nothing is said.
+    /// The byte ranges, or `None` for the whole file.
     pub ranges: Option<Vec<Range<u64>>>,
 }
 
@@ -45,24 +45,20 @@ struct File {
     ranges: Option<Vec<[u64; 2]>>,
 }
 
-impl Hot {
-    /// Reads a list; an empty one names nothing, and relative paths are warned about and left out.
-    ///
-    /// # Errors
-    ///
-    /// If it has neither form.
-    pub fn list(text: &[u8]) -> Result<Vec<Self>, HotError> {
+impl PrefetchFile {
+    /// Parses a list in either format. Relative paths are skipped with a warning.
+    pub fn list(text: &[u8]) -> Result<Vec<Self>, FileListError> {
         // Paths need not be UTF-8.
         let decoded = decode(text);
         let text = decoded.as_ref().map_or(text, |text| text.as_bytes());
         let mut lines = text.split(|&byte| byte == b'\n').map(<[u8]>::trim_ascii);
         if !lines.any(|line| line.starts_with(b"{")) {
-            let lines = crate::prefetch::read(text)?;
+            let lines = super::patterns::read(text)?;
             return Ok(lines.into_iter().map(|path| Self { path, ranges: None }).collect());
         }
         let List { version, files } = from_json(text)?;
         if version != "v1" {
-            return Err(HotError::Version(version));
+            return Err(FileListError::Version(version));
         }
         let mut list = Vec::new();
         for File { path, ranges } in files {
@@ -77,7 +73,7 @@ impl Hot {
         Ok(list)
     }
 
-    /// Returns whether any of these bytes of the file is needed.
+    /// Returns whether `bytes` overlaps the ranges to prefetch.
     pub fn needs(&self, bytes: &Range<u64>) -> bool {
         let overlaps = |range: &Range<u64>| range.start.max(bytes.start) < range.end.min(bytes.end);
         self.ranges.as_ref().is_none_or(|ranges| ranges.iter().any(overlaps))
@@ -89,23 +85,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_forms_of_a_list_are_read_and_others_refused() {
-        let hot = |path: &str, ranges: Option<Vec<Range<u64>>>| Hot { path: path.into(), ranges };
+    fn list_parses_json_and_lines() {
+        let file = |path: &str, ranges: Option<Vec<Range<u64>>>| PrefetchFile { path: path.into(), ranges };
         let json = br#" {"version":"v1","files":[{"path":"/a"},{"path":"b"},{"path":"/c","ranges":[[5,10],[1,18446744073709551615]]}]}"#;
-        let list = Hot::list(json).expect("it is well formed");
-        assert_eq!(list, [hot("/a", None), hot("/c", Some(vec![5..15, 1..u64::MAX]))]);
-        assert_eq!(Hot::list(b"/a\n\nb\n/c\n").expect("lines"), [hot("/a", None), hot("/c", None)]);
-        assert_eq!(Hot::list(b" \n").expect("nothing"), []);
-        assert!(matches!(Hot::list(br#"{"version":"v2","files":[]}"#), Err(HotError::Version(_))));
-        assert!(matches!(Hot::list(b"{\"files\":[]}"), Err(HotError::Form(_))));
+        let list = PrefetchFile::list(json).expect("it is well formed");
+        assert_eq!(list, [file("/a", None), file("/c", Some(vec![5..15, 1..u64::MAX]))]);
+        assert_eq!(PrefetchFile::list(b"/a\n\nb\n/c\n").expect("lines"), [file("/a", None), file("/c", None)]);
+        assert_eq!(PrefetchFile::list(b" \n").expect("nothing"), []);
+        assert!(matches!(PrefetchFile::list(br#"{"version":"v2","files":[]}"#), Err(FileListError::Version(_))));
+        assert!(matches!(PrefetchFile::list(b"{\"files\":[]}"), Err(FileListError::Form(_))));
     }
 
     #[test]
-    fn a_piece_is_needed_if_a_byte_of_it_is() {
-        let hot = |range| Hot { path: "/a".into(), ranges: Some(vec![range]) };
+    fn needs_matches_overlapping_ranges() {
+        let file = |range| PrefetchFile { path: "/a".into(), ranges: Some(vec![range]) };
         for (range, needed) in [(0..10, false), (0..11, true), (19..20, true), (20..30, false), (15..15, false)] {
-            assert_eq!(hot(range.clone()).needs(&(10..20)), needed, "{range:?}");
+            assert_eq!(file(range.clone()).needs(&(10..20)), needed, "{range:?}");
         }
-        assert!(Hot { path: "/a".into(), ranges: None }.needs(&(0..1)));
+        assert!(PrefetchFile { path: "/a".into(), ranges: None }.needs(&(0..1)));
     }
 }

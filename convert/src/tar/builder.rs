@@ -1,14 +1,14 @@
-//! Tars for tests, block by block.
+//! Builds tars for tests, block by block.
 
 use super::BLOCK;
+pub(crate) use super::write::record;
 
-/// A tar in the making.
 #[derive(Debug, Default)]
-pub(crate) struct Made {
+pub(crate) struct TarBuilder {
     pub(crate) bytes: Vec<u8>,
 }
 
-/// A header and what follows it.
+/// A header and its data.
 #[derive(Debug, Clone)]
 pub(crate) struct Item {
     pub(crate) name: Vec<u8>,
@@ -64,7 +64,7 @@ impl Item {
         self
     }
 
-    /// Returns the header block, its checksum right.
+    /// Returns the header block with a valid checksum.
     pub(crate) fn header(&self) -> [u8; BLOCK] {
         let mut block = [0; BLOCK];
         block[..self.name.len()].copy_from_slice(&self.name);
@@ -92,23 +92,13 @@ pub(crate) fn sealed(mut block: [u8; BLOCK]) -> [u8; BLOCK] {
     block
 }
 
-/// Returns a pax record, its own length included.
-pub(crate) fn record(key: &[u8], value: &[u8]) -> Vec<u8> {
-    let rest = key.len() + value.len() + 3;
-    let mut len = rest + 1;
-    while len != rest + len.to_string().len() {
-        len = rest + len.to_string().len();
-    }
-    [len.to_string().as_bytes(), b" ", key, b"=", value, b"\n"].concat()
-}
-
-impl Made {
+impl TarBuilder {
     pub(crate) fn of(items: impl IntoIterator<Item = Item>) -> Vec<u8> {
-        let mut made = Self::default();
+        let mut archive = Self::default();
         for item in items {
-            made.push(&item);
+            archive.push(&item);
         }
-        made.end()
+        archive.end()
     }
 
     pub(crate) fn push(&mut self, item: &Item) {

@@ -1,4 +1,4 @@
-//! One side of a command: an image's name, where it lies, and who we are there.
+//! The source or target of a command: image reference, location and credentials.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -7,28 +7,28 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use nydus_convert::nydusify::layout::Layout;
-use nydus_convert::nydusify::place::{Place, PlaceError};
+use nydus_convert::nydusify::location::{Location, LocationError};
 use nydus_registry::Credential;
 use nydus_registry::credentials::docker_config;
 use nydus_registry::http::{Pools, Proxy, Timeouts, Tls};
 use nydus_registry::private;
 use nydus_registry::registry::{Client, ClientOptions, Reference, RegistryError, Scheme};
 
-/// The connections of all sides, and what is needed to make them.
+/// Connection pools shared by all endpoints.
 static POOLS: LazyLock<Pools> = LazyLock::new(Pools::default);
 
-/// How long the first byte of a blob may take.
-static PATIENCE: OnceLock<Duration> = OnceLock::new();
+/// The timeout for the first byte of a blob.
+static BLOB_TIMEOUT: OnceLock<Duration> = OnceLock::new();
 
-/// Says how long the first byte of a blob may take; once.
-pub(crate) fn wait_for_blobs(limit: Duration) {
-    PATIENCE.get_or_init(|| limit);
+/// Sets [`BLOB_TIMEOUT`]; only the first call has an effect.
+pub(crate) fn set_blob_timeout(limit: Duration) {
+    BLOB_TIMEOUT.get_or_init(|| limit);
 }
 
-/// Returns the account that docker's configuration has for a registry. If that is of no use, the registry may still be public.
+/// Returns the registry's credential from Docker's configuration. Falls back to anonymous access, since the registry may be public.
 pub(crate) async fn account(registry: &str) -> anyhow::Result<Credential> {
     let name = registry.to_owned();
-    // Credential helpers are programs that may take their time.
+    // Credential helpers are external programs and may block.
     let found = tokio::task::spawn_blocking(move || Credential::from_docker_config(&name));
     Ok(found.await.context("the task that reads Docker's configuration failed")?.unwrap_or_else(|error| {
         tracing::warn!("{error}; accessing {registry} anonymously");
@@ -38,40 +38,38 @@ pub(crate) async fn account(registry: &str) -> anyhow::Result<Credential> {
 
 /// The source or the target of a command.
 #[derive(Debug, Clone)]
-pub(crate) struct Side {
-    /// The image.
+pub(crate) struct Endpoint {
     pub(crate) name: Reference,
-    /// The archive or directory that holds it, if no registry does.
+    /// The archive or OCI layout directory, if the image is not in a registry.
     pub(crate) archive: Option<PathBuf>,
-    /// Whether certificates are not checked.
+    /// Skips certificate verification.
     pub(crate) insecure: bool,
-    /// Whether the registry speaks plain HTTP.
     pub(crate) plain_http: bool,
 }
 
-impl Side {
-    /// Names an image in a registry whose scheme is found out.
+impl Endpoint {
+    /// Returns an endpoint in a registry whose scheme is detected.
     pub(crate) fn registry(name: &Reference, insecure: bool) -> Self {
         Self { name: name.clone(), archive: None, insecure, plain_http: false }
     }
 
-    /// Returns the place to read from.
-    pub(crate) async fn source(&self, work_dir: &Path) -> anyhow::Result<Place> {
+    /// Opens the location for reading.
+    pub(crate) async fn source(&self, work_dir: &Path) -> anyhow::Result<Location> {
         let Some(path) = self.archive.clone() else { return self.repository().await };
         let (name, work_dir) = (self.name.clone(), work_dir.to_owned());
         let opening = tokio::task::spawn_blocking(move || Layout::open(&path, &name, &work_dir));
-        Ok(Place::Layout(Arc::new(opening.await.context("the task that reads the archive failed")??)))
+        Ok(Location::Layout(Arc::new(opening.await.context("the task that reads the archive failed")??)))
     }
 
-    /// Returns the place to write to.
-    pub(crate) async fn target(&self) -> anyhow::Result<Place> {
+    /// Opens the location for writing.
+    pub(crate) async fn target(&self) -> anyhow::Result<Location> {
         match &self.archive {
-            Some(path) => Ok(Place::Layout(Arc::new(Layout::create(path)?))),
+            Some(path) => Ok(Location::Layout(Arc::new(Layout::create(path)?))),
             None => self.repository().await,
         }
     }
 
-    async fn repository(&self) -> anyhow::Result<Place> {
+    async fn repository(&self) -> anyhow::Result<Location> {
         let credential = account(self.name.registry()).await?;
         let options = ClientOptions {
             scheme: if self.plain_http { Scheme::Http } else { Scheme::Auto },
@@ -84,24 +82,24 @@ impl Side {
         };
         let client = Client::for_reference(&self.name, options)
             .with_context(|| format!("creating the client for {}", self.name.registry()))?;
-        if let Some(limit) = PATIENCE.get() {
+        if let Some(limit) = BLOB_TIMEOUT.get() {
             client.wait_for_whole_blobs(*limit);
         }
-        Ok(Place::Repository { client, name: self.name.repository().to_owned() })
+        Ok(Location::Repository { client, name: self.name.repository().to_owned() })
     }
 
-    /// Returns the flag that names the place: `name` or that for an archive.
+    /// Returns the flag that set the location: `name` or its `-archive` variant.
     pub(crate) fn flag(&self, name: &str) -> String {
         if self.archive.is_some() { format!("{name}-archive") } else { name.to_owned() }
     }
 
-    /// Says who we were to the registry, if that is why something failed.
-    pub(crate) fn explain(&self, error: &anyhow::Error) -> Option<String> {
+    /// Describes the credential that was used, if `error` is a 401 or 403 from this registry.
+    pub(crate) fn auth_hint(&self, error: &anyhow::Error) -> Option<String> {
         if self.archive.is_some() {
             return None;
         }
-        let found = |cause: &(dyn std::error::Error + 'static)| match cause.downcast_ref::<PlaceError>() {
-            Some(PlaceError::Registry(error)) => Some(error.clone()),
+        let found = |cause: &(dyn std::error::Error + 'static)| match cause.downcast_ref::<LocationError>() {
+            Some(LocationError::Registry(error)) => Some(error.clone()),
             _ => cause.downcast_ref::<RegistryError>().cloned(),
         };
         let error = error.chain().find_map(found)?;
@@ -141,9 +139,9 @@ impl Side {
     }
 }
 
-/// Adds to an error who we were to the registries.
-pub(crate) fn explained(error: anyhow::Error, sides: &[&Side]) -> anyhow::Error {
-    let mut lines: Vec<String> = sides.iter().filter_map(|side| side.explain(&error)).collect();
+/// Adds the credentials that were used to an authorization error.
+pub(crate) fn with_auth_hint(error: anyhow::Error, endpoints: &[&Endpoint]) -> anyhow::Error {
+    let mut lines: Vec<String> = endpoints.iter().filter_map(|endpoint| endpoint.auth_hint(&error)).collect();
     lines.dedup();
     match lines.is_empty() {
         true => error,
@@ -151,25 +149,25 @@ pub(crate) fn explained(error: anyhow::Error, sides: &[&Side]) -> anyhow::Error 
     }
 }
 
-/// The work directory; removed at the end if it was not there before.
+/// The work directory. Dropping it removes the directory if this run created it.
 pub(crate) struct WorkDir {
     pub(crate) path: PathBuf,
-    made: bool,
+    created: bool,
 }
 
 impl WorkDir {
-    pub(crate) fn make(path: &Path) -> anyhow::Result<Self> {
-        let made = !path.exists();
+    pub(crate) fn create(path: &Path) -> anyhow::Result<Self> {
+        let created = !path.exists();
         private::create_dir(path).with_context(|| format!("creating the work directory {}", path.display()))?;
-        Ok(Self { path: path.to_owned(), made })
+        Ok(Self { path: path.to_owned(), created })
     }
 }
 
 impl Drop for WorkDir {
     fn drop(&mut self) {
-        if self.made
+        if self.created
             && let Err(error) = std::fs::remove_dir(&self.path)
-            // A conversion that did not end leaves a note for the next one.
+            // An unfinished conversion leaves a marker file for the next one.
             && error.kind() != ErrorKind::DirectoryNotEmpty
         {
             tracing::warn!(dir = %self.path.display(), %error, "cannot delete the work directory");
@@ -184,10 +182,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_work_directory_is_private_and_an_existing_one_keeps_its_mode() {
+    fn only_new_work_dir_is_private() {
         let shared = tempfile::tempdir().unwrap();
         std::fs::set_permissions(shared.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
-        let mode = |path: &Path| WorkDir::make(path).unwrap().path.metadata().unwrap().permissions().mode() & 0o777;
+        let mode = |path: &Path| WorkDir::create(path).unwrap().path.metadata().unwrap().permissions().mode() & 0o777;
         assert_eq!([mode(&shared.path().join("new")), mode(shared.path())], [0o700, 0o755]);
     }
 }

@@ -1,35 +1,33 @@
-//! Gives every inode its place, by the rules that the established builder follows.
+//! Assigns the position of every inode, by upstream's rules.
 //!
-//! Inodes lie in 32-byte slots one after the other. A directory or symbolic link keeps the last, incomplete
-//! block of its data right behind its inode, if both fit into one block together; what such an inode leaves
-//! of a block goes to a free list, from which later ones are served. The rules decide every nid, and a
-//! bootstrap with other nids is another image to whoever compares digests: so they are followed to the letter.
+//! Inodes occupy consecutive 32-byte slots. A directory or symbolic link stores its last partial block inline after its inode, if both fit
+//! in one block. The unused rest of a block goes to a free list for later inodes. These rules determine every nid and thus the bootstrap's
+//! digest, so they must match upstream exactly.
 
 use std::collections::VecDeque;
 use std::ffi::OsStr;
 use std::num::NonZero;
 
 use super::format::{CHUNK_BASED, FLAT_INLINE, FLAT_PLAIN, PAGE, SLOT};
-use super::write::inode_size;
 use crate::tree::{Node, NodeId, NodeKind, Tree};
-use crate::write::{WriteError, check_name};
+use crate::write::input::{WriteError, check_name, check_target, xattr_name};
 
-/// Where a node lies, were the inode area to begin at byte 0. There is one for every node, so that 32 bits do for all.
+/// The position of a node, relative to the inode area. Fields have 32 bits to save memory, since there is one per node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct Placement {
     /// Slot of the inode.
     slot: u32,
-    /// Slot of the whole blocks of its data; without whole blocks the place where they would be.
+    /// Slot of its full data blocks, or where they would start if there are none.
     blocks: u32,
     /// The number that the kernel shows as inode number.
     pub(crate) number: NonZero<u32>,
-    /// The directory that names it (first).
+    /// The directory of its first name.
     parent: u32,
-    /// How its data lies.
+    /// Its EROFS data layout.
     pub(crate) layout: u16,
 }
 
-impl Place {
+impl Placement {
     fn new((at, blocks_at, layout): (u64, u64, u16), number: u32, parent: NodeId) -> Option<Self> {
         Some(Self {
             slot: u32::try_from(at / SLOT).ok()?,
@@ -44,53 +42,53 @@ impl Place {
         u64::from(self.slot)
     }
 
-    /// Returns where the inode lies.
+    /// Returns the offset of the inode.
     pub(crate) fn at(&self) -> u64 {
         SLOT * u64::from(self.slot)
     }
 
-    /// Returns where the whole blocks of its data lie, or in which block they would.
+    /// Returns the offset of the full data blocks.
     pub(crate) fn blocks_at(&self) -> u64 {
         SLOT * u64::from(self.blocks)
     }
 
-    /// Returns the directory that names it (first).
     pub(crate) fn parent(&self) -> NodeId {
         NodeId(self.parent as usize)
     }
 }
 
-/// The places of all nodes of a tree.
+/// The positions of all nodes of a tree.
 #[derive(Debug)]
-pub(crate) struct Places {
+pub(crate) struct Placements {
     /// By node; `None` for nodes without a name.
-    pub(crate) by_node: Vec<Option<Place>>,
+    pub(crate) by_node: Vec<Option<Placement>>,
     /// Nodes in the order in which they were visited, once per name.
     pub(crate) visited: Vec<NodeId>,
     /// Number of names of each node.
     pub(crate) links: Vec<u32>,
-    /// Where the inode area ends.
+    /// The end of the inode area.
     pub(crate) end: u64,
 }
 
-impl Places {
-    /// Visits a tree: each directory before its entries, its entries before theirs.
+impl Placements {
+    /// Places a directory, then its other entries, then its subdirectories.
     pub(crate) fn assign(tree: &Tree, block: u64, chunk_size: u32) -> Result<Self, WriteError> {
-        let mut space = Space::new(block);
-        let mut places =
+        let mut allocator = Allocator::new(block);
+        let mut placements =
             Self { by_node: vec![None; tree.len()], visited: Vec::new(), links: vec![0; tree.len()], end: 0 };
         let mut directories = vec![(Tree::ROOT, Tree::ROOT, 1)];
         let mut counter = 1;
-        places.visited.push(Tree::ROOT);
-        places.links[Tree::ROOT.0] = 1;
+        placements.visited.push(Tree::ROOT);
+        placements.links[Tree::ROOT.0] = 1;
         while let Some((id, parent, number)) = directories.pop() {
             let Some(children) = tree.children(id) else { return Err(WriteError::Root) };
-            if places.by_node[id.0].is_some() {
+            if placements.by_node[id.0].is_some() {
                 return Err(WriteError::DirectoryTwice(id));
             }
             let size = directory_size(children.keys().map(|name| &**name), block);
-            let lies = space.tailed(inode_size(tree.node(id))?, size);
-            places.by_node[id.0] = Some(Place::new(lies, number, parent).ok_or(WriteError::TooMany("inodes"))?);
+            let allocation = allocator.allocate_with_data(inode_size(tree.node(id))?, size);
+            placements.by_node[id.0] =
+                Some(Placement::new(allocation, number, parent).ok_or(WriteError::TooMany("inodes"))?);
             let first_below = directories.len();
             for (name, &child) in children {
                 check_name(name)?;
@@ -98,41 +96,42 @@ impl Places {
                 if counter > 0x7fff_ffff {
                     return Err(WriteError::TooMany("inodes"));
                 }
-                places.visited.push(child);
-                places.links[child.0] += 1;
+                placements.visited.push(child);
+                placements.links[child.0] += 1;
                 let node = tree.node(child);
                 if let NodeKind::Directory(_) = node.kind {
                     directories.push((child, id, counter));
-                } else if places.by_node[child.0].is_none() {
-                    let lies = place(&mut space, node, chunk_size)?;
-                    places.by_node[child.0] = Some(Place::new(lies, counter, id).ok_or(WriteError::TooMany("inodes"))?);
+                } else if placements.by_node[child.0].is_none() {
+                    let allocation = place(&mut allocator, node, chunk_size)?;
+                    placements.by_node[child.0] =
+                        Some(Placement::new(allocation, counter, id).ok_or(WriteError::TooMany("inodes"))?);
                 }
             }
             directories[first_below..].reverse();
         }
-        places.end = space.at;
-        Ok(places)
+        placements.end = allocator.at;
+        Ok(placements)
     }
 }
 
 /// Places anything but a directory.
-fn place(space: &mut Space, node: &Node, chunk_size: u32) -> Result<(u64, u64, u16), WriteError> {
+fn place(allocator: &mut Allocator, node: &Node, chunk_size: u32) -> Result<(u64, u64, u16), WriteError> {
     let inode = inode_size(node)?;
     Ok(match &node.kind {
         NodeKind::Regular { size, .. } => {
             let list = size.div_ceil(u64::from(chunk_size)).saturating_mul(8);
-            let at = space.take(inode.next_multiple_of(8).saturating_add(list));
+            let at = allocator.take(inode.next_multiple_of(8).saturating_add(list));
             (at, at, CHUNK_BASED)
         }
-        NodeKind::Symlink(target) => space.tailed(inode, target.len() as u64),
+        NodeKind::Symlink(target) => allocator.allocate_with_data(inode, target.len() as u64),
         _ => {
-            let at = space.append(inode);
+            let at = allocator.append(inode);
             (at, at, FLAT_PLAIN)
         }
     })
 }
 
-/// Returns the names of a directory with `.` and `..` where they belong.
+/// Returns the sorted names of a directory, including `.` and `..`.
 pub(crate) fn with_dots<'a>(names: impl Iterator<Item = &'a OsStr>) -> Vec<&'a OsStr> {
     let mut all: Vec<&OsStr> = names.chain([OsStr::new("."), OsStr::new("..")]).collect();
     all.sort_unstable();
@@ -151,21 +150,21 @@ fn directory_size<'a>(names: impl Iterator<Item = &'a OsStr>, block: u64) -> u64
     size
 }
 
-/// The inode area while it is filled.
-struct Space {
+/// The allocator of the inode area.
+struct Allocator {
     block: u64,
     at: u64,
     /// Blocks with free bytes at their end, by the number of free slots.
     free: Vec<VecDeque<u64>>,
 }
 
-impl Space {
+impl Allocator {
     fn new(block: u64) -> Self {
         // The root takes nid 128: nid 0 would be hidden by readdir.
         Self { block, at: PAGE, free: vec![VecDeque::new(); (block / SLOT) as usize] }
     }
 
-    /// Puts what is left of the block that holds `at` on the free list.
+    /// Puts the rest of the block that contains `at` on the free list.
     fn release_rest(&mut self, at: u64) {
         let used = at % self.block;
         if used != 0 {
@@ -201,8 +200,8 @@ impl Space {
         self.at = self.at.next_multiple_of(self.block);
     }
 
-    /// Places an inode of `inode` bytes with `size` bytes of data; returns where both lie, and the layout.
-    fn tailed(&mut self, inode: u64, size: u64) -> (u64, u64, u16) {
+    /// Allocates an inode of `inode` bytes with `size` bytes of data. Returns both offsets and the data layout.
+    fn allocate_with_data(&mut self, inode: u64, size: u64) -> (u64, u64, u16) {
         let tail = size % self.block;
         if tail != 0 && inode + tail <= self.block {
             let at = self.reuse(inode + tail).unwrap_or_else(|| {
@@ -231,4 +230,28 @@ impl Space {
             (at, blocks_at, FLAT_PLAIN)
         }
     }
+}
+
+/// Returns the size of an inode with its extended attributes.
+pub(super) fn inode_size(node: &Node) -> Result<u64, WriteError> {
+    if let NodeKind::Symlink(target) = &node.kind {
+        check_target(target)?;
+    }
+    Ok(64 + 4 * xattr_count(node)?.checked_sub(1).map_or(0, |words| u64::from(words) + 3))
+}
+
+/// Returns the inode field that encodes the size of the extended attributes.
+pub(super) fn xattr_count(node: &Node) -> Result<u16, WriteError> {
+    if node.xattrs.is_empty() {
+        return Ok(0);
+    }
+    let mut words = 1;
+    for (name, value) in &node.xattrs {
+        let (_, suffix) = xattr_name(name, value)?;
+        words += (4 + suffix.len() + value.len()).div_ceil(4);
+        if words > usize::from(u16::MAX) {
+            return Err(WriteError::Xattr(name.clone()));
+        }
+    }
+    Ok(words as u16)
 }

@@ -1,19 +1,19 @@
-//! What shell scripts run and read, as far as their text tells.
+//! Static analysis of the programs and files that shell scripts use.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
-use super::{MOST_REFERENCES, Reference};
+use super::{MAX_REFERENCES, Reference};
 
-/// Bytes of a command after its variables were replaced, and of all commands of a script.
-const LONGEST: usize = 64 << 10;
-const MOST_TEXT: usize = 2 << 20;
+/// The size limits of one expanded command, and of all commands of a script.
+const MAX_COMMAND_LEN: usize = 64 << 10;
+const MAX_EXPANDED_LEN: usize = 2 << 20;
 
-/// Commands that shells have built in: no file is read for them.
+/// Shell builtins, for which no file is read.
 const BUILTINS: [&str; 12] =
     ["echo", "printf", "test", "[", "[[", "true", "false", "kill", "pwd", "time", "read", "type"];
 
-/// Programs that run the command in their arguments, and words of the shell before one.
+/// Programs and shell keywords that are followed by another command.
 const PREFIXES: [&str; 26] = [
     "exec",
     "env",
@@ -43,7 +43,7 @@ const PREFIXES: [&str; 26] = [
     ".",
 ];
 
-/// Returns the interpreter of a script that begins with `#!`, and what that is given.
+/// Returns the interpreter of a `#!` script and its first argument.
 pub(super) fn interpreter(text: &[u8]) -> Vec<Reference> {
     let line = text.split(|byte| *byte == b'\n').next().and_then(|line| line.strip_prefix(b"#!"));
     let line = String::from_utf8_lossy(line.unwrap_or_default()).into_owned();
@@ -51,20 +51,19 @@ pub(super) fn interpreter(text: &[u8]) -> Vec<Reference> {
     words.take(2).map(|word| Reference::Program(word.into())).collect()
 }
 
-/// Returns what a script runs, line by line. Variables with constant values and changes of directory are followed. `container`: it is the command of a
-/// container.
+/// Returns the references of a script, tracking constant variables and `cd`. `container` is set for the container's own command.
 pub(super) fn commands(text: &[u8], directory: &Path, container: bool) -> Vec<Reference> {
     let text = String::from_utf8_lossy(text);
     let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
     let (mut directory, mut variables) = (directory.to_owned(), HashMap::new());
     let mut references = Vec::new();
-    let mut left = MOST_TEXT;
+    let mut left = MAX_EXPANDED_LEN;
     for command in lines.flat_map(|line| {
         line.replace("$(", "(").split([';', '|', '&', '(', ')', '`']).map(str::to_owned).collect::<Vec<_>>()
     }) {
         let command = expand(command.trim(), &variables);
         left = match left.checked_sub(command.len() + 1) {
-            Some(left) if references.len() < MOST_REFERENCES => left,
+            Some(left) if references.len() < MAX_REFERENCES => left,
             _ => break,
         };
         let words: Vec<String> =
@@ -88,7 +87,7 @@ fn is_variable(name: &str) -> bool {
     !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
 }
 
-/// Puts known values in the place of variables; a text that becomes too long is left as it is.
+/// Expands known variables. Returns the text unchanged if the result would be too long.
 fn expand(text: &str, variables: &HashMap<String, String>) -> String {
     let mut expanded = String::new();
     let mut parts = text.split('$');
@@ -101,14 +100,14 @@ fn expand(text: &str, variables: &HashMap<String, String>) -> String {
             Some(value) => expanded.extend([value, rest]),
             None => expanded.extend(["$", part]),
         }
-        if expanded.len() > LONGEST {
+        if expanded.len() > MAX_COMMAND_LEN {
             return text.to_owned();
         }
     }
     expanded
 }
 
-/// Returns what one command runs and reads. The arguments of a container's command may be one themselves, as those of an entry point.
+/// Returns the references of one command. The arguments of a container's command may be another command, as with an entry point.
 pub(super) fn simple_command(words: &[String], directory: &Path, container: bool) -> Vec<Reference> {
     let mut references = Vec::new();
     let mut expects_program = true;
@@ -162,13 +161,14 @@ mod tests {
     }
 
     #[test]
-    fn scripts_name_programs_and_files() {
+    fn scripts_reference_programs_and_files() {
         let script = b"#!/bin/bash -e\n# comment: rm -rf /\nset -e\n. /etc/profile\nif [ -n \"$X\" ]; then gosu app server /app/a.conf & fi\nexec python3 /app/main.py \"$@\"\n";
         assert_eq!(interpreter(script), [program("/bin/bash")]);
         assert_eq!(interpreter(b"#!/usr/bin/env -S A=1 node\n"), [program("/usr/bin/env"), program("node")]);
         let found = commands(script, Path::new("/"), false);
-        for wanted in [program("gosu"), program("server"), program("python3"), Reference::File("/app/main.py".into())] {
-            assert!(found.contains(&wanted), "{wanted:?} in {found:?}");
+        for expected in [program("gosu"), program("server"), program("python3"), Reference::File("/app/main.py".into())]
+        {
+            assert!(found.contains(&expected), "{expected:?} in {found:?}");
         }
         for other in ["rm", "[", "$@"] {
             assert!(!found.contains(&program(other)), "{other} in {found:?}");
@@ -176,11 +176,11 @@ mod tests {
     }
 
     #[test]
-    fn constant_variables_and_directories_are_followed() {
+    fn constant_variables_and_cd_are_tracked() {
         let script = b"B=/opt/bin\nU='gosu app'\nA=$A$A\ncd /srv\n$U ${B}/server --x=$Y\necho $(exec node main.js)\n";
         let found = commands(script, Path::new("/"), false);
-        for wanted in [program("gosu"), program("node"), Reference::File("/srv/main.js".into())] {
-            assert!(found.contains(&wanted), "{wanted:?} in {found:?}");
+        for expected in [program("gosu"), program("node"), Reference::File("/srv/main.js".into())] {
+            assert!(found.contains(&expected), "{expected:?} in {found:?}");
         }
         assert!(found.iter().any(|reference| matches!(reference, Reference::Program(path) | Reference::File(path) if path.ends_with("opt/bin/server"))), "{found:?}");
         let doubling = format!("A=xxxxxxxx\n{}", "A=$A$A$A$A\n".repeat(1000));
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn the_command_of_a_container_may_hold_another_one() {
+    fn container_command_may_nest_commands() {
         let words = |text: &str| -> Vec<String> { text.split(' ').map(str::to_owned).collect() };
         let found = simple_command(&words("/entry.sh postgres -c x=1"), Path::new("/"), true);
         assert_eq!(found[..2], [program("/entry.sh"), program("postgres")]);

@@ -1,4 +1,4 @@
-//! Where an image lies: in a repository of a registry, or in an OCI layout on disk.
+//! The location of an image: a registry repository, or an OCI layout on disk.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -8,12 +8,12 @@ use nydus_registry::registry::{BlobRequest, BlobStream, Client, Manifest, Regist
 
 use super::layout::{Layout, LayoutError, Span};
 
-/// A place that holds images.
+/// A repository or layout that holds images.
 #[derive(Debug, Clone)]
-pub enum Place {
+pub enum Location {
     /// A repository.
     Repository {
-        /// Speaks to the registry.
+        /// The registry client.
         client: Client,
         /// The repository's name.
         name: String,
@@ -22,19 +22,18 @@ pub enum Place {
     Layout(Arc<Layout>),
 }
 
-/// Why something cannot be had from a place, or brought there.
+/// An error in reading from or writing to a location.
 #[derive(Debug, thiserror::Error)]
-pub enum PlaceError {
-    /// The registry says so.
+pub enum LocationError {
+    /// An error of the registry.
     #[error(transparent)]
     Registry(#[from] RegistryError),
-    /// The layout does.
+    /// An error of the layout.
     #[error(transparent)]
     Layout(#[from] LayoutError),
 }
 
-impl PlaceError {
-    /// Returns what the registry said, if there is one.
+impl LocationError {
     pub(super) fn registry(&self) -> Option<&RegistryError> {
         match self {
             Self::Registry(error) => Some(error),
@@ -42,18 +41,17 @@ impl PlaceError {
         }
     }
 
-    /// Tells whether the same may succeed a little later.
     pub(super) fn is_transient(&self) -> bool {
         self.registry().is_some_and(RegistryError::is_transient)
     }
 
-    /// Returns how long to wait before the next attempt, if the answer says so.
+    /// Returns the registry's `Retry-After`, if any.
     pub(super) fn retry_after(&self) -> Option<std::time::Duration> {
         self.registry().and_then(RegistryError::retry_after)
     }
 }
 
-impl std::fmt::Display for Place {
+impl std::fmt::Display for Location {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Repository { client, name } => write!(f, "{}/{name}", client.host()),
@@ -62,9 +60,9 @@ impl std::fmt::Display for Place {
     }
 }
 
-impl Place {
+impl Location {
     /// Reads the manifest or index that a tag or digest names.
-    pub(super) async fn manifest(&self, target: &str) -> Result<Manifest, PlaceError> {
+    pub(super) async fn manifest(&self, target: &str) -> Result<Manifest, LocationError> {
         match self {
             Self::Repository { client, name } => Ok(client.manifest(name, target).await?),
             Self::Layout(layout) => {
@@ -76,7 +74,7 @@ impl Place {
     }
 
     /// Returns the size of a blob.
-    pub(super) async fn size(&self, digest: &str) -> Result<u64, PlaceError> {
+    pub(super) async fn size(&self, digest: &str) -> Result<u64, LocationError> {
         match self {
             Self::Repository { client, name } => Ok(client.blob_size(name, digest).await?),
             Self::Layout(layout) => {
@@ -87,12 +85,12 @@ impl Place {
         }
     }
 
-    /// Opens a blob, or a part of it.
-    pub(super) async fn blob(&self, digest: &str, range: Option<Range<u64>>) -> Result<Reading, PlaceError> {
+    /// Opens a blob, or a range of it.
+    pub(super) async fn blob(&self, digest: &str, range: Option<Range<u64>>) -> Result<BlobReader, LocationError> {
         match self {
             Self::Repository { client, name } => {
                 let request = BlobRequest { range, ..BlobRequest::default() };
-                Ok(Reading::Stream(Box::new(client.blob(name, digest, &request).await?)))
+                Ok(BlobReader::Stream(Box::new(client.blob(name, digest, &request).await?)))
             }
             Self::Layout(layout) => {
                 let layout = Arc::clone(layout);
@@ -102,35 +100,35 @@ impl Place {
                     Some(Range { start, end }) => (span.up_to(end), start),
                     None => (span, 0),
                 };
-                Ok(Reading::Span { span, at })
+                Ok(BlobReader::Span { span, at })
             }
         }
     }
 }
 
-/// The bytes of a blob as they come.
+/// A streaming reader of a blob.
 #[derive(Debug)]
-pub(super) enum Reading {
+pub(super) enum BlobReader {
     Stream(Box<BlobStream>),
     Span { span: Span, at: u64 },
 }
 
-impl Reading {
+impl BlobReader {
     /// Returns the next bytes, or `None` at the end.
-    pub(super) async fn next(&mut self) -> Result<Option<Bytes>, PlaceError> {
+    pub(super) async fn next(&mut self) -> Result<Option<Bytes>, LocationError> {
         match self {
             Self::Stream(stream) => Ok(stream.next().await?),
             Self::Span { span, at } => {
                 let (span, from) = (span.clone(), *at);
-                let piece = blocking(move || span.piece(from)).await?;
-                *at += piece.len() as u64;
-                Ok(Some(piece).filter(|piece| !piece.is_empty()))
+                let bytes = blocking(move || span.read_some(from)).await?;
+                *at += bytes.len() as u64;
+                Ok(Some(bytes).filter(|bytes| !bytes.is_empty()))
             }
         }
     }
 
-    /// Returns all bytes; fails rather than hold more than `limit`.
-    pub(super) async fn read(self, limit: u64) -> Result<Bytes, PlaceError> {
+    /// Returns all bytes, or fails if there are more than `limit`.
+    pub(super) async fn read(self, limit: u64) -> Result<Bytes, LocationError> {
         match self {
             Self::Stream(stream) => Ok(stream.read(limit).await?),
             Self::Span { span, at } => Ok(blocking(move || span.read(at, limit)).await?),
@@ -138,7 +136,7 @@ impl Reading {
     }
 }
 
-/// Does what waits for a disk where waiting is allowed.
+/// Runs disk I/O on a blocking thread.
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, LayoutError> + Send + 'static,
 ) -> Result<T, LayoutError> {
