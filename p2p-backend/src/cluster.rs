@@ -257,7 +257,7 @@ impl Node {
         self.request_with(to, body, &|| ()).await
     }
 
-    /// The same; calls `on_step` after each step of a handshake.
+    /// Like [`Node::request`], and calls `on_step` after each step of a handshake.
     pub(crate) async fn request_with(
         &self,
         to: &Member,
@@ -304,7 +304,7 @@ impl Node {
     #[cfg(feature = "mirror")]
     pub(crate) fn gossip_reach(&self) -> usize {
         let linked = self.gossip.linked();
-        // A member with an open port is a neighbour of others; one without is known to be reached only if it is ours.
+        // A member with an open port has other neighbours; one without is known to be reached only if it is linked to this node.
         let reached = |member: &&Member| {
             let other = member.peer() != self.identity.peer() && member.standing == Standing::Ready;
             other && !linked.is_empty() && (member.gossip != 0 || linked.contains(&member.peer()))
@@ -312,7 +312,7 @@ impl Node {
         1 + self.table().iter().filter(reached).count()
     }
 
-    /// Returns what keeps this node from working as a member, each with its fix.
+    /// Returns the current membership problems, each with its fix.
     pub fn problems(&self) -> Vec<String> {
         self.problems.list()
     }

@@ -249,7 +249,7 @@ impl Mirror {
 async fn save_grants(driver: &Driver, keys: AuthKeys, file: AuthCacheFile) {
     let Some(grants) = driver.auth_cache(|cache, now| cache.take_changes(now)) else { return };
     if let Ok(Err(error)) = tokio::task::spawn_blocking(move || file.write(&keys.0, &grants, SystemTime::now())).await {
-        // It costs checks after a restart, and the disk's trouble is logged elsewhere.
+        // Only costs checks after a restart, and disk errors are logged elsewhere.
         tracing::debug!(%error, "could not save the authorization cache");
     }
 }
@@ -287,7 +287,7 @@ fn overview(driver: &Arc<Driver>) -> Router {
     let tell = |told: fn(&Driver) -> Response| {
         let driver = driver.clone();
         get(move || async move {
-            // It looks at every blob of the cache.
+            // Blocks: it visits every cached blob.
             tokio::task::spawn_blocking(move || told(&driver)).await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
         })
     };

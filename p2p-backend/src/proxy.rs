@@ -63,7 +63,7 @@ pub(crate) struct Proxy {
     tags: Mutex<Tags>,
     repositories: Mutex<Repositories>,
     checks: Mutex<Checks>,
-    /// Registries that did not answer their last request, and when.
+    /// Registries whose last request timed out, and when.
     silent: Mutex<HashMap<String, Instant>>,
     challenged: Mutex<Challenged>,
     /// Blobs that are being fetched whole in the background.

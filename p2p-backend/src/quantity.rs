@@ -1,4 +1,4 @@
-//! Times and sizes as people write them into configurations.
+//! Parses durations and sizes in configuration files.
 
 use std::time::Duration;
 

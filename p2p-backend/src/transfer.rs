@@ -50,7 +50,7 @@ use sparse::Backfill;
 use tombstones::Tombstones;
 use upstream::Upstreams;
 
-/// How often it is checked whether the cache is nearly full.
+/// Interval between checks for a nearly full cache.
 const QUOTA_INTERVAL: Duration = Duration::from_secs(1);
 /// Complete pieces that wait for the disk before reads of upstreams pause.
 const PENDING_WRITES: u32 = 32;
@@ -296,7 +296,7 @@ impl Driver {
         }
     }
 
-    /// Brings the gauges up to date.
+    /// Updates the gauges.
     pub(crate) fn update_metrics(&self) {
         self.store.report();
         self.upstreams.report();
@@ -333,7 +333,7 @@ impl Driver {
     }
 }
 
-/// Returns a piece's number as the scheduler has it; none beyond the largest blob.
+/// Converts a piece index to the scheduler's type; none beyond the largest blob.
 pub(crate) fn narrow(piece: u64) -> Option<u32> {
     u32::try_from(piece).ok().filter(|piece| *piece <= MOST_PIECES)
 }

@@ -1,8 +1,7 @@
 //! The `backend` section of nydusd's configuration.
 //!
-//! The files are written by others for the program that we replace, so unknown keys are accepted here and
-//! named by [`Config::unknown_keys`]; wrong types are refused. Everything that is read is also written back,
-//! because a snapshotter reads a template, fills it in and hands it on. `Debug` shows no secrets.
+//! The files are written for upstream nydusd, so unknown keys are accepted and listed by [`Config::unknown_keys`]; wrong types are errors.
+//! Every key is also serialized, because a snapshotter reads a template, fills it in and passes it on. `Debug` hides secrets.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,16 +12,16 @@ use serde_json::Value;
 
 use crate::text::{without_userinfo, without_value};
 
-/// Types that the program we replace knows and we do not serve.
+/// Backend types of upstream nydusd that are not implemented.
 const UNSUPPORTED: [&str; 4] = ["oss", "s3", "localdisk", "http-proxy"];
 
-/// Which kind of place holds the blobs, and how to reach it.
+/// A blob backend and its settings.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(tag = "type", content = "config", rename_all = "lowercase")]
 pub enum Config {
     /// Plain files in a directory.
     LocalFs(LocalFs),
-    /// An OCI registry, behind mirrors or not.
+    /// An OCI registry, with optional mirrors.
     Registry(Box<Registry>),
 }
 
@@ -70,10 +69,10 @@ impl BackendKind {
     }
 }
 
-/// A backend section that cannot be used.
+/// An invalid backend section.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// The type is known, but not to us.
+    /// The backend type is not implemented.
     #[error("backend type `{0}` is not supported yet: use `registry` or `localfs`")]
     Unsupported(String),
     /// The backend type is unknown.
@@ -84,17 +83,13 @@ pub enum ConfigError {
     Key {
         /// The type of the backend.
         kind: String,
-        /// Which key, and what is wrong with it.
+        /// The key and the cause.
         source: serde_json::Error,
     },
 }
 
 impl Config {
-    /// Reads the section of a backend from its type and its table.
-    ///
-    /// # Errors
-    ///
-    /// [`ConfigError`] if the type is not served or a key has the wrong type.
+    /// Parses a backend section from its type and its table.
     pub fn from_parts(kind: &str, table: Value) -> Result<Self, ConfigError> {
         fn read<T: DeserializeOwned>(kind: &str, table: Value) -> Result<T, ConfigError> {
             serde_path_to_error::deserialize(table).map_err(|error| {
@@ -117,7 +112,7 @@ impl Config {
         }
     }
 
-    /// Returns the paths of all keys of `table`, from which this was read, that mean nothing to us.
+    /// Returns the paths of the keys in `table`, the source of this configuration, that are unknown.
     pub fn unknown_keys(&self, table: &Value) -> Vec<String> {
         let known = serde_json::to_value(self).unwrap_or_default();
         let mut found = Vec::new();
@@ -167,11 +162,11 @@ fn compare(at: &str, given: &Value, known: &Value, found: &mut Vec<String>) {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LocalFs {
-    /// The one file that every blob id maps to; empty: use `dir`.
+    /// A single file that serves every blob id; if empty, `dir` is used.
     pub blob_file: String,
     /// The directory.
     pub dir: String,
-    /// Further directories to look in.
+    /// Additional directories to search.
     pub alt_dirs: Vec<String>,
 }
 
@@ -179,7 +174,7 @@ pub struct LocalFs {
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Registry {
-    /// `http`; anything else, also nothing, is `https`.
+    /// `http`; any other value, including the empty one, means `https`.
     pub scheme: String,
     /// `host[:port]`. Empty in a template.
     pub host: String,
@@ -187,25 +182,25 @@ pub struct Registry {
     pub repo: String,
     /// Base64 of `user:password`.
     pub auth: Option<String>,
-    /// An access token, used until it is refused.
+    /// An access token, used until the registry rejects it.
     pub registry_token: Option<String>,
-    /// Replaces the scheme of where blobs are redirected to.
+    /// Overrides the scheme of blob redirects.
     pub blob_url_scheme: String,
-    /// Replaces host and port of where blobs are redirected to.
+    /// Overrides the host and port of blob redirects.
     pub blob_redirected_host: String,
-    /// Believes every certificate.
+    /// Disables certificate verification.
     pub skip_verify: bool,
     /// PEM files with CAs to trust besides the system's.
     pub ca_cert_files: Vec<String>,
-    /// Lowers the time to the first byte; never caps a body that moves. 0: as by default.
+    /// Lowers the first-byte timeout; a body that makes progress is never limited. 0 keeps the default.
     pub timeout: Option<u64>,
-    /// Lowers the time to connect. 0: as by default.
+    /// Lowers the connect timeout. 0 keeps the default.
     pub connect_timeout: Option<u64>,
-    /// Read and kept, never used: the deadline of a read decides how often it is tried.
+    /// Accepted but unused: a read is retried until its deadline.
     pub retry_limit: Option<u64>,
     /// A proxy in front of the registry.
     pub proxy: Proxy,
-    /// Mirrors, asked in order before the registry.
+    /// Mirrors, tried in order before the registry.
     pub mirrors: Vec<Mirror>,
 }
 
@@ -224,7 +219,7 @@ impl fmt::Debug for Registry {
     }
 }
 
-/// A proxy that knows about blobs (Dragonfly's, ours), in front of the registry. Times are in seconds.
+/// A blob-aware proxy (Dragonfly or Shoal) in front of the registry. Times are in seconds.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Proxy {
@@ -232,21 +227,21 @@ pub struct Proxy {
     pub url: String,
     /// The health check URL; 200 to 399 is healthy. If empty, the source counts as healthy until it fails.
     pub ping_url: String,
-    /// Whether the registry is asked directly when the proxy fails.
+    /// Whether reads fall back to the registry when the proxy fails.
     pub fallback: bool,
-    /// Between two questions while it is not well.
+    /// Interval of health checks while the proxy is unhealthy.
     pub check_interval: u64,
-    /// Without requests for so long, nothing is asked.
+    /// Health checks pause after this long without requests.
     pub check_pause_elapsed: u64,
-    /// Asks the proxy for `http` URLs even of a registry with TLS, so that it can see the requests.
+    /// Requests `http` URLs from the proxy even for a TLS registry, so that the proxy can see the requests.
     pub use_http: bool,
-    /// Read and kept, never used: it belongs to a library of Dragonfly.
+    /// Accepted but unused: it configures a Dragonfly library.
     pub dragonfly_scheduler_endpoint: String,
 }
 
 impl Default for Proxy {
     fn default() -> Self {
-        // The numbers of the program we replace.
+        // Upstream's defaults.
         Self {
             url: String::new(),
             ping_url: String::new(),
@@ -271,38 +266,29 @@ impl fmt::Debug for Proxy {
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Mirror {
-    /// `http://host:port` or `https://host:port`, the former where no scheme is written; a path is ignored.
+    /// `http://host:port` or `https://host:port`; the default scheme is `http`, and a path is ignored.
     pub host: String,
-    /// Asked while the mirror is not well; below 500 it is well again. Empty: `<host>/v2/`.
+    /// The health check URL; a status below 500 is healthy. Defaults to `<host>/v2/`.
     pub ping_url: String,
     /// Sent with every request to this mirror.
     pub headers: BTreeMap<String, String>,
-    /// Token services are asked directly in every case; requests for blobs go through the mirror in every case.
+    /// Accepted but unused: token requests always go directly, and blob requests always go through the mirror.
     pub auth_through: bool,
-    /// Between two questions while the mirror is not well.
+    /// Interval of health checks while the mirror is unhealthy.
     pub health_check_interval: u64,
-    /// Broken connections in a row after which the mirror is not well. One that is silent costs its readers
-    /// seconds and is not well at once.
+    /// Consecutive connection failures after which the mirror is unhealthy. A single timeout suffices, since it costs readers seconds.
     pub failure_limit: u32,
-    /// Without requests for so long, nothing is asked.
+    /// Health checks pause after this long without requests.
     pub health_check_pause_elapsed: u64,
 }
 
 impl Mirror {
-    /// Returns where it is: where `host` names no scheme, in plain HTTP.
-    ///
-    /// # Errors
-    ///
-    /// What is wrong with `host`.
+    /// Parses `host`, with `http` as the default scheme.
     pub fn url(&self) -> Result<url::Url, String> {
         asked_at(&self.host)
     }
 
-    /// Returns what is asked to find out whether it is well.
-    ///
-    /// # Errors
-    ///
-    /// What is wrong with `ping_url`, or with `host` where that is empty.
+    /// Returns the health check URL; fails if `ping_url`, or else `host`, is invalid.
     pub fn ping(&self) -> Result<url::Url, String> {
         match self.ping_url.as_str() {
             "" => self.url()?.join("/v2/").map_err(|error| error.to_string()),
@@ -321,7 +307,7 @@ pub(crate) fn asked_at(text: &str) -> Result<url::Url, String> {
 
 impl Default for Mirror {
     fn default() -> Self {
-        // The numbers of the program we replace.
+        // Upstream's defaults.
         Self {
             host: String::new(),
             ping_url: String::new(),
@@ -336,7 +322,7 @@ impl Default for Mirror {
 
 impl fmt::Debug for Mirror {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The values of headers may be secrets.
+        // Header values may be secrets.
         f.debug_struct("Mirror")
             .field("host", &self.host)
             .field("ping_url", &self.ping_url)
@@ -350,7 +336,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// The table of Dragonfly's guide.
+    /// The example in Dragonfly's guide.
     fn guide() -> Value {
         json!({"mirrors":[{"host":"http://127.0.0.1:4001","auth_through":false,
             "headers":{"X-Dragonfly-Registry":"https://index.docker.io"},"ping_url":"http://127.0.0.1:4003/healthy"}],

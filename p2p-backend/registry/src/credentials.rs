@@ -16,16 +16,16 @@ use crate::{input, text};
 /// Timeout for a credential helper: it may call a cloud API while a mount or read is blocked.
 const HELPER_LIMIT: Duration = Duration::from_secs(5);
 
-/// The user whose password is a refresh token.
+/// The user name that marks the password as a refresh token.
 pub const IDENTITY: &str = "<token>";
 
-/// A proof of identity for one registry.
+/// A credential for one registry.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub enum Credential {
-    /// None.
+    /// No credential.
     #[default]
     Anonymous,
-    /// A user and a password, shown to the registry itself or to its token service.
+    /// A user and a password, sent to the registry or to its token service.
     Basic {
         /// The user.
         user: String,
@@ -34,7 +34,7 @@ pub enum Credential {
     },
     /// A refresh token, for the token service only.
     Identity(String),
-    /// An access token, shown to the registry as it is until it is refused.
+    /// An access token, sent to the registry until it is rejected.
     Bearer(String),
 }
 
@@ -52,34 +52,30 @@ impl fmt::Debug for Credential {
 /// Why credentials could not be used.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum CredentialError {
-    /// `auth` of a configuration is not what it must be. The text is not repeated: it is secret.
+    /// The `auth` value is malformed. The error does not quote it, since it is secret.
     #[error("`auth` is not the base64 form of `user:password`")]
     Malformed,
-    /// Docker's configuration exists but does not yield the credential.
+    /// Docker's configuration exists, but the lookup failed.
     #[error("could not load the credential for {registry} from {}: {reason}", path.display())]
     Docker {
         /// The registry.
         registry: String,
         /// The configuration file.
         path: PathBuf,
-        /// What went wrong.
+        /// The cause.
         reason: String,
     },
 }
 
 impl Credential {
-    /// Decodes `auth` of nydusd's and docker's configurations: base64 of `user:password`. Empty is anonymous; the user `<token>` means
-    /// that the password is a refresh token.
-    ///
-    /// # Errors
-    ///
-    /// [`CredentialError::Malformed`].
+    /// Decodes the `auth` value of nydusd's and Docker's configurations: base64 of `user:password`. An empty value is anonymous; with the
+    /// user `<token>` the password is a refresh token.
     pub fn from_auth(auth: &str) -> Result<Self, CredentialError> {
         let auth = auth.trim();
         if auth.is_empty() {
             return Ok(Self::Anonymous);
         }
-        // Some programs break it into lines.
+        // Some programs wrap it into lines.
         let auth: String = auth.split_ascii_whitespace().collect();
         let bytes = STANDARD
             .decode(&auth)
@@ -89,7 +85,7 @@ impl Credential {
         let (user, password) = text.split_once(':').ok_or(CredentialError::Malformed)?;
         let password = password.trim_matches('\0');
         match user {
-            // So docker's helpers name it.
+            // The convention of Docker's credential helpers.
             IDENTITY => Ok(Self::Identity(password.to_owned())),
             _ => Ok(Self::Basic { user: user.to_owned(), password: password.to_owned() }),
         }
@@ -103,15 +99,12 @@ impl Credential {
         }
     }
 
-    /// Looks `registry` up in `DOCKER_AUTH_CONFIG`, which holds what the file would, and in docker's configuration
-    /// (`$DOCKER_CONFIG/config.json`, else `~/.docker/config.json`), asking its credential helpers. No file and no entry are anonymous.
+    /// Looks up `registry` in `DOCKER_AUTH_CONFIG`, which has the format of the file, and then in Docker's configuration
+    /// (`$DOCKER_CONFIG/config.json`, else `~/.docker/config.json`) and its credential helpers. Without a file or an entry the result is
+    /// anonymous.
     ///
-    /// `registry` is a host as in an image name; Docker Hub is found under all its names. Helpers are
-    /// programs, so this blocks, for at most five seconds: call it from a thread that may wait.
-    ///
-    /// # Errors
-    ///
-    /// [`CredentialError::Docker`] if the file cannot be read or a helper fails.
+    /// `registry` is a host as in an image name; Docker Hub is found under all its names. Blocks for up to five seconds while a helper
+    /// runs, and fails if the file is unreadable or a helper fails.
     pub fn from_docker_config(registry: &str) -> Result<Self, CredentialError> {
         let text = std::env::var("DOCKER_AUTH_CONFIG").unwrap_or_default();
         if !text.trim().is_empty() {
@@ -129,11 +122,7 @@ impl Credential {
         Self::from_docker_config_at(path, registry)
     }
 
-    /// As [`Credential::from_docker_config`], with the file given.
-    ///
-    /// # Errors
-    ///
-    /// As [`Credential::from_docker_config`].
+    /// Like [`Credential::from_docker_config`], but reads the file at `path`.
     pub fn from_docker_config_at(path: PathBuf, registry: &str) -> Result<Self, CredentialError> {
         let text = match input::read_named(&path, input::MAX_LIST) {
             Ok(text) => text,
@@ -149,7 +138,7 @@ fn refuse(registry: &str, path: &Path, reason: String) -> CredentialError {
     CredentialError::Docker { registry: registry.to_owned(), path: path.to_owned(), reason }
 }
 
-/// Has a credential helper say what it holds for a server.
+/// Gets the credential for `server` from a credential helper.
 fn ask_helper(helper: &str, server: &str) -> Result<Credential, String> {
     #[derive(serde::Deserialize)]
     #[serde(rename_all = "PascalCase")]
@@ -168,7 +157,7 @@ fn ask_helper(helper: &str, server: &str) -> Result<Credential, String> {
     })?;
     if !output.status.success() {
         let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-        // What helpers say when they hold nothing for this server; it is no failure.
+        // Helpers print this when they have no credential for the server; it is not a failure.
         if stdout.contains("credentials not found") || stderr.contains("credentials not found") {
             return Ok(Credential::Anonymous);
         }
@@ -183,7 +172,7 @@ fn ask_helper(helper: &str, server: &str) -> Result<Credential, String> {
     })
 }
 
-/// Docker's configuration file: where it is, and which of its entries is used.
+/// Locates Docker's configuration file and selects its entry for a registry.
 pub mod docker_config {
     use std::collections::BTreeMap;
     use std::path::PathBuf;
@@ -194,7 +183,7 @@ pub mod docker_config {
     use crate::input;
     use crate::text::from_json;
 
-    /// Names of Docker Hub; the last is the one that helpers know.
+    /// Names of Docker Hub; credential helpers use the last one.
     const HUB: [&str; 5] = [
         "docker.io",
         "index.docker.io",
@@ -212,7 +201,7 @@ pub mod docker_config {
         Some(folder.join("config.json"))
     }
 
-    /// What the file says of accounts. Other programs write other things into it, and empty ones.
+    /// The credential sections of the file. Other programs add unknown keys and null values.
     #[derive(Debug, Default, Deserialize)]
     #[serde(rename_all = "camelCase", default)]
     pub(super) struct File {
@@ -256,19 +245,19 @@ pub mod docker_config {
         }
     }
 
-    /// Returns the host of an entry's name, which may be a URL, end in a slash, or go on with a path.
+    /// Returns the host in an entry's name, which may be a URL or have a path.
     fn host(name: &str) -> String {
         let bare = name.trim().split_once("://").map_or(name.trim(), |(_, rest)| rest);
         bare.split('/').next().unwrap_or_default().to_ascii_lowercase()
     }
 
-    /// Tells whether an entry of this name is for `registry`.
+    /// Returns whether the entry `name` matches `registry`.
     fn is_for(name: &str, registry: &str) -> bool {
         let (host, registry) = (host(name), host(registry));
         host == registry || HUB.contains(&host.as_str()) && HUB.contains(&registry.as_str())
     }
 
-    /// Returns the entry for `registry`: the one that names nothing but the host, if there are several.
+    /// Returns the entry for `registry`; among several, the one with the shortest path.
     fn entry<'m, T>(map: &'m Option<BTreeMap<String, T>>, registry: &str) -> Option<(&'m String, &'m T)> {
         let all = map.iter().flatten().filter(|(name, _)| is_for(name, registry));
         all.min_by_key(|(name, _)| (name.trim_end_matches('/').matches('/').count(), name.len()))
@@ -315,7 +304,7 @@ pub mod docker_config {
         Entry(String, PathBuf),
     }
 
-    /// Tells where the account for `registry` comes from.
+    /// Returns where the credential for `registry` comes from.
     pub fn account(registry: &str) -> Account {
         if let Ok(text) = std::env::var("DOCKER_AUTH_CONFIG")
             && let Ok(file) = File::parse(text.as_bytes())

@@ -1,31 +1,31 @@
-//! Command lines as they are written for programs in Go, which Shoal's programs take the place of.
+//! Accepts the flag syntax of Go programs, which Shoal's binaries replace.
 //!
-//! There a flag may have one hyphen, and one that is on or off may say which: `--oci=true`, `-oci=0`. [`normalized`] puts such words into the
-//! form that other parsers know.
+//! In Go a long flag may have one hyphen, and a boolean flag may have a value: `--oci=true`, `-oci=0`. [`normalized`] rewrites such
+//! arguments into GNU syntax.
 
 use std::ffi::OsString;
 
-/// What a flag wants to be followed by.
+/// The kind of value that a flag takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Takes {
-    /// Nothing: it is on where it stands.
+    /// No value: a boolean flag.
     Nothing,
-    /// A value, after `=` or as the next word.
+    /// A value, after `=` or as the next argument.
     Value,
     /// A value, after `=` only.
     OwnValue,
 }
 
-/// A word of a command line.
+/// A command line argument.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Word<'w> {
     /// A long flag, without its hyphens.
     Flag(&'w str),
-    /// Something else, such as the name of a command.
+    /// Any other argument, such as a subcommand.
     Other(&'w str),
 }
 
-/// Reads what is true or false in Go.
+/// Parses a boolean as Go does.
 pub fn truth(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
@@ -34,12 +34,8 @@ pub fn truth(text: &str) -> Option<bool> {
     }
 }
 
-/// Rewrites `args`, of which the first is the program. `takes` knows the flags, and is told of the words in order; none: there is no such
-/// flag.
-///
-/// # Errors
-///
-/// What is wrong with a flag that is on or off and has another value.
+/// Rewrites `args`, which start with the program name. `takes` is called for the arguments in order, and returns `None` for an unknown
+/// flag. Fails if a boolean flag has a non-boolean value.
 pub fn normalized(
     args: impl IntoIterator<Item = OsString>,
     mut takes: impl FnMut(Word<'_>) -> Option<Takes>,
@@ -63,7 +59,7 @@ pub fn normalized(
             continue;
         };
         let (name, value) = body.split_once('=').map_or((body, None), |(name, value)| (name, Some(value)));
-        // One letter is a short flag, which others know but for `-D=true`.
+        // A single letter is a short flag; only the form `-D=true` needs rewriting.
         let short = name.len() == 1;
         let known = if short && value.is_none() { None } else { takes(Word::Flag(name)) };
         let hyphens = if short { "-" } else { "--" };

@@ -1,17 +1,17 @@
 //! The HTTP client for blob sources: pooled connections, and a timeout for every phase.
 //!
-//! A source may refuse the connection, accept and never answer, or stop in the middle of a body. Each has
-//! its own limit in [`Timeouts`]; none of them caps a body that moves, however large it is.
+//! A source may refuse the connection, accept and never respond, or stall in the middle of a body. Each case has its own limit in
+//! [`Timeouts`]; none limits a body that makes progress, however large.
 //!
-//! Redirects are never followed here: the caller decides whether the next hop gets the credentials. Bodies are never
-//! decompressed: blob digests cover the bytes on the wire.
+//! Redirects are never followed here: the caller decides whether the next hop gets the credentials. Bodies are never decompressed: blob
+//! digests cover the bytes on the wire.
 //!
-//! Clients with equal options share their connections, if they take them from the same [`Pools`]: a daemon with
-//! a thousand images of one registry needs one pool and one copy of the system's certificates.
+//! Clients with equal options share connections if they use the same [`Pools`]: a daemon with a thousand images of one registry needs one
+//! pool and one copy of the system's certificates.
 //!
-//! A pooled connection may die while idle, which shows only on the next request: as a reset, an EOF or a TCP timeout.
-//! That request is retried at once on a new connection, and does not count as a failure. A connection that dies
-//! silently, or stays open without answering, retires its whole pool (`lanes`).
+//! A pooled connection may die while idle, which shows only on the next request: as a reset, an EOF or a TCP timeout. That request is
+//! retried at once on a new connection, and does not count as a failure. A connection that dies silently, or stays open without responding,
+//! retires its whole pool (`lanes`).
 
 mod authorities;
 mod body;
@@ -45,28 +45,28 @@ use error::{distrust, innermost, is_unacknowledged, no_connection};
 use lanes::{Kind, Lane, Lanes};
 use names::Names;
 
-/// How long a source may be silent.
+/// The timeouts for the phases of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Timeouts {
     /// From the first packet to an established connection, TLS included.
     pub connect: Duration,
-    /// From the request to the head of its answer, connecting included.
+    /// From the request to the response headers, including the connect.
     pub first_byte: Duration,
-    /// Between two pieces of a body.
+    /// Between two reads of a body.
     pub stall: Duration,
 }
 
 impl Timeouts {
-    /// The limits for a registry: it may have to look in cold storage, so the first byte gets 10 s.
+    /// The timeouts for a registry: it may have to read cold storage, so the first byte gets 10 s.
     pub const REGISTRY: Self =
         Self { connect: Duration::from_secs(3), first_byte: Duration::from_secs(10), stall: Duration::from_secs(10) };
-    /// The limits for a mirror: it is near, and there is a registry behind it to turn to, so 5 s.
+    /// The timeouts for a mirror: it is near and the registry is the fallback, so the first byte gets 5 s.
     pub const MIRROR: Self = Self { first_byte: Duration::from_secs(5), ..Self::REGISTRY };
 
-    /// Returns these limits with `connect` and `first_byte` lowered to what a configuration asks for.
+    /// Returns these timeouts with `connect` and `first_byte` lowered to the configured values.
     ///
-    /// `None` and zero leave a limit as it is; so does a larger value, because a long timeout in a
-    /// configuration was meant for whole transfers and must not make a dead source cost more.
+    /// `None`, zero and larger values change nothing: a long timeout in a configuration is meant for whole transfers, and must not make a
+    /// dead source cost more.
     #[must_use]
     pub fn lowered(self, connect: Option<Duration>, first_byte: Option<Duration>) -> Self {
         let lower = |own: Duration, asked: Option<Duration>| match asked {
@@ -92,29 +92,28 @@ pub struct Tls {
     pub ca_cert_files: Vec<PathBuf>,
 }
 
-/// Which proxy requests go through.
+/// The proxy setting.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub enum Proxy {
-    /// What `HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY` and `NO_PROXY` say, read as by Go; loopback addresses are reached directly
-    /// whatever they say.
+    /// Follows `HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY` and `NO_PROXY` as Go does; loopback addresses are always reached directly.
     #[default]
     Environment,
-    /// None.
+    /// No proxy.
     Direct,
-    /// This one, for everything. The URL may hold a user and password.
+    /// This proxy for all requests. The URL may hold a user and password.
     Url(String),
 }
 
-/// What the connections of a pool have in common.
+/// The options shared by the connections of a pool.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct HttpOptions {
     /// Certificate verification settings.
     pub tls: Tls,
-    /// How long a host may be silent.
+    /// The timeouts.
     pub timeouts: Timeouts,
-    /// Which proxy requests go through.
+    /// The proxy setting.
     pub proxy: Proxy,
-    /// Which addresses may be asked.
+    /// The allowed addresses.
     pub reach: Reach,
 }
 
@@ -155,37 +154,28 @@ impl Http {
         let proxied = matches!(options.proxy, Proxy::Url(_));
         let environment = Environment::of_process();
         let http = Self(Arc::new(Inner { options, tls, lanes: Arc::default(), environment }));
-        // Now, because what is wrong with the options must be found when they are given.
+        // Built eagerly, so that invalid options fail here and not in the first request.
         http.lane(Kind::of(proxied))?;
         Ok(http)
     }
 
-    /// Returns the limits in force.
+    /// Returns the timeouts.
     pub fn timeouts(&self) -> Timeouts {
         self.0.options.timeouts
     }
 
-    /// Tells whether certificates are not verified.
+    /// Returns whether certificate verification is disabled.
     pub fn skips_verification(&self) -> bool {
         self.0.options.tls.skip_verify
     }
 
-    /// Sends `request` and returns the head of the answer; the body follows through [`Body`].
-    ///
-    /// # Errors
-    ///
-    /// [`HttpError::Forbidden`], [`HttpError::Connect`], [`HttpError::Untrusted`], [`HttpError::Silent`] or
-    /// [`HttpError::Broken`]. Statuses are not errors here.
+    /// Sends `request` and returns the response headers; [`Body`] reads the body. An error status is not an error here.
     pub async fn send(&self, request: Request) -> Result<Response, HttpError> {
         // Boxed: it would enlarge every caller's future, which is moved before it is polled.
         Box::pin(self.send_within(request, self.timeouts().first_byte)).await
     }
 
-    /// As [`Http::send`], with `limit` instead of the time to the first byte.
-    ///
-    /// # Errors
-    ///
-    /// As [`Http::send`].
+    /// Like [`Http::send`], with `limit` as the first-byte timeout.
     pub async fn send_within(&self, request: Request, limit: Duration) -> Result<Response, HttpError> {
         let url = request.url().clone();
         if !self.0.options.reach.covers_url(&url) {
@@ -207,8 +197,7 @@ impl Http {
                 Ok(response) => return Ok((response, lane.clone())),
                 Err(error) => {
                     if !error.is_connect() && is_unacknowledged(&error) {
-                        // Those that were idle beside it were forgotten with it, whatever host they lead to, and each
-                        // would cost the same wait.
+                        // The network has dropped the other idle connections too, to any host, and each would cost the same wait.
                         lane.leave();
                     }
                     self.failure(&url, kind, &error)
@@ -233,7 +222,7 @@ impl Http {
         Ok(response)
     }
 
-    /// Makes a [`Body`] of an answer, limited by the stall time.
+    /// Returns the body of a response, with the stall timeout.
     pub fn body(&self, response: Response) -> Body {
         let lane = response.extensions().get::<Lane>().cloned();
         Body { host: authority(response.url()), stall: self.timeouts().stall, response, lane }
@@ -256,7 +245,7 @@ impl Http {
         }
     }
 
-    /// Returns which proxy a request for `url` goes through, without what is secret in it.
+    /// Returns the host and port of the proxy for `url`.
     fn proxy_for(&self, url: &Url, kind: Kind) -> Option<String> {
         match &self.0.options.proxy {
             Proxy::Url(proxy) => Url::parse(proxy).ok().map(|proxy| authority(&proxy)),
@@ -281,7 +270,7 @@ impl Http {
             .connector_layer(steps::Noted)
             .tcp_nodelay(true)
             .tcp_keepalive(Duration::from_secs(15))
-            // A connection that vanished on the way must be known for dead while there is time to ask on another.
+            // A dead connection must be detected while there is still time to retry on another.
             .tcp_user_timeout(timeouts.stall / 3)
             // Below the 60 s after which load balancers silently drop idle connections.
             .pool_idle_timeout(Duration::from_secs(45))
@@ -309,7 +298,7 @@ impl Http {
     }
 }
 
-/// Returns `host:port` of `url`, without what is secret in it.
+/// Returns `host:port` of `url`.
 #[doc(hidden)]
 pub fn authority(url: &Url) -> String {
     match (url.host_str(), url.port()) {
@@ -319,12 +308,12 @@ pub fn authority(url: &Url) -> String {
     }
 }
 
-/// Returns `url` as it may be logged: queries hold signatures, user parts hold passwords.
+/// Returns `url` without query and user info, which hold signatures and passwords.
 pub(crate) fn loggable(url: &Url) -> String {
     format!("{}://{}{}", url.scheme(), authority(url), url.path())
 }
 
-/// Tells whether `url` names this machine.
+/// Returns whether `url` has a loopback host.
 pub(crate) fn is_loopback(url: &Url) -> bool {
     match url.host() {
         Some(url::Host::Ipv4(address)) => address.is_loopback(),

@@ -1,4 +1,4 @@
-//! Reads files and the output of helper programs into memory, after a look at their kind and within a limit.
+//! Reads files and the output of helper programs into memory, with a file type check and a size limit.
 //!
 //! `docs/LIMITS.md` lists which input has which limit. An input above its limit fails with [`io::ErrorKind::FileTooLarge`].
 
@@ -30,7 +30,7 @@ const NULL_DEVICE: u64 = nix::sys::stat::makedev(1, 3);
 /// Opens a regular file, and returns its length.
 pub fn open(path: &Path) -> io::Result<(File, u64)> {
     let regular = |found: fs::Metadata| if found.is_file() { Ok(found.len()) } else { Err(not_regular()) };
-    // Before, because opening a device has effects; after, because the name may have changed.
+    // Checked before the open, because opening a device has side effects, and after it, because the file may have been replaced.
     regular(fs::metadata(path)?)?;
     let file = open_without_waiting(path)?;
     let size = regular(file.metadata()?)?;

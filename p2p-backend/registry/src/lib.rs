@@ -1,9 +1,8 @@
-//! Reads and writes registries: tokens, redirects, mirrors in front of them, credentials, local directories.
+//! A client for OCI registries: tokens, redirects, mirrors, credentials and local directories.
 //!
-//! [`Route`] is what readers of images use: it knows the mirrors, the registry behind them, and how long to try.
-//! [`registry::Client`] speaks the OCI distribution protocol for the converter, the snapshotter and the mirror.
-//! Items that are hidden from this documentation let `nydus-p2p` relay requests, or are shared by all programs (`input`, `private`,
-//! `text`), and may change in any release.
+//! [`Route`] reads blobs from mirrors and the registry, with retries and a deadline. [`registry::Client`] implements the OCI distribution
+//! protocol for the converter, the snapshotter and the mirror. Items that are hidden from this documentation let `nydus-p2p` relay
+//! requests, or are shared by all programs (`input`, `private`, `text`), and may change in any release.
 #![forbid(unsafe_code)]
 
 pub mod config;

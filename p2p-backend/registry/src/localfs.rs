@@ -12,7 +12,7 @@ use nydus_rafs::BlobId;
 use crate::config;
 use crate::route::SourceError;
 
-/// Directories with blobs, or one file that is every blob.
+/// Directories with blobs, or a single file that serves every blob id.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LocalFs {
     blob_file: Option<PathBuf>,
@@ -20,11 +20,7 @@ pub struct LocalFs {
 }
 
 impl LocalFs {
-    /// Takes the places from a configuration; none is opened yet.
-    ///
-    /// # Errors
-    ///
-    /// [`SourceError::Config`] if there is neither `blob_file` nor `dir`.
+    /// Creates the backend without opening a file. Fails if neither `blob_file` nor `dir` is set.
     pub fn open(config: &config::LocalFs) -> Result<Self, SourceError> {
         let set = |text: &String| (!text.is_empty()).then(|| PathBuf::from(text));
         let blob_file = set(&config.blob_file);
@@ -35,22 +31,18 @@ impl LocalFs {
         Ok(Self { blob_file, dirs })
     }
 
-    /// Returns the first place, for messages.
+    /// Returns the first path, for messages.
     pub fn place(&self) -> &Path {
         self.blob_file.as_deref().or(self.dirs.first().map(PathBuf::as_path)).unwrap_or(Path::new(""))
     }
 
     /// Reads exactly the bytes `stored`.
-    ///
-    /// # Errors
-    ///
-    /// [`SourceError`] naming the file.
     pub async fn read(&self, blob: &BlobId, stored: Range<u64>) -> Result<Bytes, SourceError> {
         let (this, id) = (self.clone(), blob.clone());
         let reading = tokio::task::spawn_blocking(move || {
             let (file, path) = this.find(&id)?;
             let failed = |reason: String| SourceError::File { path: path.clone(), blob: id.clone(), reason };
-            // The length is known before memory is taken for it.
+            // Checks the length before allocating.
             let size = file.metadata().map_err(|error| failed(error.to_string()))?.len();
             if stored.start > stored.end || stored.end > size {
                 return Err(SourceError::Outside { place: path.display().to_string(), blob: id.clone(), stored, size });
@@ -64,10 +56,6 @@ impl LocalFs {
     }
 
     /// Returns the size of a blob.
-    ///
-    /// # Errors
-    ///
-    /// [`SourceError`] naming the file.
     pub async fn size(&self, blob: &BlobId) -> Result<u64, SourceError> {
         let (this, id) = (self.clone(), blob.clone());
         let asking = tokio::task::spawn_blocking(move || {
@@ -88,7 +76,7 @@ impl LocalFs {
         for path in candidates {
             match crate::input::open(&path) {
                 Ok((file, size)) => {
-                    // An empty file is what a broken download leaves behind; another directory may have all of it.
+                    // A failed download leaves an empty file; another directory may have the blob.
                     if size > 0 || self.dirs.len() < 2 {
                         return Ok((file, path));
                     }

@@ -1,7 +1,6 @@
-//! Blobs in memory, with faults on request: what the tests of every crate read from.
+//! An in-memory blob source with fault injection, for the tests of all crates.
 //!
-//! It is a real source, not a list of expected calls. Faults are a queue: each read takes the next one, and
-//! when the queue is empty, or was given [`Fault::None`], the read is answered truly.
+//! Faults are queued, and each read takes the next one. With an empty queue or [`Fault::None`] the read succeeds.
 
 use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
@@ -15,24 +14,24 @@ use nydus_rafs::BlobId;
 use crate::registry::lock;
 use crate::route::SourceError;
 
-/// What goes wrong with one read.
+/// A fault of one read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Fault {
-    /// Nothing.
+    /// No fault.
     None,
-    /// The source is not available.
+    /// The read fails.
     Fail,
-    /// The answer comes later.
+    /// The read is delayed.
     Delay(Duration),
-    /// The answer never comes.
+    /// The read never returns.
     Hang,
-    /// The bit `1` of the byte at this place of the answer is flipped.
+    /// The lowest bit of the byte at this offset of the result is flipped.
     WrongByte(usize),
-    /// The answer has fewer bytes than were asked for, by this many. A caller that trusts lengths is wrong.
+    /// The result is short by this many bytes.
     Short(usize),
 }
 
-/// A store of blobs in memory. Cheap to clone; clones are the same store.
+/// An in-memory blob store. Clones share the store.
 #[derive(Debug, Clone, Default)]
 pub struct Memory(Arc<Inner>);
 
@@ -46,7 +45,7 @@ struct Inner {
 }
 
 impl Memory {
-    /// Makes an empty store.
+    /// Creates an empty store.
     pub fn new() -> Self {
         Self::default()
     }
@@ -61,31 +60,27 @@ impl Memory {
         lock(&self.0.blobs).remove(blob);
     }
 
-    /// Makes the next reads go wrong, one fault each.
+    /// Queues one fault for each of the next reads.
     pub fn inject(&self, faults: impl IntoIterator<Item = Fault>) {
         lock(&self.0.faults).extend(faults);
     }
 
-    /// Makes every read go wrong while the queue of faults is empty; `None` ends that.
+    /// Sets the fault of every read while the queue is empty; `None` clears it.
     pub fn inject_always(&self, fault: Option<Fault>) {
         *lock(&self.0.always) = fault;
     }
 
-    /// Returns how many reads came.
+    /// Returns the number of reads.
     pub fn reads(&self) -> u64 {
         self.0.reads.load(Relaxed)
     }
 
-    /// Returns how many bytes were given.
+    /// Returns the number of bytes served.
     pub fn bytes(&self) -> u64 {
         self.0.bytes.load(Relaxed)
     }
 
-    /// Reads the bytes `stored`, unless a fault is due.
-    ///
-    /// # Errors
-    ///
-    /// [`SourceError`] if the blob or the range is not there, or a fault says so.
+    /// Reads the bytes `stored`, applying the next fault.
     pub async fn read(&self, blob: &BlobId, stored: Range<u64>) -> Result<Bytes, SourceError> {
         self.0.reads.fetch_add(1, Relaxed);
         let fault = lock(&self.0.faults).pop_front().or_else(|| lock(&self.0.always).clone());
@@ -123,10 +118,6 @@ impl Memory {
     }
 
     /// Returns the size of a blob.
-    ///
-    /// # Errors
-    ///
-    /// [`SourceError`] if it is not there.
     pub async fn size(&self, blob: &BlobId) -> Result<u64, SourceError> {
         Ok(self.get(blob)?.len() as u64)
     }

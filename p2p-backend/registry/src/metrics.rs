@@ -1,4 +1,4 @@
-//! What a backend counts: the numbers behind nydusd's backend metrics, and where the bytes came from.
+//! The counters behind nydusd's backend metrics.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -22,16 +22,16 @@ pub struct Counters {
     from_origin: AtomicU64,
 }
 
-/// The counters at one moment.
+/// A snapshot of the counters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Snapshot {
     /// Attempts to read from a source.
     pub reads: u64,
     /// Attempts that failed.
     pub errors: u64,
-    /// Bytes asked for, also by attempts that failed.
+    /// Bytes requested, including failed attempts.
     pub asked: u64,
-    /// Time that all attempts took together, in milliseconds.
+    /// Total time of all attempts, in milliseconds.
     pub latency_total: u64,
     /// Attempts by latency ([`LATENCY_BOUNDS`]).
     pub latency: [u64; 8],
@@ -39,9 +39,9 @@ pub struct Snapshot {
     pub sizes: [u64; 8],
     /// Attempts by latency, then size.
     pub latency_sizes: [[u64; 8]; 8],
-    /// Bytes that mirrors and proxies gave.
+    /// Bytes received from mirrors and proxies.
     pub from_mirrors: u64,
-    /// Bytes that the registry, directory or store itself gave.
+    /// Bytes received from the registry, directory or store itself.
     pub from_origin: u64,
 }
 

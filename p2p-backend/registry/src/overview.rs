@@ -7,25 +7,25 @@ use serde::{Deserialize, Serialize};
 pub struct Status {
     /// Its peer id.
     pub peer: String,
-    /// Where members reach it.
+    /// Its advertised address.
     pub address: String,
     /// Its zone; may be empty.
     pub zone: String,
     /// `joining`, `ready` or `leaving`.
     pub standing: String,
-    /// Members that are ready, itself included.
+    /// Ready members, including this node.
     pub members: u64,
     /// Bytes of pieces on its disk.
     pub stored_bytes: u64,
-    /// Bytes that it took from registries since its start.
+    /// Bytes received from registries since its start.
     pub registry_bytes: u64,
-    /// Bytes that it took from members since its start.
+    /// Bytes received from peers since its start.
     pub peer_bytes: u64,
-    /// Bytes that it sent to members since its start.
+    /// Bytes sent to peers since its start.
     pub sent_bytes: u64,
-    /// Of the bytes that it took, the part that came from registries; none if it took nothing.
+    /// The share of received bytes that came from registries; none if it has received nothing.
     pub egress_ratio: Option<f64>,
-    /// Members in quarantine since its start.
+    /// Peers quarantined since its start.
     pub quarantines: u64,
 }
 
@@ -35,7 +35,7 @@ pub struct Diagnosis {
     /// The node's state and traffic.
     #[serde(flatten)]
     pub status: Status,
-    /// What keeps it from working as a member, each with its fix.
+    /// Membership problems, each with its fix.
     #[serde(default)]
     pub problems: Vec<String>,
 }
@@ -49,18 +49,18 @@ pub struct Delivery {
     pub members: u64,
 }
 
-/// One of `/swarm/peers`: a member.
+/// An entry of `/swarm/peers`: a member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
     /// Its peer id.
     pub peer: String,
-    /// Where it is reached.
+    /// Its advertised address.
     pub address: String,
     /// Its zone; may be empty.
     pub zone: String,
     /// `joining`, `ready` or `leaving`.
     pub standing: String,
-    /// How often it has started.
+    /// Its boot counter.
     pub boot: u32,
     /// Its cache generation.
     pub generation: u64,
@@ -68,15 +68,15 @@ pub struct Peer {
     pub own: bool,
 }
 
-/// One of `/swarm/blobs`: a fully or partly cached blob.
+/// An entry of `/swarm/blobs`: a fully or partly cached blob.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Blob {
     /// `sha256:` and its digest.
     pub digest: String,
     /// Its size as stored.
     pub size: u64,
-    /// Bytes of it that are here.
+    /// Cached bytes.
     pub stored_bytes: u64,
-    /// Whether the whole matched its digest.
+    /// Whether the whole blob matched its digest.
     pub proved: bool,
 }

@@ -1,11 +1,10 @@
-//! The verbs of the OCI distribution protocol that Shoal uses.
+//! A client for the parts of the OCI distribution protocol that Shoal uses.
 //!
-//! A [`Client`] speaks to one host. Repositories are arguments, because one host serves many and they share
-//! connections, the token service and what we learned about it. A mirror is a client as well: it has its own
-//! address and headers, and the identity of the registry that it stands for.
+//! A [`Client`] talks to one host. Repositories are arguments, because they share the host's connections, token service and cached
+//! challenges. A mirror is a client too: it has its own address and headers, and shares the registry's credential.
 //!
-//! Every request goes the same way: with what proves that it may be made (`call`, `auth`, `token`), along the
-//! redirects that its verb allows (`redirect`), and its answer is judged by its head (`head`).
+//! Every request is authenticated (`call`, `auth`, `token`), follows the redirects that its method allows (`redirect`), and has its
+//! response headers validated (`head`).
 
 mod auth;
 mod blob;
@@ -47,13 +46,13 @@ use token::Identity;
 #[doc(hidden)]
 pub use token::MARK;
 
-/// Repositories and redirect targets remembered per client before the memory starts anew.
+/// Capacity of a client's caches of challenges and redirect targets; a full cache is cleared.
 const MAX_REMEMBERED: usize = 4096;
 
-/// How long a registry may take until it sends the first byte of a whole blob: some fetch it from elsewhere, or scan it, before.
+/// The first-byte timeout for a whole blob: some registries fetch it from elsewhere, or scan it, first.
 pub const WHOLE_BLOB: Duration = Duration::from_secs(180);
 
-/// How a registry is spoken to.
+/// The URL scheme of a registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Scheme {
     /// TLS, always.
@@ -63,35 +62,34 @@ pub enum Scheme {
     Http,
     /// Plain HTTP for loopback hosts without TLS, and TLS for all other hosts.
     ///
-    /// With [`Tls::skip_verify`] and no credential, a host that turns out not to speak TLS is also spoken to
-    /// in plain text. With a credential it is not: that would show the credential to the whole path.
+    /// With [`Tls::skip_verify`], any host without TLS gets plain HTTP, but only without a credential, which would be exposed.
     Auto,
 }
 
-/// How to make a [`Client`].
+/// The options of a [`Client`].
 #[derive(Debug, Clone, Default)]
 pub struct ClientOptions {
     /// TLS or plain text.
     pub scheme: Scheme,
     /// Certificate verification settings.
     pub tls: Tls,
-    /// How long the host may be silent.
+    /// The timeouts.
     pub timeouts: Timeouts,
-    /// Which proxy requests go through. Requests to the token service never use [`Proxy::Url`].
+    /// The proxy setting. Requests to the token service never use [`Proxy::Url`].
     pub proxy: Proxy,
-    /// Which addresses may be asked, also where the host redirects to.
+    /// The allowed addresses, also for redirects.
     pub reach: Reach,
     /// The credential to authenticate with.
     pub credential: Credential,
     /// Sent with every request to this host.
     pub headers: HeaderMap,
-    /// Replaces the scheme of redirects of blobs (`http` or `https`).
+    /// Overrides the scheme of blob redirects (`http` or `https`).
     pub blob_url_scheme: Option<String>,
-    /// Replaces host and port of redirects of blobs.
+    /// Overrides the host and port of blob redirects.
     pub blob_redirected_host: Option<String>,
-    /// Counts what this client does; may be shared by several.
+    /// Request and byte counters; clients may share them.
     pub traffic: Arc<Traffic>,
-    /// Where connections are taken from; clients that are given the same pools share them.
+    /// The connection pools; clients may share them.
     pub pools: Pools,
 }
 
@@ -101,7 +99,7 @@ impl ClientOptions {
     }
 }
 
-/// What went over the wire.
+/// Request and byte counters.
 #[derive(Debug, Default)]
 pub struct Traffic {
     requests: AtomicU64,
@@ -114,7 +112,7 @@ impl Traffic {
         self.requests.load(Ordering::Relaxed)
     }
 
-    /// Bytes of blob bodies received, including those thrown away.
+    /// Bytes of blob bodies received, including discarded ones.
     pub fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
@@ -128,7 +126,7 @@ impl Traffic {
     }
 }
 
-/// A handle on one registry or mirror. Cheap to clone; opens no connection until it is used.
+/// A client for one registry or mirror. Cheap to clone; opens no connection until it is used.
 #[derive(Clone)]
 pub struct Client(Arc<Inner>);
 
@@ -144,13 +142,13 @@ struct Inner {
     blob_url_scheme: Option<String>,
     blob_redirected_host: Option<String>,
     traffic: Arc<Traffic>,
-    /// Whether something will be pushed.
+    /// Whether tokens are requested with push scope.
     pushes: AtomicBool,
-    /// Whether requests to this host carry our [`token::MARK`].
+    /// Whether requests carry the [`token::MARK`] header.
     told_mark: AtomicBool,
-    /// Seconds to the first byte of a whole blob.
+    /// The first-byte timeout for whole blobs, in seconds.
     patience: AtomicU64,
-    /// What the host wants its users to know, as far as it was passed on.
+    /// The `Warning` headers that were logged.
     warned: Mutex<HashSet<Vec<u8>>>,
 }
 
@@ -161,12 +159,7 @@ impl fmt::Debug for Client {
 }
 
 impl Client {
-    /// Makes a client for `host`, which is `name[:port]`. Opens no connection.
-    ///
-    /// # Errors
-    ///
-    /// [`RegistryError::Name`] if `host` cannot be one, and [`RegistryError::Http`] if certificates or proxy
-    /// cannot be used.
+    /// Creates a client for `host`, which is `name[:port]`. Opens no connection; fails for an invalid host, certificate file or proxy.
     pub fn new(host: &str, options: ClientOptions) -> Result<Self, RegistryError> {
         let host = host_of(host);
         let token_proxy = match &options.proxy {
@@ -188,21 +181,13 @@ impl Client {
         Self::assemble(host, http, Arc::new(identity), options)
     }
 
-    /// Makes a client for the registry of an image.
-    ///
-    /// # Errors
-    ///
-    /// As [`Client::new`].
+    /// Creates a client for the registry of an image.
     pub fn for_reference(reference: &Reference, options: ClientOptions) -> Result<Self, RegistryError> {
         Self::new(reference.host(), options)
     }
 
-    /// Makes a client for a mirror of this registry: `options.credential` is ignored, for the mirror is shown
-    /// what the registry would be shown, and challenges that it relays are answered by the same token service.
-    ///
-    /// # Errors
-    ///
-    /// As [`Client::new`].
+    /// Creates a client for a mirror of this registry. `options.credential` is ignored: the mirror shares the registry's credential and
+    /// tokens.
     pub fn mirror(&self, host: &str, options: ClientOptions) -> Result<Self, RegistryError> {
         let http = options.pools.get(options.http())?;
         Self::assemble(host, http, Arc::clone(&self.0.identity), options)
@@ -214,7 +199,7 @@ impl Client {
         identity: Arc<Identity>,
         options: ClientOptions,
     ) -> Result<Self, RegistryError> {
-        // Checked now, so that a bad name is found when the configuration is read.
+        // Validated here, so that a bad name fails when the configuration is read.
         base_url("https", host)?;
         Ok(Self(Arc::new(Inner {
             host: host.to_owned(),
@@ -235,16 +220,12 @@ impl Client {
         })))
     }
 
-    /// Returns the host (and port) that this client speaks to.
+    /// Returns the host and port.
     pub fn host(&self) -> &str {
         &self.0.host
     }
 
-    /// Tells whether the host is spoken to in plain text, finding out where that is left to us.
-    ///
-    /// # Errors
-    ///
-    /// [`RegistryError`] if it is not there.
+    /// Returns whether the client uses plain HTTP; with [`Scheme::Auto`] it probes the host.
     pub async fn is_plain(&self) -> Result<bool, RegistryError> {
         Ok(self.url("v2/").await?.scheme() == "http")
     }
@@ -255,7 +236,7 @@ impl Client {
         self.0.pushes.store(true, Ordering::Relaxed);
     }
 
-    /// Says that the host is a mirror which may know us by our [`token::MARK`] when there is no token to be had.
+    /// Sends the [`token::MARK`] header to this host, a mirror, which can identify the caller by it when no token is available.
     pub(crate) fn tell_mark(&self) {
         self.0.told_mark.store(true, Ordering::Relaxed);
     }
@@ -272,7 +253,7 @@ impl Client {
         self.0.patience.store(limit.as_secs().max(1), Ordering::Relaxed);
     }
 
-    /// What is done with a repository that is only read from now.
+    /// Returns the access to request for a read.
     fn access(&self) -> Access {
         if self.0.pushes.load(Ordering::Relaxed) { Access::Push } else { Access::Pull }
     }
@@ -282,33 +263,29 @@ impl Client {
         &self.0.traffic
     }
 
-    /// Returns the pool of connections, for requests that are not of the protocol.
+    /// Returns the HTTP client, for requests outside the protocol.
     pub fn http(&self) -> &Http {
         &self.0.http
     }
 
-    /// Replaces the credential, here and in all clones and mirrors; tokens got with the old one are forgotten.
+    /// Replaces the credential, also in clones and mirrors, and drops the tokens obtained with the old one.
     pub fn set_credential(&self, credential: Credential) {
         self.0.identity.replace(credential);
         self.forget();
     }
 
-    /// Tells whether this is the credential in use.
+    /// Returns whether this is the credential in use.
     pub(crate) fn shows(&self, credential: &Credential) -> bool {
         self.0.identity.is(credential)
     }
 
-    /// Forgets what this client learned with an earlier credential.
+    /// Clears the cached challenges and redirect targets.
     pub(crate) fn forget(&self) {
         lock(&self.0.wanted).clear();
         self.0.targets.clear();
     }
 
-    /// Asks `GET /v2/`: proves that the registry is there and that our credential is not refused.
-    ///
-    /// # Errors
-    ///
-    /// [`RegistryError`] if it is not there or refuses.
+    /// Sends `GET /v2/`, which checks that the registry is reachable and accepts the credential.
     pub async fn ping(&self) -> Result<(), RegistryError> {
         let url = self.url("v2/").await?;
         let mut call = Call::new(Method::GET, url, "", Access::Pull);
@@ -317,7 +294,7 @@ impl Client {
         self.expect(&Method::GET, response, &[StatusCode::OK]).await.map(drop)
     }
 
-    /// Returns the address of `path`, finding out about TLS first where that is left to us.
+    /// Returns the URL of `path`; with [`Scheme::Auto`] the first call probes for TLS.
     #[doc(hidden)]
     pub async fn url(&self, path: &str) -> Result<Url, RegistryError> {
         let base = self.0.base.get_or_try_init(|| self.find_base()).await?;
@@ -356,14 +333,14 @@ impl Client {
         let mut probe = Request::new(Method::GET, join(plain, "v2/")?);
         *probe.headers_mut() = self.0.headers.clone();
         match self.0.http.send(probe).await {
-            // Go and nginx tell a plain request on a TLS port with 400 and a sentence.
+            // Go and nginx answer a plain request on a TLS port with 400 and an explanation.
             Ok(response) if response.status() == StatusCode::BAD_REQUEST => {
                 let (body, _) = self.0.http.body(response).beginning(MAX_EXPLANATION).await;
                 Ok(!String::from_utf8_lossy(&body).contains("HTTPS"))
             }
             Ok(_) => Ok(true),
             Err(error @ (HttpError::Connect { .. } | HttpError::Silent { .. })) => Err(error.into()),
-            // Others hang up on what is no TLS.
+            // Other TLS servers close the connection.
             Err(_) => Ok(false),
         }
     }
@@ -381,7 +358,7 @@ fn join(base: &Url, path: &str) -> Result<Url, RegistryError> {
     base.join(path).map_err(|_| RegistryError::Name(path.to_owned()))
 }
 
-/// Checks a repository, tag or digest, so that it stays the part of a URL that it is meant to be.
+/// Validates a repository, tag or digest, so that it cannot escape its part of a URL.
 pub(crate) fn name(text: &str) -> Result<&str, RegistryError> {
     let fits = |part: &str| {
         !part.is_empty()
@@ -392,7 +369,7 @@ pub(crate) fn name(text: &str) -> Result<&str, RegistryError> {
     if text.split('/').all(fits) { Ok(text) } else { Err(RegistryError::Name(text.to_owned())) }
 }
 
-/// Makes a header value that is never logged.
+/// Creates a header value that is marked sensitive.
 fn secret(text: &str) -> Result<HeaderValue, RegistryError> {
     let mut value = HeaderValue::from_str(text).map_err(|_| RegistryError::Name("a credential".to_owned()))?;
     value.set_sensitive(true);
@@ -400,15 +377,11 @@ fn secret(text: &str) -> Result<HeaderValue, RegistryError> {
 }
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    // What these mutexes guard is whole between any two statements, so a panic elsewhere spoils nothing.
+    // The guarded data is consistent between any two statements, so poisoning can be ignored.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Turns `name: value` pairs of a configuration into headers.
-///
-/// # Errors
-///
-/// Returns the name of the first pair that cannot be a header.
+/// Converts configured `name: value` pairs to headers. The error is the name of the first invalid pair.
 pub fn headers<'h>(pairs: impl IntoIterator<Item = (&'h String, &'h String)>) -> Result<HeaderMap, String> {
     let mut map = HeaderMap::new();
     for (name, value) in pairs {

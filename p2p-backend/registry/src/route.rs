@@ -1,13 +1,13 @@
-//! From a blob's name to its bytes: mirrors in order, then the origin, until a deadline.
+//! Reads blobs from mirrors in order, then from the origin, until a deadline.
 //!
-//! A read tries each healthy source in turn. A mirror's refusal is never final; the origin's is, if it concerns the
-//! blob (not found, denied). After a failed round the read backs off (0.1 s, doubling to 5 s, with jitter) and retries
-//! until its deadline, which bounds the wait regardless of timeouts, sources and attempts.
+//! A read tries each healthy source in turn. A mirror's refusal is never final; the origin's is, if it concerns the blob (not found,
+//! denied). After a failed round the read backs off (0.1 s, doubling to 5 s, with jitter) and retries until its deadline, which bounds the
+//! wait regardless of timeouts, sources and attempts.
 //!
-//! Source failures are tracked (`health`); blob failures are never cached. If no source is healthy, those that fail
-//! quickly are tried anyway, because a real request is a better test than a probe.
+//! Source failures are tracked (`health`); blob failures are never cached. If no source is healthy, those that fail quickly are tried
+//! anyway, because a real request is a better test than a probe.
 //!
-//! A read that fails or stalls turns to the other places that hold the same blobs (`alternatives`).
+//! A read that fails or stalls falls back to other locations of the same blobs (`alternatives`).
 
 mod alternatives;
 mod error;
@@ -50,12 +50,12 @@ use crate::metrics::Counters;
 use crate::registry::{Progress, lock};
 use rounds::{Failure, Judgement};
 
-/// Between two lines about the same failure of one blob; the others are logged at the level `debug`.
+/// Minimum interval between warnings about the same failure of one blob; the others are logged at `debug`.
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
-/// Failures whose lines are remembered.
+/// Maximum number of failures tracked for log throttling.
 const MAX_LOGGED: usize = 256;
 
-/// How soon the bytes are wanted.
+/// The urgency of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Urgency {
     /// A background read.
@@ -64,7 +64,7 @@ pub enum Urgency {
     Demand,
 }
 
-/// Which sources a read must not trust.
+/// The sources that a read avoids.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Avoid {
     /// None.
@@ -78,39 +78,38 @@ pub enum Avoid {
 /// Bytes and their source.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Served {
-    /// Exactly the bytes that were asked for.
+    /// Exactly the requested bytes.
     pub bytes: Bytes,
     /// The mirror, registry, directory or store, for messages.
     pub source: Arc<str>,
     /// The source was a mirror or proxy.
     pub from_mirror: bool,
-    /// The source ignores ranges and sent the whole blob up to these bytes: reading it once as a whole is cheaper
-    /// than asking for further parts.
+    /// The source ignores ranges and sent the blob from its start, so one read of the whole blob is cheaper than more ranges.
     pub ignores_ranges: bool,
 }
 
 /// Route options beyond the backend's configuration.
 #[derive(Debug, Clone)]
 pub struct RouteOptions {
-    /// How long a read with [`Urgency::Demand`] may take.
+    /// The deadline of a read with [`Urgency::Demand`].
     pub deadline: Duration,
-    /// How long a read with [`Urgency::Prefetch`] may take, besides its wait at a mirror while its [`Priority`] is low.
+    /// The deadline of a read with [`Urgency::Prefetch`], excluding its wait at a mirror while its [`Priority`] is low.
     pub prefetch_deadline: Duration,
     /// After all sources have been down for this long, reads use a shorter deadline.
     pub outage: Duration,
-    /// How long a read waits then.
+    /// That shorter deadline.
     pub outage_wait: Duration,
-    /// Counts what the route does.
+    /// The route's counters.
     pub counters: Arc<Counters>,
-    /// Takes the place of the credential in the configuration.
+    /// Overrides the credential in the configuration.
     pub credential: Option<Credential>,
-    /// Asked for the current credential when the registry refuses the one in use, and for alternatives when a read fails.
+    /// Provides the current credential when the registry rejects the one in use, and alternatives when a read fails.
     pub renewal: Option<CredentialSource>,
-    /// How long mirrors and proxies may be silent; the configuration may lower it.
+    /// The timeouts for mirrors and proxies; the configuration may lower them.
     pub mirror_limits: Timeouts,
-    /// How long the registry may be silent; the configuration may lower it.
+    /// The timeouts for the registry; the configuration may lower them.
     pub registry_limits: Timeouts,
-    /// Where connections are taken from. A program with many routes gives all of them the same.
+    /// The connection pools, which all routes of a process should share.
     pub pools: Pools,
 }
 
@@ -131,7 +130,7 @@ impl Default for RouteOptions {
     }
 }
 
-/// A way to the blobs of one repository. Cheap to clone.
+/// Reads the blobs of one repository. Cheap to clone.
 #[derive(Clone)]
 pub struct Route(Arc<Inner>);
 
@@ -143,7 +142,7 @@ struct Inner {
     logged: Mutex<HashMap<(BlobId, Discriminant<SourceError>), Instant>>,
 }
 
-/// An answer, the name of its source, and whether that is a mirror.
+/// A response, the name of its source, and whether that is a mirror.
 type Reply = (Answer, Arc<str>, bool);
 
 enum Backend {
@@ -159,18 +158,13 @@ impl fmt::Debug for Route {
 }
 
 impl From<Memory> for Route {
-    /// Makes a route to a store in memory, with short deadlines.
     fn from(memory: Memory) -> Self {
         Self::memory(memory, RouteOptions::default())
     }
 }
 
 impl Route {
-    /// Makes a route and logs which mirrors are in force; opens no connection.
-    ///
-    /// # Errors
-    ///
-    /// [`SourceError::Config`] if the configuration lacks something or contradicts itself.
+    /// Creates a route and logs its mirrors; opens no connection. Fails if the configuration is incomplete or contradictory.
     pub fn open(config: &Config, options: RouteOptions) -> Result<Self, SourceError> {
         let backend = match config {
             Config::LocalFs(config) => Backend::LocalFs(LocalFs::open(config)?),
@@ -179,7 +173,7 @@ impl Route {
         Ok(Self::new(backend, options))
     }
 
-    /// Makes a route to a store in memory.
+    /// Creates a route to an in-memory store.
     pub fn memory(memory: Memory, options: RouteOptions) -> Self {
         Self::new(Backend::Memory(memory), options)
     }
@@ -208,7 +202,7 @@ impl Route {
         self.backend_kind().name()
     }
 
-    /// Returns where the route leads in the end, for messages.
+    /// Describes the origin, for messages.
     pub fn place(&self) -> String {
         match &self.0.backend {
             Backend::LocalFs(local) => local.place().display().to_string(),
@@ -222,34 +216,26 @@ impl Route {
         if let Backend::Registry(sources) = &self.0.backend { Some(&sources.host) } else { None }
     }
 
-    /// Returns whether reads go to a mirror that fetches whole pieces for a few bytes; assumed until it says otherwise.
+    /// Returns whether reads go to a mirror that fetches whole pieces for a few bytes; assumed until a response shows otherwise.
     pub fn fetches_whole_pieces(&self) -> bool {
         let Backend::Registry(sources) = &self.0.backend else { return false };
         let chosen = sources.choose(Avoid::Nothing);
         chosen.first().is_some_and(|source| source.is_mirror() && !source.exact_ranges.load(Ordering::Relaxed))
     }
 
-    /// Replaces the credential while the route is in use; reads under way finish with the old one.
+    /// Replaces the credential; reads in flight finish with the old one.
     pub fn set_credential(&self, credential: Credential) {
         if let Backend::Registry(sources) = &self.0.backend {
             sources.set_credential(credential);
         }
     }
 
-    /// Returns exactly the bytes `stored` of blob `blob`.
-    ///
-    /// # Errors
-    ///
-    /// [`SourceError`], at the latest when the deadline of the options has passed.
+    /// Returns exactly the bytes `stored` of `blob`, or fails by the deadline.
     pub async fn read(&self, blob: &BlobId, stored: Range<u64>, urgency: Urgency) -> Result<Bytes, SourceError> {
         Ok(self.read_from(blob, stored, urgency, Avoid::Nothing).await?.bytes)
     }
 
-    /// As [`Route::read`], but takes sources to avoid and returns the source used.
-    ///
-    /// # Errors
-    ///
-    /// As [`Route::read`].
+    /// Like [`Route::read`], but takes sources to avoid and returns the source used.
     pub async fn read_from(
         &self,
         blob: &BlobId,
@@ -260,12 +246,8 @@ impl Route {
         self.read_with_progress(blob, stored, urgency, avoid, &|_| {}).await
     }
 
-    /// As [`Route::read_from`], and shows the bytes of a registry or mirror while they arrive. Each attempt begins at the first byte
-    /// again, and one that fails may have shown wrong ones.
-    ///
-    /// # Errors
-    ///
-    /// As [`Route::read`].
+    /// Like [`Route::read_from`], and passes the bytes from a registry or mirror to `progress` as they arrive. Each attempt restarts at the
+    /// first byte, and a failed one may have passed wrong bytes.
     pub async fn read_with_progress(
         &self,
         blob: &BlobId,
@@ -277,12 +259,8 @@ impl Route {
         self.read_with_priority(blob, stored, urgency, &urgency.into(), avoid, progress).await
     }
 
-    /// As [`Route::read_with_progress`], with a priority at mirrors that may rise meanwhile. `urgency` decides how long and how often the
-    /// read is tried.
-    ///
-    /// # Errors
-    ///
-    /// As [`Route::read`].
+    /// Like [`Route::read_with_progress`], with a priority at mirrors that may rise meanwhile. `urgency` determines the deadline and the
+    /// retries.
     pub async fn read_with_priority(
         &self,
         blob: &BlobId,
@@ -310,10 +288,6 @@ impl Route {
     }
 
     /// Returns the size of blob `blob` as stored.
-    ///
-    /// # Errors
-    ///
-    /// As [`Route::read`].
     pub async fn size(&self, blob: &BlobId) -> Result<u64, SourceError> {
         match self.ask_any(blob, &Ask::Size, Urgency::Demand).await? {
             (Answer::Size(size), ..) => Ok(size),
@@ -323,10 +297,6 @@ impl Route {
 
     /// Streams all of `blob`: for sources that ignore ranges ([`Served::ignores_ranges`]), and for callers that need
     /// the whole blob. Opening is retried like a read; a broken stream is not.
-    ///
-    /// # Errors
-    ///
-    /// As [`Route::read`].
     pub async fn stream(&self, blob: &BlobId, urgency: Urgency) -> Result<WholeBlob, SourceError> {
         match self.ask_any(blob, &Ask::Whole { urgency }, urgency).await? {
             (Answer::Whole(stream), source, from_mirror) => {
@@ -337,7 +307,7 @@ impl Route {
         }
     }
 
-    /// Asks the backend of the configuration alone. Local ones have no streams, and answer [`Ask::Whole`] with the size.
+    /// Sends a request to the configured backend only.
     async fn ask_own(
         &self,
         blob: &BlobId,
@@ -389,7 +359,7 @@ impl Route {
         }
     }
 
-    /// Logs a failed read, unless it failed in the same way just now: many readers wait for one blob.
+    /// Logs a failed read, throttled because many readers wait for one blob.
     fn log(&self, blob: &BlobId, error: &SourceError, urgency: Urgency) {
         let now = Instant::now();
         let mut logged = lock(&self.0.logged);

@@ -1,12 +1,4 @@
-//! A missing piece on its way to this node.
-//!
-//! ```text
-//!   Queued ──no source yet──▶ BackingOff, AwaitingRegistry ──timer──▶ Queued
-//!     │ ▲
-//!     ▼ │ last source failed
-//!   Fetching: a request to a peer (Requested ▶ Waiting ▶ Receiving) or a read of an upstream (Requested ▶ Receiving),
-//!             a second of them while the first is slow; ends when the piece is cached or no longer wanted
-//! ```
+//! The download of one missing piece.
 
 mod queue;
 mod reads;
@@ -142,7 +134,7 @@ impl Backoff {
     }
 }
 
-/// What was tried without success.
+/// The sources that were tried without success.
 #[derive(Debug, Default)]
 pub(crate) struct Attempts {
     pub(crate) referrals: u32,

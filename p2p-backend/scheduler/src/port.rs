@@ -43,7 +43,7 @@ pub struct Reader {
     pub caller: Caller,
     /// It was granted before, and may read to its end.
     pub authorized: bool,
-    /// It checks the bytes against digests of its own.
+    /// It verifies the bytes against its own digests.
     pub verifies: bool,
     /// It got wrong bytes, and accepts only the registry's.
     pub no_peer: bool,
@@ -60,7 +60,7 @@ pub enum Order {
     Any,
 }
 
-/// Where a read goes.
+/// The target of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Upstream {
     /// An index into [`Config::mirrors`](crate::Config::mirrors).
@@ -95,7 +95,7 @@ pub enum End {
     Broken,
 }
 
-/// How a read ended.
+/// The outcome of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadEnd {
     Finished,

@@ -40,7 +40,7 @@ pub struct PieceRequest {
     pub object: Object,
     /// The stored size of the object, if the requester knows it.
     pub size: Option<u64>,
-    /// Where it can be read.
+    /// The repository that serves it.
     pub origin: Origin,
     /// The group.
     pub group: u32,
@@ -129,7 +129,7 @@ pub type Sum = [u8; 32];
 pub enum Frame {
     /// A keepalive: the pieces will follow. Sent every [`keepalive_interval`](super::Config::keepalive_interval).
     Pending {
-        /// Which pieces.
+        /// The pieces concerned.
         mask: Mask,
         /// Nodes between the sender and the registry; none if it has the pieces and the upload is queued.
         depth: Option<u8>,
@@ -138,31 +138,31 @@ pub enum Frame {
     },
     /// A referral to other holders; final for these pieces.
     Refer {
-        /// Which pieces.
+        /// The pieces concerned.
         mask: Mask,
         /// Up to [`MOST_HOLDERS`].
         holders: Vec<Holder>,
     },
     /// The sender is overloaded. It may name idle holders, as a hint that does not count as a referral.
     Busy {
-        /// Which pieces.
+        /// The pieces concerned.
         mask: Mask,
         /// Up to [`MOST_HOLDERS`].
         holders: Vec<Holder>,
     },
     /// The sender neither holds nor expects these pieces.
     Gone {
-        /// Which pieces.
+        /// The pieces concerned.
         mask: Mask,
     },
     /// The requester is to read these from the registry: it is the sole reader, or the home node lacks access.
     Lease {
-        /// Which pieces.
+        /// The pieces concerned.
         mask: Mask,
     },
     /// Refused: the sender does not serve this origin, or the object has a tombstone.
     Denied {
-        /// Which pieces.
+        /// The pieces concerned.
         mask: Mask,
     },
     /// The sender's pieces; accompanies every piece.
@@ -209,7 +209,7 @@ pub const MOST_HOLDERS: usize = 3;
 pub struct HolderUpdate {
     /// The object.
     pub object: Object,
-    /// Which group.
+    /// The group index.
     pub group: u32,
     /// The sender's cached pieces.
     pub have: Mask,

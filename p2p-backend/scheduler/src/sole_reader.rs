@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::protocol::Origin;
 use crate::time::Time;
 
-/// With several readers a home node says so sooner.
+/// A home node reports other readers within this time.
 const CONFIRMED_AFTER: Duration = Duration::from_millis(500);
 /// Older leases and requests do not count.
 pub(crate) const RECENT: Duration = Duration::from_secs(2);

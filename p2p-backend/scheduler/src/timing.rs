@@ -11,7 +11,7 @@ use crate::time::Time;
 const LONGEST_DELAY: Duration = Duration::from_secs(1);
 /// The longest recent delay is forgotten at this rate.
 const HALF_LIFE: Duration = Duration::from_secs(2);
-/// A piece at 4 Mbit/s; a slower transfer must not make this node wait for ever.
+/// A piece at 4 Mbit/s; a slower transfer must not lengthen the timeouts without bound.
 const LONGEST_PIECE_TIME: Duration = Duration::from_secs(2);
 /// Assumed for deadlines until something was received: 40 Mbit/s.
 const UNKNOWN_PIECE_TIME: Duration = Duration::from_millis(200);

@@ -45,7 +45,7 @@ impl Tombstones {
         self.expiry.iter().map(|(object, until)| (*object, left(until))).filter(|(_, left)| *left > 0).collect()
     }
 
-    /// Gossip may be lost, and a node that was away has not heard it.
+    /// Gossip may be lost, and a node that was offline has missed it.
     pub(crate) fn repeat_within(&mut self, cx: &mut Context, pause: Duration) {
         let at = cx.now + pause;
         if !self.expiry.is_empty() && self.repeat.is_none_or(|(due, _)| due > at) {

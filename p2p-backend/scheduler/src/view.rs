@@ -82,7 +82,7 @@ impl View {
         Self::default().next(members, now)
     }
 
-    /// Returns the view after this one; the driver makes one when members change, and when [`View::settles`] says so.
+    /// Returns the next view; the driver creates one when members change, and at the time that [`View::settles`] returns.
     #[must_use]
     pub fn next(&self, mut members: Vec<Member>, now: Time) -> Self {
         members.sort_by_key(|member| member.peer);

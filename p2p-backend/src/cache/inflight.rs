@@ -16,10 +16,10 @@ use crate::transfer::upstream::UpstreamError;
 /// With more ranges than this, the whole piece counts as demanded.
 const MOST_DEMANDS: usize = 16;
 
-/// What pieces that were claimed together have in common.
+/// State shared by pieces that were claimed together.
 #[derive(Debug)]
 pub(crate) struct FetchGroup {
-    /// Stands for the caller and the repository; a refusal concerns no other.
+    /// Identifies the caller and the repository; a refusal applies to no other.
     pub(crate) key: [u8; 32],
     /// All their bytes come fresh from the registry.
     pub(crate) registry_only: bool,
@@ -100,7 +100,7 @@ impl InflightPiece {
         matches!(self.flow().end, Some(End::Stored))
     }
 
-    /// Adds bytes that have not come before.
+    /// Adds new bytes at an offset.
     pub(crate) fn insert(&self, at: u64, bytes: Bytes) {
         let mut flow = self.flow();
         flow.got += bytes.len() as u64;
@@ -115,7 +115,7 @@ impl InflightPiece {
         self.insert(self.got(), bytes);
     }
 
-    /// Replaces all bytes, for a new source. Readers that were further wait until it gets there.
+    /// Replaces all bytes, for a new source. Readers that are ahead wait until it catches up.
     pub(crate) fn restart(&self, prefix: &[Bytes]) {
         let mut flow = self.flow();
         (flow.segments, flow.got, flow.sum) = Default::default();
@@ -123,7 +123,7 @@ impl InflightPiece {
         prefix.iter().for_each(|bytes| self.push(bytes.clone()));
     }
 
-    /// Takes a peer's whole piece; false if it contradicts the bytes that have come.
+    /// Takes a peer's whole piece; false if it contradicts the bytes received so far.
     pub(crate) fn complete(&self, whole: &Bytes, sum: Sum) -> bool {
         let agrees = |(at, bytes): &(u64, Bytes)| whole.get(*at as usize..).is_some_and(|rest| rest.starts_with(bytes));
         let fits = whole.len() as u64 == self.length && self.flow().segments.iter().all(agrees);
@@ -141,7 +141,7 @@ impl InflightPiece {
         self.flow().segments.iter().take_while(follows).map(|(_, bytes)| bytes.clone()).collect()
     }
 
-    /// For a source that has hashed the bytes as they came.
+    /// Sets the hash, for a source that has computed it while receiving.
     pub(crate) fn set_sum(&self, sum: Sum) {
         self.flow().sum = Some(sum);
     }
@@ -188,7 +188,7 @@ impl InflightPiece {
     }
 }
 
-/// A reader's hold on a piece in flight.
+/// A reader's subscription to a piece in flight.
 #[derive(Debug)]
 pub(crate) struct PieceSubscription {
     pub(crate) piece: Arc<InflightPiece>,

@@ -108,7 +108,7 @@ impl Table {
         self.size.div_ceil(PIECE)
     }
 
-    /// Returns where `piece` lies in the blob.
+    /// Returns the byte range of `piece` in the blob.
     pub(crate) fn extent(&self, piece: u64) -> Range<u64> {
         piece * PIECE..((piece + 1) * PIECE).min(self.size)
     }

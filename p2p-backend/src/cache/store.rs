@@ -171,7 +171,7 @@ impl Store {
         leave
     }
 
-    /// Returns where the blobs' files are.
+    /// Returns the directory of the blobs' files.
     pub(crate) fn dir(&self) -> &Path {
         &self.dir
     }
@@ -278,7 +278,7 @@ impl Store {
         true
     }
 
-    /// Brings the gauges up to date.
+    /// Updates the gauges.
     pub(crate) fn report(&self) {
         self.metrics.blobs.set(i64::try_from(self.blobs().len()).unwrap_or(i64::MAX));
         self.metrics.disk_usage.set(i64::try_from(self.usage()).unwrap_or(i64::MAX));

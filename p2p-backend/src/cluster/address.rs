@@ -1,7 +1,7 @@
-//! Which address this node advertises.
+//! Chooses the address that this node advertises.
 //!
-//! Unless the configuration fixes it, the node starts with a guess, and replaces it with the address that a member
-//! observes and can dial back.
+//! Unless the configuration fixes it, the node starts with a guess, and replaces it with the address that a member observes and can dial
+//! back.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
@@ -11,7 +11,7 @@ use nydus_registry::http::Reach;
 const BEYOND: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
 
-/// What the configuration says about the advertised address.
+/// The configuration's constraint on the advertised address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Addressing {
     /// `swarm.advertise`, or a specific address in `swarm.listen`.

@@ -22,20 +22,20 @@ const LEAST_MEMBERS: usize = 16;
 #[derive(Debug, Clone, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// Where peers reach this node: TCP for bytes, UDP of the same port for membership.
+    /// The address for peers: TCP for data, UDP on the same port for membership.
     pub listen: SocketAddr,
     /// The address advertised to peers, if it differs from the one they observe.
     #[serde(deserialize_with = "some_address")]
     pub advertise: Option<SocketAddr>,
-    /// Where gossip is received (libp2p, TCP).
+    /// The address for gossip (libp2p, TCP).
     pub gossip_listen: SocketAddr,
     /// A file with the key of the cluster.
     pub cluster_key_file: PathBuf,
     /// `host[:port]` of peers: addresses, or names that resolve to several.
     pub seeds: Vec<String>,
-    /// Whether members are looked for on the local link, and this node announced there.
+    /// Whether mDNS discovers members and announces this node on the local link.
     pub mdns: bool,
-    /// The name of this node's zone: members of one zone ask each other first.
+    /// The name of this node's zone: members prefer peers of their own zone.
     pub zone: String,
     /// In larger clusters, summaries stay within a zone.
     pub gossip_members: usize,
@@ -49,15 +49,15 @@ pub struct Config {
     pub node_window: usize,
     /// A peer with this many queued pieces gets no requests.
     pub backlog: u32,
-    /// Uploads of one piece at a time.
+    /// Concurrent uploads of one piece.
     pub uploads_per_piece: usize,
     /// Maximum number of peers waiting for one piece in flight.
     pub waiters_per_piece: usize,
-    /// Uploads at a time.
+    /// Concurrent uploads in total.
     pub uploads: usize,
     /// Maximum number of active and queued peer requests.
     pub queue: usize,
-    /// Pieces that prefetch asks for at once.
+    /// Pieces requested at once for prefetch.
     pub prefetch_window: usize,
     /// Concurrent registry reads for prefetch in the whole cluster.
     pub prefetch_reads: usize,
@@ -94,7 +94,7 @@ pub struct Config {
     /// Batching interval of holder updates.
     #[serde(deserialize_with = "span")]
     pub report: Duration,
-    /// After so long without progress a node reads the registry itself.
+    /// After this long without progress a node reads the registry itself.
     #[serde(deserialize_with = "span", alias = "alone")]
     pub registry_fallback_after: Duration,
     /// Jitter added to `registry_fallback_after`.

@@ -1,23 +1,23 @@
-//! Whether members answer this node's membership packets.
+//! Tracks whether members answer this node's membership packets.
 //!
-//! A node without answers cannot tell who is down: the fault is more likely its own address, port or link. It accuses
-//! no member then, and waits longer while members are slow (after the local health of Lifeguard, Dadgar et al. 2018).
+//! A node without answers cannot tell which member is down: the fault is more likely its own address, port or link. It then declares no
+//! member down, and waits longer while members are slow (after the local health of Lifeguard, Dadgar et al. 2018).
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// Seconds without an answer after which a node asks the member that it last heard from.
+/// Seconds without an answer after which a node probes the sender of the last packet.
 const UNEASY: u32 = 2;
-/// After which it has lost contact.
+/// The same, after which it has lost contact.
 const LOST: u32 = 4;
-/// After which it is alone; as long as a failed probe and its suspicion take.
+/// The same, after which it is isolated; as long as a failed probe and its suspicion take.
 const ALONE: u32 = 9;
 /// Seconds for which a sign of overload counts, and by which it extends a suspicion.
 const PATIENCE: u32 = 30;
 /// A tick that is later than this is a sign of overload.
 const LAG: Duration = Duration::from_millis(500);
 
-/// What membership packets have shown about this node.
+/// This node's connectivity, as membership packets show it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Contact {
     /// Whether a member has recently answered at the advertised address, which proves both directions.
@@ -59,7 +59,7 @@ impl Silence {
         self.since_packet = Some(0);
     }
 
-    /// Starts anew: after an answer, or when there is no member that could give one.
+    /// Restarts the count: after an answer, or when there is no other member.
     pub(super) fn reset(&mut self) {
         self.since_answer = 0;
     }

@@ -29,7 +29,7 @@ pub(super) const PORT: u16 = 4011;
 pub(super) struct Discovery {
     /// `host[:port]`, each one member or a name with many, and names of SRV records.
     seeds: Vec<String>,
-    /// For SRV names. Made anew after a failure: the DNS configuration may come with the network.
+    /// For SRV names. Recreated after a failure: the DNS configuration may appear with the network.
     resolver: Option<TokioResolver>,
     /// Present if `swarm.mdns` is on.
     mdns: Option<Mdns>,

@@ -59,7 +59,7 @@ struct Topics {
 /// The recipients of a broadcast.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Audience {
-    /// All members, or in a large cluster those of our zone.
+    /// All members, or in a large cluster those of this node's zone.
     Near,
     /// All members, however many there are.
     All,
@@ -261,7 +261,7 @@ struct Task {
     me: Peer,
     table: watch::Receiver<Table>,
     membership: Members,
-    /// The latest members to leave the list. They have the key, whatever keeps them out.
+    /// The most recent former members. They have the key, so their rejection is not logged as a warning.
     former: VecDeque<PeerId>,
     /// The allow list.
     members: HashMap<PeerId, Peer>,
@@ -338,7 +338,7 @@ impl Task {
         self.last_message.retain(|_, at| at.elapsed() < MIN_INTERVAL);
     }
 
-    /// Dials missing neighbours, and hangs up on former ones.
+    /// Dials missing neighbours, and disconnects from former ones.
     fn sync_links(&mut self) {
         let (table, now) = (self.synced.clone(), Instant::now());
         for member in neighbours(&table, &self.me, self.topics.large) {
@@ -351,7 +351,7 @@ impl Task {
             match self.mesh.dial(dial) {
                 Ok(()) => {
                     self.dialled.insert(connection, Dialled { peer, wanted: now });
-                    // The neighbour admits only members, and may not have heard of this one yet.
+                    // The neighbour admits only members, and may not know this node yet.
                     self.membership.try_announce(member.clone());
                 }
                 // Connected, or dialling.
@@ -485,7 +485,7 @@ mod tests {
         }
     }
 
-    /// Whether a link from one member to another one counts.
+    /// Selects the links that a test counts.
     type Counts = fn(&Member, &Member) -> bool;
 
     /// Returns a member list spread evenly over `zones`.

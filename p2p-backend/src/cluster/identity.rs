@@ -68,10 +68,10 @@ struct IdentityFile {
     generation: u64,
 }
 
-/// Where an identity is saved.
+/// The persistent state of an identity.
 struct Storage {
     data_dir: PathBuf,
-    /// With the boot that was last saved.
+    /// Has the boot counter that was last saved.
     file: IdentityFile,
     /// Whether `blobs/id` is yet to be written.
     new_cache: bool,
@@ -160,7 +160,7 @@ impl Identity {
         Ok(())
     }
 
-    /// Raises the boot counter; [`Identity::save`] makes that last.
+    /// Raises the boot counter; [`Identity::save`] persists it.
     pub(super) fn raise_boot(&self, boot: u32) {
         self.boot.fetch_max(boot, Ordering::Relaxed);
     }

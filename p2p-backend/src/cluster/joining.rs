@@ -60,7 +60,7 @@ pub(super) struct Joining {
     pub(super) history: History,
 }
 
-/// What earlier rounds found.
+/// State kept between rounds.
 #[derive(Default)]
 pub(super) struct History {
     failure_log: FailureLog,
@@ -234,7 +234,7 @@ impl Joining {
             let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
             self.raise_boot(u32::try_from(now).unwrap_or(0).max(self.identity.boot())).await;
         }
-        // The first node of a cluster that hears a newcomer has an open port; the newcomer reports its own.
+        // The first node of a cluster has an open port if it receives a newcomer's packets; the newcomer reports its own problem.
         let others_ready = self.members.table().iter().filter(|member| member.standing == Standing::Ready).count() > 1;
         let first = self.members.own().standing == Standing::Ready && !others_ready;
         let peers_fault = matches!(error, JoinError::NoUdp { .. }) && first && self.members.contact().heard;
@@ -274,14 +274,14 @@ impl Joining {
         Ok(())
     }
 
-    /// Compares this node with what a member's list says about its peer id.
+    /// Checks a member's records of this node's peer id for duplicates and later boots.
     async fn check_own_records(&mut self, records: &[foca::Member<Member>]) -> Result<(), JoinError> {
         let own = self.members.own();
         let mut highest = self.members.contact().highest_boot;
         for record in records.iter().filter(|record| record.id().peer() == own.peer()) {
             let other = record.id();
             highest = highest.max(other.boot);
-            // Our id at another address may be from an earlier boot; it is a duplicate only if it answers.
+            // This id at another address may be from an earlier boot; it is a duplicate only if it answers.
             if record.state() != foca::State::Down
                 && other.address != own.address
                 && let Err(error @ LinkError::Proof(ProofError::SamePeer(_))) =
@@ -294,7 +294,7 @@ impl Joining {
         Ok(())
     }
 
-    /// Overtakes a boot that members know. They take this node's packets for replays until then.
+    /// Raises the boot counter above the one that members know; until then they drop this node's packets as replays.
     async fn catch_up(&mut self, known: u32) {
         if known > self.identity.boot() {
             tracing::info!(known, "members know a later boot of this node, as after a restore; raising the counter");

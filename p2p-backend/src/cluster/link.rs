@@ -22,8 +22,8 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// Read buffer size: TLS alone would read 4 KiB at a time.
 const READ_BUFFER: usize = 32 << 10;
 
-/// Unsent bytes that a socket accepts. It would take megabytes otherwise: uploads would seem to end at once, and later frames wait
-/// behind them.
+/// Limits a socket's unsent bytes. With the default of megabytes, uploads would seem to end at once, and later frames would wait behind
+/// them.
 const UNSENT: u32 = 128 << 10;
 
 /// The pause before a second and a third attempt to connect.
@@ -135,7 +135,7 @@ impl Linker {
     }
 }
 
-/// TCP repeats a SYN that a full link has dropped only after a second, by when the peer counts as silent.
+/// Redials early: TCP retransmits a dropped SYN only after a second, by when the peer has timed out.
 async fn dial(address: SocketAddr) -> io::Result<TcpStream> {
     let after = async |pause| {
         tokio::time::sleep(pause).await;

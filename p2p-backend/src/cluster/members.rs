@@ -130,7 +130,7 @@ impl Members {
         self.contact.subscribe()
     }
 
-    /// Notes a peer that joins through this node, and can tell it its address if no member has yet.
+    /// Records a peer that joins through this node, and can confirm its address if no member has yet.
     pub(super) fn note_caller(&self, address: SocketAddr) {
         let caller = canonical(address);
         self.contact.send_if_modified(|contact| !contact.answered && contact.caller.replace(caller) != Some(caller));
@@ -179,7 +179,7 @@ impl Members {
         self.edit(move |me| me.gossip = port).await;
     }
 
-    /// Continues as a later boot.
+    /// Sets the boot counter in this node's record.
     pub(super) async fn raise_boot(&self, boot: u32) {
         self.edit(move |me| me.boot = boot).await;
     }
@@ -253,7 +253,7 @@ struct Task {
     silence: Silence,
     /// The sender of the latest packet of this tick.
     last_sender: Option<Member>,
-    /// Whether a sender was told its boot in this tick; limits what replayed packets can cause.
+    /// Whether a boot correction was sent in this tick; limits what replayed packets can cause.
     corrected_boot: bool,
     runtime: AccumulatingRuntime<Member>,
     wrong_key: LogThrottle,
@@ -299,7 +299,7 @@ impl Task {
         }
     }
 
-    /// Handles the packets that wait in the socket: an answer is not late because this node was.
+    /// Handles the packets queued in the socket, so that a stall of this node does not make answers late.
     fn receive_backlog(&mut self, packet: &mut [u8]) {
         for _ in 0..BACKLOG {
             let Ok((length, from)) = self.socket.try_recv_from(packet) else { return };
@@ -309,7 +309,7 @@ impl Task {
 
     fn handle_timer(&mut self, entry: Entry) {
         if let Some(member) = entry.suspect() {
-            // foca would tell even a member that has refuted the suspicion that it is down.
+            // foca would declare a member down even after it has refuted the suspicion.
             let suspected =
                 |known: &foca::Member<Member>| known.id() == member && known.state() == foca::State::Suspect;
             if self.silence.has_lost_contact() || !self.foca.iter_members().any(suspected) {
@@ -327,7 +327,7 @@ impl Task {
         self.corrected_boot = false;
         self.silence.tick(lag, self.foca.iter_members().map(|member| u64::from(member.incarnation())).sum());
         if self.silence.is_alone() && self.foca.identity().standing == Standing::Ready {
-            // Without a verdict on any member, which would spread when the contact returns.
+            // No member is declared down: that would spread when the contact returns.
             tracing::debug!("no member answers; dropping the member list");
             self.foca = Foca::new(self.foca.identity().later(), config(), rand::make_rng(), PostcardCodec);
             self.timers = Timers::default();
@@ -353,7 +353,7 @@ impl Task {
         });
     }
 
-    /// Sends a packet that a member answers whichever record of it this node has.
+    /// Sends an announcement, which a member answers even if this node's record of it is stale.
     fn announce(&mut self, to: Member) {
         let outcome = self.foca.announce(to, &mut self.runtime);
         log_error(outcome, "announce");
@@ -439,7 +439,7 @@ impl Task {
         }
     }
 
-    /// Notes what a packet's header says about this node and its sender.
+    /// Updates the contact state from a packet's header.
     fn note_packet(&mut self, text: &[u8]) {
         let Ok(foca::Header::<Member> { src, dst, message, .. }) = PostcardCodec.decode_header(text) else { return };
         let me = self.foca.identity();
@@ -671,7 +671,7 @@ mod tests {
         assert_eq!(message, "");
     }
 
-    /// Starts members that know each other, and a socket in the place of one more.
+    /// Starts two members that know each other, and a bare socket as a third.
     async fn cluster_with_socket() -> (Vec<Members>, UdpSocket, Member) {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let mute = Member::new(Identity::from_seed([9; 32]).peer(), socket.local_addr().unwrap(), "a", 1, 1);
@@ -683,7 +683,7 @@ mod tests {
         (nodes, socket, mute)
     }
 
-    /// Lets time pass in steps, so that packets are delivered between them.
+    /// Advances time in steps, so that packets are delivered between them.
     async fn pass(seconds: u64, mut between: impl FnMut()) {
         for _ in 0..seconds * 20 {
             tokio::time::sleep(Duration::from_millis(50)).await;

@@ -1,9 +1,9 @@
-//! What keeps this node from working as a member, for the log and for `nydusctl swarm status`.
+//! Membership problems, for the log and for `nydusctl swarm status`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// What a problem is about; each has at most one at a time.
+/// The subject of a problem; each has at most one at a time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Subject {
     /// The names in `swarm.seeds`.
@@ -30,7 +30,7 @@ impl Problems {
         self.current().insert(subject, text.to_owned()).is_none()
     }
 
-    /// Ends a problem; true if there was one.
+    /// Clears a problem; true if there was one.
     pub(super) fn clear(&self, subject: Subject) -> bool {
         self.current().remove(&subject).is_some()
     }

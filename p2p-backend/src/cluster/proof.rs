@@ -57,9 +57,9 @@ pub enum ProofError {
         "cluster key mismatch: ours has fingerprint {ours}, theirs {theirs}; put the same key into both nodes' swarm.cluster_key_file"
     )]
     WrongKey {
-        /// The fingerprint of our key.
+        /// The fingerprint of this node's key.
         ours: Fingerprint,
-        /// The fingerprint of theirs.
+        /// The fingerprint of the peer's key.
         theirs: Fingerprint,
     },
     /// The fingerprint matches, but the proof is invalid.
@@ -207,7 +207,7 @@ pub(super) async fn accept(
             Some(_) => (Status::Member, Ok(theirs.peer)),
         };
         let mut answer = vec![status as u8];
-        // Use the client's key, which may be our second one.
+        // Uses the client's key, which may be this node's second one.
         transcript.prove("server", identity, key.unwrap_or(keys.own()), &channel, &mut answer);
         stream.write_all(&answer).await?;
         stream.flush().await?;

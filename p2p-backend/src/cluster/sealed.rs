@@ -82,7 +82,7 @@ impl Sealer {
         Ok(Self { cluster_key: key.clone(), prefix, key: sender_key(key, &prefix), number: 0 })
     }
 
-    /// Continues as a later boot.
+    /// Sets the boot counter, and derives its key.
     pub(super) fn set_boot(&mut self, boot: u32) {
         self.prefix[37..41].copy_from_slice(&boot.to_be_bytes());
         self.key = sender_key(&self.cluster_key, &self.prefix);
@@ -103,7 +103,7 @@ impl Sealer {
     }
 }
 
-/// Returns the text of a packet that [`Opener::open`] has decrypted and dropped as [`Dropped::EarlierBoot`].
+/// Returns the plaintext of a packet that [`Opener::open`] has decrypted and dropped as [`Dropped::EarlierBoot`].
 pub(super) fn decrypted(packet: &[u8]) -> &[u8] {
     &packet[HEADER..packet.len() + HEADER - OVERHEAD]
 }

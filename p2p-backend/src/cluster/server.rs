@@ -228,7 +228,7 @@ impl Server {
         });
         let mut builder = http1::Builder::new();
         builder.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).max_buf_size(64 << 10);
-        // Idle connections must not use up the limit: a peer that is refused takes this node for dead.
+        // Idle connections must not use up the limit: a refused peer marks this node unreachable.
         builder.keep_alive(!is_crowded);
         let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(link.stream), service));
         let ended = tokio::select! {

@@ -10,7 +10,7 @@ use super::peer::Peer;
 
 pub(super) struct Entry {
     pub(super) timer: Timer<Member>,
-    /// Whether it has been due before.
+    /// Whether it was postponed once already.
     pub(super) postponed: bool,
 }
 

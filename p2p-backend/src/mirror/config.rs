@@ -56,11 +56,11 @@ pub enum ConfigError {
 #[derive(Debug, Clone, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// Where registry requests are answered.
+    /// The address for registry requests.
     pub listen: SocketAddr,
-    /// Where `/healthy` is answered.
+    /// The address for `/healthy`.
     pub health_listen: SocketAddr,
-    /// Where `/metrics` is answered.
+    /// The address for `/metrics`.
     pub metrics_listen: SocketAddr,
     /// The directory of the piece cache; one daemon at a time.
     pub data_dir: PathBuf,
@@ -69,7 +69,7 @@ pub struct Config {
     pub quota: u64,
     /// The registry of requests that name none; empty: such requests are refused.
     pub default_registry: String,
-    /// Whether a ranged request makes the whole blob be fetched in the background.
+    /// Whether a ranged request starts a background fetch of the whole blob.
     pub prefetch: bool,
     /// A `tracing` filter: `error`, `warn`, `info`, `debug`, `trace`.
     pub log_level: String,
@@ -77,7 +77,7 @@ pub struct Config {
     pub timeouts: Timeouts,
     /// Lifetimes in the authorization cache.
     pub rights: Lasting,
-    /// Other mirrors, asked in order before the registry.
+    /// Other mirrors, tried in order before the registry.
     #[serde(rename = "mirror")]
     pub mirrors: Vec<Mirror>,
     /// The registries that callers may name.
@@ -105,7 +105,7 @@ pub struct Timeouts {
     pub drain: Duration,
 }
 
-/// The section as it is written.
+/// The section in the file, which has more keys than [`Timeouts`].
 #[derive(Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct WrittenTimeouts {
@@ -203,10 +203,10 @@ pub struct Mirror {
     /// Whether it is sent the callers' Authorization, and its answers about tags and access are trusted.
     #[serde(default)]
     pub trusted: bool,
-    /// Whether its certificate goes unchecked.
+    /// Disables certificate verification.
     #[serde(default)]
     pub skip_verify: bool,
-    /// PEM files with further roots.
+    /// PEM files with additional CAs.
     #[serde(default)]
     pub ca_files: Vec<PathBuf>,
 }
@@ -220,10 +220,10 @@ pub struct Registry {
     /// Its URL; empty: `https://` and the name.
     #[serde(default, deserialize_with = "some_url")]
     pub url: Option<Url>,
-    /// Whether its certificate goes unchecked.
+    /// Disables certificate verification.
     #[serde(default)]
     pub skip_verify: bool,
-    /// PEM files with further roots.
+    /// PEM files with additional CAs.
     #[serde(default)]
     pub ca_files: Vec<PathBuf>,
     /// The account used for requests without an Authorization header.

@@ -21,7 +21,7 @@ use crate::transfer::Driver;
 
 /// The socket's name.
 const NAME: &str = "control.sock";
-/// How often it is tried to create the socket on a full disk.
+/// Interval between attempts to create the socket on a full disk.
 const RETRY: Duration = Duration::from_secs(2);
 
 /// The control socket; removed on drop.

@@ -12,9 +12,7 @@ const LIMIT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone)]
 pub(crate) struct Health {
-    /// Where the mirror listens.
     pub(crate) listen: SocketAddr,
-    /// Where it keeps its files.
     pub(crate) data_dir: PathBuf,
     /// A disk that was full at the start had no room for the directory. One that vanishes later is a failure.
     pub(crate) creates_dir: bool,

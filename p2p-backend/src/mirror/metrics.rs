@@ -146,7 +146,7 @@ impl Metrics {
         self.bytes.get_or_create(&Of { source: "peer" }).inc_by(bytes);
     }
 
-    /// Returns all of them as OpenMetrics text.
+    /// Encodes all metrics as OpenMetrics text.
     pub(crate) fn text(&self) -> String {
         let mut text = String::new();
         if prometheus_client::encoding::text::encode(&mut text, &self.registry).is_err() {

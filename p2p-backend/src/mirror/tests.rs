@@ -1,4 +1,4 @@
-//! The mirror as its callers see it: a real one, between a real client and registries that misbehave on demand.
+//! Tests a real mirror between a real client and registries that misbehave on demand.
 
 mod auth;
 mod disk;
@@ -64,7 +64,7 @@ impl Node {
         let mirror = loop {
             match Mirror::open(config.clone()).await {
                 Ok(mirror) => break mirror,
-                // The one before may still be letting go; a process would have ended.
+                // The previous mirror may still hold the lock; a process would have exited.
                 Err(MirrorError::Store(StoreError::Taken { .. })) if tries.next().is_some() => {
                     tokio::time::sleep(Duration::from_millis(10)).await;
                 }
@@ -102,7 +102,7 @@ impl Node {
         self.request(Method::GET, path)
     }
 
-    /// Reads the whole, which must be there.
+    /// Reads a whole blob, and expects success.
     async fn whole(&self, path: &str) -> Vec<u8> {
         let answer = self.get(path).send().await.unwrap();
         assert_eq!(answer.status(), 200, "{}", answer.text().await.unwrap());
@@ -170,7 +170,7 @@ async fn fifty_callers_at_once_cost_each_piece_one_request() {
         caller.await.unwrap();
     }
     let mut gets = origin.gets();
-    // Who asks first, and nobody else, does not know the end yet.
+    // Only the first request may be sent before the size is known.
     gets[0].1 = gets[0].1.min(content.len() as u64 - 1);
     gets.sort_unstable();
     let mut next = 0;
@@ -227,7 +227,7 @@ async fn nobody_s_bytes_are_not_fetched() {
     }
     assert_eq!(origin.gets().len(), 1, "no further window is asked for");
     assert!(node.metric("nydus_p2p_disk_usage_bytes").await <= 8 * MIB as u64);
-    // What was got is used by the next who asks.
+    // The next caller uses the fetched pieces.
     assert!(node.whole(&path).await == content);
     node.until("nydus_p2p_finished_blobs_total", 1).await;
 }

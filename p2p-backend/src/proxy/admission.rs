@@ -18,7 +18,7 @@ use crate::transfer::readers::Held;
 use crate::transfer::upstream::UpstreamError;
 use futures::future::{BoxFuture, FutureExt, Shared, WeakShared};
 
-/// How often a registry that timed out is asked again.
+/// Interval between checks at a registry that timed out.
 const RECHECK: Duration = Duration::from_secs(5);
 
 type Check = BoxFuture<'static, Result<(u64, Held), Arc<UpstreamError>>>;
@@ -30,7 +30,7 @@ pub(super) type Checks = BTreeMap<([u8; 32], Vec<String>, bool, Urgency), WeakSh
 pub(super) struct ContentRequest {
     pub(super) context: Arc<FetchContext>,
     pub(super) head: bool,
-    /// Stands for the caller's credential, which outlives its tokens.
+    /// Identifies the caller's credential, which outlives its tokens.
     pub(super) mark: Option<[u8; 32]>,
 }
 
@@ -102,7 +102,7 @@ impl Proxy {
         }
     }
 
-    /// Takes no longer than a caller waits for headers, unless it is patient: it wants the whole blob, and has no grant to fall back on.
+    /// Times out with the headers timeout, unless the caller wants the whole blob and has no grant to fall back on.
     async fn check_in_time(
         self: &Arc<Self>,
         content: &ContentRequest,
@@ -116,7 +116,7 @@ impl Proxy {
         }
         let is_early = || begun.elapsed() < self.driver.upstreams.whole_blob() / 2;
         match check.await {
-            // It was the check of a less patient caller.
+            // The shared check belonged to a caller with a shorter timeout.
             Err(error) if matches!(*error, UpstreamError::Silent { .. }) && is_early() => {
                 self.check(content, first).await
             }

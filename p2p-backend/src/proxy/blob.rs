@@ -73,7 +73,7 @@ impl Proxy {
         Ok(answer)
     }
 
-    /// Fetches a range without sending it, for as long as headers may take. A prefetch of the same bytes is raised for good.
+    /// Fetches a range without sending it, until the headers timeout. A prefetch of the same bytes stays raised.
     async fn fetch(
         &self,
         content: &ContentRequest,
@@ -119,7 +119,7 @@ impl Proxy {
             }
             Err(_) => None,
         };
-        // A prefetch may have to wait its turn, and a long range in a crowd gets its pieces out of order.
+        // A prefetch may be queued, and a long range in a busy cluster gets its pieces out of order.
         let is_patient =
             content.context.whole || reader.reads_far_ahead() || content.context.urgency == Urgency::Prefetch;
         let stall = if is_patient { self.driver.upstreams.whole_blob().max(self.stall) } else { self.stall };
@@ -167,7 +167,7 @@ impl Proxy {
     }
 }
 
-/// Takes a blob off the list of those that are being fetched whole.
+/// Removes a blob from the set of background fetches when dropped.
 struct Filled {
     server: Arc<Proxy>,
     digest: Digest,

@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-/// How long getting a token may take.
+/// Time allowed for getting a token.
 const PATIENCE: Duration = Duration::from_secs(30);
 /// Maximum number of tracked repositories.
 const MOST: usize = 4096;

@@ -8,7 +8,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use super::failure::Failure;
 use super::{CONTENT_DIGEST, copy_headers};
 
-/// What the conditions of a request say of a representation that exists.
+/// The result of evaluating a request's preconditions against an existing representation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Precondition {
     Holds,
@@ -36,7 +36,7 @@ impl Precondition {
     }
 }
 
-/// Replaces a successful answer if the conditions of its request say so. Without an `ETag`, its digest stands for it.
+/// Replaces a successful response if a precondition fails. Without an `ETag`, its digest is used.
 pub(super) fn apply(request: &HeaderMap, answer: Response) -> Result<Response, Failure> {
     let headers = answer.headers();
     match Precondition::of(request, headers.get(ETAG).or(headers.get(CONTENT_DIGEST))) {

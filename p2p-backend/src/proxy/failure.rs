@@ -22,10 +22,10 @@ pub(crate) enum Failure {
     /// No upstream could authorize the caller.
     #[error("authorization could not be checked: {0}")]
     Unchecked(std::sync::Arc<UpstreamError>),
-    /// The Range header.
+    /// The range is unsatisfiable.
     #[error("the range lies outside the blob of {size} bytes")]
     Range {
-        /// Of the blob.
+        /// The blob's size.
         size: u64,
     },
     #[error("the content does not match If-Match")]

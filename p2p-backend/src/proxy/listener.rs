@@ -16,7 +16,7 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use super::unread::unread;
 
-/// How often within the stall time it is checked whether the caller of a blocked connection has read.
+/// Progress checks of a blocked connection per stall timeout.
 const CHECKS: u32 = 10;
 
 /// Closes connections whose caller reads no byte for `stall`.
@@ -56,7 +56,7 @@ pub(crate) struct Connection {
 
 #[derive(Debug)]
 struct Blocked {
-    /// The bytes that the caller had not read at the last check, if the kernel tells.
+    /// The bytes that the caller had not read at the last check, if the kernel reports them.
     unread: Option<u64>,
     /// When that number last changed.
     since: Instant,

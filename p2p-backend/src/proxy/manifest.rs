@@ -22,7 +22,7 @@ use crate::proxy::request::ParsedRequest;
 use crate::transfer::upstream::{Anonymous, Call, UpstreamError};
 use nydus_registry::registry::head::{is_page, length};
 
-/// Marks the answer about a tag that bridges an outage, with its age in milliseconds: a mirror that asks may have a newer one.
+/// Marks a tag response that is served during an outage, with its age in milliseconds: a downstream mirror may have a newer one.
 const STALE: HeaderName = HeaderName::from_static("x-shoal-stale");
 
 /// A caller's request for a tag.
@@ -32,7 +32,7 @@ struct TagRequest<'r> {
     key: TagKey,
     /// The hash of its `Accept`.
     accept: [u8; 32],
-    /// Granted when the caller has resolved the tag. Its object is a hash with the caller in it, so that no public grant stands in.
+    /// Granted when the caller has resolved the tag. Its object is a hash that includes the caller, so that no public grant applies.
     access: Access,
 }
 
@@ -102,7 +102,7 @@ impl Proxy {
             Err(error) => error,
         };
         if let UpstreamError::Refused { status, .. } = error {
-            // Some registries answer 404 to callers without access, which says nothing of the tag.
+            // Some registries return 404 to callers without access, so the tag may still exist.
             if matches!(status, StatusCode::NOT_FOUND | StatusCode::GONE) && self.is_granted(&request.access) {
                 lock(&self.tags).note(request.key, Resolution { descriptor: None, accept: request.accept, asked });
             }
@@ -118,7 +118,7 @@ impl Proxy {
         Err(error.into())
     }
 
-    /// Finds out whether an anonymous token may resolve a tag that a caller with a token has asked for.
+    /// Checks whether an anonymous token may resolve a tag that a caller with a token has requested.
     fn probe_tag(self: &Arc<Self>, request: &TagRequest<'_>) {
         if !is_bearer(request.call.authorization) {
             return;

@@ -22,7 +22,7 @@ use crate::transfer::upstream::{Anonymous, UpstreamError};
 /// Holds the grants of anonymous tokens; no hash of a token or mark equals it. They count only during an outage: unlike a public
 /// grant, they do not mean that the registry can be read without a token.
 pub(super) const ANYBODY: Caller = Some([0xff; 32]);
-/// Beyond so many repositories, the one with the oldest challenge is dropped.
+/// Beyond this many repositories, the one with the oldest challenge is dropped.
 const MOST_REPOSITORIES: usize = 4096;
 /// Maximum number of waiting probes per repository.
 const MOST_PROBES: usize = 256;
@@ -112,7 +112,7 @@ impl Proxy {
         matches!(self.driver.auth_cache(|cache, now| cache.lookup(access, now)), Authorization::Fresh(_))
     }
 
-    /// Finds out whether an anonymous token may read a blob or manifest that a caller's token may read.
+    /// Checks whether an anonymous token may read a blob or manifest that a caller's token may read.
     pub(super) fn probe_content(self: &Arc<Self>, context: &Arc<FetchContext>, size: u64) {
         let access = context.access.by(ANYBODY);
         let is_probed = is_bearer(context.authorization.as_ref()) && lock(&self.repositories).probes(&access).is_some();

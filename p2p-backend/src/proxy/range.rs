@@ -1,8 +1,8 @@
-//! The part of a body that a Range header asks for.
+//! Parses the Range header.
 
 use std::ops::Range;
 
-/// What a request wants of a body.
+/// The requested part of a body.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Wanted {
     /// No Range header, an invalid one, or multiple ranges (for which a full response is allowed).

@@ -25,7 +25,7 @@ pub(crate) const HOPS: &str = "x-shoal-hops";
 /// A longer chain of mirrors is a configuration error.
 const MAX_HOPS: usize = 8;
 
-/// What a path names.
+/// The resource that a path names.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Target {
     /// `/v2/`: probes protocol support and the authentication scheme.
@@ -127,7 +127,7 @@ pub(crate) struct RequestParser {
     pub(crate) registries: Vec<String>,
     /// The registry of requests that name none.
     pub(crate) default_registry: Option<String>,
-    /// Our own id among mirrors.
+    /// This mirror's id in hop lists.
     pub(crate) id: String,
 }
 

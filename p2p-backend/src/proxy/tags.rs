@@ -8,7 +8,7 @@ use std::time::Instant;
 use http::HeaderValue;
 use nydus_rafs::Digest;
 
-/// Beyond so many tags, the one with the oldest answer is dropped.
+/// Beyond this many tags, the one with the oldest answer is dropped.
 const MOST_TAGS: usize = 4096;
 
 /// The hash of a tag with its registry and repository.
@@ -22,7 +22,7 @@ pub(super) struct Descriptor {
     pub(super) size: Option<u64>,
 }
 
-/// What an upstream said of a tag.
+/// An upstream's resolution of a tag.
 #[derive(Debug, Clone)]
 pub(super) struct Resolution {
     /// None if the tag is gone, or the answer did not identify a manifest.

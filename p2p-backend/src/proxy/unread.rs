@@ -1,7 +1,7 @@
-//! How much of what was written to a TCP connection its other end has not read, from the kernel's `sock_diag(7)`.
+//! Counts the bytes of a TCP connection that the other end has not read, with the kernel's `sock_diag(7)`.
 //!
-//! Writability does not tell: it takes a third of a send buffer of some MiB, and a receiver opens its window in steps of up to a
-//! sixteenth of its own buffer.
+//! Writability is too coarse: it takes a third of a send buffer of some MiB, and a receiver opens its window in steps of up to a sixteenth
+//! of its own buffer.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};

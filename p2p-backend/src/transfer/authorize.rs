@@ -22,7 +22,7 @@ use crate::cache::inflight::InflightPiece;
 use crate::cache::pieces::Look;
 use crate::cache::store::Pin;
 
-/// How often it is checked whether a peer has stated a size.
+/// Interval between checks for a size from a peer.
 const SIZE_POLL: Duration = Duration::from_millis(20);
 
 /// The reader of a caller that is not authorized yet.
@@ -30,7 +30,7 @@ struct EarlyReader<'d> {
     driver: &'d Arc<Driver>,
     id: ReaderId,
     object: Object,
-    /// Pieces that a read claimed for it, and for which it lives on.
+    /// Pieces that a read claimed for it, which keep it alive.
     claimed: Vec<Arc<InflightPiece>>,
 }
 
@@ -171,7 +171,7 @@ impl Driver {
         }
     }
 
-    /// Asks with HEAD, and tells the scheduler. With `asks_peers` pieces are on their way, and a size may come with them.
+    /// Sends HEAD, and reports the result to the scheduler. With `asks_peers`, pieces are in flight and may bring the size.
     async fn probe(&self, context: &FetchContext, asks_peers: bool) -> Result<u64, Arc<UpstreamError>> {
         let (access, object) = (context.access.clone(), context.access.object);
         let cached = self.store.held(&object.0).map(|pin| pin.size());

@@ -49,7 +49,7 @@ pub(crate) struct BlobReader {
 }
 
 impl BlobReader {
-    /// Begins at `range.start`, which must lie in the blob; `held` are pieces that are in flight for it.
+    /// Starts at `range.start`, which must be inside the blob; `held` are pieces that are in flight for it.
     pub(crate) fn new(
         driver: Arc<Driver>,
         pin: Pin,

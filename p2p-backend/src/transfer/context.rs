@@ -1,4 +1,4 @@
-//! On whose behalf a blob or manifest is fetched.
+//! The caller and options of a blob or manifest fetch.
 
 use http::HeaderValue;
 use nydus_rafs::Digest;
@@ -7,7 +7,7 @@ use nydus_scheduler::protocol::Urgency;
 
 use super::upstream::Call;
 
-/// Ends the id by which a node of a cluster names itself to other mirrors.
+/// The suffix of a cluster node's id in hop lists.
 pub(crate) const CLUSTER_HOP: &str = "+cluster";
 
 /// A registry that finds none of its types in Accept answers 404.

@@ -16,9 +16,9 @@ use nydus_scheduler::protocol::{Frame, PieceAttestation, PieceRequest, Report, S
 use nydus_scheduler::wire::Message as _;
 use nydus_scheduler::{Object, Peer};
 
-/// How often download progress is reported to the scheduler.
+/// Download progress is reported to the scheduler after this many bytes.
 const STEP: usize = 64 << 10;
-/// On a slow link more often, because any byte shows that the peer is alive.
+/// Or after this time on a slow link, because any byte shows that the peer is alive.
 const STEP_TIME: Duration = Duration::from_millis(50);
 
 /// Delay of a peer request for pieces that are also being read from the registry, so that it does not hold up that read.

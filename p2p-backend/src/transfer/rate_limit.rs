@@ -32,7 +32,7 @@ impl RateLimit {
         if self.rate == 0 { most } else { (self.rate / PART).clamp(1, most) }
     }
 
-    /// Waits until so many bytes may pass.
+    /// Waits until `bytes` may be transferred.
     pub(crate) async fn take(&self, bytes: u64) {
         if self.rate == 0 {
             return;

@@ -108,7 +108,7 @@ impl DriverState {
         };
         let own = || Arc::new(UpstreamError::Invalid { by: "scheduler".into(), reason: reason.into() });
         let error = reader.error.clone().filter(|_| why != Failure::Forgotten).unwrap_or_else(own);
-        // These may concern only the range, such as one beyond the end; the check then goes on with HEAD.
+        // These may concern only the range, such as one beyond the end; the check then continues with HEAD.
         let is_inconclusive = error.is_refusal() || matches!(*error, UpstreamError::Invalid { .. });
         if !(matches!(why, Failure::Unavailable | Failure::Refused) && is_inconclusive) {
             reader.decide(Err(error.clone()));

@@ -28,10 +28,10 @@ use crate::cache::store::Pin;
 use crate::proxy::request::is_repo;
 use nydus_registry::registry::head::length;
 
-/// The scheduler hears of progress after so many bytes.
+/// Progress is reported to the scheduler after this many bytes.
 const STEP: u64 = 64 << 10;
 
-/// A running read, as the driver's state has it.
+/// The driver's record of a running read.
 #[derive(Debug)]
 pub(super) struct Read {
     pub(super) task: AbortHandle,
@@ -331,7 +331,7 @@ impl Transfer {
         });
     }
 
-    /// Hashing and signing a piece take longer than the way of its last bytes to their readers.
+    /// Yields to the readers: hashing and signing a piece take longer than delivering its last bytes.
     async fn let_readers_go_first(&self, came_at_once: bool) {
         // A caller that slept until now wakes up on this processor, which the kernel expects to be free in a moment.
         if came_at_once && !self.driver.wants_proof() && self.driver.state().uploads.is_empty() {

@@ -21,9 +21,9 @@ use super::upstream::UpstreamError;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
 
-/// Fewer bytes at either end of a piece are not worth a request of their own.
+/// Fewer bytes at either end of a piece are not worth a separate request.
 const SMALLEST_REST: u64 = 64 << 10;
-/// After so many requests for ranges of one piece, all the rest of it is requested.
+/// After this many range requests for one piece, all the rest of it is requested.
 const MOST_REQUESTS: usize = 8;
 /// Incomplete pieces in memory; further ones are read in order.
 const MOST_PIECES: u32 = 128;

@@ -18,7 +18,7 @@ use crate::cache::pieces::{Claim, PieceSource};
 use crate::cache::store::Pin;
 use crate::cluster::SignedAttestation;
 
-/// A piece is written so long after its last bytes: on a busy machine the write would delay its readers.
+/// A piece is written this long after its last bytes: on a busy machine the write would delay its readers.
 pub(super) const READERS_FIRST: Duration = Duration::from_millis(4);
 
 impl Driver {
@@ -59,7 +59,7 @@ impl Driver {
     pub(super) fn keep_arrived(self: &Arc<Self>, state: &mut DriverState, pin: &Pin, piece: u32, arrived: Arrived) {
         let (object, number) = (Object(pin.digest()), u64::from(piece));
         let claim = state.inflight.remove((object.0, piece)).map(|entry| entry.claim).or_else(|| {
-            // A cached copy without attestation gives way, unless the digest of the whole has proved it.
+            // A cached copy without attestation is replaced, unless the blob has matched its digest.
             if !pin.proved() {
                 pin.drop_piece(number);
             }

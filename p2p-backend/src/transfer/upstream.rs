@@ -81,7 +81,7 @@ pub(crate) struct Answer {
     body: Source,
 }
 
-/// Where the bytes of an answer come from.
+/// The source of a response's bytes.
 #[derive(Debug)]
 enum Source {
     /// Streamed from the upstream.

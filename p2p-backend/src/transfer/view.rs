@@ -38,7 +38,7 @@ fn log_changes(event: &str, table: &Table, other: &Table, me: Peer) {
 impl Driver {
     /// Sends the scheduler a new view whenever the membership changes.
     pub(super) async fn watch_members(self: Arc<Self>, mut table: watch::Receiver<Table>) {
-        // Since when each has been ready, by our clock.
+        // Since when each member has been ready, by the local clock.
         let mut since: HashMap<(Peer, u32), Time> = HashMap::new();
         let (mut view, mut before) = (Arc::new(View::default()), Table::default());
         loop {

@@ -1,4 +1,4 @@
-//! Proving who we are, to registries that ask in every way.
+//! Authentication against registries with every kind of challenge.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
@@ -24,7 +24,7 @@ fn token(text: &str) -> Reply {
     Reply::new(200).body(format!(r#"{{"token":"{text}","expires_in":300}}"#))
 }
 
-/// A registry that gives `sample(100)` to whoever shows `expected`, and else a challenge.
+/// A registry that serves `sample(100)` for the `Authorization` value `expected`, and otherwise a challenge.
 fn guarded(challenge: String, expected: &'static str) -> impl Fn(&Seen) -> Reply + Send + Sync {
     move |seen: &Seen| {
         if seen.header("authorization") == expected {
@@ -61,7 +61,7 @@ async fn the_challenge_that_can_be_answered_is_found_among_several_headers() {
     })
     .await;
     read(&client(&registry.host(), with_user())).await.unwrap();
-    // Without one there is nothing to answer, and the error says so.
+    // A 401 without a challenge is an error.
     let mute = Server::start(|_| Reply::new(401)).await;
     let error = read(&client(&mute.host(), with_user())).await.unwrap_err();
     assert_eq!((error.status().unwrap().as_u16(), mute.seen().len()), (401, 1));
@@ -77,7 +77,7 @@ async fn several_scopes_are_asked_for_together() {
     let asked = service.seen();
     let form = asked[0].form();
     assert_eq!(form["scope"], "repository:a/b:pull repository:base/image:pull");
-    // In a query each is a parameter of its own.
+    // In a query each scope is a separate parameter.
     let query = &asked[1].target;
     assert_eq!(query.matches("scope=").count(), 2, "{query}");
 }

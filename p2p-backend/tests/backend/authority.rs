@@ -1,6 +1,6 @@
-//! Certificates of an authority of its own, and servers that show them.
+//! A private CA, and TLS servers with its certificate.
 //!
-//! They are made by the `openssl` program, because making some is not worth a dependency.
+//! The `openssl` program creates the certificates, which saves a dependency.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -15,7 +15,7 @@ use tokio_rustls::rustls::{ServerConfig, crypto};
 
 use crate::server::skipped;
 
-/// An authority, and a certificate that it gave to 127.0.0.1.
+/// A CA, and a certificate that it issued for 127.0.0.1.
 pub(crate) struct Authority {
     folder: tempfile::TempDir,
 }
@@ -44,12 +44,12 @@ impl Authority {
         self.folder.path().join(name)
     }
 
-    /// What a client needs to believe it.
+    /// Returns client settings that trust the CA.
     pub(crate) fn trusted(&self) -> Tls {
         Tls { ca_cert_files: vec![self.file("ca.pem")], ..Tls::default() }
     }
 
-    /// What a server needs to show its certificate; `protocols` are offered in the handshake.
+    /// Returns an acceptor with the certificate; `protocols` are offered by ALPN.
     pub(crate) fn acceptor(&self, protocols: &[&[u8]]) -> TlsAcceptor {
         let chain = CertificateDer::pem_file_iter(self.file("server.pem")).unwrap();
         let chain = chain.collect::<Result<_, _>>().unwrap();
@@ -73,7 +73,7 @@ impl Authority {
             while let Ok((stream, _)) = listener.accept().await {
                 let acceptor = acceptor.clone();
                 tokio::spawn(async move {
-                    // Go's servers answer a plain request with a sentence; others hang up, as this one does.
+                    // Go's servers answer a plain request with a message; others close the connection, as this one does.
                     let Ok(mut outer) = acceptor.accept(stream).await else { return };
                     let mut inner = tokio::net::TcpStream::connect(inner).await.unwrap();
                     drop(tokio::io::copy_bidirectional(&mut outer, &mut inner).await);

@@ -158,7 +158,7 @@ async fn the_bytes_come_out_exactly_however_they_are_sent() {
         all(),
         all().how(How::Chunked),
         all().how(How::UntilClose),
-        // Longer than it says, without end: what was not asked for is not read.
+        // Longer than the range: the excess is not read.
         partial(sample(100).slice(10..100)).header("X", "y").how(How::Chunked),
         all().how(How::Endless),
     ];

@@ -1,24 +1,24 @@
-//! Tests that need a process of their own: the environment and the names that a process sees are the process's.
+//! Reruns a test in a child process, with its own environment or `/etc/hosts`.
 
 use std::path::Path;
 use std::process::Output;
 
 use tokio::process::Command;
 
-/// Set in the child, which is the same test again.
+/// Set in the child process.
 const MARK: &str = "WEATHER_CHILD";
 
-/// Tells whether this is the child.
+/// Returns whether this is the child.
 pub(crate) fn is_child() -> bool {
     std::env::var_os(MARK).is_some()
 }
 
-/// Runs the test `name` again with further variables, and without those of proxies.
+/// Reruns the test `name` with additional variables, and without proxy variables.
 pub(crate) async fn run(name: &str, variables: &[(&str, &str)]) -> Output {
     finish(Command::new(std::env::current_exe().unwrap()), name, variables).await
 }
 
-/// As [`run`], with the file `hosts` in the place of `/etc/hosts`. None if a mount namespace cannot be had.
+/// Like [`run`], with `hosts` as `/etc/hosts`. Returns `None` if no mount namespace is available.
 pub(crate) async fn run_with_hosts(name: &str, hosts: &Path, variables: &[(&str, &str)]) -> Option<Output> {
     let inside = |script: &str| {
         let mut command = Command::new("unshare");
@@ -42,7 +42,7 @@ async fn finish(mut command: Command, name: &str, variables: &[(&str, &str)]) ->
     command.envs(variables.iter().copied()).output().await.unwrap()
 }
 
-/// Fails with what the child said, unless it succeeded.
+/// Panics with the child's output, unless it succeeded.
 pub(crate) fn succeeded(output: &Output) {
     let said = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     assert!(output.status.success(), "{}\n{}", said(&output.stdout), said(&output.stderr));

@@ -24,7 +24,7 @@ async fn a_new_credential_is_used_by_mirrors_and_registry_alike() {
     assert!(served.from_mirror);
 }
 
-/// A registry that believes one password at a time, `u:` and the number.
+/// A registry that accepts one password at a time: the number in `believed`, for the user `u`.
 fn turning(believed: &Arc<AtomicUsize>) -> impl Fn(&Seen) -> Reply + Send + Sync + use<> {
     let believed = Arc::clone(believed);
     move |seen: &Seen| {
@@ -41,7 +41,7 @@ fn basic(number: usize) -> Credential {
     Credential::Basic { user: "u".into(), password: number.to_string() }
 }
 
-/// Options with a source that knows the password `known`, and counts how often it is asked.
+/// Options with a credential source that returns the password `known`, and counts its calls.
 fn renewing(known: &Arc<AtomicUsize>, asked: &Arc<AtomicUsize>) -> RouteOptions {
     let (known, asked) = (Arc::clone(known), Arc::clone(asked));
     let source = CredentialSource::new(move || {

@@ -1,4 +1,4 @@
-//! The program, started, asked and ended.
+//! Runs `nydus-p2p` as a process.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -13,7 +13,7 @@ pub(crate) fn program() -> Command {
     Command::new(env!("CARGO_BIN_EXE_nydus-p2p"))
 }
 
-/// Asks for a part; returns the status and what came of the body.
+/// Requests a range; returns the status and the received body.
 pub(crate) fn part(address: &str, path: &str, range: Range<usize>) -> std::io::Result<(u16, Vec<u8>)> {
     let mut stream = TcpStream::connect(address)?;
     let (first, last) = (range.start, range.end - 1);

@@ -1,4 +1,4 @@
-//! Time: how long readers wait for sources that are silent, slow, busy or away.
+//! Deadlines of reads from silent, slow, busy or unreachable sources.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
@@ -53,7 +53,7 @@ async fn a_read_ends_at_its_deadline_and_the_next_one_asks_again() {
 
 #[tokio::test]
 async fn in_a_long_outage_reads_wait_a_short_time_and_notice_its_end() {
-    // A mirror that is well has nothing either while its registry is away.
+    // A healthy mirror has nothing to serve either while its registry is down.
     let back = Arc::new(AtomicBool::new(false));
     let behind = Arc::clone(&back);
     let mirror = Server::start(move |seen| if behind.load(SeqCst) { good(seen) } else { Reply::new(502) }).await;
@@ -78,13 +78,13 @@ async fn in_a_long_outage_reads_wait_a_short_time_and_notice_its_end() {
 
 #[tokio::test]
 async fn a_trickle_cannot_use_up_the_time_of_the_source_behind_it() {
-    // Each byte comes within the stall time, the whole range never.
+    // Each byte arrives within the stall timeout, but the range never completes.
     let mirror = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let host = format!("http://{}", mirror.local_addr().unwrap());
     let trickle = tokio::spawn(async move {
         use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
         let (mut stream, _) = mirror.accept().await.unwrap();
-        // An answer before the request would be no answer.
+        // A response sent before the request would be invalid.
         assert!(stream.read(&mut [0; 4096]).await.unwrap() > 0);
         let head = "HTTP/1.1 206 x\r\nContent-Range: bytes 10-909/1000\r\nContent-Length: 900\r\n\r\n";
         stream.write_all(head.as_bytes()).await.unwrap();
@@ -126,7 +126,7 @@ async fn a_deadline_holds_however_many_sources_are_silent() {
     assert!(after < Duration::from_secs(10), "the limits add up to 7 minutes, and it waited {after:?}");
 }
 
-/// Who says 429.
+/// The server that returns 429.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Busy {
     Registry,

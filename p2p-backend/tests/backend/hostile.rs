@@ -1,4 +1,4 @@
-//! Those who mean a node ill: members that lie, strangers at its ports, and members without measure.
+//! Hostile input: lying members, non-members at a node's ports, and members that exhaust resources.
 
 use std::io::{Read, Write};
 use std::net::SocketAddr;
@@ -23,13 +23,13 @@ use tokio::sync::mpsc;
 use crate::node::{Node, ask, cluster_with, until};
 use crate::registry::{Registry, blob, noise};
 
-/// A member that answers every ask with bytes of its own, and signs them as if the registry had sent them.
+/// A member that answers every piece request with wrong bytes, and attests them as the registry's.
 struct Liar {
     identity: Arc<Identity>,
     told: AtomicUsize,
-    /// The size that it says everything to have that anybody may read; zero says nothing.
+    /// The size that it claims for every blob, which it declares public; zero makes no claim.
     size: AtomicU64,
-    /// Those whom it told that.
+    /// How often it has made that claim.
     let_in: AtomicUsize,
 }
 
@@ -66,7 +66,7 @@ impl PeerHandler for Liar {
 }
 
 impl Liar {
-    /// Makes one a member of the cluster of `node`.
+    /// Starts one as a member of the cluster of `node`.
     async fn join(node: &Node) -> (Arc<Self>, Member, TempDir) {
         let dir = tempfile::tempdir().unwrap();
         let key = dir.path().join("key");
@@ -93,7 +93,7 @@ impl Liar {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_signs_wrong_bytes_is_found_out_by_a_reader_that_verifies() {
-    // Of so many groups the liar is the home of some.
+    // With this many groups the liar is the home node of some.
     let content = noise(41_000_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
@@ -121,7 +121,7 @@ async fn a_member_that_signs_wrong_bytes_is_found_out_by_a_reader_that_verifies(
     assert_eq!(lies, 1, "one lie is enough; it told {}", liar.told.load(Ordering::SeqCst));
     let peer = liar.identity.peer().to_string();
     node.says(&["WARN", "peer quarantined", "FalseAttestation", &peer]);
-    // It is not asked again, and all is well.
+    // The liar gets no more requests, and reads succeed.
     let told = liar.told.load(Ordering::SeqCst);
     assert!(node.get(&path) == (200, content.to_vec()));
     assert_eq!(liar.told.load(Ordering::SeqCst), told);
@@ -137,7 +137,7 @@ async fn a_member_that_names_a_wrong_size_is_found_out_where_it_matters() {
         let path = format!("/v2/some/repo/blobs/sha256:{}", hex::encode([name; 32]));
         ask(&node.listen, "GET", &path, &format!("Range: bytes={begin}-{}\r\n", begin + 99)).unwrap()
     };
-    // The registry lets anybody read something there, and so is asked nothing about what members say that of.
+    // One anonymous read succeeds, so the registry is not asked about blobs that members declare public.
     assert_eq!(read(0, 0).0, 206);
     let (liar, _member, _dir) = Liar::join(&node).await;
     node.sees(2);
@@ -169,7 +169,7 @@ async fn where_proof_is_asked_for_nobody_is_given_a_member_s_word() {
     let registry = Registry::start(content.clone());
     let strict = "trust = \"proof\"";
     let nodes = cluster_with(&registry, 3, strict);
-    // What is read whole leaves the registry once all the same.
+    // A blob that is read whole still leaves the registry once.
     std::thread::scope(|scope| {
         for node in &nodes {
             scope.spawn(|| assert!(node.get(&path) == (200, content.to_vec())));
@@ -202,14 +202,14 @@ async fn strangers_at_the_ports_are_refused_and_the_log_names_the_fix() {
     let registry = Registry::start(content.clone());
     let node = Node::start(&registry.name, 7, &[]);
     node.sees(1);
-    // Whoever has another cluster key and comes for bytes.
+    // A node with another cluster key.
     let stranger = Node::start(&registry.name, 8, &[&node]);
     for log in [&stranger, &node] {
         log.says(&["WARN", "cluster key mismatch", "swarm.cluster_key_file"]);
     }
-    // Whoever comes for gossip.
+    // A non-member at the gossip port.
     let gossip = until(node.dir.path(), || {
-        // The port is not told to operators; it is the only other one on which the process listens for TCP.
+        // The port is not reported; it is the process's only other TCP listener.
         let told =
             [&node.listen, &node.metrics, &node.swarm].map(|address| address.parse::<SocketAddr>().unwrap().port());
         ports_of(node.child.as_ref().unwrap().id())
@@ -225,7 +225,7 @@ async fn strangers_at_the_ports_are_refused_and_the_log_names_the_fix() {
         .build();
     let address: libp2p::Multiaddr = format!("/ip4/127.0.0.1/tcp/{gossip}").parse().unwrap();
     let begin = Instant::now();
-    // One who is refused once may be a member whose joining is not known yet.
+    // A single rejection may concern a member whose join has not propagated yet.
     while !node.log().contains("gossip connection from a non-member") {
         assert!(begin.elapsed() < Duration::from_secs(60), "nothing is said about it");
         dialler.dial(address.clone()).unwrap();
@@ -279,7 +279,7 @@ fn speaks_multistream(port: u16) -> bool {
     greet().unwrap_or(false)
 }
 
-/// A member's connection in plain text, on which anything can be said.
+/// A member's unencrypted connection, for sending arbitrary bytes.
 struct Raw(TcpStream);
 
 impl Raw {
@@ -311,7 +311,7 @@ impl Raw {
         if answer[0] == 0 { Ok(Self(stream)) } else { Err(std::io::ErrorKind::PermissionDenied.into()) }
     }
 
-    /// Says this again and again until the node ends the connection; returns how many bytes it took.
+    /// Sends `again` repeatedly until the node closes the connection; returns the number of bytes sent.
     async fn say_for_ever(mut self, head: &[u8], again: &[u8]) -> usize {
         use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
         let mut said = 0;
@@ -324,7 +324,7 @@ impl Raw {
                 said += again.len();
             }
         };
-        // It may answer first; then it hears no more.
+        // The node may respond before it closes.
         let hearing = async { while from.read(&mut [0; 4096]).await.is_ok_and(|read| read > 0) {} };
         let both = async {
             tokio::select! { () = saying => {}, () = hearing => {} }
@@ -334,7 +334,7 @@ impl Raw {
     }
 }
 
-/// Returns the bytes of memory that a node's process has.
+/// Returns the memory of a node's process, in bytes.
 fn memory(node: &Node) -> u64 {
     let statm = std::fs::read_to_string(format!("/proc/{}/statm", node.child.as_ref().unwrap().id())).unwrap();
     statm.split(' ').nth(1).unwrap().parse::<u64>().unwrap() * 4096
@@ -350,7 +350,7 @@ async fn members_without_measure_get_no_more_than_their_share() {
     assert!(node.get(&path) == (200, content.to_vec()));
     let before = memory(&node);
 
-    // Heads and bodies without end.
+    // Endless headers and bodies.
     let raw = Raw::connect(&node.swarm, 7, 1).await.unwrap();
     let said =
         raw.say_for_ever(b"POST /swarm/1/ask HTTP/1.1\r\n", &[b"X: ", &[b'x'; 1000][..], b"\r\n"].concat()).await;
@@ -361,7 +361,7 @@ async fn members_without_measure_get_no_more_than_their_share() {
         .await;
     assert!(said < 16 << 20, "{said} bytes of a body were taken");
 
-    // Asks whose answers nobody takes, and more connections than a member may have.
+    // Requests whose responses are never read, on more connections than a member may have.
     let digest: Digest = path.rsplit_once(':').unwrap().1.parse().unwrap();
     let request = PieceRequest {
         object: nydus_scheduler::Object(digest),
@@ -398,12 +398,12 @@ async fn members_without_measure_get_no_more_than_their_share() {
     node.says(&["WARN", "limit of 16 connections per peer"]);
     let grown = memory(&node).saturating_sub(before);
     assert!(grown < 64 << 20, "{grown} bytes of memory for one member");
-    // Whoever takes nothing is left.
+    // A peer that reads nothing is disconnected.
     let mut last = held.into_inner().unwrap().swap_remove(0);
     let rest = tokio::time::timeout(Duration::from_secs(60), async {
         tokio::time::sleep(Duration::from_secs(12)).await;
         let mut sink = Vec::new();
-        // The beginning that the network held, and then the end.
+        // The bytes in the socket buffers, and then EOF.
         let _ = last.0.read_to_end(&mut sink).await;
         sink.len()
     });

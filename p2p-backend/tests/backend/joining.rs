@@ -1,4 +1,4 @@
-//! Joining, with each node in a network namespace of its own and with the default ports.
+//! Joining, with each node in its own network namespace and with the default ports.
 
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::PermissionsExt as _;
@@ -36,7 +36,7 @@ impl Machine {
         Some(Self { dir, holder, daemon: None })
     }
 
-    /// Returns two machines with a cable between their `eth0`, which have no address yet.
+    /// Returns two machines whose `eth0` are a veth pair without addresses.
     fn pair() -> Option<[Self; 2]> {
         let pair = [Self::new()?, Self::new()?];
         pair[0].sh(&format!("ip link add eth0 type veth peer name eth0 netns {}", pair[1].holder.id()));
@@ -93,7 +93,7 @@ impl Machine {
         });
     }
 
-    /// Waits until `swarm forget` reaches so many nodes.
+    /// Waits until `swarm forget` reaches this many nodes.
     fn reaches(&self, nodes: u64) {
         let request = format!("-X POST --unix-socket disk/data/control.sock x/swarm/forget/sha256:{}", "0".repeat(64));
         until(self.dir.path(), || self.ask(&request).filter(|to: &Delivery| to.reachable == nodes));
@@ -161,7 +161,7 @@ fn nodes_that_listen_on_both_families_join_and_gossip_over_either() {
 fn a_node_starts_and_joins_on_a_full_disk() {
     let Some(mut pair) = Machine::pair() else { return };
     connect(&pair);
-    // One has no room for bytes, the other none for names.
+    // One has no free blocks, the other no free inodes.
     pair[0].sh("mkdir disk; mount -t tmpfs -o size=4k none disk; echo > disk/ballast");
     pair[1].sh("mkdir disk; mount -t tmpfs -o nr_inodes=16 none disk; touch $(seq -f disk/ballast%g 16) || true");
     pair.iter_mut().for_each(|machine| machine.start(SEED));

@@ -1,9 +1,8 @@
-//! Where blob bytes come from, tried from outside.
+//! Integration tests of the registry client, routes and `nydus-p2p`.
 //!
-//! Registries and mirrors as they are: odd, slow, wrong, broken, and back again. Most tests run against servers in this
-//! process that speak HTTP by hand ([`server`]), so that they can do what no HTTP library would. Limits are made short; no
-//! test depends on how long something takes, only on whether it ends, how, and how many requests it needed. The program
-//! `nydus-p2p` is tried as a process, alone ([`program`]) and in clusters ([`swarm`], [`hostile`]).
+//! Most tests run against in-process servers with a minimal HTTP implementation ([`server`]), which can misbehave as no HTTP library would.
+//! Timeouts are short; no test depends on how long something takes, only on its outcome and its number of requests. `nydus-p2p` is tested
+//! as a process, alone ([`program`]) and in clusters ([`swarm`], [`hostile`]).
 #![expect(clippy::print_stdout, reason = "what nodes logged is for whoever looks at a failed test")]
 
 mod auth;

@@ -1,4 +1,4 @@
-//! The memory of the program.
+//! The memory use of `nydus-p2p`.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;

@@ -1,4 +1,4 @@
-//! HTTP/2: many requests on one connection, which goes away, resets them, or falls silent.
+//! HTTP/2: many requests on one connection, with GOAWAY, stream resets and stalls.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
@@ -24,16 +24,16 @@ fn limits() -> Timeouts {
 
 type Http2 = Connection<TlsStream<TcpStream>, Bytes>;
 
-/// What a connection does.
+/// The behavior of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Temper {
-    /// Answers.
+    /// No fault.
     Good,
-    /// Answers one request, says that it goes, and ends.
+    /// Answers one request, sends GOAWAY and closes.
     GoesAfterOne,
-    /// Says that it goes as soon as a request comes, without having looked at it.
+    /// Sends GOAWAY at the first request, without processing it.
     Goes,
-    /// Resets every stream before the head of an answer.
+    /// Resets every stream before the response headers.
     Resets(Reason),
     /// Resets every stream in the middle of a body.
     ResetsBodies,
@@ -41,11 +41,11 @@ enum Temper {
     OnlyPings,
     /// Sends a part of each body, and answers pings.
     StallsBodies,
-    /// Reads nothing and says nothing after the handshake.
+    /// Neither reads nor writes after the handshake.
     Dead,
 }
 
-/// A server whose connections have the given tempers, one after another, and are good after that.
+/// A server whose connections have the given faults in turn, and none after that.
 struct Server {
     host: String,
     connections: Arc<AtomicUsize>,
@@ -135,7 +135,7 @@ async fn talk(mut connection: Http2, temper: Temper) {
     }
 }
 
-/// Sends at most `most` bytes of what was asked for; returns the stream if more should follow.
+/// Sends at most `most` bytes of the requested range; returns the stream if it is incomplete.
 fn send(request: &Request<RecvStream>, answer: &mut SendResponse<Bytes>, most: usize) -> Option<h2::SendStream<Bytes>> {
     let range = request.headers()["range"].to_str().unwrap().strip_prefix("bytes=").unwrap();
     let (first, last) = range.split_once('-').unwrap();
@@ -215,12 +215,12 @@ async fn a_silent_connection_is_left_after_one_reader_waited_for_it() {
 async fn a_silent_connection_is_left_although_its_reader_went_before_the_limit() {
     let Some(server) = Server::start(&[Temper::OnlyPings]).await else { return };
     let client = server.client();
-    // The limit is longer than this reader's patience, as that of a route's deadline may be.
+    // The timeout is longer than this reader waits, as may happen under a route's deadline.
     let patient = Timeouts { first_byte: Duration::from_secs(60), stall: Duration::from_secs(1), ..limits() };
     let options = ClientOptions { tls: server.authority.trusted(), timeouts: patient, ..ClientOptions::default() };
     let other = Client::new(&server.host, options).unwrap();
     drop(client);
-    // The first waits in vain; on a busy machine the silence may be too short yet when the next one comes.
+    // The first reader times out; on a busy machine the silence may still be too short when the next one starts.
     let impatient = async || tokio::time::timeout(Duration::from_millis(3200), read(&other)).await;
     assert!(impatient().await.is_err());
     let mut next = impatient().await;

@@ -1,6 +1,6 @@
-//! Names that cannot be resolved, that change, and that have addresses where nobody answers.
+//! DNS names that do not resolve, change, or have unresponsive addresses.
 //!
-//! Each test runs again in a mount namespace with an `/etc/hosts` of its own, so that the system's resolver is asked.
+//! Each test reruns in a mount namespace with its own `/etc/hosts`, so that the system resolver is used.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -30,7 +30,7 @@ fn name(addresses: &[&str]) {
     std::fs::write("/etc/hosts", format!("127.0.0.1 localhost\n{lines}")).unwrap();
 }
 
-/// A client that would rather wait than fail.
+/// A client with long timeouts.
 fn client(port: u16) -> Client {
     let long = Duration::from_secs(600);
     let timeouts = Timeouts { connect: long, first_byte: long, stall: long };
@@ -46,7 +46,7 @@ async fn good() -> Server {
     Server::start(|seen| Reply::ranged(seen, &sample(100))).await
 }
 
-/// Makes `address` one where connections are neither accepted nor refused, as long as its full queue is held.
+/// Makes `address` drop connection attempts, as long as the returned full accept queue is held.
 async fn swallow(address: SocketAddr) -> (TcpListener, Vec<TcpStream>) {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }.unwrap();
     socket.bind(address).unwrap();

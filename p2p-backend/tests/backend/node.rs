@@ -1,4 +1,4 @@
-//! A node of a swarm as a real process on loopback.
+//! A cluster node as a real process on loopback.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use crate::daemon::program;
 use crate::registry::Registry;
 
-/// A node's folder and process.
+/// A node's directory and process.
 pub(crate) struct Node {
     pub(crate) dir: TempDir,
     pub(crate) child: Option<Child>,
@@ -24,14 +24,14 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// Starts a node of the cluster with this key, which looks for others at `seeds`.
+    /// Starts a node with this cluster key and these seeds.
     ///
-    /// Programs that were not optimised, on a machine that does other things as well, are slower than members should be.
+    /// Unoptimized binaries on a busy machine are slower than the default timeouts assume.
     pub(crate) fn start(registry: &str, key: u8, seeds: &[&Node]) -> Self {
         Self::start_with(registry, key, seeds, "")
     }
 
-    /// The same with further keys of `[swarm]`.
+    /// The same with additional keys of `[swarm]`.
     pub(crate) fn start_with(registry: &str, key: u8, seeds: &[&Node], keys: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut node = Self { dir, child: None, listen: String::new(), metrics: String::new(), swarm: String::new() };
@@ -67,7 +67,7 @@ impl Node {
         (self.listen, self.metrics, self.swarm) = (value("listen"), value("metrics"), value("swarm"));
     }
 
-    /// Starts it again with something else in its configuration.
+    /// Restarts the node with `part` of its configuration replaced.
     pub(crate) fn configure(&mut self, part: &str, instead: &str) {
         let config = self.dir.path().join("config.toml");
         let text = std::fs::read_to_string(&config).unwrap();
@@ -81,7 +81,7 @@ impl Node {
         std::fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()
     }
 
-    /// Waits until it counts so many members.
+    /// Waits until it has this many members.
     pub(crate) fn sees(&self, members: usize) {
         until(self.dir.path(), || (self.metric("nydus_p2p_swarm_members") == members as u64).then_some(()));
     }
@@ -105,7 +105,7 @@ impl Node {
         self.metric("nydus_p2p_source_bytes_total{source=\"peer\"}")
     }
 
-    /// Waits until a line of its log has all of these.
+    /// Waits for a log line that contains all `words`.
     pub(crate) fn says(&self, words: &[&str]) {
         let told = || self.log().lines().any(|line| words.iter().all(|word| line.contains(word))).then_some(());
         until(self.dir.path(), told);
@@ -146,7 +146,7 @@ pub(crate) fn until<T>(what: &Path, found: impl Fn() -> Option<T>) -> T {
     }
 }
 
-/// Asks and returns the status and what came of the body.
+/// Sends a request; returns the status and the received body.
 pub(crate) fn ask(address: &str, method: &str, path: &str, headers: &str) -> std::io::Result<(u16, Vec<u8>)> {
     let mut stream = TcpStream::connect(address)?;
     write!(stream, "{method} {path} HTTP/1.1\r\nHost: x\r\n{headers}Connection: close\r\n\r\n")?;
@@ -157,12 +157,12 @@ pub(crate) fn ask(address: &str, method: &str, path: &str, headers: &str) -> std
     Ok((status, answer.split_off(head + 4)))
 }
 
-/// Starts so many nodes that know each other.
+/// Starts a cluster of `count` nodes.
 pub(crate) fn cluster(registry: &Registry, count: usize) -> Vec<Node> {
     cluster_with(registry, count, "")
 }
 
-/// The same with further keys of `[swarm]`.
+/// The same with additional keys of `[swarm]`.
 pub(crate) fn cluster_with(registry: &Registry, count: usize, keys: &str) -> Vec<Node> {
     let mut nodes = vec![Node::start_with(&registry.name, 7, &[], keys)];
     while nodes.len() < count {

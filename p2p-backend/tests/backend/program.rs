@@ -1,4 +1,4 @@
-//! The program `nydus-p2p` from outside: its flags, its signals, and what a kill leaves.
+//! `nydus-p2p` as a process: flags, signals and recovery after a kill.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -142,7 +142,7 @@ fn kills_under_load_cost_no_byte_and_leave_what_was_fetched() {
                     at = (at + 777_777) % (content.len() - 200_000);
                     let to = address.lock().unwrap().clone();
                     if let Ok((206, bytes)) = part(&to, &path, at..at + 200_000) {
-                        // A kill may cut a body short; what came is right.
+                        // A kill may truncate a body, but the received bytes are correct.
                         assert!(content[at..at + 200_000].starts_with(&bytes), "wrong bytes at {at}");
                         right.fetch_add(usize::from(bytes.len() == 200_000), Ordering::SeqCst);
                     }
@@ -165,7 +165,7 @@ fn kills_under_load_cost_no_byte_and_leave_what_was_fetched() {
     }
     let daemon = Daemon::start(&config);
     assert!(daemon.get(&path) == *content);
-    // What it learned about rights is on the disk soon; then nobody else is needed.
+    // The grants are saved soon; after that the registry is not needed.
     let written = || dir.path().join("data/rights").metadata().and_then(|file| file.modified()).ok();
     let begin = std::time::SystemTime::now();
     part(&daemon.address, &blob("another/repo", &content), 0..1).unwrap();

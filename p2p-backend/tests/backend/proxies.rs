@@ -1,4 +1,4 @@
-//! Proxies that the environment names: used for everybody but this machine, and named when they stand in the way.
+//! Proxies from the environment: used for all hosts but loopback, and named in errors.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
@@ -21,20 +21,20 @@ fn plain() -> ClientOptions {
     ClientOptions { scheme: Scheme::Http, timeouts: patient(), ..ClientOptions::default() }
 }
 
-/// What a proxy does with a wish for a tunnel.
+/// A proxy's response to CONNECT.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Manner {
-    /// Opens it for who shows `me:secret`, and asks others for it.
+    /// Opens the tunnel for `me:secret`, and challenges other clients.
     Strict,
     /// Answers with 403.
     Refuses,
-    /// Hangs up.
+    /// Closes the connection.
     Dies,
-    /// Says nothing.
+    /// Never responds.
     Silent,
 }
 
-/// A proxy that leads every tunnel to `target`.
+/// Starts a proxy that connects every tunnel to `target`.
 async fn proxy(manner: Manner, target: String) -> (String, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -100,7 +100,7 @@ async fn a_registry_behind_a_tunnel_is_read_and_a_proxy_that_does_not_open_one_i
     let (strict, tunnels) = proxy(Manner::Strict, target.clone()).await;
     let told = ask(&format!("http://me:secret@{strict}"), "").await;
     assert!(told.contains("came:") && tunnels.load(SeqCst) == 1, "{told}");
-    // `.test` is resolved by nobody.
+    // `.test` never resolves.
     let told = ask(&format!("http://me:secret@{strict}"), "example.org,.test").await;
     assert!(told.contains("failed:") && !told.contains("through the proxy") && tunnels.load(SeqCst) == 1, "{told}");
 
@@ -133,7 +133,7 @@ async fn the_environments_proxy_is_not_used_for_loopback() {
     let server = Server::start(|seen| Reply::ranged(seen, &sample(100))).await;
     read(&server.host(), plain()).await.unwrap();
     read(&format!("localhost:{}", server.address.port()), plain()).await.unwrap();
-    // And it is used for everybody else.
+    // It is used for all other hosts.
     let error = read("registry.invalid", plain()).await.unwrap_err().to_string();
     assert!(error.contains("refused"), "{error}");
 }
@@ -143,7 +143,7 @@ async fn the_mirror_s_tunnels_go_through_the_proxy_unless_they_are_exempt() {
     let inner = Server::start(|_| Reply::new(200).body("hello")).await;
     let (strict, tunnels) = proxy(Manner::Strict, inner.host()).await;
     let (proxy, own) = (format!("http://me:secret@{strict}"), Server::nobody().await.to_string());
-    // `.test` is resolved by nobody, so only the proxy leads there.
+    // `.test` never resolves, so only the proxy can reach it.
     for (proxy, exempt, is_proxied) in
         [(&proxy, "registry.test:5000", true), (&proxy, "registry.test:443", false), (&own, "", false)]
     {

@@ -1,4 +1,4 @@
-//! A reader of one small blob, through the route that a test gives it.
+//! Helpers for reading one small blob through a route.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The same verbs against the real docker-registry, where it is installed.
+//! Tests against a real docker-registry.
 
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -26,7 +26,7 @@ impl Drop for Registry {
     }
 }
 
-/// Starts a registry with further lines of configuration, or says why not.
+/// Starts a registry with additional configuration, or skips the test.
 async fn start(tls: &str, more: &str) -> Option<Registry> {
     let data = tempfile::tempdir().unwrap();
     let host = Server::nobody().await.to_string();
@@ -47,7 +47,7 @@ async fn start(tls: &str, more: &str) -> Option<Registry> {
     }
 }
 
-/// Waits until it answers, be it with a no.
+/// Waits until it responds, with any status.
 async fn up(client: &Client) {
     for _ in 0..100 {
         match client.ping().await {
@@ -113,7 +113,7 @@ async fn a_real_registry_takes_and_gives_blobs_and_manifests() {
 
 const SERVICE: &str = "shoal-weather";
 
-/// A token service whose tokens the registry believes: signed by the key of a certificate that its authority gave.
+/// Starts a token service that the registry trusts: it signs with the key of the CA's server certificate.
 async fn token_service(authority: &Authority) -> Server {
     let (key, certificate) = (authority.file("server.key"), authority.file("server.pem"));
     Server::start(move |seen: &Seen| {

@@ -1,4 +1,4 @@
-//! A registry of one blob, and the blob.
+//! A mock registry with one blob.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -7,37 +7,37 @@ use std::sync::{Arc, Mutex};
 
 use sha2::Digest as _;
 
-/// What a private registry wants to see.
+/// The `Authorization` that a private registry requires.
 pub(crate) const TOKEN: &str = "Bearer only-the-callers-have-it";
 
-/// How a registry behaves.
+/// The registry's behavior.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mode {
     Good,
     /// Accepts, and never answers.
     Wedged,
-    /// Breaks every body off after so many bytes.
+    /// Cuts every body after this many bytes.
     Cut(usize),
     /// 503 for everything.
     Down,
-    /// Gives to those who show [`TOKEN`], and a challenge to everybody else.
+    /// Requires [`TOKEN`], and otherwise sends a challenge.
     Private,
-    /// Sends so many bytes, and then waits for so many milliseconds.
+    /// Pauses after each block of this many bytes, for this many milliseconds.
     Slow(usize, u64),
-    /// Knows no ranges, as caches of other registries: sends all or nothing.
+    /// Ignores ranges, as pull-through caches do.
     Undivided {
         says_size: bool,
         private: bool,
     },
-    /// As [`Private`](Self::Private), but does not answer HEAD before it is in another mode.
+    /// Like [`Private`](Self::Private), but delays HEAD until the mode changes.
     Thinking,
 }
 
-/// A request, as far as tests look at it.
+/// A recorded request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Request {
     pub(crate) head: bool,
-    /// Its Authorization, or nothing.
+    /// Its `Authorization`, or empty.
     pub(crate) shown: String,
 }
 
@@ -45,7 +45,7 @@ pub(crate) struct Request {
 pub(crate) struct Registry {
     pub(crate) name: String,
     pub(crate) sent: Arc<AtomicUsize>,
-    /// Undivided blobs that were sent to their last byte. A client that hangs up earlier has been sent what fits into the buffers on the way.
+    /// Blobs sent whole to their last byte. A client that disconnects earlier was still sent what fits into the socket buffers.
     pub(crate) sent_whole: Arc<AtomicUsize>,
     requests: Arc<Mutex<Vec<Request>>>,
     mode: Arc<Mutex<Mode>>,
@@ -72,7 +72,7 @@ impl Registry {
         Self { name, sent, sent_whole, requests, mode }
     }
 
-    /// Returns the requests since it was last asked for them.
+    /// Returns the requests since the last call.
     pub(crate) fn requests(&self) -> Vec<Request> {
         std::mem::take(&mut *self.requests.lock().unwrap())
     }
@@ -114,7 +114,7 @@ fn answer(
         std::thread::sleep(std::time::Duration::from_millis(5));
     }
     let (size, mut cut, mut pause) = (content.len(), usize::MAX, None);
-    // Not in the match, which would hold the lock, and keep others waiting, for as long as bytes are sent.
+    // Not in the match, which would hold the lock for the whole transfer.
     let mode = *mode.lock().unwrap();
     match mode {
         Mode::Private | Mode::Thinking | Mode::Undivided { private: true, .. } if shown != TOKEN => {
@@ -135,7 +135,7 @@ fn answer(
         }
         Mode::Private | Mode::Good | Mode::Thinking => {}
         Mode::Slow(bytes, milliseconds) => pause = Some((bytes, std::time::Duration::from_millis(milliseconds))),
-        // Until the other side gives up.
+        // Until the client disconnects.
         Mode::Wedged => return stream.read(&mut [0]).map(drop),
         Mode::Down => return write!(stream, "HTTP/1.1 503 x\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"),
         Mode::Cut(bytes) => cut = bytes,

@@ -1,4 +1,4 @@
-//! Routes: mirrors that come and go, a registry that does the same, and readers who must not notice.
+//! Routes: failover between mirrors and the registry, invisible to readers.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
@@ -101,7 +101,7 @@ async fn a_mirror_that_refuses_connections_is_skipped_after_its_limit() {
     }
     let counts = route.counters().snapshot();
     assert_eq!((counts.reads, counts.errors), (6, 2));
-    // It comes up, and is found.
+    // The mirror starts, and a probe finds it.
     let mirror = Server::start_at(nobody, good).await;
     for _ in 0..200 {
         read(&route).await.unwrap();
@@ -142,7 +142,7 @@ async fn a_mirror_is_asked_without_a_token_when_there_is_none_to_be_had() {
     let [first, second, outage, later, other] = marks[..] else { panic!("{seen:?}") };
     assert!(!first.is_empty() && [second, outage, later] == [first; 3] && ![first, ""].contains(&other), "{marks:?}");
     assert!(seen[2..].iter().all(|seen| seen.header("authorization").is_empty()));
-    // The outage is over: the mirror wants a token again, and there is one, also where only the mirror can be reached.
+    // After the outage the mirror requires a token again, and gets one, even if the registry is unreachable.
     away.store(false, SeqCst);
     let _service = Server::start_at(place, |_| Reply::new(200).body(r#"{"token":"t"}"#)).await;
     read(&route).await.unwrap();

@@ -1,4 +1,4 @@
-//! A server that speaks just enough HTTP/1.1 to be wrong in every way.
+//! A minimal HTTP/1.1 server that can violate the protocol.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -16,11 +16,11 @@ use tokio::task::JoinSet;
 /// The first byte of a TLS connection (RFC 8446, 5.1).
 const TLS_HANDSHAKE: u8 = 22;
 
-/// A request as it came.
+/// A received request.
 #[derive(Debug, Clone)]
 pub(crate) struct Seen {
     pub(crate) method: String,
-    /// Path and query, or a whole URL from a client that takes us for a proxy.
+    /// Path and query, or an absolute URL from a proxy client.
     pub(crate) target: String,
     pub(crate) headers: HashMap<String, String>,
     pub(crate) body: Vec<u8>,
@@ -47,7 +47,7 @@ impl Seen {
     }
 }
 
-/// How an answer is sent.
+/// The framing of a response, or its fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum How {
     /// With `Content-Length`.
@@ -56,19 +56,19 @@ pub(crate) enum How {
     Chunked,
     /// Without a length, until the connection closes.
     UntilClose,
-    /// With `Content-Length`, but only so many bytes of it; then the connection closes.
+    /// With `Content-Length`, but the connection closes after this many bytes.
     Cut(usize),
-    /// With `Content-Length`, but only so many bytes of it; then nothing.
+    /// With `Content-Length`, but the body stalls after this many bytes.
     Stall(usize),
-    /// The body again and again, in chunks, without end.
+    /// Repeats the body in chunks, without end.
     Endless,
-    /// Not at all.
+    /// No response.
     Never,
-    /// The connection closes without an answer.
+    /// The connection closes without a response.
     Slam,
 }
 
-/// An answer.
+/// A response.
 #[derive(Debug, Clone)]
 pub(crate) struct Reply {
     status: u16,
@@ -97,7 +97,7 @@ impl Reply {
         self
     }
 
-    /// What a good host answers: the range that was asked for.
+    /// Returns the correct response: the requested range.
     pub(crate) fn ranged(seen: &Seen, all: &Bytes) -> Self {
         let range = seen.header("range").strip_prefix("bytes=").and_then(|text| text.split_once('-'));
         let Some((first, last)) = range else {
@@ -194,13 +194,13 @@ impl Server {
     }
 }
 
-/// Limits that a busy machine does not reach.
+/// Timeouts that a busy machine does not reach.
 pub(crate) fn patient() -> Timeouts {
     let long = Duration::from_secs(60);
     Timeouts { connect: long, first_byte: long, stall: long }
 }
 
-/// Short limits, only for a server that is meant to stay silent.
+/// Short timeouts, only for a server that is meant to stay silent.
 pub(crate) fn hasty() -> Timeouts {
     let short = Duration::from_millis(400);
     Timeouts { first_byte: short, stall: short, ..patient() }
@@ -214,7 +214,7 @@ pub(crate) fn digest(bytes: &[u8]) -> String {
     format!("sha256:{}", hex::encode(sha2::Sha256::digest(bytes)))
 }
 
-/// Some bytes in which every place is different from its neighbours.
+/// Returns bytes that differ from their neighbours.
 pub(crate) fn sample(length: usize) -> Bytes {
     (0..length).map(|at| u8::try_from((at * 31 + at / 251) % 256).unwrap()).collect()
 }

@@ -1,4 +1,4 @@
-//! Several nodes as real processes on loopback, in one swarm: what leaves the registry, and what does not.
+//! Clusters of real processes on loopback, and their registry traffic.
 
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
@@ -35,7 +35,7 @@ fn nodes_that_start_at_once_take_a_blob_from_the_registry_once() {
     assert!(sent <= content.len() * 105 / 100, "the registry sent {sent} bytes of {}", content.len());
     let from_peers: u64 = nodes.iter().map(Node::peer_bytes).sum();
     assert!(from_peers as usize >= content.len() * 19 / 10, "{from_peers} bytes came from peers");
-    // Each finishes with the whole proved, and says so in a line and to its operator.
+    // Each node verifies the whole blob, and reports that in its log and its status.
     for node in &nodes {
         until(node.dir.path(), || node.log().contains("blob finished").then_some(()));
         let (code, status) = ask(&node.metrics, "GET", "/swarm/status", "").unwrap();
@@ -74,10 +74,10 @@ fn what_a_registry_does_not_divide_leaves_it_once_for_the_whole_cluster() {
                 }
             }
         });
-        // Who has no right gets nothing of what is here.
+        // An unauthorized caller gets no cached bytes.
         assert!(!private || nodes.iter().all(|node| node.get(&path).0 == 401));
         assert_eq!(registry.sent_whole.load(Ordering::SeqCst), 1, "says a size: {says_size}, private: {private}");
-        // Answers that are left at once have sent something, too.
+        // Responses that were dropped at once have sent some bytes too.
         let sent = registry.sent.load(Ordering::SeqCst);
         assert!(sent <= content.len() * 3 / 2, "the registry sent {sent} bytes of {}", content.len());
     }
@@ -94,7 +94,7 @@ fn a_node_that_is_killed_in_the_middle_costs_no_read() {
     let (victims, others) = (victim.listen.clone(), &nodes);
     std::thread::scope(|scope| {
         let path = &path;
-        // What becomes of its own readers is their affair.
+        // Its own readers may fail.
         scope.spawn(move || drop(ask(&victims, "GET", path, "")));
         for node in others {
             let content = content.clone();
@@ -131,14 +131,14 @@ fn a_token_that_only_callers_have_opens_its_own_caller_s_way_and_nobody_else_s()
     });
     let sent = registry.sent.load(Ordering::SeqCst);
     assert!(sent <= content.len() * 105 / 100, "the registry sent {sent} bytes of {}", content.len());
-    // All of it is here now, for those who may have it.
+    // The blob is cached now, for authorized callers only.
     for node in &nodes {
         for token in ["", "Bearer wrong"] {
             let (status, body) = node.get_as(&path, token);
             assert_eq!(status, 401);
             assert!(!content.windows(64).step_by(1 << 20).any(|part| body.windows(64).any(|told| told == part)));
         }
-        // The digest under a name of the caller's own is another question.
+        // The same digest in another repository needs its own authorization.
         assert_eq!(node.get_as(&blob("own/repo", &content), "Bearer wrong").0, 401);
         assert!(!node.log().contains("only-the-callers-have-it"), "a token is in a log");
     }
@@ -161,7 +161,7 @@ fn a_miss_is_one_request_whose_answer_is_the_caller_s_right_as_well() {
     let (status, bytes) = part(&format!("Authorization: {TOKEN}\r\n"));
     assert!(status == 206 && bytes == content[..1_000_000]);
     assert_eq!(registry.requests(), [Request { head: false, shown: TOKEN.into() }]);
-    // It is remembered, and is nobody else's.
+    // The grant is cached, for this caller only.
     assert_eq!(part(&format!("Authorization: {TOKEN}\r\n")).0, 206);
     assert_eq!(registry.requests(), []);
     assert_eq!(part("").0, 401);
@@ -175,7 +175,7 @@ fn bytes_from_members_come_beside_the_question_and_wait_for_its_answer() {
     let mut nodes = cluster(&registry, 2);
     let mut reader = nodes.pop().unwrap();
     assert!(nodes[0].get_as(&path, TOKEN) == (200, content.to_vec()));
-    // A group whose home is the other node: the reader did not take it from the registry. Of ten there is one.
+    // Finds a group whose home is the other node, so that the reader did not fetch it from the registry. One in ten will do.
     let blobs = reader.dir.path().join("data/blobs");
     let taken = std::fs::read(blobs.join(path.rsplit_once(':').unwrap().1).with_extension("data")).unwrap_or_default();
     let groups = (0..content.len()).step_by(4 << 20);
@@ -187,7 +187,7 @@ fn bytes_from_members_come_beside_the_question_and_wait_for_its_answer() {
     nodes[0].sees(2);
     reader.sees(2);
     let sent = registry.sent.load(Ordering::SeqCst);
-    // What the other node knows of who may read it there says nothing about another place.
+    // The other node's grant does not apply to another repository.
     let path = blob("other/repo", &content);
     for (token, may) in [("Bearer wrong", false), (TOKEN, true)] {
         registry.set(Mode::Thinking);
@@ -237,7 +237,7 @@ fn the_registry_may_go_once_one_node_has_it_all() {
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
     let mut nodes = cluster(&registry, 3);
-    // Who may read it was asked while the registry was there.
+    // The callers were authorized while the registry was up.
     for node in &nodes {
         assert_eq!(ask(&node.listen, "HEAD", &path, "").unwrap().0, 200);
     }
@@ -245,7 +245,7 @@ fn the_registry_may_go_once_one_node_has_it_all() {
     assert!(first.get(&path) == (200, content.to_vec()));
     registry.set(Mode::Down);
     assert!(second.get(&path) == (200, content.to_vec()));
-    // One that comes back has what it had, and says so.
+    // A restarted node keeps its cache, and announces it.
     assert_eq!(first.kill(Signal::SIGTERM), Some(0));
     seed.sees(2);
     first.run();
@@ -263,10 +263,10 @@ fn wrong_bytes_of_a_member_reach_no_reader_and_cost_it_its_trust() {
     let nodes = cluster(&registry, 3);
     let [reader, others @ ..] = &nodes[..] else { panic!("three nodes") };
     assert!(others[0].get(&path) == (200, content.to_vec()));
-    // What these processes have checked once is on disks that lie now.
+    // Corrupts on disk the pieces that these processes have verified once.
     for node in others {
         let data = node.dir.path().join(format!("data/blobs/{}.data", path.rsplit_once(':').unwrap().1));
-        // Who is no home of any of its groups (peer ids are drawn) has never seen it.
+        // A node that is home to none of the groups (peer ids are random) does not have the blob.
         if !data.exists() {
             continue;
         }
@@ -333,13 +333,13 @@ fn a_cache_that_is_nearly_full_withdraws_what_is_to_leave_and_keeps_serving() {
             assert!(status == 200 && bytes == **content, "round {round}");
         }
     }
-    // What is above nine tenths leaves by itself, ten seconds after it was withdrawn.
+    // Usage above 90 % is evicted, ten seconds after the eviction notice.
     let limit = (16 << 20) * 9 / 10;
     until(small.dir.path(), || (small.metric("nydus_p2p_disk_usage_bytes") <= limit).then_some(()));
     assert!(small.metric("nydus_p2p_disk_usage_bytes") > 0);
 }
 
-/// Has a node's operator say that a blob is to be forgotten.
+/// Runs `swarm forget` for a blob on `node`.
 fn forget(node: &Node, path: &str) {
     let digest = path.rsplit_once('/').unwrap().1;
     let mut stream = UnixStream::connect(node.dir.path().join("data/control.sock")).unwrap();
@@ -397,7 +397,7 @@ fn bytes_pass_no_faster_than_the_operator_lets_them() {
             reader.sees(2);
             let begin = Instant::now();
             assert!(reader.get(&path) == (200, content.to_vec()));
-            // What it read itself all the same does not count.
+            // Bytes that it read from the registry do not count.
             let part = reader.peer_bytes() as f64 / content.len() as f64;
             assert!(part > 0.2, "only {part} of it came from the member");
             took = begin.elapsed().div_f64(part);

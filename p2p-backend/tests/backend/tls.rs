@@ -1,4 +1,4 @@
-//! Registries with certificates of an authority of their own, and https that must not become http.
+//! Registries with a private CA, and protection against downgrades to HTTP.
 
 use std::path::Path;
 
@@ -51,13 +51,13 @@ async fn https_never_becomes_http() {
 async fn a_loopback_registry_without_tls_is_found_out() {
     let plain = Server::start(|seen| Reply::ranged(seen, &sample(100))).await;
     read(&plain.host(), options(Scheme::Auto, Tls::default())).await.unwrap();
-    // One that is not there yet is asked again.
+    // A registry that is down is probed again.
     let nobody = Server::nobody().await;
     let client = Client::new(&nobody.to_string(), options(Scheme::Auto, Tls::default())).unwrap();
     assert!(client.blob_range("r", &digest(b"x"), 0..5).await.is_err());
     let _server = Server::start_at(nobody, |seen| Reply::ranged(seen, &sample(100))).await;
     client.blob_range("r", &digest(b"x"), 0..5).await.unwrap();
-    // What a TLS server of Go says to plain requests.
+    // The response of a Go TLS server to plain requests.
     let go = Server::start(|_| Reply::new(400).body("Client sent an HTTP request to an HTTPS server.\n")).await;
     assert!(read(&go.host(), options(Scheme::Auto, Tls::default())).await.is_err());
     assert_eq!(go.count("/blobs/"), 0);

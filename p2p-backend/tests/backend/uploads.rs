@@ -1,4 +1,4 @@
-//! Pushing to registries that redirect, decline and forget.
+//! Pushing to registries that redirect, decline mounts and lose sessions.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -14,7 +14,7 @@ struct Sessions {
     open: HashMap<String, Vec<u8>>,
     done: HashMap<String, Vec<u8>>,
     next: u32,
-    /// So many steps fail with "no such session".
+    /// This many steps fail with "no such session".
     forget: u32,
 }
 
@@ -115,7 +115,7 @@ async fn an_upload_that_broke_off_goes_on_with_what_has_not_arrived() {
     let mut upload = server.client().start_upload("r").await.unwrap();
     let lost = std::io::Error::other("the link is gone");
     assert!(upload.stream(Some(30_000), futures::stream::iter([Ok(blob.slice(..9000)), Err(lost)])).await.is_err());
-    // As a registry has it that keeps what came.
+    // Models a registry that keeps the bytes received.
     sessions.lock().unwrap().open.insert("s 1".into(), blob.slice(..7000).to_vec());
     assert_eq!(upload.resume().await.unwrap(), 7000);
     let rest = futures::stream::iter([Ok::<_, std::io::Error>(blob.slice(7000..))]);

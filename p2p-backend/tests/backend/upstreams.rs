@@ -38,7 +38,7 @@ fn bytes_of_an_untrusted_mirror_reach_peers_only_after_the_whole_has_matched_its
         let (registry, mirror) = (Registry::start(content.clone()), Registry::start(Arc::new(served.clone())));
         let mut nodes = cluster(&registry, 1);
         join(&registry, &mut nodes, &behind(&mirror.name, false));
-        // Of the wrong bytes all but the last piece, so that no digest finds them out.
+        // Reads all but the last piece of the wrong bytes, so that no digest check detects them.
         let end = content.len() - (usize::from(lies) << 20);
         let range = format!("Range: bytes=0-{}\r\n", end - 1);
         assert!(ask(&nodes[1].listen, "GET", &path, &range).unwrap().1 == served[..end]);
@@ -56,7 +56,7 @@ fn bytes_of_an_untrusted_mirror_reach_peers_only_after_the_whole_has_matched_its
 fn a_mirror_that_is_a_member_does_not_wait_for_the_node_that_asks_it() {
     let content = noise(3 * SIZE);
     let registry = Registry::start(content.clone());
-    // No timeout that would dissolve a cycle before the reader gives up.
+    // No timeout that would resolve a cycle before the reader gives up.
     let patient = "deadline = \"600s\"\n[timeouts]\nfirst_byte_mirror = \"600s\"\nheaders = \"60s\"\nstall = \"60s\"\n";
     let mut nodes = cluster_with(&registry, 1, patient);
     let mirror = patient.to_owned() + &behind(&nodes[0].listen, true);

@@ -19,14 +19,14 @@ struct Authorities {
     judge: OnceLock<Result<Judge, Error>>,
 }
 
-/// Judges certificates by some authorities.
+/// A certificate verifier and its roots.
 #[derive(Debug)]
 struct Judge {
     verifier: Arc<WebPkiServerVerifier>,
     authorities: Arc<RootCertStore>,
 }
 
-/// What the library says of a server that shows a certificate with which others are signed, after it has looked at the times in it.
+/// webpki's error for a CA certificate used as a server certificate; it is raised after the validity period was checked.
 const AUTHORITY: &str = "CaUsedAsEndEntity";
 
 impl Judge {
@@ -38,7 +38,7 @@ impl Judge {
     }
 }
 
-/// Adds the authorities of a PEM file; on failure says what is wrong with it.
+/// Adds the CA certificates of a PEM file.
 pub(super) fn read(pem: &[u8], into: &mut RootCertStore) -> Result<(), String> {
     let before = into.len();
     for certificate in CertificateDer::pem_slice_iter(pem) {
@@ -103,7 +103,7 @@ impl ServerCertVerifier for Authorities {
     ) -> Result<ServerCertVerified, Error> {
         let judge = self.judge()?;
         match judge.verifier.verify_server_cert(end_entity, intermediates, name, ocsp_response, now) {
-            // Self-signed ones of small registries are authorities, too, as many a guide makes them.
+            // Many guides for small registries create self-signed certificates with the CA flag.
             Err(Error::InvalidCertificate(CertificateError::Other(why)))
                 if why.to_string() == AUTHORITY && judge.believes(end_entity) =>
             {

@@ -1,4 +1,4 @@
-//! The body of an answer, which may not stall.
+//! Response bodies with a stall timeout.
 
 use std::fmt;
 use std::time::Duration;
@@ -10,12 +10,12 @@ use super::HttpError;
 use super::error::innermost;
 use super::lanes::Lane;
 
-/// A body that may not stall.
+/// A response body with a stall timeout.
 pub struct Body {
     pub(super) host: String,
     pub(crate) stall: Duration,
     pub(super) response: Response,
-    /// Where it comes from, if that is known.
+    /// The pool that the response came through, if known.
     pub(super) lane: Option<Lane>,
 }
 
@@ -26,11 +26,7 @@ impl fmt::Debug for Body {
 }
 
 impl Body {
-    /// Returns the next piece, or `None` at the end. Safe to cancel.
-    ///
-    /// # Errors
-    ///
-    /// [`HttpError::Stalled`] or [`HttpError::Broken`]; the latter also if the body is shorter than its head said.
+    /// Returns the next bytes, or `None` at the end. Cancel-safe. A body shorter than its declared length is [`HttpError::Broken`].
     pub async fn next(&mut self) -> Result<Option<Bytes>, HttpError> {
         let wait = self.lane.as_ref().map(|lane| lane.wait(self.stall));
         let Ok(outcome) = tokio::time::timeout(self.stall, self.response.chunk()).await else {
@@ -43,7 +39,7 @@ impl Body {
         outcome.map_err(|error| HttpError::Broken { host: self.host.clone(), reason: innermost(&error) })
     }
 
-    /// Returns at most the first `limit` bytes, and whether that was all. Errors end it early.
+    /// Returns up to `limit` bytes, and whether the body is complete. An error ends the read early.
     pub async fn beginning(mut self, limit: usize) -> (Bytes, bool) {
         let mut held = Vec::new();
         while held.len() <= limit {

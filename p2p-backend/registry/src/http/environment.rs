@@ -1,6 +1,6 @@
-//! The proxies of the environment, chosen as Go's `net/http` does: a node has one `NO_PROXY` for containerd and for these programs.
+//! Selects proxies from the environment as Go's `net/http` does: a node has one `NO_PROXY` for containerd and for these programs.
 //!
-//! Beyond Go, `ALL_PROXY` stands in for a missing variable, and names under `localhost` are loopback.
+//! Unlike in Go, `ALL_PROXY` replaces a missing variable, and names under `localhost` are loopback.
 
 use std::net::IpAddr;
 
@@ -28,9 +28,9 @@ struct Exemption {
 enum Hosts {
     All,
     Network(IpNet),
-    /// A name and those under it.
+    /// A domain and its subdomains.
     Domain(String),
-    /// Only the names under it.
+    /// Only the subdomains.
     Subdomains(String),
 }
 

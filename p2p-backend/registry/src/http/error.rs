@@ -1,39 +1,39 @@
-//! Why a host gave no answer, or not all of it.
+//! HTTP transport errors.
 
 use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Why there was no answer, or not all of it.
+/// Why a response is missing or incomplete.
 #[derive(Clone, thiserror::Error)]
 pub enum HttpError {
-    /// A file with certificates cannot be used.
+    /// A certificate file is unreadable or invalid.
     #[error("could not use the certificates in {}: {reason}", path.display())]
     Certificates {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The cause.
         reason: String,
     },
-    /// A client cannot be made from the options.
+    /// The options are invalid.
     #[error("could not prepare an HTTP client: {0}")]
     Client(String),
-    /// An address that is never asked: see [`Reach`](super::Reach).
+    /// The address is blocked: see [`Reach`](super::Reach).
     #[error("{host} is a link-local address, which is blocked")]
     Forbidden {
         /// Host and port.
         host: String,
     },
-    /// No connection: refused, unreachable, no such name, or TLS failed.
+    /// Connecting failed: refused, unreachable, unknown host or a TLS error.
     #[error("could not connect to {host}{}: {reason}", through(proxy))]
     Connect {
         /// Host and port.
         host: String,
-        /// The proxy in between, host and port.
+        /// Host and port of the proxy, if any.
         proxy: Option<String>,
-        /// The innermost reason.
+        /// The root cause.
         reason: String,
-        /// It took the whole time limit to find out.
+        /// Whether the connect timed out.
         slow: bool,
     },
     /// The host's certificate is not trusted.
@@ -41,25 +41,25 @@ pub enum HttpError {
     Untrusted {
         /// Host and port.
         host: String,
-        /// What is wrong with it.
+        /// The cause.
         reason: String,
     },
-    /// No head of an answer in time.
+    /// The response headers did not arrive in time.
     #[error("{host} did not answer{} within {} s", through(proxy), limit.as_secs_f32())]
     Silent {
         /// Host and port.
         host: String,
-        /// The proxy in between, host and port.
+        /// Host and port of the proxy, if any.
         proxy: Option<String>,
-        /// The limit that ran out.
+        /// The timeout.
         limit: Duration,
     },
-    /// The body stopped moving.
+    /// The body stalled.
     #[error("{host} sent nothing for {} s in the middle of a body", limit.as_secs_f32())]
     Stalled {
         /// Host and port.
         host: String,
-        /// The limit that ran out.
+        /// The timeout.
         limit: Duration,
     },
     /// The connection broke.
@@ -67,16 +67,16 @@ pub enum HttpError {
     Broken {
         /// Host and port.
         host: String,
-        /// The innermost reason.
+        /// The root cause.
         reason: String,
     },
 }
 
-/// The reason where a host has no TLS.
+/// The reason reported for a host without TLS.
 const PLAIN: &str = "it answered the TLS handshake in plain text";
 
 impl HttpError {
-    /// Tells whether the host was asked by TLS and has none. It will not have it at the next attempt either.
+    /// Returns whether the host answered a TLS handshake in plain text. A retry cannot help.
     pub fn is_without_tls(&self) -> bool {
         matches!(self, Self::Connect { reason, .. } if reason == PLAIN)
     }
@@ -88,12 +88,11 @@ impl fmt::Debug for HttpError {
     }
 }
 
-/// Names the proxy in between, if there is one.
 fn through(proxy: &Option<String>) -> String {
     proxy.as_ref().map(|proxy| format!(" through the proxy {proxy}")).unwrap_or_default()
 }
 
-/// Returns why a connection did not come about.
+/// Returns the cause of a connect error.
 pub(super) fn no_connection(error: &(dyn std::error::Error + 'static)) -> String {
     match tls(error) {
         Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)) => PLAIN.to_owned(),
@@ -101,8 +100,7 @@ pub(super) fn no_connection(error: &(dyn std::error::Error + 'static)) -> String
     }
 }
 
-/// Returns the text of the last error in the chain: the others only say that something failed, and may hold a
-/// signed URL.
+/// Returns the message of the root cause: the outer errors add nothing, and may contain a signed URL.
 pub(super) fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
     let mut last = error;
     while let Some(source) = last.source() {
@@ -115,7 +113,7 @@ pub(super) fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
     }
 }
 
-/// Tells whether the far end of a connection did not even acknowledge what was sent to it.
+/// Returns whether the remote end failed to acknowledge data at the TCP level.
 pub(super) fn is_unacknowledged(error: &(dyn std::error::Error + 'static)) -> bool {
     use std::io::ErrorKind;
     std::iter::successors(Some(error), |error| error.source())
@@ -125,7 +123,7 @@ pub(super) fn is_unacknowledged(error: &(dyn std::error::Error + 'static)) -> bo
         })
 }
 
-/// Returns what is wrong with the certificate, if that is what an error is about.
+/// Returns the certificate error in the chain, if any.
 pub(super) fn distrust(error: &(dyn std::error::Error + 'static)) -> Option<String> {
     match tls(error)? {
         rustls::Error::InvalidCertificate(reason) => Some(format!("{reason:?}")),
@@ -133,11 +131,11 @@ pub(super) fn distrust(error: &(dyn std::error::Error + 'static)) -> Option<Stri
     }
 }
 
-/// Returns what TLS says, if an error is about that.
+/// Returns the TLS error in the chain, if any.
 fn tls<'e>(error: &'e (dyn std::error::Error + 'static)) -> Option<&'e rustls::Error> {
     let mut next = Some(error);
     while let Some(error) = next {
-        // An I/O error hides what it wraps from `source`.
+        // `io::Error::source` skips the wrapped error.
         let inner = error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref);
         let tls = error.downcast_ref::<rustls::Error>().or(inner.and_then(|inner| inner.downcast_ref()));
         if tls.is_some() {

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A wait that its reader gave up is held against the connection from here on, if the limit is not shorter.
+/// A request that is cancelled after this long, or after its own timeout if that is shorter, retires its pool.
 const LONG: Duration = Duration::from_secs(3);
 
-/// How a pool differs from its sisters; the value indexes [`Lanes`].
+/// The kind of a pool; the value indexes [`Lanes`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Direct = 0,
@@ -41,12 +41,12 @@ impl Kind {
     }
 }
 
-/// The pools of one set of options, made when they are first used.
+/// The pools of one set of options, created on first use.
 #[derive(Debug, Default)]
 pub(super) struct Lanes(Mutex<[Option<Arc<reqwest::Client>>; 4]>);
 
 impl Lanes {
-    /// Returns the pool of this kind, made by `make` if there is none.
+    /// Returns the pool of this kind, creating it with `make` if needed.
     pub(super) fn get<E>(
         self: &Arc<Self>,
         kind: Kind,
@@ -55,7 +55,7 @@ impl Lanes {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let client = match &mut all[kind as usize] {
             Some(client) => Arc::clone(client),
-            // Made under the lock: it takes milliseconds, once, and others would only make theirs meanwhile.
+            // Created under the lock: it takes milliseconds, once, and concurrent callers would only create duplicates.
             empty => Arc::clone(empty.insert(Arc::new(make()?))),
         };
         Ok(Lane { all: Arc::clone(self), kind, client })
@@ -70,7 +70,7 @@ impl Lanes {
     }
 }
 
-/// A pool in use; it travels with the answer that came through it.
+/// A handle to a pool, attached to each response that came through it.
 #[derive(Debug, Clone)]
 pub(super) struct Lane {
     all: Arc<Lanes>,
@@ -79,12 +79,12 @@ pub(super) struct Lane {
 }
 
 impl Lane {
-    /// Gives the pool up: what is under way in it goes on, and new requests get new connections.
+    /// Retires the pool: requests in flight continue, and new ones get new connections.
     pub(super) fn leave(&self) {
         self.all.leave(self.kind, &self.client);
     }
 
-    /// Begins to wait for something that should take less than `limit`.
+    /// Starts a wait with the timeout `limit`.
     pub(super) fn wait(&self, limit: Duration) -> Wait<'_> {
         Wait { lane: self, since: Some(Instant::now()), patience: limit.min(LONG) }
     }
@@ -99,7 +99,7 @@ pub(super) struct Wait<'l> {
 }
 
 impl Wait<'_> {
-    /// Something came, be it an error.
+    /// Records that a response or an error has arrived.
     pub(super) fn over(mut self) {
         self.since = None;
     }

@@ -1,9 +1,8 @@
-//! From a host's name to the addresses that are tried, in order.
+//! DNS resolution and the order in which addresses are tried.
 //!
-//! Names are resolved as the system does it, anew for every connection, so a name that changes is followed. A name may
-//! have several addresses, and the first may be dead: those of one family are tried one after another within the time
-//! for a connection, and begin with another one each time; the other family is tried beside them after 300 ms (the HTTP
-//! library does both).
+//! The system resolver is called for every connection, so DNS changes are followed. The first of several addresses may be dead: the HTTP
+//! library tries those of one family in turn within the connect timeout, and starts the other family in parallel after 300 ms. This module
+//! rotates the addresses, so that each connection starts with another one.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -12,10 +11,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use reqwest::Url;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 
-/// Which addresses may be asked.
+/// The addresses that a client may connect to.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub enum Reach {
-    /// All.
+    /// All addresses.
     #[default]
     Everywhere,
     /// All but link-local addresses, in any notation: cloud metadata services there expose the node's credentials, and
@@ -24,14 +23,13 @@ pub enum Reach {
 }
 
 impl Reach {
-    /// Tells whether `address` may be asked.
+    /// Returns whether `address` is allowed.
     #[doc(hidden)]
     pub fn covers(self, address: IpAddr) -> bool {
         self == Self::Everywhere || !is_link_local(address)
     }
 
-    /// Tells whether the host of `url` may be asked as far as it is a literal address; names are judged when they are
-    /// resolved.
+    /// Returns false if the host of `url` is a blocked IP address; names are checked when they are resolved.
     #[doc(hidden)]
     pub fn covers_url(self, url: &Url) -> bool {
         match url.host() {
@@ -52,7 +50,7 @@ fn is_link_local(address: IpAddr) -> bool {
     }
 }
 
-/// Resolves names as the system does, and gives the addresses of a family in turn.
+/// The system resolver, with round-robin within each address family.
 #[derive(Debug, Default)]
 pub(super) struct Names {
     turn: Arc<AtomicUsize>,
@@ -79,8 +77,7 @@ impl Resolve for Names {
     }
 }
 
-/// Turns the addresses of each family. The family that came first stays first: the other one is tried after
-/// 300 ms anyway.
+/// Rotates the addresses of each family. The first family stays first: the other one is tried after 300 ms anyway.
 fn turned(addresses: Vec<SocketAddr>, turn: usize) -> Vec<SocketAddr> {
     let first_is_v4 = addresses.first().is_some_and(SocketAddr::is_ipv4);
     let (mut first, mut second): (Vec<_>, Vec<_>) =

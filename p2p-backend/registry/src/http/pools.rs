@@ -1,4 +1,4 @@
-//! The connections that the clients of a program share.
+//! Connection pools shared between clients.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -7,11 +7,11 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use super::{Http, HttpError, HttpOptions, Inner};
 use crate::input;
 
-/// The pools of connections of a program, one for each set of options in use. Cheap to clone.
+/// A process's connection pools, one for each set of options in use. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Pools(Arc<Mutex<HashMap<PoolKey, Weak<Inner>>>>);
 
-/// The contents of certificate files are part of it: a renewed file is a new pool.
+/// Includes the contents of the certificate files, so that a renewed file gets a new pool.
 type PoolKey = (HttpOptions, Vec<Vec<u8>>);
 
 impl fmt::Debug for Pools {
@@ -21,13 +21,8 @@ impl fmt::Debug for Pools {
 }
 
 impl Pools {
-    /// Returns the pool with these options, creating it if none is in use. Reads certificate files, but opens no
-    /// connection.
-    ///
-    /// # Errors
-    ///
-    /// [`HttpError::Certificates`] if a file of `tls` cannot be read or holds no certificate, and
-    /// [`HttpError::Client`] if the proxy's URL is none.
+    /// Returns the pool with these options, creating it if none is in use. Reads certificate files, but opens no connection. Fails for an
+    /// unreadable or empty certificate file, or an invalid proxy URL.
     pub fn get(&self, options: HttpOptions) -> Result<Http, HttpError> {
         let mut contents = Vec::new();
         for path in &options.tls.ca_cert_files {

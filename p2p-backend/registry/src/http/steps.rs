@@ -1,6 +1,6 @@
-//! What a request waits for, step by step.
+//! Records the phases of requests.
 //!
-//! A request that runs within [`Steps::of`] is noted there step by step; for all others this costs one look at a task-local value.
+//! Only requests that run within [`Steps::of`] are recorded; the others pay one task-local lookup.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -14,30 +14,30 @@ tokio::task_local! {
     static CURRENT: Steps;
 }
 
-/// What is waited for.
+/// A phase of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Step {
-    /// A token of the registry.
+    /// Getting a token.
     Token,
-    /// A new connection, TLS included.
+    /// Connecting, including TLS.
     Connection,
-    /// The head of an answer.
+    /// Waiting for the response headers.
     FirstByte,
-    /// The rest of it.
+    /// Reading the body.
     Transfer,
 }
 
-/// The steps of requests, each from when to when.
+/// Recorded phases, each with its start and end.
 #[derive(Debug, Clone, Default)]
 pub struct Steps(Arc<Mutex<Vec<(Step, Instant, Instant)>>>);
 
 impl Steps {
-    /// Runs `request` and notes its steps.
+    /// Runs `request` and records its phases.
     pub async fn of<F: Future>(&self, request: F) -> F::Output {
         CURRENT.scope(self.clone(), request).await
     }
 
-    /// Returns what was noted so far, and forgets it.
+    /// Removes and returns the recorded phases.
     pub fn take(&self) -> Vec<(Step, Instant, Instant)> {
         std::mem::take(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
@@ -54,7 +54,7 @@ pub(crate) async fn step<F: Future>(step: Step, work: F) -> F::Output {
     done
 }
 
-/// Notes the connections that a client makes.
+/// A layer that records the connect phase.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Noted;
 

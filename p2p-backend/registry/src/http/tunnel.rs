@@ -1,4 +1,4 @@
-//! A byte stream to a host, by the way that an HTTPS request would take.
+//! Raw byte streams to a host, over the same route as an HTTPS request.
 
 use std::io;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 
 impl Http {
-    /// Connects to the host of `url`, through the environment's proxy for it with `CONNECT` and these headers; `None` is directly.
+    /// Connects to the host of `url`: through the environment's proxy with `CONNECT` and `headers`, or directly if those are `None`.
     #[doc(hidden)]
     pub async fn tunnel(&self, url: &Url, headers: Option<HeaderMap>) -> Result<Box<dyn Stream>, HttpError> {
         if !self.0.options.reach.covers_url(url) {

@@ -1,12 +1,12 @@
-//! `WWW-Authenticate`: what a registry wants to see before it answers.
+//! Parses `WWW-Authenticate` challenges.
 //!
-//! One header may hold several challenges, and one answer several headers. Values may be quoted or not, and
-//! a comma separates both parameters and challenges, so a word is a new scheme only if no `=` follows it.
+//! One header may hold several challenges, and one response several headers. Values may be quoted or not, and a comma separates both
+//! parameters and challenges, so a word is a new scheme only if no `=` follows it.
 
 use http::HeaderMap;
 use http::header::WWW_AUTHENTICATE;
 
-/// One thing that a registry would accept.
+/// An authentication challenge.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Challenge {
     /// A user and password.
@@ -22,12 +22,12 @@ pub enum Challenge {
     },
 }
 
-/// Returns all challenges of an answer that we understand, in order.
+/// Returns the supported challenges of a response, in order.
 pub fn challenges(headers: &HeaderMap) -> Vec<Challenge> {
     headers.get_all(WWW_AUTHENTICATE).iter().filter_map(|value| value.to_str().ok()).flat_map(parse).collect()
 }
 
-/// Returns all challenges of one header that we understand, in order.
+/// Returns the supported challenges of one header, in order.
 fn parse(text: &str) -> Vec<Challenge> {
     let mut found: Vec<(String, Vec<(String, String)>)> = Vec::new();
     let mut rest = text;
@@ -38,7 +38,7 @@ fn parse(text: &str) -> Vec<Challenge> {
         }
         let word = take_word(&mut rest);
         if word.is_empty() {
-            // Not a word: skip one character rather than loop for ever.
+            // Not a word: skip one character, so that the loop ends.
             let mut characters = rest.chars();
             characters.next();
             rest = characters.as_str();
@@ -80,7 +80,7 @@ fn take_word<'t>(rest: &mut &'t str) -> &'t str {
 
 fn take_value(rest: &mut &str) -> String {
     let Some(quoted) = rest.strip_prefix('"') else {
-        // Unquoted values of URLs hold `=`, so only separators end them.
+        // Unquoted URLs contain `=`, so only separators end a value.
         let end = rest.find([',', ' ', '\t']).unwrap_or(rest.len());
         let (value, remainder) = rest.split_at(end);
         let value = value.to_owned();

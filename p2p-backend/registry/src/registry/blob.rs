@@ -1,12 +1,11 @@
-//! Blobs: their size, and their bytes as a stream of exactly the range that was asked for.
+//! Blob sizes, and streams of exactly the requested range.
 //!
-//! Registries often answer a blob with a redirect to a store, good for some minutes. The target is kept per
-//! blob and asked directly, until it answers with a status that means "expired" or not at all. It was given
-//! to whoever showed a proof, so what one caller's proof obtained is not used for another's.
+//! Registries often redirect a blob request to an object store, with a URL that is valid for some minutes. The target is cached per blob
+//! and requested directly until it expires or fails. It was issued for one credential, so one caller's target is never used for another.
 //!
-//! A host may ignore `Range` and send the whole blob with 200. Then the stream skips to the range and stops
-//! behind it; nothing is held, but everything before the range is paid for. [`BlobStream::ignores_ranges`]
-//! tells, so that a caller who wants many ranges can read the blob once instead.
+//! A host may ignore `Range` and send the whole blob with 200. The stream then skips to the range and stops after it: nothing is buffered,
+//! but all earlier bytes are downloaded. [`BlobStream::ignores_ranges`] reports this, so that a caller with many ranges can read the blob
+//! once instead.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -25,31 +24,31 @@ use super::redirect::is_redirect;
 use super::{Call, Client, MAX_REMEMBERED, RegistryError, Traffic, Who, lock, name};
 use crate::http::{Body, loggable};
 
-/// Called whenever bytes of an answer arrive, with all that have so far.
+/// Called whenever bytes of a response arrive, with all bytes so far.
 pub type Progress<'p> = &'p (dyn Fn(&[u8]) + Sync);
 
-/// What to fetch of a blob, and in whose name.
+/// A request for a blob.
 #[derive(Debug, Clone, Default)]
 pub struct BlobRequest {
-    /// The bytes wanted; `None` is all of them. Must not be empty.
+    /// The range, which must not be empty; `None` is the whole blob.
     pub range: Option<Range<u64>>,
-    /// Further headers, sent also to where the registry redirects.
+    /// Additional headers, also sent to redirect targets.
     pub headers: HeaderMap,
-    /// The caller's own `Authorization`. If given, it is the only proof used and a 401 is final.
+    /// The caller's `Authorization`. If set, it replaces the client's credential, and a 401 is final.
     pub authorization: Option<HeaderValue>,
 }
 
 impl BlobRequest {
-    /// Asks for `range` with our own credential.
+    /// Requests `range` with the client's credential.
     pub fn range(range: Range<u64>) -> Self {
         Self { range: Some(range), ..Self::default() }
     }
 }
 
-/// The path at the registry, and what stands for the proof of somebody else if it was asked for in their name.
+/// The blob's path, and a hash of the caller's `Authorization` for a relayed request.
 type TargetKey = (String, Option<[u8; 32]>);
 
-/// Where blobs were redirected to.
+/// The cached redirect targets of blobs.
 #[derive(Default)]
 pub(super) struct Targets(Mutex<HashMap<TargetKey, Url>>);
 
@@ -70,7 +69,7 @@ impl Targets {
         all.insert(key, target);
     }
 
-    /// Drops a target, unless another has taken its place.
+    /// Removes a target, unless it was replaced meanwhile.
     fn drop_if(&self, key: &TargetKey, target: &Url) {
         let mut all = lock(&self.0);
         if all.get(key) == Some(target) {
@@ -79,59 +78,56 @@ impl Targets {
     }
 }
 
-/// The bytes of a blob as they come.
+/// A stream of a blob's bytes.
 #[derive(Debug)]
 pub struct BlobStream {
     body: Body,
     url: String,
     traffic: std::sync::Arc<Traffic>,
-    /// Bytes before the range, still to be thrown away.
+    /// Bytes before the range that are yet to be discarded.
     skip: u64,
-    /// Bytes still to come, if that is known.
+    /// Remaining bytes, if known.
     left: Option<u64>,
     want: Option<u64>,
     total: Option<u64>,
     ignores_ranges: bool,
-    /// The answer has [`head::EXACT_RANGES`].
+    /// The response has [`head::EXACT_RANGES`].
     pub(crate) exact_ranges: bool,
 }
 
 impl BlobStream {
-    /// Returns the size of the whole blob, if the answer told.
+    /// Returns the size of the whole blob, if the response states it.
     pub fn total(&self) -> Option<u64> {
         self.total
     }
 
-    /// Returns how many bytes the stream will yield, if that is known.
+    /// Returns how many bytes the stream yields, if known.
     pub fn len(&self) -> Option<u64> {
         self.want
     }
 
-    /// Tells whether the stream is known to yield nothing.
+    /// Returns whether the stream is known to yield nothing.
     pub fn is_empty(&self) -> bool {
         self.want == Some(0)
     }
 
-    /// Tells whether the host sent the whole blob where a part of it was asked for.
+    /// Returns whether the host sent the whole blob instead of the range.
     pub fn ignores_ranges(&self) -> bool {
         self.ignores_ranges
     }
 
-    /// Returns who answered, without query and user.
+    /// Returns the response's URL, without query and user info.
     pub fn url(&self) -> &str {
         &self.url
     }
 
-    /// Replaces the stall limit.
+    /// Sets the stall timeout.
     pub(crate) fn allow_pause(&mut self, limit: Duration) {
         self.body.stall = limit;
     }
 
-    /// Returns the next bytes, or `None` after exactly as many as were asked for. Safe to cancel.
-    ///
-    /// # Errors
-    ///
-    /// [`RegistryError::Http`] if the connection breaks or stalls, [`RegistryError::Short`] if the body ends early.
+    /// Returns the next bytes, or `None` after exactly the requested range. Cancel-safe. A body that ends early is
+    /// [`RegistryError::Short`].
     pub async fn next(&mut self) -> Result<Option<Bytes>, RegistryError> {
         while self.left != Some(0) {
             let Some(mut piece) = self.body.next().await? else {
@@ -151,7 +147,7 @@ impl BlobStream {
             self.skip -= skipped;
             drop(piece.split_to(usize::try_from(skipped).expect("not longer than a piece in memory")));
             if let Some(left) = &mut self.left {
-                // A longer body is cut: what follows was not asked for.
+                // Bytes after the range are dropped.
                 piece.truncate(usize::try_from(*left).unwrap_or(usize::MAX));
                 *left -= piece.len() as u64;
             }
@@ -162,11 +158,7 @@ impl BlobStream {
         Ok(None)
     }
 
-    /// Returns all bytes; never more than were asked for, so a range bounds the memory.
-    ///
-    /// # Errors
-    ///
-    /// As [`BlobStream::next`]; and [`RegistryError::Form`] if the length is unknown and the body over `limit`.
+    /// Reads the stream to its end; fails with [`RegistryError::Form`] if it has more than `limit` bytes.
     pub async fn read(self, limit: u64) -> Result<Bytes, RegistryError> {
         self.read_with_progress(limit, &|_| {}).await
     }
@@ -180,7 +172,7 @@ impl BlobStream {
         if self.want.is_some_and(|want| want > limit) {
             return Err(too_long(&self.url));
         }
-        // What a host claims is not a reason to reserve much memory before it sends.
+        // The declared length is untrusted, so the initial allocation is capped.
         let expected = self.want.unwrap_or(0).min(4 << 20);
         let mut held = BytesMut::with_capacity(usize::try_from(expected).unwrap_or(0));
         while let Some(piece) = self.next().await? {
@@ -195,13 +187,7 @@ impl BlobStream {
 }
 
 impl Client {
-    /// Returns the size of a blob.
-    ///
-    /// Asks with HEAD; where that is refused or tells no length, with GET for the first byte.
-    ///
-    /// # Errors
-    ///
-    /// [`RegistryError`]; `Form` if the host tells the size in neither way.
+    /// Returns the size of a blob: from HEAD, or from a GET of the first byte if HEAD is refused or has no length.
     pub async fn blob_size(&self, repository: &str, digest: &str) -> Result<u64, RegistryError> {
         match self.head_blob(repository, digest, &BlobRequest::default()).await {
             Ok(Some(size)) => return Ok(size),
@@ -216,11 +202,7 @@ impl Client {
         })
     }
 
-    /// Asks whether a blob is there: with HEAD, and where that is refused with GET for the first byte.
-    ///
-    /// # Errors
-    ///
-    /// [`RegistryError`] unless the answer is yes or no.
+    /// Returns whether a blob exists: from HEAD, or from a GET of the first byte if HEAD is refused.
     pub async fn has_blob(&self, repository: &str, digest: &str) -> Result<bool, RegistryError> {
         let mut asked = self.head_blob(repository, digest, &BlobRequest::default()).await.map(drop);
         if asked.as_ref().is_err_and(says_nothing) {
@@ -230,18 +212,14 @@ impl Client {
             Ok(()) => Ok(true),
             Err(error) => match error.status() {
                 Some(StatusCode::NOT_FOUND) => Ok(false),
-                // It has no first byte, but it is there.
+                // The blob exists, and is empty.
                 Some(StatusCode::RANGE_NOT_SATISFIABLE) => Ok(true),
                 _ => Err(error),
             },
         }
     }
 
-    /// Asks with HEAD whether a blob may be read; returns its size if the answer told.
-    ///
-    /// # Errors
-    ///
-    /// [`RegistryError::Refused`] with the status if not.
+    /// Checks with HEAD that a blob may be read; returns its size if the response states it.
     pub async fn head_blob(
         &self,
         repository: &str,
@@ -272,11 +250,7 @@ impl Client {
         self.expect(&call.method, response, &[StatusCode::OK]).await.map(drop)
     }
 
-    /// Opens a blob or a part of it. The stream yields exactly what was asked for, or fails.
-    ///
-    /// # Errors
-    ///
-    /// [`RegistryError`]; nothing has been read of the body yet.
+    /// Opens a blob or a range of it. The stream yields exactly the requested bytes, or fails.
     pub async fn blob(
         &self,
         repository: &str,
@@ -288,7 +262,7 @@ impl Client {
         self.stream(response, request)
     }
 
-    /// Sends `call` to where the registry last sent us for it, else to the registry, and returns a 200 or 206.
+    /// Sends `call` to its cached redirect target, else to the registry, and returns a 200 or 206.
     #[doc(hidden)]
     pub async fn fetch(&self, call: &Call<'_>) -> Result<Response, RegistryError> {
         let key = target_key(call);
@@ -300,7 +274,7 @@ impl Client {
             };
             match answer {
                 Ok(response) if response.status().is_success() => return Ok(response),
-                // It stands for the registry while it lives: these answers are about the blob, not about the target.
+                // These statuses concern the blob; the target is still valid.
                 Ok(response) if matches!(response.status().as_u16(), 416 | 429) => {
                     return Err(self.refusal(&call.method, response).await);
                 }
@@ -323,10 +297,6 @@ impl Client {
     }
 
     /// Reads the bytes `range` of a blob.
-    ///
-    /// # Errors
-    ///
-    /// [`RegistryError`].
     pub async fn blob_range(&self, repository: &str, digest: &str, range: Range<u64>) -> Result<Bytes, RegistryError> {
         let length = range.end.saturating_sub(range.start);
         if length == 0 {
@@ -384,8 +354,8 @@ impl Client {
     }
 }
 
-/// Tells whether an answer to HEAD is about HEAD and not about the blob: stores refuse it with a signature made for GET,
-/// others know no HEAD. A 404 is the truth.
+/// Returns whether an error only means that HEAD is unsupported: object stores refuse it with a signature for GET, and other hosts lack it.
+/// A 404 is conclusive.
 fn says_nothing(error: &RegistryError) -> bool {
     matches!(error.status().map(|status| status.as_u16()), Some(400 | 403 | 405 | 406 | 501))
 }

@@ -1,7 +1,7 @@
-//! One request, with what proves that it may be made.
+//! Authenticated requests.
 //!
-//! A request goes with the header that worked last time for this repository; on a 401 the challenge is answered and the
-//! request repeated, at most twice. A request in somebody else's name goes as it is, and a 401 is for them.
+//! A request uses the scheme that last worked for its repository; after a 401 the challenge is answered and the request repeated, at most
+//! twice. A request on behalf of a caller is sent as it is, and its 401 is returned to the caller.
 
 use std::time::{Duration, SystemTime};
 
@@ -15,16 +15,16 @@ use super::token::{MARK, TokenKey};
 use super::{Challenge, Client, MAX_REMEMBERED, Refusal, RegistryError, challenges, lock, secret};
 use crate::http::loggable;
 
-/// Bytes of an error's body that are kept to explain it.
+/// Bytes of an error response's body that are kept for the message.
 pub(super) const MAX_EXPLANATION: usize = 2048;
 
-/// What a request wants to do with a repository; decides the scope of the token.
+/// The access that a request needs; determines the token's scope.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 #[doc(hidden)]
 pub enum Access {
     Pull,
     Push,
-    /// Push, with blobs taken from this other repository.
+    /// Push, with blobs mounted from this other repository.
     Mount(String),
 }
 
@@ -40,7 +40,7 @@ impl Access {
     }
 }
 
-/// One request before it is authorised.
+/// A request without authentication.
 #[derive(Clone)]
 #[doc(hidden)]
 #[expect(missing_debug_implementations, reason = "its headers may hold secrets")]
@@ -50,23 +50,23 @@ pub struct Call<'c> {
     pub repository: &'c str,
     pub access: Access,
     pub headers: HeaderMap,
-    /// Further headers, for this host alone.
+    /// Additional headers that are not sent to redirect targets.
     pub own_headers: HeaderMap,
     pub body: Option<Bytes>,
     pub who: Who,
-    /// How long the first byte of the answer may take; none: as long as the client says.
+    /// Overrides the client's first-byte timeout.
     pub patience: Option<Duration>,
-    /// The registry is asked even if its redirect is remembered.
+    /// Bypasses the cached redirect target.
     pub revalidate: bool,
 }
 
-/// In whose name a request is sent.
+/// The identity with which a request is sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[doc(hidden)]
 pub enum Who {
-    /// Ours: challenges are answered with our credential.
+    /// The client's: challenges are answered with its credential.
     Ours,
-    /// Somebody else's, with this proof or none. Ours is neither used nor shown, and a 401 is for them.
+    /// A caller's, with this `Authorization` or none. The client's credential is not used, and a 401 is final.
     Caller(Option<HeaderValue>),
 }
 
@@ -87,14 +87,14 @@ impl<'c> Call<'c> {
     }
 }
 
-/// What a registry wanted last time.
+/// The authentication scheme that a registry last demanded.
 #[derive(Debug, Clone)]
 pub(super) enum Wanted {
     Basic,
     Token(TokenKey),
 }
 
-/// Where a proof came from, so that a refusal can be attributed.
+/// An `Authorization` value and its origin, which a 401 invalidates.
 pub(super) enum Proof {
     None,
     Given(Option<HeaderValue>),
@@ -114,12 +114,12 @@ impl Proof {
 }
 
 impl Client {
-    /// Sends a request with what proves that we may, and answers challenges. Returns any answer but a 401.
+    /// Sends an authenticated request and answers challenges. Returns any response but a 401.
     #[doc(hidden)]
     pub async fn call(&self, call: &Call<'_>) -> Result<Response, RegistryError> {
         let (mut bare, mut renewed, mut without) = (false, false, false);
         for last in [false, false, true] {
-            // A mirror may know us by our mark; where that is not enough, a token is asked for in earnest.
+            // A mirror may accept the mark without a token; if it does not, the token is requested again.
             let has_mark = !without && self.mark().is_some();
             let proof = if bare { Ok(Proof::None) } else { self.proof(call, has_mark).await };
             let proof = match proof {
@@ -135,13 +135,13 @@ impl Client {
             }
             let offered = challenges(response.headers());
             let key = (call.repository.to_owned(), call.access.clone());
-            // Forget what was refused, whether or not there is another attempt.
+            // Invalidates the rejected token, even if no attempt follows.
             match &proof {
                 Proof::None | Proof::Given(_) | Proof::Basic(_) => {}
                 Proof::Static(value) => self.0.identity.refuse_static(value),
                 Proof::Token(_, key, text) => self.0.identity.refuse(key, text),
             }
-            // The same password a second time would only bring us closer to a locked account.
+            // Repeating a rejected password could lock the account.
             let hopeless = last || matches!(proof, Proof::Given(_) | Proof::Basic(_));
             if hopeless {
                 if !matches!(proof, Proof::Given(_)) {
@@ -158,9 +158,9 @@ impl Client {
                     all.insert(key, wanted);
                     bare = false;
                 }
-                // Some registries refuse a stale token without saying what they want: what they wanted before, most likely.
+                // Some registries reject a stale token without a challenge; the previous challenge most likely applies.
                 None if matches!(proof, Proof::Token(..)) && !renewed => renewed = true,
-                // If not that, they may tell those who come with empty hands.
+                // Otherwise an anonymous request may get a challenge.
                 None if proof.header().is_some() => {
                     lock(&self.0.wanted).remove(&key);
                     bare = true;
@@ -191,15 +191,15 @@ impl Client {
         Ok(response)
     }
 
-    /// Sends a request as it is; the first byte of its answer may take so long.
+    /// Sends a request unchanged, with an optional first-byte timeout.
     pub(super) async fn send(&self, request: Request, patience: Option<Duration>) -> Result<Response, RegistryError> {
         self.0.traffic.count_request();
         let limit = patience.unwrap_or(self.http().timeouts().first_byte);
-        // On the heap: whoever asks a registry would be larger by it, and is moved about before it begins.
+        // Boxed: it would enlarge every caller's future, which is moved before it is polled.
         Ok(Box::pin(self.http().send_within(request, limit)).await?)
     }
 
-    /// Tells the log, once, what the registry wants its users to know.
+    /// Logs each distinct `Warning` header once.
     fn pass_warnings_on(&self, response: &Response) {
         const MOST: usize = 64;
         for warning in response.headers().get_all(WARNING) {
@@ -211,7 +211,7 @@ impl Client {
         }
     }
 
-    /// Returns what proves that a request may be made; `can_do_without` is for [`Identity::token`](super::token::Identity::token).
+    /// Returns the authorization for a request; `can_do_without` is passed to [`Identity::token`](super::token::Identity::token).
     pub(super) async fn proof(&self, call: &Call<'_>, can_do_without: bool) -> Result<Proof, RegistryError> {
         if let Who::Caller(theirs) = &call.who {
             return Ok(Proof::Given(theirs.clone()));
@@ -224,7 +224,7 @@ impl Client {
             None => Ok(Proof::None),
             Some(Wanted::Basic) => Ok(self.0.identity.basic().map_or(Proof::None, Proof::Basic)),
             Some(Wanted::Token(key)) => {
-                // On the heap: what is seldom done would make every request larger.
+                // Boxed: this rare future would enlarge every request.
                 let text = Box::pin(self.0.identity.token(&key, can_do_without)).await?;
                 let value = secret(&format!("Bearer {text}"))?;
                 Ok(Proof::Token(value, key, text))
@@ -232,7 +232,7 @@ impl Client {
         }
     }
 
-    /// Picks a challenge that we can answer; tokens first, for they show the password to fewer hosts.
+    /// Selects a supported challenge; Bearer first, because it shows the password to fewer hosts.
     fn choose(&self, offered: &[Challenge], call: &Call<'_>) -> Option<Wanted> {
         let bearer = offered.iter().find_map(|challenge| match challenge {
             Challenge::Bearer { realm, service, scope } => {
@@ -240,7 +240,7 @@ impl Client {
                 let own = if call.repository.is_empty() { Vec::new() } else { call.access.scopes(call.repository) };
                 let mut scopes: Vec<String> =
                     scope.iter().flat_map(|text| text.split_ascii_whitespace()).map(str::to_owned).collect();
-                // A pull is described well by the registry; what a push will need next, it cannot know.
+                // The registry's scope suffices for a pull, but may not cover the next steps of a push.
                 if scopes.is_empty() || call.access != Access::Pull {
                     let less = format!("repository:{}:", call.repository);
                     scopes.retain(|scope| !scope.starts_with(&less));
@@ -263,7 +263,7 @@ impl Client {
         })
     }
 
-    /// Turns an answer that is not wanted into an error.
+    /// Converts an unexpected response to an error.
     #[doc(hidden)]
     pub async fn refusal(&self, method: &Method, response: Response) -> RegistryError {
         let url = loggable(response.url());
@@ -287,7 +287,7 @@ impl Client {
         }))
     }
 
-    /// Passes the answer on if its status is one of `wanted`.
+    /// Returns the response if its status is one of `wanted`.
     pub(crate) async fn expect(
         &self,
         method: &Method,

@@ -1,4 +1,4 @@
-//! Why a registry did not do what it was asked.
+//! Registry errors.
 
 use std::fmt;
 use std::time::Duration;
@@ -11,18 +11,18 @@ use crate::http::HttpError;
 /// Begins the reason of a [`RegistryError::Form`] for an answer above its limit; the released enum cannot gain a variant.
 const TOO_LARGE: &str = "with more than the limit of";
 
-/// An answer that is not what was asked for.
+/// A response with an unexpected status.
 #[derive(Debug, Clone)]
 pub struct Refusal {
-    /// What was asked.
+    /// The request method.
     pub method: Method,
     /// The request URL, without query and user.
     pub url: String,
-    /// What came back.
+    /// The response status.
     pub status: StatusCode,
-    /// How long to wait before asking again, if the answer says so.
+    /// The `Retry-After` delay, if any.
     pub retry_after: Option<Duration>,
-    /// The challenges, as they came.
+    /// The `WWW-Authenticate` headers.
     pub challenges: Vec<HeaderValue>,
     /// `X-Dragonfly-Error-Type: proxy`: the mirror failed, not the registry behind it.
     pub by_mirror: bool,
@@ -52,7 +52,7 @@ impl fmt::Display for Refusal {
                 errors.iter().try_for_each(|Explanation { code, message }| write!(f, " ({code}: {message})"))
             }
             Err(_) => {
-                // One line of text explains; markup does not.
+                // Shows one line of plain text, but no markup.
                 let text = String::from_utf8_lossy(&self.body);
                 match text.lines().next().map(str::trim) {
                     Some(line) if !line.is_empty() && !line.starts_with('<') => {
@@ -65,80 +65,80 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// Why a registry did not do what it was asked.
+/// Why a registry request failed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum RegistryError {
-    /// There was no complete answer.
+    /// The response is missing or incomplete.
     #[error(transparent)]
     Http(#[from] HttpError),
-    /// The answer was no.
+    /// The response has an unexpected status.
     #[error("{0}")]
     Refused(Box<Refusal>),
-    /// The token service did not give a token.
+    /// The token request failed.
     #[error("no token from {realm}: {source}")]
     Token {
         /// The URL of the token service.
         realm: String,
-        /// Why.
+        /// The cause.
         source: Box<RegistryError>,
     },
-    /// A name cannot be put into a URL.
+    /// A name is not valid in a URL.
     #[error("`{0}` is not the name of a host, repository, tag or digest")]
     Name(String),
-    /// The credential would travel in plain text.
+    /// The credential would be sent in plain text.
     #[error("{to} uses plain HTTP, and the credential is not sent there: use https, or plain HTTP explicitly")]
     WouldLeak {
-        /// Where it would have gone.
+        /// The destination.
         to: String,
     },
-    /// A redirect leads nowhere.
+    /// A redirect is invalid.
     #[error("{url} redirects {reason}")]
     Redirect {
         /// The redirecting URL.
         url: String,
-        /// What is wrong with it.
+        /// The cause.
         reason: &'static str,
     },
-    /// The answer has another form than the request.
+    /// The response is malformed, or does not match the request.
     #[error("{url} answered {reason}")]
     Form {
         /// The request URL.
         url: String,
-        /// What is wrong with it.
+        /// The cause.
         reason: String,
     },
-    /// The answer ends before what was asked for.
+    /// The response is shorter than the requested range.
     #[error("size mismatch: {url} has {have} bytes, expected {want}")]
     Short {
         /// The request URL.
         url: String,
-        /// Bytes wanted.
+        /// Bytes expected.
         want: u64,
-        /// Bytes there.
+        /// Bytes available.
         have: u64,
     },
-    /// The bytes are not those that the digest names.
+    /// The content does not match the requested digest.
     #[error("digest mismatch: {url} has the digest {have}, not {want}")]
     Digest {
         /// The request URL.
         url: String,
-        /// The digest asked for.
+        /// The expected digest.
         want: String,
-        /// The digest of the answer.
+        /// The actual digest.
         have: String,
     },
-    /// The body to be sent could not be read.
+    /// The upload's source failed.
     #[error("could not read the data to upload: {0}")]
     Source(String),
 }
 
 impl RegistryError {
-    /// The error for an answer of more than `limit` bytes. It is not transient: the next answer would be as large.
+    /// Returns the error for a response of more than `limit` bytes. It is not transient: the next one would be as large.
     pub(super) fn too_large(url: &str, what: &str, limit: u64) -> Self {
         Self::Form { url: url.to_owned(), reason: format!("{TOO_LARGE} {limit} bytes for {what}") }
     }
 
-    /// Returns the status of the answer, if there was one. A token service's counts as well.
+    /// Returns the status of the registry's or token service's response, if any.
     pub fn status(&self) -> Option<StatusCode> {
         match self {
             Self::Refused(refusal) => Some(refusal.status),
@@ -147,7 +147,7 @@ impl RegistryError {
         }
     }
 
-    /// Returns how long to wait before the next attempt, if the answer says so.
+    /// Returns the `Retry-After` delay, if any.
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::Refused(refusal) => refusal.retry_after,
@@ -156,7 +156,7 @@ impl RegistryError {
         }
     }
 
-    /// Tells whether the same request may succeed a little later.
+    /// Returns whether a retry may succeed.
     pub fn is_transient(&self) -> bool {
         match self {
             Self::Http(HttpError::Certificates { .. } | HttpError::Untrusted { .. } | HttpError::Client(_)) => false,

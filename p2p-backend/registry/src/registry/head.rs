@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
-/// With this header a mirror says that it reads the requested bytes before the rest of their pieces.
+/// Set by a mirror that reads the requested bytes before the rest of their pieces.
 pub const EXACT_RANGES: &str = "x-shoal-exact-ranges";
 /// Dragonfly's priority of a request to a mirror, from 1 to 6. Upstream's nydusd sends 3 for prefetch and 6 for a reader.
 #[doc(hidden)]
@@ -18,27 +18,27 @@ pub const PRIORITY: &str = "x-dragonfly-priority";
 #[doc(hidden)]
 pub const AWAITED: &str = "x-shoal-awaited";
 
-/// How to read a body so that exactly the wanted bytes come out.
+/// How to extract the requested bytes from a body.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Plan {
-    /// Bytes to throw away first.
+    /// Bytes to discard first.
     pub(super) skip: u64,
-    /// Bytes to take then, if that is known.
+    /// Bytes to read after them, if known.
     pub(super) left: Option<u64>,
-    /// Bytes of the whole blob, if that is known.
+    /// The size of the whole blob, if known.
     pub(super) total: Option<u64>,
-    /// The whole blob comes, where a part of it was asked for.
+    /// The body is the whole blob instead of the range.
     pub(super) ignores_ranges: bool,
 }
 
-/// Why a body is not what was asked for.
+/// Why a body does not match the request.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Odd {
     Form(String),
     Short { want: u64, have: u64 },
 }
 
-/// Decides from the head of an answer what its body is.
+/// Validates the response headers against the requested range.
 pub(super) fn judge(
     status: StatusCode,
     headers: &HeaderMap,
@@ -65,7 +65,7 @@ pub(super) fn judge(
         return Ok(Plan { skip: asked.start, left: Some(want), total: length, ignores_ranges });
     }
     if !headers.contains_key(CONTENT_RANGE) {
-        // Nothing says which part this is; a length that fits is the only hint, and digests tell the rest.
+        // The range is unknown; a matching length is the only hint, and digests verify the rest.
         return if length == Some(want) {
             Ok(Plan { skip: 0, left: Some(want), total: None, ignores_ranges: false })
         } else {
@@ -87,7 +87,7 @@ pub(super) fn judge(
     Ok(Plan { skip: asked.start - given.start, left: Some(want), total, ignores_ranges: false })
 }
 
-/// Returns what makes a body no blob, whatever it holds: an encoding, a web page, several parts.
+/// Returns why a body cannot be a blob: it is encoded, a web page or multipart.
 pub fn no_blob(headers: &HeaderMap) -> Option<String> {
     let encoding = text(headers, CONTENT_ENCODING);
     let kind = text(headers, CONTENT_TYPE).to_ascii_lowercase();
@@ -102,19 +102,18 @@ pub fn no_blob(headers: &HeaderMap) -> Option<String> {
     }
 }
 
-/// Tells whether the body is HTML, which no registry's answer is: a login page or a proxy's error.
+/// Returns whether the body is HTML, which registries never send: a login page or a proxy's error.
 pub fn is_page(headers: &HeaderMap) -> bool {
     text(headers, CONTENT_TYPE).to_ascii_lowercase().starts_with("text/html")
 }
 
-/// Returns what `Content-Length` says; of an answer to HEAD it is all there is to measure.
+/// Parses `Content-Length`, the only source of the size in a HEAD response.
 pub fn length(headers: &HeaderMap) -> Option<u64> {
     let digits = text(headers, CONTENT_LENGTH);
     digits.bytes().all(|byte| byte.is_ascii_digit()).then(|| digits.parse().ok())?
 }
 
-/// Returns what `Content-Range: bytes first-last/total` says: the bytes in the body, and the size of the whole unless
-/// that is `*`.
+/// Parses `Content-Range: bytes first-last/total` into the range, and the total unless that is `*`.
 pub fn content_range(headers: &HeaderMap) -> Option<(Range<u64>, Option<u64>)> {
     let text = text(headers, CONTENT_RANGE);
     let (unit, rest) = text.split_once(|character: char| character.is_ascii_whitespace() || character == '=')?;
@@ -134,11 +133,11 @@ fn text(headers: &HeaderMap, name: HeaderName) -> &str {
     headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok()).unwrap_or("").trim()
 }
 
-/// Reads `Retry-After`, which is a number of seconds or a date.
+/// Parses `Retry-After`, which is a number of seconds or a date.
 pub(crate) fn retry_after(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
     let text = text(headers, RETRY_AFTER);
     match text.parse::<u64>() {
-        // A day is as good as for ever.
+        // Capped at one day.
         Ok(seconds) => Some(Duration::from_secs(seconds.min(86_400))),
         Err(_) => {
             let date = httpdate::parse_http_date(text).ok()?;
@@ -170,12 +169,12 @@ mod tests {
         let partial = StatusCode::PARTIAL_CONTENT;
         let range = |text| headers(&[("content-range", text)]);
         let table = [
-            // A host without ranges sends everything.
+            // A host that ignores ranges.
             (ok, headers(&[]), Some(100), 10..20, plan(10, 10, Some(100), true)),
             (ok, headers(&[]), None, 10..20, plan(10, 10, None, true)),
             (ok, headers(&[]), Some(100), 0..100, plan(0, 100, Some(100), false)),
             (ok, headers(&[]), Some(15), 10..20, Err(Odd::Short { want: 10, have: 5 })),
-            // Ranges as they should be, wider, narrower and elsewhere.
+            // Exact, wider, narrower and unstated ranges.
             (partial, range("bytes 10-19/100"), Some(10), 10..20, plan(0, 10, Some(100), false)),
             (partial, range("bytes 10-19/*"), None, 10..20, plan(0, 10, None, false)),
             (partial, range("bytes 0-99/100"), Some(100), 10..20, plan(10, 10, Some(100), false)),

@@ -13,21 +13,21 @@ use serde::Deserialize;
 use super::{Call, Client, RegistryError, name};
 use crate::http::loggable;
 
-/// Largest manifest accepted, in bytes. The protocol asks registries for 4 MiB; twice that is generous.
+/// Maximum manifest size in bytes: twice the 4 MiB that the protocol requires registries to accept.
 pub const MAX_MANIFEST: usize = 8 << 20;
 
-/// What we can read, in order of preference.
+/// The supported media types, in order of preference.
 const ACCEPTED: &str = "application/vnd.oci.image.index.v1+json, application/vnd.docker.distribution.manifest.list.v2+json, \
      application/vnd.oci.image.manifest.v1+json, application/vnd.docker.distribution.manifest.v2+json, */*;q=0.1";
 
 /// A manifest or index as the registry holds it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Manifest {
-    /// The bytes that the digest names.
+    /// The raw bytes, which the digest covers.
     pub bytes: Bytes,
-    /// The type: what the answer says, else what the document says.
+    /// The media type from the response, else from the document.
     pub media_type: String,
-    /// `sha256:` and the digest of `bytes` (or the digest asked for, if that is of another kind).
+    /// `sha256:` and the digest of `bytes`, or the requested digest if that uses another algorithm.
     pub digest: String,
 }
 
@@ -39,18 +39,14 @@ impl Manifest {
         Some(Self { bytes, media_type, digest })
     }
 
-    /// Tells whether this is a list of manifests rather than one.
+    /// Returns whether this is an index or manifest list.
     pub fn is_index(&self) -> bool {
         self.media_type.contains("image.index") || self.media_type.contains("manifest.list")
     }
 }
 
 impl Client {
-    /// Reads the manifest or index that a tag or digest names.
-    ///
-    /// # Errors
-    ///
-    /// [`RegistryError`]; `Digest` if the bytes are not what the digest names, `Form` if they are too many.
+    /// Fetches a manifest or index by tag or digest. Fails if it does not match the digest or exceeds [`MAX_MANIFEST`].
     pub async fn manifest(&self, repository: &str, target: &str) -> Result<Manifest, RegistryError> {
         let call = self.manifest_call(Method::GET, repository, target).await?;
         let response = self.call(&call).await?;
@@ -67,10 +63,6 @@ impl Client {
     }
 
     /// Checks whether a manifest exists; returns its digest if the response has one.
-    ///
-    /// # Errors
-    ///
-    /// [`RegistryError`] unless the answer is yes or no.
     pub async fn has_manifest(&self, repository: &str, target: &str) -> Result<Option<Option<String>>, RegistryError> {
         let call = self.manifest_call(Method::HEAD, repository, target).await?;
         let response = self.call(&call).await?;
@@ -83,11 +75,7 @@ impl Client {
         Ok(Some(digest.map(str::to_owned)))
     }
 
-    /// Asks whether a repository has any tag; one that the registry does not know has none.
-    ///
-    /// # Errors
-    ///
-    /// [`RegistryError`] unless the answer is yes or no.
+    /// Returns whether a repository has any tag; an unknown repository has none.
     pub async fn has_tags(&self, repository: &str) -> Result<bool, RegistryError> {
         #[derive(Deserialize)]
         struct List {
@@ -109,13 +97,9 @@ impl Client {
         Ok(list.tags.is_some_and(|tags| !tags.is_empty()))
     }
 
-    /// Lists the manifests that refer to the one with `digest`, of all kinds or one.
+    /// Lists the manifests that refer to `digest`, optionally of one artifact type.
     ///
-    /// Registries without the call keep them, if at all, in an index under a tag made from the digest.
-    ///
-    /// # Errors
-    ///
-    /// [`RegistryError`]; a registry without referrers gives an empty index.
+    /// Without the referrers API it reads the index under the fallback tag; without that, the list is empty.
     pub async fn referrers(
         &self,
         repository: &str,
@@ -133,7 +117,7 @@ impl Client {
         let index = if response.status() == StatusCode::OK {
             let url = loggable(response.url());
             let bytes = self.document(&url, response).await?;
-            // Some answer every unknown path with a page and 200; that is no list.
+            // Some hosts answer every unknown path with a web page and 200.
             serde_json::from_slice::<ImageIndex>(&bytes).ok()
         } else if matches!(response.status().as_u16(), 400 | 404 | 405 | 501) {
             None
@@ -210,7 +194,7 @@ fn checked_digest(url: &str, target: &str, bytes: &[u8]) -> Result<String, Regis
     }
 }
 
-/// Returns the type of a manifest: the header's, unless that is one of the types that say nothing.
+/// Returns the media type of a manifest: the header's, unless that is generic.
 fn media_type(stated: &str, bytes: &[u8]) -> Option<String> {
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]

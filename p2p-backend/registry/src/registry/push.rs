@@ -1,12 +1,12 @@
 //! Blob and manifest uploads.
 //!
-//! An upload is a session: POST opens it, its address comes in `Location` (absolute or relative, with a
-//! query that must be kept, and new after every step), PATCH adds bytes, PUT with the digest closes it.
+//! An upload is a session: POST opens it, its URL comes in `Location` (absolute or relative, with a query that must be kept, and new after
+//! every step), PATCH adds bytes, and PUT with the digest closes it.
 //!
-//! Where a connection breaks in the middle, GET of that address tells how many bytes arrived ([`Upload::resume`]), and the
-//! rest goes on from there. Not every registry can: CNCF distribution 2.8 gives a session up whose bytes are not those that
-//! its address tells of, and a registry that restarts forgets its sessions. Then the upload starts again from the beginning. Either way only
-//! the caller knows where the bytes come from. [`RegistryError::is_transient`] tells when to try.
+//! After a broken connection, a GET of that URL returns how many bytes arrived ([`Upload::resume`]), and the upload continues from there.
+//! Not every registry supports that: CNCF distribution 2.8 drops a session whose size differs from the one in its URL, and a restart loses
+//! all sessions. The upload then starts over. Either way the caller retries, since it owns the data; [`RegistryError::is_transient`] says
+//! whether to.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -21,12 +21,12 @@ use reqwest::{Request, Response, Url};
 use super::{Access, Call, Client, RegistryError, name};
 use crate::http::{Http, loggable};
 
-/// What came of the wish to take a blob from another repository.
+/// The result of a cross-repository blob mount.
 #[derive(Debug)]
 pub enum Mounted {
-    /// The blob is there.
+    /// The blob was mounted.
     Done,
-    /// The registry would not; it opened an upload instead.
+    /// The registry declined, and opened an upload instead.
     Upload(Upload),
 }
 
@@ -35,20 +35,16 @@ pub enum Mounted {
 pub struct Upload {
     client: Client,
     repository: String,
-    /// What it was opened with: a proof for this is at hand, one for something less may not be.
+    /// The access that opened the session: its token is cached, while one for a narrower scope may not be.
     access: Access,
     location: Url,
     sent: u64,
-    /// What every part but the last must have at least, as the registry says.
+    /// The registry's minimum size for every part but the last.
     least: u64,
 }
 
 impl Client {
-    /// Makes a blob of repository `from` appear in `repository` without moving its bytes.
-    ///
-    /// # Errors
-    ///
-    /// [`RegistryError`]. A registry that declines is no error: [`Mounted::Upload`].
+    /// Mounts a blob of the repository `from` into `repository`. If the registry declines, returns [`Mounted::Upload`].
     pub async fn mount_blob(&self, repository: &str, digest: &str, from: &str) -> Result<Mounted, RegistryError> {
         let mut url = self.uploads(repository).await?;
         url.query_pairs_mut().append_pair("mount", digest).append_pair("from", name(from)?);
@@ -56,7 +52,7 @@ impl Client {
         match self.open(url, repository, access.clone()).await {
             Ok(response) if response.status() == StatusCode::CREATED => Ok(Mounted::Done),
             Ok(response) => Ok(Mounted::Upload(self.session(repository, access, &response)?)),
-            // No right to read `from`, or no such verb; an upload may still be possible.
+            // No access to `from`, or mounts are unsupported; an upload may still work.
             Err(error) if matches!(error.status().map(|status| status.as_u16()), Some(400 | 401 | 403 | 404 | 405)) => {
                 Ok(Mounted::Upload(self.start_upload(repository).await?))
             }
@@ -65,21 +61,13 @@ impl Client {
     }
 
     /// Opens an upload.
-    ///
-    /// # Errors
-    ///
-    /// [`RegistryError`].
     pub async fn start_upload(&self, repository: &str) -> Result<Upload, RegistryError> {
         let url = self.uploads(repository).await?;
         let response = self.open(url, repository, Access::Push).await?;
         self.session(repository, Access::Push, &response)
     }
 
-    /// Uploads a blob that is in memory, unless it is there already. Starts a lost session again once.
-    ///
-    /// # Errors
-    ///
-    /// [`RegistryError`].
+    /// Uploads a blob from memory, unless it exists. Restarts a lost session once.
     pub async fn push_blob(&self, repository: &str, digest: &str, bytes: Bytes) -> Result<(), RegistryError> {
         if self.has_blob(repository, digest).await? {
             return Ok(());
@@ -97,10 +85,6 @@ impl Client {
     }
 
     /// Writes a manifest under a tag or its digest; returns the digest of the bytes.
-    ///
-    /// # Errors
-    ///
-    /// [`RegistryError`].
     pub async fn put_manifest(
         &self,
         repository: &str,
@@ -115,10 +99,6 @@ impl Client {
 
     /// Pushes a manifest with a subject by digest; returns whether the registry lists it among the subject's referrers.
     /// If not, the caller has to add it to a list ([`Client::referrers`]).
-    ///
-    /// # Errors
-    ///
-    /// [`RegistryError`].
     pub async fn put_referrer(
         &self,
         repository: &str,
@@ -165,7 +145,7 @@ impl Client {
         Ok(Upload { client: self.clone(), repository: repository.to_owned(), access, location, sent: 0, least })
     }
 
-    /// Returns the proof to send to `url`: ours where it is ours, none elsewhere.
+    /// Returns the `Authorization` for `url`; none if it has another origin than the registry.
     async fn proof_for(
         &self,
         repository: &str,
@@ -180,27 +160,24 @@ impl Client {
     }
 }
 
-/// Tells whether an upload failed so that a new session may succeed.
+/// Returns whether a new session may succeed after `error`.
 pub(crate) fn is_lost_session(error: &RegistryError) -> bool {
     error.is_transient() || matches!(error.status().map(|status| status.as_u16()), Some(401 | 404 | 410 | 416))
 }
 
 impl Upload {
-    /// Returns how many bytes the registry has, as far as it has said so.
+    /// Returns how many bytes the registry has confirmed.
     pub fn sent(&self) -> u64 {
         self.sent
     }
 
-    /// Returns how many bytes each part but the last must have at least; 0 if the registry does not say.
+    /// Returns the minimum size of every part but the last; 0 if the registry states none.
     pub fn least_part(&self) -> u64 {
         self.least
     }
 
-    /// Asks how many bytes arrived, after sending broke off, so that the rest can be sent as a [`Self::part`].
-    ///
-    /// # Errors
-    ///
-    /// [`RegistryError`]; unless it is transient, the session is lost.
+    /// Queries how many bytes arrived before an interruption, so that the rest can be sent as a [`Self::part`]. After an error that is not
+    /// transient, the session is lost.
     pub async fn resume(&mut self) -> Result<u64, RegistryError> {
         let call = Call::new(Method::GET, self.location.clone(), &self.repository, self.access.clone());
         let response = self.client.call(&call).await?;
@@ -216,18 +193,15 @@ impl Upload {
         Ok(arrived)
     }
 
-    /// Tells whether `error`, returned by an upload, may be answered by starting a new one from the beginning.
+    /// Returns whether an upload that failed with `error` may be restarted from the beginning.
     pub fn may_restart(error: &RegistryError) -> bool {
         is_lost_session(error)
     }
 
-    /// Sends a stream of bytes, which may be long: only a stall ends it, not the time it takes.
+    /// Sends a stream of bytes; only a stall times out, not a long transfer.
     ///
-    /// `length` is sent as `Content-Length` if known; else the body is chunked.
-    ///
-    /// # Errors
-    ///
-    /// [`RegistryError`]; how much has arrived only [`Self::resume`] can tell then.
+    /// `length` is sent as `Content-Length` if known; otherwise the body is chunked. After an error, [`Self::resume`] returns how much
+    /// arrived.
     pub async fn stream<S, E>(&mut self, length: Option<u64>, bytes: S) -> Result<(), RegistryError>
     where
         S: Stream<Item = Result<Bytes, E>> + Send + 'static,
@@ -236,11 +210,7 @@ impl Upload {
         self.patch(length, None, bytes).await
     }
 
-    /// Sends the next `length` bytes, with more to follow: for registries that do not take all of a blob at once.
-    ///
-    /// # Errors
-    ///
-    /// As [`Self::stream`].
+    /// Sends the next `length` bytes as one part, for registries that do not accept a whole blob at once.
     pub async fn part<S, E>(&mut self, length: u64, bytes: S) -> Result<(), RegistryError>
     where
         S: Stream<Item = Result<Bytes, E>> + Send + 'static,
@@ -263,7 +233,7 @@ impl Upload {
     {
         let moved = Progress::default();
         let watched = moved.clone();
-        // An error of the stream comes back as one of the connection, and is not the same at all.
+        // The client reports an error of the stream as a connection error, so it is recorded separately.
         let failed = Arc::new(OnceLock::new());
         let failing = Arc::clone(&failed);
         let bytes = bytes.inspect_ok(move |piece| watched.add(piece.len())).map_err(move |error| {
@@ -286,18 +256,14 @@ impl Upload {
         Ok(())
     }
 
-    /// Sends what is left, if anything, and closes the upload: the blob must have `digest` now.
-    ///
-    /// # Errors
-    ///
-    /// As [`Self::stream`].
+    /// Sends `rest` and closes the upload; the blob must match `digest`.
     pub async fn finish(&self, digest: &str, rest: Bytes) -> Result<(), RegistryError> {
         let mut url = self.location.clone();
         url.query_pairs_mut().append_pair("digest", digest);
         let moved = Progress::default();
         let length = rest.len() as u64;
         let watched = moved.clone();
-        // In slices, so that a large body shows that it moves.
+        // In slices, so that a large body reports progress.
         let slices = futures::stream::unfold(rest, move |mut rest| {
             let watched = watched.clone();
             async move {
@@ -313,7 +279,7 @@ impl Upload {
         Ok(())
     }
 
-    /// Gives the upload up, so that the registry can forget it at once.
+    /// Cancels the upload, so that the registry can free it at once.
     pub async fn cancel(self) {
         let call = Call::new(Method::DELETE, self.location.clone(), &self.repository, self.access.clone());
         if let Err(error) = self.client.call(&call).await {
@@ -365,9 +331,9 @@ impl Progress {
     }
 }
 
-/// Sends a request whose body may take long, and gives up when nothing moves for the stall time.
+/// Sends a request with a long body, and fails when it makes no progress.
 ///
-/// After the last byte the registry may still hash and store what it got, so the answer gets a minute.
+/// After the last byte the registry may still hash and store the blob, so the timeout is a minute.
 async fn while_moving(http: &Http, request: Request, moved: &Progress) -> Result<Response, RegistryError> {
     const PATIENCE: Duration = Duration::from_secs(60);
     let host = crate::http::authority(request.url());
@@ -388,12 +354,12 @@ async fn while_moving(http: &Http, request: Request, moved: &Progress) -> Result
     }
 }
 
-/// Reads how many bytes of an upload arrived: `0-N` for the last of them, in some registries with `bytes=` before it.
+/// Parses the `Range` of an upload status, `0-N` with an optional `bytes=`, into the number of bytes received.
 fn arrived(range: &str) -> Option<u64> {
     let range = range.trim().trim_start_matches("bytes").trim_start_matches(['=', ' ']);
     let (first, last) = range.split_once('-')?;
     match (first.parse::<u64>().ok()?, last.parse::<u64>().ok()?) {
-        // Also said of nothing at all; to send one byte twice would be wrong, to begin again is not.
+        // This also stands for zero bytes. Starting over is safe in both cases.
         (0, 0) => Some(0),
         (0, last) => last.checked_add(1),
         _ => None,

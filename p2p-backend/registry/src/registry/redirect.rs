@@ -14,9 +14,9 @@ use crate::http::loggable;
 const MAX_HOPS: usize = 10;
 
 impl Client {
-    /// Follows redirects of `response` until something else comes, and returns that.
+    /// Follows the redirects of `response` and returns the final response.
     ///
-    /// `Authorization` (of `call`) goes along only as long as scheme, host and port stay the same.
+    /// `Authorization` is sent only while scheme, host and port stay the same.
     #[doc(hidden)]
     pub async fn follow(&self, call: &Call<'_>, mut response: Response) -> Result<Response, RegistryError> {
         for _ in 0..MAX_HOPS {
@@ -33,7 +33,7 @@ impl Client {
         Err(RegistryError::Redirect { url: loggable(&call.url), reason: "in a loop, or too often" })
     }
 
-    /// Sends `call` to a host that is not ours: without proof and without the headers meant for ours.
+    /// Sends `call` to another origin, without `Authorization` and the registry's own headers.
     pub(crate) async fn send_elsewhere(&self, call: &Call<'_>, url: Url) -> Result<Response, RegistryError> {
         let mut request = Request::new(call.method.clone(), url);
         *request.headers_mut() = call.headers.clone();

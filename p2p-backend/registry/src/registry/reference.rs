@@ -1,14 +1,14 @@
-//! Names of images, read as docker reads them.
+//! Image references, parsed as Docker parses them.
 //!
-//! `busybox` is `docker.io/library/busybox:latest`, and `docker.io` is reached at `registry-1.docker.io`. The grammar
-//! is that of github.com/distribution/reference, parsed without its regular expression: compiling that would add 30 ms
-//! to every conversion, mount and pull.
+//! `busybox` is `docker.io/library/busybox:latest`, and `docker.io` is reached at `registry-1.docker.io`. The grammar is that of
+//! github.com/distribution/reference, parsed without its regular expression: compiling that would add 30 ms to every conversion, mount and
+//! pull.
 
 use std::fmt;
 use std::net::Ipv6Addr;
 use std::str::FromStr;
 
-/// Characters of a repository at most.
+/// Maximum length of a repository name.
 const LONGEST: usize = 255;
 
 /// The name of an image: registry, repository, and a tag or digest or both.
@@ -20,7 +20,7 @@ pub struct Reference {
     digest: Option<String>,
 }
 
-/// Text that does not name an image.
+/// An invalid image reference.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("`{text}` does not name an image ({reason}); names look like `registry.example:5000/group/name:tag`")]
 pub struct InvalidReference {
@@ -54,7 +54,7 @@ impl Reference {
         self.digest.as_deref()
     }
 
-    /// Returns what to ask the registry for: the digest if there is one, else the tag.
+    /// Returns the digest if there is one, else the tag.
     pub fn target(&self) -> &str {
         self.digest().or(self.tag()).unwrap_or("latest")
     }
@@ -66,7 +66,7 @@ impl Reference {
     }
 }
 
-/// Returns the host (and port) to connect to for the registry that names call `registry`.
+/// Returns the host (and port) to connect to for the registry name `registry`.
 pub fn host_of(registry: &str) -> &str {
     match registry {
         "docker.io" | "index.docker.io" => "registry-1.docker.io",
@@ -120,14 +120,14 @@ fn read(text: &str) -> Result<Reference, &'static str> {
     Ok(Reference { registry: registry.to_owned(), repository, tag, digest })
 }
 
-/// Returns whether the part before the first slash names a registry, and not a group of docker's own.
+/// Returns whether the part before the first slash is a registry, and not a Docker Hub namespace.
 fn is_registry(text: &str) -> bool {
     let (host, port) = match text.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')) {
         Some((host, port)) => (host, Some(port)),
         None => (text, None),
     };
     let label = |label: &str| {
-        // Underscores are no part of host names, and of names in private networks all the same.
+        // Underscores are invalid in host names, but occur in private networks.
         let inner = |c: u8| c.is_ascii_alphanumeric() || b"-_".contains(&c);
         !label.is_empty() && label.bytes().all(inner) && !label.starts_with(['-', '_']) && !label.ends_with(['-', '_'])
     };
@@ -137,7 +137,7 @@ fn is_registry(text: &str) -> bool {
     named && port.is_none_or(is_port) && (host.split('.').all(label) || address(host).is_some())
 }
 
-/// Returns whether this may stand between the slashes of a repository.
+/// Returns whether this is a valid path component of a repository.
 fn is_component(text: &str) -> bool {
     let is_word = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     let mut separators = text.split(is_word).filter(|between| !between.is_empty());
@@ -176,7 +176,7 @@ mod tests {
 
     use super::*;
 
-    /// Text made of what names are made of, most of which name something.
+    /// Generates references, most of them valid.
     fn names() -> impl Strategy<Value = String> {
         let word = || {
             prop::sample::select(vec![

@@ -22,29 +22,29 @@ use super::{Refusal, RegistryError, Traffic, lock, secret};
 use crate::credentials::Credential;
 use crate::http::{Http, HttpError, Step, is_loopback, loggable, step};
 
-/// Sent to the token service; some count their users by it.
+/// Sent to the token service; some use it for statistics.
 const CLIENT_ID: &str = "shoal-registry-client";
 /// The protocol's default token lifetime.
 const DEFAULT_LIFE: Duration = Duration::from_secs(60);
 /// Caps the lifetime that a token service declares.
 const LONGEST_LIFE: Duration = Duration::from_secs(86_400);
-/// A token is renewed this long before it ends, or a quarter of its life before if that is shorter.
+/// A token is renewed this long before it expires, or a quarter of its lifetime if that is shorter.
 const MARGIN: Duration = Duration::from_secs(20);
-/// Identifies the caller to a mirror: a hash of the credential. When there is no token to be had, the mirror still knows what the registry let
-/// this credential read.
+/// Identifies the caller to a mirror: a hash of the credential. When no token is available, the mirror still knows what the registry
+/// allowed this credential to read.
 #[doc(hidden)]
 pub const MARK: HeaderName = HeaderName::from_static("x-shoal-caller");
 /// Tokens are a few kilobytes; some with many groups are larger.
 const MAX_ANSWER: usize = 1 << 20;
 
-/// What a token is for.
+/// The token service and the scopes of a token.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) struct TokenKey {
     pub(super) realm: Url,
     pub(super) service: Option<String>,
     /// Sorted.
     pub(super) scopes: Vec<String>,
-    /// Whether the challenge came over TLS: then the credential may not travel without.
+    /// Whether the challenge came over TLS, in which case the credential requires TLS too.
     pub(super) from_tls: bool,
 }
 
@@ -69,7 +69,7 @@ struct Token {
 pub(super) struct Identity {
     http: Http,
     traffic: Arc<Traffic>,
-    /// The registry itself is reached over TLS, even where a mirror relays its challenges without.
+    /// The registry itself uses TLS, even if a mirror relays its challenges in plain text.
     tls_only: bool,
     state: Mutex<State>,
 }
@@ -80,7 +80,7 @@ struct State {
     /// The static token was refused.
     static_refused: bool,
     slots: HashMap<TokenKey, Arc<Slot>>,
-    /// Token services that do not take POST.
+    /// Token services that do not support POST.
     get_only: HashSet<Url>,
 }
 
@@ -102,7 +102,7 @@ impl Identity {
         secret(&text).ok()
     }
 
-    /// Returns the value of [`MARK`], if we have a credential that stays.
+    /// Returns the value of [`MARK`], if the credential is long-lived.
     pub(super) fn mark(&self) -> Option<HeaderValue> {
         let text = match &lock(&self.state).credential {
             Credential::Basic { user, password } => format!("{}:{user}:{password}", user.len()),
@@ -129,10 +129,10 @@ impl Identity {
         }
     }
 
-    /// Forgets a token that a registry refused. One that took its place meanwhile stays.
+    /// Drops a token that the registry rejected, unless it was replaced meanwhile.
     pub(super) fn refuse(&self, key: &TokenKey, text: &str) {
         let slot = lock(&self.state).slots.get(key).cloned();
-        // If it is being renewed right now there is nothing to forget.
+        // A locked slot is being renewed already.
         if let Some(mut held) = slot.as_ref().and_then(|slot| slot.held.try_lock().ok())
             && held.token.as_ref().is_some_and(|token| token.text == text)
         {
@@ -140,8 +140,8 @@ impl Identity {
         }
     }
 
-    /// Returns a token for `key`, from memory or from the token service. After a failure the service is not asked again
-    /// for a request that `can_do_without`.
+    /// Returns a token for `key`, from the cache or from the token service. With `can_do_without`, a cached failure is returned without a
+    /// new request.
     pub(super) async fn token(&self, key: &TokenKey, can_do_without: bool) -> Result<String, RegistryError> {
         let came = Instant::now();
         let slot = Arc::clone(lock(&self.state).slots.entry(key.clone()).or_default());
@@ -161,7 +161,7 @@ impl Identity {
                 *held = Held { token: Some(token), failed: None };
                 Ok(text)
             }
-            // It was to be renewed early, but is still good.
+            // The early renewal failed, but the token is still valid.
             Err(error) if held.token.as_ref().is_some_and(|token| Instant::now() < token.end) => {
                 tracing::debug!(%error, "a token could not be renewed yet");
                 Ok(held.token.as_ref().map(|token| token.text.clone()).unwrap_or_default())
@@ -199,7 +199,7 @@ impl Identity {
             Ok(token) => return Ok(token),
             Err(error) => error,
         };
-        // Services without POST say so in every way: 404, 405, 401, 400, 500, a page, a closed connection.
+        // Services without POST fail in many ways: 404, 405, 401, 400, 500, a web page, a closed connection.
         let unreachable = matches!(error, RegistryError::Http(HttpError::Connect { .. } | HttpError::Silent { .. }));
         if unreachable || error.status() == Some(StatusCode::TOO_MANY_REQUESTS) {
             return Err(error);

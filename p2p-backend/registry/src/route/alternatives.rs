@@ -1,10 +1,10 @@
-//! Other places that hold the blobs of a route: further repositories of the same image, or a local directory.
+//! Other locations of a route's blobs: other repositories of the same image, or a local directory.
 //!
-//! They are looked up only when a read fails or stalls, so a healthy route pays nothing. A place that fails is followed by
-//! the next at once. One that stalls keeps its attempt while the next is started beside it, because it may be the only one
-//! with the blob. All attempts share the deadline of the read, and the place that answered is the first of later reads.
+//! They are looked up only when a read fails or stalls, so a healthy route pays nothing. After a failure the next location is tried at
+//! once. A stalled attempt continues while the next one starts, because its location may be the only one with the blob. All attempts share
+//! the read's deadline, and later reads start with the location that succeeded.
 //!
-//! Each place is a route of its own, with its own mirrors, health and credential.
+//! Each location is a separate route, with its own mirrors, health and credential.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,15 +23,15 @@ use super::{Avoid, CredentialSource, Reply, Route, RouteOptions, SourceError, Ur
 use crate::config::Config;
 use crate::registry::lock;
 
-/// How long a read goes without a byte before the next place is started; at most a quarter of its time.
+/// The next location is tried after this long without a byte, or after a quarter of the deadline if that is shorter.
 const STALL: Duration = Duration::from_secs(2);
-/// Between two lookups.
+/// Minimum interval between lookups.
 const INTERVAL: Duration = Duration::from_millis(250);
 
-/// Lists the alternatives as they are now.
+/// Lists the current alternatives.
 pub(super) type Lookup = Arc<dyn Fn() -> BoxFuture<'static, Result<Vec<Alternative>, String>> + Send + Sync>;
 
-/// Another place with blobs of a route.
+/// Another location of a route's blobs.
 #[derive(Debug, Clone)]
 pub struct Alternative {
     config: Config,
@@ -40,8 +40,8 @@ pub struct Alternative {
 }
 
 impl Alternative {
-    /// Describes a place that holds `blobs`, or all of them for `None`. `credentials` is asked before the first read from it,
-    /// and after each refusal.
+    /// Describes a location that holds `blobs`, or all blobs for `None`. `credentials` is called before the first read from it, and after
+    /// each refusal.
     pub fn new(config: Config, blobs: Option<Vec<BlobId>>, credentials: Option<CredentialSource>) -> Self {
         Self { config, blobs, credentials }
     }
@@ -57,10 +57,10 @@ pub(super) struct Alternatives {
 
 #[derive(Default)]
 struct Known {
-    /// Each place with the blobs that it holds.
+    /// Each location with the blobs that it holds.
     others: Vec<(Arc<Other>, Option<Vec<BlobId>>)>,
     served: HashMap<BlobId, Place>,
-    /// Where a blob is looked for first that was not read yet.
+    /// The first location to try for a blob that was not read yet.
     latest: Place,
 }
 
@@ -94,18 +94,18 @@ impl Alternatives {
         Self { lookup, looked: tokio::sync::Mutex::default(), known: Mutex::default() }
     }
 
-    /// Returns the best place for `blob` that is not among `started`.
+    /// Returns the best location for `blob` that is not in `started`.
     fn next(&self, blob: &BlobId, avoid: Avoid, started: &[Place]) -> Option<Place> {
         let known = lock(&self.known);
         let preferred = known.served.get(blob).unwrap_or(&known.latest);
         let holders = known.others.iter().filter(|(_, blobs)| blobs.as_ref().is_none_or(|blobs| blobs.contains(blob)));
         let places = std::iter::once(Place::Own).chain(holders.map(|(other, _)| Place::Other(other.clone())));
-        // After corrupt data, the place that sent it comes last.
+        // After corrupt data, the location that sent it comes last.
         let comes_later = |place: &Place| (place == preferred) == (avoid == Avoid::Mirrors);
         places.filter(|place| !started.contains(place)).min_by_key(comes_later)
     }
 
-    /// Notes that `place` has served `blob`; returns whether the read would have begun elsewhere.
+    /// Records that `place` has served `blob`; returns whether the preferred location changed.
     fn note_served(&self, blob: &BlobId, place: Place) -> bool {
         let mut known = lock(&self.known);
         let moved = *known.served.get(blob).unwrap_or(&known.latest) != place;
@@ -168,8 +168,8 @@ impl Other {
 }
 
 impl Route {
-    /// Asks the route's own backend and its alternatives until one answers. The error is that of the own backend, if that
-    /// was asked; the others are in the log.
+    /// Tries the configured backend and its alternatives until one succeeds. Returns the configured backend's error if that was tried; the
+    /// others are logged.
     pub(super) async fn ask_any(&self, blob: &BlobId, ask: &Ask<'_>, urgency: Urgency) -> Result<Reply, SourceError> {
         let (began, budget) = (Instant::now(), self.budget(urgency));
         let deadline = began + budget;
@@ -201,7 +201,7 @@ impl Route {
         let (mut started, mut running) = (Vec::new(), FuturesUnordered::new());
         let mut lookup = std::pin::pin!(Fuse::terminated());
         let mut failure = None;
-        // Whether to look for more places once the known ones are started.
+        // Whether to look up more locations once the known ones are started.
         let mut outdated = true;
         loop {
             let in_time = Instant::now() < deadline;
@@ -226,7 +226,7 @@ impl Route {
                 }
                 loop {
                     tokio::time::sleep(STALL.min(budget / 4)).await;
-                    // A trickle may not use up all the time.
+                    // A slow transfer must not use up the whole deadline.
                     if !flowing.swap(false, Ordering::Relaxed) || began.elapsed() >= budget / 2 {
                         break;
                     }

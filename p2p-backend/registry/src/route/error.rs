@@ -9,13 +9,13 @@ use nydus_rafs::BlobId;
 use crate::http::HttpError;
 use crate::registry::RegistryError;
 
-/// Why no source gave the bytes. Nothing remembers it: the next read asks again.
+/// Why a read failed. It is not cached: the next read tries again.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum SourceError {
     /// The configuration names no usable source.
     #[error("{0}")]
     Config(String),
-    /// The credential is missing, wrong or too old. A new one may help: `Route::set_credential`.
+    /// The credential is missing, wrong or expired. `Route::set_credential` may help.
     #[error(
         "{place} denied access to blob {blob}: {source}; check the credential (`auth`, `registry_token`, pull secret)"
     )]
@@ -24,32 +24,32 @@ pub enum SourceError {
         place: String,
         /// The blob.
         blob: BlobId,
-        /// The answer.
+        /// The registry's error.
         source: Box<RegistryError>,
     },
-    /// The blob is not there.
+    /// The blob does not exist.
     #[error("{place} has no blob {blob}: {source}; check `repo`, and whether the image was pushed with all its blobs")]
     Missing {
         /// The registry and repository.
         place: String,
         /// The blob.
         blob: BlobId,
-        /// The answer.
+        /// The registry's error.
         source: Box<RegistryError>,
     },
-    /// A source answers, but never as it should.
+    /// The sources failed, and a retry would not help.
     #[error("{place} failed to serve blob {blob}: {source}{advice}")]
     Unavailable {
         /// The registry and repository.
         place: String,
         /// The blob.
         blob: BlobId,
-        /// The last answer.
+        /// The last error.
         source: Box<RegistryError>,
-        /// What may help; begins with `; ` or is empty.
+        /// The suggested fix; begins with `; ` or is empty.
         advice: &'static str,
     },
-    /// Time is up.
+    /// The deadline has passed.
     #[error(
         "{place} failed to serve blob {blob} within {:.1} s{}{advice}",
         after.as_secs_f32(),
@@ -60,11 +60,11 @@ pub enum SourceError {
         place: String,
         /// The blob.
         blob: BlobId,
-        /// How long was tried.
+        /// The elapsed time.
         after: Duration,
-        /// What the last source said.
+        /// The last error.
         last: Option<Box<RegistryError>>,
-        /// What may help; begins with `; ` or is empty.
+        /// The suggested fix; begins with `; ` or is empty.
         advice: &'static str,
     },
     /// A file cannot be read.
@@ -74,22 +74,22 @@ pub enum SourceError {
         path: PathBuf,
         /// The blob.
         blob: BlobId,
-        /// What the system said.
+        /// The cause.
         reason: String,
     },
-    /// The blob ends before the bytes asked for.
+    /// The requested range exceeds the blob.
     #[error("{place} holds {size} bytes of blob {blob}, but bytes {stored:?} were requested: truncated or wrong blob")]
     Outside {
         /// The file or store.
         place: String,
         /// The blob.
         blob: BlobId,
-        /// The bytes asked for.
+        /// The requested range.
         stored: Range<u64>,
         /// The size of the blob there, in bytes.
         size: u64,
     },
-    /// A test wants it so.
+    /// An injected fault.
     #[error("could not read blob {blob}: a fault was injected")]
     Injected {
         /// The blob.
@@ -98,18 +98,18 @@ pub enum SourceError {
 }
 
 impl SourceError {
-    /// Tells whether another credential may help.
+    /// Returns whether another credential may help.
     pub fn is_denied(&self) -> bool {
         matches!(self, Self::Denied { .. })
     }
 
-    /// Tells whether the blob is certainly not there.
+    /// Returns whether the blob is known not to exist.
     pub fn is_missing(&self) -> bool {
         matches!(self, Self::Missing { .. })
     }
 }
 
-/// Returns what may help against `error`: begins with `; ` or is empty.
+/// Returns the suggested fix for `error`; begins with `; ` or is empty.
 pub(super) fn advice(error: &RegistryError) -> &'static str {
     match error {
         RegistryError::Http(HttpError::Untrusted { .. }) => {

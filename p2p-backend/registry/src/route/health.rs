@@ -13,19 +13,19 @@ use tokio::time::Instant;
 
 use crate::registry::RegistryError;
 
-/// Probes of a source that keeps relapsing are at most so far apart.
+/// Maximum interval between probes of a source that keeps failing.
 const LONGEST_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How bad a failure is.
+/// The cost of a failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Weight {
-    /// It cost no time: refused, broken, an error.
+    /// An immediate error, such as a refused or broken connection.
     Quick,
-    /// It cost its reader a time limit.
+    /// A timeout.
     Silent,
 }
 
-/// The health of one source. Time is given in.
+/// The health of one source. The caller supplies the time.
 #[derive(Debug)]
 pub(super) struct Health {
     limit: u32,
@@ -55,7 +55,7 @@ impl Health {
         Self { limit: limit.max(1), interval, failures: 0, down: None, relapses: 0, pause: None }
     }
 
-    /// Returns whether this brought the source up.
+    /// Records a success; returns whether the source was down.
     pub(super) fn succeeded(&mut self) -> bool {
         self.failures = 0;
         self.relapses = 0;
@@ -63,14 +63,14 @@ impl Health {
         self.down.take().is_some()
     }
 
-    /// Returns whether this brought the source down.
+    /// Records a failure; returns whether it marked the source down.
     pub(super) fn failed(&mut self, weight: Weight, now: Instant) -> bool {
         self.failures = match weight {
             Weight::Quick => self.failures.saturating_add(1),
             Weight::Silent => self.failures.max(self.limit),
         };
         match &mut self.down {
-            // The latest failure tells what asking costs now.
+            // The latest failure predicts the cost of the next request.
             Some(down) => {
                 down.weight = weight;
                 false
@@ -109,7 +109,7 @@ impl Health {
         self.down.map(|down| down.since)
     }
 
-    /// Tells whether asking it now would probably cost a time limit.
+    /// Returns whether a request would probably time out.
     pub(super) fn is_silent(&self) -> bool {
         self.down.is_some_and(|down| down.weight == Weight::Silent)
     }

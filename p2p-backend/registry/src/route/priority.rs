@@ -4,27 +4,27 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-/// How long a mirror may pause within the answer to a request of low priority: its own `timeouts.whole_blob`.
+/// How long a mirror may stall the response to a low-priority request: its own `timeouts.whole_blob`.
 pub(super) const LONGEST_TURN: Duration = Duration::from_secs(180);
 
-/// Whether a mirror may queue a prefetch behind other requests. It only ever rises; clones are the same priority.
+/// Whether a mirror may queue a prefetch behind other requests. It only rises, and clones share it.
 ///
-/// While it is low, the wait for a mirror's bytes counts against no deadline, and not against the mirror's health.
+/// While it is low, the wait for a mirror counts neither against the deadline nor against the mirror's health.
 #[derive(Debug, Clone)]
 pub struct Priority(watch::Sender<bool>);
 
 impl Priority {
-    /// For bytes that no reader is about to need.
+    /// Returns the priority for bytes that no reader needs yet.
     pub fn low() -> Self {
         Self(watch::Sender::new(false))
     }
 
-    /// That of a reader's own request.
+    /// Returns the priority of a demand read.
     pub fn high() -> Self {
         Self(watch::Sender::new(true))
     }
 
-    /// Makes it high, also for requests that were sent already.
+    /// Raises the priority, also for requests in flight.
     pub fn raise(&self) {
         self.0.send_replace(true);
     }
@@ -34,7 +34,7 @@ impl Priority {
         *self.0.borrow()
     }
 
-    /// Returns once it is high.
+    /// Waits until it is high.
     pub async fn raised(&self) {
         // Cannot fail: `self` is the sender.
         drop(self.0.subscribe().wait_for(|high| *high).await);

@@ -17,14 +17,14 @@ use super::alternatives::{Alternative, Lookup};
 use super::sources::Sources;
 use crate::credentials::Credential;
 
-/// How long the answer may take: behind the question may be a program that asks a cloud.
+/// Timeout for a lookup, which may run a helper that calls a cloud API.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Between two questions.
+/// Minimum interval between lookups.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 type Answer = Result<Credential, String>;
 
-/// Knows the current credential of one repository, and may know other places with its blobs. Cheap to clone.
+/// Provides the current credential of one repository, and optionally other locations of its blobs. Cheap to clone.
 #[derive(Clone)]
 pub struct CredentialSource {
     ask: Arc<dyn Fn() -> BoxFuture<'static, Answer> + Send + Sync>,
@@ -38,7 +38,7 @@ impl fmt::Debug for CredentialSource {
 }
 
 impl CredentialSource {
-    /// Makes a source of a question; what it fails with goes into the log, so it must hold no secret.
+    /// Creates a source from a lookup function. Its errors are logged, so they must not contain secrets.
     pub fn new<F>(ask: impl Fn() -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Answer> + Send + 'static,
@@ -46,7 +46,7 @@ impl CredentialSource {
         Self { ask: Arc::new(move || ask().boxed()), lookup: None }
     }
 
-    /// Adds a question for the other places that hold the repository's blobs, asked when a read fails or stalls.
+    /// Adds a function that lists other locations of the repository's blobs, called when a read fails or stalls.
     #[must_use]
     pub fn with_alternatives<F>(self, list: impl Fn() -> F + Send + Sync + 'static) -> Self
     where
@@ -82,8 +82,7 @@ impl Sources {
         self.replaced.load(Ordering::Acquire)
     }
 
-    /// Tells whether there is another credential than the one that was refused after [`Sources::credentials_seen`]
-    /// returned `seen`; finds one if it can.
+    /// Returns whether the credential has changed since [`Sources::credentials_seen`] returned `seen`, renewing it if possible.
     pub(super) async fn has_newer_credential(&self, seen: u64, deadline: Instant) -> bool {
         let came = Instant::now();
         let Some(renewal) = &self.renewal else { return self.credentials_seen() != seen };

@@ -1,4 +1,4 @@
-//! The retry loop of a read: which source is asked next, how long it pauses, and when it gives up.
+//! The retry loop of a read: source order, backoff and deadline.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use super::{Reply, Route, SourceError, Urgency, error};
 use crate::http::HttpError;
 use crate::registry::RegistryError;
 
-/// First and longest wait between two rounds.
+/// The initial and the maximum backoff between rounds.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
 /// Rounds with a malformed response before the failure is final.
 const ODD_ROUNDS: u32 = 4;
@@ -23,7 +23,7 @@ const ODD_ROUNDS: u32 = 4;
 const PREFETCH_ROUNDS: u32 = 2;
 
 impl Route {
-    /// Asks the sources round after round until one answers, one refuses for good, or time is up.
+    /// Tries the sources in rounds until one succeeds, one fails permanently, or the deadline passes.
     pub(super) async fn go_round(
         &self,
         sources: &Arc<Sources>,
@@ -63,7 +63,7 @@ impl Route {
             let count = chosen.len();
             for (index, source) in chosen.into_iter().enumerate() {
                 let now = Instant::now();
-                // Another source is left, so this one may not use up all the time with a trickle.
+                // A slow source must leave time for the next one.
                 let is_last = index + 1 == count;
                 let limit = deadline.saturating_duration_since(now) / if is_last { 1 } else { 2 };
                 let (outcome, queued) = attempt(&source, &sources.repository, blob, ask, limit).await;
@@ -119,7 +119,7 @@ impl Route {
                     last => Failure::Deadline(last),
                 });
             }
-            // Towards the end the waits become short again: a source may come back in the last seconds too.
+            // The backoff shrinks towards the deadline: a source may recover in the last seconds.
             let wait = jittered(backoff).min(left / 2).max(pause);
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
@@ -131,7 +131,7 @@ impl Route {
     }
 }
 
-/// Asks one source, for `limit` at most. Also returns the time that did not count, because a mirror was free to queue the request.
+/// Tries one source for at most `limit`. Also returns the time excluded from the limit, in which a mirror could queue the request.
 async fn attempt(
     source: &Source,
     repository: &str,
@@ -161,9 +161,9 @@ async fn attempt(
 
 /// What to do after a source's error.
 pub(crate) enum Judgement {
-    /// Ask the next source, and all of them again later.
+    /// Try the next source, and all of them again later.
     Ask,
-    /// The same, but not often: the answer makes no sense and may never do.
+    /// The same, for a few rounds only: the response is malformed, perhaps permanently.
     Odd,
     /// No other source can help.
     Stop(fn(RegistryError) -> Failure),

@@ -1,4 +1,4 @@
-//! One place to ask for blobs: how it is asked, what its answers mean, and whether it is well.
+//! One blob source: its requests, the classification of its errors, and its health checks.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,13 +19,12 @@ use crate::http::{HttpError, Step, step};
 use crate::registry::head::{AWAITED, PRIORITY};
 use crate::registry::{BlobRequest, BlobStream, Client, Progress, RegistryError, lock};
 
-/// A registry that says 429 without saying how long to wait.
+/// The pause after a 429 without `Retry-After`.
 const DEFAULT_PAUSE: Duration = Duration::from_secs(1);
-/// A wish to be left alone is not granted for longer than this without asking again: limits are lifted early,
-/// and credentials change.
+/// Caps `Retry-After`: rate limits are lifted early, and credentials change.
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 
-/// What is wanted of a source.
+/// A request to a source.
 pub(super) enum Ask<'p> {
     Bytes {
         range: Range<u64>,
@@ -56,7 +55,7 @@ impl Ask<'_> {
         }
     }
 
-    /// Returns the same request with another observer of its bytes.
+    /// Returns the same request with another progress callback.
     pub(super) fn with_progress<'p>(&self, progress: Progress<'p>) -> Ask<'p> {
         match *self {
             Self::Bytes { ref range, ref priority, avoid, .. } => {
@@ -67,14 +66,14 @@ impl Ask<'_> {
         }
     }
 
-    /// Shows the observer the bytes that have arrived.
+    /// Passes the bytes received so far to the progress callback.
     pub(super) fn show(&self, bytes: &[u8]) {
         if let Self::Bytes { progress, .. } = self {
             progress(bytes);
         }
     }
 
-    /// Returns the bytes asked for; a size is none, and a whole blob is counted as it comes.
+    /// Returns the number of requested bytes.
     pub(super) fn length(&self) -> u64 {
         match self {
             Self::Bytes { range, .. } => range.end - range.start,
@@ -83,7 +82,7 @@ impl Ask<'_> {
     }
 }
 
-/// What a source gave.
+/// A source's response.
 pub(super) enum Answer {
     /// The bytes, and whether the whole blob was sent for them.
     Bytes(Bytes, bool),
@@ -98,7 +97,7 @@ pub(super) enum Kind {
     Origin,
 }
 
-/// One place to ask.
+/// A mirror, proxy or registry.
 pub(super) struct Source {
     pub(super) kind: Kind,
     pub(super) name: Arc<str>,
@@ -109,14 +108,14 @@ pub(super) struct Source {
     pub(super) pause: Duration,
     pub(super) health: Mutex<Health>,
     pub(super) probing: Mutex<bool>,
-    /// Whether it was said that this mirror refuses the repository: once is enough.
+    /// Whether this mirror's refusal of the repository was logged.
     pub(super) told_refusal: AtomicBool,
-    /// Its last answer said that it reads ranges before the rest of their pieces.
+    /// Its last response declared that it reads ranges before the rest of their pieces.
     pub(super) exact_ranges: AtomicBool,
     pub(super) common: Arc<Common>,
 }
 
-/// What the sources of a route share.
+/// State shared by the sources of a route.
 pub(super) struct Common {
     pub(super) used: Mutex<Instant>,
     pub(super) revived: Notify,
@@ -164,8 +163,7 @@ impl Source {
         }
     }
 
-    /// Tells a mirror that a reader waits for bytes that were requested with low priority. The request for them goes on: a new one
-    /// would lose what is on its way.
+    /// Raises the priority of a pending request at a mirror. The request continues: a new one would lose the bytes in flight.
     pub(super) async fn raise(&self, repository: &str, blob: &BlobId, range: Range<u64>) {
         let mut request = BlobRequest { headers: hints(Urgency::Demand, Avoid::Nothing), ..BlobRequest::range(range) };
         request.headers.insert(AWAITED, HeaderValue::from_static("1"));
@@ -189,14 +187,14 @@ impl Source {
         }
     }
 
-    /// Decides what an error of this source means for the read, and notes what it means for the source.
+    /// Classifies an error for the read, and updates the source's health.
     pub(super) fn judge(self: &Arc<Self>, error: &RegistryError, urgency: Urgency) -> Judgement {
         let status = error.status();
         match error {
             RegistryError::Http(HttpError::Silent { .. } | HttpError::Stalled { .. }) => self.failed(Weight::Silent),
             RegistryError::Http(HttpError::Connect { slow: true, .. }) => self.failed(Weight::Silent),
             RegistryError::Http(_) => self.failed(Weight::Quick),
-            // A mirror's 5xx is mostly about what is behind it; it cost no time, and others are asked anyway.
+            // A mirror's 5xx usually concerns its upstream; it costs no time, and the next source is tried anyway.
             _ if self.last && status.is_some_and(|status| status.is_server_error()) => self.failed(Weight::Quick),
             _ => {}
         }
@@ -204,7 +202,7 @@ impl Source {
             let wait = error.retry_after().unwrap_or(DEFAULT_PAUSE).min(LONGEST_PAUSE);
             lock(&self.health).pause(Pause { until: Instant::now() + wait, wish: error.clone() });
             if self.is_mirror() && urgency == Urgency::Prefetch {
-                // The mirror asks for less; going past it would only move the load to the registry.
+                // The mirror is shedding load; bypassing it would only move the load to the registry.
                 return Judgement::Stop(Failure::Unavailable);
             }
             return Judgement::Ask;
@@ -230,7 +228,7 @@ impl Source {
     fn tell_refusal(&self, error: &RegistryError) {
         let refused = match (error, error.status().map(|status| status.as_u16())) {
             (_, Some(400..=403 | 405..=407)) => true,
-            // So says our own mirror of a registry that it may not ask.
+            // Shoal's mirror returns this for a registry that it is not configured for.
             (RegistryError::Refused(refusal), Some(502)) => {
                 refusal.by_mirror && String::from_utf8_lossy(&refusal.body).contains("\"UNSUPPORTED\"")
             }
@@ -254,7 +252,7 @@ impl Source {
     }
 
     async fn is_well(&self) -> bool {
-        // A registry that wants a credential, or does not know this path, is there.
+        // A 401 or 404 still shows that the registry is up.
         let alive = |status: StatusCode| status.as_u16() < 500;
         match &self.ping {
             Some(url) => match self.client.http().send(Request::new(Method::GET, url.clone())).await {
@@ -270,7 +268,7 @@ impl Source {
     }
 }
 
-/// Asks a source until it is well, is no longer used, or is gone. Holds it only while it asks.
+/// Probes a source until it is healthy, idle or dropped. Holds a strong reference only during a probe.
 async fn probe(source: Weak<Source>) {
     loop {
         let Some(wait) = source.upgrade().map(|source| lock(&source.health).probe_after()) else { return };
@@ -297,7 +295,7 @@ async fn probe(source: Weak<Source>) {
 fn hints(urgency: Urgency, avoid: Avoid) -> HeaderMap {
     let mut map = HeaderMap::new();
     map.insert("x-dragonfly-prefetch", HeaderValue::from_static("true"));
-    // Every chunk is compared with its digest, so bytes that are only vouched for will do.
+    // Every chunk is verified against its digest, so attested bytes suffice.
     map.insert("x-shoal-verifies", HeaderValue::from_static("1"));
     let priority = match urgency {
         Urgency::Prefetch => "3",
@@ -310,7 +308,7 @@ fn hints(urgency: Urgency, avoid: Avoid) -> HeaderMap {
         }
         Avoid::Mirrors => {
             map.insert(http::header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
-            // Our own mirror drops the pieces that were wrong and reads them from the registry.
+            // Shoal's mirror drops the corrupt pieces and reads them from the registry.
             map.insert("x-shoal-no-peer", HeaderValue::from_static("1"));
         }
     }

@@ -19,25 +19,25 @@ use crate::registry::{Client, ClientOptions, RegistryError, Scheme, headers, loc
 
 /// The registry is probed as often as mirrors are by default.
 const ORIGIN_INTERVAL: Duration = Duration::from_secs(5);
-/// Failures in a row after which the registry is called down.
+/// Consecutive failures after which the registry is marked down.
 const ORIGIN_LIMIT: u32 = 3;
-/// Without reads for so long, the registry is not probed.
+/// Probes of the registry pause after this long without reads.
 const ORIGIN_PAUSE: Duration = Duration::from_secs(300);
 
-/// All places to ask for the blobs of one repository.
+/// The sources of one repository's blobs.
 pub(super) struct Sources {
     /// The registry and repository, for messages.
     pub(super) place: Arc<str>,
     pub(super) host: String,
     pub(super) repository: String,
-    /// In the order in which they are asked; the registry is last, if it is asked at all.
+    /// In the order in which they are tried; the registry is last, if it is used at all.
     all: Vec<Arc<Source>>,
     origin: Client,
     common: Arc<Common>,
     pub(super) renewal: Option<Renewal>,
     /// How often the credential was replaced.
     pub(super) replaced: AtomicU64,
-    /// When the first round since the last answer ended without any.
+    /// When the first failed round since the last success ended.
     unanswered: Mutex<Option<Instant>>,
 }
 
@@ -144,7 +144,7 @@ impl Sources {
 
     pub(super) fn set_credential(&self, credential: Credential) {
         self.origin.set_credential(credential);
-        // The mirrors share the identity, but remember redirects and challenges of their own.
+        // The mirrors share the identity, but cache their own redirects and challenges.
         for source in &self.all {
             source.client.forget();
             lock(&source.health).end_pause();
@@ -152,7 +152,7 @@ impl Sources {
         self.replaced.fetch_add(1, Ordering::Release);
     }
 
-    /// Tells whether the sources show this credential already.
+    /// Returns whether this is the credential in use.
     pub(super) fn uses(&self, credential: &Credential) -> bool {
         self.origin.shows(credential)
     }
@@ -166,23 +166,23 @@ impl Sources {
         }
     }
 
-    /// Waits until a probe finds a source well again.
+    /// Waits until a source recovers.
     pub(super) async fn revived(&self) {
         self.common.revived.notified().await;
     }
 
-    /// Notes whether a round of all sources brought an answer.
+    /// Records whether a round succeeded.
     pub(super) fn note_round(&self, answered: bool) {
         let mut unanswered = lock(&self.unanswered);
         *unanswered = if answered { None } else { unanswered.or_else(|| Some(Instant::now())) };
     }
 
-    /// Returns since when reads have had no answer. A mirror may be well meanwhile, and have nothing without the registry behind it.
+    /// Returns since when all reads have failed. A mirror may be healthy meanwhile, yet have nothing to serve without the registry.
     pub(super) fn down_since(&self) -> Option<Instant> {
         *lock(&self.unanswered)
     }
 
-    /// Returns the sources worth asking now, in order.
+    /// Returns the sources to try, in order.
     pub(super) fn choose(&self, avoid: Avoid) -> Vec<Arc<Source>> {
         let now = Instant::now();
         let open: Vec<_> = self.all.iter().filter(|source| lock(&source.health).paused(now).is_none()).collect();
@@ -197,7 +197,7 @@ impl Sources {
             chosen = open.into_iter().cloned().collect();
         }
         if avoid == Avoid::Mirrors {
-            // The registry first, whatever its health; what mirrors hold is the thing to avoid.
+            // The registry comes first even if it is unhealthy: the mirrors' caches are suspect.
             chosen.retain(|source| source.is_mirror());
             let origin = self.all.iter().filter(|source| !source.is_mirror());
             chosen = origin.cloned().chain(chosen).collect();
@@ -225,7 +225,7 @@ impl Sources {
 fn configured_credential(config: &Registry) -> Result<Credential, crate::credentials::CredentialError> {
     let token = config.registry_token.as_deref().unwrap_or("").trim();
     let basic = Credential::from_auth(config.auth.as_deref().unwrap_or(""))?;
-    // Where both are given the password is kept: it can get new tokens, and the token would only save the first request.
+    // The password wins over a token: it can get new tokens, while the token would only save the first request.
     Ok(if token.is_empty() || basic != Credential::Anonymous { basic } else { Credential::Bearer(token.to_owned()) })
 }
 

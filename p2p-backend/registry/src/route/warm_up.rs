@@ -6,7 +6,7 @@ use nydus_rafs::BlobId;
 use super::source::Ask;
 use super::{Avoid, Backend, Priority, Route};
 
-/// Blobs whose redirect targets are obtained, each over a connection of its own.
+/// Maximum number of blobs whose redirect targets are resolved, each over its own connection.
 const MOST_BLOBS: usize = 8;
 
 impl Route {
@@ -16,7 +16,7 @@ impl Route {
         let Some(source) = sources.choose(Avoid::Nothing).into_iter().next() else { return };
         blobs.sort_by_key(|(_, size)| *size);
         let (ask, blobs) = if source.is_mirror() {
-            // A byte would cost a mirror a piece. The size costs it nothing, or the blob where the registry names none.
+            // One byte would make a mirror fetch a piece. The size is free, unless the registry states none and the blob must be read.
             (Ask::Size, &blobs[..blobs.len().min(1)])
         } else {
             // Redirect targets are signed for GET.

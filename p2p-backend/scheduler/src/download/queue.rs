@@ -229,7 +229,7 @@ impl Downloads {
         self.blobs.get(&object).map_or(0, |queue| queue.index.fetching[urgency as usize..].iter().sum())
     }
 
-    /// Returns the pieces that peers are told to expect here.
+    /// Returns the pieces that this node announces as expected.
     pub(crate) fn coming(&self, object: Object) -> Pieces {
         let coming = |download: &Download| matches!(download.state, State::Fetching { depth: Some(_), .. });
         self.within(object, ..).filter(|(_, download)| coming(download)).map(|(at, _)| at.piece).collect()

@@ -178,7 +178,7 @@ impl OutgoingRequest {
             return Some(got.saturating_sub(std::mem::replace(bytes, got)));
         }
         self.stage = Stage::Receiving { piece, bytes: got, sampled_at: now, sampled_bytes: got };
-        // Once per piece, or a peer could begin pieces in turn for ever.
+        // Once per piece, or a peer could restart pieces in turn indefinitely.
         if !self.begun.has(piece) {
             (self.begun, self.times.began, self.times.progressed) = (self.begun.or(Mask::of(piece)), now, now);
         }

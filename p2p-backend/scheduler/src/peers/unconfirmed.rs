@@ -171,7 +171,7 @@ mod tests {
         assert!(introduced.has(&peer(8), at(1)));
         introduced.note(peer(20), BOB, at(2));
         assert!(!introduced.has(&peer(20), at(2)));
-        // A crowd that joins has some who are gone again.
+        // In a mass join, some of the new members have left again.
         let mut introduced = UnconfirmedPeers::default();
         tell(&mut introduced);
         (100..110).for_each(|number| {

@@ -68,7 +68,7 @@ impl Scheduler {
             && self.uploads.serves_only(peer) && self.peers.health.load(&peer, now) == 0
             && self.directory.is_sole_reader(peer, object, now - RECENT) && self.readers.of(object, |_| true).is_empty()
             && self.is_settled_home(object.at(group * GROUP)) && scope.places(missing).all(|at| self.downloads.get(at).is_none())
-            // A registry in backoff is to hear from one home node, not from each reader.
+            // A registry in backoff gets requests from one home node, not from each reader.
             && self.registries.any_backoff(self.catalog.origin(object), now).is_none();
         if leases {
             self.grant_lease(id, scope, missing);

@@ -46,7 +46,7 @@ impl Scheduler {
         }
         self.uploads.close_if_done(&mut self.cx, incoming);
         if let Some(request) = self.uploads.get(incoming) {
-            // A waiting peer can take waiters of its own as soon as it knows its depth.
+            // A waiting peer can accept waiters itself as soon as it knows its depth.
             let delay = if request.waiting().is_empty() { FIRST_KEEPALIVE } else { Duration::ZERO };
             self.cx.set_timer(now + delay, Timer::Incoming(incoming));
         }
@@ -286,7 +286,7 @@ impl Scheduler {
                 }
             }
             let backoff = self.registries.backoff(self.catalog.origin(scope.object), now).unwrap_or(now).since(now);
-            // A registry that has paused is in trouble too, and peers that hear so from several home nodes wait longer.
+            // A stalled registry is failing too, and peers wait longer if several home nodes report that.
             let has_paused = scope.places(Mask::ALL).any(|at| self.is_held_up(at, HELD_UP));
             let retry_after = u32::try_from(backoff.as_millis()).unwrap_or(u32::MAX).max(has_paused.into());
             for (depth, mask) in by_depth {

@@ -134,7 +134,7 @@ impl Scheduler {
             Urgency::Demand => 1,
         };
         let hedges = download.wants_hedge();
-        // A request has timeouts of its own.
+        // A request has its own timeouts.
         let is_overdue = !hedges && download.progress.is_overdue(self.fallback_after() * patience, now);
         // One read at a time: lateness is no evidence, and all nodes may be late together.
         if must_read || (is_overdue && self.reads.fallbacks() == 0) {
@@ -376,7 +376,7 @@ impl Scheduler {
 
     fn ranked_home(&self, at: Place, download: &Download, homes: &Homes) -> HomeLookup {
         let (now, me) = (self.cx.now, self.peers.me);
-        // A busy home node remains the home node, because the next one would read the registry again. But not for ever.
+        // A busy home node remains the home node for a limited time, because the next one would read the registry again.
         let skips_busy = download.attempts.home_busy >= BUSY_UNTIL_NEXT_HOME
             && download.progress.elapsed(now) >= self.cx.patient(self.cx.config.deadline / 2);
         let above =

@@ -220,7 +220,7 @@ fn no_flip_and_no_cut_in_the_map_makes_wrong_bytes_readable() {
 
 #[test]
 fn sums_without_their_data_are_not_believed() {
-    // What a power cut leaves when the map reached the disk and the data did not.
+    // The state after a power cut in which the map reached the disk and the data did not.
     let bed = bed();
     bed.fill(0..4, PieceSource::Registry);
     let data = OpenOptions::new().write(true).open(bed.path("data")).unwrap();

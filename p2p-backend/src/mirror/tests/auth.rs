@@ -1,4 +1,4 @@
-//! Who gets what.
+//! Authorization of callers.
 
 use std::sync::atomic::Ordering;
 
@@ -119,7 +119,7 @@ async fn a_token_goes_to_its_registry_and_nowhere_else() {
     }
     assert!(other.seen().iter().all(|seen| seen.authorization.is_none()));
     assert_eq!(origin.seen().len(), 1, "the second piece was asked where the first was found: {:?}", origin.seen());
-    // The place dies; the registry is asked again.
+    // The redirect target expires, so the registry is asked again.
     other.set(Mode::Status(403));
     origin.set(Mode::Plain);
     let request = node.get(&path).header("Authorization", "Bearer good").header("Range", "bytes=1048576-1048580");
@@ -146,7 +146,7 @@ async fn a_mirror_that_starts_while_the_registry_is_down_serves_those_whom_it_le
     assert_eq!(get(&node, &private, "Bearer good").await, (200, true));
     assert_eq!(get(&node, &open, "Bearer any").await, (200, true));
     assert_eq!(get(&node, &private, "Bearer other").await, (503, false), "whom nobody can vouch for is refused");
-    // The registry is back and has changed its mind: its word counts, not what was written down.
+    // The registry is back and has revoked the access, which overrides the saved grant.
     origin.set(Mode::Plain);
     origin.only("private", "Bearer new");
     assert_eq!(get(&node, &private, "Bearer good").await, (401, false));
@@ -176,7 +176,7 @@ async fn who_comes_without_a_token_during_an_outage_is_known_by_the_mark_of_its_
     node.stop().await;
     let node = Node::start(dir.path(), &origin, "").await;
     assert_eq!(get(&node, "ann", None).await, (200, true));
-    // The registry is back, and says that she may not any more.
+    // The registry is back, and denies the access.
     origin.set(Mode::Status(403));
     assert_eq!(get(&node, "ann", Some("Bearer good")).await, (403, false));
     origin.set(Mode::Status(503));
@@ -201,7 +201,7 @@ async fn nobody_waits_for_a_silent_registry_whom_it_let_in_before() {
         assert_eq!(get().await, 206);
     }
     assert_eq!(origin.seen().len(), asked + 1, "one caller waited for all");
-    // It is asked again by and by, and its word counts.
+    // The registry is rechecked periodically, and its answer wins.
     origin.set(Mode::Plain);
     origin.only("private", "Bearer new");
     while get().await != 401 {
@@ -209,7 +209,7 @@ async fn nobody_waits_for_a_silent_registry_whom_it_let_in_before() {
     }
 }
 
-/// A node that lends `puller` with the password `pass`.
+/// Starts a node with the account `puller` and the password `pass`.
 async fn lender(dir: &Path, origin: &Arc<Origin>) -> Node {
     let password = dir.join("password");
     std::fs::write(&password, "pass\n").unwrap();

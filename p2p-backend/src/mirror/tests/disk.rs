@@ -1,4 +1,4 @@
-//! What the disk keeps, loses, and refuses.
+//! Persistence, eviction and full disks.
 
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::Ordering;
@@ -74,11 +74,11 @@ async fn the_quota_evicts_what_was_unused_for_longest_and_never_what_is_read() {
     for number in [0, 1, 2, 0] {
         assert!(node.whole(&paths[number]).await == contents[number]);
     }
-    // Until it is compared with its name a blob is in use, and others have to leave in its place.
+    // A blob is pinned until its digest is checked, and others would be evicted instead.
     node.until("nydus_p2p_finished_blobs_total", 3).await;
     let before = origin.sent.load(Ordering::SeqCst);
     assert!(node.whole(&paths[3]).await == contents[3]);
-    // A reader has its bytes before the last of them are kept.
+    // A reader gets its bytes before the last of them are stored.
     node.until("nydus_p2p_evictions_total", 1).await;
     assert!(node.metric("nydus_p2p_disk_usage_bytes").await <= 20 << 20);
     assert!(node.whole(&paths[0]).await == contents[0]);
@@ -129,13 +129,13 @@ async fn a_full_disk_does_not_stand_in_the_way() {
     let health = node.client.get(format!("http://{}/healthy", node.health)).send().await.unwrap();
     assert_eq!(health.status(), 200, "a full disk is met");
 
-    // Not even room for the names of its files: what nobody reads has to leave for them, too.
+    // Without free inodes, unused blobs are evicted too.
     let fill = |number: usize| std::fs::File::create(dir.path().join(format!("filler{number}")));
     assert!((0..64).any(|number| fill(number).is_err()));
     let evicted = node.metric("nydus_p2p_evictions_total").await;
     let content = noise(3 * MIB, 52);
     let path = origin.blob("a", &content);
-    // A reader has its bytes before their write fails and makes room, so the next one may join a piece that is not kept.
+    // A reader gets its bytes before their write fails and evicts, so the next one may join a piece that is not stored.
     let mut tries = 0..100;
     while node.metric("nydus_p2p_finished_blobs_total").await == 0 {
         assert!(tries.next().is_some(), "the blob is never cached");

@@ -1,4 +1,4 @@
-//! Registries and callers as they are: slow ones, such as send all or nothing, and programs that speak to a proxy.
+//! Quirks of registries and callers: slow responses, missing range support, conditional requests and proxy clients.
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -22,7 +22,7 @@ async fn a_registry_that_says_no_length_and_knows_no_ranges_sends_a_blob_once() 
     node.until("nydus_p2p_finished_blobs_total", 1).await;
     let sent = origin.sent.load(std::sync::atomic::Ordering::SeqCst);
     assert_eq!(sent, content.len() as u64);
-    // Who else may have it is still the registry's word, for which it need not send it again.
+    // The registry still authorizes other callers, without sending the blob again.
     assert_eq!(node.part(&other, "bytes=0-9").await.0, 401);
     let (status, _, bytes) = tell(node.get(&other).header("Authorization", "Bearer b")).await;
     assert!(
@@ -45,7 +45,7 @@ async fn who_wants_a_whole_blob_waits_for_its_first_byte() {
     let node = Node::start(dir.path(), &origin, limits).await;
     let other = origin.blob("b", &content[1..]);
     let (whole, open_ended, _) = tokio::join!(node.whole(&path), node.part(&other, "bytes=0-"), async {
-        // Who reads a part has a deadline of its own, and goes elsewhere.
+        // A range reader has its own deadline, and falls back to another source.
         for _ in 0..2 {
             while node.part(&path, "bytes=0-9").await.0 != 503 {}
         }
@@ -98,7 +98,7 @@ async fn a_manifest_that_is_here_is_not_got_again() {
         let request = node.request(method, path).header("Accept", "application/vnd.oci.image.index.v1+json");
         tell(request.header("Accept", "application/vnd.oci.image.manifest.v1+json"))
     };
-    // Who asks for the digest alone gets it from the registry, which counts no pull.
+    // A HEAD goes to the registry, which counts no pull for it.
     let (status, headers, _) = ask(Method::HEAD, tag).await;
     assert_eq!((status, headers["docker-content-digest"].to_str().unwrap()), (200, path.rsplit('/').next().unwrap()));
     assert_eq!(origin.count(&Method::GET), 0);

@@ -1,4 +1,4 @@
-//! A registry to test against: real HTTP, real ranges, and every fault on demand.
+//! A mock registry with real HTTP, ranges and injected faults.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -19,23 +19,23 @@ use tokio::sync::watch;
 
 pub(super) const CHALLENGE: &str = "Bearer realm=\"https://auth.example/token\",service=\"reg\",scope=\"x\"";
 
-/// How it behaves.
+/// The registry's behavior.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Mode {
     Plain,
     /// Bodies stop after their first 64 KiB until the gate opens.
     Gated,
-    /// 200 and everything, whatever the range.
+    /// Sends 200 and the whole blob for any range.
     NoRanges,
-    /// The same without saying how much, and HEAD knows only blobs that were read.
+    /// The same without a length, and HEAD finds only blobs that were read.
     Bare,
-    /// Blobs are thought about until the gate opens.
+    /// Blob responses wait until the gate opens.
     Slow,
-    /// This status and these words for everything.
+    /// This status and body for every request.
     Says(u16, &'static str),
     /// A Content-Range one byte off.
     WrongRange,
-    /// Bodies end after so many bytes, with a broken connection.
+    /// The connection breaks after this many bytes of a body.
     CutAfter(usize),
     /// This status for everything.
     Status(u16),
@@ -43,7 +43,7 @@ pub(super) enum Mode {
     GetStatus(u16),
     /// HEAD is answered with 405.
     NoHead,
-    /// Blobs are at another host.
+    /// Redirects blobs to another host.
     Elsewhere(String),
     /// Requests are accepted and never answered.
     Silent,
@@ -68,7 +68,7 @@ pub(super) struct Seen {
 pub(super) struct Origin {
     pub(super) address: SocketAddr,
     things: Mutex<HashMap<String, (String, Bytes)>>,
-    /// Who may read which repository; a repository that is not here is for all.
+    /// The accepted `Authorization` values per repository; other repositories are public.
     tokens: Mutex<HashMap<String, Vec<String>>>,
     seen: Mutex<Vec<Seen>>,
     mode: Mutex<Mode>,
@@ -156,7 +156,7 @@ impl Origin {
         *self.mode.lock().unwrap() = mode;
     }
 
-    /// Says to whom it does not know what it wants to see.
+    /// Sets the challenge for unauthorized callers.
     pub(super) fn challenge(&self, text: &str) {
         *self.challenge.lock().unwrap() = text.parse().unwrap();
     }
@@ -169,7 +169,7 @@ impl Origin {
         self.seen.lock().unwrap().clone()
     }
 
-    /// Returns the ranges that were asked for by GET.
+    /// Returns the ranges requested with GET.
     pub(super) fn gets(&self) -> Vec<(u64, u64)> {
         let gets = self.seen().into_iter().filter(|seen| seen.method == Method::GET);
         gets.filter_map(|seen| seen.range).collect()

@@ -4,7 +4,7 @@ use nydus_registry::{Avoid, Priority, Route, RouteOptions, Urgency};
 
 use super::*;
 
-/// A mirror whose registry stalls all the reads that prefetch may have at once, and a further blob.
+/// A mirror whose prefetch reads are all stalled at the registry, and one more blob.
 struct Bed {
     node: Node,
     origin: Arc<Origin>,
@@ -31,13 +31,13 @@ impl Bed {
         Self { node, origin, content, path, _running: running, _dir: dir }
     }
 
-    /// Returns the first bytes that the registry was asked for of the further blob.
+    /// Returns the start offsets of the registry reads of that blob.
     fn reads(&self) -> Vec<u64> {
         let seen = self.origin.seen().into_iter().filter(|seen| seen.path == self.path);
         seen.filter_map(|seen| Some(seen.range?.0)).collect()
     }
 
-    /// Waits for the answer's headers, which come without a byte.
+    /// Waits for the response headers, which arrive before any byte.
     async fn queue(&self, range: &str) -> reqwest::Response {
         let answer = prefetch(&self.node, &self.path, range).send().await.unwrap();
         assert_eq!((answer.status().as_u16(), self.reads()), (206, vec![]), "it is beyond the budget");
@@ -49,7 +49,7 @@ fn prefetch(node: &Node, path: &str, range: &str) -> reqwest::RequestBuilder {
     node.get(path).header("Range", range).header("X-Dragonfly-Priority", "3").header("X-Shoal-Verifies", "1")
 }
 
-/// The stalled reads stay, and headers come soon.
+/// Stalled reads do not time out, and headers are sent early.
 const STAYS: &str = "[timeouts]\nheaders = \"1s\"\nstall = \"600s\"";
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,4 +1,4 @@
-//! Ranges against a slice.
+//! Compares range responses with slices of the content.
 
 use std::sync::OnceLock;
 
@@ -24,7 +24,7 @@ impl Asked {
         }
     }
 
-    /// What a slice of the content says; none where there is nothing.
+    /// Returns the expected offset and bytes; none if the range is unsatisfiable.
     fn of<'c>(&self, content: &'c [u8]) -> Option<(usize, &'c [u8])> {
         let size = content.len();
         let (start, end) = match *self {

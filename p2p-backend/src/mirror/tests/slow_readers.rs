@@ -1,4 +1,4 @@
-//! What callers that read slowly cost.
+//! The memory cost of slow callers.
 
 use super::*;
 

@@ -4,7 +4,7 @@ use super::*;
 
 const CACHED: &str = "nydus_p2p_disk_usage_bytes";
 
-/// Asks as nydusd does.
+/// Requests a range as nydusd does.
 async fn exact(node: &Node, path: &str, range: std::ops::Range<usize>) -> Vec<u8> {
     let range = format!("bytes={}-{}", range.start, range.end - 1);
     let (status, headers, bytes) = tell(node.get(path).header("Range", range).header("X-Shoal-Verifies", "1")).await;

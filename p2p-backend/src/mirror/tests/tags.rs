@@ -81,7 +81,7 @@ async fn a_fallback_ends_with_its_grant() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_fallback_of_a_mirror_does_not_replace_a_newer_answer() {
     let origin = Origin::start().await;
-    // The mirror reads a registry of its own under the same name, so that it can fail alone.
+    // The mirror reads a separate registry under the same name, so that it can fail alone.
     let (dirs, behind) = ([(); 2].map(|()| tempfile::tempdir().unwrap()), Origin::start().await);
     behind.manifest("a", "latest", "old");
     let entry = format!("[[registry]]\nname = \"{}\"\nurl = \"http://{}\"", origin.name(), behind.name());
@@ -108,7 +108,7 @@ async fn token_service(origin: &Origin) -> String {
     challenge
 }
 
-/// Waits until the registry has seen so many requests with the anonymous token.
+/// Waits until the registry has seen `count` requests with the anonymous token.
 async fn probed(origin: &Origin, count: usize) {
     let is_probe = |seen: &&origin::Seen| seen.authorization.as_deref() == Some("Bearer anonymous");
     let seen = async {

@@ -1,4 +1,4 @@
-//! Registries and mirrors that are slow, odd, dead or lying.
+//! Slow, malformed, dead and corrupt upstreams.
 
 use std::sync::atomic::Ordering;
 
@@ -45,7 +45,7 @@ async fn the_first_answer_of_a_mirror_is_waited_on_for_what_it_holds_only() {
     mirror.set(Mode::Gated);
     let node = Node::start(dir.path(), &origin, &behind(&mirror.name(), true)).await;
     let first = node.get(&path).header("Range", "bytes=0-99999").send().await.unwrap();
-    // The piece behind it, while that answer is on its way.
+    // Requests the next piece while that response is in flight.
     let second = tokio::spawn(node.get(&path).header("Range", "bytes=1048576-1148575").send());
     let asked = async {
         while mirror.gets().len() < 2 {
@@ -227,7 +227,7 @@ async fn mirrors_that_name_each_other_do_not_wait_for_each_other() {
     let ports = [free().await, free().await];
     let mut nodes = Vec::new();
     for number in 0..2 {
-        // No limit that would dissolve a deadlock by giving up.
+        // No timeout that would resolve a deadlock.
         let patient = "[timeouts]\nfirst_byte_mirror = \"600s\"\nheaders = \"600s\"\nstall = \"600s\"";
         let more = format!("{}\n{patient}", behind(&ports[1 - number].to_string(), true));
         let mut config = config(dirs[number].path(), &[&origin], &more);
@@ -273,7 +273,7 @@ async fn a_caller_that_takes_nothing_is_cut_off_and_its_blob_can_leave() {
     let ask = format!("GET {}?ns={} HTTP/1.1\r\nHost: x\r\n\r\n", paths[0], node.registry);
     idle.write_all(ask.as_bytes()).await.unwrap();
     idle.readable().await.unwrap();
-    // It holds its blob until it is cut off; then another one has room.
+    // The caller pins its blob until it is disconnected; then the blob can be evicted.
     let mut evicted = false;
     for _ in 0..100 {
         assert!(node.whole(&paths[1]).await == contents[1]);
@@ -299,7 +299,7 @@ async fn headers_come_before_the_bytes_and_a_body_without_bytes_is_cut() {
     let node = Node::start(dir.path(), &origin, limits).await;
     assert_eq!(node.part(&path, "bytes=0-9").await.2, content[..10]);
     origin.set(Mode::Silent);
-    // Who may is known, and the bytes are on their way, or not.
+    // The caller is authorized, but no bytes arrive.
     let begin = Instant::now();
     let answer = node.get(&path).header("Range", "bytes=3145728-3145737").send().await.unwrap();
     assert_eq!(answer.status(), 206);
@@ -309,7 +309,7 @@ async fn headers_come_before_the_bytes_and_a_body_without_bytes_is_cut() {
         begin.elapsed()
     );
     assert!(answer.bytes().await.is_err(), "a body that never came is not whole");
-    // Whether another may cannot be found out, and is told as soon.
+    // Authorization for another repository times out just as soon.
     let (status, ..) = node.part(&path.replace("/open/", "/other/"), "bytes=0-9").await;
     assert_eq!(status, 503);
     origin.set(Mode::Plain);

@@ -70,7 +70,7 @@ impl Upstreams {
         self.probe_at(Upstream::Registry, call).await
     }
 
-    /// A wedged mirror must leave the registry time to authorize a caller before that gives up.
+    /// A hung mirror must leave the registry time to authorize a caller before the caller times out.
     pub(crate) async fn in_time<T>(
         &self,
         via: Upstream,

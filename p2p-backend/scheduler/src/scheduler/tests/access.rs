@@ -95,7 +95,7 @@ fn a_lease_passes_to_the_next_peer_after_a_registry_denial() {
         commands.iter().filter_map(lease).collect::<Vec<_>>()
     };
     assert_eq!(leased(&scheduler.step(at(100_010), Event::ReadEnded { reading, end: ReadEnd::Denied })), [1]);
-    // Before any peer is told that no reader is known.
+    // Comes before any response that no reader is known.
     let mut says = |time, reading, end| {
         let updates = HolderUpdate { object: THING, group: 0, have: Mask::NONE, reading, all: false };
         scheduler

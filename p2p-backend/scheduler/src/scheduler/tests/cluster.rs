@@ -190,7 +190,7 @@ fn what_is_to_be_forgotten_is_told_again_to_whom_gossip_did_not_reach() {
     let mut told = |hours: std::ops::Range<u64>, joins: Option<Peer>| {
         let begin = at(100_000 + hours.start * 3_600_000);
         let mut said = scheduler.step(begin, view(&[Some(other(1)), joins].into_iter().flatten().collect::<Vec<_>>()));
-        // Within what a summary and its jitter take.
+        // Long enough for a summary and its jitter.
         said.extend(until(&mut scheduler, begin + Duration::from_secs(30)));
         let soon = gossips(&said);
         said.extend(until(&mut scheduler, at(100_000 + hours.end * 3_600_000)));

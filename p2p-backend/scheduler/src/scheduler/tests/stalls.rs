@@ -28,7 +28,7 @@ fn a_stalled_node_does_not_time_out_its_peers() {
     // All that was due meanwhile is due at once.
     let commands = scheduler.step(at(107_000), Event::Tick);
     assert!(!left(&commands, outgoing) && scheduler.usable(&to), "{commands:?}");
-    // From now on its silence counts, against a timeout that the stall has lengthened.
+    // The peer timeout counts from here, lengthened by the stall.
     let commands = until(&mut scheduler, at(110_000));
     assert!(left(&commands, outgoing) && !scheduler.usable(&to), "{commands:?}");
 }
