@@ -129,7 +129,7 @@ fn tried(scenario: impl Fn() + Send + Sync + 'static) {
 }
 
 #[test]
-fn a_piece_has_one_filler_at_a_time_and_the_table_says_what_the_disk_has() {
+fn piece_has_one_writer_and_matches_disk() {
     tried(|| {
         let bed = bed();
         let meddler = |bed: Arc<Bed>| {
@@ -151,7 +151,7 @@ fn a_piece_has_one_filler_at_a_time_and_the_table_says_what_the_disk_has() {
 }
 
 #[test]
-fn whoever_waits_for_a_piece_hears_of_its_end_and_finds_the_table_so() {
+fn waiter_sees_end_and_updated_table() {
     tried(|| {
         let bed = bed();
         let filler = bed.clone();
@@ -185,7 +185,7 @@ fn whoever_waits_for_a_piece_hears_of_its_end_and_finds_the_table_so() {
 }
 
 #[test]
-fn a_fetch_hears_when_the_last_reader_has_gone() {
+fn fetch_is_notified_when_readers_leave() {
     tried(|| {
         let table = bed().table.clone();
         let launch = FetchGroup::new([0; 32], true);
@@ -211,7 +211,7 @@ fn a_fetch_hears_when_the_last_reader_has_gone() {
 }
 
 #[test]
-fn what_changes_under_a_proof_is_not_sealed() {
+fn change_during_digest_check_prevents_seal() {
     tried(|| {
         let bed = bed();
         bed.fill(RIGHT);

@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_of_the_guide_is_read_and_written_back() {
+    fn dragonfly_example_round_trips() {
         let config: Config = serde_json::from_value(json!({"type":"registry","config":guide()})).unwrap();
         assert!(config.unknown_keys(&guide()).is_empty());
         let Config::Registry(registry) = &config else { panic!("{config:?}") };
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_keys_are_named_with_their_path() {
+    fn unknown_keys_are_listed_by_path() {
         let table = json!({"host":"h","proxi":{},"proxy":{"url":"","pingurl":""},"mirrors":[{"host":"http://m","x":1}],"readahead":false});
         let config = Config::from_parts("registry", table.clone()).unwrap();
         let mut unknown = config.unknown_keys(&table);
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn other_types_are_refused_by_name() {
+    fn unsupported_types_are_rejected() {
         for (kind, part) in [("oss", "not supported yet"), ("http-proxy", "not supported yet"), ("ftp", "unknown")] {
             let error = serde_json::from_value::<Config>(json!({"type": kind, "config": {}})).unwrap_err().to_string();
             assert!(error.contains(kind) && error.contains(part), "{error}");

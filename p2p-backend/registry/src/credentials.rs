@@ -331,7 +331,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn auth_is_base64_of_user_and_password_and_the_password_may_hold_colons() {
+    fn auth_decodes_user_and_password() {
         let expected = Credential::Basic { user: "u".into(), password: "p:q".into() };
         assert_eq!(Credential::from_auth(" dTpwOnE=\n").unwrap(), expected);
         assert_eq!(Credential::from_auth("dTpwOnE").unwrap(), expected);
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn docker_config_is_searched_under_the_names_docker_uses() {
+    fn docker_config_matches_registry_aliases() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("config.json");
         std::fs::write(
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn docker_config_is_read_as_other_programs_write_it() {
+    fn docker_config_accepts_third_party_variants() {
         let file = |text: &str| docker_config::File::parse(text.as_bytes()).unwrap();
         let basic = Ok(Credential::Basic { user: "u".into(), password: "pw".into() });
         let wrapped = format!("{}\\n{}", &STANDARD.encode("u:pw")[..3], &STANDARD.encode("u:pw")[3..]);

@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_of_go_are_put_into_the_usual_form() {
+    fn go_flags_are_normalized() {
         for (given, wanted) in [
             (&["convert", "--oci"][..], &["convert", "--oci"][..]),
             (&["--oci=true", "-all=1", "--all=T"], &["--oci", "--all", "--all"]),

@@ -328,7 +328,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_configuration_lowers_limits_and_never_raises_them() {
+    fn config_only_lowers_timeouts() {
         let seconds = |seconds| Some(Duration::from_secs(seconds));
         let lowered = Timeouts::REGISTRY.lowered(seconds(1), seconds(60));
         assert_eq!(lowered, Timeouts { connect: Duration::from_secs(1), ..Timeouts::REGISTRY });
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_logged_of_a_url_holds_no_secret() {
+    fn logged_url_hides_secrets() {
         let url = Url::parse("https://user:hidden@host.example:8443/path?signature=hidden#hidden").unwrap();
         assert_eq!(loggable(&url), "https://host.example:8443/path");
     }

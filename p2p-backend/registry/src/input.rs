@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn kind_and_size_are_checked_before_the_content() {
+    fn type_and_size_are_checked_first() {
         let dir = tempfile::tempdir().unwrap();
         let path = |name| dir.path().join(name);
         fs::write(path("full"), "1234").unwrap();
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_may_name_a_pipe_or_the_null_device() {
+    fn named_input_accepts_pipe_and_null() {
         for text in ["text", ""] {
             let (reader, mut writer) = io::pipe().unwrap();
             let writing = std::thread::spawn(move || writer.write_all(text.as_bytes()));
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_helper_is_stopped_when_it_floods_or_hangs() {
+    fn flooding_or_hung_helper_is_killed() {
         let shell = |script, timeout| run(Command::new("sh").args(["-c", script]), b"request", timeout);
         let long = Duration::from_secs(600);
         let output = shell("cat; printf complaint >&2; exit 3", long).unwrap();

@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn bytes_come_exactly_or_not_at_all() {
+    async fn read_is_exact_or_fails() {
         let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
         let blob: BlobId = "b".parse().unwrap();
         std::fs::write(dirs[0].path().join("b"), "").unwrap();

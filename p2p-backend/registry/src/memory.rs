@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn faults_come_once_each_and_in_order() {
+    async fn faults_apply_once_in_order() {
         let blob: BlobId = "b".parse().unwrap();
         let memory = Memory::new();
         memory.insert(blob.clone(), "0123456789");

@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn attempts_fall_into_the_buckets_that_dashboards_expect() {
+    fn attempts_fill_expected_buckets() {
         let counters = Counters::default();
         for (bytes, millis, latency, size) in [
             (0, 0, 0, 0),

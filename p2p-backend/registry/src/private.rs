@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn own_entries_are_tightened_and_a_shared_directory_keeps_its_mode() {
+    fn only_own_entries_are_tightened() {
         let shared = tempfile::tempdir().unwrap();
         let path = |name| shared.path().join(name);
         fs::create_dir(path("old")).unwrap();

@@ -398,7 +398,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_hash_of_a_password_never_crosses_the_network_in_plain_text() {
+    async fn mark_requires_tls_or_loopback() {
         for (host, scheme, is_sent) in [
             ("127.0.0.1:4001", Scheme::Http, true),
             ("mirror.invalid", Scheme::Https, true),

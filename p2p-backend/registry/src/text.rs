@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn json_is_read_with_any_byte_order_mark() {
+    fn json_accepts_byte_order_marks() {
         let text = "\u{feff}{\"a\": \"é\"}\r\n";
         let utf16 = |unit: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(unit).collect::<Vec<u8>>();
         for bytes in [text.into(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)] {
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn comments_and_trailing_commas_are_named() {
+    fn comments_and_trailing_commas_are_reported() {
         for (text, expected) in [
             ("// a\n{}", "comment at line 1 column 1"),
             ("{\n  \"a\": 1, # b\n}", "comment at line 2 column 11"),
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_name_the_place_and_quote_no_value() {
+    fn errors_give_position_without_value() {
         type Flags = BTreeMap<String, bool>;
         for value in ["\"7777\"", "7777", "77.77", "\"x, expected 7777\"", "\"7777", "x7777", "\"7777\" x"] {
             let json = from_json::<Flags>(format!("{{\n\"key\": {value}}}")).unwrap_err().to_string();
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn each_cause_is_named_once() {
+    fn causes_are_not_repeated() {
         #[derive(Debug, thiserror::Error)]
         #[error("{0}")]
         struct Link(&'static str, #[source] Option<Box<dyn Error>>);
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_is_one_line() {
+    fn log_event_is_one_line() {
         let event = "\x1b[32mINFO\x1b[0m é\nERROR\r\u{85}\u{2028}\x1b[2K\n";
         let written = |colors| {
             let mut out = Vec::new();

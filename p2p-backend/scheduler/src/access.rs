@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_grant_is_for_one_caller_one_repository_and_one_digest() {
+    fn grant_binds_caller_repository_and_digest() {
         let (mut cache, ann) = granted(ANN);
         assert_eq!(cache.lookup(&ann, at(0)), Fresh(SIZE));
         for other in [ann.by(BOB), ann.by(None), access(ANN, "r/y", 1), access(ANN, "q/x", 1), access(ANN, "r/x", 2)] {
@@ -240,14 +240,14 @@ mod tests {
     }
 
     #[test]
-    fn an_anonymous_grant_is_for_all_callers() {
+    fn anonymous_grant_covers_all_callers() {
         let (cache, public) = granted(None);
         assert_eq!(cache.lookup(&public.by(BOB), at(0)), Fresh(SIZE));
         assert_eq!(cache.lookup(&access(BOB, "r/y", 1), at(0)), Unknown);
     }
 
     #[test]
-    fn grants_grow_stale_and_end() {
+    fn grants_go_stale_then_expire() {
         for (caller, fresh) in [(ANN, 300), (None, 3600)] {
             let (cache, access) = granted(caller);
             let found =
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_earlier_process_knew_stands_in_for_silence_only() {
+    fn restored_grants_apply_only_during_outage() {
         let (mut cache, ann) = granted(ANN);
         cache.grant(&ann.by(BOB), None, at(0));
         let saved = cache.take_changes(at(0)).unwrap();

@@ -247,7 +247,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn pieces_are_a_set(mut model in btree_set(0..300_u32, 0..40), changes in prop::collection::vec((0..300_u32, any::<bool>()), 0..40)) {
+        fn pieces_behave_as_set(mut model in btree_set(0..300_u32, 0..40), changes in prop::collection::vec((0..300_u32, any::<bool>()), 0..40)) {
             let mut pieces: Pieces = model.iter().copied().collect();
             for (piece, add) in changes {
                 if add {
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn an_object_has_no_pieces_beyond_the_limit() {
+    fn pieces_beyond_limit_are_rejected() {
         let mut pieces = Pieces::new();
         assert!(!pieces.insert(MOST_PIECES));
         assert!(pieces.insert(MOST_PIECES - 1));

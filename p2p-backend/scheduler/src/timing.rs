@@ -105,7 +105,7 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     #[test]
-    fn a_delay_lengthens_timeouts_at_once_and_is_forgotten() {
+    fn delay_lengthens_timeouts_then_decays() {
         let (mut timing, now) = (Timing::default(), Time(1_000_000));
         timing.sample_delay(MS * 200, now);
         timing.sample_delay(MS, now);
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_time_does_not_count_into_the_piece_time() {
+    fn piece_time_excludes_idle_time() {
         let (mut timing, mut now) = (Timing::default(), Time(0));
         assert_eq!(timing.fitting(MS * 150, 2, 6), 6, "nothing is known yet");
         for _ in 0..4 {
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_answers_put_hedging_off() {
+    fn slow_responses_delay_hedging() {
         let (mut timing, config) = (Timing::default(), Config::default());
         assert_eq!(timing.hedge(&config, Time(0)), config.hedge);
         timing.sample_latency(MS * 40);

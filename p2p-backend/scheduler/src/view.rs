@@ -253,7 +253,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(40))]
 
         #[test]
-        fn one_that_comes_or_goes_moves_only_its_share(numbers in btree_set(0..1_000_000_u64, 12..60), pick in any::<prop::sample::Index>()) {
+        fn membership_change_moves_only_its_share(numbers in btree_set(0..1_000_000_u64, 12..60), pick in any::<prop::sample::Index>()) {
             let one = *pick.get(&numbers.iter().copied().collect::<Vec<_>>());
             let (with, without) = (view(numbers.clone()), view(numbers.iter().copied().filter(|number| *number != one)));
             let mut moved = 0;
@@ -272,7 +272,7 @@ mod tests {
         }
 
         #[test]
-        fn whoever_sees_whom_somebody_reads(
+        fn home_sees_whom_member_reads(
             numbers in btree_set(0..1_000_000_u64, 2..40),
             seen in vec(any::<u64>(), 40),
             group in 0..GROUPS,
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn small_zones_are_pooled_whatever_their_history() {
+    fn small_zones_pool_regardless_of_history() {
         let members = |zone: u32, numbers: std::ops::Range<u64>| {
             numbers.map(move |number| Member { zone: Zone(zone), ..member(u64::from(zone) * 1000 + number) })
         };
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn one_is_a_home_when_the_others_have_heard_of_it() {
+    fn member_becomes_home_after_settling() {
         let mut members: Vec<Member> = (0..10).map(member).collect();
         members[3].since = at(97);
         let homes = |view: &View| (0..GROUPS).map(|group| home(view, group)).collect::<BTreeSet<_>>();

@@ -458,7 +458,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read(request in request(), frame in frame(), report in report(), summary in summary()) {
+        fn messages_round_trip(request in request(), frame in frame(), report in report(), summary in summary()) {
             survives(&request, 1);
             survives(&frame, if matches!(frame, Frame::Map(_)) { 9 } else { 0 });
             survives(&report, 0);
@@ -466,7 +466,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_a_message_or_an_error(mut bytes in vec(any::<u8>(), 0..200)) {
+        fn arbitrary_bytes_never_panic(mut bytes in vec(any::<u8>(), 0..200)) {
             if let Some(first) = bytes.first_mut() {
                 *first = VERSION;
             }
@@ -475,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_long_is_refused_before_it_is_read() {
+    fn oversized_input_is_rejected_early() {
         assert_eq!(Frame::decode(&vec![VERSION; MOST_BYTES + 1]), Err(WireError::Long(MOST_BYTES + 1)));
         assert_eq!(Frame::decode(&[VERSION, 1, 1, 255, 255]), Err(WireError::Field("holders")));
         assert_eq!(Frame::decode(&[VERSION, 6, 0, 255, 255]), Err(WireError::Field("pieces")));
@@ -484,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn a_map_of_a_member_that_does_not_say_the_size_is_read() {
+    fn map_without_size_decodes() {
         let map = |size| HaveMap { have: Pieces::from(0..9), backlog: 3, size, ..HaveMap::default() };
         let text = Frame::Map(map(Some(Size { bytes: 9 << 20, sure: true }))).encode();
         assert_eq!(Frame::decode(&text[..text.len() - 9]), Ok(Frame::Map(map(None))));
@@ -492,7 +492,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_ask_of_a_member_that_does_not_say_whether_it_is_unsure_is_read(request in request()) {
+        fn request_without_unsure_flag_decodes(request in request()) {
             let text = PieceRequest { unauthorized: true, ..request.clone() }.encode();
             prop_assert_eq!(PieceRequest::decode(&text[..text.len() - 1]), Ok(PieceRequest { unauthorized: false, ..request }));
         }

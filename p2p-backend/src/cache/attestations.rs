@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_vouched_is_known_after_a_restart_and_a_torn_record_is_none() {
+    fn attestations_survive_restart_unless_torn() {
         let dir = tempfile::tempdir().unwrap();
         let ann = Identity::from_seed([1; 32]);
         let digest = Digest([7; 32]);

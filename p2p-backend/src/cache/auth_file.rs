@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_of_the_first_release_grants_the_same_accesses() {
+    fn first_release_file_keeps_its_grants() {
         // Written by commit 53f1dc7 after two reads of the blob "hello".
         let file = "73686f616c7274310d93817c21bef57e9b8af1f4fc3ee423b58a2b875fe6c33628fb6115875795c164da2d6b00000000\
             965793ce8f1cbf4f73661e8f9a91e32ab65a4d6fa884fd9c3bd03699985d252905000000000000003b0f0000c452fe41\
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_comes_back_older_and_ends() {
+    fn saved_grants_age_and_expire() {
         let dir = tempfile::tempdir().unwrap();
         let auth_file = AuthCacheFile::new(dir.path());
         let begin = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000);
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_file_is_ignored() {
+    fn damaged_file_is_ignored() {
         let now = SystemTime::now();
         let entry = SavedGrant { key: [1; 32], size: 7, left: Duration::from_secs(60) };
         let good = encode(&[9; 32], &[entry], now);

@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_map_says_what_was_recorded() {
+    fn map_round_trips() {
         let sums = vec![Some([1; 32]), None, Some([3; 32])];
         let bytes = written(2 * PIECE + 5, &sums, true);
         let map = Map::parse(&digest(), &bytes).unwrap();
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn no_flipped_bit_and_no_cut_makes_a_map_say_more_than_it_knew() {
+    fn corrupt_map_never_gains_entries() {
         let sums = vec![Some([1; 32]), Some([2; 32])];
         let good = written(2 * PIECE, &sums, true);
         for cut in 0..good.len() {

@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_observed_address_is_offered_first_unless_the_current_one_works() {
+    fn observed_address_is_offered_first_unless_confirmed() {
         use Addressing::{DualStack, Fixed, Ipv4};
         for (addressing, own, confirmed, seen, offers) in [
             (Fixed, "10.0.0.1:7", false, "10.1.0.1", "[10.0.0.1:7]"),

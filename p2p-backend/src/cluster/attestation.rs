@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_attestation_binds_signer_object_piece_and_sum() {
+    fn attestation_binds_signer_object_piece_and_sum() {
         let (a, b) = (Digest([1; 32]), Digest([2; 32]));
         let signed = SignedAttestation::sign(&Identity::from_seed([1; 32]), &a, 3, [9; 32]);
         assert!(signed.holds(&a, 3));

@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_may_leave_its_port_out() {
+    fn seed_port_is_optional() {
         for (seed, full) in [
             ("10.0.0.2", "10.0.0.2:4011"),
             ("10.0.0.2:5", "10.0.0.2:5"),
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_name_without_an_address_does_not_hide_the_others() {
+    async fn unresolvable_seed_does_not_hide_others() {
         let seeds = vec!["no.such.name.invalid".into(), "127.0.0.1:7".into()];
         let (found, failures) = Discovery::new(seeds, None).addresses().await;
         assert_eq!(found, [SocketAddr::from(([127, 0, 0, 1], 7))]);
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn srv_records_name_hosts_with_their_ports() {
+    async fn srv_records_give_hosts_and_ports() {
         let service = "_swarm._tcp.nodes.example";
         let dns = serve_names(vec![
             Record::service(service, 5000, "a.nodes.example"),

@@ -473,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn the_number_of_connections_does_not_grow_with_the_cluster() {
+    fn connection_count_is_constant() {
         for table in [crowd(16, 1), crowd(100, 1), crowd(700, 1)] {
             let mut links = HashMap::<Peer, usize>::new();
             for member in table.iter() {
@@ -503,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn the_neighbours_connect_all_of_a_zone_and_the_zones_with_each_other() {
+    fn neighbours_connect_all_zones() {
         let own = |one: &Member, other: &Member| one.zone == other.zone;
         let any = |_: &Member, _: &Member| true;
         let cases = [

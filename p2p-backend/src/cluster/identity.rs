@@ -271,7 +271,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_identity_outlives_restarts_and_a_wiped_cache_begins_a_generation() {
+    fn identity_persists_and_wiped_cache_raises_generation() {
         let dir = tempfile::tempdir().unwrap();
         let first = Identity::take_up(dir.path()).unwrap();
         assert_eq!((first.boot(), first.generation()), (1, 1));
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_or_readable_identity_is_refused_with_the_fix() {
+    fn damaged_or_readable_identity_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         Identity::take_up(dir.path()).unwrap();
         let path = dir.path().join("identity");
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_signature_is_of_one_peer_and_one_text() {
+    fn signature_binds_peer_and_text() {
         let (ann, bob) = (Identity::from_seed([1; 32]), Identity::from_seed([2; 32]));
         let signature = ann.sign(b"text");
         assert!(signature.is_by(&ann.peer(), b"text"));

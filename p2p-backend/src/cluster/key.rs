@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_has_one_or_two_keys_and_the_first_is_ours() {
+    fn key_file_holds_one_or_two_keys() {
         let (a, b) = ("ab".repeat(32), "cd".repeat(32));
         let keys = ClusterKeys::parse(&format!("# the new one\n{a}\n\n  {b}\n")).unwrap();
         let other = ClusterKeys::parse(&b).unwrap();
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_or_world_readable_key_is_refused_with_the_fix() {
+    fn missing_or_world_readable_key_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key");
         assert!(ClusterKeys::read(&path).unwrap_err().to_string().contains("openssl rand -hex 32"));

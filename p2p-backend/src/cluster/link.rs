@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn members_are_linked_by_tls_or_in_plain_text_and_know_each_other() {
+    async fn members_authenticate_with_and_without_tls() {
         for tls in [true, false] {
             let met = handshake(linker(1, 7, tls), linker(2, 7, tls), Some(peer(1))).await;
             assert_eq!(met, [Ok(peer(2)), Ok(peer(1))]);
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn peer_id_key_and_tls_mismatches_are_refused_with_the_reason() {
+    async fn handshake_mismatches_report_their_cause() {
         for tls in [true, false] {
             let [_, dialled] = handshake(linker(1, 7, tls), linker(2, 7, tls), Some(peer(3))).await;
             assert!(dialled.unwrap_err().contains(&peer(3).to_string()));

@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn only_peers_of_this_cluster_are_tracked_and_memory_is_bounded() {
+    fn peers_are_filtered_by_key_and_bounded() {
         let (ours, other) = (ClusterKeys::from(ClusterKey::new([1; 32])), ClusterKey::new([2; 32]));
         let key = ours.own().fingerprint().to_string();
         let peers = DiscoveredPeers::default();

@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unusable_addresses_and_long_zone_names_are_invalid() {
+    fn bad_addresses_and_long_zones_are_invalid() {
         let at = |address: &str| Member::new(Peer([1; 32]), address.parse().unwrap(), "a", 1, 1);
         assert!(at("10.0.0.2:4011").is_valid() && at("[fd00::2]:4011").is_valid());
         for address in

@@ -602,7 +602,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn joins_updates_and_departures_reach_all_members() {
+    async fn membership_changes_reach_all_members() {
         let (ann, _) = node(1, 7).await;
         let (bob, bobs) = node(2, 7).await;
         let (eve, eves) = node(3, 7).await;
@@ -627,7 +627,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_with_another_key_is_ignored() {
+    async fn node_with_other_key_is_ignored() {
         let (ann, _) = node(1, 7).await;
         let (eve, _) = node(2, 8).await;
         let list = ann.list().await.unwrap();
@@ -653,7 +653,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_restart_is_not_reported_as_a_duplicate_peer_id() {
+    async fn restart_is_not_duplicate_peer_id() {
         let log = Log::default();
         let writer = log.clone();
         let subscriber = tracing_subscriber::fmt().with_writer(move || writer.clone()).finish();
@@ -692,7 +692,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_silent_member_is_declared_down_and_later_after_a_stall() {
+    async fn silent_member_goes_down_later_after_stall() {
         for (stall, present) in [(0, 2), (5, 3)] {
             let (nodes, _socket, _) = cluster_with_socket().await;
             tokio::time::advance(Duration::from_secs(stall)).await;
@@ -704,7 +704,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_member_that_loses_every_probe_stays_while_it_answers_when_asked() {
+    async fn lossy_member_stays_while_answering_announcements() {
         let (nodes, socket, lossy) = cluster_with_socket().await;
         let keys: ClusterKeys = ClusterKey::new([7; 32]).into();
         let mut sealer = Sealer::new(&Identity::from_seed([9; 32]), &keys).unwrap();
@@ -726,7 +726,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_without_answers_declares_no_member_down() {
+    async fn isolated_node_declares_no_member_down() {
         let (deaf, _) = node(1, 7).await;
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let other = Member::new(Peer([9; 32]), socket.local_addr().unwrap(), "a", 1, 1);
@@ -747,7 +747,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn forged_members_neither_exhaust_memory_nor_displace_real_ones() {
+    async fn forged_members_are_bounded_and_displace_none() {
         let (ann, anns) = node(1, 7).await;
         let (bob, bobs) = node(2, 7).await;
         let (eve, eves) = node(3, 7).await;

@@ -35,7 +35,7 @@ mod tests {
     use super::super::identity::Identity;
 
     #[test]
-    fn a_peer_is_displayed_as_its_libp2p_id() {
+    fn peer_displays_as_libp2p_id() {
         let identity = Identity::from_seed([7; 32]);
         let pair = libp2p::identity::Keypair::ed25519_from_bytes(*identity.seed()).unwrap();
         assert_eq!(identity.peer().to_string(), pair.public().to_peer_id().to_string());

@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn current_and_recent_members_survive_a_restart() {
+    async fn recent_members_survive_restart() {
         let dir = tempfile::tempdir().unwrap();
         let mut peer_cache = PeerCache::read(dir.path());
         assert_eq!(peer_cache.addresses(), []);

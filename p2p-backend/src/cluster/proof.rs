@@ -304,14 +304,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn members_know_each_other_also_while_keys_are_rotated() {
+    async fn handshake_works_during_key_rotation() {
         for (server, client) in [(&[7][..], &[7][..]), (&[7, 8], &[7]), (&[7, 8], &[8, 7]), (&[8, 7], &[7, 8])] {
             assert_eq!(handshake((1, server, PLAIN), (2, client, PLAIN)).await, (Ok(peer(2)), Ok(peer(1))));
         }
     }
 
     #[tokio::test]
-    async fn both_ends_report_a_key_mismatch_with_both_fingerprints() {
+    async fn key_mismatch_reports_both_fingerprints() {
         let (server, client) = handshake((1, &[7], PLAIN), (2, &[8], PLAIN)).await;
         let prints = [7, 8].map(|key| keys(&[key]).own().fingerprint().to_string());
         for message in [server.unwrap_err(), client.unwrap_err()] {
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_duplicate_peer_id_is_detected() {
+    async fn duplicate_peer_id_is_detected() {
         let (server, client) = handshake((1, &[7], PLAIN), (1, &[7], PLAIN)).await;
         for message in [server.unwrap_err(), client.unwrap_err()] {
             assert!(message.contains("copied") && message.contains(&peer(1).to_string()), "{message}");
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_to_self_is_detected() {
+    async fn self_connection_is_detected() {
         let (mut near, mut far) = tokio::io::duplex(1024);
         let (identity, keys) = (Identity::from_seed([1; 32]), keys(&[7]));
         let serving = async {
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_proof_is_bound_to_the_tls_peer_and_session() {
+    async fn proof_binds_tls_peer_and_session() {
         let tls = |seed, exported| Channel { peer: Some(peer(seed)), exported: [exported; 32] };
         assert_eq!(handshake((1, &[7], tls(2, 5)), (2, &[7], tls(1, 5))).await, (Ok(peer(2)), Ok(peer(1))));
         let (server, _) = handshake((1, &[7], tls(3, 5)), (2, &[7], tls(1, 5))).await;

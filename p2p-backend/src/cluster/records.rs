@@ -211,7 +211,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_body_is_read_whatever_the_parts(records in prop::collection::vec(record(), 0..8), cuts in prop::collection::vec(1..700_usize, 1..9)) {
+        fn body_parses_in_any_split(records in prop::collection::vec(record(), 0..8), cuts in prop::collection::vec(1..700_usize, 1..9)) {
             let records = records.concat();
             let mut body: Bytes = records.iter().flat_map(Record::encode).collect::<Vec<u8>>().into();
             let (mut reader, mut read, mut cuts) = (Records::default(), Vec::new(), cuts.iter().cycle());
@@ -226,7 +226,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_records_or_an_error_and_little_is_held(parts in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..50), 0..9)) {
+        fn arbitrary_bytes_keep_buffer_bounded(parts in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..50), 0..9)) {
             let mut reader = Records::default();
             for part in parts {
                 reader.push(part.into());
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn an_oversized_record_is_rejected_by_its_header() {
+    fn oversized_record_is_rejected_by_header() {
         let refused = |head: &[u8]| {
             let mut reader = Records::default();
             reader.push(head.to_vec().into());

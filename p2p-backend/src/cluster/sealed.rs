@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_packet_is_opened_once_by_those_who_have_the_key() {
+    fn packet_opens_once_with_right_key() {
         let ann = identity(1);
         let mut sealer = Sealer::new(&ann, &keys(7)).unwrap();
         let mut opener = Opener::new(identity(2).peer(), keys(7));
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn no_changed_byte_goes_unnoticed() {
+    fn any_changed_byte_is_detected() {
         let mut sealer = Sealer::new(&identity(1), &keys(7)).unwrap();
         let packet = sealer.seal(b"text");
         for at in 0..packet.len() {
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn own_packets_are_distinguished_from_those_of_a_clone() {
+    fn own_packets_differ_from_clones() {
         let (mut ours, mut copys) =
             (Sealer::new(&identity(1), &keys(7)).unwrap(), Sealer::new(&identity(1), &keys(7)).unwrap());
         let mut opener = Opener::new(identity(1).peer(), keys(7));
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn packets_of_an_earlier_boot_are_dropped() {
+    fn earlier_boot_packets_are_dropped() {
         let dir = tempfile::tempdir().unwrap();
         let old = Identity::take_up(dir.path()).unwrap();
         let mut sealer = Sealer::new(&old, &keys(7)).unwrap();
@@ -312,7 +312,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn each_number_is_taken_once_whatever_the_order(order in prop::collection::vec(1..60_usize, 1..80)) {
+        fn replay_window_accepts_each_number_once(order in prop::collection::vec(1..60_usize, 1..80)) {
             let mut sealer = Sealer::new(&identity(1), &keys(7)).unwrap();
             let packets: Vec<Vec<u8>> = (0..60).map(|_| sealer.seal(b"x")).collect();
             let mut opener = Opener::new(identity(2).peer(), keys(7));
@@ -324,7 +324,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_a_packet_or_dropped(mut bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_bytes_are_dropped(mut bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             let mut opener = Opener::new(identity(2).peer(), keys(7));
             prop_assert!(opener.open(&mut bytes).is_err());
         }

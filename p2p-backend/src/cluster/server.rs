@@ -343,7 +343,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_has_so_many_connections_and_gets_back_what_it_gives_up() {
+    fn connection_slots_are_limited_and_released() {
         let connections = Mutex::default();
         let acquire = |number| ConnectionSlot::acquire(&connections, Peer([number; 32]), PER_MEMBER);
         let mut held: Vec<_> = (0..PER_MEMBER).map(|_| acquire(1).expect("one of the first")).collect();

@@ -83,7 +83,7 @@ fn ready(count: usize) -> impl Fn(&Table) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_find_each_other_through_one_seed_and_answer_each_other() {
+async fn nodes_join_through_seed_and_exchange_requests() {
     let first = Fixture::new(7, &[]).start().await;
     first.until(ready(1)).await;
     let (second, third) = (Fixture::new(7, &[&first]).start().await, Fixture::new(7, &[&first]).start().await);
@@ -113,7 +113,7 @@ async fn nodes_find_each_other_through_one_seed_and_answer_each_other() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn gossip_reaches_all_members_and_only_members() {
+async fn gossip_reaches_only_members() {
     let handlers: [Arc<Echo>; 4] = Default::default();
     let fixture = Fixture::new(7, &[]);
     let first = fixture.start_with(handlers[0].clone()).await;
@@ -148,7 +148,7 @@ async fn gossip_reaches_all_members_and_only_members() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_requester_sends_its_address_and_can_be_introduced() {
+async fn new_requester_can_be_introduced() {
     // No seeds, so SWIM cannot connect them.
     let (home, joiner, third) =
         (Fixture::new(7, &[]).start().await, Fixture::new(7, &[]).start().await, Fixture::new(7, &[]).start().await);
@@ -171,7 +171,7 @@ async fn a_new_requester_sends_its_address_and_can_be_introduced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_cluster_and_a_copied_disk_do_not_get_in() {
+async fn wrong_key_and_cloned_identity_cannot_join() {
     let fixture = Fixture::new(7, &[]);
     let first = fixture.start().await;
     first.until(ready(1)).await;
@@ -187,7 +187,7 @@ async fn another_cluster_and_a_copied_disk_do_not_get_in() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_unreachable_at_its_advertised_address_is_never_ready() {
+async fn unreachable_node_is_never_ready() {
     let first = Fixture::new(7, &[]).start().await;
     first.until(ready(1)).await;
     let mut fixture = Fixture::new(7, &[&first]);
@@ -199,7 +199,7 @@ async fn a_node_unreachable_at_its_advertised_address_is_never_ready() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restarted_node_rejoins_with_a_higher_boot_counter() {
+async fn restarted_node_rejoins_with_higher_boot() {
     let first = Fixture::new(7, &[]).start().await;
     first.until(ready(1)).await;
     let fixture = Fixture::new(7, &[&first]);
@@ -228,7 +228,7 @@ async fn eventually(holds: impl Fn() -> bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_restored_from_a_backup_is_a_member_again() {
+async fn restored_node_rejoins() {
     // With one boot since the backup the node repeats that boot; with two it is behind.
     for boots in [1, 2] {
         let first = Fixture::new(7, &[]).start().await;
@@ -252,7 +252,7 @@ async fn a_node_restored_from_a_backup_is_a_member_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_without_udp_is_not_ready_and_says_so() {
+async fn blocked_udp_is_reported() {
     let first = Fixture::new(7, &[]).start().await;
     first.until(ready(1)).await;
     // The advertised port forwards TCP only.
@@ -275,7 +275,7 @@ async fn a_node_without_udp_is_not_ready_and_says_so() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_closed_gossip_port_is_named_and_peers_do_not_count_on_it() {
+async fn closed_gossip_port_is_reported_and_avoided() {
     let closed = |seeds: &[&Node]| {
         let mut fixture = Fixture::new(7, seeds);
         // Peers dial the address of `listen`.
@@ -294,14 +294,14 @@ async fn a_closed_gossip_port_is_named_and_peers_do_not_count_on_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_seed_that_does_not_resolve_is_named() {
+async fn unresolvable_seed_is_reported() {
     let mut fixture = Fixture::new(7, &[]);
     fixture.config.seeds = vec!["seed.invalid".into()];
     fixture.start().await.reports("seed `seed.invalid` does not resolve").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn connections_to_former_neighbours_are_closed() {
+async fn former_neighbours_are_disconnected() {
     let mut nodes = vec![Fixture::new(7, &[]).start().await];
     for count in 1..16 {
         nodes[0].until(ready(count)).await;

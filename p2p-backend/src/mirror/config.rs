@@ -428,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn the_sample_is_the_default_and_names_every_key() {
+    fn sample_matches_defaults_and_lists_every_key() {
         let text = include_str!("../../../config/nydus-p2p.toml");
         let sample = parse(text).unwrap();
         assert_eq!(format!("{sample:?}"), format!("{:?}", Config::default().checked().unwrap()));
@@ -458,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_keys_and_values_name_the_file_the_key_and_the_fix() {
+    fn errors_name_file_key_and_fix() {
         let told = |text: &str| parse(text).unwrap_err().to_string();
         let unknown = told("quotta = \"1GiB\"");
         assert!(
@@ -510,7 +510,7 @@ mod tests {
     }
 
     #[test]
-    fn released_names_of_swarm_keys_still_work() {
+    fn released_swarm_keys_still_work() {
         let swarm = |keys: &str| {
             let lines = keys.split(' ').zip(1..).map(|(key, at)| format!("{key} = \"{}ms\"\n", 200 - at));
             format!("{:?}", parse(&format!("[swarm]\n{}", lines.collect::<String>())).unwrap())
@@ -520,7 +520,7 @@ mod tests {
     }
 
     #[test]
-    fn docker_hub_is_built_in_and_has_one_name() {
+    fn docker_hub_is_built_in_and_canonical() {
         let config = parse("").unwrap();
         assert_eq!(config.registries.len(), 1);
         assert_eq!(config.registries[0].url.as_ref().unwrap().as_str(), "https://registry-1.docker.io/");

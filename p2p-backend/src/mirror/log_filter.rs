@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn released_targets_select_the_modules_that_took_their_place() {
+    fn released_targets_map_to_current_modules() {
         for (filter, added) in [
             ("info,nydus_backend::proxy=off", ""),
             ("info,nydus_backend=debug", "nydus_registry=debug,"),

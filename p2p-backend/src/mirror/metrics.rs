@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_metric_has_our_prefix_a_help_and_a_line_in_the_document() {
+    fn metrics_have_prefix_help_and_docs() {
         let metrics = Metrics::new();
         metrics.requests.get_or_create(&Answered { kind: "blob", code: 206 }).inc();
         metrics.bytes.get_or_create(&Of { source: "cache" }).inc_by(5);

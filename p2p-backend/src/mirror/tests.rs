@@ -139,7 +139,7 @@ async fn tell(request: reqwest::RequestBuilder) -> (u16, HeaderMap, Vec<u8>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn fifty_callers_at_once_cost_each_piece_one_request() {
+async fn concurrent_callers_fetch_each_piece_once() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     let content = Arc::new(noise(11 * MIB + 77, 1));
@@ -185,7 +185,7 @@ async fn fifty_callers_at_once_cost_each_piece_one_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_caller_that_hangs_up_does_not_take_the_bytes_of_others_away() {
+async fn disconnecting_caller_does_not_affect_others() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     let content = noise(3 * MIB, 2);
@@ -210,7 +210,7 @@ async fn a_caller_that_hangs_up_does_not_take_the_bytes_of_others_away() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_s_bytes_are_not_fetched() {
+async fn abandoned_pieces_are_not_fetched() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     let content = noise(64 * MIB, 3);
@@ -233,7 +233,7 @@ async fn nobody_s_bytes_are_not_fetched() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_ranged_request_brings_the_whole_blob_if_so_configured() {
+async fn prefetch_option_fetches_whole_blob() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     let content = noise(20 * MIB + 5, 4);
@@ -246,7 +246,7 @@ async fn a_ranged_request_brings_the_whole_blob_if_so_configured() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn containerd_names_the_registry_in_the_query() {
+async fn ns_query_selects_registry() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     let path = origin.blob("a", b"hello");
@@ -267,7 +267,7 @@ async fn containerd_names_the_registry_in_the_query() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn health_is_our_own_not_the_registry_s() {
+async fn health_ignores_registry_outage() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     origin.set(Mode::Status(500));
@@ -280,7 +280,7 @@ async fn health_is_our_own_not_the_registry_s() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn manifests_are_kept_by_digest_and_tags_are_asked_again() {
+async fn manifests_are_cached_and_tags_revalidated() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     let by_digest = origin.manifest("a/b", "v1", "{\"one\":1}");
@@ -310,7 +310,7 @@ async fn manifests_are_kept_by_digest_and_tags_are_asked_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mirror_that_is_told_to_stop_finishes_what_it_sends() {
+async fn shutdown_finishes_responses() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     let content = noise(2 * MIB, 5);

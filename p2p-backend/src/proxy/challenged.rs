@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_does_not_come_back_is_counted_once() {
+    fn unanswered_challenge_counts_once() {
         let (mut all, begin) = (Challenged::default(), Instant::now());
         all.sent_away("r/a".into(), begin);
         all.sent_away("r/b".into(), begin);

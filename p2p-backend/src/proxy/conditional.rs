@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn if_match_compares_strongly_and_first() {
+    fn if_match_is_strong_and_takes_precedence() {
         for (if_match, if_none_match, etag, expected) in [
             (None, None, Some(r#""a""#), Holds),
             (Some(r#""b", "a""#), None, Some(r#""a""#), Holds),

@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_caller_is_cut_off_only_once_it_stops_reading() {
+    async fn only_stalled_caller_is_disconnected() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut caller = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let stall = crate::mirror::config::Timeouts::default().stall;
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn small_parts_of_answers_are_sent_at_once() {
+    async fn small_writes_are_not_delayed() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let mut listener = StallListener { listener, stall: Duration::from_secs(1) };

@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_bounded_and_the_least_used_goes() {
+    fn cache_is_bounded_and_evicts_lru() {
         let mut all = Manifests::default();
         for number in 0..4 {
             all.keep(manifest(number, LARGEST));

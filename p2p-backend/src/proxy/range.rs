@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn headers_are_read_as_the_standard_says() {
+    fn range_headers_follow_standard() {
         let cases = [
             (None, 10, Wanted::Whole),
             (Some("bytes=0-3"), 10, Wanted::Part(0..4)),
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn what_depends_on_the_size_is_not_guessed() {
+    fn size_dependent_range_is_not_guessed() {
         let begin = |header| begins(header).map(|range| range.start);
         for (header, start) in [
             (None, Some(0)),

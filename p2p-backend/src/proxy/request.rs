@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn every_caller_can_name_its_registry_in_its_own_way() {
+    fn registry_comes_from_header_or_query() {
         let path = format!("/v2/library/py.thon/blobs/sha256:{HEX}");
         for (uri, header, registry) in [
             (path.clone(), Some("https://index.docker.io"), "docker.io"),
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn the_address_of_a_request_to_a_proxy_names_the_registry() {
+    fn proxy_uri_selects_registry() {
         let path = format!("/v2/a/blobs/sha256:{HEX}");
         let registry =
             |uri: String, headers: &[(&'static str, &str)]| read(&uri, headers).map(|parsed| parsed.registry);
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn a_registry_outside_the_list_is_refused_however_it_is_spelt() {
+    fn unconfigured_registry_is_refused() {
         let path = format!("/v2/a/blobs/sha256:{HEX}");
         for name in [
             "evil.example",
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_are_either_understood_or_refused() {
+    fn paths_parse_or_are_refused() {
         let header = [(REGISTRY, "docker.io")];
         let target = |path: &str| read(path, &header).map(|parsed| parsed.target);
         assert_eq!(target("/v2/"), Ok(Target::Ping));
@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn loops_output_paths_and_other_methods_are_refused() {
+    fn loops_output_paths_and_writes_are_refused() {
         let path = format!("/v2/a/blobs/sha256:{HEX}");
         assert_eq!(read(&path, &[(REGISTRY, "docker.io"), (HOPS, "you, me")]).unwrap_err(), Refused::Loop);
         assert_eq!(read(&path, &[(REGISTRY, "docker.io"), (HOPS, "1,2,3,4,5,6,7,8")]).unwrap_err(), Refused::Loop);

@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_answer_to_an_earlier_request_replaces_nothing() {
+    fn late_answer_replaces_nothing() {
         let (mut tags, early) = (Tags::default(), Instant::now());
         let late = early + Duration::from_secs(1);
         assert!(tags.note([1; 32], resolution(2, late)));
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_oldest_tag_makes_room() {
+    fn oldest_tag_is_evicted() {
         let (mut tags, begin) = (Tags::default(), Instant::now());
         let key = |number: usize| blake3::hash(&number.to_le_bytes()).into();
         for number in 0..=MOST_TAGS {

@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_byte_that_a_local_caller_reads_is_seen_in_either_family() {
+    fn unread_bytes_are_exact_in_both_families() {
         for (listen, connect) in [("127.0.0.1", "127.0.0.1"), ("::1", "::1"), ("::ffff:127.0.0.1", "127.0.0.1")] {
             // A machine may have no IPv6.
             let Ok(listener) = TcpListener::bind((listen, 0)) else { continue };

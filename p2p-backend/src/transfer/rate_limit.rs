@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn so_many_bytes_pass_in_a_second_whoever_passes_them() {
+    async fn rate_is_shared_between_transfers() {
         let pace = RateLimit::new(1000);
         tokio::time::sleep(Duration::from_secs(60)).await;
         let begin = Instant::now();
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn no_limit_costs_no_time() {
+    async fn zero_rate_never_waits() {
         let (pace, begin) = (RateLimit::new(0), Instant::now());
         pace.take(u64::MAX).await;
         assert_eq!(begin.elapsed(), Duration::ZERO);

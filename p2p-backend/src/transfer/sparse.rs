@@ -233,7 +233,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn each_byte_is_requested_once_and_as_soon_as_it_is_wanted(
+        fn each_byte_is_requested_once_on_demand(
             wishes in proptest::collection::vec((0u64..120, 1u64..40), 0..12),
         ) {
             let extent = 10..100;

@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_forgotten_is_so_after_a_restart_for_as_long_as_it_was_to_be() {
+    fn tombstones_survive_restart_until_expiry() {
         let dir = tempfile::tempdir().unwrap();
         let begin = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000);
         let (one, other) = (Object(Digest([1; 32])), Object(Digest([2; 32])));

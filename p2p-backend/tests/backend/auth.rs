@@ -40,7 +40,7 @@ async fn read(client: &Client) -> Result<bytes::Bytes, RegistryError> {
 }
 
 #[tokio::test]
-async fn a_basic_challenge_is_answered_and_the_answer_remembered() {
+async fn basic_challenge_is_answered_and_cached() {
     let registry = Server::start(guarded("Basic realm=\"r\"".into(), BASIC)).await;
     let client = client(&registry.host(), with_user());
     assert_eq!(read(&client).await.unwrap(), sample(100).slice(10..20));
@@ -49,7 +49,7 @@ async fn a_basic_challenge_is_answered_and_the_answer_remembered() {
 }
 
 #[tokio::test]
-async fn the_challenge_that_can_be_answered_is_found_among_several_headers() {
+async fn supported_challenge_is_found_among_headers() {
     let service = Server::start(|_| token("good")).await;
     let bearer = format!("Bearer realm={}, service=s", service.url("/t"));
     let registry = Server::start(move |seen: &Seen| match seen.header("authorization") {
@@ -68,7 +68,7 @@ async fn the_challenge_that_can_be_answered_is_found_among_several_headers() {
 }
 
 #[tokio::test]
-async fn several_scopes_are_asked_for_together() {
+async fn scopes_are_requested_together() {
     let service = Server::start(|seen| if seen.method == "GET" { token("good") } else { Reply::new(404) }).await;
     let challenge =
         format!("Bearer realm=\"{}\",scope=\"repository:a/b:pull repository:base/image:pull\"", service.url("/t"));
@@ -83,7 +83,7 @@ async fn several_scopes_are_asked_for_together() {
 }
 
 #[tokio::test]
-async fn a_token_without_its_life_or_with_a_wrong_clock_is_used_again() {
+async fn token_is_reused_despite_bad_lifetime() {
     for answer in [
         r#"{"token":"good"}"#,
         r#"{"token":"good","expires_in":300,"issued_at":"1999-01-01T00:00:00Z"}"#,
@@ -101,7 +101,7 @@ async fn a_token_without_its_life_or_with_a_wrong_clock_is_used_again() {
 }
 
 #[tokio::test]
-async fn a_wrong_password_is_shown_once_and_the_error_names_the_answer() {
+async fn wrong_password_is_sent_once() {
     let registry = Server::start(guarded("Basic realm=\"r\"".into(), "Basic other")).await;
     let client = client(&registry.host(), with_user());
     let error = read(&client).await.unwrap_err();
@@ -111,7 +111,7 @@ async fn a_wrong_password_is_shown_once_and_the_error_names_the_answer() {
 }
 
 #[tokio::test]
-async fn a_token_is_fetched_once_for_many_readers_with_user_scope_and_service() {
+async fn concurrent_readers_share_one_token_request() {
     let service = Server::start(|_| token("good")).await;
     let challenge = format!(
         r#"Basic realm="x", Bearer realm={},service="reg istry",scope="repository:a/b:pull""#,
@@ -141,7 +141,7 @@ async fn a_token_is_fetched_once_for_many_readers_with_user_scope_and_service() 
 }
 
 #[tokio::test]
-async fn a_service_that_refuses_post_is_asked_with_get_from_then_on() {
+async fn token_post_falls_back_to_get() {
     let rounds = Arc::new(AtomicUsize::new(0));
     for refusal in [Reply::new(405), Reply::new(404), Reply::new(200).body("<html>"), Reply::new(500).how(How::Slam)] {
         let service =
@@ -160,7 +160,7 @@ async fn a_service_that_refuses_post_is_asked_with_get_from_then_on() {
 }
 
 #[tokio::test]
-async fn an_anonymous_token_needs_no_user() {
+async fn anonymous_token_needs_no_user() {
     let service = Server::start(|seen| if seen.method == "GET" { token("good") } else { Reply::new(400) }).await;
     let registry = Server::start(guarded(format!("Bearer realm=\"{}\"", service.url("/t")), "Bearer good")).await;
     read(&registry.client()).await.unwrap();
@@ -193,17 +193,17 @@ async fn expiry(refusal: fn(String) -> Reply) {
 }
 
 #[tokio::test]
-async fn a_token_that_expires_between_reads_is_replaced_at_once() {
+async fn expired_token_is_replaced() {
     expiry(|challenge| Reply::new(401).header("WWW-Authenticate", challenge)).await;
 }
 
 #[tokio::test]
-async fn a_stale_token_refused_without_a_challenge_is_replaced_as_well() {
+async fn stale_token_without_challenge_is_replaced() {
     expiry(|_| Reply::new(401)).await;
 }
 
 #[tokio::test]
-async fn a_stale_token_is_replaced_although_the_registry_never_challenges_again() {
+async fn stale_token_is_replaced_without_any_challenge() {
     let served = Arc::new(AtomicUsize::new(0));
     let current = Arc::clone(&served);
     let service = Server::start(move |_| token(&format!("t{}", current.load(SeqCst) / 3))).await;
@@ -226,7 +226,7 @@ async fn a_stale_token_is_replaced_although_the_registry_never_challenges_again(
 }
 
 #[tokio::test]
-async fn a_registry_that_refuses_every_token_is_asked_three_times() {
+async fn rejected_tokens_stop_after_three_attempts() {
     let service = Server::start(|_| token("bad")).await;
     let registry = Server::start(guarded(format!("Bearer realm=\"{}\"", service.url("/t")), "Bearer good")).await;
     let error = read(&registry.client()).await.unwrap_err();
@@ -235,7 +235,7 @@ async fn a_registry_that_refuses_every_token_is_asked_three_times() {
 }
 
 #[tokio::test]
-async fn a_failure_of_the_token_service_is_not_remembered() {
+async fn token_failure_is_not_cached() {
     let calls = AtomicUsize::new(0);
     let service = Server::start(move |_| match calls.fetch_add(1, SeqCst) {
         0 => Reply::new(429).header("Retry-After", "7"),
@@ -251,7 +251,7 @@ async fn a_failure_of_the_token_service_is_not_remembered() {
 }
 
 #[tokio::test]
-async fn a_static_token_is_used_until_it_is_refused() {
+async fn static_token_is_used_until_rejected() {
     let service = Server::start(|_| token("fresh")).await;
     let challenge = format!("Bearer realm=\"{}\"", service.url("/t"));
     let reads = AtomicUsize::new(0);
@@ -274,7 +274,7 @@ async fn a_static_token_is_used_until_it_is_refused() {
 }
 
 #[tokio::test]
-async fn a_credential_does_not_travel_in_plain_text_to_the_token_service_of_a_tls_registry() {
+async fn tls_credential_never_goes_to_plain_realm() {
     let mirror = Server::start(|_| {
         Reply::new(401).header("WWW-Authenticate", "Bearer realm=\"http://tokens.example/t\",service=\"s\"")
     })
@@ -287,7 +287,7 @@ async fn a_credential_does_not_travel_in_plain_text_to_the_token_service_of_a_tl
 }
 
 #[tokio::test]
-async fn a_callers_own_proof_is_used_alone_and_its_refusal_is_relayed() {
+async fn caller_authorization_is_used_alone() {
     let service = Server::start(|_| token("ours")).await;
     let registry = Server::start(guarded(format!("Bearer realm=\"{}\"", service.url("/t")), "Bearer theirs")).await;
     let client = client(&registry.host(), with_user());
@@ -302,7 +302,7 @@ async fn a_callers_own_proof_is_used_alone_and_its_refusal_is_relayed() {
 }
 
 #[tokio::test]
-async fn a_new_credential_replaces_what_was_learned_with_the_old_one() {
+async fn new_credential_clears_cached_auth() {
     let registry = Server::start(guarded("Basic".into(), BASIC)).await;
     let client = registry.client();
     assert_eq!(read(&client).await.unwrap_err().status().unwrap(), 401);

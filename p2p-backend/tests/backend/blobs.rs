@@ -14,7 +14,7 @@ fn name() -> String {
 }
 
 #[tokio::test]
-async fn redirects_of_every_kind_lead_to_the_bytes() {
+async fn all_redirect_kinds_are_followed() {
     for status in [301, 302, 303, 307, 308] {
         let store = Server::start(|seen| Reply::ranged(seen, &sample(1000))).await;
         let target = store.url("/bucket/x?signature=s");
@@ -35,7 +35,7 @@ async fn redirects_of_every_kind_lead_to_the_bytes() {
 }
 
 #[tokio::test]
-async fn authorization_stays_with_scheme_host_and_port() {
+async fn authorization_stays_within_origin() {
     let store = Server::start(|seen| Reply::ranged(seen, &sample(100))).await;
     let target = store.url("/x");
     let registry = Server::start(move |seen: &Seen| match seen.header("authorization") {
@@ -52,7 +52,7 @@ async fn authorization_stays_with_scheme_host_and_port() {
 }
 
 #[tokio::test]
-async fn a_target_that_expired_is_dropped_and_the_registry_asked_again() {
+async fn expired_target_is_dropped() {
     for status in [400, 401, 403, 404, 410, 500] {
         let old = Server::start({
             let calls = AtomicUsize::new(0);
@@ -75,7 +75,7 @@ async fn a_target_that_expired_is_dropped_and_the_registry_asked_again() {
 }
 
 #[tokio::test]
-async fn a_dropped_target_stays_dropped_when_the_registry_serves_the_blob_itself() {
+async fn dropped_target_stays_dropped() {
     let calls = AtomicUsize::new(0);
     let store = Server::start(move |seen| match calls.fetch_add(1, SeqCst) {
         0 => Reply::ranged(seen, &sample(100)),
@@ -96,7 +96,7 @@ async fn a_dropped_target_stays_dropped_when_the_registry_serves_the_blob_itself
 }
 
 #[tokio::test]
-async fn one_callers_redirect_is_not_used_for_another() {
+async fn redirect_target_is_cached_per_caller() {
     let store = Server::start(|seen| Reply::ranged(seen, &sample(100))).await;
     let target = store.url("/x");
     let registry = Server::start(move |seen: &Seen| match seen.header("authorization") {
@@ -113,7 +113,7 @@ async fn one_callers_redirect_is_not_used_for_another() {
 }
 
 #[tokio::test]
-async fn redirects_in_a_circle_to_nowhere_and_to_other_schemes_are_errors() {
+async fn invalid_redirects_fail() {
     for location in ["/v2/r/again", "ftp://store.example/x", "http://"] {
         let registry = Server::start(move |_| Reply::new(302).header("Location", location)).await;
         let error = registry.client().blob_range("r", &name(), 0..5).await.unwrap_err();
@@ -125,7 +125,7 @@ async fn redirects_in_a_circle_to_nowhere_and_to_other_schemes_are_errors() {
 }
 
 #[tokio::test]
-async fn redirects_go_where_the_configuration_says() {
+async fn config_overrides_redirect_target() {
     let store = Server::start(|seen| Reply::ranged(seen, &sample(100))).await;
     let registry = Server::start(|_| Reply::new(307).header("Location", "https://store.example/x?y=z")).await;
     let options = ClientOptions {
@@ -148,7 +148,7 @@ fn partial(body: bytes::Bytes) -> Reply {
 }
 
 #[tokio::test]
-async fn the_bytes_come_out_exactly_however_they_are_sent() {
+async fn any_framing_yields_exact_range() {
     let all = || Reply::new(200).body(sample(100));
     let part = || partial(sample(100).slice(10..20));
     let good: Vec<Reply> = vec![
@@ -169,7 +169,7 @@ async fn the_bytes_come_out_exactly_however_they_are_sent() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_believed_is_an_error() {
+async fn inconsistent_responses_fail() {
     let bytes = || sample(100).slice(10..20);
     let bad: Vec<(Reply, &str)> = vec![
         (partial(bytes()).how(How::Cut(3)), "broke"),
@@ -203,7 +203,7 @@ async fn what_cannot_be_believed_is_an_error() {
 }
 
 #[tokio::test]
-async fn no_encoding_is_accepted_and_no_signature_is_printed() {
+async fn encoding_is_refused_and_signature_hidden() {
     let store = Server::start(|_| Reply::new(403).body("denied")).await;
     let target = store.url("/x?signature=hidden");
     let registry = Server::start(move |_| Reply::new(307).header("Location", target.clone())).await;
@@ -214,7 +214,7 @@ async fn no_encoding_is_accepted_and_no_signature_is_printed() {
 }
 
 #[tokio::test]
-async fn a_connection_that_died_while_idle_costs_no_failure() {
+async fn dead_idle_connection_is_retried() {
     let calls = Arc::new(AtomicUsize::new(0));
     let registry = Server::start(move |seen| {
         // Every second request finds the connection dead.
@@ -230,7 +230,7 @@ async fn a_connection_that_died_while_idle_costs_no_failure() {
 }
 
 #[tokio::test]
-async fn a_host_that_always_hangs_up_is_asked_twice() {
+async fn closing_host_is_tried_twice() {
     let registry = Server::start(|_| Reply::new(200).how(How::Slam)).await;
     let error = registry.client().blob_range("r", &name(), 0..5).await.unwrap_err();
     assert!(matches!(error, RegistryError::Http(HttpError::Broken { .. })), "{error}");
@@ -238,7 +238,7 @@ async fn a_host_that_always_hangs_up_is_asked_twice() {
 }
 
 #[tokio::test]
-async fn whether_a_blob_is_there_and_its_size_are_found_without_head() {
+async fn existence_and_size_work_without_head() {
     for refusal in [Reply::new(405), Reply::new(403), Reply::new(200).how(How::UntilClose)] {
         let head = refusal.clone();
         let registry = Server::start(move |seen: &Seen| match seen.method.as_str() {
@@ -268,7 +268,7 @@ async fn whether_a_blob_is_there_and_its_size_are_found_without_head() {
 }
 
 #[tokio::test]
-async fn names_cannot_leave_their_place_in_the_url() {
+async fn names_cannot_escape_url_path() {
     let registry = Server::start(|_| Reply::new(200)).await;
     let client = registry.client();
     for (repository, digest) in
@@ -281,7 +281,7 @@ async fn names_cannot_leave_their_place_in_the_url() {
 }
 
 #[tokio::test]
-async fn a_whole_blob_streams_and_tells_its_size() {
+async fn whole_blob_streams_with_size() {
     let registry = Server::start(|seen| Reply::ranged(seen, &sample(5000))).await;
     let stream = registry.client().blob("r", &name(), &BlobRequest::default()).await.unwrap();
     assert_eq!((stream.total(), stream.len(), stream.ignores_ranges()), (Some(5000), Some(5000), false));

@@ -11,7 +11,7 @@ use crate::reader::{blob, expected, good, impatient, options, read, route};
 use crate::server::{Reply, Seen, Server};
 
 #[tokio::test]
-async fn a_new_credential_is_used_by_mirrors_and_registry_alike() {
+async fn new_credential_applies_to_all_sources() {
     let guarded = |seen: &Seen| match seen.header("authorization") {
         "Basic dTpw" => good(seen),
         _ => Reply::new(401).header("WWW-Authenticate", "Basic"),
@@ -56,7 +56,7 @@ fn renewing(known: &Arc<AtomicUsize>, asked: &Arc<AtomicUsize>) -> RouteOptions 
 }
 
 #[tokio::test]
-async fn a_refused_credential_is_replaced_by_the_current_one_within_the_same_read() {
+async fn refused_credential_is_renewed_within_read() {
     let [believed, known, asked] = [1, 1, 0].map(|number| Arc::new(AtomicUsize::new(number)));
     let (origin, mirror) = (Server::start(turning(&believed)).await, Server::start(turning(&believed)).await);
     let route = route(&origin.host(), json!([{"host": mirror.url("")}]), renewing(&known, &asked));
@@ -72,7 +72,7 @@ async fn a_refused_credential_is_replaced_by_the_current_one_within_the_same_rea
 }
 
 #[tokio::test]
-async fn a_refusal_stands_while_there_is_no_other_credential_and_nobody_asks_in_a_tight_loop() {
+async fn unchanged_credential_fails_without_busy_loop() {
     let [believed, known, asked] = [2, 1, 0].map(|number| Arc::new(AtomicUsize::new(number)));
     let origin = Server::start(turning(&believed)).await;
     let route = route(&origin.host(), json!([]), renewing(&known, &asked));
@@ -90,7 +90,7 @@ async fn a_refusal_stands_while_there_is_no_other_credential_and_nobody_asks_in_
 }
 
 #[tokio::test]
-async fn a_source_of_credentials_that_hangs_or_fails_costs_a_bounded_time() {
+async fn failing_credential_source_takes_bounded_time() {
     let [believed, never] = [2, 0].map(|number| Arc::new(AtomicUsize::new(number)));
     let origin = Server::start(turning(&believed)).await;
     for hangs in [true, false] {

@@ -11,7 +11,7 @@ use crate::reader::{blob, expected, good, impatient, options, read, read_in_time
 use crate::server::{How, Reply, Server};
 
 #[tokio::test]
-async fn a_registry_that_comes_back_in_time_is_never_noticed() {
+async fn short_outage_is_invisible() {
     let address = Server::nobody().await;
     let route = route(&address.to_string(), json!([]), options());
     let reading = tokio::spawn({
@@ -30,7 +30,7 @@ async fn a_registry_that_comes_back_in_time_is_never_noticed() {
 }
 
 #[tokio::test]
-async fn a_read_ends_at_its_deadline_and_the_next_one_asks_again() {
+async fn read_ends_at_deadline_and_next_retries() {
     for how in [How::Never, How::Slam] {
         let broken = Arc::new(AtomicBool::new(true));
         let state = Arc::clone(&broken);
@@ -52,7 +52,7 @@ async fn a_read_ends_at_its_deadline_and_the_next_one_asks_again() {
 }
 
 #[tokio::test]
-async fn in_a_long_outage_reads_wait_a_short_time_and_notice_its_end() {
+async fn long_outage_shortens_deadline_until_recovery() {
     // A healthy mirror has nothing to serve either while its registry is down.
     let back = Arc::new(AtomicBool::new(false));
     let behind = Arc::clone(&back);
@@ -77,7 +77,7 @@ async fn in_a_long_outage_reads_wait_a_short_time_and_notice_its_end() {
 }
 
 #[tokio::test]
-async fn a_trickle_cannot_use_up_the_time_of_the_source_behind_it() {
+async fn slow_source_leaves_time_for_next() {
     // Each byte arrives within the stall timeout, but the range never completes.
     let mirror = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let host = format!("http://{}", mirror.local_addr().unwrap());
@@ -100,7 +100,7 @@ async fn a_trickle_cannot_use_up_the_time_of_the_source_behind_it() {
 }
 
 #[tokio::test]
-async fn a_wait_longer_than_the_deadline_is_not_begun() {
+async fn retry_after_beyond_deadline_fails_early() {
     let origin = Server::start(|_| Reply::new(429).header("Retry-After", "3600")).await;
     let route = route(&origin.host(), json!([]), options());
     let error = read(&route).await.unwrap_err();
@@ -109,7 +109,7 @@ async fn a_wait_longer_than_the_deadline_is_not_begun() {
 }
 
 #[tokio::test]
-async fn a_deadline_holds_however_many_sources_are_silent() {
+async fn deadline_holds_with_many_silent_sources() {
     let mut silent = Vec::new();
     for _ in 0..6 {
         silent.push(Server::start(|_| Reply::new(200).how(How::Never)).await);
@@ -156,7 +156,7 @@ async fn read_past(busy: Busy, wish: Option<&str>) -> Result<bytes::Bytes, Sourc
 }
 
 #[tokio::test]
-async fn whoever_asks_for_patience_gets_it_within_the_deadline_and_not_beyond() {
+async fn retry_after_is_honoured_within_deadline() {
     let date = |seconds| httpdate::fmt_http_date(std::time::SystemTime::now() + Duration::from_secs(seconds));
     let (soon, late) = (date(2), date(3600));
     let mut cases = Vec::new();

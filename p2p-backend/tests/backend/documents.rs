@@ -8,7 +8,7 @@ use crate::server::{How, Reply, Seen, Server, digest};
 const MANIFEST: &str = r#"{"schemaVersion":2,"mediaType":"application/vnd.oci.image.manifest.v1+json","layers":[]}"#;
 
 #[tokio::test]
-async fn the_digest_of_a_manifest_is_computed_and_not_believed() {
+async fn manifest_digest_is_computed_locally() {
     let registry = Server::start(|seen: &Seen| {
         assert!(seen.header("accept").contains("vnd.oci.image.index.v1+json"));
         Reply::new(200).header("Docker-Content-Digest", digest(b"a lie")).body(MANIFEST)
@@ -23,14 +23,14 @@ async fn the_digest_of_a_manifest_is_computed_and_not_believed() {
 }
 
 #[tokio::test]
-async fn a_manifest_without_end_is_refused() {
+async fn endless_manifest_is_refused() {
     let registry = Server::start(|_| Reply::new(200).body(vec![b' '; 1 << 16]).how(How::Endless)).await;
     let error = registry.client().manifest("r", "latest").await.unwrap_err();
     assert!(error.to_string().contains(&MAX_MANIFEST.to_string()) && !error.is_transient(), "{error}");
 }
 
 #[tokio::test]
-async fn a_token_without_end_is_refused_for_good() {
+async fn endless_token_fails_permanently() {
     let service = Server::start(|_| Reply::new(200).body(vec![b' '; 1 << 16]).how(How::Endless)).await;
     let challenge = format!(r#"Bearer realm="{}""#, service.url("/token"));
     let registry = Server::start(move |_| Reply::new(401).header("WWW-Authenticate", challenge.clone())).await;
@@ -39,7 +39,7 @@ async fn a_token_without_end_is_refused_for_good() {
 }
 
 #[tokio::test]
-async fn whether_a_manifest_is_there_is_asked_without_its_body() {
+async fn manifest_existence_uses_head() {
     let registry = Server::start(|seen: &Seen| match seen.path() {
         path if path.ends_with("/there") => Reply::new(200).header("Docker-Content-Digest", "sha256:x"),
         path if path.ends_with("/silent") => Reply::new(200),
@@ -55,7 +55,7 @@ async fn whether_a_manifest_is_there_is_asked_without_its_body() {
 }
 
 #[tokio::test]
-async fn a_repository_has_tags_or_none_or_the_registry_will_not_say() {
+async fn has_tags_handles_empty_and_denied() {
     for (status, body, wanted) in [
         (200, r#"{"name":"r","tags":["1"]}"#, Some(true)),
         (200, r#"{"name":"r","tags":[]}"#, Some(false)),
@@ -75,7 +75,7 @@ async fn a_repository_has_tags_or_none_or_the_registry_will_not_say() {
 }
 
 #[tokio::test]
-async fn referrers_come_from_the_call_or_the_tag_and_are_filtered() {
+async fn referrers_use_api_or_tag_and_filter() {
     let entry = |kind: &str| {
         format!(
             r#"{{"mediaType":"application/vnd.oci.image.manifest.v1+json","digest":"{}","size":1,"artifactType":"{kind}"}}"#,

@@ -92,7 +92,7 @@ impl Liar {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_signs_wrong_bytes_is_found_out_by_a_reader_that_verifies() {
+async fn verifying_reader_exposes_false_attestation() {
     // With this many groups the liar is the home node of some.
     let content = noise(41_000_000);
     let path = blob("some/repo", &content);
@@ -128,7 +128,7 @@ async fn a_member_that_signs_wrong_bytes_is_found_out_by_a_reader_that_verifies(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_names_a_wrong_size_is_found_out_where_it_matters() {
+async fn wrong_peer_size_is_detected() {
     let content = noise(3_000_000);
     let registry = Registry::start(content.clone());
     let node = Node::start(&registry.name, 7, &[]);
@@ -163,7 +163,7 @@ async fn a_member_that_names_a_wrong_size_is_found_out_where_it_matters() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn where_proof_is_asked_for_nobody_is_given_a_member_s_word() {
+async fn proof_mode_serves_no_unproved_bytes() {
     let content = noise(25_000_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
@@ -197,7 +197,7 @@ async fn where_proof_is_asked_for_nobody_is_given_a_member_s_word() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn strangers_at_the_ports_are_refused_and_the_log_names_the_fix() {
+async fn non_members_are_refused_with_fix_logged() {
     let content = noise(1_000_000);
     let registry = Registry::start(content.clone());
     let node = Node::start(&registry.name, 7, &[]);
@@ -341,7 +341,7 @@ fn memory(node: &Node) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_without_measure_get_no_more_than_their_share() {
+async fn greedy_members_are_limited() {
     let content = noise(30_000_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
@@ -412,7 +412,7 @@ async fn members_without_measure_get_no_more_than_their_share() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn strangers_that_say_nothing_keep_no_member_out() {
+async fn idle_non_members_do_not_block_members() {
     let content = noise(3_000_000);
     let registry = Registry::start(content.clone());
     let node = Node::start(&registry.name, 7, &[]);

@@ -119,7 +119,7 @@ fn connect(pair: &[Machine; 2]) {
 }
 
 #[test]
-fn a_seed_with_two_networks_learns_the_address_at_which_it_is_reached() {
+fn multihomed_seed_learns_its_address() {
     let Some(mut pair) = Machine::pair() else { return };
     connect(&pair);
     pair[0].sh("ip link add out up type veth peer name far; ip address add 10.80.0.2/24 dev out");
@@ -131,7 +131,7 @@ fn a_seed_with_two_networks_learns_the_address_at_which_it_is_reached() {
 }
 
 #[test]
-fn nodes_that_start_before_the_network_join_and_follow_a_new_address_of_the_seed() {
+fn nodes_follow_late_network_and_address_change() {
     let Some(mut pair) = Machine::pair() else { return };
     for machine in &mut pair {
         machine.start(SEED);
@@ -144,7 +144,7 @@ fn nodes_that_start_before_the_network_join_and_follow_a_new_address_of_the_seed
 }
 
 #[test]
-fn nodes_that_listen_on_both_families_join_and_gossip_over_either() {
+fn dual_stack_nodes_join_over_either_family() {
     for (ips, prefix, members) in [(BOTH, "24", BOTH), (["fd00::1", "fd00::2"], "64 nodad", ["[fd00::1]", "[fd00::2]"])]
     {
         let Some(mut pair) = Machine::pair() else { return };
@@ -158,7 +158,7 @@ fn nodes_that_listen_on_both_families_join_and_gossip_over_either() {
 }
 
 #[test]
-fn a_node_starts_and_joins_on_a_full_disk() {
+fn node_joins_on_full_disk() {
     let Some(mut pair) = Machine::pair() else { return };
     connect(&pair);
     // One has no free blocks, the other no free inodes.

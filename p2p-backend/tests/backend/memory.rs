@@ -11,7 +11,7 @@ use crate::registry::{Registry, blob, noise};
 
 #[cfg(target_env = "gnu")]
 #[test]
-fn the_memory_of_a_crowd_is_given_back() {
+fn memory_is_released_after_load() {
     let (dir, content) = (tempfile::tempdir().unwrap(), noise(8 << 20));
     let (path, registry) = (blob("some/repo", &content), Registry::start(content.clone()));
     let daemon = Daemon::start(&config(dir.path(), &registry.name));

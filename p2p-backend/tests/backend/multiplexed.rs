@@ -159,7 +159,7 @@ fn expected() -> Bytes {
 }
 
 #[tokio::test]
-async fn many_readers_share_one_connection() {
+async fn readers_share_one_connection() {
     let Some(server) = Server::start(&[]).await else { return };
     let client = server.client();
     read(&client).await.unwrap();
@@ -170,7 +170,7 @@ async fn many_readers_share_one_connection() {
 }
 
 #[tokio::test]
-async fn a_connection_that_goes_away_costs_no_failure() {
+async fn goaway_causes_no_failure() {
     for tempers in
         [&[Temper::GoesAfterOne, Temper::GoesAfterOne][..], &[Temper::Goes], &[Temper::Resets(Reason::REFUSED_STREAM)]]
     {
@@ -185,21 +185,21 @@ async fn a_connection_that_goes_away_costs_no_failure() {
 }
 
 #[tokio::test]
-async fn a_stream_that_is_reset_before_its_answer_is_asked_for_again() {
+async fn reset_before_headers_is_retried() {
     let Some(server) = Server::start(&[Temper::Resets(Reason::INTERNAL_ERROR)]).await else { return };
     assert_eq!(read(&server.client()).await.unwrap(), expected());
     assert_eq!(server.connections(), 2);
 }
 
 #[tokio::test]
-async fn a_body_that_is_reset_is_an_error_that_passes() {
+async fn reset_body_is_transient_error() {
     let Some(server) = Server::start(&[Temper::ResetsBodies]).await else { return };
     let error = read(&server.client()).await.unwrap_err();
     assert!(error.is_transient() && error.to_string().contains("broke"), "{error}");
 }
 
 #[tokio::test]
-async fn a_silent_connection_is_left_after_one_reader_waited_for_it() {
+async fn silent_connection_is_retired_after_timeout() {
     for temper in [&[Temper::OnlyPings][..], &[Temper::StallsBodies], &[Temper::Dead]] {
         let temper: &'static [Temper] = temper;
         let Some(server) = Server::start(temper).await else { return };
@@ -212,7 +212,7 @@ async fn a_silent_connection_is_left_after_one_reader_waited_for_it() {
 }
 
 #[tokio::test]
-async fn a_silent_connection_is_left_although_its_reader_went_before_the_limit() {
+async fn silent_connection_is_retired_after_cancel() {
     let Some(server) = Server::start(&[Temper::OnlyPings]).await else { return };
     let client = server.client();
     // The timeout is longer than this reader waits, as may happen under a route's deadline.

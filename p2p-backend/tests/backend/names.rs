@@ -59,8 +59,8 @@ async fn swallow(address: SocketAddr) -> (TcpListener, Vec<TcpStream>) {
 }
 
 #[tokio::test]
-async fn an_address_that_swallows_connections_is_passed_over_within_one_request() {
-    if !has_own_names("an_address_that_swallows_connections_is_passed_over_within_one_request").await {
+async fn unresponsive_address_is_skipped() {
+    if !has_own_names("unresponsive_address_is_skipped").await {
         return;
     }
     let server = good().await;
@@ -74,8 +74,8 @@ async fn an_address_that_swallows_connections_is_passed_over_within_one_request(
 }
 
 #[tokio::test]
-async fn the_other_family_is_tried_soon_where_the_first_swallows_connections() {
-    if !has_own_names("the_other_family_is_tried_soon_where_the_first_swallows_connections").await {
+async fn other_family_is_tried_in_parallel() {
+    if !has_own_names("other_family_is_tried_in_parallel").await {
         return;
     }
     let server = good().await;
@@ -92,8 +92,8 @@ async fn the_other_family_is_tried_soon_where_the_first_swallows_connections() {
 }
 
 #[tokio::test]
-async fn a_name_that_fails_or_changes_is_asked_for_again() {
-    if !has_own_names("a_name_that_fails_or_changes_is_asked_for_again").await {
+async fn failed_or_changed_name_is_resolved_again() {
+    if !has_own_names("failed_or_changed_name_is_resolved_again").await {
         return;
     }
     let first = good().await;
@@ -112,8 +112,8 @@ async fn a_name_that_fails_or_changes_is_asked_for_again() {
 }
 
 #[tokio::test]
-async fn a_name_of_the_metadata_service_is_not_asked_on_behalf_of_others() {
-    if !has_own_names("a_name_of_the_metadata_service_is_not_asked_on_behalf_of_others").await {
+async fn name_of_metadata_service_is_blocked() {
+    if !has_own_names("name_of_metadata_service_is_blocked").await {
         return;
     }
     let server = good().await;

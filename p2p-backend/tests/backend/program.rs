@@ -18,7 +18,7 @@ fn check(config: &Path, flags: &[&str]) -> Output {
 }
 
 #[test]
-fn a_wrong_configuration_is_refused_by_name() {
+fn invalid_config_error_names_key() {
     let dir = tempfile::tempdir().unwrap();
     let good = config(dir.path(), "localhost:5000");
     assert!(check(&good, &[]).status.success());
@@ -35,7 +35,7 @@ fn a_wrong_configuration_is_refused_by_name() {
 }
 
 #[test]
-fn what_the_start_would_read_is_read_by_the_check() {
+fn check_reads_same_files_as_start() {
     let dir = tempfile::tempdir().unwrap();
     let good = config(dir.path(), "localhost:5000");
     let text = std::fs::read_to_string(&good).unwrap();
@@ -67,7 +67,7 @@ fn what_the_start_would_read_is_read_by_the_check() {
 }
 
 #[test]
-fn it_ends_well_when_told_and_keeps_its_pieces_when_killed() {
+fn sigterm_exits_cleanly_and_kill_keeps_pieces() {
     let dir = tempfile::tempdir().unwrap();
     let content = noise(3_500_000);
     let path = blob("some/repo", &content);
@@ -92,7 +92,7 @@ fn it_ends_well_when_told_and_keeps_its_pieces_when_killed() {
 }
 
 #[test]
-fn it_answers_in_time_and_says_who_failed_whatever_the_registry_does() {
+fn registry_faults_get_timely_attributed_errors() {
     let dir = tempfile::tempdir().unwrap();
     let content = noise(9_000_000);
     let registry = Registry::start(content.clone());
@@ -123,7 +123,7 @@ fn it_answers_in_time_and_says_who_failed_whatever_the_registry_does() {
 }
 
 #[test]
-fn kills_under_load_cost_no_byte_and_leave_what_was_fetched() {
+fn kills_under_load_keep_data_intact() {
     let dir = tempfile::tempdir().unwrap();
     let content = noise(12_000_000);
     let registry = Registry::start(content.clone());
@@ -180,7 +180,7 @@ fn kills_under_load_cost_no_byte_and_leave_what_was_fetched() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn readers_go_past_a_mirror_that_hangs_and_come_back_to_it() {
+async fn readers_bypass_hung_mirror_and_return() {
     use nydus_backend::http::Timeouts;
     use nydus_backend::{Avoid, Route, RouteOptions, Urgency};
     let dir = tempfile::tempdir().unwrap();
@@ -218,7 +218,7 @@ async fn readers_go_past_a_mirror_that_hangs_and_come_back_to_it() {
 }
 
 #[test]
-fn the_data_directory_is_private_inside_and_what_was_left_open_is_tightened() {
+fn data_dir_entries_are_made_private() {
     let dir = tempfile::tempdir().unwrap();
     let content = noise(100_000);
     let registry = Registry::start(content.clone());
@@ -247,7 +247,7 @@ fn the_data_directory_is_private_inside_and_what_was_left_open_is_tightened() {
 }
 
 #[test]
-fn an_error_is_one_line_with_each_cause_once_and_no_secret() {
+fn error_is_one_line_without_secrets() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("config.toml");
     let lend = "[[registry]]\nname = \"a.example\"\n[registry.lend]\nusername = \"a\"";

@@ -71,7 +71,7 @@ async fn proxy(manner: Manner, target: String) -> (String, Arc<AtomicUsize>) {
 
 #[expect(clippy::print_stdout, reason = "the child tells its parent what came of it")]
 #[tokio::test]
-async fn a_registry_behind_a_tunnel_is_read_and_a_proxy_that_does_not_open_one_is_named() {
+async fn connect_proxy_is_used_and_failures_name_it() {
     if child::is_child() {
         let tls = Tls { ca_cert_files: vec![std::env::var("AUTHORITY").unwrap().into()], ..Tls::default() };
         // The child that uses this account is meant to fail, also at a silent proxy.
@@ -89,7 +89,7 @@ async fn a_registry_behind_a_tunnel_is_read_and_a_proxy_that_does_not_open_one_i
     let inner = Server::start(|seen| Reply::ranged(seen, &sample(100))).await;
     let target = authority.wrap(inner.address).await;
     let file = authority.file("ca.pem").display().to_string();
-    let name = "proxies::a_registry_behind_a_tunnel_is_read_and_a_proxy_that_does_not_open_one_is_named";
+    let name = "proxies::connect_proxy_is_used_and_failures_name_it";
     let ask = async |proxy: &str, exempt: &str| {
         let variables = [("AUTHORITY", &*file), ("HTTPS_PROXY", proxy), ("NO_PROXY", exempt)];
         let output = child::run(name, &variables).await;
@@ -122,11 +122,11 @@ async fn a_registry_behind_a_tunnel_is_read_and_a_proxy_that_does_not_open_one_i
 }
 
 #[tokio::test]
-async fn the_environments_proxy_is_not_used_for_loopback() {
+async fn loopback_bypasses_environment_proxy() {
     if !child::is_child() {
         let dead = format!("http://{}", Server::nobody().await);
         let variables = [("HTTP_PROXY", &*dead), ("http_proxy", &dead), ("HTTPS_PROXY", &dead), ("ALL_PROXY", &dead)];
-        let name = "proxies::the_environments_proxy_is_not_used_for_loopback";
+        let name = "proxies::loopback_bypasses_environment_proxy";
         child::succeeded(&child::run(name, &variables).await);
         return;
     }
@@ -139,7 +139,7 @@ async fn the_environments_proxy_is_not_used_for_loopback() {
 }
 
 #[tokio::test]
-async fn the_mirror_s_tunnels_go_through_the_proxy_unless_they_are_exempt() {
+async fn mirror_tunnels_use_proxy_unless_exempt() {
     let inner = Server::start(|_| Reply::new(200).body("hello")).await;
     let (strict, tunnels) = proxy(Manner::Strict, inner.host()).await;
     let (proxy, own) = (format!("http://me:secret@{strict}"), Server::nobody().await.to_string());

@@ -59,7 +59,7 @@ async fn up(client: &Client) {
 }
 
 #[tokio::test]
-async fn a_real_registry_takes_and_gives_blobs_and_manifests() {
+async fn blobs_and_manifests_round_trip() {
     let Some(registry) = start("", "").await else { return };
     let options = || ClientOptions { scheme: Scheme::Auto, ..ClientOptions::default() };
     let client = Client::new(&registry.host, options()).unwrap();
@@ -152,7 +152,7 @@ async fn token_service(authority: &Authority) -> Server {
 }
 
 #[tokio::test]
-async fn a_real_registry_with_tls_and_tokens_is_read_and_written_by_who_may() {
+async fn tls_and_tokens_admit_only_authorized_users() {
     let Some(authority) = Authority::new() else { return };
     let service = token_service(&authority).await;
     let realm = format!("https://{}/token", authority.wrap(service.address).await);

@@ -15,7 +15,7 @@ fn same<M: Message + PartialEq + std::fmt::Debug>(recorded: Option<Vec<u8>>, mes
 }
 
 #[test]
-fn messages_of_the_first_release_are_read_and_written_alike() {
+fn first_release_messages_are_unchanged() {
     let mut recorded = include_str!("released.hex").lines().map(|line| hex::decode(line).unwrap());
     let (object, peer, mask) = (Object(Digest([7; 32])), Peer([9; 32]), Mask::of(1));
     let holders = vec![Holder { peer, have: mask, coming: Mask::of(2), backlog: 3 }];

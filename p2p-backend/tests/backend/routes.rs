@@ -12,7 +12,7 @@ use crate::reader::{blob, expected, good, impatient, options, read, route};
 use crate::server::{How, Reply, Seen, Server, hasty, sample};
 
 #[tokio::test]
-async fn a_mirror_is_asked_first_with_its_headers_and_ours() {
+async fn mirror_is_tried_first_with_headers() {
     let (origin, mirror) = (Server::start(good).await, Server::start(good).await);
     let mirrors = json!([{"host": mirror.url(""), "headers": {"X-Own": "1"}}]);
     let route = route(&origin.host(), mirrors, options());
@@ -32,7 +32,7 @@ async fn a_mirror_is_asked_first_with_its_headers_and_ours() {
 }
 
 #[tokio::test]
-async fn whatever_a_mirror_answers_the_next_source_is_asked() {
+async fn any_mirror_error_falls_through() {
     let replies = [
         Reply::new(500),
         Reply::new(503).header("X-Dragonfly-Error-Type", "proxy"),
@@ -63,7 +63,7 @@ async fn whatever_a_mirror_answers_the_next_source_is_asked() {
 }
 
 #[tokio::test]
-async fn a_silent_mirror_costs_one_reader_and_is_asked_again_when_it_says_that_it_is_well() {
+async fn silent_mirror_is_skipped_until_healthy() {
     let wedged = Arc::new(AtomicBool::new(true));
     let state = Arc::clone(&wedged);
     let mirror = Server::start(move |seen: &Seen| match state.load(SeqCst) {
@@ -91,7 +91,7 @@ async fn a_silent_mirror_costs_one_reader_and_is_asked_again_when_it_says_that_i
 }
 
 #[tokio::test]
-async fn a_mirror_that_refuses_connections_is_skipped_after_its_limit() {
+async fn refusing_mirror_is_skipped_after_limit() {
     let origin = Server::start(good).await;
     let nobody = Server::nobody().await;
     let mirrors = json!([{"host": format!("http://{nobody}"), "failure_limit": 2, "health_check_interval": 1}]);
@@ -114,7 +114,7 @@ async fn a_mirror_that_refuses_connections_is_skipped_after_its_limit() {
 }
 
 #[tokio::test]
-async fn a_mirror_is_asked_without_a_token_when_there_is_none_to_be_had() {
+async fn mirror_is_tried_without_token_during_outage() {
     let service = Server::start(|_| Reply::new(200).body(r#"{"token":"t","expires_in":1}"#)).await;
     let challenge = format!("Bearer realm=\"{}\",service=\"s\"", service.url("/token"));
     let guarded = move |seen: &Seen| match seen.header("authorization") {
@@ -150,7 +150,7 @@ async fn a_mirror_is_asked_without_a_token_when_there_is_none_to_be_had() {
 }
 
 #[tokio::test]
-async fn a_mirrors_challenge_is_answered_by_asking_the_token_service_directly() {
+async fn mirror_challenge_goes_directly_to_token_service() {
     let service = Server::start(|_| Reply::new(200).body(r#"{"token":"t"}"#)).await;
     let challenge = format!("Bearer realm=\"{}\",service=\"s\"", service.url("/token"));
     let mirror = Server::start(move |seen: &Seen| match seen.header("authorization") {
@@ -168,7 +168,7 @@ async fn a_mirrors_challenge_is_answered_by_asking_the_token_service_directly() 
 }
 
 #[tokio::test]
-async fn a_proxy_sees_plain_requests_and_is_gone_round() {
+async fn proxy_gets_plain_requests_and_falls_back() {
     let origin = Server::start(good).await;
     let proxy = Server::start(good).await;
     let table = json!({"scheme": "http", "host": origin.host(), "repo": "a/b",
@@ -187,7 +187,7 @@ async fn a_proxy_sees_plain_requests_and_is_gone_round() {
 }
 
 #[tokio::test]
-async fn the_registrys_word_about_a_blob_is_final_for_one_read() {
+async fn registry_refusal_is_final_for_one_read() {
     let status = Arc::new(AtomicUsize::new(404));
     let state = Arc::clone(&status);
     let origin = Server::start(move |seen| match state.load(SeqCst) {
@@ -205,7 +205,7 @@ async fn the_registrys_word_about_a_blob_is_final_for_one_read() {
 }
 
 #[tokio::test]
-async fn answers_without_sense_are_not_asked_for_until_the_deadline() {
+async fn malformed_responses_fail_before_deadline() {
     let origin = Server::start(|_| Reply::new(200).body(sample(15))).await;
     let route = route(&origin.host(), json!([]), options());
     let error = read(&route).await.unwrap_err();
@@ -214,7 +214,7 @@ async fn answers_without_sense_are_not_asked_for_until_the_deadline() {
 }
 
 #[tokio::test]
-async fn a_read_that_must_avoid_mirrors_asks_the_registry_and_tells_mirrors_why() {
+async fn avoiding_mirrors_reads_registry_and_sends_hints() {
     let (origin, mirror) = (Server::start(good).await, Server::start(good).await);
     let route = route(&origin.host(), json!([{"host": mirror.url("")}]), options());
     let served = route.read_from(&blob(), 10..20, Urgency::Demand, Avoid::Mirrors).await.unwrap();
@@ -227,7 +227,7 @@ async fn a_read_that_must_avoid_mirrors_asks_the_registry_and_tells_mirrors_why(
 }
 
 #[tokio::test]
-async fn a_prefetch_gives_up_early_and_does_not_go_past_a_mirror_that_is_busy() {
+async fn prefetch_fails_early_and_respects_busy_mirror() {
     let origin = Server::start(|_| Reply::new(503)).await;
     let from = route(&origin.host(), json!([]), options());
     assert!(from.read(&blob(), 0..5, Urgency::Prefetch).await.is_err());
@@ -241,7 +241,7 @@ async fn a_prefetch_gives_up_early_and_does_not_go_past_a_mirror_that_is_busy() 
 }
 
 #[tokio::test]
-async fn a_host_that_ignores_ranges_is_pointed_out() {
+async fn ignored_range_is_reported() {
     let origin = Server::start(|_| Reply::new(200).body(sample(1000))).await;
     let route = route(&origin.host(), json!([]), options());
     let served = route.read_from(&blob(), 10..20, Urgency::Demand, Avoid::Nothing).await.unwrap();
@@ -249,7 +249,7 @@ async fn a_host_that_ignores_ranges_is_pointed_out() {
 }
 
 #[tokio::test]
-async fn a_whole_blob_streams_from_every_kind_of_source() {
+async fn whole_blob_streams_from_every_backend() {
     let origin = Server::start(|_| Reply::new(200).body(sample(3_000_000))).await;
     let mirror = Server::start(|_| Reply::new(502)).await;
     let memory = Memory::new();
@@ -268,7 +268,7 @@ async fn a_whole_blob_streams_from_every_kind_of_source() {
 }
 
 #[tokio::test]
-async fn the_size_of_a_blob_goes_the_same_way() {
+async fn size_uses_same_failover() {
     let origin = Server::start(good).await;
     let mirror = Server::start(|_| Reply::new(500)).await;
     let route = route(&origin.host(), json!([{"host": mirror.url("")}]), options());
@@ -276,7 +276,7 @@ async fn the_size_of_a_blob_goes_the_same_way() {
 }
 
 #[tokio::test]
-async fn opening_a_route_connects_to_nobody_and_names_what_is_missing() {
+async fn open_validates_config_without_connecting() {
     let origin = Server::start(good).await;
     drop(route(&origin.host(), json!([{"host": origin.url("")}]), options()));
     assert!(origin.seen().is_empty());
@@ -297,7 +297,7 @@ async fn opening_a_route_connects_to_nobody_and_names_what_is_missing() {
 }
 
 #[tokio::test]
-async fn a_store_in_memory_keeps_deadlines_too() {
+async fn memory_backend_honours_deadline() {
     let memory = Memory::new();
     memory.insert(blob(), sample(1000));
     let route = Route::memory(memory.clone(), impatient(100));
@@ -310,7 +310,7 @@ async fn a_store_in_memory_keeps_deadlines_too() {
 }
 
 #[tokio::test]
-async fn each_way_to_fail_says_what_to_do() {
+async fn every_failure_suggests_fix() {
     let page = || Reply::new(200).header("Content-Type", "text/html").body("<html>");
     let service = Server::start(|_| Reply::new(503)).await;
     let challenge = format!("Bearer realm=\"{}\"", service.url("/token"));
@@ -349,7 +349,7 @@ async fn each_way_to_fail_says_what_to_do() {
 }
 
 #[tokio::test]
-async fn mirrors_are_asked_in_their_order_before_the_registry() {
+async fn mirrors_are_tried_in_order() {
     let first = Server::start(|_| Reply::new(500)).await;
     let (second, third, origin) = (Server::start(good).await, Server::start(good).await, Server::start(good).await);
     let mirrors = json!([{"host": first.url("")}, {"host": second.url("")}, {"host": third.url("")}]);
@@ -362,7 +362,7 @@ async fn mirrors_are_asked_in_their_order_before_the_registry() {
 }
 
 #[tokio::test]
-async fn after_a_warm_up_the_first_read_needs_neither_token_nor_redirect() {
+async fn warm_up_saves_token_and_redirect() {
     let store = Server::start(good).await;
     let service = Server::start(|_| Reply::new(200).body(r#"{"token":"t"}"#)).await;
     let (challenge, target) = (format!("Bearer realm=\"{}\"", service.url("/t")), store.url("/x"));

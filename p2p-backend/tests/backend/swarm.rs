@@ -13,7 +13,7 @@ use crate::node::{Node, ask, cluster, cluster_with, until};
 use crate::registry::{Mode, Registry, Request, TOKEN, blob, noise};
 
 #[test]
-fn nodes_that_start_at_once_take_a_blob_from_the_registry_once() {
+fn simultaneous_nodes_fetch_blob_once() {
     let content = noise(24_500_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
@@ -52,7 +52,7 @@ fn nodes_that_start_at_once_take_a_blob_from_the_registry_once() {
 }
 
 #[test]
-fn what_a_registry_does_not_divide_leaves_it_once_for_the_whole_cluster() {
+fn unranged_blob_leaves_registry_once() {
     let content = noise(60_000_000);
     let path = blob("some/repo", &content);
     for (says_size, private, at_once) in
@@ -84,7 +84,7 @@ fn what_a_registry_does_not_divide_leaves_it_once_for_the_whole_cluster() {
 }
 
 #[test]
-fn a_node_that_is_killed_in_the_middle_costs_no_read() {
+fn killed_node_fails_no_other_read() {
     let content = noise(60_000_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
@@ -114,7 +114,7 @@ fn a_node_that_is_killed_in_the_middle_costs_no_read() {
 }
 
 #[test]
-fn a_token_that_only_callers_have_opens_its_own_caller_s_way_and_nobody_else_s() {
+fn caller_token_authorizes_only_its_caller() {
     let content = noise(9_000_000);
     let path = blob("secret/repo", &content);
     let registry = Registry::start(content.clone());
@@ -145,7 +145,7 @@ fn a_token_that_only_callers_have_opens_its_own_caller_s_way_and_nobody_else_s()
 }
 
 #[test]
-fn a_miss_is_one_request_whose_answer_is_the_caller_s_right_as_well() {
+fn miss_fetches_and_authorizes_in_one_request() {
     let content = noise(3_000_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
@@ -168,7 +168,7 @@ fn a_miss_is_one_request_whose_answer_is_the_caller_s_right_as_well() {
 }
 
 #[test]
-fn bytes_from_members_come_beside_the_question_and_wait_for_its_answer() {
+fn peer_bytes_wait_for_parallel_authorization() {
     let content = noise(41_000_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
@@ -216,7 +216,7 @@ fn bytes_from_members_come_beside_the_question_and_wait_for_its_answer() {
 }
 
 #[test]
-fn a_token_is_shown_to_the_registry_that_it_is_for_and_to_no_other_with_the_same_blob() {
+fn token_goes_only_to_its_own_registry() {
     let content = noise(9_000_000);
     let path = blob("some/repo", &content);
     let (open, private) = (Registry::start(content.clone()), Registry::start(content.clone()));
@@ -232,7 +232,7 @@ fn a_token_is_shown_to_the_registry_that_it_is_for_and_to_no_other_with_the_same
 }
 
 #[test]
-fn the_registry_may_go_once_one_node_has_it_all() {
+fn cached_blob_survives_registry_outage() {
     let content = noise(12_000_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
@@ -256,7 +256,7 @@ fn the_registry_may_go_once_one_node_has_it_all() {
 }
 
 #[test]
-fn wrong_bytes_of_a_member_reach_no_reader_and_cost_it_its_trust() {
+fn corrupt_peer_reaches_no_reader_and_loses_trust() {
     let content = noise(24_000_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
@@ -289,7 +289,7 @@ fn wrong_bytes_of_a_member_reach_no_reader_and_cost_it_its_trust() {
 }
 
 #[test]
-fn strangers_copies_and_the_unreachable_are_told_what_to_do_and_read_by_themselves() {
+fn misconfigured_nodes_log_fix_and_read_alone() {
     let content = noise(3_000_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
@@ -314,7 +314,7 @@ fn strangers_copies_and_the_unreachable_are_told_what_to_do_and_read_by_themselv
 }
 
 #[test]
-fn a_cache_that_is_nearly_full_withdraws_what_is_to_leave_and_keeps_serving() {
+fn nearly_full_cache_withdraws_and_keeps_serving() {
     let registries: Vec<(Registry, String, Arc<Vec<u8>>)> = (0..4)
         .map(|number| {
             let content = noise(6_000_000 + number);
@@ -354,7 +354,7 @@ fn holds_nothing(node: &Node) -> bool {
 }
 
 #[test]
-fn what_the_operator_has_forgotten_goes_everywhere_and_does_not_come_back() {
+fn forgotten_blob_stays_deleted_everywhere() {
     let content = noise(6_000_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
@@ -379,7 +379,7 @@ fn what_the_operator_has_forgotten_goes_everywhere_and_does_not_come_back() {
 }
 
 #[test]
-fn bytes_pass_no_faster_than_the_operator_lets_them() {
+fn rate_limits_are_enforced() {
     let content = noise(9_000_000);
     let path = blob("some/repo", &content);
     for (first, second) in
@@ -408,7 +408,7 @@ fn bytes_pass_no_faster_than_the_operator_lets_them() {
 }
 
 #[test]
-fn many_members_tell_their_own_zone_what_they_hold_and_all_zones_what_the_operator_says() {
+fn summaries_stay_in_zone_and_forget_crosses() {
     let content = noise(6_000_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
@@ -443,7 +443,7 @@ fn many_members_tell_their_own_zone_what_they_hold_and_all_zones_what_the_operat
 }
 
 #[test]
-fn a_peer_that_restarts_causes_no_warning() {
+fn peer_restart_causes_no_warning() {
     let registry = Registry::start(noise(1000));
     let mut nodes = cluster(&registry, 2);
     let before = nodes[0].log().len();
@@ -458,7 +458,7 @@ fn a_peer_that_restarts_causes_no_warning() {
 }
 
 #[test]
-fn a_restarted_node_serves_its_cache_to_peers() {
+fn restarted_node_serves_cache_to_peers() {
     let content = noise(3_000_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());

@@ -22,7 +22,7 @@ async fn read(host: &str, options: ClientOptions) -> Result<bytes::Bytes, Regist
 }
 
 #[tokio::test]
-async fn a_private_authority_is_believed_only_if_it_is_named() {
+async fn private_ca_is_trusted_only_if_configured() {
     let (Some(authority), Some(other)) = (Authority::new(), Authority::new()) else { return };
     let inner = Server::start(|seen| Reply::ranged(seen, &sample(100))).await;
     let host = authority.wrap(inner.address).await;
@@ -48,7 +48,7 @@ async fn https_never_becomes_http() {
 }
 
 #[tokio::test]
-async fn a_loopback_registry_without_tls_is_found_out() {
+async fn plain_loopback_registry_is_detected() {
     let plain = Server::start(|seen| Reply::ranged(seen, &sample(100))).await;
     read(&plain.host(), options(Scheme::Auto, Tls::default())).await.unwrap();
     // A registry that is down is probed again.

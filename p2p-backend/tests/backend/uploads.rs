@@ -80,7 +80,7 @@ async fn registry(forget: u32) -> (Server, Arc<Mutex<Sessions>>) {
 }
 
 #[tokio::test]
-async fn a_blob_in_memory_arrives_and_is_not_sent_twice() {
+async fn existing_blob_is_not_uploaded_twice() {
     let (server, sessions) = registry(0).await;
     let blob = sample(700_000);
     let client = server.client();
@@ -94,7 +94,7 @@ async fn a_blob_in_memory_arrives_and_is_not_sent_twice() {
 }
 
 #[tokio::test]
-async fn a_stream_of_unknown_length_arrives() {
+async fn unknown_length_stream_uploads() {
     for length in [None, Some(30_000)] {
         let (server, sessions) = registry(0).await;
         let blob = sample(30_000);
@@ -109,7 +109,7 @@ async fn a_stream_of_unknown_length_arrives() {
 }
 
 #[tokio::test]
-async fn an_upload_that_broke_off_goes_on_with_what_has_not_arrived() {
+async fn interrupted_upload_resumes() {
     let (server, sessions) = registry(0).await;
     let blob = sample(30_000);
     let mut upload = server.client().start_upload("r").await.unwrap();
@@ -129,7 +129,7 @@ async fn an_upload_that_broke_off_goes_on_with_what_has_not_arrived() {
 }
 
 #[tokio::test]
-async fn a_session_that_the_registry_forgot_is_started_again() {
+async fn lost_session_restarts() {
     let (server, sessions) = registry(1).await;
     let blob = sample(100);
     server.client().push_blob("r", &digest(&blob), blob.clone()).await.unwrap();
@@ -140,7 +140,7 @@ async fn a_session_that_the_registry_forgot_is_started_again() {
 }
 
 #[tokio::test]
-async fn a_wrong_digest_is_the_registrys_last_word() {
+async fn wrong_digest_is_final() {
     let (server, _) = registry(0).await;
     let error = server.client().push_blob("r", &digest(b"other"), sample(10)).await.unwrap_err();
     assert!(error.to_string().contains("DIGEST_INVALID"), "{error}");
@@ -148,7 +148,7 @@ async fn a_wrong_digest_is_the_registrys_last_word() {
 }
 
 #[tokio::test]
-async fn a_blob_of_another_repository_is_mounted_or_an_upload_opened() {
+async fn blob_mounts_or_opens_upload() {
     let (server, sessions) = registry(0).await;
     let client = server.client();
     let blob = sample(10);
@@ -167,7 +167,7 @@ async fn a_blob_of_another_repository_is_mounted_or_an_upload_opened() {
 }
 
 #[tokio::test]
-async fn a_manifest_is_put_with_its_type() {
+async fn manifest_is_put_with_media_type() {
     let server = Server::start(|_| Reply::new(201)).await;
     let body = Bytes::from_static(b"{}");
     let kind = "application/vnd.oci.image.manifest.v1+json";
@@ -182,7 +182,7 @@ async fn a_manifest_is_put_with_its_type() {
 }
 
 #[tokio::test]
-async fn a_source_that_fails_fails_the_upload() {
+async fn source_error_fails_upload() {
     let (server, _) = registry(0).await;
     let pieces = vec![Ok(sample(10)), Err(std::io::Error::other("the disk is gone"))];
     let mut upload = server.client().start_upload("r").await.unwrap();

@@ -19,7 +19,7 @@ fn join(registry: &Registry, nodes: &mut Vec<Node>, mirror: &str) {
 }
 
 #[test]
-fn bytes_of_a_trusted_mirror_are_passed_on_to_peers() {
+fn trusted_mirror_bytes_reach_peers() {
     let content = noise(SIZE);
     let [registry, mirror] = [(); 2].map(|()| Registry::start(content.clone()));
     for node in &cluster_with(&registry, 3, &behind(&mirror.name, true)) {
@@ -30,7 +30,7 @@ fn bytes_of_a_trusted_mirror_are_passed_on_to_peers() {
 }
 
 #[test]
-fn bytes_of_an_untrusted_mirror_reach_peers_only_after_the_whole_has_matched_its_digest() {
+fn untrusted_mirror_bytes_need_digest_match() {
     let content = noise(SIZE);
     let path = blob("a", &content);
     for lies in [true, false] {
@@ -53,7 +53,7 @@ fn bytes_of_an_untrusted_mirror_reach_peers_only_after_the_whole_has_matched_its
 }
 
 #[test]
-fn a_mirror_that_is_a_member_does_not_wait_for_the_node_that_asks_it() {
+fn member_mirror_does_not_deadlock() {
     let content = noise(3 * SIZE);
     let registry = Registry::start(content.clone());
     // No timeout that would resolve a cycle before the reader gives up.

@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn no_proxy_means_what_it_means_to_go() {
+    fn no_proxy_matches_like_go() {
         for (no_proxy, url, is_direct) in [
             ("", "https://a.test", false),
             ("b.test, *", "https://10.1.2.3", true),
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_variable_yields_to_its_lower_case() {
+    fn empty_variable_falls_back_to_lowercase() {
         let variables = [("HTTPS_PROXY", ""), ("https_proxy", "one:3128"), ("ALL_PROXY", "https://other")];
         assert_eq!(proxy(&variables, "https://a.test").unwrap(), "http://one:3128/");
         assert_eq!(proxy(&variables, "http://a.test").unwrap(), "https://other/");

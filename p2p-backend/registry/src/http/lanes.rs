@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_pool_is_left_after_a_wait_in_vain_and_only_then() {
+    async fn pool_retires_only_after_long_wait() {
         drop(rustls::crypto::ring::default_provider().install_default());
         let lanes = Arc::new(Lanes::default());
         let get = || lanes.get(Kind::Direct, || reqwest::Client::builder().build()).unwrap();

@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_take_turns_and_families_do_not() {
+    fn addresses_rotate_within_family() {
         let addresses =
             |texts: &[&str]| -> Vec<SocketAddr> { texts.iter().map(|text| text.parse().unwrap()).collect() };
         let found = addresses(&["[::1]:0", "10.0.0.1:0", "[::2]:0", "10.0.0.2:0", "10.0.0.3:0"]);
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn link_local_addresses_are_known_in_every_spelling() {
+    fn link_local_detected_in_every_notation() {
         for text in ["169.254.169.254", "fe80::1", "::ffff:169.254.169.254", "::169.254.1.1"] {
             assert!(!Reach::NotLinkLocal.covers(text.parse().unwrap()), "{text}");
             assert!(Reach::Everywhere.covers(text.parse().unwrap()), "{text}");

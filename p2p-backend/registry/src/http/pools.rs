@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn equal_options_share_a_pool_while_somebody_holds_it() {
+    fn equal_options_share_pool() {
         let pools = Pools::default();
         let options = |proxy: Proxy| HttpOptions { timeouts: Timeouts::MIRROR, proxy, ..HttpOptions::default() };
         let get = |proxy: Proxy| pools.get(options(proxy)).unwrap();

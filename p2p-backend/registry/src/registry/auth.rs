@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn challenges_are_read_quoted_unquoted_and_several_at_once() {
+    fn challenge_variants_parse() {
         let full = bearer("https://a.example/token?x=1", Some("r"), Some("repository:a/b:pull,push"));
         for (text, expected) in [
             (
@@ -142,12 +142,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_text_is_read_without_panic(text in "\\PC{0,80}") {
+        fn arbitrary_text_never_panics(text in "\\PC{0,80}") {
             parse(&text);
         }
 
         #[test]
-        fn any_quoted_challenge_comes_back(realm in "[a-z:/.?=,\" ]{1,30}", service in "[a-z. ,=]{1,10}") {
+        fn quoted_challenge_round_trips(realm in "[a-z:/.?=,\" ]{1,30}", service in "[a-z. ,=]{1,10}") {
             let quoted = realm.replace('"', "\\\"");
             let text = format!("Basic realm=\"q\", Bearer realm=\"{quoted}\",service=\"{service}\"");
             prop_assert_eq!(parse(&text), vec![Challenge::Basic, bearer(&realm, Some(&service), None)]);

@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn the_head_of_an_answer_decides_which_bytes_are_believed() {
+    fn headers_determine_body_plan() {
         let ok = StatusCode::OK;
         let partial = StatusCode::PARTIAL_CONTENT;
         let range = |text| headers(&[("content-range", text)]);
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn retry_after_is_seconds_or_a_date() {
+    fn retry_after_parses_seconds_and_dates() {
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_700_000_000);
         for (text, expected) in [
             ("7", Some(7)),
@@ -225,7 +225,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_header_is_read_without_panic(value in prop::collection::vec(any::<u8>(), 0..60), asked in 0_u64..100) {
+        fn arbitrary_headers_never_panic(value in prop::collection::vec(any::<u8>(), 0..60), asked in 0_u64..100) {
             let Ok(value) = HeaderValue::from_bytes(&value) else { return Ok(()) };
             let map: HeaderMap =
                 [CONTENT_RANGE, CONTENT_LENGTH, CONTENT_TYPE, CONTENT_ENCODING, RETRY_AFTER].map(|name| (name, value.clone())).into_iter().collect();
@@ -237,7 +237,7 @@ mod tests {
         }
 
         #[test]
-        fn a_plan_never_takes_other_bytes_than_were_asked_for(
+        fn plan_yields_only_requested_bytes(
             (first, size, total) in (0_u64..50, 1_u64..50, prop::option::of(0_u64..120)),
             (start, want) in (0_u64..50, 1_u64..50),
             (status, length) in (prop::sample::select(vec![200_u16, 206]), prop::option::of(0_u64..120)),
@@ -254,7 +254,7 @@ mod tests {
         }
 
         #[test]
-        fn a_content_range_comes_back(first in 0..u64::MAX / 3, size in 1..u64::MAX / 3, more in 0..u64::MAX / 3) {
+        fn content_range_round_trips(first in 0..u64::MAX / 3, size in 1..u64::MAX / 3, more in 0..u64::MAX / 3) {
             let (end, total) = (first + size, first + size + more);
             let map = headers(&[("content-range", &format!("bytes {first}-{}/{total}", end - 1))]);
             prop_assert_eq!(content_range(&map), Some((first..end, Some(total))));

@@ -225,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_type_of_a_manifest_is_found_wherever_it_is_told() {
+    fn media_type_from_header_or_body() {
         let oci = "application/vnd.oci.image.manifest.v1+json";
         for (stated, body, expected) in [
             (oci, "{}", Some(oci)),
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_must_have_the_digest_that_was_asked_for() {
+    fn digest_mismatch_is_rejected() {
         let digest = checked_digest("u", "latest", b"x").unwrap();
         assert_eq!(checked_digest("u", &digest, b"x").unwrap(), digest);
         assert!(matches!(checked_digest("u", &digest, b"y"), Err(RegistryError::Digest { .. })));

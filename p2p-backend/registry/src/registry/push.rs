@@ -378,7 +378,7 @@ mod tests {
     use super::arrived;
 
     #[test]
-    fn registries_tell_in_two_ways_how_much_of_an_upload_arrived() {
+    fn upload_range_variants_parse() {
         for (range, wanted) in [
             ("0-0", Some(0)),
             ("0-1023", Some(1024)),

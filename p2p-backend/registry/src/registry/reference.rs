@@ -212,7 +212,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(4096))]
         #[test]
-        fn names_are_read_as_the_regular_expression_reads_them(text in names()) {
+        fn parser_agrees_with_reference_regex(text in names()) {
             let ours = text.parse::<Reference>().ok();
             let theirs = text.parse::<distribution::Reference>().ok();
             prop_assert_eq!(ours.as_ref().map(ToString::to_string), theirs.as_ref().map(ToString::to_string));
@@ -223,13 +223,13 @@ mod tests {
     }
 
     #[test]
-    fn an_account_in_a_name_is_not_quoted() {
+    fn error_hides_userinfo() {
         let error = "me:hunter2@x@r.example/a:1".parse::<Reference>().expect_err("an account").to_string();
         assert!(error.starts_with("`…@r.example/a:1`") && error.contains("docker login"), "{error}");
     }
 
     #[test]
-    fn names_are_completed_as_docker_completes_them() {
+    fn defaults_match_docker() {
         let hex = "a".repeat(64);
         let digest = format!("sha256:{hex}");
         for (text, whole, host, target) in [
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_name_is_refused_by_name() {
+    fn invalid_reference_is_quoted_in_error() {
         for text in ["", "r.example/UPPER case", "a b", "r.example/a@sha256:12", "[::g]:1/a", "a/"] {
             let error = text.parse::<Reference>().unwrap_err().to_string();
             assert!(error.contains(text), "{error}");

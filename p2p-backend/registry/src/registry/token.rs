@@ -324,7 +324,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tokens_are_read_in_every_form_that_services_send() {
+    fn token_response_variants_parse() {
         let now = Instant::now();
         for (body, expected) in [
             (r#"{"token":"t","expires_in":300,"issued_at":"1999-01-01T00:00:00Z"}"#, Some(("t", 280, 300))),

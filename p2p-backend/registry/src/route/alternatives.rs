@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn alternatives_are_looked_up_after_a_failure_only_and_asked_for_their_own_blobs() {
+    async fn alternatives_are_used_only_after_failure() {
         let [own, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let [here, there, unlisted] = ["here", "there", "unlisted"].map(|name| name.parse::<BlobId>().unwrap());
         std::fs::write(own.path().join("here"), "own").unwrap();
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_place_that_served_comes_first_unless_its_bytes_were_corrupt() {
+    async fn last_source_is_preferred_unless_corrupt() {
         let [own, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let blob: BlobId = "b".parse().unwrap();
         std::fs::write(other.path().join("b"), "alt").unwrap();

@@ -127,7 +127,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[tokio::test]
-    async fn a_source_is_down_after_its_limit_or_one_silence_and_on_trial_after_a_probe() {
+    async fn breaker_opens_and_half_opens() {
         let now = Instant::now();
         let mut health = Health::new(3, Duration::from_secs(5));
         assert!(!health.failed(Weight::Quick, now));
@@ -150,7 +150,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn down_and_failures_never_contradict_each_other(limit in 0_u32..4, steps in prop::collection::vec(0_u8..4, 0..40)) {
+        fn breaker_state_matches_failures(limit in 0_u32..4, steps in prop::collection::vec(0_u8..4, 0..40)) {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
             let now = runtime.block_on(async { Instant::now() });
             let mut health = Health::new(limit, Duration::ZERO);

@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn no_number_of_attestations_is_a_proof() {
+    fn attestations_never_amount_to_proof() {
         let mut records = Attestations::default();
         assert_eq!(records.attested(0, says(ANN, 1)), Finding::Consistent);
         assert!(!records.proved(0));
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn a_registry_read_reveals_a_false_attestation() {
+    fn registry_read_reveals_false_attestation() {
         let mut records = Attestations::default();
         records.attested(0, says(ANN, 1));
         records.suspect(0);
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn two_hashes_of_one_signer_are_evidence_and_of_two_a_dispute() {
+    fn conflicting_hashes_are_evidence_or_dispute() {
         let mut records = Attestations::default();
         records.attested(0, says(ANN, 1));
         assert_eq!(records.attested(0, says(ANN, 2)), Finding::Guilty(ANN, Misbehavior::ConflictingAttestations));

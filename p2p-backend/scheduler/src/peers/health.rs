@@ -189,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unreachability_expires_and_ends_with_a_response() {
+    fn unreachability_ends_by_expiry_or_response() {
         let mut health = PeerHealth::default();
         let (peer, now) = (Peer([1; 32]), Time(1_000_000));
         health.mark_unreachable(peer, now + Duration::from_secs(20));
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_ends_unreachability_once_per_second() {
+    fn message_clears_unreachability_once_per_second() {
         let mut health = PeerHealth::default();
         let (peer, now) = (Peer([1; 32]), Time(10_000_000));
         for (after, reachable) in [(0, true), (100, false), (1100, true)] {
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unproductive_peer_is_not_asked_until_it_delivers() {
+    fn unproductive_peer_is_skipped_until_delivery() {
         let mut health = PeerHealth::default();
         let (peer, now) = (Peer([1; 32]), Time(1_000_000));
         health.mark_unproductive(peer, now + Duration::from_secs(20));
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn claimed_progress_pardons_a_peer_once_per_interval() {
+    fn claimed_progress_counts_once_per_interval() {
         let mut health = PeerHealth::default();
         let (peer, often) = (Peer([1; 32]), Duration::from_secs(6));
         for (seconds, usable) in [(10, true), (13, false), (16, true)] {
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quarantine_outlives_signs_of_life_and_membership() {
+    fn quarantine_outlives_messages_and_membership() {
         let mut health = PeerHealth::default();
         let (peer, now) = (Peer([1; 32]), Time(1_000_000));
         let end = now + Duration::from_secs(3600);

@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn introductions_are_few_and_short() {
+    fn introductions_are_bounded_and_expire() {
         let mut introduced = UnconfirmedPeers::default();
         let teller = |number: u64| peer(1_000_000 + number / 64);
         (0..MOST as u64 + 10).for_each(|number| introduced.note(peer(number), teller(number), at(number)));
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_introduces_many_drives_out_only_its_own() {
+    fn flooding_introducer_evicts_own_entries() {
         let mut introduced = UnconfirmedPeers::default();
         introduced.note(peer(0), BOB, at(0));
         (1..=4 * MOST as u64).for_each(|number| introduced.note(peer(number), ANN, at(1)));
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_introduces_unreachable_peers_is_ignored() {
+    fn introducer_of_unreachable_peers_is_ignored() {
         let mut introduced = UnconfirmedPeers::default();
         (0..10).for_each(|number| introduced.note(peer(number), ANN, at(0)));
         introduced.note(peer(20), BOB, at(0));
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn all_introductions_are_ignored_while_most_fail() {
+    fn introductions_are_ignored_while_most_fail() {
         let teller = |number: u64| peer(1000 + number);
         let tell = |introduced: &mut UnconfirmedPeers| {
             (0..9).for_each(|number| introduced.note(peer(number), teller(number), at(0)));

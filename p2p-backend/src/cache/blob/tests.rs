@@ -69,7 +69,7 @@ fn is_ready(blob: &Blob, piece: u64) -> bool {
 }
 
 #[test]
-fn what_is_read_from_memory_is_what_the_disk_has_and_was_checked() {
+fn cached_read_returns_only_verified_bytes() {
     let bed = bed();
     assert_eq!(bed.blob.read_cached(0, &(0..10)), None, "absent");
     bed.fill(0..2, PieceSource::Registry);
@@ -86,7 +86,7 @@ fn what_is_read_from_memory_is_what_the_disk_has_and_was_checked() {
 }
 
 #[test]
-fn a_run_of_claims_ends_before_what_somebody_else_has() {
+fn claim_run_stops_at_taken_piece() {
     let bed = bed();
     let launch = FetchGroup::new([0; 32], true);
     let (other, _) = bed.blob.claim(2..3, &launch);
@@ -99,7 +99,7 @@ fn a_run_of_claims_ends_before_what_somebody_else_has() {
 }
 
 #[tokio::test]
-async fn a_dropped_claim_gives_the_piece_back_and_wakes_its_waiters() {
+async fn dropped_claim_releases_piece_and_wakes_waiters() {
     let bed = bed();
     let (claims, mut subscriptions) = bed.blob.claim(0..1, &FetchGroup::new([0; 32], true));
     let Look::Inflight(mut joined) = bed.blob.look(0) else { panic!("not being filled") };
@@ -113,7 +113,7 @@ async fn a_dropped_claim_gives_the_piece_back_and_wakes_its_waiters() {
 }
 
 #[tokio::test]
-async fn a_failure_reaches_those_who_wait_and_is_not_remembered() {
+async fn failure_reaches_waiters_and_is_not_cached() {
     let bed = bed();
     let (claims, mut subscriptions) = bed.blob.claim(0..2, &FetchGroup::new([0; 32], true));
     for claim in claims {
@@ -127,7 +127,7 @@ async fn a_failure_reaches_those_who_wait_and_is_not_remembered() {
 }
 
 #[tokio::test]
-async fn readers_have_bytes_before_the_piece_is_whole_and_the_disk_after() {
+async fn readers_stream_inflight_piece_then_disk() {
     let bed = bed();
     let (mut claims, mut subscriptions) = bed.blob.claim(0..1, &FetchGroup::new([0; 32], true));
     let claim = claims.pop().unwrap();
@@ -142,7 +142,7 @@ async fn readers_have_bytes_before_the_piece_is_whole_and_the_disk_after() {
 }
 
 #[tokio::test]
-async fn what_is_not_kept_is_still_there_for_those_who_hold_it() {
+async fn unstored_piece_stays_readable_for_subscribers() {
     let bed = bed();
     let (mut claims, mut subscriptions) = bed.blob.claim(0..1, &FetchGroup::new([0; 32], true));
     let claim = claims.pop().unwrap();
@@ -154,7 +154,7 @@ async fn what_is_not_kept_is_still_there_for_those_who_hold_it() {
 }
 
 #[test]
-fn pieces_and_their_proof_survive_the_process() {
+fn pieces_and_seal_survive_restart() {
     let bed = bed();
     bed.fill(1..3, PieceSource::Registry);
     let again = bed.reopened().unwrap();
@@ -176,7 +176,7 @@ fn pieces_and_their_proof_survive_the_process() {
 }
 
 #[test]
-fn a_flipped_byte_on_the_disk_is_found_on_first_use() {
+fn flipped_byte_is_detected_on_first_use() {
     let bed = bed();
     bed.fill(0..4, PieceSource::Registry);
     assert!(matches!(bed.blob.prove(), Verdict::Proved(_)));
@@ -190,7 +190,7 @@ fn a_flipped_byte_on_the_disk_is_found_on_first_use() {
 }
 
 #[test]
-fn no_flip_and_no_cut_in_the_map_makes_wrong_bytes_readable() {
+fn corrupt_map_never_yields_wrong_bytes() {
     let bed = bed();
     bed.fill(0..4, PieceSource::Registry);
     assert!(matches!(bed.blob.prove(), Verdict::Proved(_)));
@@ -219,7 +219,7 @@ fn no_flip_and_no_cut_in_the_map_makes_wrong_bytes_readable() {
 }
 
 #[test]
-fn sums_without_their_data_are_not_believed() {
+fn sums_without_data_are_rejected() {
     // The state after a power cut in which the map reached the disk and the data did not.
     let bed = bed();
     bed.fill(0..4, PieceSource::Registry);
@@ -234,7 +234,7 @@ fn sums_without_their_data_are_not_believed() {
 }
 
 #[test]
-fn a_whole_that_is_not_the_blob_is_dropped_and_its_givers_are_named() {
+fn digest_mismatch_drops_pieces_and_names_sources() {
     let bed = bed();
     bed.fill(0..3, PieceSource::Registry);
     let mut lie = content();
@@ -249,7 +249,7 @@ fn a_whole_that_is_not_the_blob_is_dropped_and_its_givers_are_named() {
 }
 
 #[test]
-fn an_empty_blob_is_whole_at_once() {
+fn empty_blob_is_complete() {
     let dir = tempfile::tempdir().unwrap();
     let empty = Digest(sha2::Sha256::digest([]).into());
     let blob = Blob::create(dir.path(), empty, 0, Arc::default());
@@ -302,7 +302,7 @@ fn meddle(blob: &Arc<Blob>, holders: &[AtomicUsize], content: &[u8], seed: u64) 
 }
 
 #[test]
-fn many_threads_leave_a_blob_as_one_would() {
+fn concurrent_operations_keep_blob_consistent() {
     for round in 0..4 {
         let bed = bed();
         let (content, holders) = (content(), [const { AtomicUsize::new(0) }; 4]);

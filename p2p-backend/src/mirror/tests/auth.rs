@@ -6,7 +6,7 @@ use super::origin::{CHALLENGE, Mode};
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cached_private_blob_is_for_those_alone_whom_the_registry_lets_in() {
+async fn cached_private_blob_needs_authorization() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     let content = noise(2 * MIB, 10);
@@ -71,7 +71,7 @@ async fn a_cached_private_blob_is_for_those_alone_whom_the_registry_lets_in() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_right_to_a_cached_blob_that_lies_elsewhere_costs_one_request() {
+async fn redirected_blob_authorizes_in_one_request() {
     let dir = tempfile::tempdir().unwrap();
     let (origin, elsewhere) = (Origin::start().await, Origin::start().await);
     let content = noise(2 * MIB, 12);
@@ -91,7 +91,7 @@ async fn the_right_to_a_cached_blob_that_lies_elsewhere_costs_one_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_anybody_may_read_costs_the_next_caller_no_question() {
+async fn public_blob_needs_no_second_check() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     let path = origin.blob("open", b"for all");
@@ -104,7 +104,7 @@ async fn what_anybody_may_read_costs_the_next_caller_no_question() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_goes_to_its_registry_and_nowhere_else() {
+async fn token_goes_only_to_its_registry() {
     let dir = tempfile::tempdir().unwrap();
     let (origin, other) = (Origin::start().await, Origin::start().await);
     let content = noise(3 * MIB, 11);
@@ -127,7 +127,7 @@ async fn a_token_goes_to_its_registry_and_nowhere_else() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mirror_that_starts_while_the_registry_is_down_serves_those_whom_it_let_in_before() {
+async fn saved_grants_serve_restart_during_outage() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     let content = noise(2 * MIB, 12);
@@ -153,7 +153,7 @@ async fn a_mirror_that_starts_while_the_registry_is_down_serves_those_whom_it_le
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_comes_without_a_token_during_an_outage_is_known_by_the_mark_of_its_credential() {
+async fn mark_identifies_tokenless_caller_during_outage() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     let content = noise(2 * MIB, 13);
@@ -184,7 +184,7 @@ async fn who_comes_without_a_token_during_an_outage_is_known_by_the_mark_of_its_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_waits_for_a_silent_registry_whom_it_let_in_before() {
+async fn stale_grant_skips_silent_registry() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     let path = origin.blob("private", b"secret thing");
@@ -224,7 +224,7 @@ async fn lender(dir: &Path, origin: &Arc<Origin>) -> Node {
 const PULLER: &str = "Basic cHVsbGVyOnBhc3M=";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lent_account_is_used_for_callers_without_their_own() {
+async fn configured_account_serves_anonymous_callers() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     let path = origin.blob("private", b"secret thing");
@@ -237,7 +237,7 @@ async fn a_lent_account_is_used_for_callers_without_their_own() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lent_account_gets_tokens_and_callers_with_their_own_are_told_the_challenge() {
+async fn configured_account_gets_tokens_others_get_challenge() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     let (path, other) = (origin.blob("private", b"secret thing"), origin.blob("closed", b"other thing"));

@@ -11,7 +11,7 @@ fn data_files(dir: &Path) -> Vec<std::path::PathBuf> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restart_keeps_what_is_good_and_reads_again_what_is_not() {
+async fn restart_keeps_good_pieces_and_refetches_bad() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     let content = noise(4 * MIB + 9, 20);
@@ -54,7 +54,7 @@ async fn a_restart_keeps_what_is_good_and_reads_again_what_is_not() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_process_owns_a_data_directory() {
+async fn data_dir_has_one_owner() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     let node = Node::start(dir.path(), &origin, "").await;
@@ -65,7 +65,7 @@ async fn one_process_owns_a_data_directory() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_quota_evicts_what_was_unused_for_longest_and_never_what_is_read() {
+async fn quota_evicts_lru_but_not_pinned() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     let contents: Vec<Vec<u8>> = (0..4).map(|seed| noise(6 * MIB, 30 + seed)).collect();
@@ -96,7 +96,7 @@ async fn the_quota_evicts_what_was_unused_for_longest_and_never_what_is_read() {
 
 #[expect(clippy::print_stderr, reason = "a skipped test says so")]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_disk_does_not_stand_in_the_way() {
+async fn full_disk_still_serves() {
     let dir = tempfile::tempdir().unwrap();
     let flags = nix::mount::MsFlags::empty();
     if let Err(error) = nix::mount::mount(Some("tmpfs"), dir.path(), Some("tmpfs"), flags, Some("size=4m,nr_inodes=64"))

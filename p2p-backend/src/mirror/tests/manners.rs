@@ -5,7 +5,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_registry_that_says_no_length_and_knows_no_ranges_sends_a_blob_once() {
+async fn lengthless_unranged_registry_sends_blob_once() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     let content = noise(9 * MIB + 5, 81);
@@ -35,7 +35,7 @@ async fn a_registry_that_says_no_length_and_knows_no_ranges_sends_a_blob_once() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_wants_a_whole_blob_waits_for_its_first_byte() {
+async fn whole_blob_request_waits_for_first_byte() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     let content = noise(3 * MIB, 82);
@@ -56,7 +56,7 @@ async fn who_wants_a_whole_blob_waits_for_its_first_byte() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn conditions_are_obeyed_after_authorization_and_before_any_byte_is_fetched() {
+async fn preconditions_apply_between_authorization_and_fetch() {
     let (dir, origin) = (tempfile::tempdir().unwrap(), Origin::start().await);
     let (blob, manifest) = (origin.blob("a", b"{}"), origin.manifest("a", "latest", "{}"));
     let referrers = origin.referrers("a", &origin::sha256(b"{}"));
@@ -79,7 +79,7 @@ async fn conditions_are_obeyed_after_authorization_and_before_any_byte_is_fetche
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn referrers_say_which_filters_the_registry_has_applied() {
+async fn referrers_relay_applied_filters() {
     let (dir, origin) = (tempfile::tempdir().unwrap(), Origin::start().await);
     let path = origin.referrers("a", &origin::sha256(b"subject"));
     let node = Node::start(dir.path(), &origin, "").await;
@@ -88,7 +88,7 @@ async fn referrers_say_which_filters_the_registry_has_applied() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_manifest_that_is_here_is_not_got_again() {
+async fn cached_manifest_is_not_downloaded_again() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     let path = origin.manifest("a", "latest", "{\"one\":1}");
@@ -118,7 +118,7 @@ async fn a_manifest_that_is_here_is_not_got_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_registry_is_quoted_and_its_namespace_named() {
+async fn registry_error_and_namespace_are_relayed() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     let node = Node::start(dir.path(), &origin, "").await;
@@ -140,7 +140,7 @@ async fn a_registry_is_quoted_and_its_namespace_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn it_is_a_proxy_for_its_registries_and_for_nobody_else() {
+async fn proxy_serves_only_configured_registries() {
     let dir = tempfile::tempdir().unwrap();
     let (origin, stranger) = (Origin::start().await, Origin::start().await);
     let path = origin.blob("a", b"hello");

@@ -53,7 +53,7 @@ fn prefetch(node: &Node, path: &str, range: &str) -> reqwest::RequestBuilder {
 const STAYS: &str = "[timeouts]\nheaders = \"1s\"\nstall = \"600s\"";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn prefetch_waits_its_turn_until_a_demand_joins_it() {
+async fn prefetch_queues_until_demand_joins() {
     let bed = Bed::start(STAYS).await;
     let queued = bed.queue("bytes=1048576-1048585").await;
     assert_eq!(bed.node.part(&bed.path, "bytes=1048600-1048609").await.2, bed.content[MIB + 24..MIB + 34]);
@@ -62,7 +62,7 @@ async fn prefetch_waits_its_turn_until_a_demand_joins_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_route_waits_for_a_queued_prefetch_beyond_its_limits_and_raises_it() {
+async fn route_awaits_and_raises_queued_prefetch() {
     let bed = Bed::start(STAYS).await;
     let config = serde_json::json!({"type": "registry", "config": {
         "scheme": "http", "host": bed.origin.name(), "repo": "a", "mirrors": [{"host": format!("http://{}", bed.node.at)}],
@@ -86,7 +86,7 @@ async fn a_route_waits_for_a_queued_prefetch_beyond_its_limits_and_raises_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_prefetch_is_not_cut_when_a_demand_is() {
+async fn prefetch_outlasts_demand_timeout() {
     let (dir, origin, content) = (tempfile::tempdir().unwrap(), Origin::start().await, noise(2 * MIB, 91));
     let path = origin.blob("a", &content);
     let limits = "[timeouts]\nheaders = \"300ms\"\nfirst_byte_registry = \"60s\"\nstall = \"500ms\"";

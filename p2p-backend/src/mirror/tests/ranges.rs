@@ -80,7 +80,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 96, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn an_answer_to_a_range_is_the_slice_and_says_so(asked in asked(), anew in any::<bool>()) {
+    fn range_response_matches_slice(asked in asked(), anew in any::<bool>()) {
         let bed = bed();
         bed.runtime.block_on(async {
             let mut request = bed.node.get(&bed.path);

@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn callers_share_one_budget_for_read_ahead_and_each_gets_its_blob() {
+async fn callers_share_read_ahead_budget() {
     let (dir, origin) = (tempfile::tempdir().unwrap(), Origin::start().await);
     let node = Node::start(dir.path(), &origin, "").await;
     let content = noise(8 * MIB + 12, 95);

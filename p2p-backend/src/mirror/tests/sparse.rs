@@ -13,7 +13,7 @@ async fn exact(node: &Node, path: &str, range: std::ops::Range<usize>) -> Vec<u8
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_piece_is_read_from_the_demanded_byte_on_and_its_beginning_afterwards() {
+async fn piece_is_read_from_demanded_offset_first() {
     let (dir, origin, content) = (tempfile::tempdir().unwrap(), Origin::start().await, noise(3 * MIB, 31));
     let path = origin.blob("a", &content);
     let node = Node::start(dir.path(), &origin, "").await;
@@ -29,7 +29,7 @@ async fn a_piece_is_read_from_the_demanded_byte_on_and_its_beginning_afterwards(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ranges_of_nydusd_go_before_the_rest_of_their_pieces_which_a_stop_completes() {
+async fn exact_ranges_precede_backfill_and_shutdown_completes() {
     let (dir, origin, content) = (tempfile::tempdir().unwrap(), Origin::start().await, noise(2 * MIB, 32));
     let path = origin.blob("a", &content);
     let node = Node::start(dir.path(), &origin, "").await;
@@ -49,7 +49,7 @@ async fn ranges_of_nydusd_go_before_the_rest_of_their_pieces_which_a_stop_comple
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_range_that_breaks_off_is_served_all_the_same() {
+async fn interrupted_range_is_still_served() {
     let (dir, origin, content) = (tempfile::tempdir().unwrap(), Origin::start().await, noise(2 * MIB, 33));
     let path = origin.blob("a", &content);
     let node = Node::start(dir.path(), &origin, "").await;
@@ -59,7 +59,7 @@ async fn a_range_that_breaks_off_is_served_all_the_same() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wrong_bytes_of_an_incomplete_piece_are_read_again_when_a_reader_reports_them() {
+async fn reported_corrupt_partial_piece_is_refetched() {
     let (dir, origin, content) = (tempfile::tempdir().unwrap(), Origin::start().await, noise(2 * MIB, 34));
     let path = origin.blob("a", &content);
     let node = Node::start(dir.path(), &origin, "").await;

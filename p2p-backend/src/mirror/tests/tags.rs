@@ -24,7 +24,7 @@ async fn start(more: &str) -> (tempfile::TempDir, Arc<Origin>, Node) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_tag_that_was_pulled_once_survives_an_outage_for_that_caller() {
+async fn pulled_tag_survives_outage() {
     let (_dir, origin, node) = start("").await;
     for image in ["old", "new"] {
         origin.set(Mode::Plain);
@@ -39,7 +39,7 @@ async fn a_tag_that_was_pulled_once_survives_an_outage_for_that_caller() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_newer_answer_to_any_caller_replaces_the_fallback() {
+async fn newer_answer_replaces_fallback() {
     let (_dir, origin, node) = start("").await;
     assert_eq!(pull(&node, Some("ann")).await.unwrap(), "old");
     origin.manifest("a", "latest", "new");
@@ -56,7 +56,7 @@ async fn a_newer_answer_to_any_caller_replaces_the_fallback() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_deleted_tag_has_no_fallback_and_a_stranger_s_404_deletes_none() {
+async fn only_authorized_404_deletes_fallback() {
     let (_dir, origin, node) = start("").await;
     for token in ["ann", "bob"] {
         pull(&node, Some(token)).await.unwrap();
@@ -70,7 +70,7 @@ async fn a_deleted_tag_has_no_fallback_and_a_stranger_s_404_deletes_none() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_fallback_ends_with_its_grant() {
+async fn fallback_expires_with_grant() {
     let (_dir, origin, node) = start("[rights]\ngrant = \"1s\"\ngrace = \"0s\"").await;
     pull(&node, Some("ann")).await.unwrap();
     origin.set(Mode::Status(503));
@@ -79,7 +79,7 @@ async fn a_fallback_ends_with_its_grant() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_fallback_of_a_mirror_does_not_replace_a_newer_answer() {
+async fn mirror_fallback_never_replaces_newer_answer() {
     let origin = Origin::start().await;
     // The mirror reads a separate registry under the same name, so that it can fail alone.
     let (dirs, behind) = ([(); 2].map(|()| tempfile::tempdir().unwrap()), Origin::start().await);
@@ -120,7 +120,7 @@ async fn probed(origin: &Origin, count: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_outage_repeats_the_challenge_and_opens_a_private_image_to_no_new_token() {
+async fn outage_repeats_challenge_and_rejects_new_tokens() {
     let (_dir, origin, node) = start("").await;
     let (challenge, layer) = (token_service(&origin).await, origin.blob("a", b"layer"));
     origin.only("a", "Bearer ann");
@@ -146,7 +146,7 @@ async fn an_outage_repeats_the_challenge_and_opens_a_private_image_to_no_new_tok
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_an_anonymous_token_may_read_survives_an_outage_for_every_caller() {
+async fn anonymous_grants_survive_outage_for_all() {
     let (_dir, origin, node) = start("").await;
     token_service(&origin).await;
     let [layer, last, private] = ["layer", "last", "private"].map(|bytes| origin.blob("a", bytes.as_bytes()));

@@ -11,7 +11,7 @@ fn behind(mirror: &str, trusted: bool) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_second_node_gets_its_bytes_from_the_first() {
+async fn second_node_reads_from_first() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let origin = Origin::start().await;
     let content = noise(5 * MIB + 3, 60);
@@ -36,7 +36,7 @@ async fn a_second_node_gets_its_bytes_from_the_first() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_first_answer_of_a_mirror_is_waited_on_for_what_it_holds_only() {
+async fn pending_mirror_response_blocks_only_its_pieces() {
     let dir = tempfile::tempdir().unwrap();
     let (origin, mirror) = (Origin::start().await, Origin::start().await);
     let content = noise(3 * MIB, 67);
@@ -60,7 +60,7 @@ async fn the_first_answer_of_a_mirror_is_waited_on_for_what_it_holds_only() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_untrusted_mirror_helps_with_what_is_public() {
+async fn untrusted_mirror_serves_public_blobs() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let origin = Origin::start().await;
     let content = noise(3 * MIB, 61);
@@ -74,7 +74,7 @@ async fn an_untrusted_mirror_helps_with_what_is_public() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lying_mirror_is_found_out_when_the_blob_is_whole() {
+async fn corrupt_mirror_fails_digest_check() {
     let dir = tempfile::tempdir().unwrap();
     let (origin, liar) = (Origin::start().await, Origin::start().await);
     let content = noise(4 * MIB, 62);
@@ -89,7 +89,7 @@ async fn a_lying_mirror_is_found_out_when_the_blob_is_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reader_that_found_a_bad_chunk_gets_the_registry_s_own_bytes() {
+async fn no_peer_request_reads_registry() {
     let dir = tempfile::tempdir().unwrap();
     let (origin, liar) = (Origin::start().await, Origin::start().await);
     let content = noise(8 * MIB, 63);
@@ -111,7 +111,7 @@ async fn a_reader_that_found_a_bad_chunk_gets_the_registry_s_own_bytes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn where_a_mirror_breaks_off_the_registry_goes_on() {
+async fn registry_resumes_after_mirror_breaks() {
     for mode in
         [Mode::CutAfter(1_500_000), Mode::Gated, Mode::Silent, Mode::GetStatus(500), Mode::WrongRange, Mode::Html]
     {
@@ -136,7 +136,7 @@ async fn where_a_mirror_breaks_off_the_registry_goes_on() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_registry_that_breaks_off_is_asked_for_the_rest() {
+async fn broken_registry_read_resumes() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     let content = noise(4 * MIB, 65);
@@ -148,7 +148,7 @@ async fn a_registry_that_breaks_off_is_asked_for_the_rest() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn odd_registries_are_an_error_that_is_not_remembered() {
+async fn malformed_response_error_is_not_cached() {
     for (mode, wanted) in [
         (Mode::WrongRange, 502),
         (Mode::Encoded, 502),
@@ -177,7 +177,7 @@ async fn odd_registries_are_an_error_that_is_not_remembered() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_registry_without_ranges_is_read_once() {
+async fn unranged_registry_is_read_once() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     let content = noise(6 * MIB + 1, 67);
@@ -193,7 +193,7 @@ async fn a_registry_without_ranges_is_read_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_registry_that_refuses_head_is_asked_for_one_byte() {
+async fn refused_head_falls_back_to_get() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     let path = origin.blob("open", b"0123456789");
@@ -205,7 +205,7 @@ async fn a_registry_that_refuses_head_is_asked_for_one_byte() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_redirect_to_the_metadata_service_is_not_followed() {
+async fn metadata_redirect_is_blocked() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     let path = origin.blob("open", b"0123456789");
@@ -217,7 +217,7 @@ async fn a_redirect_to_the_metadata_service_is_not_followed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn mirrors_that_name_each_other_do_not_wait_for_each_other() {
+async fn mutual_mirrors_do_not_deadlock() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let origin = Origin::start().await;
     let content = Arc::new(noise(6 * MIB, 68));
@@ -246,7 +246,7 @@ async fn mirrors_that_name_each_other_do_not_wait_for_each_other() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wedged_mirror_leaves_time_for_the_registry() {
+async fn hung_mirror_leaves_time_for_registry() {
     let dir = tempfile::tempdir().unwrap();
     let (origin, wedged) = (Origin::start().await, Origin::start().await);
     let content = noise(2 * MIB, 69);
@@ -260,7 +260,7 @@ async fn a_wedged_mirror_leaves_time_for_the_registry() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_caller_that_takes_nothing_is_cut_off_and_its_blob_can_leave() {
+async fn stalled_caller_is_disconnected_and_unpinned() {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
@@ -290,7 +290,7 @@ async fn a_caller_that_takes_nothing_is_cut_off_and_its_blob_can_leave() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn headers_come_before_the_bytes_and_a_body_without_bytes_is_cut() {
+async fn headers_come_early_and_stalled_body_aborts() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     let content = noise(4 * MIB, 73);

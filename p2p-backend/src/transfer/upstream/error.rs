@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_registry_says_about_a_caller_is_no_trouble_and_a_certificate_is() {
+    fn refusals_are_normal_but_certificate_errors_warn() {
         let by = String::from("r.example");
         let refused = UpstreamError::Refused {
             by: by.clone(),
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn the_words_of_a_registry_are_kept() {
+    fn registry_message_is_kept() {
         let said = |body: &'static str| {
             let (by, status) = ("r.example".to_owned(), StatusCode::BAD_GATEWAY);
             UpstreamError::Broken { by, status, body: Bytes::from_static(body.as_bytes()) }.said()

@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn trouble_is_told_at_once_and_then_from_time_to_time() {
+    fn failure_log_is_throttled() {
         let begin = Instant::now();
         let mut told = None;
         let news: Vec<bool> = [0, 1, 29, 30, 31, 60].map(|s| is_news(&mut told, begin + Duration::from_secs(s))).into();

@@ -198,7 +198,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_spool_expires_only_when_idle_however_long_its_transfer_and_its_readers_take() {
+    async fn spool_expires_only_when_idle() {
         let dir = tempfile::tempdir().unwrap();
         let spools = Spools::new(dir.path().to_owned());
         let spool = spools.begin("a", None).unwrap().0;
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_spool_is_readable_during_and_after_the_download() {
+    async fn spool_is_readable_during_and_after_download() {
         let dir = tempfile::tempdir().unwrap();
         let spools = Spools::new(dir.path().to_owned());
         let whole = spools.begin("a", None).unwrap().0;
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_truncated_spool_fails_and_is_not_reused() {
+    async fn truncated_spool_fails_and_is_not_reused() {
         let dir = tempfile::tempdir().unwrap();
         let spools = Spools::new(dir.path().to_owned());
         let whole = spools.begin("a", Some(10)).unwrap().0;
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_spool_serves_only_authorized_callers() {
+    fn spool_serves_only_authorized_callers() {
         let dir = tempfile::tempdir().unwrap();
         let whole = Spools::new(dir.path().to_owned()).begin("a", None).unwrap().0;
         let (one, other) = (HeaderValue::from_static("Bearer one"), HeaderValue::from_static("Bearer other"));

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_token_is_sent_only_to_its_callers_origin() {
+fn token_goes_only_to_callers_origin() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[]));
     // A peer first names another origin that this node may read.
@@ -31,7 +31,7 @@ fn checks(commands: &[Command]) -> usize {
 }
 
 #[test]
-fn a_member_that_read_it_without_a_credential_lets_readers_in_and_spares_the_registry_the_next_question() {
+fn peer_public_notice_replaces_registry_check() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
     let (mut numbers, ann) = (1..200, Some([3; 32]));
@@ -58,7 +58,7 @@ fn a_member_that_read_it_without_a_credential_lets_readers_in_and_spares_the_reg
 }
 
 #[test]
-fn a_peer_copy_during_a_registry_read_grants_no_access() {
+fn peer_copy_grants_no_access() {
     // For so long a node looks for copies of what it reads as their home.
     let mut scheduler = new_scheduler(Config { newcomer: Duration::from_secs(1000), ..Config::default() });
     scheduler.step(at(90_000), view(&[other(1)]));
@@ -77,7 +77,7 @@ fn a_peer_copy_during_a_registry_read_grants_no_access() {
 }
 
 #[test]
-fn a_lease_passes_to_the_next_peer_after_a_registry_denial() {
+fn lease_moves_on_after_registry_denial() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[]));
     // A peer that uploads is not a sole reader, so the home node tries first.
@@ -108,7 +108,7 @@ fn a_lease_passes_to_the_next_peer_after_a_registry_denial() {
 }
 
 #[test]
-fn where_proof_is_asked_for_a_member_lets_nobody_in() {
+fn proof_mode_ignores_peer_public_notice() {
     let mut scheduler = new_scheduler(Config { trust: Trust::Proof, ..Config::default() });
     scheduler.step(at(100_000), view(&[other(1)]));
     let (_, commands) = begin_elsewhere(&mut scheduler, &mut (1..200), None);
@@ -119,7 +119,7 @@ fn where_proof_is_asked_for_a_member_lets_nobody_in() {
 }
 
 #[test]
-fn a_home_tells_waiting_peers_that_an_anonymously_read_blob_is_public() {
+fn home_announces_public_blob_to_waiters() {
     let unauthorized = |unauthorized| PieceRequest {
         unauthorized,
         mask: Mask::of(0),

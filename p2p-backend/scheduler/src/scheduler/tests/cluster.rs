@@ -4,7 +4,7 @@ use super::*;
 use crate::wire::Message as _;
 
 #[test]
-fn one_who_leaves_tells_everybody_and_keeps_its_cache() {
+fn leaving_node_announces_and_keeps_cache() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1), other(2)]));
     let pieces = (0..8).map(|piece| (piece, protocol::PieceAttestation { by: ME, sum: [0; 32] })).collect();
@@ -25,7 +25,7 @@ fn one_who_leaves_tells_everybody_and_keeps_its_cache() {
 }
 
 #[test]
-fn what_somebody_waits_for_is_asked_for_again_if_it_was_only_prefetched() {
+fn demand_repeats_prefetch_request() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
     let commands = scheduler.step(at(100_000), want(1, 0..100, Urgency::Prefetch, None));
@@ -41,7 +41,7 @@ fn what_somebody_waits_for_is_asked_for_again_if_it_was_only_prefetched() {
 }
 
 #[test]
-fn an_interrupted_piece_resumes_elsewhere_even_if_only_its_attestation_is_missing() {
+fn interrupted_piece_resumes_at_another_peer() {
     let whole = u32::try_from(PIECE).unwrap();
     for (came, from) in [(0, 0), (1, 0), (1000, 999), (whole, whole - 1)] {
         let mut scheduler = new_scheduler(Config::default());
@@ -62,7 +62,7 @@ fn an_interrupted_piece_resumes_elsewhere_even_if_only_its_attestation_is_missin
 }
 
 #[test]
-fn a_declining_peer_is_not_unreachable() {
+fn declining_peer_stays_reachable() {
     for (end, lives) in [(End::Declined, true), (End::Finished, true), (End::Refused, false)] {
         let mut scheduler = new_scheduler(Config::default());
         scheduler.step(at(100_000), view(&[other(1), other(2)]));
@@ -77,7 +77,7 @@ fn a_declining_peer_is_not_unreachable() {
 }
 
 #[test]
-fn a_home_reads_little_ahead_at_a_time_and_at_once_what_somebody_waits_for() {
+fn home_limits_prefetch_but_not_demand() {
     let mut scheduler = new_scheduler(Config { prefetch_reads: 1, ..Config::default() });
     scheduler.step(at(100_000), view(&[]));
     let commands = scheduler.step(at(100_000), want(1, 0..100, Urgency::Prefetch, None));
@@ -103,7 +103,7 @@ fn early_reads(scheduler: &mut Scheduler) -> Vec<Command> {
 }
 
 #[test]
-fn a_new_cache_epoch_invalidates_earlier_announcements() {
+fn new_cache_epoch_invalidates_announcements() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
     let summary = |generation| Summary { generation, objects: vec![(THING, 10)], forgotten: Vec::new() };
@@ -120,7 +120,7 @@ fn a_new_cache_epoch_invalidates_earlier_announcements() {
 }
 
 #[test]
-fn uploads_per_piece_are_limited_and_the_rest_queue() {
+fn excess_uploads_per_piece_queue() {
     let mut scheduler = new_scheduler(Config { uploads: 16, uploads_per_piece: 2, ..Config::default() });
     scheduler.step(at(100_000), view(&[other(1)]));
     let pieces = (0..8).map(|piece| (piece, protocol::PieceAttestation { by: ME, sum: [0; 32] })).collect();
@@ -144,7 +144,7 @@ fn uploads_per_piece_are_limited_and_the_rest_queue() {
 }
 
 #[test]
-fn a_node_that_cannot_use_a_lease_backs_off() {
+fn unusable_lease_causes_backoff() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
     let commands = scheduler.step(at(100_000), want(1, 0..100, Urgency::Demand, None));
@@ -159,7 +159,7 @@ fn a_node_that_cannot_use_a_lease_backs_off() {
 }
 
 #[test]
-fn an_idle_node_announces_its_pieces_once() {
+fn idle_node_announces_pieces_once() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1), other(2)]));
     let pieces = (0..8).map(|piece| (piece, protocol::PieceAttestation { by: ME, sum: [0; 32] })).collect();
@@ -171,7 +171,7 @@ fn an_idle_node_announces_its_pieces_once() {
 }
 
 #[test]
-fn a_peer_that_rejoins_is_asked_again() {
+fn rejoined_peer_is_asked_again() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1), other(2)]));
     scheduler.peers.health.mark_unreachable(other(1), at(900_000));
@@ -183,7 +183,7 @@ fn a_peer_that_rejoins_is_asked_again() {
 }
 
 #[test]
-fn what_is_to_be_forgotten_is_told_again_to_whom_gossip_did_not_reach() {
+fn tombstones_are_rebroadcast() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
     scheduler.step(at(100_000), Event::Forget { object: THING, lasts: Duration::from_secs(7200) });
@@ -211,7 +211,7 @@ fn gossips(said: &[Command]) -> usize {
 }
 
 #[test]
-fn a_new_home_waits_for_peers_before_reading_a_faster_registry() {
+fn new_home_waits_for_peers_before_registry() {
     let mut scheduler = new_scheduler(Config { newcomer: Duration::from_secs(1000), ..Config::default() });
     scheduler.step(at(100_000), view(&[other(1), other(2)]));
     let (_, commands) = begin_asking(&mut scheduler, &mut (10..200), None, RequestMode::CachedOnly);

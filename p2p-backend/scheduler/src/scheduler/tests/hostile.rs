@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_member_cannot_name_a_place_that_is_not_read() {
+fn peer_cannot_name_unconfigured_origin() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
     let pieces = vec![(0, protocol::PieceAttestation { by: ME, sum: [0; 32] })];
@@ -21,7 +21,7 @@ fn a_member_cannot_name_a_place_that_is_not_read() {
 }
 
 #[test]
-fn the_resume_offset_of_one_piece_is_not_used_for_another() {
+fn resume_offset_applies_to_one_piece() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[]));
     let commands = scheduler.step(at(100_000), want(1, 0..4, Urgency::Demand, None));
@@ -62,7 +62,7 @@ fn invented_peers_are_not_remembered() {
 }
 
 #[test]
-fn an_introduced_peer_is_asked_before_it_is_in_the_view() {
+fn introduced_peer_is_usable_before_view() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
     let commands = scheduler.step(at(100_000), want(1, 0..100, Urgency::Demand, None));
@@ -78,7 +78,7 @@ fn an_introduced_peer_is_asked_before_it_is_in_the_view() {
 }
 
 #[test]
-fn what_members_say_is_remembered_within_bounds() {
+fn peer_reports_use_bounded_memory() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
     let mut number = 0_u32;
@@ -103,7 +103,7 @@ fn what_members_say_is_remembered_within_bounds() {
 }
 
 #[test]
-fn requests_for_missing_objects_leave_no_state() {
+fn missing_object_requests_leave_no_state() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
     for number in 0..200_u8 {
@@ -123,7 +123,7 @@ fn requests_for_missing_objects_leave_no_state() {
 }
 
 #[test]
-fn nothing_is_read_beyond_the_end() {
+fn reads_stop_at_object_end() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
     scheduler.step(at(100_000), want(1, 0..1, Urgency::Demand, None));
@@ -134,7 +134,7 @@ fn nothing_is_read_beyond_the_end() {
 }
 
 #[test]
-fn a_wrong_size_and_its_pieces_are_dropped_when_the_registry_corrects_it() {
+fn registry_correction_drops_wrong_size() {
     for (said, lies) in [(70_000, false), (70_001, true)] {
         let mut scheduler = new_scheduler(Config::default());
         scheduler.step(at(100_000), view(&[other(1)]));

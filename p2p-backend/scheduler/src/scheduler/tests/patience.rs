@@ -32,14 +32,14 @@ fn is_quiet(commands: &[Command]) -> bool {
 }
 
 #[test]
-fn a_late_home_node_is_not_hedged_with_the_registry() {
+fn late_home_causes_no_registry_hedge() {
     let (mut scheduler, ..) = asking();
     let commands = until(&mut scheduler, at(START + 450));
     assert!(is_quiet(&commands), "{commands:?}");
 }
 
 #[test]
-fn any_message_of_a_peer_counts_as_life() {
+fn any_message_resets_peer_timeout() {
     let (mut scheduler, _, home, _) = asking();
     for now in (START..START + 2500).step_by(400) {
         assert!(is_quiet(&until(&mut scheduler, at(now))));
@@ -49,7 +49,7 @@ fn any_message_of_a_peer_counts_as_life() {
 }
 
 #[test]
-fn a_home_node_whose_registry_pauses_within_a_piece_is_waited_for() {
+fn home_with_stalled_registry_is_awaited() {
     let (mut scheduler, outgoing, home, piece) = asking();
     scheduler.step(at(START + 1), Event::Bytes { outgoing, piece, got: 1000 });
     let mut wait = |seconds: std::ops::Range<u64>| {
@@ -65,7 +65,7 @@ fn a_home_node_whose_registry_pauses_within_a_piece_is_waited_for() {
 }
 
 #[test]
-fn a_slow_handshake_lengthens_the_timeout() {
+fn slow_handshake_lengthens_timeout() {
     let (mut scheduler, outgoing, home, _) = asking();
     until(&mut scheduler, at(START + 400));
     scheduler.connecting(at(START + 400), outgoing);
@@ -75,7 +75,7 @@ fn a_slow_handshake_lengthens_the_timeout() {
 }
 
 #[test]
-fn a_takeover_reads_only_after_all_peers_lack_the_piece() {
+fn takeover_asks_all_peers_first() {
     let (mut scheduler, outgoing, _, piece) = asking();
     let commands = scheduler.step(at(START + 1), Event::Ended { outgoing, end: End::Refused });
     let probes = asks(&commands);
@@ -102,7 +102,7 @@ fn reading_for_peer(urgency: Urgency) -> (Scheduler, port::RegistryReadId, u32) 
 }
 
 #[test]
-fn an_upload_that_the_registry_holds_up_is_kept_alive() {
+fn stalled_upload_sends_keepalives() {
     let (mut scheduler, reading, piece) = reading_for_peer(Urgency::Demand);
     scheduler.step(at(START + 1), Event::ReadBytes { reading, piece, got: 1000 });
     let commands = until(&mut scheduler, at(START + 1000));
@@ -111,7 +111,7 @@ fn an_upload_that_the_registry_holds_up_is_kept_alive() {
 }
 
 #[test]
-fn a_raised_request_does_not_restart_the_read() {
+fn raised_request_keeps_its_read() {
     let (mut scheduler, _, piece) = reading_for_peer(Urgency::Prefetch);
     let mut commands = scheduler.step(at(START + 1), Event::Disconnected { incoming: IncomingId(1) });
     let again = request(THING, HERE, piece / GROUP, RequestMode::Home, Urgency::Demand);
@@ -120,7 +120,7 @@ fn a_raised_request_does_not_restart_the_read() {
 }
 
 #[test]
-fn prefetch_rate_counts_every_piece_of_a_read() {
+fn prefetch_rate_counts_every_piece() {
     let mut scheduler = new_scheduler(Config { prefetch_rate: PIECE, ..Config::default() });
     scheduler.step(at(START), view(&[]));
     let mut commands = scheduler.step(at(START), want(1, 0..100, Urgency::Prefetch, None));
@@ -134,7 +134,7 @@ fn prefetch_rate_counts_every_piece_of_a_read() {
 }
 
 #[test]
-fn a_holder_in_another_zone_is_left_to_the_zone_home() {
+fn remote_holder_is_left_to_zone_home() {
     let mut scheduler = new_scheduler(Config::default());
     let member =
         |number: u8| Member { peer: other(number), zone: Zone(u32::from(number % 2)), since: Time(0), home: true };
@@ -157,7 +157,7 @@ fn a_holder_in_another_zone_is_left_to_the_zone_home() {
 }
 
 #[test]
-fn uploads_to_vanished_peers_do_not_make_a_node_busy() {
+fn stuck_uploads_do_not_count_as_load() {
     let mut scheduler = settled(8);
     let pieces = (0..8).map(|piece| (piece, protocol::PieceAttestation { by: ME, sum: [0; 32] })).collect();
     scheduler.step(at(START), Event::Restored { object: THING, size: Some(8 * PIECE), pieces, sealed: true });
@@ -171,7 +171,7 @@ fn uploads_to_vanished_peers_do_not_make_a_node_busy() {
 }
 
 #[test]
-fn a_home_node_that_only_relays_takes_the_size_from_the_holder() {
+fn relaying_home_takes_size_from_holder() {
     let mut scheduler = settled(3);
     let group = ranked(&scheduler, 0).0 / GROUP;
     let update = HolderUpdate { object: THING, group, have: Mask::ALL, reading: Mask::NONE, all: false };

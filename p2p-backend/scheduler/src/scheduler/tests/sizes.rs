@@ -22,7 +22,7 @@ fn beginning(trust: Trust) -> (Scheduler, Object, OutgoingId, Peer) {
 }
 
 #[test]
-fn a_peer_supplies_a_missing_size_without_granting_access() {
+fn peer_size_grants_no_access() {
     let (mut scheduler, object, outgoing, _) = beginning(Trust::Members);
     let commands = scheduler.step(at(100_001), Event::Framed { outgoing, frame: map(1_500_000) });
     assert!(told(&commands).is_empty() && scheduler.undoubted_size(&object).is_none(), "the registry may say it yet");
@@ -36,7 +36,7 @@ fn a_peer_supplies_a_missing_size_without_granting_access() {
 }
 
 #[test]
-fn a_late_peer_size_is_accepted_and_a_wrong_one_is_checked_with_the_registry() {
+fn late_peer_size_is_accepted_or_checked() {
     let (mut scheduler, object, outgoing, liar) = beginning(Trust::Members);
     assert!(told(&scheduler.step(at(100_001), Event::SizeUnknown { object })).is_empty());
     let commands = scheduler.step(at(100_002), Event::Framed { outgoing, frame: map(700) });
@@ -50,7 +50,7 @@ fn a_late_peer_size_is_accepted_and_a_wrong_one_is_checked_with_the_registry() {
 }
 
 #[test]
-fn where_proof_is_asked_for_a_members_size_is_none() {
+fn proof_mode_ignores_peer_size() {
     let (mut scheduler, object, outgoing, _) = beginning(Trust::Proof);
     scheduler.step(at(100_001), Event::SizeUnknown { object });
     assert!(told(&scheduler.step(at(100_002), Event::Framed { outgoing, frame: map(700) })).is_empty());

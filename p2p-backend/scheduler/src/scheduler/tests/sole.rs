@@ -20,7 +20,7 @@ fn free() -> Event {
 }
 
 #[test]
-fn a_sole_reader_reads_the_registry_and_later_peers_are_referred_to_it() {
+fn sole_reader_reads_registry_and_gets_referrals() {
     let told = |group| {
         let mut scheduler = new_scheduler(Config::default());
         scheduler.step(at(100_000), view(&[other(1), other(2)]));
@@ -39,7 +39,7 @@ fn a_sole_reader_reads_the_registry_and_later_peers_are_referred_to_it() {
 }
 
 #[test]
-fn a_home_reads_for_peers_that_are_not_eligible_sole_readers() {
+fn home_reads_for_ineligible_peers() {
     let elsewhere = Object(Digest([8; 32]));
     let busy = request(elsewhere, HERE, 0, RequestMode::Home, Urgency::Demand);
     let known = |from| asked(from, 1, PieceRequest { have: (7..8).into(), ..reader() });
@@ -73,7 +73,7 @@ fn a_home_reads_for_peers_that_are_not_eligible_sole_readers() {
 }
 
 #[test]
-fn a_new_home_assumes_no_sole_reader() {
+fn new_home_assumes_no_sole_reader() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(1000), view(&[]));
     scheduler.step(at(1000), free());
@@ -82,7 +82,7 @@ fn a_new_home_assumes_no_sole_reader() {
 }
 
 #[test]
-fn a_sole_reader_reads_public_blobs_at_once_and_asks_again_after_a_registry_failure() {
+fn sole_reader_skips_home_until_registry_fails() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
     let mut numbers = 1..200;
@@ -119,7 +119,7 @@ fn read(scheduler: &mut Scheduler, time: u64, commands: &[Command]) {
 }
 
 #[test]
-fn a_long_time_sole_reader_reads_while_asking_until_a_home_reports_another_reader() {
+fn confirmed_sole_reader_reads_while_asking() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
     scheduler.step(at(100_000), free());
@@ -164,7 +164,7 @@ fn a_long_time_sole_reader_reads_while_asking_until_a_home_reports_another_reade
 }
 
 #[test]
-fn a_lease_from_an_unauthorized_home_does_not_imply_a_sole_reader() {
+fn unauthorized_home_lease_implies_no_sole_reader() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
     let ann = Some([1; 32]);

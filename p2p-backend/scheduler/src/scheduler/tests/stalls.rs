@@ -21,7 +21,7 @@ fn left(commands: &[Command], outgoing: OutgoingId) -> bool {
 }
 
 #[test]
-fn a_stalled_node_does_not_time_out_its_peers() {
+fn stalled_node_does_not_time_out_peers() {
     let (mut scheduler, outgoing, to, _) = waiting();
     let commands = until(&mut scheduler, at(100_100));
     assert!(!left(&commands, outgoing));
@@ -34,7 +34,7 @@ fn a_stalled_node_does_not_time_out_its_peers() {
 }
 
 #[test]
-fn a_stalled_home_looks_for_copies_before_reading_again() {
+fn stalled_home_looks_for_replicas_first() {
     let mut scheduler = new_scheduler(Config { peer_timeout: SILENCE, ..Config::default() });
     scheduler.step(at(10_000), view(&[other(1), other(2), other(3)]));
     until(&mut scheduler, at(100_000));
@@ -58,7 +58,7 @@ fn a_stalled_home_looks_for_copies_before_reading_again() {
 }
 
 #[test]
-fn an_unreachable_peer_is_asked_again_after_it_makes_contact() {
+fn contact_revives_unreachable_peer() {
     let (mut scheduler, _, to, question) = waiting();
     until(&mut scheduler, at(101_000));
     assert!(!scheduler.usable(&to));
@@ -68,7 +68,7 @@ fn an_unreachable_peer_is_asked_again_after_it_makes_contact() {
 }
 
 #[test]
-fn a_cached_only_request_times_out_after_500_ms_despite_a_longer_peer_timeout() {
+fn cached_only_request_has_short_deadline() {
     let (patient, newcomer) = (Duration::from_secs(5), Duration::from_secs(1000));
     let mut scheduler = new_scheduler(Config { peer_timeout: patient, hedge: patient, newcomer, ..Config::default() });
     scheduler.step(at(100_000), view(&[other(1)]));

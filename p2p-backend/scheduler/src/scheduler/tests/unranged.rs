@@ -34,7 +34,7 @@ fn with(homes: impl Fn(Peer) -> [Peer; 2]) -> (Scheduler, u32, Peer) {
 }
 
 #[test]
-fn a_home_requests_an_unranged_blob_from_the_keeper() {
+fn home_requests_unranged_blob_from_keeper() {
     let (mut scheduler, group, keeper) = with(|peer| [ME, peer]);
     let piece = group * GROUP;
     let commands = scheduler.step(at(100_001), want(1, piece..piece + 1, Urgency::Demand, None));
@@ -63,7 +63,7 @@ fn a_home_requests_an_unranged_blob_from_the_keeper() {
 }
 
 #[test]
-fn the_keeper_reads_what_a_home_asks_it_for_and_does_not_ask_that_home() {
+fn keeper_reads_for_home_without_cycle() {
     let (mut scheduler, group, home) = with(|peer| [peer, ME]);
     let piece = group * GROUP;
     // It wanted the same, and had asked the home.
@@ -84,7 +84,7 @@ fn the_keeper_reads_what_a_home_asks_it_for_and_does_not_ask_that_home() {
 }
 
 #[test]
-fn a_node_without_a_size_waits_as_long_as_the_keeper_reads() {
+fn sizeless_node_waits_while_keeper_reads() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(99_000), view(&[other(1), other(2)]));
     let (number, commands) = begin_elsewhere(&mut scheduler, &mut (20..60), None);
@@ -105,7 +105,7 @@ fn a_node_without_a_size_waits_as_long_as_the_keeper_reads() {
 }
 
 #[test]
-fn a_keeper_that_begins_to_send_has_time_for_its_piece_however_long_it_was_awaited() {
+fn keeper_gets_full_time_once_sending() {
     for begins in (112_000..115_000).step_by(250) {
         let mut scheduler = new_scheduler(Config::default());
         scheduler.step(at(99_000), view(&[other(1), other(2)]));

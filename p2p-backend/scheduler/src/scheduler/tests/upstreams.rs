@@ -13,7 +13,7 @@ fn read(commands: &[Command]) -> Option<ReadRequest> {
 }
 
 #[test]
-fn a_piece_is_attested_only_if_all_its_bytes_are_from_trusted_upstreams() {
+fn attestation_requires_trusted_upstreams() {
     for trusted in [true, false] {
         let mut scheduler = alone(&[trusted]);
         let first = read(&scheduler.step(at(1), want(1, 0..2, Urgency::Demand, None))).unwrap();
@@ -33,7 +33,7 @@ fn a_piece_is_attested_only_if_all_its_bytes_are_from_trusted_upstreams() {
 }
 
 #[test]
-fn a_token_is_read_with_until_the_registry_refuses_it() {
+fn token_is_used_until_refused() {
     let mut scheduler = alone(&[]);
     let first = read(&scheduler.step(at(1), want(1, 0..8, Urgency::Demand, Some([1; 32])))).unwrap();
     assert_eq!((first.credential, first.pieces, first.authorizes), (Credential::Caller([1; 32]), 0..8, true));
@@ -48,7 +48,7 @@ fn a_token_is_read_with_until_the_registry_refuses_it() {
 }
 
 #[test]
-fn a_reader_that_was_granted_elsewhere_neither_renews_a_grant_nor_makes_a_blob_public() {
+fn externally_granted_reader_changes_no_grant() {
     let (mut scheduler, mut event) = (alone(&[]), want(1, 0..1, Urgency::Demand, None));
     let Event::Want { reader, .. } = &mut event else { unreachable!() };
     reader.authorized = true;
