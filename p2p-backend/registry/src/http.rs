@@ -18,8 +18,8 @@ mod body;
 mod environment;
 mod error;
 mod lanes;
-mod names;
 mod pools;
+mod resolver;
 mod steps;
 mod tunnel;
 
@@ -33,8 +33,8 @@ use rustls::{ClientConfig, RootCertStore};
 
 pub use body::Body;
 pub use error::HttpError;
-pub use names::Reach;
 pub use pools::Pools;
+pub use resolver::Reach;
 pub(crate) use steps::step;
 pub use steps::{Step, Steps};
 #[doc(hidden)]
@@ -43,7 +43,7 @@ pub use tunnel::Stream;
 use environment::Environment;
 use error::{distrust, innermost, is_unacknowledged, no_connection};
 use lanes::{Kind, Lane, Lanes};
-use names::Names;
+use resolver::Names;
 
 /// The timeouts for the phases of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

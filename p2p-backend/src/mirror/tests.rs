@@ -2,9 +2,9 @@
 
 mod auth;
 mod disk;
-mod manners;
 mod origin;
 mod priority;
+mod quirks;
 mod ranges;
 mod slow_readers;
 mod sparse;

@@ -18,7 +18,7 @@ async fn has_own_names(name: &str) -> bool {
         return true;
     }
     let hosts = tempfile::NamedTempFile::new().unwrap();
-    match child::run_with_hosts(&format!("names::{name}"), hosts.path(), &[]).await {
+    match child::run_with_hosts(&format!("dns::{name}"), hosts.path(), &[]).await {
         Some(output) => child::succeeded(&output),
         None => skipped("a mount namespace cannot be had"),
     }
