@@ -8,6 +8,8 @@
 mod cache;
 #[cfg(feature = "node")]
 pub mod cluster;
+#[cfg(feature = "swarm")]
+mod compat;
 #[cfg(feature = "mirror")]
 pub mod mirror;
 #[cfg(feature = "mirror")]
@@ -17,10 +19,6 @@ mod quantity;
 #[cfg(feature = "mirror")]
 mod transfer;
 
-// `mirror::Config` has a field whose type was released under this name.
-#[cfg(feature = "node")]
-#[doc(hidden)]
-pub use cluster as node;
-pub use nydus_registry::*;
 #[cfg(feature = "swarm")]
-pub use nydus_scheduler as swarm;
+pub use compat::*;
+pub use nydus_registry::*;

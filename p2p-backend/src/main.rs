@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use anyhow::Context as _;
 use clap::{CommandFactory as _, Parser};
 use nydus_backend::mirror::config::{DEFAULT_PATH, parse_size};
-use nydus_backend::mirror::{Config, Further, Mirror};
+use nydus_backend::mirror::{Config, ExtraConfig, Mirror};
 use nydus_registry::text::{self, OneLine};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -49,13 +49,13 @@ fn quota(text: &str) -> Result<u64, String> {
 }
 
 impl Flags {
-    fn resolve(&self) -> anyhow::Result<(Config, Further)> {
+    fn resolve(&self) -> anyhow::Result<(Config, ExtraConfig)> {
         let standard = Some(Path::new(DEFAULT_PATH)).filter(|path| path.exists());
         let loaded = match self.config.as_deref().or(standard) {
-            Some(path) => Config::load(path).and_then(|config| Ok((config, Further::load(path)?))),
+            Some(path) => Config::load(path).and_then(|config| Ok((config, ExtraConfig::load(path)?))),
             None => Ok(Default::default()),
         };
-        let (mut config, further) = loaded.context("loading the configuration")?;
+        let (mut config, extra) = loaded.context("loading the configuration")?;
         let own = |slot: &mut SocketAddr, flag: Option<SocketAddr>| *slot = flag.unwrap_or(*slot);
         own(&mut config.listen, self.listen);
         own(&mut config.health_listen, self.health_listen);
@@ -67,7 +67,7 @@ impl Flags {
         if let Some(level) = &self.log_level {
             config.log_level.clone_from(level);
         }
-        Ok((config.checked().context("checking the configuration")?, further))
+        Ok((config.checked().context("checking the configuration")?, extra))
     }
 }
 
@@ -87,7 +87,7 @@ fn main() -> ExitCode {
 
 fn run() -> anyhow::Result<()> {
     let flags = Flags::parse();
-    let (config, further) = flags.resolve()?;
+    let (config, extra) = flags.resolve()?;
     if flags.check_config {
         Mirror::check(&config).context("reading the keys, certificates and passwords of the configuration")?;
         writeln!(std::io::stdout(), "the configuration is good")?;
@@ -101,7 +101,7 @@ fn run() -> anyhow::Result<()> {
         .init();
     raise_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the runtime")?;
-    runtime.block_on(serve(config, further)).context("could not run the mirror")
+    runtime.block_on(serve(config, extra)).context("could not run the mirror")
 }
 
 /// Two files per cached blob and one per connection outgrow the usual soft limit.
@@ -114,13 +114,13 @@ fn raise_limit() {
     }
 }
 
-async fn serve(config: Config, further: Further) -> anyhow::Result<()> {
+async fn serve(config: Config, extra: ExtraConfig) -> anyhow::Result<()> {
     let mut term = signal(SignalKind::terminate())?;
     let mut int = signal(SignalKind::interrupt())?;
     let registries: Vec<String> = config.registries.iter().map(|registry| registry.name.clone()).collect();
     let mirrors: Vec<String> = config.mirrors.iter().map(|mirror| mirror.url.to_string()).collect();
     let data_dir = config.data_dir.display().to_string();
-    let mirror = Mirror::open_with(config, further).await?;
+    let mirror = Mirror::open_with(config, extra).await?;
     let [listen, health, metrics] =
         mirror.addresses().map(|address| address.map_or_else(String::new, |address| address.to_string()));
     let swarm = mirror.swarm_address().map_or_else(String::new, |address| address.to_string());

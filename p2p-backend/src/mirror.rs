@@ -30,7 +30,7 @@ use crate::cluster::{Bound, NodeError};
 
 pub use crate::cache::store::StoreError;
 pub use crate::transfer::upstream::PrepareError;
-pub use config::{Config, ConfigError, Further};
+pub use config::{Config, ConfigError, ExtraConfig, Further};
 
 use crate::cache::auth_file::AuthCacheFile;
 use crate::cache::store::Store;
@@ -46,7 +46,7 @@ use health::Health;
 use metrics::Metrics;
 
 /// How often the authorization cache is saved.
-const KEEP: Duration = Duration::from_secs(1);
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why the mirror cannot run; completes "could not start the mirror".
 #[derive(Debug, thiserror::Error)]
@@ -97,7 +97,7 @@ pub struct Mirror {
 impl Mirror {
     /// Reads every key, password and certificate that [`Mirror::open`] would; opens no connection and changes nothing. Blocks.
     pub fn check(config: &Config) -> Result<(), MirrorError> {
-        Upstreams::new(config, &Further::default(), String::new(), Arc::new(Metrics::new()))?;
+        Upstreams::new(config, &ExtraConfig::default(), String::new(), Arc::new(Metrics::new()))?;
         if let Some(section) = &config.swarm {
             Bound::check(section, &config.data_dir)?;
         }
@@ -106,11 +106,11 @@ impl Mirror {
 
     /// Opens the cache and the listeners. `config` must have been [checked](Config::checked).
     pub async fn open(config: Config) -> Result<Self, MirrorError> {
-        Self::open_with(config, Further::default()).await
+        Self::open_with(config, ExtraConfig::default()).await
     }
 
     /// Like [`Mirror::open`], with the settings that [`Config`] does not hold.
-    pub async fn open_with(config: Config, further: Further) -> Result<Self, MirrorError> {
+    pub async fn open_with(config: Config, extra: ExtraConfig) -> Result<Self, MirrorError> {
         let metrics = Arc::new(Metrics::new());
         let (dir, quota, for_store) = (config.data_dir.clone(), config.quota, metrics.clone());
         let store = tokio::task::spawn_blocking(move || Store::open(&dir, quota, for_store)).await;
@@ -121,7 +121,7 @@ impl Mirror {
         let mut random = std::fs::File::open("/dev/urandom").map_err(MirrorError::Random)?;
         random.read_exact(&mut secret).and_then(|()| random.read_exact(&mut id)).map_err(MirrorError::Random)?;
         let id = hex::encode(id) + if config.swarm.is_some() { CLUSTER_HOP } else { "" };
-        let upstreams = Upstreams::new(&config, &further, id.clone(), metrics.clone())?;
+        let upstreams = Upstreams::new(&config, &extra, id.clone(), metrics.clone())?;
         let swarm = match config.swarm.clone() {
             Some(section) => Some((
                 Bound::bind(section, &config.data_dir).await?,
@@ -221,7 +221,7 @@ impl Mirror {
         }
         let keeping = async {
             loop {
-                tokio::time::sleep(KEEP).await;
+                tokio::time::sleep(SAVE_INTERVAL).await;
                 save_grants(&driver, self.keys, self.auth_file.clone()).await;
             }
         };
@@ -284,17 +284,17 @@ pub fn read_head(bytes: &[u8]) {
 
 /// The cluster status routes.
 fn overview(driver: &Arc<Driver>) -> Router {
-    let tell = |told: fn(&Driver) -> Response| {
+    let handler = |render: fn(&Driver) -> Response| {
         let driver = driver.clone();
         get(move || async move {
             // Blocks: it visits every cached blob.
-            tokio::task::spawn_blocking(move || told(&driver)).await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
+            tokio::task::spawn_blocking(move || render(&driver)).await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
         })
     };
     Router::new()
-        .route("/swarm/status", tell(|driver| Json(driver.status()).into_response()))
-        .route("/swarm/peers", tell(|driver| Json(driver.peers()).into_response()))
-        .route("/swarm/blobs", tell(|driver| Json(driver.blobs()).into_response()))
+        .route("/swarm/status", handler(|driver| Json(driver.status()).into_response()))
+        .route("/swarm/peers", handler(|driver| Json(driver.peers()).into_response()))
+        .route("/swarm/blobs", handler(|driver| Json(driver.blobs()).into_response()))
 }
 
 async fn listen(key: &'static str, address: SocketAddr) -> Result<TcpListener, MirrorError> {

@@ -33,7 +33,7 @@ use nydus_scheduler::{Access, AuthKeys, Object};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::mirror::config::Timeouts;
-use crate::mirror::metrics::{Answered, Metrics};
+use crate::mirror::metrics::{Metrics, ResponseLabels};
 use crate::proxy::failure::{About, Failure};
 use crate::proxy::manifest_cache::Manifests;
 use crate::proxy::request::{ParsedRequest, RequestParser, Target};
@@ -46,7 +46,7 @@ use outage::Repositories;
 use tags::Tags;
 
 /// Maximum number of concurrent requests.
-const MOST_REQUESTS: usize = 1024;
+const MAX_REQUESTS: usize = 1024;
 const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
 /// Without it a client of the referrers API filters the list again.
 const FILTERS_APPLIED: HeaderName = HeaderName::from_static("oci-filters-applied");
@@ -99,7 +99,7 @@ impl Proxy {
             silent: Mutex::default(),
             challenged: Mutex::default(),
             inflight: Mutex::default(),
-            requests: Arc::new(Semaphore::new(MOST_REQUESTS)),
+            requests: Arc::new(Semaphore::new(MAX_REQUESTS)),
             fills: Arc::new(Semaphore::new(2)),
             headers_within: timeouts.headers,
             stall: timeouts.stall,
@@ -128,7 +128,7 @@ impl Proxy {
         if let Some(namespace) = namespace {
             answer.headers_mut().insert(NAMESPACE, namespace);
         }
-        self.metrics.requests.get_or_create(&Answered { kind, code: answer.status().as_u16() }).inc();
+        self.metrics.requests.get_or_create(&ResponseLabels { kind, code: answer.status().as_u16() }).inc();
         answer
     }
 
@@ -147,7 +147,7 @@ impl Proxy {
                 };
                 let outcome = match self.requests.clone().try_acquire_owned() {
                     Ok(permit) => {
-                        let answer = self.carry_out(&parsed, &request.headers, permit).await;
+                        let answer = self.execute(&parsed, &request.headers, permit).await;
                         let answer = answer.map_err(|failure| self.challenge_in_outage(&parsed, failure));
                         answer.and_then(|answer| conditional::apply(&request.headers, answer))
                     }
@@ -165,9 +165,9 @@ impl Proxy {
         let place = format!("{registry}/{repo}");
         let mut challenged = lock(&self.challenged);
         match failure {
-            _ if parsed.authorization.is_some() => challenged.came(&place),
+            _ if parsed.authorization.is_some() => challenged.record_token(&place),
             Some(failure) if failure.status() == StatusCode::UNAUTHORIZED => {
-                challenged.sent_away(place, Instant::now());
+                challenged.record_challenge(place, Instant::now());
             }
             _ => {}
         }
@@ -175,10 +175,10 @@ impl Proxy {
 
     /// Updates the gauge of unanswered challenges.
     pub(crate) fn count_bypasses(&self) {
-        self.metrics.bypasses.inc_by(lock(&self.challenged).gone(Instant::now()));
+        self.metrics.bypasses.inc_by(lock(&self.challenged).expire(Instant::now()));
     }
 
-    async fn carry_out(
+    async fn execute(
         self: &Arc<Self>,
         parsed: &ParsedRequest,
         headers: &HeaderMap,
@@ -207,8 +207,8 @@ impl Proxy {
             ContentRequest { context: Arc::new(context), head: parsed.head, mark }
         };
         match &parsed.target {
-            Target::Ping => self.pass_on(parsed, registry, "", "/v2/", headers, permit).await,
-            Target::Other { repo, path } => self.pass_on(parsed, registry, repo, path, headers, permit).await,
+            Target::Ping => self.forward(parsed, registry, "", "/v2/", headers, permit).await,
+            Target::Other { repo, path } => self.forward(parsed, registry, repo, path, headers, permit).await,
             Target::Blob { repo, digest } => self.blob(&content(repo, digest, "blobs"), headers, permit).await,
             Target::Manifest { repo, digest } => self.manifest(&content(repo, digest, "manifests"), headers).await,
             Target::Tag { repo, tag } => self.tag(parsed, registry, repo, tag, caller, headers).await,
@@ -216,7 +216,7 @@ impl Proxy {
     }
 
     /// Forwards a request to the registry without caching.
-    async fn pass_on(
+    async fn forward(
         self: &Arc<Self>,
         parsed: &ParsedRequest,
         registry: &str,

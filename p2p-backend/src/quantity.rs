@@ -5,9 +5,9 @@ use std::time::Duration;
 use serde::{Deserialize, Deserializer};
 
 /// Reads `500ms`, `10s`, `2m`.
-pub(crate) fn span<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
+pub(crate) fn duration<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
     let text = String::deserialize(from)?;
-    parse_span(&text)
+    parse_duration(&text)
         .ok_or_else(|| serde::de::Error::custom(format!("`{text}` is not a time such as 500ms, 10s or 2m")))
 }
 
@@ -17,7 +17,7 @@ pub(crate) fn size<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> 
     parse_size(&text).ok_or_else(|| serde::de::Error::custom(format!("`{text}` is not a size such as 512MiB or 20GiB")))
 }
 
-fn parse_span(text: &str) -> Option<Duration> {
+fn parse_duration(text: &str) -> Option<Duration> {
     let digits = text.bytes().take_while(u8::is_ascii_digit).count();
     let (number, unit) = text.split_at(digits);
     let number: u64 = number.parse().ok()?;

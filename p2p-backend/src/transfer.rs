@@ -206,7 +206,7 @@ impl Driver {
             let mut commands = state.scheduler.step(self.now(), event);
             // Requests to peers last, so that they do not delay one to the registry.
             commands.sort_by_key(|command| matches!(command, Command::Request { .. }));
-            commands.into_iter().for_each(|command| own.carry_out(state, command));
+            commands.into_iter().for_each(|command| own.execute(state, command));
         }
         // Deadlines mostly move further away; one early wake-up costs less than following them.
         let wake = state.scheduler.wake();
@@ -218,7 +218,7 @@ impl Driver {
 
     fn connecting(self: &Arc<Self>, outgoing: OutgoingId) {
         let state = &mut *self.state();
-        state.scheduler.connecting(self.now(), outgoing).into_iter().for_each(|command| self.carry_out(state, command));
+        state.scheduler.connecting(self.now(), outgoing).into_iter().for_each(|command| self.execute(state, command));
         self.feed_all(state, []);
     }
 
@@ -244,14 +244,14 @@ impl Driver {
                 digest = evicted.recv() => digest.into_iter().collect(),
                 _ = interval.tick(), if self.node().is_some() => {
                     let store = self.store.clone();
-                    tokio::task::spawn_blocking(move || store.next_to_leave()).await.unwrap_or_default()
+                    tokio::task::spawn_blocking(move || store.eviction_candidates()).await.unwrap_or_default()
                 }
             };
             self.feed_all(&mut self.state(), digests.into_iter().map(|digest| Event::Evict { object: Object(digest) }));
         }
     }
 
-    fn carry_out(self: &Arc<Self>, state: &mut DriverState, command: Command) {
+    fn execute(self: &Arc<Self>, state: &mut DriverState, command: Command) {
         match command {
             Command::Request { outgoing, to, request } => self.request(state, outgoing, to, request),
             Command::Cancel { outgoing } => {

@@ -36,25 +36,25 @@ mod transfer {
 }
 
 /// Interleavings per test.
-const ORDERS: usize = 3_000;
+const ITERATIONS: usize = 3_000;
 
 const SIZE: u64 = 2 * PIECE + 100;
 const RIGHT: Sum = [7; 32];
 const WRONG: Sum = [9; 32];
 
 /// A piece table, its model disk and the claims per piece.
-struct Bed {
+struct Fixture {
     table: Arc<Table>,
     disk: Mutex<[Option<Sum>; 3]>,
     holders: [AtomicUsize; 3],
 }
 
-fn bed() -> Arc<Bed> {
+fn fixture() -> Arc<Fixture> {
     let table = Arc::new(Table::new(SIZE, &[None; 3], false));
-    Arc::new(Bed { table, disk: Mutex::new([None; 3]), holders: [const { AtomicUsize::new(0) }; 3] })
+    Arc::new(Fixture { table, disk: Mutex::new([None; 3]), holders: [const { AtomicUsize::new(0) }; 3] })
 }
 
-impl Bed {
+impl Fixture {
     fn claim(&self, within: Range<u64>) -> Vec<Claim> {
         let (claims, subscriptions) = self.table.claim(within, &FetchGroup::new([0; 32], true));
         assert_eq!(claims.len(), subscriptions.len());
@@ -120,74 +120,74 @@ fn join(threads: Vec<thread::JoinHandle<()>>) {
 }
 
 /// Runs `scenario` under many interleavings.
-fn tried(scenario: impl Fn() + Send + Sync + 'static) {
+fn explore(scenario: impl Fn() + Send + Sync + 'static) {
     let scenario = Arc::new(scenario);
     let again = scenario.clone();
-    shuttle::check_random(move || scenario(), ORDERS);
+    shuttle::check_random(move || scenario(), ITERATIONS);
     // A few preemptions at unlikely points find bugs that many random ones miss.
-    shuttle::check_pct(move || again(), ORDERS, 3);
+    shuttle::check_pct(move || again(), ITERATIONS, 3);
 }
 
 #[test]
 fn piece_has_one_writer_and_matches_disk() {
-    tried(|| {
-        let bed = bed();
-        let meddler = |bed: Arc<Bed>| {
+    explore(|| {
+        let fixture = fixture();
+        let meddler = |fixture: Arc<Fixture>| {
             for _ in 0..2 {
                 let piece = thread_rng().gen_range(0..3);
-                for claim in bed.claim(piece..3) {
+                for claim in fixture.claim(piece..3) {
                     let sum = thread_rng().gen_bool(0.7).then_some(RIGHT);
-                    bed.end(claim, sum);
+                    fixture.end(claim, sum);
                 }
-                bed.lose(piece);
+                fixture.lose(piece);
             }
         };
-        join((0..3).map(|_| bed.clone()).map(|bed| thread::spawn(move || meddler(bed))).collect());
-        let (ready, _) = bed.table.inventory();
-        let on_disk = (0..3).filter_map(|piece| bed.stored(piece).map(|sum| (piece, sum))).collect::<Vec<_>>();
+        join((0..3).map(|_| fixture.clone()).map(|fixture| thread::spawn(move || meddler(fixture))).collect());
+        let (ready, _) = fixture.table.inventory();
+        let on_disk = (0..3).filter_map(|piece| fixture.stored(piece).map(|sum| (piece, sum))).collect::<Vec<_>>();
         assert_eq!(ready, on_disk);
-        assert_eq!(bed.table.stored(), ready.iter().map(|(piece, _)| bed.table.length(*piece)).sum::<u64>());
+        assert_eq!(fixture.table.stored(), ready.iter().map(|(piece, _)| fixture.table.length(*piece)).sum::<u64>());
     });
 }
 
 #[test]
 fn waiter_sees_end_and_updated_table() {
-    tried(|| {
-        let bed = bed();
-        let filler = bed.clone();
+    explore(|| {
+        let fixture = fixture();
+        let filler = fixture.clone();
         let inflight = thread::spawn(move || {
             for claim in filler.claim(0..2) {
                 let sum = thread_rng().gen_bool(0.5).then_some(RIGHT);
                 filler.end(claim, sum);
             }
         });
-        let waiter = |bed: Arc<Bed>, piece: u64| {
-            let Look::Inflight(mut subscription) = bed.table.look(piece) else { return };
+        let waiter = |fixture: Arc<Fixture>, piece: u64| {
+            let Look::Inflight(mut subscription) = fixture.table.look(piece) else { return };
             let mut offset = 0;
             loop {
                 match block_on(subscription.after(offset)) {
                     Step::Bytes(bytes) => offset += bytes.len() as u64,
                     Step::End(End::Stored) => {
-                        assert_eq!(bed.table.ready(piece), Some((RIGHT, true)));
+                        assert_eq!(fixture.table.ready(piece), Some((RIGHT, true)));
                         return;
                     }
                     Step::End(_) => {
-                        assert!(subscription.failed() && !matches!(bed.table.look(piece), Look::Inflight(_)));
+                        assert!(subscription.failed() && !matches!(fixture.table.look(piece), Look::Inflight(_)));
                         return;
                     }
                 }
             }
         };
-        let waiters = (0..4).map(|number| (bed.clone(), number % 2));
-        join(waiters.map(|(bed, piece)| thread::spawn(move || waiter(bed, piece))).collect());
+        let waiters = (0..4).map(|number| (fixture.clone(), number % 2));
+        join(waiters.map(|(fixture, piece)| thread::spawn(move || waiter(fixture, piece))).collect());
         inflight.join().unwrap();
     });
 }
 
 #[test]
 fn fetch_is_notified_when_readers_leave() {
-    tried(|| {
-        let table = bed().table.clone();
+    explore(|| {
+        let table = fixture().table.clone();
         let launch = FetchGroup::new([0; 32], true);
         let (claims, subscriptions) = table.claim(0..2, &launch);
         let shared: Vec<_> = claims.iter().map(|claim| claim.inflight().clone()).collect();
@@ -212,10 +212,10 @@ fn fetch_is_notified_when_readers_leave() {
 
 #[test]
 fn change_during_digest_check_prevents_seal() {
-    tried(|| {
-        let bed = bed();
-        bed.fill(RIGHT);
-        let (liar, prover, other) = (bed.clone(), bed.clone(), bed.clone());
+    explore(|| {
+        let fixture = fixture();
+        fixture.fill(RIGHT);
+        let (liar, prover, other) = (fixture.clone(), fixture.clone(), fixture.clone());
         let lying = thread::spawn(move || {
             liar.lose(1);
             for claim in liar.claim(1..2) {
@@ -224,6 +224,6 @@ fn change_during_digest_check_prevents_seal() {
         });
         let threads = vec![lying, thread::spawn(move || prover.prove()), thread::spawn(move || other.prove())];
         join(threads);
-        assert!(!bed.table.proved() || bed.stored(1) == Some(RIGHT), "a proof outlived its piece");
+        assert!(!fixture.table.proved() || fixture.stored(1) == Some(RIGHT), "a proof outlived its piece");
     });
 }

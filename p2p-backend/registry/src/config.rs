@@ -285,20 +285,20 @@ pub struct Mirror {
 impl Mirror {
     /// Parses `host`, with `http` as the default scheme.
     pub fn url(&self) -> Result<url::Url, String> {
-        asked_at(&self.host)
+        parse_url(&self.host)
     }
 
     /// Returns the health check URL; fails if `ping_url`, or else `host`, is invalid.
     pub fn ping(&self) -> Result<url::Url, String> {
         match self.ping_url.as_str() {
             "" => self.url()?.join("/v2/").map_err(|error| error.to_string()),
-            text => asked_at(text),
+            text => parse_url(text),
         }
     }
 }
 
 /// Parses a URL, with `http://` as the default scheme.
-pub(crate) fn asked_at(text: &str) -> Result<url::Url, String> {
+pub(crate) fn parse_url(text: &str) -> Result<url::Url, String> {
     let text = text.trim();
     let whole = if text.contains("://") { text.to_owned() } else { format!("http://{text}") };
     let url = url::Url::parse(&whole).ok().filter(|url| matches!(url.scheme(), "http" | "https") && url.has_host());

@@ -14,7 +14,7 @@ use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use crate::{input, text};
 
 /// Timeout for a credential helper: it may call a cloud API while a mount or read is blocked.
-const HELPER_LIMIT: Duration = Duration::from_secs(5);
+const HELPER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The user name that marks the password as a refresh token.
 pub const IDENTITY: &str = "<token>";
@@ -139,19 +139,19 @@ fn refuse(registry: &str, path: &Path, reason: String) -> CredentialError {
 }
 
 /// Gets the credential for `server` from a credential helper.
-fn ask_helper(helper: &str, server: &str) -> Result<Credential, String> {
+fn run_helper(helper: &str, server: &str) -> Result<Credential, String> {
     #[derive(serde::Deserialize)]
     #[serde(rename_all = "PascalCase")]
-    struct Answer {
+    struct HelperResponse {
         username: String,
         secret: String,
     }
 
     let program = format!("docker-credential-{helper}");
-    let output = input::run(Command::new(&program).arg("get"), server.as_bytes(), HELPER_LIMIT);
+    let output = input::run(Command::new(&program).arg("get"), server.as_bytes(), HELPER_TIMEOUT);
     let output = output.map_err(|error| match error.kind() {
         std::io::ErrorKind::TimedOut => {
-            format!("the helper {helper} did not answer within {} s", HELPER_LIMIT.as_secs())
+            format!("the helper {helper} did not answer within {} s", HELPER_TIMEOUT.as_secs())
         }
         _ => format!("the helper {program}: {error}"),
     })?;
@@ -163,7 +163,7 @@ fn ask_helper(helper: &str, server: &str) -> Result<Credential, String> {
         }
         return Err(format!("{program} failed: {:.500}", stderr.trim()));
     }
-    let Answer { username, secret } =
+    let HelperResponse { username, secret } =
         text::from_json(&output.stdout).map_err(|error| format!("the helper {program}: invalid response: {error}"))?;
     Ok(match username.as_str() {
         IDENTITY if secret.is_empty() => Credential::Anonymous,
@@ -179,7 +179,7 @@ pub mod docker_config {
 
     use serde::Deserialize;
 
-    use super::{Credential, ask_helper};
+    use super::{Credential, run_helper};
     use crate::input;
     use crate::text::from_json;
 
@@ -194,11 +194,11 @@ pub mod docker_config {
 
     /// Returns the current user's file.
     pub fn path() -> Option<PathBuf> {
-        let folder = match std::env::var_os("DOCKER_CONFIG") {
-            Some(folder) if !folder.is_empty() => PathBuf::from(folder),
+        let dir = match std::env::var_os("DOCKER_CONFIG") {
+            Some(dir) if !dir.is_empty() => PathBuf::from(dir),
             _ => PathBuf::from(std::env::var_os("HOME")?).join(".docker"),
         };
-        Some(folder.join("config.json"))
+        Some(dir.join("config.json"))
     }
 
     /// The credential sections of the file. Other programs add unknown keys and null values.
@@ -277,16 +277,16 @@ pub mod docker_config {
             let helper = entry(&self.cred_helpers, registry).map(|(name, helper)| (helper, name.as_str()));
             let server = if HUB.contains(&registry) { HUB[HUB.len() - 1] } else { registry };
             let store = self.creds_store.as_ref().map(|store| (store, server));
-            let mut trouble = None;
+            let mut first_error = None;
             for (helper, server) in helper.into_iter().chain(store).filter(|(helper, _)| !helper.is_empty()) {
-                match ask_helper(helper, server) {
+                match run_helper(helper, server) {
                     Ok(Credential::Anonymous) => {}
                     Ok(found) => return Ok(found),
-                    Err(reason) => drop(trouble.get_or_insert(reason)),
+                    Err(reason) => drop(first_error.get_or_insert(reason)),
                 }
             }
-            let filed = entry(&self.auths, registry).and_then(|(_, entry)| entry.as_ref());
-            match (filed.map_or(Ok(Credential::Anonymous), Entry::credential)?, trouble) {
+            let stored = entry(&self.auths, registry).and_then(|(_, entry)| entry.as_ref());
+            match (stored.map_or(Ok(Credential::Anonymous), Entry::credential)?, first_error) {
                 (Credential::Anonymous, Some(reason)) => Err(reason),
                 (found, _) => Ok(found),
             }
@@ -356,8 +356,8 @@ mod tests {
 
     #[test]
     fn docker_config_matches_registry_aliases() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("config.json");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("config.json");
         std::fs::write(
             &path,
             r#"{"auths":{"https://index.docker.io/v1/":{"auth":"aHViOnB3"},"127.0.0.1:5000":{"auth":"dTpw"},
@@ -372,7 +372,7 @@ mod tests {
         assert_eq!(find("tok.example"), Credential::Identity("refresh".into()));
         assert_eq!(find("elsewhere.example"), Credential::Anonymous);
         assert_eq!(
-            Credential::from_docker_config_at(folder.path().join("absent"), "docker.io").unwrap(),
+            Credential::from_docker_config_at(dir.path().join("absent"), "docker.io").unwrap(),
             Credential::Anonymous
         );
         std::fs::write(&path, "{").unwrap();

@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn go_flags_are_normalized() {
-        for (given, wanted) in [
+        for (given, expected) in [
             (&["convert", "--oci"][..], &["convert", "--oci"][..]),
             (&["--oci=true", "-all=1", "--all=T"], &["--oci", "--all", "--all"]),
             (&["--oci=false", "-all=0", "x"], &["x"]),
@@ -112,7 +112,7 @@ mod tests {
             (&["--", "--oci=true"], &["--", "--oci=true"]),
             (&["-", "--unknown=true", "-unknown"], &["-", "--unknown=true", "-unknown"]),
         ] {
-            assert_eq!(normal(given).unwrap(), wanted, "{given:?}");
+            assert_eq!(normal(given).unwrap(), expected, "{given:?}");
         }
         assert!(normal(&["--oci=maybe"]).unwrap_err().contains("--oci"));
     }

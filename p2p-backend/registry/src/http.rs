@@ -41,9 +41,9 @@ pub use steps::{Step, Steps};
 pub use tunnel::Stream;
 
 use environment::Environment;
-use error::{distrust, innermost, is_unacknowledged, no_connection};
+use error::{certificate_error, connect_reason, is_unacknowledged, root_cause};
 use lanes::{Kind, Lane, Lanes};
-use resolver::Names;
+use resolver::Resolver;
 
 /// The timeouts for the phases of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -198,7 +198,7 @@ impl Http {
                 Err(error) => {
                     if !error.is_connect() && is_unacknowledged(&error) {
                         // The network has dropped the other idle connections too, to any host, and each would cost the same wait.
-                        lane.leave();
+                        lane.retire();
                     }
                     self.failure(&url, kind, &error)
                 }
@@ -216,7 +216,7 @@ impl Http {
         let Ok(outcome) = step(Step::FirstByte, tokio::time::timeout(limit, sending)).await else {
             return Err(HttpError::Silent { host: authority(&url), proxy: self.proxy_for(&url, kind), limit });
         };
-        wait.over();
+        wait.complete();
         let (mut response, lane) = outcome?;
         response.extensions_mut().insert(lane);
         Ok(response)
@@ -230,18 +230,18 @@ impl Http {
 
     fn failure(&self, url: &Url, kind: Kind, error: &reqwest::Error) -> HttpError {
         let host = authority(url);
-        if let Some(reason) = distrust(error) {
+        if let Some(reason) = certificate_error(error) {
             HttpError::Untrusted { host, reason }
         } else if error.is_connect() {
             let slow = error.is_timeout();
             let reason = if slow {
                 format!("no connection within {} s", self.timeouts().connect.as_secs_f32())
             } else {
-                no_connection(error)
+                connect_reason(error)
             };
             HttpError::Connect { host, proxy: self.proxy_for(url, kind), reason, slow }
         } else {
-            HttpError::Broken { host, reason: innermost(error) }
+            HttpError::Broken { host, reason: root_cause(error) }
         }
     }
 
@@ -259,15 +259,15 @@ impl Http {
     }
 
     fn build(&self, kind: Kind) -> Result<reqwest::Client, HttpError> {
-        let refuse = |error: reqwest::Error| HttpError::Client(innermost(&error));
+        let refuse = |error: reqwest::Error| HttpError::Client(root_cause(&error));
         let HttpOptions { tls, proxy, timeouts, reach } = &self.0.options;
         let mut builder = reqwest::Client::builder()
             .user_agent(agent())
             .redirect(reqwest::redirect::Policy::none())
             .referer(false)
             .connect_timeout(timeouts.connect)
-            .dns_resolver(Arc::new(Names::new(*reach)))
-            .connector_layer(steps::Noted)
+            .dns_resolver(Arc::new(Resolver::new(*reach)))
+            .connector_layer(steps::RecordConnect)
             .tcp_nodelay(true)
             .tcp_keepalive(Duration::from_secs(15))
             // A dead connection must be detected while there is still time to retry on another.

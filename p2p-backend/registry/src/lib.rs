@@ -5,6 +5,7 @@
 //! requests, or are shared by all programs (`input`, `private`, `text`), and may change in any release.
 #![forbid(unsafe_code)]
 
+mod compat;
 pub mod config;
 pub mod credentials;
 pub mod go_flags;

@@ -35,11 +35,12 @@ pub use manifest::{MAX_MANIFEST, Manifest};
 pub use push::{Mounted, Upload};
 pub use reference::{InvalidReference, Reference, host_of};
 
+pub use crate::compat::registry_names::*;
 use crate::credentials::Credential;
 use crate::http::{Http, HttpError, HttpOptions, Pools, Proxy, Reach, Timeouts, Tls, is_loopback};
 #[doc(hidden)]
-pub use call::{Access, Call, Who};
-use call::{MAX_EXPLANATION, Wanted};
+pub use call::{Access, AuthIdentity, Call};
+use call::{AuthScheme, MAX_ERROR_BODY};
 #[doc(hidden)]
 pub use redirect::is_redirect;
 use token::Identity;
@@ -47,7 +48,7 @@ use token::Identity;
 pub use token::MARK;
 
 /// Capacity of a client's caches of challenges and redirect targets; a full cache is cleared.
-const MAX_REMEMBERED: usize = 4096;
+const MAX_CACHED: usize = 4096;
 
 /// The first-byte timeout for a whole blob: some registries fetch it from elsewhere, or scan it, first.
 pub const WHOLE_BLOB: Duration = Duration::from_secs(180);
@@ -137,7 +138,7 @@ struct Inner {
     http: Http,
     headers: HeaderMap,
     identity: Arc<Identity>,
-    wanted: Mutex<HashMap<(String, Access), Wanted>>,
+    wanted: Mutex<HashMap<(String, Access), AuthScheme>>,
     targets: blob::Targets,
     blob_url_scheme: Option<String>,
     blob_redirected_host: Option<String>,
@@ -145,9 +146,9 @@ struct Inner {
     /// Whether tokens are requested with push scope.
     pushes: AtomicBool,
     /// Whether requests carry the [`token::MARK`] header.
-    told_mark: AtomicBool,
+    sends_mark: AtomicBool,
     /// The first-byte timeout for whole blobs, in seconds.
-    patience: AtomicU64,
+    whole_blob_timeout: AtomicU64,
     /// The `Warning` headers that were logged.
     warned: Mutex<HashSet<Vec<u8>>>,
 }
@@ -214,8 +215,8 @@ impl Client {
             blob_redirected_host: options.blob_redirected_host.filter(|text| !text.is_empty()),
             traffic: options.traffic,
             pushes: AtomicBool::new(false),
-            told_mark: AtomicBool::new(false),
-            patience: AtomicU64::new(WHOLE_BLOB.as_secs()),
+            sends_mark: AtomicBool::new(false),
+            whole_blob_timeout: AtomicU64::new(WHOLE_BLOB.as_secs()),
             warned: Mutex::default(),
         })))
     }
@@ -237,20 +238,20 @@ impl Client {
     }
 
     /// Sends the [`token::MARK`] header to this host, a mirror, which can identify the caller by it when no token is available.
-    pub(crate) fn tell_mark(&self) {
-        self.0.told_mark.store(true, Ordering::Relaxed);
+    pub(crate) fn enable_mark(&self) {
+        self.0.sends_mark.store(true, Ordering::Relaxed);
     }
 
     /// Returns the mark if this host receives it. Never sent in plain text: it allows guessing a weak password.
     fn mark(&self) -> Option<HeaderValue> {
-        let told = self.0.told_mark.load(Ordering::Relaxed);
+        let told = self.0.sends_mark.load(Ordering::Relaxed);
         let safe = |url: &Url| url.scheme() == "https" || is_loopback(url);
         self.0.identity.mark().filter(|_| told && self.0.base.get().is_some_and(safe))
     }
 
     /// Sets the first-byte timeout for whole blobs (default [`WHOLE_BLOB`]); ranges keep the usual one.
     pub fn wait_for_whole_blobs(&self, limit: Duration) {
-        self.0.patience.store(limit.as_secs().max(1), Ordering::Relaxed);
+        self.0.whole_blob_timeout.store(limit.as_secs().max(1), Ordering::Relaxed);
     }
 
     /// Returns the access to request for a read.
@@ -275,7 +276,7 @@ impl Client {
     }
 
     /// Returns whether this is the credential in use.
-    pub(crate) fn shows(&self, credential: &Credential) -> bool {
+    pub(crate) fn uses(&self, credential: &Credential) -> bool {
         self.0.identity.is(credential)
     }
 
@@ -307,7 +308,7 @@ impl Client {
             Scheme::Https => Ok(https),
             Scheme::Http => Ok(plain),
             Scheme::Auto if is_loopback(&plain) => {
-                if self.speaks_plain(&plain).await? {
+                if self.accepts_plain_http(&plain).await? {
                     Ok(plain)
                 } else {
                     Ok(https)
@@ -319,7 +320,7 @@ impl Client {
                 self.0.traffic.count_request();
                 match self.0.http.send(probe).await {
                     Ok(_) => Ok(https),
-                    Err(_) if !self.speaks_plain(&plain).await.unwrap_or(false) => Ok(https),
+                    Err(_) if !self.accepts_plain_http(&plain).await.unwrap_or(false) => Ok(https),
                     Err(_) if self.0.identity.is(&Credential::Anonymous) => Ok(plain),
                     Err(_) => Err(RegistryError::WouldLeak { to: self.0.host.clone() }),
                 }
@@ -328,14 +329,14 @@ impl Client {
     }
 
     /// Probes whether the host answers plain HTTP. Safe, since it sends no credential.
-    async fn speaks_plain(&self, plain: &Url) -> Result<bool, RegistryError> {
+    async fn accepts_plain_http(&self, plain: &Url) -> Result<bool, RegistryError> {
         self.0.traffic.count_request();
         let mut probe = Request::new(Method::GET, join(plain, "v2/")?);
         *probe.headers_mut() = self.0.headers.clone();
         match self.0.http.send(probe).await {
             // Go and nginx answer a plain request on a TLS port with 400 and an explanation.
             Ok(response) if response.status() == StatusCode::BAD_REQUEST => {
-                let (body, _) = self.0.http.body(response).beginning(MAX_EXPLANATION).await;
+                let (body, _) = self.0.http.body(response).beginning(MAX_ERROR_BODY).await;
                 Ok(!String::from_utf8_lossy(&body).contains("HTTPS"))
             }
             Ok(_) => Ok(true),
@@ -347,8 +348,8 @@ impl Client {
 }
 
 fn base_url(scheme: &str, host: &str) -> Result<Url, RegistryError> {
-    let odd = |character: char| character.is_whitespace() || matches!(character, '/' | '?' | '#' | '@' | '\\');
-    if host.is_empty() || host.contains(odd) {
+    let is_invalid = |character: char| character.is_whitespace() || matches!(character, '/' | '?' | '#' | '@' | '\\');
+    if host.is_empty() || host.contains(is_invalid) {
         return Err(RegistryError::Name(host.to_owned()));
     }
     Url::parse(&format!("{scheme}://{host}/")).map_err(|_| RegistryError::Name(host.to_owned()))
@@ -408,7 +409,7 @@ mod tests {
             let client = Client::new(host, ClientOptions { scheme, credential, ..ClientOptions::default() }).unwrap();
             client.url("v2/").await.unwrap();
             assert_eq!(client.mark(), None, "only mirrors get it");
-            client.tell_mark();
+            client.enable_mark();
             assert_eq!(client.mark().is_some(), is_sent, "{host}");
         }
     }

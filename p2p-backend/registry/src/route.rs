@@ -37,7 +37,7 @@ use alternatives::Alternatives;
 pub use error::SourceError;
 pub use priority::Priority;
 pub use renewal::CredentialSource;
-use source::{Answer, Ask};
+use source::{SourceRequest, SourceResponse};
 use sources::Sources;
 pub use whole::WholeBlob;
 
@@ -48,7 +48,7 @@ use crate::localfs::LocalFs;
 use crate::memory::Memory;
 use crate::metrics::Counters;
 use crate::registry::{Progress, lock};
-use rounds::{Failure, Judgement};
+use rounds::{Failure, RetryAction};
 
 /// Minimum interval between warnings about the same failure of one blob; the others are logged at `debug`.
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
@@ -143,7 +143,7 @@ struct Inner {
 }
 
 /// A response, the name of its source, and whether that is a mirror.
-type Reply = (Answer, Arc<str>, bool);
+type Reply = (SourceResponse, Arc<str>, bool);
 
 enum Backend {
     LocalFs(LocalFs),
@@ -278,9 +278,9 @@ impl Route {
                 ignores_ranges: false,
             });
         }
-        let ask = Ask::Bytes { range: stored, priority: priority.clone(), avoid, progress };
-        match self.ask_any(blob, &ask, urgency).await? {
-            (Answer::Bytes(bytes, ignores_ranges), source, from_mirror) => {
+        let request = SourceRequest::Bytes { range: stored, priority: priority.clone(), avoid, progress };
+        match self.request_any(blob, &request, urgency).await? {
+            (SourceResponse::Bytes(bytes, ignores_ranges), source, from_mirror) => {
                 Ok(Served { bytes, source, from_mirror, ignores_ranges })
             }
             _ => unreachable!("bytes were asked for"),
@@ -289,8 +289,8 @@ impl Route {
 
     /// Returns the size of blob `blob` as stored.
     pub async fn size(&self, blob: &BlobId) -> Result<u64, SourceError> {
-        match self.ask_any(blob, &Ask::Size, Urgency::Demand).await? {
-            (Answer::Size(size), ..) => Ok(size),
+        match self.request_any(blob, &SourceRequest::Size, Urgency::Demand).await? {
+            (SourceResponse::Size(size), ..) => Ok(size),
             _ => unreachable!("the size was asked for"),
         }
     }
@@ -298,31 +298,37 @@ impl Route {
     /// Streams all of `blob`: for sources that ignore ranges ([`Served::ignores_ranges`]), and for callers that need
     /// the whole blob. Opening is retried like a read; a broken stream is not.
     pub async fn stream(&self, blob: &BlobId, urgency: Urgency) -> Result<WholeBlob, SourceError> {
-        match self.ask_any(blob, &Ask::Whole { urgency }, urgency).await? {
-            (Answer::Whole(stream), source, from_mirror) => {
+        match self.request_any(blob, &SourceRequest::Whole { urgency }, urgency).await? {
+            (SourceResponse::Whole(stream), source, from_mirror) => {
                 Ok(WholeBlob::from_registry(self.clone(), blob.clone(), stream, source, from_mirror))
             }
-            (Answer::Size(size), ..) => Ok(WholeBlob::in_pieces(self.clone(), blob.clone(), size, urgency)),
-            (Answer::Bytes(..), ..) => unreachable!("all of it was asked for"),
+            (SourceResponse::Size(size), ..) => Ok(WholeBlob::in_pieces(self.clone(), blob.clone(), size, urgency)),
+            (SourceResponse::Bytes(..), ..) => unreachable!("all of it was asked for"),
         }
     }
 
     /// Sends a request to the configured backend only.
-    async fn ask_own(
+    async fn request_own(
         &self,
         blob: &BlobId,
-        ask: &Ask<'_>,
+        request: &SourceRequest<'_>,
         urgency: Urgency,
         deadline: Instant,
     ) -> Result<Reply, SourceError> {
-        let (began, length) = (Instant::now(), ask.length());
-        let size = |size| (Answer::Size(size), self.place().into(), false);
-        let local = match (&self.0.backend, ask) {
-            (Backend::Registry(sources), _) => return self.go_round(sources, blob, ask, urgency, deadline).await,
-            (Backend::LocalFs(local), Ask::Size | Ask::Whole { .. }) => return local.size(blob).await.map(size),
-            (Backend::Memory(memory), Ask::Size | Ask::Whole { .. }) => return memory.size(blob).await.map(size),
-            (Backend::LocalFs(local), Ask::Bytes { range, .. }) => local.read(blob, range.clone()).await,
-            (Backend::Memory(memory), Ask::Bytes { range, .. }) => {
+        let (began, length) = (Instant::now(), request.length());
+        let size = |size| (SourceResponse::Size(size), self.place().into(), false);
+        let local = match (&self.0.backend, request) {
+            (Backend::Registry(sources), _) => {
+                return self.read_with_retry(sources, blob, request, urgency, deadline).await;
+            }
+            (Backend::LocalFs(local), SourceRequest::Size | SourceRequest::Whole { .. }) => {
+                return local.size(blob).await.map(size);
+            }
+            (Backend::Memory(memory), SourceRequest::Size | SourceRequest::Whole { .. }) => {
+                return memory.size(blob).await.map(size);
+            }
+            (Backend::LocalFs(local), SourceRequest::Bytes { range, .. }) => local.read(blob, range.clone()).await,
+            (Backend::Memory(memory), SourceRequest::Bytes { range, .. }) => {
                 match timeout_at(deadline, memory.read(blob, range.clone())).await {
                     Ok(Ok(bytes)) if bytes.len() as u64 != length => Err(SourceError::Outside {
                         place: "memory".to_owned(),
@@ -344,10 +350,10 @@ impl Route {
         self.0.options.counters.attempt(length, began.elapsed(), local.is_ok());
         let bytes = local.inspect_err(|error| self.log(blob, error, urgency))?;
         self.0.options.counters.arrived(length, false);
-        Ok((Answer::Bytes(bytes, false), self.place().into(), false))
+        Ok((SourceResponse::Bytes(bytes, false), self.place().into(), false))
     }
 
-    fn asks_mirror(&self) -> bool {
+    fn uses_mirror(&self) -> bool {
         let Backend::Registry(sources) = &self.0.backend else { return false };
         sources.choose(Avoid::Nothing).first().is_some_and(|source| source.is_mirror())
     }

@@ -18,7 +18,7 @@ use crate::time::Time;
 pub(crate) use pending::PendingChecks;
 
 /// Beyond so many grants the older half is dropped, which costs a request each.
-const MOST: usize = 65_536;
+const MAX_GRANTS: usize = 65_536;
 
 /// A caller reading a blob or manifest of a repository.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -126,7 +126,7 @@ impl AuthCache {
         let grant = |&SavedGrant { key, size, left }| {
             (key, Grant { size: Some(size), fresh_until: now, expiry: now + self.grace.min(left), public: None })
         };
-        (self.keys, self.grants) = (keys, saved.iter().take(MOST).map(grant).collect());
+        (self.keys, self.grants) = (keys, saved.iter().take(MAX_GRANTS).map(grant).collect());
     }
 
     /// Returns the grants to store, if they changed since the last call.
@@ -176,9 +176,9 @@ impl AuthCache {
     }
 
     fn insert(&mut self, access: &Access, grant: Grant) {
-        if self.grants.len() >= MOST {
+        if self.grants.len() >= MAX_GRANTS {
             let mut expiries: Vec<Time> = self.grants.values().map(|grant| grant.expiry).collect();
-            let median = *expiries.select_nth_unstable(MOST / 2).1;
+            let median = *expiries.select_nth_unstable(MAX_GRANTS / 2).1;
             self.grants.retain(|_, grant| grant.expiry > median);
         }
         self.grants.insert(self.keys.key(access), grant);
@@ -270,9 +270,9 @@ mod tests {
     #[test]
     fn memory_is_bounded() {
         let (mut cache, ann) = granted(ANN);
-        for number in 0..MOST as u64 + 10 {
+        for number in 0..MAX_GRANTS as u64 + 10 {
             cache.grant(&ann.by(Some(cache.keys.caller(&number.to_le_bytes()))), SIZE, Time(number));
         }
-        assert!((MOST / 4..=MOST).contains(&cache.grants.len()));
+        assert!((MAX_GRANTS / 4..=MAX_GRANTS).contains(&cache.grants.len()));
     }
 }

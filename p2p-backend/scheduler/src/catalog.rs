@@ -15,9 +15,9 @@ pub(crate) use attestations::Finding;
 pub(crate) use size::{BlobSize, SizeClaim};
 
 /// Blobs that are tracked because peers named them.
-pub(crate) const MOST_BLOBS: usize = 65_536;
+pub(crate) const MAX_BLOBS: usize = 65_536;
 /// Pieces whose holders are remembered while a blob's size is unknown: 4 GiB.
-const MOST_UNSIZED_PIECES: u32 = 4096;
+const MAX_UNSIZED_PIECES: u32 = 4096;
 
 #[derive(Debug, Default)]
 pub(crate) struct Catalog {
@@ -72,7 +72,7 @@ impl Catalog {
     }
 
     pub(crate) fn has_room_for(&self, object: Object) -> bool {
-        self.blobs.len() < MOST_BLOBS || self.contains(object)
+        self.blobs.len() < MAX_BLOBS || self.contains(object)
     }
 
     pub(crate) fn has(&self, at: Place) -> bool {
@@ -145,7 +145,7 @@ impl Blob {
 
     /// Cuts a peer's map to the pieces whose holders are remembered.
     pub(crate) fn bound(&self, pieces: Pieces) -> Pieces {
-        pieces.below(self.size.known_pieces().unwrap_or(MOST_UNSIZED_PIECES))
+        pieces.below(self.size.known_pieces().unwrap_or(MAX_UNSIZED_PIECES))
     }
 
     /// A local reader's origin replaces a peer's, and either replaces one of its kind at which the registry refused.

@@ -48,7 +48,7 @@ impl Context {
     }
 
     /// Lengthens a timeout for a piece by what this node has measured.
-    pub(crate) fn patient(&self, limit: Duration) -> Duration {
+    pub(crate) fn adaptive_timeout(&self, limit: Duration) -> Duration {
         limit + self.timing.piece_slack(self.now)
     }
 

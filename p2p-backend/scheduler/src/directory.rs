@@ -6,7 +6,7 @@ mod group;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::catalog::MOST_BLOBS;
+use crate::catalog::MAX_BLOBS;
 use crate::context::Context;
 use crate::grid::{Mask, Object};
 use crate::peers::Peers;
@@ -21,11 +21,11 @@ use group::HolderDirectory;
 pub(crate) use group::WAITING_COST;
 
 /// Groups of a blob whose home nodes are cached.
-const MOST_HOMES: usize = 4096;
+const MAX_HOMES: usize = 4096;
 /// Peers per blob that are remembered from summaries.
-const MOST_CLAIMS: usize = 8;
+const MAX_CLAIMS: usize = 8;
 /// Groups in which one peer is listed: 256 GiB at one home node.
-const MOST_LISTED: u32 = 65_536;
+const MAX_LISTED_GROUPS: u32 = 65_536;
 
 #[derive(Debug, Default)]
 pub(crate) struct Directory {
@@ -75,7 +75,7 @@ impl Directory {
     pub(crate) fn homes(&mut self, peers: &Peers, object: Object, group: u32) -> Homes {
         let compute = || peers.view().homes(&peers.me, &object, group);
         let Some(BlobDirectory { homes, .. }) = self.blobs.get_mut(&object) else { return compute() };
-        if homes.len() >= MOST_HOMES && !homes.contains_key(&group) {
+        if homes.len() >= MAX_HOMES && !homes.contains_key(&group) {
             homes.clear();
         }
         let cached = homes.entry(group).or_default();
@@ -164,7 +164,7 @@ impl Directory {
             return true;
         }
         let listed = self.listed.entry(peer).or_default();
-        let adds = add && *listed < MOST_LISTED;
+        let adds = add && *listed < MAX_LISTED_GROUPS;
         *listed += u32::from(adds);
         adds
     }
@@ -205,9 +205,9 @@ impl Directory {
         }
         self.claims.retain(|_, peers| !(peers.remove(&from) && peers.is_empty()));
         for (object, _) in &summary.objects {
-            if self.claims.len() < MOST_BLOBS || self.claims.contains_key(object) {
+            if self.claims.len() < MAX_BLOBS || self.claims.contains_key(object) {
                 let peers = self.claims.entry(*object).or_default();
-                peers.extend((peers.len() < MOST_CLAIMS).then_some(from));
+                peers.extend((peers.len() < MAX_CLAIMS).then_some(from));
             }
         }
         true

@@ -21,9 +21,9 @@ pub(crate) use requests::{Limits, OutgoingRequest, OutgoingRequests, Timeout};
 /// How long a peer that could not deliver a piece is not asked for it.
 pub(crate) const RETRY: Duration = Duration::from_millis(500);
 /// When to look again for a source that is only busy.
-pub(crate) const SOON: Duration = Duration::from_millis(10);
+pub(crate) const BUSY_RETRY: Duration = Duration::from_millis(10);
 /// Referrals after which the home node has to send the bytes.
-const MOST_REFERRALS: u32 = 2;
+const MAX_REFERRALS: u32 = 2;
 
 /// What the download of a piece is doing. With two sources it is the later of their states in this list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -247,7 +247,7 @@ impl Download {
     }
 
     pub(crate) fn refuses_referrals(&self) -> bool {
-        self.attempts.referrals >= MOST_REFERRALS || self.accepts != Accepts::AnyPeer
+        self.attempts.referrals >= MAX_REFERRALS || self.accepts != Accepts::AnyPeer
     }
 
     pub(crate) fn lease_from(&self) -> Option<Peer> {

@@ -4,21 +4,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::context::Context;
-use crate::download::SOON;
+use crate::download::BUSY_RETRY;
 use crate::grid::{GROUP, PIECE};
 use crate::protocol::Origin;
 use crate::time::Time;
 use crate::view::Peer;
 
 /// How long a registry that ignored a range is expected to do so again.
-pub(crate) const UNRANGED_FOR: Duration = Duration::from_secs(600);
+pub(crate) const UNRANGED_TTL: Duration = Duration::from_secs(600);
 /// How many times longer the pieces of such a registry are waited for.
-pub(crate) const UNRANGED_PATIENCE: u32 = 60;
-const LONGEST_BACKOFF: Duration = Duration::from_secs(60);
+pub(crate) const UNRANGED_TIMEOUT_FACTOR: u32 = 60;
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// How long after a backoff the registry's readers may still be behind.
 const RECOVERY: Duration = Duration::from_secs(3);
 /// Home nodes that must report a backoff to confirm it.
-const WITNESSES: usize = 2;
+const BACKOFF_QUORUM: usize = 2;
 /// The first estimate of a prefetch read: a group at 1 Gbit/s, and a round trip.
 const FIRST_READ_TIME: Duration = Duration::from_millis(60);
 
@@ -63,7 +63,7 @@ impl Registries {
 
     pub(crate) fn back_off(&mut self, origin: &Origin, wait: Duration, now: Time) {
         let registry = self.entry(origin);
-        registry.backoff = registry.backoff.max(Some(now + wait.min(LONGEST_BACKOFF)));
+        registry.backoff = registry.backoff.max(Some(now + wait.min(MAX_BACKOFF)));
     }
 
     pub(crate) fn backoff_reported(&mut self, origin: &Origin, by: Peer, wait: Duration, now: Time) {
@@ -71,8 +71,8 @@ impl Registries {
         if now.since(std::mem::replace(&mut registry.reported_at, now)) >= RECOVERY {
             registry.witnesses.clear();
         }
-        registry.witnesses.extend((registry.witnesses.len() < WITNESSES).then_some(by));
-        registry.reported = registry.reported.max(Some(now + wait.min(LONGEST_BACKOFF)));
+        registry.witnesses.extend((registry.witnesses.len() < BACKOFF_QUORUM).then_some(by));
+        registry.reported = registry.reported.max(Some(now + wait.min(MAX_BACKOFF)));
     }
 
     /// Returns the end of a backoff that this node met itself.
@@ -89,14 +89,14 @@ impl Registries {
         let Some(registry) = self.get(origin) else { return Trouble::None };
         let recent = |at| now.since(at) < RECOVERY;
         match if recent(registry.reported_at) { registry.witnesses.len() } else { 0 } {
-            witnesses if witnesses >= WITNESSES || registry.backoff.is_some_and(recent) => Trouble::Confirmed,
+            witnesses if witnesses >= BACKOFF_QUORUM || registry.backoff.is_some_and(recent) => Trouble::Confirmed,
             0 => Trouble::None,
             _ => Trouble::Reported,
         }
     }
 
     pub(crate) fn ignored_range(&mut self, origin: &Origin, now: Time) {
-        self.entry(origin).unranged_until = now + UNRANGED_FOR;
+        self.entry(origin).unranged_until = now + UNRANGED_TTL;
     }
 
     pub(crate) fn ignores_ranges(&self, origin: &Origin, now: Time) -> bool {
@@ -119,7 +119,7 @@ impl PrefetchBudget {
     pub(crate) fn acquire(&mut self, cx: &mut Context, homes: usize, running: usize) -> Option<Time> {
         let (now, most, pause) = (cx.now, cx.config.prefetch_reads, pause(cx, homes));
         if running >= (most / homes).max(1) {
-            return Some(now + SOON);
+            return Some(now + BUSY_RETRY);
         }
         if homes > most && self.read_time.is_zero() {
             (self.read_time, self.next_turn) = (FIRST_READ_TIME, now + FIRST_READ_TIME.mul_f64(pause));

@@ -45,7 +45,7 @@ use crate::upload::Uploads;
 use crate::view::{Homes, Peer};
 pub use reading::LONGEST_READ;
 
-const TIDY_INTERVAL: Duration = Duration::from_secs(60);
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 /// A timer that fires so late shows that the process did not run.
 const STALL: Duration = Duration::from_millis(200);
 
@@ -75,7 +75,7 @@ impl Scheduler {
     /// Creates the scheduler of node `me`, without a view. `generation` rises whenever the cache is lost; equal seeds make equal choices.
     pub fn new(me: Peer, generation: u64, config: Config, seed: u64, now: Time) -> Self {
         let mut cx = Context::new(config, seed, now);
-        cx.set_timer(now + TIDY_INTERVAL, Timer::Tidy);
+        cx.set_timer(now + CLEANUP_INTERVAL, Timer::Tidy);
         Self {
             auth: AuthCache::new(&cx.config),
             cx,
@@ -293,7 +293,7 @@ impl Scheduler {
                 self.directory.untrack(object);
             }
         }
-        self.cx.set_timer(now + TIDY_INTERVAL, Timer::Tidy);
+        self.cx.set_timer(now + CLEANUP_INTERVAL, Timer::Tidy);
     }
 
     /// Whether only upstreams can deliver a blob. A joining peer may send requests before the view has it.

@@ -8,17 +8,17 @@ use crate::grid::PIECE;
 use crate::time::Time;
 
 /// A longer delay is an outage, and says nothing about the next message.
-const LONGEST_DELAY: Duration = Duration::from_secs(1);
+const MAX_DELAY: Duration = Duration::from_secs(1);
 /// The longest recent delay is forgotten at this rate.
 const HALF_LIFE: Duration = Duration::from_secs(2);
 /// A piece at 4 Mbit/s; a slower transfer must not lengthen the timeouts without bound.
-const LONGEST_PIECE_TIME: Duration = Duration::from_secs(2);
+const MAX_PIECE_TIME: Duration = Duration::from_secs(2);
 /// Assumed for deadlines until something was received: 40 Mbit/s.
 const UNKNOWN_PIECE_TIME: Duration = Duration::from_millis(200);
 /// Pieces that may pass a link before the one that is waited for: those in a few upload queues, one behind the other.
 const PIECES_AHEAD: u32 = 32;
 /// Fewer bytes may be a burst out of a buffer.
-const LEAST_SAMPLE: u64 = PIECE / 4;
+const MIN_SAMPLE: u64 = PIECE / 4;
 
 #[derive(Debug, Default)]
 pub(crate) struct Timing {
@@ -37,7 +37,7 @@ pub(crate) struct Timing {
 impl Timing {
     /// A timer or a message that was due came so late.
     pub(crate) fn sample_delay(&mut self, late: Duration, now: Time) {
-        (self.peak, self.peak_at) = (self.delay(now).max(late.min(LONGEST_DELAY)), now);
+        (self.peak, self.peak_at) = (self.delay(now).max(late.min(MAX_DELAY)), now);
     }
 
     pub(crate) fn sample_latency(&mut self, took: Duration) {
@@ -47,7 +47,7 @@ impl Timing {
     /// Bytes have arrived: so many more of a piece, or its first ones, before which the link may have been idle. Returns a new sample of
     /// the piece time.
     pub(crate) fn received(&mut self, more: Option<u32>, now: Time) -> Option<Duration> {
-        let gap = now.since(std::mem::replace(&mut self.received_at, now)).min(LONGEST_DELAY);
+        let gap = now.since(std::mem::replace(&mut self.received_at, now)).min(MAX_DELAY);
         self.sample = (self.sample.0 + u64::from(more?), self.sample.1 + gap);
         let took = self.sampled(PIECE)?;
         (self.piece_time, self.sample) =
@@ -57,7 +57,7 @@ impl Timing {
 
     fn sampled(&self, least: u64) -> Option<Duration> {
         let (bytes, took) = self.sample;
-        (bytes >= least).then(|| took.mul_f64(PIECE as f64 / bytes as f64).min(LONGEST_PIECE_TIME))
+        (bytes >= least).then(|| took.mul_f64(PIECE as f64 / bytes as f64).min(MAX_PIECE_TIME))
     }
 
     fn delay(&self, now: Time) -> Duration {
@@ -68,7 +68,7 @@ impl Timing {
     }
 
     fn piece_time(&self) -> Option<Duration> {
-        self.piece_time.or_else(|| self.sampled(LEAST_SAMPLE))
+        self.piece_time.or_else(|| self.sampled(MIN_SAMPLE))
     }
 
     /// Returns the time of so many pieces, or zero if nothing was received yet.
@@ -113,7 +113,7 @@ mod tests {
         assert_eq!(timing.message_slack(now + HALF_LIFE), MS * 400);
         assert_eq!(timing.message_slack(now + HALF_LIFE * 100), Duration::ZERO);
         timing.sample_delay(Duration::from_secs(60), now);
-        assert_eq!(timing.message_slack(now), LONGEST_DELAY * 4);
+        assert_eq!(timing.message_slack(now), MAX_DELAY * 4);
     }
 
     #[test]

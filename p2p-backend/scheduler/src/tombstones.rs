@@ -10,7 +10,7 @@ use crate::time::Time;
 
 /// Longer than a node is likely to be away.
 pub const TOMBSTONE_LIFETIME: Duration = Duration::from_secs(24 * 3600);
-const LONGEST_PAUSE: Duration = Duration::from_secs(3600);
+const MAX_PAUSE: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, Default)]
 pub(crate) struct Tombstones {
@@ -58,7 +58,7 @@ impl Tombstones {
     pub(crate) fn take_due(&mut self, cx: &mut Context) -> bool {
         let Some((_, pause)) = self.repeat.take_if(|(due, _)| *due <= cx.now) else { return false };
         self.tidy(cx.now);
-        self.repeat_within(cx, (pause * 2).min(LONGEST_PAUSE));
+        self.repeat_within(cx, (pause * 2).min(MAX_PAUSE));
         !self.expiry.is_empty()
     }
 

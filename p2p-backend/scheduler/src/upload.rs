@@ -16,9 +16,9 @@ use crate::view::{Peer, View};
 use queue::{Upload, UploadQueue};
 
 /// Concurrent requests of one peer.
-const MOST_REQUESTS: u32 = 24;
+const MAX_REQUESTS: u32 = 24;
 /// Peers that may wait for one piece in a small cluster: with more, the last would wait for the others' uploads.
-const FEW_WAITERS: usize = 3;
+const MIN_WAITERS: usize = 3;
 /// One more may wait for each so many members, which keeps the tree of waiters shallow.
 const MEMBERS_PER_WAITER: usize = 1000;
 
@@ -63,7 +63,7 @@ pub(crate) struct Uploads {
 
 impl Uploads {
     pub(crate) fn has_room_for(&self, peer: &Peer, config: &Config) -> bool {
-        self.per_peer.get(peer).is_none_or(|count| *count < MOST_REQUESTS) && self.requests.len() < config.queue
+        self.per_peer.get(peer).is_none_or(|count| *count < MAX_REQUESTS) && self.requests.len() < config.queue
     }
 
     pub(crate) fn accept(&mut self, id: IncomingId, scope: Scope, request: &PieceRequest, now: Time) {
@@ -153,7 +153,7 @@ impl Uploads {
     /// Whether no further peer should wait for a piece; several requests of one peer count once. The waiters of a piece that is
     /// streamed from the registry are in the queue already.
     pub(crate) fn has_most_waiters(&self, at: Place, view: &View, config: &Config) -> bool {
-        let most = (FEW_WAITERS + view.members().len() / MEMBERS_PER_WAITER).min(config.waiters_per_piece);
+        let most = (MIN_WAITERS + view.members().len() / MEMBERS_PER_WAITER).min(config.waiters_per_piece);
         let waits = |request: &&IncomingRequest| {
             request.scope.object == at.object
                 && request.scope.group == at.group()

@@ -68,7 +68,7 @@ const SMALL_ZONE: usize = 8;
 /// Zones with more homes are split.
 const LARGE_ZONE: usize = 256;
 /// Clusters with fewer settled members use all that are ready.
-const FEW: usize = 8;
+const SMALL_CLUSTER: usize = 8;
 
 /// How many ranked home nodes are tried before the registry.
 pub const RANKS: usize = 8;
@@ -89,7 +89,7 @@ impl View {
         members.dedup_by_key(|member| member.peer);
         let weights = members.iter().map(|member| seed(&member.peer.0)).collect();
         let settled = |member: &Member| member.home && now.since(member.since) >= Self::SETTLE;
-        let few = members.iter().filter(|member| settled(member)).count() < FEW;
+        let few = members.iter().filter(|member| settled(member)).count() < SMALL_CLUSTER;
         let is_home = |member: &Member| if few { member.home } else { settled(member) };
         let mut sizes = BTreeMap::<Zone, usize>::new();
         for member in &members {
@@ -224,7 +224,7 @@ mod tests {
 
     use super::*;
 
-    const THING: Object = Object(Digest([7; 32]));
+    const OBJECT: Object = Object(Digest([7; 32]));
     const GROUPS: u32 = 400;
 
     fn at(seconds: u64) -> Time {
@@ -246,7 +246,7 @@ mod tests {
     }
 
     fn home(view: &View, group: u32) -> Peer {
-        view.homes(&view.members()[0].peer, &THING, group).all[0]
+        view.homes(&view.members()[0].peer, &OBJECT, group).all[0]
     }
 
     proptest! {
@@ -263,7 +263,7 @@ mod tests {
                 moved += usize::from(before != after);
                 // The next in rank takes over, so all nodes can predict the successor.
                 if before != after {
-                    prop_assert_eq!(with.homes(&peer(one), &THING, group).all[1], after);
+                    prop_assert_eq!(with.homes(&peer(one), &OBJECT, group).all[1], after);
                 }
             }
             // Six standard deviations of a fair share.
@@ -272,7 +272,7 @@ mod tests {
         }
 
         #[test]
-        fn home_sees_whom_member_reads(
+        fn differing_views_cause_no_request_cycle(
             numbers in btree_set(0..1_000_000_u64, 2..40),
             seen in vec(any::<u64>(), 40),
             group in 0..GROUPS,

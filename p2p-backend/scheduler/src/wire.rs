@@ -294,8 +294,8 @@ impl Message for Frame {
                     |from: &mut Bytes<'_>| Ok(Other { peer: from.peer()?, have: from.pieces()?, backlog: from.u8()? });
                 let others = (0..count).map(|_| other(from)).collect::<Result<_, _>>()?;
                 // Optional: older nodes omit it during a rolling update.
-                let said = if from.is_at_end() { None } else { Some((from.size()?, from.flag("sure")?)) };
-                let size = said.and_then(|(size, sure)| size.map(|bytes| Size { bytes, sure }));
+                let stated = if from.is_at_end() { None } else { Some((from.size()?, from.flag("sure")?)) };
+                let size = stated.and_then(|(size, sure)| size.map(|bytes| Size { bytes, sure }));
                 Self::Map(HaveMap { have, coming, backlog, others, size })
             }
             7 => Self::Public { size: from.size()?.ok_or(WireError::Field("size"))?, lasts: from.u32()? },

@@ -14,7 +14,7 @@ use super::sync::{Mutex, MutexGuard};
 use crate::transfer::upstream::UpstreamError;
 
 /// With more ranges than this, the whole piece counts as demanded.
-const MOST_DEMANDS: usize = 16;
+const MAX_DEMANDS: usize = 16;
 
 /// State shared by pieces that were claimed together.
 #[derive(Debug)]
@@ -156,7 +156,7 @@ impl InflightPiece {
     /// Tells a source that reads out of order that a reader waits for these bytes of the blob.
     pub(crate) fn demand(&self, bytes: Range<u64>) {
         let demands = &mut self.flow().demands;
-        if demands.len() < MOST_DEMANDS {
+        if demands.len() < MAX_DEMANDS {
             demands.push(bytes);
         } else {
             demands[0] = 0..u64::MAX;

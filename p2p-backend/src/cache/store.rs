@@ -77,7 +77,7 @@ impl Store {
             lock: Mutex::default(),
         };
         match store.lock_dir() {
-            Ok(()) => store.take_in().map_err(failed(&store.dir))?,
+            Ok(()) => store.load_blobs().map_err(failed(&store.dir))?,
             Err(StoreError::Io { path, source }) if private::is_full(&source) => {
                 tracing::warn!(path = %path.display(), error = %source, "disk full: serving reads without the cache until there is room; free some space");
             }
@@ -103,7 +103,7 @@ impl Store {
         Ok(())
     }
 
-    fn take_in(&self) -> io::Result<()> {
+    fn load_blobs(&self) -> io::Result<()> {
         let mut found = Vec::new();
         for entry in std::fs::read_dir(&self.dir)? {
             let path = entry?.path();
@@ -154,7 +154,7 @@ impl Store {
     }
 
     /// Returns the next eviction candidates if the cache is nearly full, least recently used first.
-    pub(crate) fn next_to_leave(&self) -> Vec<Digest> {
+    pub(crate) fn eviction_candidates(&self) -> Vec<Digest> {
         let most = self.quota - self.quota / 10;
         let mut left = self.usage().saturating_sub(most);
         let blobs = self.blobs();

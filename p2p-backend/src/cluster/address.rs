@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use nydus_registry::http::Reach;
 
 /// Addresses reserved for documentation (RFC 5737, RFC 3849), which only a default route covers.
-const BEYOND: [IpAddr; 2] =
+const DEFAULT_ROUTE_PROBES: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
 
 /// The configuration's constraint on the advertised address.
@@ -38,7 +38,7 @@ impl Addressing {
 
     /// Returns the source address of the default route, else an interface address, else loopback.
     pub(super) fn guess(self) -> IpAddr {
-        let routed = BEYOND.into_iter().filter_map(source_towards);
+        let routed = DEFAULT_ROUTE_PROBES.into_iter().filter_map(source_towards);
         let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
         let mut all = routed.chain(interfaces.iter().map(if_addrs::Interface::ip));
         let usable = |ip: &IpAddr| self.serves(*ip) && !ip.is_loopback() && Reach::NotLinkLocal.covers(*ip);

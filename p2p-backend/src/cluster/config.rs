@@ -6,17 +6,17 @@ use std::time::Duration;
 
 use serde::{Deserialize, Deserializer};
 
-use crate::quantity::{size, span};
+use crate::quantity::{duration, size};
 use nydus_scheduler::config::Trust;
 
-use super::member::MOST_ZONE;
+use super::member::MAX_ZONE_LEN;
 
 /// At a lower rate, peers would time out on this node.
-const LEAST_RATE: u64 = 64 << 10;
+const MIN_RATE: u64 = 64 << 10;
 
 /// The maximum is limited by the packets a node can process; the minimum fits a small cluster and its dead members.
-const MOST_MEMBERS: usize = super::sealed::MOST_SENDERS;
-const LEAST_MEMBERS: usize = 16;
+const MAX_MEMBERS: usize = super::sealed::MAX_SENDERS;
+const MIN_MEMBERS: usize = 16;
 
 /// The `[swarm]` section. Without it the node joins no cluster.
 #[derive(Debug, Clone, Deserialize)]
@@ -77,40 +77,40 @@ pub struct Config {
     #[serde(deserialize_with = "trust")]
     pub trust: Trust,
     /// Minimum wait for a response before a second source is asked.
-    #[serde(deserialize_with = "span")]
+    #[serde(deserialize_with = "duration")]
     pub hedge: Duration,
     /// A peer that is silent for this long is unreachable.
-    #[serde(deserialize_with = "span", alias = "silence")]
+    #[serde(deserialize_with = "duration", alias = "silence")]
     pub peer_timeout: Duration,
     /// Interval of keepalives to waiting peers.
-    #[serde(deserialize_with = "span", alias = "pending")]
+    #[serde(deserialize_with = "duration", alias = "pending")]
     pub keepalive_interval: Duration,
     /// Timeout for a home node that sends only keepalives; doubled for other peers.
-    #[serde(deserialize_with = "span")]
+    #[serde(deserialize_with = "duration")]
     pub deadline: Duration,
     /// A lease expires this long after its last renewal.
-    #[serde(deserialize_with = "span")]
+    #[serde(deserialize_with = "duration")]
     pub lease: Duration,
     /// Batching interval of holder updates.
-    #[serde(deserialize_with = "span")]
+    #[serde(deserialize_with = "duration")]
     pub report: Duration,
     /// After this long without progress a node reads the registry itself.
-    #[serde(deserialize_with = "span", alias = "alone")]
+    #[serde(deserialize_with = "duration", alias = "alone")]
     pub registry_fallback_after: Duration,
     /// Jitter added to `registry_fallback_after`.
-    #[serde(deserialize_with = "span", alias = "alone_spread")]
+    #[serde(deserialize_with = "duration", alias = "alone_spread")]
     pub registry_fallback_jitter: Duration,
     /// How long an unreachable peer gets no requests.
-    #[serde(deserialize_with = "span", alias = "dead")]
+    #[serde(deserialize_with = "duration", alias = "dead")]
     pub peer_retry_after: Duration,
     /// How long a peer that sent or attested wrong bytes is banned.
-    #[serde(deserialize_with = "span")]
+    #[serde(deserialize_with = "duration")]
     pub quarantine: Duration,
     /// How long a blob is still served after its eviction was announced.
-    #[serde(deserialize_with = "span", alias = "withdrawn")]
+    #[serde(deserialize_with = "duration", alias = "withdrawn")]
     pub eviction_notice: Duration,
     /// Minimum interval between cache summaries.
-    #[serde(deserialize_with = "span")]
+    #[serde(deserialize_with = "duration")]
     pub summary: Duration,
 }
 
@@ -127,7 +127,7 @@ impl Default for Config {
             zone: String::new(),
             gossip_members: 2000,
             tls: true,
-            most_members: MOST_MEMBERS,
+            most_members: MAX_MEMBERS,
             window: decisions.window,
             node_window: decisions.node_window,
             backlog: decisions.backlog,
@@ -171,11 +171,11 @@ impl Config {
             let reason = format!("`{address}` is no address that others can reach; give this node's own, with a port");
             return Err(("swarm.advertise", reason));
         }
-        if self.zone.len() > MOST_ZONE || !self.zone.bytes().all(|byte| byte.is_ascii_graphic()) {
-            let reason = format!("`{}` is not a name of at most {MOST_ZONE} visible ASCII characters", self.zone);
+        if self.zone.len() > MAX_ZONE_LEN || !self.zone.bytes().all(|byte| byte.is_ascii_graphic()) {
+            let reason = format!("`{}` is not a name of at most {MAX_ZONE_LEN} visible ASCII characters", self.zone);
             return Err(("swarm.zone", reason));
         }
-        for (key, count, most) in [
+        for (key, count, max) in [
             ("swarm.gossip_members", self.gossip_members, 1_000_000),
             ("swarm.window", self.window, 1024),
             ("swarm.node_window", self.node_window, 1024),
@@ -187,15 +187,15 @@ impl Config {
             ("swarm.prefetch_window", self.prefetch_window, 1024),
             ("swarm.prefetch_reads", self.prefetch_reads, 64),
         ] {
-            if count == 0 || count > most {
-                return Err((key, format!("{count} is out of range; give 1 to {most}")));
+            if count == 0 || count > max {
+                return Err((key, format!("{count} is out of range; give 1 to {max}")));
             }
         }
-        if !(LEAST_MEMBERS..=MOST_MEMBERS).contains(&self.most_members) {
-            let reason = format!("{} is out of range; give {LEAST_MEMBERS} to {MOST_MEMBERS}", self.most_members);
+        if !(MIN_MEMBERS..=MAX_MEMBERS).contains(&self.most_members) {
+            let reason = format!("{} is out of range; give {MIN_MEMBERS} to {MAX_MEMBERS}", self.most_members);
             return Err(("swarm.most_members", reason));
         }
-        for (key, span, least, most) in [
+        for (key, duration, min, max) in [
             ("swarm.hedge", self.hedge, 1, 600),
             ("swarm.peer_timeout", self.peer_timeout, 50, 600),
             ("swarm.keepalive_interval", self.keepalive_interval, 10, 60),
@@ -209,8 +209,8 @@ impl Config {
             ("swarm.eviction_notice", self.eviction_notice, 0, 600),
             ("swarm.summary", self.summary, 1000, 600),
         ] {
-            if span < Duration::from_millis(least) || span > Duration::from_secs(most) {
-                return Err((key, format!("{span:?} is out of range; give {least}ms to {most}s")));
+            if duration < Duration::from_millis(min) || duration > Duration::from_secs(max) {
+                return Err((key, format!("{duration:?} is out of range; give {min}ms to {max}s")));
             }
         }
         for (key, rate) in [
@@ -218,24 +218,24 @@ impl Config {
             ("swarm.download_rate", self.download_rate),
             ("swarm.source_rate", self.source_rate),
         ] {
-            if (1..LEAST_RATE).contains(&rate) {
+            if (1..MIN_RATE).contains(&rate) {
                 let reason = format!("{rate} bytes per second is too little; give at least 64KiB, or 0 for no limit");
                 return Err((key, reason));
             }
         }
         // Waiters and leases get a keepalive every `keepalive_interval`; a shorter timeout would drop healthy peers.
-        for (key, span, than, shorter) in [
+        for (key, duration, than, shorter) in [
             ("swarm.peer_timeout", self.peer_timeout, "swarm.hedge", self.hedge),
             ("swarm.peer_timeout", self.peer_timeout, "swarm.keepalive_interval", self.keepalive_interval),
             ("swarm.lease", self.lease, "swarm.keepalive_interval", self.keepalive_interval),
         ] {
-            if span <= shorter {
-                return Err((key, format!("{span:?} is not longer than {than} ({shorter:?})")));
+            if duration <= shorter {
+                return Err((key, format!("{duration:?} is not longer than {than} ({shorter:?})")));
             }
         }
         for seed in &self.seeds {
-            let odd = |byte: u8| !byte.is_ascii_graphic() || matches!(byte, b'/' | b'@' | b'?' | b'#' | b',');
-            if seed.is_empty() || seed.bytes().any(odd) {
+            let is_invalid = |byte: u8| !byte.is_ascii_graphic() || matches!(byte, b'/' | b'@' | b'?' | b'#' | b',');
+            if seed.is_empty() || seed.bytes().any(is_invalid) {
                 return Err(("swarm.seeds", format!("`{seed}` is not host[:port]")));
             }
         }

@@ -7,13 +7,13 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 /// Seconds without an answer after which a node probes the sender of the last packet.
-const UNEASY: u32 = 2;
+const PROBE_AFTER: u32 = 2;
 /// The same, after which it has lost contact.
-const LOST: u32 = 4;
+const LOST_AFTER: u32 = 4;
 /// The same, after which it is isolated; as long as a failed probe and its suspicion take.
-const ALONE: u32 = 9;
+const ISOLATED_AFTER: u32 = 9;
 /// Seconds for which a sign of overload counts, and by which it extends a suspicion.
-const PATIENCE: u32 = 30;
+const OVERLOAD_PERIOD: u32 = 30;
 /// A tick that is later than this is a sign of overload.
 const LAG: Duration = Duration::from_millis(500);
 
@@ -32,7 +32,7 @@ pub(super) struct Contact {
 
 /// Counts seconds in ticks, so that time in which this process is not scheduled does not count.
 #[derive(Debug, Default)]
-pub(super) struct Silence {
+pub(super) struct ContactTracker {
     since_answer: u32,
     /// None until the first packet.
     since_packet: Option<u32>,
@@ -41,18 +41,18 @@ pub(super) struct Silence {
     incarnations: u64,
 }
 
-impl Silence {
+impl ContactTracker {
     /// `incarnations` is their sum over all members, which rises whenever one refutes a suspicion.
     pub(super) fn tick(&mut self, lag: Duration, incarnations: u64) {
         let refuted = incarnations > std::mem::replace(&mut self.incarnations, incarnations);
-        self.overloaded = if refuted || lag > LAG { PATIENCE } else { self.overloaded.saturating_sub(1) };
+        self.overloaded = if refuted || lag > LAG { OVERLOAD_PERIOD } else { self.overloaded.saturating_sub(1) };
         self.since_answer = self.since_answer.saturating_add(1);
         self.since_packet = self.since_packet.map(|ticks| ticks.saturating_add(1));
     }
 
     /// Returns the time to add to a suspicion.
-    pub(super) fn patience(&self) -> Option<Duration> {
-        (self.overloaded > 0).then_some(Duration::from_secs(PATIENCE.into()))
+    pub(super) fn suspicion_extension(&self) -> Option<Duration> {
+        (self.overloaded > 0).then_some(Duration::from_secs(OVERLOAD_PERIOD.into()))
     }
 
     pub(super) fn note_packet(&mut self) {
@@ -66,18 +66,18 @@ impl Silence {
 
     /// The limit spans the longest backoff of a peer that tries to join.
     pub(super) fn has_heard(&self) -> bool {
-        self.since_packet.is_some_and(|ticks| ticks < 2 * ALONE)
+        self.since_packet.is_some_and(|ticks| ticks < 2 * ISOLATED_AFTER)
     }
 
-    pub(super) fn is_uneasy(&self) -> bool {
-        self.since_answer >= UNEASY
+    pub(super) fn needs_probe(&self) -> bool {
+        self.since_answer >= PROBE_AFTER
     }
 
     pub(super) fn has_lost_contact(&self) -> bool {
-        self.since_answer >= LOST
+        self.since_answer >= LOST_AFTER
     }
 
-    pub(super) fn is_alone(&self) -> bool {
-        self.since_answer >= ALONE && self.overloaded == 0
+    pub(super) fn is_isolated(&self) -> bool {
+        self.since_answer >= ISOLATED_AFTER && self.overloaded == 0
     }
 }

@@ -24,7 +24,7 @@ const READ_BUFFER: usize = 32 << 10;
 
 /// Limits a socket's unsent bytes. With the default of megabytes, uploads would seem to end at once, and later frames would wait behind
 /// them.
-const UNSENT: u32 = 128 << 10;
+const MAX_UNSENT: u32 = 128 << 10;
 
 /// The pause before a second and a third attempt to connect.
 const REDIAL: Duration = Duration::from_millis(150);
@@ -117,7 +117,7 @@ impl Linker {
     /// Authenticates an incoming connection.
     pub(super) async fn accept(&self, mut stream: TcpStream) -> Result<Link, LinkError> {
         stream.set_nodelay(true).map_err(LinkError::Connect)?;
-        socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT).map_err(LinkError::Connect)?;
+        socket2::SockRef::from(&stream).set_tcp_notsent_lowat(MAX_UNSENT).map_err(LinkError::Connect)?;
         let Some(tls) = &self.tls else {
             let plain = Channel { peer: None, exported: [0; 32] };
             let peer = proof::accept(&mut stream, &self.identity, &self.keys, plain).await?;

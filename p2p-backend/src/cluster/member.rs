@@ -8,7 +8,7 @@ use super::peer::Peer;
 use nydus_registry::http::Reach;
 
 /// Maximum length of a zone name, in bytes.
-pub(super) const MOST_ZONE: usize = 63;
+pub(super) const MAX_ZONE_LEN: usize = 63;
 
 /// A member's life cycle state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,7 +70,7 @@ impl Member {
     pub(super) fn is_valid(&self) -> bool {
         let ip = self.address.ip();
         let reachable = !ip.is_unspecified() && !ip.is_multicast() && Reach::NotLinkLocal.covers(ip);
-        self.zone.len() <= MOST_ZONE && self.address.port() != 0 && reachable
+        self.zone.len() <= MAX_ZONE_LEN && self.address.port() != 0 && reachable
     }
 }
 

@@ -26,7 +26,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::address::canonical;
-use super::contact::{Contact, Silence};
+use super::contact::{Contact, ContactTracker};
 use super::log_throttle::LogThrottle;
 use super::member::{Member, Standing};
 use super::peer::Peer;
@@ -34,9 +34,9 @@ use super::sealed::{Dropped, OVERHEAD, Opener, Sealer, decrypted};
 use super::timers::{Entry, Timers};
 
 /// Maximum packet size on the wire, to avoid fragmentation.
-const PACKET: usize = 1400;
+const MAX_PACKET: usize = 1400;
 /// Packets read before a timer: about what a socket buffer holds.
-const BACKLOG: usize = 256;
+const MAX_BACKLOG: usize = 256;
 /// Maximum size of an encoded member list: about 20,000 members.
 pub(super) const MAX_LIST_BYTES: usize = 4 << 20;
 
@@ -99,7 +99,7 @@ impl Members {
             timers: Timers::default(),
             table: sender,
             contact: contact.clone(),
-            silence: Silence::default(),
+            tracker: ContactTracker::default(),
             last_sender: None,
             corrected_boot: false,
             runtime: AccumulatingRuntime::new(),
@@ -232,7 +232,7 @@ pub(super) fn config() -> foca::Config {
         max_transmissions: NonZeroU8::new(12).expect("not zero"),
         suspect_to_down_after: Duration::from_secs(8),
         remove_down_after: Some(Duration::from_secs(3600)),
-        max_packet_size: NonZeroUsize::new(PACKET - OVERHEAD).expect("not zero"),
+        max_packet_size: NonZeroUsize::new(MAX_PACKET - OVERHEAD).expect("not zero"),
         notify_down_members: true,
         periodic_announce: every(30, 1),
         periodic_announce_to_down_members: every(15, 2),
@@ -250,7 +250,7 @@ struct Task {
     timers: Timers,
     table: watch::Sender<Table>,
     contact: watch::Sender<Contact>,
-    silence: Silence,
+    tracker: ContactTracker,
     /// The sender of the latest packet of this tick.
     last_sender: Option<Member>,
     /// Whether a boot correction was sent in this tick; limits what replayed packets can cause.
@@ -301,7 +301,7 @@ impl Task {
 
     /// Handles the packets queued in the socket, so that a stall of this node does not make answers late.
     fn receive_backlog(&mut self, packet: &mut [u8]) {
-        for _ in 0..BACKLOG {
+        for _ in 0..MAX_BACKLOG {
             let Ok((length, from)) = self.socket.try_recv_from(packet) else { return };
             self.receive(&mut packet[..length], from);
         }
@@ -312,11 +312,11 @@ impl Task {
             // foca would declare a member down even after it has refuted the suspicion.
             let suspected =
                 |known: &foca::Member<Member>| known.id() == member && known.state() == foca::State::Suspect;
-            if self.silence.has_lost_contact() || !self.foca.iter_members().any(suspected) {
+            if self.tracker.has_lost_contact() || !self.foca.iter_members().any(suspected) {
                 return;
             }
-            if let Some(patience) = self.silence.patience().filter(|_| !entry.postponed) {
-                return self.timers.set(Instant::now() + patience, Entry { postponed: true, ..entry });
+            if let Some(suspicion_extension) = self.tracker.suspicion_extension().filter(|_| !entry.postponed) {
+                return self.timers.set(Instant::now() + suspicion_extension, Entry { postponed: true, ..entry });
             }
         }
         let outcome = self.foca.handle_timer(entry.timer, &mut self.runtime);
@@ -325,8 +325,8 @@ impl Task {
 
     fn tick(&mut self, lag: Duration) {
         self.corrected_boot = false;
-        self.silence.tick(lag, self.foca.iter_members().map(|member| u64::from(member.incarnation())).sum());
-        if self.silence.is_alone() && self.foca.identity().standing == Standing::Ready {
+        self.tracker.tick(lag, self.foca.iter_members().map(|member| u64::from(member.incarnation())).sum());
+        if self.tracker.is_isolated() && self.foca.identity().standing == Standing::Ready {
             // No member is declared down: that would spread when the contact returns.
             tracing::debug!("no member answers; dropping the member list");
             self.foca = Foca::new(self.foca.identity().later(), config(), rand::make_rng(), PostcardCodec);
@@ -334,14 +334,14 @@ impl Task {
             self.publish();
         }
         let alone = self.foca.num_members() == 0;
-        let last_sender = self.last_sender.take().filter(|_| self.silence.is_uneasy());
+        let last_sender = self.last_sender.take().filter(|_| self.tracker.needs_probe());
         for member in self.timers.suspects().into_iter().chain(last_sender) {
             self.announce(member);
         }
-        let (lost, heard) = (alone || self.silence.has_lost_contact(), self.silence.has_heard());
+        let (lost, heard) = (alone || self.tracker.has_lost_contact(), self.tracker.has_heard());
         self.update_contact(|contact| (contact.answered, contact.heard) = (contact.answered && !lost, heard));
         if alone {
-            self.silence.reset();
+            self.tracker.reset();
         }
     }
 
@@ -370,7 +370,7 @@ impl Task {
             self.sealer.set_boot(me.boot);
         }
         if me.address != before.address {
-            self.silence.reset();
+            self.tracker.reset();
             self.update_contact(|contact| contact.answered = false);
         }
         let outcome = self.foca.change_identity(me.later(), &mut self.runtime);
@@ -449,11 +449,11 @@ impl Task {
         let answer = matches!(message, Message::Ack(_) | Message::ForwardedAck { .. } | Message::Feed);
         let answer = answer && dst.boot == me.boot && dst.address == me.address;
         let later_boot = if dst.boot > me.boot { dst.boot } else { 0 };
-        self.silence.note_packet();
+        self.tracker.note_packet();
         if answer {
-            self.silence.reset();
+            self.tracker.reset();
             if message == Message::Feed {
-                self.timers.acquit(src.peer());
+                self.timers.cancel_suspicion(src.peer());
             }
         }
         self.last_sender = Some(src);
@@ -555,8 +555,8 @@ impl Task {
 
     fn publish(&mut self) {
         let me = self.foca.identity().clone();
-        let sound = self.foca.iter_members().map(foca::Member::id).filter(|member| member.is_valid());
-        let mut all: Vec<Member> = sound.filter(|member| member.peer() != me.peer()).cloned().collect();
+        let valid = self.foca.iter_members().map(foca::Member::id).filter(|member| member.is_valid());
+        let mut all: Vec<Member> = valid.filter(|member| member.peer() != me.peer()).cloned().collect();
         all.push(me);
         all.sort_by_key(Member::peer);
         self.opener.forget(|peer: &Peer| all.binary_search_by_key(peer, Member::peer).is_ok());
@@ -674,13 +674,13 @@ mod tests {
     /// Starts two members that know each other, and a bare socket as a third.
     async fn cluster_with_socket() -> (Vec<Members>, UdpSocket, Member) {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        let mute = Member::new(Identity::from_seed([9; 32]).peer(), socket.local_addr().unwrap(), "a", 1, 1);
+        let unresponsive = Member::new(Identity::from_seed([9; 32]).peer(), socket.local_addr().unwrap(), "a", 1, 1);
         let (nodes, records): (Vec<_>, Vec<_>) = [node(1, 7).await, node(2, 7).await].into_iter().unzip();
         for node in &nodes {
-            node.apply(&write_list(records.iter().cloned().chain([mute.clone()]))).await.unwrap();
+            node.apply(&write_list(records.iter().cloned().chain([unresponsive.clone()]))).await.unwrap();
             until(node, |table| table.len() == 3).await;
         }
-        (nodes, socket, mute)
+        (nodes, socket, unresponsive)
     }
 
     /// Advances time in steps, so that packets are delivered between them.
@@ -710,7 +710,7 @@ mod tests {
         let mut sealer = Sealer::new(&Identity::from_seed([9; 32]), &keys).unwrap();
         let (mut opener, socket) = (Opener::new(lossy.peer(), keys), socket.into_std().unwrap());
         let answer = || {
-            let mut packet = [0; PACKET];
+            let mut packet = [0; MAX_PACKET];
             while let Ok((length, from)) = socket.recv_from(&mut packet) {
                 let (_, text) = opener.open(&mut packet[..length]).unwrap();
                 let asked: foca::Header<Member> = PostcardCodec.decode_header(text).unwrap();
@@ -727,14 +727,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn isolated_node_declares_no_member_down() {
-        let (deaf, _) = node(1, 7).await;
+        let (isolated, _) = node(1, 7).await;
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let other = Member::new(Peer([9; 32]), socket.local_addr().unwrap(), "a", 1, 1);
-        deaf.change(Standing::Ready, None).await;
-        deaf.apply(&write_list([other])).await.unwrap();
+        isolated.change(Standing::Ready, None).await;
+        isolated.apply(&write_list([other])).await.unwrap();
         pass(20, || {}).await;
         assert_eq!(
-            read_list(&deaf.list().await.unwrap()).unwrap().len(),
+            read_list(&isolated.list().await.unwrap()).unwrap().len(),
             1,
             "it is alone, and has no verdict to spread"
         );

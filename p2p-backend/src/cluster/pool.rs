@@ -20,7 +20,7 @@ use super::peer::Peer;
 use super::server::{MEMBER, PIECE_REQUEST, REPORT};
 
 /// Connections per peer for piece requests, each occupied until its response ends. Reports have one more.
-const PER_PEER: usize = 8;
+const MAX_PER_PEER: usize = 8;
 /// Shorter than the server's idle timeout of 10 s, so that a connection about to close is not reused.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(8);
 
@@ -58,7 +58,11 @@ struct Slot {
 
 impl Default for Slot {
     fn default() -> Self {
-        Self { idle: Vec::new(), requests: Arc::new(Semaphore::new(PER_PEER)), reports: Arc::new(Semaphore::new(1)) }
+        Self {
+            idle: Vec::new(),
+            requests: Arc::new(Semaphore::new(MAX_PER_PEER)),
+            reports: Arc::new(Semaphore::new(1)),
+        }
     }
 }
 
@@ -102,12 +106,12 @@ impl Answer {
         Ok(None)
     }
 
-    /// Returns the whole body, of at most `most` bytes.
-    pub(super) async fn whole(&mut self, most: usize) -> Result<Bytes, RequestError> {
+    /// Returns the whole body, of at most `limit` bytes.
+    pub(super) async fn whole(&mut self, limit: usize) -> Result<Bytes, RequestError> {
         let mut all = bytes::BytesMut::new();
         while let Some(bytes) = self.next().await? {
-            if all.len() + bytes.len() > most {
-                return Err(RequestError::Long(most));
+            if all.len() + bytes.len() > limit {
+                return Err(RequestError::Long(limit));
             }
             all.extend_from_slice(&bytes);
         }
@@ -130,7 +134,7 @@ impl Pool {
 
     /// Drops idle connections to former members.
     pub(super) fn forget(&self, is_member: impl Fn(&Peer) -> bool) {
-        self.slots().retain(|peer, slot| is_member(peer) || slot.requests.available_permits() < PER_PEER);
+        self.slots().retain(|peer, slot| is_member(peer) || slot.requests.available_permits() < MAX_PER_PEER);
     }
 
     /// Sends a piece request; `own` is this node's member record, if the peer may lack it.

@@ -366,7 +366,7 @@ mod tests {
         let silent = accept(&mut far, &identity, &keys(&[7]), PLAIN).await.unwrap_err();
         assert!(matches!(silent, ProofError::Silent));
         near.write_all(&[b"GET / HTTP/1.1\r\n".as_slice(), &[b' '; 300]].concat()).await.unwrap();
-        let stranger = accept(&mut far, &identity, &keys(&[7]), PLAIN).await.unwrap_err();
-        assert!(matches!(stranger, ProofError::Stranger), "{stranger}");
+        let mismatch = accept(&mut far, &identity, &keys(&[7]), PLAIN).await.unwrap_err();
+        assert!(matches!(mismatch, ProofError::Stranger), "{mismatch}");
     }
 }

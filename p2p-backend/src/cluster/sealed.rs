@@ -30,7 +30,7 @@ const HEADER: usize = 57;
 /// Bytes that sealing adds.
 pub(super) const OVERHEAD: usize = HEADER + 16;
 /// Maximum number of tracked senders; beyond it, packets from new senders are dropped.
-pub(super) const MOST_SENDERS: usize = 16_384;
+pub(super) const MAX_SENDERS: usize = 16_384;
 
 /// Why a packet is dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -204,7 +204,7 @@ impl Opener {
                     sender.boot > boot || (sender.boot == boot && sender.prefix[41..49] != header[41..49])
                 });
                 let ahead = later.map(|sender| sender.boot.max(boot.saturating_add(1)));
-                if known.is_none() && self.senders.len() >= MOST_SENDERS {
+                if known.is_none() && self.senders.len() >= MAX_SENDERS {
                     return Err(Dropped::Replayed);
                 }
                 let key = sender_key(key, header);
@@ -225,7 +225,7 @@ impl Opener {
 
     /// Drops former members once the table is half full.
     pub(super) fn forget(&mut self, is_member: impl Fn(&Peer) -> bool) {
-        if self.senders.len() > MOST_SENDERS / 2 {
+        if self.senders.len() > MAX_SENDERS / 2 {
             self.senders.retain(|peer, _| is_member(peer));
         }
     }

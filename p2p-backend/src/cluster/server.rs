@@ -38,12 +38,12 @@ use super::proof::ProofError;
 use nydus_registry::http::Reach;
 
 /// Limits on authenticated connections: in total, and per member.
-const CONNECTIONS: usize = 512;
-const PER_MEMBER: usize = 16;
+const MAX_CONNECTIONS: usize = 512;
+const MAX_PER_MEMBER: usize = 16;
 /// Limits on unauthenticated connections: in total, and per address. They are separate so that non-members cannot
 /// starve members. A handshake times out within seconds.
-const HANDSHAKES: usize = 128;
-const PER_ADDRESS: usize = 32;
+const MAX_HANDSHAKES: usize = 128;
+const MAX_PER_ADDRESS: usize = 32;
 /// A connection without a request for this long is closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for reading a request body.
@@ -154,7 +154,7 @@ impl FailureLog {
 impl Server {
     /// Serves until `quit`, then drains the requests in flight.
     pub(super) async fn run(self: Arc<Self>, listener: TcpListener, quit: CancellationToken) {
-        let (permits, pending) = (Arc::new(Semaphore::new(CONNECTIONS)), Arc::new(Semaphore::new(HANDSHAKES)));
+        let (permits, pending) = (Arc::new(Semaphore::new(MAX_CONNECTIONS)), Arc::new(Semaphore::new(MAX_HANDSHAKES)));
         let tasks = TaskTracker::new();
         loop {
             let accepted = tokio::select! {
@@ -171,7 +171,7 @@ impl Server {
             };
             let Ok(waiting) = pending.clone().try_acquire_owned() else {
                 if self.failure_log().handshakes.now() {
-                    tracing::warn!(%from, "limit of {HANDSHAKES} unauthenticated connections reached, refusing more; check which hosts connect to swarm.listen");
+                    tracing::warn!(%from, "limit of {MAX_HANDSHAKES} unauthenticated connections reached, refusing more; check which hosts connect to swarm.listen");
                 }
                 continue;
             };
@@ -194,9 +194,9 @@ impl Server {
         permits: Arc<Semaphore>,
         quit: CancellationToken,
     ) {
-        let Some(handshake) = ConnectionSlot::acquire(&self.handshakes, from.ip(), PER_ADDRESS) else {
+        let Some(handshake) = ConnectionSlot::acquire(&self.handshakes, from.ip(), MAX_PER_ADDRESS) else {
             if self.failure_log().per_address.now() {
-                tracing::warn!(%from, "limit of {PER_ADDRESS} unauthenticated connections per address reached, refusing more");
+                tracing::warn!(%from, "limit of {MAX_PER_ADDRESS} unauthenticated connections per address reached, refusing more");
             }
             return;
         };
@@ -207,17 +207,17 @@ impl Server {
             Err(error) => return self.failure_log().record(from, &error),
         };
         drop((handshake, waiting));
-        let is_crowded = permits.available_permits() < CONNECTIONS / 2;
+        let is_crowded = permits.available_permits() < MAX_CONNECTIONS / 2;
         let Ok(_permit) = permits.try_acquire_owned() else {
             if self.failure_log().limit.now() {
-                tracing::warn!(%from, "limit of {CONNECTIONS} peer connections reached, refusing more");
+                tracing::warn!(%from, "limit of {MAX_CONNECTIONS} peer connections reached, refusing more");
             }
             return;
         };
         let peer = link.peer;
-        let Some(_slot) = ConnectionSlot::acquire(&self.connections, peer, PER_MEMBER) else {
+        let Some(_slot) = ConnectionSlot::acquire(&self.connections, peer, MAX_PER_MEMBER) else {
             if self.failure_log().limit.now() {
-                tracing::warn!(%peer, %from, "limit of {PER_MEMBER} connections per peer reached, refusing more");
+                tracing::warn!(%peer, %from, "limit of {MAX_PER_MEMBER} connections per peer reached, refusing more");
             }
             return;
         };
@@ -345,8 +345,8 @@ mod tests {
     #[test]
     fn connection_slots_are_limited_and_released() {
         let connections = Mutex::default();
-        let acquire = |number| ConnectionSlot::acquire(&connections, Peer([number; 32]), PER_MEMBER);
-        let mut held: Vec<_> = (0..PER_MEMBER).map(|_| acquire(1).expect("one of the first")).collect();
+        let acquire = |number| ConnectionSlot::acquire(&connections, Peer([number; 32]), MAX_PER_MEMBER);
+        let mut held: Vec<_> = (0..MAX_PER_MEMBER).map(|_| acquire(1).expect("one of the first")).collect();
         assert!(acquire(1).is_none());
         assert!(acquire(2).is_some(), "other peers are unaffected");
         held.pop();

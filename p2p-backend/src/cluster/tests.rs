@@ -267,10 +267,10 @@ async fn blocked_udp_is_reported() {
             tokio::spawn(async move { tokio::io::copy_bidirectional(&mut from, &mut to).await });
         }
     });
-    let deaf = bound.start(Arc::new(Echo::default())).unwrap();
-    deaf.reports("no answer over UDP").await;
-    assert_eq!(deaf.own().standing, Standing::Joining);
-    assert!(deaf.gossip.linked().is_empty());
+    let isolated = bound.start(Arc::new(Echo::default())).unwrap();
+    isolated.reports("no answer over UDP").await;
+    assert_eq!(isolated.own().standing, Standing::Joining);
+    assert!(isolated.gossip.linked().is_empty());
     assert_eq!((first.own().standing, first.problems()), (Standing::Ready, Vec::new()));
 }
 

@@ -51,7 +51,7 @@ impl Timers {
     }
 
     /// Cancels the timers that would declare `peer` down.
-    pub(super) fn acquit(&mut self, peer: Peer) {
+    pub(super) fn cancel_suspicion(&mut self, peer: Peer) {
         self.due.retain(|_, entry| entry.suspect().is_none_or(|member| member.peer() != peer));
     }
 

@@ -12,12 +12,13 @@ use serde::{Deserialize, Deserializer};
 use url::Url;
 
 use crate::cluster;
-use crate::quantity::{size, span};
+use crate::quantity::{duration, size};
 use nydus_registry::http::Reach;
 use nydus_registry::input;
 use nydus_registry::registry::WHOLE_BLOB;
 use nydus_registry::text::{from_toml, report, without_userinfo};
 
+pub use crate::compat::mirror_config::*;
 pub use crate::quantity::parse_size;
 
 /// Where the daemon looks when no `--config` is given; a missing file there means the defaults.
@@ -76,7 +77,7 @@ pub struct Config {
     /// The `[timeouts]` section.
     pub timeouts: Timeouts,
     /// Lifetimes in the authorization cache.
-    pub rights: Lasting,
+    pub rights: AuthTtl,
     /// Other mirrors, tried in order before the registry.
     #[serde(rename = "mirror")]
     pub mirrors: Vec<Mirror>,
@@ -109,19 +110,19 @@ pub struct Timeouts {
 #[derive(Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct WrittenTimeouts {
-    #[serde(deserialize_with = "span")]
+    #[serde(deserialize_with = "duration")]
     connect: Duration,
-    #[serde(deserialize_with = "span")]
+    #[serde(deserialize_with = "duration")]
     first_byte_mirror: Duration,
-    #[serde(deserialize_with = "span")]
+    #[serde(deserialize_with = "duration")]
     first_byte_registry: Duration,
-    #[serde(deserialize_with = "span")]
+    #[serde(deserialize_with = "duration")]
     stall: Duration,
-    #[serde(deserialize_with = "span")]
+    #[serde(deserialize_with = "duration")]
     headers: Duration,
-    #[serde(deserialize_with = "span")]
+    #[serde(deserialize_with = "duration")]
     drain: Duration,
-    #[serde(deserialize_with = "span")]
+    #[serde(deserialize_with = "duration")]
     whole_blob: Duration,
 }
 
@@ -142,18 +143,18 @@ impl From<WrittenTimeouts> for Timeouts {
 /// More settings from the same file. Adding them to [`Config`] would break programs that build it with struct literals.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
-pub struct Further {
+pub struct ExtraConfig {
     /// Timeout for the first byte of a whole-blob request.
     pub whole_blob: Duration,
 }
 
-impl Default for Further {
+impl Default for ExtraConfig {
     fn default() -> Self {
         Self { whole_blob: WHOLE_BLOB }
     }
 }
 
-impl Further {
+impl ExtraConfig {
     /// Reads `path`, which must be a valid [`Config`].
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
         let text = input::read_text(path, input::MAX_CONFIG)
@@ -181,15 +182,15 @@ impl Further {
 /// Lifetimes in the authorization cache.
 #[derive(Debug, Clone, Copy, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Lasting {
+pub struct AuthTtl {
     /// Of one caller's grant for a blob.
-    #[serde(deserialize_with = "span")]
+    #[serde(deserialize_with = "duration")]
     pub grant: Duration,
     /// Of a public grant.
-    #[serde(deserialize_with = "span")]
+    #[serde(deserialize_with = "duration")]
     pub public: Duration,
     /// Extension of both while the registry is unreachable.
-    #[serde(deserialize_with = "span")]
+    #[serde(deserialize_with = "duration")]
     pub grace: Duration,
 }
 
@@ -260,7 +261,7 @@ impl Default for Config {
             prefetch: false,
             log_level: "info".into(),
             timeouts: Timeouts::default(),
-            rights: Lasting::default(),
+            rights: AuthTtl::default(),
             mirrors: Vec::new(),
             registries: Vec::new(),
             swarm: None,
@@ -281,7 +282,7 @@ impl Default for Timeouts {
     }
 }
 
-impl Default for Lasting {
+impl Default for AuthTtl {
     fn default() -> Self {
         let hour = Duration::from_secs(3600);
         Self { grant: Duration::from_secs(300), public: hour, grace: hour }
@@ -310,24 +311,24 @@ impl Config {
         if self.quota < 16 << 20 {
             return value("quota", format!("{} bytes is too little; give at least 16MiB", self.quota));
         }
-        for (key, span) in [
+        for (key, duration) in [
             ("timeouts.connect", self.timeouts.connect),
             ("timeouts.first_byte_mirror", self.timeouts.first_byte_mirror),
             ("timeouts.first_byte_registry", self.timeouts.first_byte_registry),
             ("timeouts.stall", self.timeouts.stall),
             ("timeouts.headers", self.timeouts.headers),
         ] {
-            if span < Duration::from_millis(10) || span > Duration::from_secs(600) {
-                return value(key, format!("{span:?} is out of range; give 10ms to 600s"));
+            if duration < Duration::from_millis(10) || duration > Duration::from_secs(600) {
+                return value(key, format!("{duration:?} is out of range; give 10ms to 600s"));
             }
         }
-        for (key, span, least) in [
+        for (key, duration, least) in [
             ("rights.grant", self.rights.grant, 1),
             ("rights.public", self.rights.public, 1),
             ("rights.grace", self.rights.grace, 0),
         ] {
-            if span < Duration::from_secs(least) || span > Duration::from_secs(24 * 3600) {
-                return value(key, format!("{span:?} is out of range; give {least}s to 1440m"));
+            if duration < Duration::from_secs(least) || duration > Duration::from_secs(24 * 3600) {
+                return value(key, format!("{duration:?} is out of range; give {least}s to 1440m"));
             }
         }
         for mirror in &self.mirrors {
@@ -459,30 +460,30 @@ mod tests {
 
     #[test]
     fn errors_name_file_key_and_fix() {
-        let told = |text: &str| parse(text).unwrap_err().to_string();
-        let unknown = told("quotta = \"1GiB\"");
+        let error_of = |text: &str| parse(text).unwrap_err().to_string();
+        let unknown = error_of("quotta = \"1GiB\"");
         assert!(
             unknown.contains("/etc/x.toml") && unknown.contains("quotta") && unknown.contains("quota"),
             "{unknown}"
         );
-        assert!(told("quota = \"much\"").contains("20GiB"));
-        assert!(told("quota = \"1MiB\"").contains("16MiB"));
-        assert!(told("quota = 5").contains("quota"));
-        assert!(told("data_dir = \"x\"").contains("data_dir"));
-        assert!(told("[timeouts]\nstall = \"1h\"").contains("500ms"));
-        assert!(told("[timeouts]\nstall = \"0s\"").contains("timeouts.stall"));
-        let further = |text| Further::parse(text, Path::new("x")).map(|further| further.whole_blob);
-        assert_eq!(further("[timeouts]\nwhole_blob = \"5m\"").unwrap(), Duration::from_secs(300));
-        assert_eq!(further("quota = \"1GiB\"").unwrap(), WHOLE_BLOB);
-        assert!(further("[timeouts]\nwhole_blob = \"0s\"").unwrap_err().to_string().contains("timeouts.whole_blob"));
-        assert!(told("[rights]\ngrace = \"9999m\"").contains("rights.grace"));
-        assert!(told("[[mirror]]\nurl = \"ftp://x\"").contains("mirror.url"));
-        assert!(told("[[registry]]\nname = \"x\"\nurl = \"http://169.254.169.254\"").contains("link-local"));
-        assert!(told("[[registry]]\nname = \"x\"\nurl = \"http://u:p@x\"").contains("registry.lend"));
-        assert!(told("[[registry]]\nname = \"a/b\"").contains("host[:port]"));
-        assert!(told("[[registry]]\nname = \"x\"\n[[registry]]\nname = \"X\"").contains("twice"));
-        assert!(told("default_registry = \"quay.io\"").contains("[[registry]]"));
-        assert!(told("log_level = \"nydus=loud\"").contains("log_level"));
+        assert!(error_of("quota = \"much\"").contains("20GiB"));
+        assert!(error_of("quota = \"1MiB\"").contains("16MiB"));
+        assert!(error_of("quota = 5").contains("quota"));
+        assert!(error_of("data_dir = \"x\"").contains("data_dir"));
+        assert!(error_of("[timeouts]\nstall = \"1h\"").contains("500ms"));
+        assert!(error_of("[timeouts]\nstall = \"0s\"").contains("timeouts.stall"));
+        let extra = |text| ExtraConfig::parse(text, Path::new("x")).map(|extra| extra.whole_blob);
+        assert_eq!(extra("[timeouts]\nwhole_blob = \"5m\"").unwrap(), Duration::from_secs(300));
+        assert_eq!(extra("quota = \"1GiB\"").unwrap(), WHOLE_BLOB);
+        assert!(extra("[timeouts]\nwhole_blob = \"0s\"").unwrap_err().to_string().contains("timeouts.whole_blob"));
+        assert!(error_of("[rights]\ngrace = \"9999m\"").contains("rights.grace"));
+        assert!(error_of("[[mirror]]\nurl = \"ftp://x\"").contains("mirror.url"));
+        assert!(error_of("[[registry]]\nname = \"x\"\nurl = \"http://169.254.169.254\"").contains("link-local"));
+        assert!(error_of("[[registry]]\nname = \"x\"\nurl = \"http://u:p@x\"").contains("registry.lend"));
+        assert!(error_of("[[registry]]\nname = \"a/b\"").contains("host[:port]"));
+        assert!(error_of("[[registry]]\nname = \"x\"\n[[registry]]\nname = \"X\"").contains("twice"));
+        assert!(error_of("default_registry = \"quay.io\"").contains("[[registry]]"));
+        assert!(error_of("log_level = \"nydus=loud\"").contains("log_level"));
         for (line, key) in [
             ("cluster_key_file = \"key\"", "swarm.cluster_key_file"),
             ("advertise = \"0.0.0.0:4011\"", "swarm.advertise"),
@@ -504,7 +505,7 @@ mod tests {
             ("trust = \"nobody\"", "proof"),
             ("hedgee = \"2s\"", "hedge"),
         ] {
-            let text = told(&format!("[swarm]\n{line}"));
+            let text = error_of(&format!("[swarm]\n{line}"));
             assert!(text.contains(key), "{line}: {text}");
         }
     }

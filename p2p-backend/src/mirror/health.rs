@@ -8,7 +8,7 @@ use http::StatusCode;
 use nydus_registry::private;
 
 /// Timeout for each check.
-const LIMIT: Duration = Duration::from_secs(2);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone)]
 pub(crate) struct Health {
@@ -25,13 +25,15 @@ impl Health {
         if to.ip().is_unspecified() {
             to.set_ip(if to.is_ipv4() { [127, 0, 0, 1].into() } else { std::net::Ipv6Addr::LOCALHOST.into() });
         }
-        let listener = match tokio::time::timeout(LIMIT, tokio::net::TcpStream::connect(to)).await {
+        let listener = match tokio::time::timeout(CHECK_TIMEOUT, tokio::net::TcpStream::connect(to)).await {
             Ok(Ok(_)) => None,
             Ok(Err(error)) => Some(format!("listener {to} unreachable: {error}")),
             Err(_) => Some(format!("listener {to} unreachable: connect timed out")),
         };
         let (dir, creates) = (self.data_dir.clone(), self.creates_dir);
-        let disk = match tokio::time::timeout(LIMIT, tokio::task::spawn_blocking(move || touch(&dir, creates))).await {
+        let disk = match tokio::time::timeout(CHECK_TIMEOUT, tokio::task::spawn_blocking(move || touch(&dir, creates)))
+            .await
+        {
             Ok(Ok(Ok(()))) => None,
             // A full disk is healthy: bytes are passed through uncached.
             Ok(Ok(Err(error))) if private::is_full(&error) => None,

@@ -12,32 +12,32 @@ use prometheus_client::registry::{Registry, Unit};
 
 /// Labels: request kind and response status.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub(crate) struct Answered {
+pub(crate) struct ResponseLabels {
     pub(crate) kind: &'static str,
     pub(crate) code: u16,
 }
 
 /// Label: the source of bytes or responses.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub(crate) struct Of {
+pub(crate) struct SourceLabel {
     pub(crate) source: &'static str,
 }
 
 /// Label: the result of an authorization check.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub(crate) struct Checked {
+pub(crate) struct CheckLabel {
     pub(crate) result: &'static str,
 }
 
 /// Label: a scheduler incident.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub(crate) struct Decided {
+pub(crate) struct IncidentLabel {
     pub(crate) event: &'static str,
 }
 
 /// Label: why the registry was read.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Caused {
+struct CauseLabel {
     cause: &'static str,
 }
 
@@ -45,11 +45,11 @@ struct Caused {
 #[derive(Debug, Default)]
 pub(crate) struct Metrics {
     registry: Registry,
-    pub(crate) requests: Family<Answered, Counter>,
+    pub(crate) requests: Family<ResponseLabels, Counter>,
     pub(crate) served: Counter,
-    pub(crate) bytes: Family<Of, Counter>,
-    pub(crate) upstream_requests: Family<Of, Counter>,
-    pub(crate) upstream_errors: Family<Of, Counter>,
+    pub(crate) bytes: Family<SourceLabel, Counter>,
+    pub(crate) upstream_requests: Family<SourceLabel, Counter>,
+    pub(crate) upstream_errors: Family<SourceLabel, Counter>,
     pub(crate) joins: Counter,
     pub(crate) evictions: Counter,
     pub(crate) blobs: Gauge,
@@ -58,10 +58,10 @@ pub(crate) struct Metrics {
     pub(crate) uncached: Counter,
     pub(crate) incomplete: Gauge,
     pub(crate) disk_usage: Gauge,
-    pub(crate) checks: Family<Checked, Counter>,
+    pub(crate) checks: Family<CheckLabel, Counter>,
     pub(crate) members: Gauge,
-    pub(crate) decisions: Family<Decided, Counter>,
-    registry_pieces: Family<Caused, Counter>,
+    pub(crate) decisions: Family<IncidentLabel, Counter>,
+    registry_pieces: Family<CauseLabel, Counter>,
     pub(crate) quarantines: Counter,
     pub(crate) to_peers: Counter,
     pub(crate) bypasses: Counter,
@@ -124,7 +124,7 @@ impl Metrics {
             Incident::Referral => &["referral"],
             Incident::Lease => &["lease"],
         };
-        names.iter().for_each(|event| _ = self.decisions.get_or_create(&Decided { event }).inc());
+        names.iter().for_each(|event| _ = self.decisions.get_or_create(&IncidentLabel { event }).inc());
     }
 
     pub(crate) fn set_registry_pieces(&self, cause: ReadCause, total: u64) {
@@ -137,13 +137,13 @@ impl Metrics {
             ReadCause::Relay => "relay",
             _ => "alone",
         };
-        let counter = self.registry_pieces.get_or_create(&Caused { cause });
+        let counter = self.registry_pieces.get_or_create(&CauseLabel { cause });
         counter.inc_by(total.saturating_sub(counter.get()));
     }
 
     /// Counts bytes accepted from peers.
     pub(crate) fn count_peers(&self, bytes: u64) {
-        self.bytes.get_or_create(&Of { source: "peer" }).inc_by(bytes);
+        self.bytes.get_or_create(&SourceLabel { source: "peer" }).inc_by(bytes);
     }
 
     /// Encodes all metrics as OpenMetrics text.
@@ -164,8 +164,8 @@ mod tests {
     #[test]
     fn metrics_have_prefix_help_and_docs() {
         let metrics = Metrics::new();
-        metrics.requests.get_or_create(&Answered { kind: "blob", code: 206 }).inc();
-        metrics.bytes.get_or_create(&Of { source: "cache" }).inc_by(5);
+        metrics.requests.get_or_create(&ResponseLabels { kind: "blob", code: 206 }).inc();
+        metrics.bytes.get_or_create(&SourceLabel { source: "cache" }).inc_by(5);
         let text = metrics.text();
         assert!(text.contains("nydus_p2p_requests_total{kind=\"blob\",code=\"206\"} 1"), "{text}");
         assert!(text.contains("nydus_p2p_source_bytes_total{source=\"cache\"} 5"), "{text}");

@@ -24,7 +24,7 @@ use origin::{Mode, Origin};
 const MIB: usize = 1 << 20;
 
 /// Returns `size` bytes that are different for every `seed` and have no period.
-fn noise(size: usize, seed: u64) -> Vec<u8> {
+fn random_bytes(size: usize, seed: u64) -> Vec<u8> {
     let mut bytes = vec![0; size];
     let mut hash = blake3::Hasher::new();
     hash.update(&seed.to_le_bytes());
@@ -110,7 +110,7 @@ impl Node {
     }
 
     async fn part(&self, path: &str, range: &str) -> (u16, HeaderMap, Vec<u8>) {
-        tell(self.get(path).header("Range", range)).await
+        send(self.get(path).header("Range", range)).await
     }
 
     async fn metric(&self, name: &str) -> u64 {
@@ -132,7 +132,7 @@ impl Node {
     }
 }
 
-async fn tell(request: reqwest::RequestBuilder) -> (u16, HeaderMap, Vec<u8>) {
+async fn send(request: reqwest::RequestBuilder) -> (u16, HeaderMap, Vec<u8>) {
     let answer = request.send().await.unwrap();
     let (status, headers) = (answer.status().as_u16(), answer.headers().clone());
     (status, headers, answer.bytes().await.unwrap().to_vec())
@@ -142,7 +142,7 @@ async fn tell(request: reqwest::RequestBuilder) -> (u16, HeaderMap, Vec<u8>) {
 async fn concurrent_callers_fetch_each_piece_once() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
-    let content = Arc::new(noise(11 * MIB + 77, 1));
+    let content = Arc::new(random_bytes(11 * MIB + 77, 1));
     let path = origin.blob("a/b", &content);
     origin.set(Mode::Gated);
     let node = Arc::new(Node::start(dir.path(), &origin, "").await);
@@ -153,7 +153,7 @@ async fn concurrent_callers_fetch_each_piece_once() {
                 let start = caller * 200_000;
                 let end = (start + (1 + caller % 5) * MIB).min(content.len());
                 let (status, _, bytes) = if caller % 7 == 0 {
-                    tell(node.get(&path)).await
+                    send(node.get(&path)).await
                 } else {
                     node.part(&path, &format!("bytes={start}-{}", end - 1)).await
                 };
@@ -188,7 +188,7 @@ async fn concurrent_callers_fetch_each_piece_once() {
 async fn disconnecting_caller_does_not_affect_others() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
-    let content = noise(3 * MIB, 2);
+    let content = random_bytes(3 * MIB, 2);
     let path = origin.blob("a", &content);
     origin.set(Mode::Gated);
     let node = Arc::new(Node::start(dir.path(), &origin, "").await);
@@ -213,7 +213,7 @@ async fn disconnecting_caller_does_not_affect_others() {
 async fn abandoned_pieces_are_not_fetched() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
-    let content = noise(64 * MIB, 3);
+    let content = random_bytes(64 * MIB, 3);
     let path = origin.blob("a", &content);
     origin.set(Mode::Gated);
     let node = Node::start(dir.path(), &origin, "").await;
@@ -236,7 +236,7 @@ async fn abandoned_pieces_are_not_fetched() {
 async fn prefetch_option_fetches_whole_blob() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
-    let content = noise(20 * MIB + 5, 4);
+    let content = random_bytes(20 * MIB + 5, 4);
     let path = origin.blob("a", &content);
     let node = Node::start(dir.path(), &origin, "prefetch = true").await;
     let (status, _, bytes) = node.part(&path, "bytes=9000000-9000009").await;
@@ -254,15 +254,15 @@ async fn ns_query_selects_registry() {
     let url = |ns: &str| format!("http://{}{path}?ns={ns}", node.at);
     let answer = node.client.get(url(&origin.name())).send().await.unwrap();
     assert_eq!(answer.text().await.unwrap(), "hello");
-    let (status, _, body) = tell(node.client.get(url("evil.example"))).await;
+    let (status, _, body) = send(node.client.get(url("evil.example"))).await;
     let body = String::from_utf8(body).unwrap();
     assert!(status == 502 && body.contains("evil.example") && body.contains("[[registry]]"), "{status} {body}");
-    let (status, _, _) = tell(node.client.get(format!("http://{}{path}", node.at))).await;
+    let (status, _, _) = send(node.client.get(format!("http://{}{path}", node.at))).await;
     assert_eq!(status, 400, "no registry named, no default");
-    let (status, headers, _) = tell(node.request(Method::HEAD, &path)).await;
+    let (status, headers, _) = send(node.request(Method::HEAD, &path)).await;
     assert_eq!((status, headers["content-length"].to_str().unwrap()), (200, "5"));
     assert_eq!(headers["docker-content-digest"].to_str().unwrap(), origin::sha256(b"hello"));
-    let (status, ..) = tell(node.request(Method::PUT, &path)).await;
+    let (status, ..) = send(node.request(Method::PUT, &path)).await;
     assert_eq!(status, 405);
 }
 
@@ -286,7 +286,7 @@ async fn manifests_are_cached_and_tags_revalidated() {
     let by_digest = origin.manifest("a/b", "v1", "{\"one\":1}");
     let node = Node::start(dir.path(), &origin, "").await;
     for _ in 0..2 {
-        let (status, headers, body) = tell(node.get(&by_digest)).await;
+        let (status, headers, body) = send(node.get(&by_digest)).await;
         assert_eq!((status, &body[..]), (200, &b"{\"one\":1}"[..]));
         assert_eq!(headers["content-type"], "application/vnd.oci.image.manifest.v1+json");
     }
@@ -297,23 +297,23 @@ async fn manifests_are_cached_and_tags_revalidated() {
     assert_eq!(node.whole(tag).await, b"{\"two\":2}", "a tag that moved is followed");
     origin.set(Mode::Status(503));
     assert_eq!(node.whole(tag).await, b"{\"two\":2}", "a registry that is down leaves its last answer");
-    let (status, headers, body) = tell(node.request(Method::HEAD, tag)).await;
+    let (status, headers, body) = send(node.request(Method::HEAD, tag)).await;
     assert_eq!((status, body.len()), (200, 0));
     assert_eq!(headers["docker-content-digest"].to_str().unwrap(), origin::sha256(b"{\"two\":2}"));
-    let (status, ..) = tell(node.get(tag).header("Authorization", "Bearer x")).await;
+    let (status, ..) = send(node.get(tag).header("Authorization", "Bearer x")).await;
     assert_eq!(status, 502, "but only to whom it was given");
     origin.set(Mode::Plain);
-    assert_eq!(tell(node.get("/v2/a/b/manifests/v2")).await.0, 404);
-    origin.set(Mode::Lies);
+    assert_eq!(send(node.get("/v2/a/b/manifests/v2")).await.0, 404);
+    origin.set(Mode::Corrupt);
     let other = origin.manifest("a/b", "v3", "{\"three\":3}");
-    assert_eq!(tell(node.get(&other)).await.0, 502, "a manifest that is not what its digest says is not passed on");
+    assert_eq!(send(node.get(&other)).await.0, 502, "a manifest that is not what its digest says is not passed on");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn shutdown_finishes_responses() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
-    let content = noise(2 * MIB, 5);
+    let content = random_bytes(2 * MIB, 5);
     let path = origin.blob("a", &content);
     origin.set(Mode::Gated);
     let node = Node::start(dir.path(), &origin, "").await;

@@ -10,9 +10,9 @@ use nydus_scheduler::Authorization;
 use nydus_scheduler::protocol::Urgency;
 
 use super::failure::Failure;
-use super::outage::ANYBODY;
+use super::outage::ANONYMOUS_TOKEN;
 use super::{Proxy, lock};
-use crate::mirror::metrics::Checked;
+use crate::mirror::metrics::CheckLabel;
 use crate::transfer::context::FetchContext;
 use crate::transfer::readers::Held;
 use crate::transfer::upstream::UpstreamError;
@@ -42,9 +42,9 @@ impl Proxy {
         first: Option<Range<u64>>,
     ) -> Result<(u64, Held), Failure> {
         let ContentRequest { context, mark, .. } = content;
-        let count = |result| self.metrics.checks.get_or_create(&Checked { result }).inc();
+        let count = |result| self.metrics.checks.get_or_create(&CheckLabel { result }).inc();
         let known = self.driver.auth_cache(|cache, now| match cache.lookup(&context.access, now) {
-            Authorization::Unknown => match cache.lookup(&context.access.by(ANYBODY), now) {
+            Authorization::Unknown => match cache.lookup(&context.access.by(ANONYMOUS_TOKEN), now) {
                 Authorization::Fresh(size) | Authorization::Stale(size) => {
                     Authorization::Stale(size).max(cache.lookup(&context.access.by(*mark), now))
                 }
@@ -67,8 +67,8 @@ impl Proxy {
             count("unknown_but_known_before");
             return Ok((size, Held::new()));
         }
-        let is_patient = context.whole && stale.is_none();
-        match (self.check_in_time(content, first, is_patient).await, stale) {
+        let waits_for_whole = context.whole && stale.is_none();
+        match (self.check_in_time(content, first, waits_for_whole).await, stale) {
             (Ok(granted), _) => {
                 count("granted");
                 self.probe_content(context, granted.0);
@@ -84,7 +84,7 @@ impl Proxy {
                 Err(Failure::Upstream(error))
             }
             (Err(error), Some(size)) => {
-                if error.is_silence() {
+                if error.is_timeout() {
                     lock(&self.silent).insert(context.registry().to_owned(), Instant::now());
                 }
                 count("unknown_but_known_before");
@@ -107,10 +107,10 @@ impl Proxy {
         self: &Arc<Self>,
         content: &ContentRequest,
         first: Option<Range<u64>>,
-        is_patient: bool,
+        waits_for_whole: bool,
     ) -> <Check as Future>::Output {
         let (begun, limit, check) = (Instant::now(), self.headers_within, self.check(content, first.clone()));
-        if !is_patient {
+        if !waits_for_whole {
             let silent = |_| UpstreamError::Silent { by: content.context.registry().to_owned(), limit };
             return tokio::time::timeout(limit, check).await.map_err(silent)?;
         }

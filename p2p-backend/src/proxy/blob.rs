@@ -41,20 +41,20 @@ impl Proxy {
         let first = if fetches && !headers.contains_key(IF_RANGE) { begins(asked) } else { None };
         let (size, held) = self.admit(content, first).await?;
         let mut answer = Response::new(Body::empty());
-        let told = answer.headers_mut();
-        told.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
-        told.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-        told.insert(CONTENT_DIGEST, text(&format!("sha256:{}", content.context.digest())));
-        told.insert(ETAG, etag.clone());
+        let response_headers = answer.headers_mut();
+        response_headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
+        response_headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
+        response_headers.insert(CONTENT_DIGEST, text(&format!("sha256:{}", content.context.digest())));
+        response_headers.insert(ETAG, etag.clone());
         if content.context.verifies && self.driver.reads_ranges() {
-            told.insert(EXACT_RANGES, HeaderValue::from_static("1"));
+            response_headers.insert(EXACT_RANGES, HeaderValue::from_static("1"));
         }
         if content.head || !holds {
             if fetches && let Wanted::Part(range) = Wanted::of(asked, size) {
                 self.fetch(content, size, range, held, begun).await?;
             }
             // The answer to HEAD ignores Range.
-            told.insert(CONTENT_LENGTH, size.into());
+            response_headers.insert(CONTENT_LENGTH, size.into());
             return Ok(answer);
         }
         let same = headers.get(IF_RANGE).is_none_or(|tag| tag == etag);
@@ -62,7 +62,7 @@ impl Proxy {
             Wanted::Whole => 0..size,
             Wanted::Part(range) => {
                 let value = format!("bytes {}-{}/{size}", range.start, range.end - 1);
-                told.insert(CONTENT_RANGE, text(&value));
+                response_headers.insert(CONTENT_RANGE, text(&value));
                 *answer.status_mut() = StatusCode::PARTIAL_CONTENT;
                 range
             }
@@ -104,9 +104,10 @@ impl Proxy {
         }
         let mut reader = BlobReader::new(self.driver.clone(), pin, context, range, held);
         // An error before the first byte can still become a status, so wait for that byte until the headers timeout.
-        let patience = if content.context.whole { self.driver.upstreams.whole_blob() } else { self.headers_within };
-        let patience = patience.saturating_sub(begun.elapsed());
-        let first = match tokio::time::timeout(patience, reader.next()).await {
+        let first_byte_timeout =
+            if content.context.whole { self.driver.upstreams.whole_blob() } else { self.headers_within };
+        let first_byte_timeout = first_byte_timeout.saturating_sub(begun.elapsed());
+        let first = match tokio::time::timeout(first_byte_timeout, reader.next()).await {
             Ok(Ok(first)) => first,
             Ok(Err(error)) => {
                 if let UpstreamError::Invalid { .. } = *error {
@@ -120,9 +121,9 @@ impl Proxy {
             Err(_) => None,
         };
         // A prefetch may be queued, and a long range in a busy cluster gets its pieces out of order.
-        let is_patient =
+        let may_be_queued =
             content.context.whole || reader.reads_far_ahead() || content.context.urgency == Urgency::Prefetch;
-        let stall = if is_patient { self.driver.upstreams.whole_blob().max(self.stall) } else { self.stall };
+        let stall = if may_be_queued { self.driver.upstreams.whole_blob().max(self.stall) } else { self.stall };
         let served = self.metrics.served.clone();
         let path = content.context.path.clone();
         let rest = stream::try_unfold((first, reader, permit), move |(first, mut reader, permit)| {

@@ -7,9 +7,9 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 /// Time allowed for getting a token.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TOKEN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of tracked repositories.
-const MOST: usize = 4096;
+const MAX_REPOSITORIES: usize = 4096;
 
 /// Repositories with an open challenge, and its time.
 #[derive(Debug, Default)]
@@ -17,20 +17,20 @@ pub(super) struct Challenged(HashMap<String, Instant>);
 
 impl Challenged {
     /// Records a challenge for this repository.
-    pub(super) fn sent_away(&mut self, place: String, now: Instant) {
-        if self.0.len() < MOST {
+    pub(super) fn record_challenge(&mut self, place: String, now: Instant) {
+        if self.0.len() < MAX_REPOSITORIES {
             self.0.entry(place).or_insert(now);
         }
     }
 
     /// Records a request with a token.
-    pub(super) fn came(&mut self, place: &str) {
+    pub(super) fn record_token(&mut self, place: &str) {
         self.0.remove(place);
     }
 
     /// Removes the expired challenges and returns their number.
-    pub(super) fn gone(&mut self, now: Instant) -> u64 {
-        self.0.extract_if(|_, since| now.saturating_duration_since(*since) >= PATIENCE).count() as u64
+    pub(super) fn expire(&mut self, now: Instant) -> u64 {
+        self.0.extract_if(|_, since| now.saturating_duration_since(*since) >= TOKEN_TIMEOUT).count() as u64
     }
 }
 
@@ -41,11 +41,11 @@ mod tests {
     #[test]
     fn unanswered_challenge_counts_once() {
         let (mut all, begin) = (Challenged::default(), Instant::now());
-        all.sent_away("r/a".into(), begin);
-        all.sent_away("r/b".into(), begin);
-        all.sent_away("r/a".into(), begin + PATIENCE);
-        all.came("r/b");
-        assert_eq!(all.gone(begin + PATIENCE / 2), 0);
-        assert_eq!([all.gone(begin + PATIENCE), all.gone(begin + PATIENCE)], [1, 0]);
+        all.record_challenge("r/a".into(), begin);
+        all.record_challenge("r/b".into(), begin);
+        all.record_challenge("r/a".into(), begin + TOKEN_TIMEOUT);
+        all.record_token("r/b");
+        assert_eq!(all.expire(begin + TOKEN_TIMEOUT / 2), 0);
+        assert_eq!([all.expire(begin + TOKEN_TIMEOUT), all.expire(begin + TOKEN_TIMEOUT)], [1, 0]);
     }
 }

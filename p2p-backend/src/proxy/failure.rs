@@ -9,7 +9,7 @@ use http::header::{CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use http::{HeaderValue, StatusCode};
 
 use crate::proxy::request::Refused;
-use crate::transfer::upstream::{Said, UpstreamError};
+use crate::transfer::upstream::{ErrorBody, UpstreamError};
 
 /// Why a request is answered with an error.
 #[derive(Debug, thiserror::Error)]
@@ -96,14 +96,14 @@ impl Failure {
             (429, _) => "TOOMANYREQUESTS",
             _ => "UNAVAILABLE",
         };
-        let said = match self {
-            Self::Upstream(error) => error.said(),
+        let error_body = match self {
+            Self::Upstream(error) => error.error_body(),
             _ => None,
         };
-        let body = match said {
+        let body = match error_body {
             // Forward the registry's message: it may explain how to raise a pull limit or get support.
-            Some(Said::Errors(errors)) => serde_json::json!({ "errors": errors }),
-            Some(Said::Text(text)) => error(code, &format!("nydus-p2p: {self}: {text}")),
+            Some(ErrorBody::Errors(errors)) => serde_json::json!({ "errors": errors }),
+            Some(ErrorBody::Text(text)) => error(code, &format!("nydus-p2p: {self}: {text}")),
             None => error(code, &format!("nydus-p2p: {self}")),
         };
         let mut answer = Response::new(if head { Body::empty() } else { Body::from(body.to_string()) });

@@ -13,11 +13,11 @@ use nydus_scheduler::port::{Caller, Upstream};
 use nydus_scheduler::{Access, Authorization, Object};
 
 use super::admission::ContentRequest;
-use super::outage::{ANYBODY, is_bearer};
+use super::outage::{ANONYMOUS_TOKEN, is_bearer};
 use super::tags::{Descriptor, Resolution, TagKey, accepts};
 use super::{CONTENT_DIGEST, Proxy, copy_headers, etag, lock, relayed, text};
 use crate::proxy::failure::Failure;
-use crate::proxy::manifest_cache::{LARGEST, Manifest};
+use crate::proxy::manifest_cache::{MAX_MANIFEST, Manifest};
 use crate::proxy::request::ParsedRequest;
 use crate::transfer::upstream::{Anonymous, Call, UpstreamError};
 use nydus_registry::registry::head::{is_page, length};
@@ -59,7 +59,7 @@ impl Proxy {
         let kept = lock(&self.manifests).get(&content.context.digest());
         if let Some(manifest) = kept.filter(|_| !content.context.no_peer) {
             self.admit(content, None).await?;
-            return Ok(tell(&manifest, content.head, &HeaderMap::new()));
+            return Ok(manifest_response(&manifest, content.head, &HeaderMap::new()));
         }
         let accept = accepted(headers);
         let call = Call { accept: accept.as_ref(), ..content.context.call() };
@@ -72,7 +72,7 @@ impl Proxy {
         let size = manifest.body.len() as u64;
         self.driver.auth_cache(|cache, now| cache.grant(&content.context.access, Some(size), now));
         self.probe_content(&content.context, size);
-        Ok(tell(&manifest, content.head, &answer))
+        Ok(manifest_response(&manifest, content.head, &answer))
     }
 
     pub(super) async fn tag(
@@ -88,12 +88,12 @@ impl Proxy {
         let accept = accepted(headers);
         let call = Call { registry, repo, path: &path, accept: accept.as_ref(), ..relayed(parsed) };
         let request = TagRequest::new(call, parsed.head, caller);
-        let anybody = TagRequest::new(request.call.clone(), parsed.head, ANYBODY);
+        let anonymous = TagRequest::new(request.call.clone(), parsed.head, ANONYMOUS_TOKEN);
         let asked = Instant::now();
         let error = match self.resolve(&request).await {
             Ok(answer) => {
                 if let Some(digest) = digest_of(answer.headers())
-                    && !(self.is_fresh(&anybody.access) && self.is_fresh(&anybody.access_to(digest)))
+                    && !(self.is_fresh(&anonymous.access) && self.is_fresh(&anonymous.access_to(digest)))
                 {
                     self.probe_tag(&request);
                 }
@@ -108,10 +108,10 @@ impl Proxy {
             }
             self.driver.auth_cache(|cache, _| cache.revoke(&request.access));
             // The tag may be gone or private by now.
-            if self.is_granted(&anybody.access) {
+            if self.is_granted(&anonymous.access) {
                 self.probe_tag(&request);
             }
-        } else if let Some((digest, answer)) = self.last_answer(&request).or_else(|| self.last_answer(&anybody)) {
+        } else if let Some((digest, answer)) = self.last_answer(&request).or_else(|| self.last_answer(&anonymous)) {
             tracing::warn!(%error, path, %digest, "could not resolve the tag at the registry; serving its cached digest");
             return Ok(answer);
         }
@@ -125,10 +125,10 @@ impl Proxy {
         }
         let [registry, repo, path] = [request.call.registry, request.call.repo, request.call.path].map(str::to_owned);
         let (proxy, accept) = (self.clone(), request.call.accept.cloned());
-        self.probe(TagRequest::new(request.call.clone(), true, ANYBODY).access, true, async move {
+        self.probe(TagRequest::new(request.call.clone(), true, ANONYMOUS_TOKEN).access, true, async move {
             let call =
                 Call { registry: &registry, repo: &repo, path: &path, accept: accept.as_ref(), ..Call::default() };
-            let (request, asked) = (TagRequest::new(call, true, ANYBODY), Instant::now());
+            let (request, asked) = (TagRequest::new(call, true, ANONYMOUS_TOKEN), Instant::now());
             let answer = proxy.driver.upstreams.head_anonymously(&request.call).await;
             let Anonymous::Granted(headers) = &answer else { return answer };
             let kept = digest_of(headers).and_then(|digest| lock(&proxy.manifests).get(&digest));
@@ -149,7 +149,7 @@ impl Proxy {
                     let descriptor = kept.as_ref().map(describe).or_else(|| descriptor_of(&answer));
                     self.note_answer(request, descriptor, &answer, asked)?;
                     match kept {
-                        Some(manifest) => return Ok(tell(&manifest, request.head, &answer)),
+                        Some(manifest) => return Ok(manifest_response(&manifest, request.head, &answer)),
                         None if request.head => return Ok(relay(&answer)),
                         None => {}
                     }
@@ -161,7 +161,7 @@ impl Proxy {
         let asked = Instant::now();
         let (manifest, answer) = self.fetch_manifest(&request.call, None).await?;
         self.note_answer(request, Some(describe(&manifest)), &answer, asked)?;
-        Ok(tell(&manifest, request.head, &answer))
+        Ok(manifest_response(&manifest, request.head, &answer))
     }
 
     /// Records an upstream's answer, and grants the caller the tag and its manifest. Fails for a mirror's fallback that is outdated.
@@ -200,7 +200,7 @@ impl Proxy {
         let age = u64::try_from(asked.elapsed().as_millis()).unwrap_or(u64::MAX);
         let stale = HeaderMap::from_iter([(STALE, age.into())]);
         let answer = match lock(&self.manifests).get(&descriptor.digest) {
-            Some(manifest) => tell(&manifest, request.head, &stale),
+            Some(manifest) => manifest_response(&manifest, request.head, &stale),
             None if request.head && descriptor.size.is_some() => respond(&descriptor, Body::empty(), &stale),
             None => return None,
         };
@@ -256,7 +256,7 @@ impl Proxy {
         };
         let mut body = BytesMut::new();
         while let Some(bytes) = upstream.next(&mut answer).await? {
-            if body.len() + bytes.len() > LARGEST {
+            if body.len() + bytes.len() > MAX_MANIFEST {
                 return Err(invalid("the manifest is larger than 8 MiB"));
             }
             body.extend_from_slice(&bytes);
@@ -265,8 +265,8 @@ impl Proxy {
         if digest.is_some_and(|digest| *digest != found) {
             return Err(invalid("the manifest does not match its digest"));
         }
-        let said = answer.headers.get(CONTENT_DIGEST).and_then(|said| said.to_str().ok());
-        if said.is_some_and(|said| said.starts_with("sha256:") && said != format!("sha256:{found}")) {
+        let stated = answer.headers.get(CONTENT_DIGEST).and_then(|stated| stated.to_str().ok());
+        if stated.is_some_and(|stated| stated.starts_with("sha256:") && stated != format!("sha256:{found}")) {
             return Err(invalid("the manifest does not match the digest in its header"));
         }
         let media_type = match answer.headers.get(CONTENT_TYPE) {
@@ -320,7 +320,7 @@ fn relay(upstream: &HeaderMap) -> Response {
     answer
 }
 
-fn tell(manifest: &Manifest, head: bool, upstream: &HeaderMap) -> Response {
+fn manifest_response(manifest: &Manifest, head: bool, upstream: &HeaderMap) -> Response {
     respond(&describe(manifest), if head { Body::empty() } else { Body::from(manifest.body.clone()) }, upstream)
 }
 

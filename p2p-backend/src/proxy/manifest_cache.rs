@@ -10,9 +10,9 @@ use http::HeaderValue;
 use nydus_rafs::Digest;
 
 /// Capacity in bytes, with LRU eviction.
-const MOST_BYTES: usize = 32 << 20;
+const MAX_BYTES: usize = 32 << 20;
 /// The largest manifest that is read into memory; registries allow 4 MiB.
-pub(crate) const LARGEST: usize = 8 << 20;
+pub(crate) const MAX_MANIFEST: usize = 8 << 20;
 
 /// A manifest or index.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,7 +53,7 @@ impl Manifests {
         if let Some(old) = self.kept.insert(digest, Kept { manifest, used }) {
             self.bytes -= old.manifest.body.len();
         }
-        while self.bytes > MOST_BYTES {
+        while self.bytes > MAX_BYTES {
             let oldest = self.kept.iter().min_by_key(|(_, kept)| kept.used).map(|(digest, _)| *digest);
             let Some(old) = oldest.and_then(|digest| self.kept.remove(&digest)) else { return };
             self.bytes -= old.manifest.body.len();
@@ -77,7 +77,7 @@ mod tests {
     fn cache_is_bounded_and_evicts_lru() {
         let mut all = Manifests::default();
         for number in 0..4 {
-            all.keep(manifest(number, LARGEST));
+            all.keep(manifest(number, MAX_MANIFEST));
         }
         assert!(all.get(&Digest([0; 32])).is_some());
         all.keep(manifest(9, 1));

@@ -21,11 +21,11 @@ use crate::transfer::upstream::{Anonymous, UpstreamError};
 
 /// Holds the grants of anonymous tokens; no hash of a token or mark equals it. They count only during an outage: unlike a public
 /// grant, they do not mean that the registry can be read without a token.
-pub(super) const ANYBODY: Caller = Some([0xff; 32]);
+pub(super) const ANONYMOUS_TOKEN: Caller = Some([0xff; 32]);
 /// Beyond this many repositories, the one with the oldest challenge is dropped.
-const MOST_REPOSITORIES: usize = 4096;
+const MAX_REPOSITORIES: usize = 4096;
 /// Maximum number of waiting probes per repository.
-const MOST_PROBES: usize = 256;
+const MAX_PROBES: usize = 256;
 /// How long a repository is not probed after a refusal.
 const AFTER_REFUSAL: Duration = Duration::from_secs(300);
 /// The same after any other failure.
@@ -55,7 +55,7 @@ impl Repositories {
     fn note(&mut self, origin: String, challenges: &[HeaderValue]) {
         let probes = self.0.remove(&origin).and_then(|known| known.probes);
         self.0.insert(origin, Repository { challenges: challenges.to_vec(), challenged: Instant::now(), probes });
-        if self.0.len() > MOST_REPOSITORIES
+        if self.0.len() > MAX_REPOSITORIES
             && let Some(oldest) = self.0.iter().min_by_key(|(_, known)| known.challenged).map(|(key, _)| key.clone())
         {
             self.0.remove(&oldest);
@@ -114,7 +114,7 @@ impl Proxy {
 
     /// Checks whether an anonymous token may read a blob or manifest that a caller's token may read.
     pub(super) fn probe_content(self: &Arc<Self>, context: &Arc<FetchContext>, size: u64) {
-        let access = context.access.by(ANYBODY);
+        let access = context.access.by(ANONYMOUS_TOKEN);
         let is_probed = is_bearer(context.authorization.as_ref()) && lock(&self.repositories).probes(&access).is_some();
         if !is_probed || self.is_fresh(&access) {
             return;
@@ -142,7 +142,7 @@ impl Proxy {
             let mut repositories = lock(&self.repositories);
             let Some(repository) = repositories.0.get_mut(&*access.origin) else { return };
             let probes = repository.probes.get_or_insert_default();
-            if probes.is_paused() || probes.waiting.len() >= MOST_PROBES || !probes.waiting.insert(access.clone()) {
+            if probes.is_paused() || probes.waiting.len() >= MAX_PROBES || !probes.waiting.insert(access.clone()) {
                 return;
             }
             probes.turn.clone()

@@ -9,7 +9,7 @@ use http::HeaderValue;
 use nydus_rafs::Digest;
 
 /// Beyond this many tags, the one with the oldest answer is dropped.
-const MOST_TAGS: usize = 4096;
+const MAX_TAGS: usize = 4096;
 
 /// The hash of a tag with its registry and repository.
 pub(super) type TagKey = [u8; 32];
@@ -48,7 +48,7 @@ impl Tags {
             return digest(newer) == digest(&resolution);
         }
         self.0.insert(key, resolution);
-        if self.0.len() > MOST_TAGS
+        if self.0.len() > MAX_TAGS
             && let Some(oldest) = self.0.iter().min_by_key(|(_, known)| known.asked).map(|(key, _)| *key)
         {
             self.0.remove(&oldest);
@@ -93,9 +93,9 @@ mod tests {
     fn oldest_tag_is_evicted() {
         let (mut tags, begin) = (Tags::default(), Instant::now());
         let key = |number: usize| blake3::hash(&number.to_le_bytes()).into();
-        for number in 0..=MOST_TAGS {
+        for number in 0..=MAX_TAGS {
             tags.note(key(number), resolution(1, begin + Duration::from_secs(number as u64)));
         }
-        assert!(tags.get(&key(0)).is_none() && tags.0.len() == MOST_TAGS);
+        assert!(tags.get(&key(0)).is_none() && tags.0.len() == MAX_TAGS);
     }
 }

@@ -21,12 +21,12 @@ use super::upstream::UpstreamError;
 use crate::cache::inflight::{End, PieceSubscription, Step};
 use crate::cache::pieces::Look;
 use crate::cache::store::Pin;
-use crate::mirror::metrics::Of;
+use crate::mirror::metrics::SourceLabel;
 
 /// Bytes of one read from the disk.
 const READ: u64 = 256 << 10;
 /// Attempts per piece before the read fails.
-const TRIES: u32 = 8;
+const MAX_ATTEMPTS: u32 = 8;
 
 #[derive(Debug)]
 pub(crate) struct BlobReader {
@@ -149,10 +149,10 @@ impl BlobReader {
     fn retry(&mut self) -> Result<(), Arc<UpstreamError>> {
         self.looked = None;
         self.tries += 1;
-        if self.tries < TRIES {
+        if self.tries < MAX_ATTEMPTS {
             return Ok(());
         }
-        let reason = format!("piece {} could not be fetched in {TRIES} tries", self.at / PIECE);
+        let reason = format!("piece {} could not be fetched in {MAX_ATTEMPTS} tries", self.at / PIECE);
         Err(Arc::new(UpstreamError::Invalid { by: self.context.registry().into(), reason }))
     }
 
@@ -201,7 +201,7 @@ impl BlobReader {
         let extent = self.pin.extent(piece);
         let within = self.at..extent.end.min(self.end).min(self.at + READ);
         let bytes = self.pin.bytes(piece, within).await?;
-        self.driver.metrics.bytes.get_or_create(&Of { source: "cache" }).inc_by(bytes.len() as u64);
+        self.driver.metrics.bytes.get_or_create(&SourceLabel { source: "cache" }).inc_by(bytes.len() as u64);
         Some(bytes)
     }
 

@@ -2,7 +2,7 @@
 
 use super::{Driver, view};
 use crate::cluster::member::{Member, Standing};
-use crate::mirror::metrics::Of;
+use crate::mirror::metrics::SourceLabel;
 use nydus_registry::overview::{Blob, Diagnosis, Peer, Status};
 
 fn standing(member: &Member) -> String {
@@ -20,7 +20,7 @@ impl Driver {
         let (node, metrics) = (self.node()?, &self.metrics);
         let table = node.table();
         let own = view::find(&table, &node.identity().peer())?;
-        let bytes = |source| metrics.bytes.get_or_create(&Of { source }).get();
+        let bytes = |source| metrics.bytes.get_or_create(&SourceLabel { source }).get();
         let (registry, peers) = (bytes("registry"), bytes("peer"));
         let taken = registry + peers;
         let status = Status {
@@ -43,7 +43,7 @@ impl Driver {
     pub(crate) fn peers(&self) -> Vec<Peer> {
         let Some(node) = self.node() else { return Vec::new() };
         let me = node.identity().peer();
-        let tell = |member: &Member| Peer {
+        let describe = |member: &Member| Peer {
             peer: member.peer().to_string(),
             address: member.address.to_string(),
             zone: member.zone.to_string(),
@@ -52,7 +52,7 @@ impl Driver {
             generation: member.generation,
             own: member.peer() == me,
         };
-        node.table().iter().map(tell).collect()
+        node.table().iter().map(describe).collect()
     }
 
     /// Lists the cached blobs.

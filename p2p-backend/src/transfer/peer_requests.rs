@@ -25,7 +25,7 @@ const STEP_TIME: Duration = Duration::from_millis(50);
 const REGISTRY_FIRST: Duration = Duration::from_millis(1);
 
 /// Maximum introductions per response: one per message.
-const INTRODUCTIONS: usize = 64;
+const MAX_INTRODUCTIONS: usize = 64;
 /// Across a partition, later reports would otherwise wait as long as TCP does.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -60,13 +60,13 @@ impl DriverState {
 }
 
 /// A partly received piece.
-struct Coming {
+struct PartialPiece {
     piece: u32,
     draft: Draft,
     /// Covers the bytes in the draft.
     hash: Box<blake3::Hasher>,
-    told: usize,
-    told_at: Instant,
+    reported: usize,
+    reported_at: Instant,
     left: u32,
 }
 
@@ -76,7 +76,7 @@ struct Receiver {
     outgoing: OutgoingId,
     object: Object,
     size: Option<u64>,
-    coming: Option<Coming>,
+    coming: Option<PartialPiece>,
 }
 
 impl Driver {
@@ -157,7 +157,7 @@ impl Receiver {
                         match records.read() {
                             Ok(Some(Record::Introduction(list))) => {
                                 introductions += 1;
-                                if introductions > INTRODUCTIONS {
+                                if introductions > MAX_INTRODUCTIONS {
                                     return End::Broken;
                                 }
                                 self.meet(&list).await;
@@ -214,7 +214,8 @@ impl Receiver {
                 let Some(draft) = draft else { return false };
                 let mut hash = Box::new(blake3::Hasher::new());
                 hash.update(&draft.lock().unwrap_or_else(PoisonError::into_inner));
-                self.coming = Some(Coming { piece, draft, hash, told: 0, told_at: Instant::now(), left: length });
+                self.coming =
+                    Some(PartialPiece { piece, draft, hash, reported: 0, reported_at: Instant::now(), left: length });
             }
             Record::Bytes(bytes) => {
                 let Some(coming) = &mut self.coming else { return false };
@@ -225,8 +226,8 @@ impl Receiver {
                 };
                 coming.hash.update(&bytes);
                 coming.left = coming.left.saturating_sub(u32::try_from(bytes.len()).unwrap_or(u32::MAX));
-                if coming.told == 0 || got >= coming.told + STEP || coming.told_at.elapsed() >= STEP_TIME {
-                    (coming.told, coming.told_at) = (got, Instant::now());
+                if coming.reported == 0 || got >= coming.reported + STEP || coming.reported_at.elapsed() >= STEP_TIME {
+                    (coming.reported, coming.reported_at) = (got, Instant::now());
                     let (piece, got) = (coming.piece, u32::try_from(got).unwrap_or(u32::MAX));
                     self.driver.feed(Event::Bytes { outgoing: self.outgoing, piece, got });
                 }
@@ -245,7 +246,7 @@ impl Receiver {
 
     /// Ends the current piece, complete or not.
     fn arrive(&mut self, signed: Option<SignedAttestation>) {
-        let Some(Coming { piece, draft, hash, left, .. }) = self.coming.take() else { return };
+        let Some(PartialPiece { piece, draft, hash, left, .. }) = self.coming.take() else { return };
         let (outgoing, object) = (self.outgoing, self.object);
         if left > 0 {
             return self.driver.state().inflight.interrupt((object.0, piece), &draft);

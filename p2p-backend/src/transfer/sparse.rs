@@ -22,23 +22,23 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
 
 /// Fewer bytes at either end of a piece are not worth a separate request.
-const SMALLEST_REST: u64 = 64 << 10;
+const MIN_REMAINDER: u64 = 64 << 10;
 /// After this many range requests for one piece, all the rest of it is requested.
-const MOST_REQUESTS: usize = 8;
+const MAX_REQUESTS: usize = 8;
 /// Incomplete pieces in memory; further ones are read in order.
-const MOST_PIECES: u32 = 128;
+const MAX_INCOMPLETE: u32 = 128;
 /// Pieces that are backfilled at once: a new request competes with these.
 const BACKFILLS: usize = 2;
 /// How long no caller must have waited for the registry before a backfill begins.
 const QUIET: Duration = Duration::from_millis(50);
 /// After this time a backfill does not wait for a quiet link.
-const LONGEST_DELAY: Duration = Duration::from_secs(10);
+const MAX_BACKFILL_DELAY: Duration = Duration::from_secs(10);
 
 /// Returns the bytes of the piece at `extent` that are read first for a caller of `wanted`. nydusd reads ahead by itself; other
 /// callers mostly continue where they stopped, so for them it is read to the end of the piece.
 pub(crate) fn urgent_part(context: &FetchContext, wanted: &Range<u64>, extent: Range<u64>) -> Range<u64> {
-    let skips_start = wanted.start.saturating_sub(extent.start) >= SMALLEST_REST;
-    let skips_end = context.verifies && extent.end.saturating_sub(wanted.end) >= SMALLEST_REST;
+    let skips_start = wanted.start.saturating_sub(extent.start) >= MIN_REMAINDER;
+    let skips_end = context.verifies && extent.end.saturating_sub(wanted.end) >= MIN_REMAINDER;
     (if skips_start { wanted.start } else { extent.start })..(if skips_end { wanted.end } else { extent.end })
 }
 
@@ -79,7 +79,7 @@ pub(super) struct Urgent<'b>(&'b Backfill);
 impl Backfill {
     pub(super) fn new() -> Self {
         Self {
-            pieces: Arc::new(Semaphore::new(MOST_PIECES as usize)),
+            pieces: Arc::new(Semaphore::new(MAX_INCOMPLETE as usize)),
             turns: Semaphore::new(BACKFILLS),
             urgent: watch::Sender::new((0, Instant::now())),
             draining: CancellationToken::new(),
@@ -93,13 +93,13 @@ impl Backfill {
 
     /// Returns the number of incomplete pieces.
     pub(crate) fn pending(&self) -> usize {
-        MOST_PIECES as usize - self.pieces.available_permits()
+        MAX_INCOMPLETE as usize - self.pieces.available_permits()
     }
 
     /// Completes all pieces without delay, so that the next process finds what was served.
     pub(crate) async fn drain(&self) {
         self.draining.cancel();
-        drop(self.pieces.acquire_many(MOST_PIECES).await);
+        drop(self.pieces.acquire_many(MAX_INCOMPLETE).await);
     }
 
     pub(super) fn hold_back(&self) -> Urgent<'_> {
@@ -164,7 +164,7 @@ impl Transfer {
         memory: OwnedSemaphorePermit,
     ) -> Result<ReadEnd, UpstreamError> {
         let (piece, backfill) = (self.request.pieces.start, &self.driver.backfill);
-        let latest = Instant::now() + if self.context.verifies { LONGEST_DELAY } else { Duration::ZERO };
+        let latest = Instant::now() + if self.context.verifies { MAX_BACKFILL_DELAY } else { Duration::ZERO };
         let urgent = backfill.hold_back();
         // With a known size, further callers' ranges are requested without waiting for the first answer.
         let (pin, opened) = match self.request.size.and_then(|size| self.driver.store.pin(self.request.object.0, size))
@@ -189,7 +189,7 @@ impl Transfer {
                 demands = inflight.demands() => {
                     let mut ranges: Vec<_> = demands.iter().flat_map(|range| unrequested.take(range)).collect();
                     requests += ranges.len();
-                    if requests > MOST_REQUESTS {
+                    if requests > MAX_REQUESTS {
                         ranges.extend(unrequested.take(&extent));
                     }
                     transfers.extend(ranges.into_iter().map(|range| begin(range, None, Some(backfill.hold_back()))));

@@ -21,7 +21,7 @@ use nydus_scheduler::Object;
 use nydus_scheduler::port::Event;
 
 /// How often the removal of a blob in use is retried.
-const AGAIN: Duration = Duration::from_secs(1);
+const UNLINK_RETRY: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) struct Tombstones {
@@ -124,7 +124,7 @@ impl Driver {
         let own = self.clone();
         self.spawn(async move {
             while own.store.has(&digest) {
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(UNLINK_RETRY).await;
                 own.store.unlink(&digest);
             }
         });

@@ -21,22 +21,22 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use nydus_registry::input;
 use nydus_scheduler::port::Upstream;
 
-use crate::mirror::config::{Account, Config, Further, canonical};
-use crate::mirror::metrics::{Metrics, Of};
+use crate::mirror::config::{Account, Config, ExtraConfig, canonical};
+use crate::mirror::metrics::{Metrics, SourceLabel};
 use crate::proxy::request::{HOPS, REGISTRY};
 use link::Link;
 use nydus_registry::credentials::Credential;
 use nydus_registry::http::{Body, Http, Pools, Proxy, Reach, Timeouts, Tls, authority};
 use nydus_registry::registry::head::{length, no_blob};
-use nydus_registry::registry::{Access, Client, ClientOptions, RegistryError, Scheme, Traffic, Who};
+use nydus_registry::registry::{Access, AuthIdentity, Client, ClientOptions, RegistryError, Scheme, Traffic};
 use spool::{Spool, Spools};
 
 pub use error::PrepareError;
-pub(crate) use error::{Said, UpstreamError};
+pub(crate) use error::{ErrorBody, UpstreamError};
 pub(crate) use probe::Anonymous;
 
-fn label(via: Upstream) -> Of {
-    Of { source: if via == Upstream::Registry { "registry" } else { "mirror" } }
+fn label(via: Upstream) -> SourceLabel {
+    SourceLabel { source: if via == Upstream::Registry { "registry" } else { "mirror" } }
 }
 
 /// A request, independent of the upstream.
@@ -127,7 +127,7 @@ impl Upstreams {
     /// Makes clients for what `config` names; opens no connection. `id` identifies this mirror in hop lists.
     pub(crate) fn new(
         config: &Config,
-        further: &Further,
+        extra: &ExtraConfig,
         id: String,
         metrics: Arc<Metrics>,
     ) -> Result<Self, PrepareError> {
@@ -184,7 +184,7 @@ impl Upstreams {
         }
         let mirror_probe = times.first_byte_mirror.min(times.headers / 2);
         let spools = Spools::new(config.data_dir.join("blobs"));
-        let whole_blob = further.whole_blob;
+        let whole_blob = extra.whole_blob;
         Ok(Self { id, mirrors, registries, schemes, mirror_probe, metrics, traffic, places, spools, whole_blob })
     }
 
@@ -239,7 +239,8 @@ impl Upstreams {
         let digest = call.path.rsplit('/').next().unwrap_or_default();
         let part = call.range.clone().filter(|_| parted).map(|range| (format!("{} {digest}", link.name), range));
         if let Some((name, range)) = &part
-            && let Some(whole) = self.spools.find(name).filter(|whole| whole.knows(call.path, call.authorization))
+            && let Some(whole) =
+                self.spools.find(name).filter(|whole| whole.is_authorized(call.path, call.authorization))
         {
             return self.part_of(whole, range.clone(), call).await;
         }
@@ -280,7 +281,7 @@ impl Upstreams {
         let Source::Wire(mut body) = answer.body else { return Ok(answer) };
         let no_room = |error| link.invalid(&format!("ignored the range, and the whole blob cannot be stored: {error}"));
         let (whole, is_new) = self.spools.begin(name, size).map_err(no_room)?;
-        whole.let_in(call.path, call.authorization);
+        whole.authorize(call.path, call.authorization);
         if !is_new {
             // This answer only showed that the caller may read it, too.
             drop(body);
@@ -360,8 +361,8 @@ impl Upstreams {
         request.patience = (call.whole && via == Upstream::Registry).then_some(self.whole_blob);
         request.revalidate = call.authorizes;
         request.who = match call.authorization {
-            None if link.lends => Who::Ours,
-            theirs => Who::Caller(theirs.filter(|_| link.trusted).cloned()),
+            None if link.lends => AuthIdentity::Ours,
+            theirs => AuthIdentity::Caller(theirs.filter(|_| link.trusted).cloned()),
         };
         if let Upstream::Mirror(_) = via {
             let scheme = self.schemes.get(call.registry).copied().unwrap_or("https");

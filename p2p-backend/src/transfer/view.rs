@@ -13,7 +13,7 @@ use nydus_scheduler::port::Event;
 use nydus_scheduler::{Peer, Time, View, Zone};
 
 /// Changes within this interval are coalesced.
-const TOGETHER: Duration = Duration::from_millis(100);
+const COALESCE_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) fn find(table: &Table, peer: &Peer) -> Option<Member> {
     table.binary_search_by_key(peer, Member::peer).ok().map(|at| table[at].clone())
@@ -77,7 +77,7 @@ impl Driver {
                     if changed.is_err() {
                         return;
                     }
-                    tokio::time::sleep(TOGETHER).await;
+                    tokio::time::sleep(COALESCE_INTERVAL).await;
                 }
                 () = settled => {}
             }

@@ -7,7 +7,7 @@ use http::HeaderValue;
 use nydus_backend::Credential;
 use nydus_backend::registry::{BlobRequest, Client, ClientOptions, RegistryError, Scheme};
 
-use crate::server::{How, Reply, Seen, Server, client, digest, patient, sample};
+use crate::server::{Framing, Reply, Seen, Server, client, digest, long_timeouts, sample};
 
 fn user() -> Credential {
     Credential::Basic { user: "me".into(), password: "secret".into() }
@@ -143,7 +143,9 @@ async fn concurrent_readers_share_one_token_request() {
 #[tokio::test]
 async fn token_post_falls_back_to_get() {
     let rounds = Arc::new(AtomicUsize::new(0));
-    for refusal in [Reply::new(405), Reply::new(404), Reply::new(200).body("<html>"), Reply::new(500).how(How::Slam)] {
+    for refusal in
+        [Reply::new(405), Reply::new(404), Reply::new(200).body("<html>"), Reply::new(500).framing(Framing::Close)]
+    {
         let service =
             Server::start(move |seen| if seen.method == "GET" { token("good") } else { refusal.clone() }).await;
         let registry =
@@ -280,7 +282,7 @@ async fn tls_credential_never_goes_to_plain_realm() {
     })
     .await;
     let origin = Client::new("registry.example", with_user()).unwrap();
-    let options = ClientOptions { scheme: Scheme::Http, timeouts: patient(), ..ClientOptions::default() };
+    let options = ClientOptions { scheme: Scheme::Http, timeouts: long_timeouts(), ..ClientOptions::default() };
     let through = origin.mirror(&mirror.host(), options).unwrap();
     let Err(RegistryError::Token { source, .. }) = read(&through).await else { panic!("no token can be had") };
     assert!(matches!(*source, RegistryError::WouldLeak { .. }), "{source}");

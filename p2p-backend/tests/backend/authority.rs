@@ -17,18 +17,18 @@ use crate::server::skipped;
 
 /// A CA, and a certificate that it issued for 127.0.0.1.
 pub(crate) struct Authority {
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 impl Authority {
     pub(crate) fn new() -> Option<Self> {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let run = |arguments: &str| {
-            let done = Command::new("openssl").args(arguments.split(' ')).current_dir(folder.path()).output();
+            let done = Command::new("openssl").args(arguments.split(' ')).current_dir(dir.path()).output();
             done.is_ok_and(|done| done.status.success())
         };
         let names = "subjectAltName=IP:127.0.0.1,DNS:registry.test\nextendedKeyUsage=serverAuth\n";
-        std::fs::write(folder.path().join("names"), names).unwrap();
+        std::fs::write(dir.path().join("names"), names).unwrap();
         let made = run("req -x509 -newkey rsa:2048 -nodes -keyout ca.key -out ca.pem -days 2 -subj /CN=authority")
             && run("req -newkey rsa:2048 -nodes -keyout server.key -out server.csr -subj /CN=server")
             && run(
@@ -37,11 +37,11 @@ impl Authority {
         if !made {
             skipped("the program `openssl` does not make certificates here");
         }
-        made.then_some(Self { folder })
+        made.then_some(Self { dir })
     }
 
     pub(crate) fn file(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.dir.path().join(name)
     }
 
     /// Returns client settings that trust the CA.

@@ -7,7 +7,7 @@ use nydus_backend::Credential;
 use nydus_backend::http::{HttpError, Timeouts};
 use nydus_backend::registry::{BlobRequest, Client, ClientOptions, RegistryError, Scheme};
 
-use crate::server::{How, Reply, Seen, Server, client, digest, hasty, patient, sample};
+use crate::server::{Framing, Reply, Seen, Server, client, digest, long_timeouts, sample, short_timeouts};
 
 fn name() -> String {
     digest(b"blob")
@@ -153,14 +153,14 @@ async fn any_framing_yields_exact_range() {
     let part = || partial(sample(100).slice(10..20));
     let good: Vec<Reply> = vec![
         part(),
-        part().how(How::Chunked),
-        part().how(How::UntilClose),
+        part().framing(Framing::Chunked),
+        part().framing(Framing::UntilClose),
         all(),
-        all().how(How::Chunked),
-        all().how(How::UntilClose),
+        all().framing(Framing::Chunked),
+        all().framing(Framing::UntilClose),
         // Longer than the range: the excess is not read.
-        partial(sample(100).slice(10..100)).header("X", "y").how(How::Chunked),
-        all().how(How::Endless),
+        partial(sample(100).slice(10..100)).header("X", "y").framing(Framing::Chunked),
+        all().framing(Framing::Endless),
     ];
     for reply in good {
         let text = format!("{reply:?}");
@@ -172,14 +172,14 @@ async fn any_framing_yields_exact_range() {
 async fn inconsistent_responses_fail() {
     let bytes = || sample(100).slice(10..20);
     let bad: Vec<(Reply, &str)> = vec![
-        (partial(bytes()).how(How::Cut(3)), "broke"),
-        (partial(bytes().slice(..9)).how(How::Chunked), "9 bytes"),
+        (partial(bytes()).framing(Framing::Cut(3)), "broke"),
+        (partial(bytes().slice(..9)).framing(Framing::Chunked), "9 bytes"),
         (partial(bytes().slice(..9)), "contradicts"),
         (Reply::new(206).header("Content-Range", "bytes 20-29/100").body(bytes()), "bytes 20..30"),
         (Reply::new(206).header("Content-Range", "bytes 10-14/15").body(bytes().slice(..5)), "5 bytes"),
         (Reply::new(206).header("Content-Range", "nonsense").body(bytes()), "nonsense"),
         (Reply::new(200).body(sample(15)), "5 bytes"),
-        (Reply::new(200).body(sample(15)).how(How::Chunked), "5 bytes"),
+        (Reply::new(200).body(sample(15)).framing(Framing::Chunked), "5 bytes"),
         (partial(bytes()).header("Content-Encoding", "gzip"), "gzip"),
         (Reply::new(200).header("Content-Type", "text/html").body(sample(100)), "web page"),
         (Reply::new(204), "204"),
@@ -191,9 +191,11 @@ async fn inconsistent_responses_fail() {
         let error = read(move |_| reply.clone()).await.unwrap_err().to_string();
         assert!(error.contains(part), "{text}: {error}");
     }
-    let stalls = Timeouts { stall: hasty().stall, ..patient() };
-    for (how, timeouts, part) in [(How::Stall(3), stalls, "nothing for"), (How::Never, hasty(), "did not answer")] {
-        let reply = partial(bytes()).how(how);
+    let stalls = Timeouts { stall: short_timeouts().stall, ..long_timeouts() };
+    for (framing, timeouts, part) in
+        [(Framing::Stall(3), stalls, "nothing for"), (Framing::Never, short_timeouts(), "did not answer")]
+    {
+        let reply = partial(bytes()).framing(framing);
         let server = Server::start(move |_| reply.clone()).await;
         let client =
             Client::new(&server.host(), ClientOptions { scheme: Scheme::Http, timeouts, ..ClientOptions::default() });
@@ -219,7 +221,7 @@ async fn dead_idle_connection_is_retried() {
     let registry = Server::start(move |seen| {
         // Every second request finds the connection dead.
         let reply = Reply::ranged(seen, &sample(100));
-        if calls.fetch_add(1, SeqCst) % 2 == 1 { reply.how(How::Slam) } else { reply }
+        if calls.fetch_add(1, SeqCst) % 2 == 1 { reply.framing(Framing::Close) } else { reply }
     })
     .await;
     let client = registry.client();
@@ -231,7 +233,7 @@ async fn dead_idle_connection_is_retried() {
 
 #[tokio::test]
 async fn closing_host_is_tried_twice() {
-    let registry = Server::start(|_| Reply::new(200).how(How::Slam)).await;
+    let registry = Server::start(|_| Reply::new(200).framing(Framing::Close)).await;
     let error = registry.client().blob_range("r", &name(), 0..5).await.unwrap_err();
     assert!(matches!(error, RegistryError::Http(HttpError::Broken { .. })), "{error}");
     assert!((2..=3).contains(&registry.seen().len()), "{}", registry.seen().len());
@@ -239,7 +241,7 @@ async fn closing_host_is_tried_twice() {
 
 #[tokio::test]
 async fn existence_and_size_work_without_head() {
-    for refusal in [Reply::new(405), Reply::new(403), Reply::new(200).how(How::UntilClose)] {
+    for refusal in [Reply::new(405), Reply::new(403), Reply::new(200).framing(Framing::UntilClose)] {
         let head = refusal.clone();
         let registry = Server::start(move |seen: &Seen| match seen.method.as_str() {
             "HEAD" => head.clone(),

@@ -6,7 +6,7 @@ use std::process::Output;
 use tokio::process::Command;
 
 /// Set in the child process.
-const MARK: &str = "WEATHER_CHILD";
+const MARK: &str = "SHOAL_TEST_CHILD";
 
 /// Returns whether this is the child.
 pub(crate) fn is_child() -> bool {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use nydus_backend::{Avoid, Credential, CredentialSource, RouteOptions, Urgency};
 use serde_json::json;
 
-use crate::reader::{blob, expected, good, impatient, options, read, route};
+use crate::reader::{blob, expected, good, options, read, route, with_deadline};
 use crate::server::{Reply, Seen, Server};
 
 #[tokio::test]
@@ -24,11 +24,11 @@ async fn new_credential_applies_to_all_sources() {
     assert!(served.from_mirror);
 }
 
-/// A registry that accepts one password at a time: the number in `believed`, for the user `u`.
-fn turning(believed: &Arc<AtomicUsize>) -> impl Fn(&Seen) -> Reply + Send + Sync + use<> {
-    let believed = Arc::clone(believed);
+/// A registry that accepts one password at a time: the number in `accepted`, for the user `u`.
+fn rotating_password(accepted: &Arc<AtomicUsize>) -> impl Fn(&Seen) -> Reply + Send + Sync + use<> {
+    let accepted = Arc::clone(accepted);
     move |seen: &Seen| {
-        let right = basic(believed.load(SeqCst)).basic_header().unwrap();
+        let right = basic(accepted.load(SeqCst)).basic_header().unwrap();
         if seen.header("authorization") == right {
             good(seen)
         } else {
@@ -57,12 +57,13 @@ fn renewing(known: &Arc<AtomicUsize>, asked: &Arc<AtomicUsize>) -> RouteOptions 
 
 #[tokio::test]
 async fn refused_credential_is_renewed_within_read() {
-    let [believed, known, asked] = [1, 1, 0].map(|number| Arc::new(AtomicUsize::new(number)));
-    let (origin, mirror) = (Server::start(turning(&believed)).await, Server::start(turning(&believed)).await);
+    let [accepted, known, asked] = [1, 1, 0].map(|number| Arc::new(AtomicUsize::new(number)));
+    let (origin, mirror) =
+        (Server::start(rotating_password(&accepted)).await, Server::start(rotating_password(&accepted)).await);
     let route = route(&origin.host(), json!([{"host": mirror.url("")}]), renewing(&known, &asked));
     assert_eq!(read(&route).await.unwrap(), expected());
     assert_eq!(asked.load(SeqCst), 0, "nobody is asked while the credential is good");
-    believed.store(2, SeqCst);
+    accepted.store(2, SeqCst);
     known.store(2, SeqCst);
     let readers = (0..20).map(|_| read(&route));
     for outcome in futures::future::join_all(readers).await {
@@ -73,8 +74,8 @@ async fn refused_credential_is_renewed_within_read() {
 
 #[tokio::test]
 async fn unchanged_credential_fails_without_busy_loop() {
-    let [believed, known, asked] = [2, 1, 0].map(|number| Arc::new(AtomicUsize::new(number)));
-    let origin = Server::start(turning(&believed)).await;
+    let [accepted, known, asked] = [2, 1, 0].map(|number| Arc::new(AtomicUsize::new(number)));
+    let origin = Server::start(rotating_password(&accepted)).await;
     let route = route(&origin.host(), json!([]), renewing(&known, &asked));
     let begun = std::time::Instant::now();
     for _ in 0..2 {
@@ -91,8 +92,8 @@ async fn unchanged_credential_fails_without_busy_loop() {
 
 #[tokio::test]
 async fn failing_credential_source_takes_bounded_time() {
-    let [believed, never] = [2, 0].map(|number| Arc::new(AtomicUsize::new(number)));
-    let origin = Server::start(turning(&believed)).await;
+    let [accepted, never] = [2, 0].map(|number| Arc::new(AtomicUsize::new(number)));
+    let origin = Server::start(rotating_password(&accepted)).await;
     for hangs in [true, false] {
         let asked = Arc::clone(&never);
         let source = CredentialSource::new(move || {
@@ -104,7 +105,7 @@ async fn failing_credential_source_takes_bounded_time() {
                 Err("the snapshotter is not there".to_owned())
             }
         });
-        let options = RouteOptions { credential: Some(basic(1)), renewal: Some(source), ..impatient(1500) };
+        let options = RouteOptions { credential: Some(basic(1)), renewal: Some(source), ..with_deadline(1500) };
         assert!(read(&route(&origin.host(), json!([]), options)).await.unwrap_err().is_denied());
     }
     assert_eq!(never.load(SeqCst), 2);

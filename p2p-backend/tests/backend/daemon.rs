@@ -57,7 +57,7 @@ impl Daemon {
     }
 
     /// Waits for a log line with this text.
-    pub(crate) fn says(&mut self, text: &str) {
+    pub(crate) fn wait_for_log(&mut self, text: &str) {
         assert!(self.log.by_ref().lines().any(|line| line.unwrap().contains(text)), "it ended without `{text}`");
     }
 

@@ -7,12 +7,12 @@ use std::time::Duration;
 use nydus_backend::{Avoid, RouteOptions, SourceError, Urgency};
 use serde_json::{Value, json};
 
-use crate::reader::{blob, expected, good, impatient, options, read, read_in_time, route};
-use crate::server::{How, Reply, Server};
+use crate::reader::{blob, expected, good, options, read, read_in_time, route, with_deadline};
+use crate::server::{Framing, Reply, Server};
 
 #[tokio::test]
 async fn short_outage_is_invisible() {
-    let address = Server::nobody().await;
+    let address = Server::unused_address().await;
     let route = route(&address.to_string(), json!([]), options());
     let reading = tokio::spawn({
         let route = route.clone();
@@ -31,15 +31,15 @@ async fn short_outage_is_invisible() {
 
 #[tokio::test]
 async fn read_ends_at_deadline_and_next_retries() {
-    for how in [How::Never, How::Slam] {
+    for framing in [Framing::Never, Framing::Close] {
         let broken = Arc::new(AtomicBool::new(true));
         let state = Arc::clone(&broken);
         let origin = Server::start(move |seen| match state.load(SeqCst) {
-            true => Reply::new(200).how(how),
+            true => Reply::new(200).framing(framing),
             false => good(seen),
         })
         .await;
-        let route = route(&origin.host(), json!([]), impatient(900));
+        let route = route(&origin.host(), json!([]), with_deadline(900));
         let error = read(&route).await.unwrap_err();
         assert!(matches!(error, SourceError::Deadline { .. }), "{error}");
         let text = error.to_string();
@@ -58,7 +58,7 @@ async fn long_outage_shortens_deadline_until_recovery() {
     let behind = Arc::clone(&back);
     let mirror = Server::start(move |seen| if behind.load(SeqCst) { good(seen) } else { Reply::new(502) }).await;
     for mirrors in [json!([]), json!([{"host": format!("http://{}", mirror.host()), "failure_limit": 200}])] {
-        let address = Server::nobody().await;
+        let address = Server::unused_address().await;
         let outage = Duration::from_millis(300);
         let options = RouteOptions { outage, outage_wait: Duration::from_millis(500), ..options() };
         let route = route(&address.to_string(), mirrors, options);
@@ -93,7 +93,7 @@ async fn slow_source_leaves_time_for_next() {
         }
     });
     let origin = Server::start(good).await;
-    let route = route(&origin.host(), json!([{"host": host}]), impatient(10_000));
+    let route = route(&origin.host(), json!([{"host": host}]), with_deadline(10_000));
     let served = route.read_from(&blob(), 10..910, Urgency::Demand, Avoid::Nothing).await.unwrap();
     assert!(!served.from_mirror);
     trickle.abort();
@@ -112,7 +112,7 @@ async fn retry_after_beyond_deadline_fails_early() {
 async fn deadline_holds_with_many_silent_sources() {
     let mut silent = Vec::new();
     for _ in 0..6 {
-        silent.push(Server::start(|_| Reply::new(200).how(How::Never)).await);
+        silent.push(Server::start(|_| Reply::new(200).framing(Framing::Never)).await);
     }
     // The registry answers, and its token service does not.
     let challenge = format!("Bearer realm=\"{}\"", silent[5].url("/token"));
@@ -120,7 +120,7 @@ async fn deadline_holds_with_many_silent_sources() {
     let mirrors: Vec<Value> = silent[..5].iter().map(|mirror| json!({"host": mirror.url("")})).collect();
     let limit = Duration::from_secs(60);
     let long = nydus_backend::http::Timeouts { connect: limit, first_byte: limit, stall: limit };
-    let options = RouteOptions { mirror_limits: long, registry_limits: long, ..impatient(1500) };
+    let options = RouteOptions { mirror_limits: long, registry_limits: long, ..with_deadline(1500) };
     let error = read(&route(&origin.host(), Value::Array(mirrors), options)).await.unwrap_err();
     let SourceError::Deadline { after, .. } = error else { panic!("{error}") };
     assert!(after < Duration::from_secs(10), "the limits add up to 7 minutes, and it waited {after:?}");
@@ -135,9 +135,10 @@ enum Busy {
 }
 
 /// Reads through a registry, its token service and its store, of which one is busy once.
-async fn read_past(busy: Busy, wish: Option<&str>) -> Result<bytes::Bytes, SourceError> {
+async fn read_past(busy: Busy, retry_after: Option<&str>) -> Result<bytes::Bytes, SourceError> {
     let once = Arc::new(AtomicBool::new(true));
-    let reply = wish.into_iter().fold(Reply::new(429), |reply, wish| reply.header("Retry-After", wish));
+    let reply =
+        retry_after.into_iter().fold(Reply::new(429), |reply, retry_after| reply.header("Retry-After", retry_after));
     let at = |place: Busy| {
         let (once, reply) = (Arc::clone(&once), reply.clone());
         move || (busy == place && once.swap(false, SeqCst)).then(|| reply.clone())
@@ -161,14 +162,14 @@ async fn retry_after_is_honoured_within_deadline() {
     let (soon, late) = (date(2), date(3600));
     let mut cases = Vec::new();
     for busy in [Busy::Registry, Busy::TokenService, Busy::Store] {
-        for (wish, comes) in [(None, true), (Some("1"), true), (Some(&*soon), true), (Some(&*late), false)] {
-            cases.push(async move { (busy, wish, comes, read_past(busy, wish).await) });
+        for (retry_after, comes) in [(None, true), (Some("1"), true), (Some(&*soon), true), (Some(&*late), false)] {
+            cases.push(async move { (busy, retry_after, comes, read_past(busy, retry_after).await) });
         }
     }
-    for (busy, wish, comes, outcome) in futures::future::join_all(cases).await {
+    for (busy, retry_after, comes, outcome) in futures::future::join_all(cases).await {
         match outcome {
-            Ok(bytes) => assert!(comes && bytes == expected(), "{busy:?} {wish:?}"),
-            Err(error) => assert!(!comes && error.to_string().contains("429"), "{busy:?} {wish:?}: {error}"),
+            Ok(bytes) => assert!(comes && bytes == expected(), "{busy:?} {retry_after:?}"),
+            Err(error) => assert!(!comes && error.to_string().contains("429"), "{busy:?} {retry_after:?}: {error}"),
         }
     }
 }

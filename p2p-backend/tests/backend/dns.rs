@@ -10,10 +10,10 @@ use nydus_backend::registry::{Client, ClientOptions, RegistryError, Scheme};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use crate::child;
-use crate::server::{Reply, Server, digest, patient, sample, skipped};
+use crate::server::{Reply, Server, digest, long_timeouts, sample, skipped};
 
 /// Returns whether this is the process whose `/etc/hosts` may be written; else runs the test `name` in one.
-async fn has_own_names(name: &str) -> bool {
+async fn has_private_hosts(name: &str) -> bool {
     if child::is_child() {
         return true;
     }
@@ -47,7 +47,7 @@ async fn good() -> Server {
 }
 
 /// Makes `address` drop connection attempts, as long as the returned full accept queue is held.
-async fn swallow(address: SocketAddr) -> (TcpListener, Vec<TcpStream>) {
+async fn blackhole(address: SocketAddr) -> (TcpListener, Vec<TcpStream>) {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }.unwrap();
     socket.bind(address).unwrap();
     let listener = socket.listen(1).unwrap();
@@ -60,14 +60,14 @@ async fn swallow(address: SocketAddr) -> (TcpListener, Vec<TcpStream>) {
 
 #[tokio::test]
 async fn unresponsive_address_is_skipped() {
-    if !has_own_names("unresponsive_address_is_skipped").await {
+    if !has_private_hosts("unresponsive_address_is_skipped").await {
         return;
     }
     let server = good().await;
     let port = server.address.port();
-    let _dead = swallow(SocketAddr::from(([127, 0, 0, 2], port))).await;
+    let _dead = blackhole(SocketAddr::from(([127, 0, 0, 2], port))).await;
     name(&["127.0.0.2", "127.0.0.1"]);
-    let timeouts = Timeouts { connect: Duration::from_secs(2), first_byte: Duration::from_secs(4), ..patient() };
+    let timeouts = Timeouts { connect: Duration::from_secs(2), first_byte: Duration::from_secs(4), ..long_timeouts() };
     let options = ClientOptions { scheme: Scheme::Http, timeouts, ..ClientOptions::default() };
     let client = Client::new(&format!("registry.test:{port}"), options).unwrap();
     assert_eq!(read(&client).await.unwrap(), sample(100).slice(10..20));
@@ -75,7 +75,7 @@ async fn unresponsive_address_is_skipped() {
 
 #[tokio::test]
 async fn other_family_is_tried_in_parallel() {
-    if !has_own_names("other_family_is_tried_in_parallel").await {
+    if !has_private_hosts("other_family_is_tried_in_parallel").await {
         return;
     }
     let server = good().await;
@@ -84,7 +84,7 @@ async fn other_family_is_tried_in_parallel() {
     if TcpSocket::new_v6().and_then(|socket| socket.bind("[::1]:0".parse().unwrap())).is_err() {
         return skipped("there is no IPv6 here");
     }
-    let _dead = swallow(format!("[::1]:{port}").parse().unwrap()).await;
+    let _dead = blackhole(format!("[::1]:{port}").parse().unwrap()).await;
     let begin = Instant::now();
     assert_eq!(read(&client(port)).await.unwrap(), sample(100).slice(10..20));
     // Without the second attempt beside the first it takes half of the ten minutes.
@@ -93,7 +93,7 @@ async fn other_family_is_tried_in_parallel() {
 
 #[tokio::test]
 async fn failed_or_changed_name_is_resolved_again() {
-    if !has_own_names("failed_or_changed_name_is_resolved_again").await {
+    if !has_private_hosts("failed_or_changed_name_is_resolved_again").await {
         return;
     }
     let first = good().await;
@@ -113,13 +113,13 @@ async fn failed_or_changed_name_is_resolved_again() {
 
 #[tokio::test]
 async fn name_of_metadata_service_is_blocked() {
-    if !has_own_names("name_of_metadata_service_is_blocked").await {
+    if !has_private_hosts("name_of_metadata_service_is_blocked").await {
         return;
     }
     let server = good().await;
     let options = ClientOptions {
         scheme: Scheme::Http,
-        timeouts: patient(),
+        timeouts: long_timeouts(),
         reach: Reach::NotLinkLocal,
         ..ClientOptions::default()
     };

@@ -29,7 +29,7 @@ impl Drop for Registry {
 /// Starts a registry with additional configuration, or skips the test.
 async fn start(tls: &str, more: &str) -> Option<Registry> {
     let data = tempfile::tempdir().unwrap();
-    let host = Server::nobody().await.to_string();
+    let host = Server::unused_address().await.to_string();
     let config = data.path().join("config.yml");
     let text = format!(
         "version: 0.1\nlog: {{level: error, accesslog: {{disabled: true}}}}\nstorage:\n  filesystem: {{rootdirectory: {}}}\nhttp:\n  addr: \"{host}\"\n{tls}{more}",
@@ -175,8 +175,8 @@ async fn tls_and_tokens_admit_only_authorized_users() {
     client.push_blob("to/there", &other_name, other).await.unwrap();
     assert_eq!(client.blob_range("to/there", &name, 5..1_500_000).await.unwrap(), blob.slice(5..1_500_000));
 
-    let stranger = Client::new(&registry.host, options(Credential::Anonymous)).unwrap();
-    let error = stranger.blob_range("to/there", &name, 0..5).await.unwrap_err();
+    let outsider = Client::new(&registry.host, options(Credential::Anonymous)).unwrap();
+    let error = outsider.blob_range("to/there", &name, 0..5).await.unwrap_err();
     assert!(error.status().unwrap() == 401 && error.to_string().contains("who are you?"), "{error}");
 
     let table = json!({"scheme": "https", "host": registry.host, "repo": "to/there", "auth": "bWU6c2VjcmV0",

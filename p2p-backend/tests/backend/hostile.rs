@@ -21,7 +21,7 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::mpsc;
 
 use crate::node::{Node, ask, cluster_with, until};
-use crate::registry::{Registry, blob, noise};
+use crate::registry::{Registry, blob, random_bytes};
 
 /// A member that answers every piece request with wrong bytes, and attests them as the registry's.
 struct Liar {
@@ -30,7 +30,7 @@ struct Liar {
     /// The size that it claims for every blob, which it declares public; zero makes no claim.
     size: AtomicU64,
     /// How often it has made that claim.
-    let_in: AtomicUsize,
+    size_claims: AtomicUsize,
 }
 
 impl PeerHandler for Liar {
@@ -41,7 +41,7 @@ impl PeerHandler for Liar {
         let size = self.size.load(Ordering::SeqCst);
         if size > 0 && request.unauthorized {
             say(Record::Message(Frame::Public { size, lasts: 60 }.encode().into()));
-            self.let_in.fetch_add(1, Ordering::SeqCst);
+            self.size_claims.fetch_add(1, Ordering::SeqCst);
         }
         for piece in request.mask.pieces(request.group) {
             let start = u64::from(piece) * PIECE;
@@ -85,7 +85,7 @@ impl Liar {
             identity: bound.identity().clone(),
             told: AtomicUsize::new(0),
             size: AtomicU64::new(0),
-            let_in: AtomicUsize::new(0),
+            size_claims: AtomicUsize::new(0),
         });
         (liar.clone(), bound.start(liar).unwrap(), dir)
     }
@@ -94,13 +94,13 @@ impl Liar {
 #[tokio::test(flavor = "multi_thread")]
 async fn verifying_reader_exposes_false_attestation() {
     // With this many groups the liar is the home node of some.
-    let content = noise(41_000_000);
+    let content = random_bytes(41_000_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
     let node = Node::start(&registry.name, 7, &[]);
-    node.sees(1);
+    node.wait_for_members(1);
     let (liar, _member, _dir) = Liar::join(&node).await;
-    node.sees(2);
+    node.wait_for_members(2);
     let part = |at: usize, headers: &str| {
         let end = (at + PIECE as usize).min(content.len());
         let headers = format!("Range: bytes={at}-{}\r\nX-Shoal-Verifies: 1\r\n{headers}", end - 1);
@@ -115,12 +115,12 @@ async fn verifying_reader_exposes_false_attestation() {
             // As nydusd does when a chunk does not match its digest.
             assert_eq!(part(at, "X-Shoal-No-Peer: 1\r\n"), (true, true), "the registry's own bytes at {at}");
             // The reader has these bytes before they are hashed.
-            node.says(&["peer quarantined"]);
+            node.wait_for_log(&["peer quarantined"]);
         }
     }
     assert_eq!(lies, 1, "one lie is enough; it told {}", liar.told.load(Ordering::SeqCst));
     let peer = liar.identity.peer().to_string();
-    node.says(&["WARN", "peer quarantined", "FalseAttestation", &peer]);
+    node.wait_for_log(&["WARN", "peer quarantined", "FalseAttestation", &peer]);
     // The liar gets no more requests, and reads succeed.
     let told = liar.told.load(Ordering::SeqCst);
     assert!(node.get(&path) == (200, content.to_vec()));
@@ -129,10 +129,10 @@ async fn verifying_reader_exposes_false_attestation() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn wrong_peer_size_is_detected() {
-    let content = noise(3_000_000);
+    let content = random_bytes(3_000_000);
     let registry = Registry::start(content.clone());
     let node = Node::start(&registry.name, 7, &[]);
-    node.sees(1);
+    node.wait_for_members(1);
     let read = |name: u8, begin: usize| {
         let path = format!("/v2/some/repo/blobs/sha256:{}", hex::encode([name; 32]));
         ask(&node.listen, "GET", &path, &format!("Range: bytes={begin}-{}\r\n", begin + 99)).unwrap()
@@ -140,16 +140,16 @@ async fn wrong_peer_size_is_detected() {
     // One anonymous read succeeds, so the registry is not asked about blobs that members declare public.
     assert_eq!(read(0, 0).0, 206);
     let (liar, _member, _dir) = Liar::join(&node).await;
-    node.sees(2);
+    node.wait_for_members(2);
     let mut names = 1..;
     // Returns the next name whose home is the liar.
     let mut next = |size| {
         liar.size.store(size, Ordering::SeqCst);
-        let before = liar.let_in.load(Ordering::SeqCst);
+        let before = liar.size_claims.load(Ordering::SeqCst);
         let read = |name: &u8| {
             registry.requests();
             assert_eq!(read(*name, 0).0, 206);
-            liar.let_in.load(Ordering::SeqCst) > before
+            liar.size_claims.load(Ordering::SeqCst) > before
         };
         names.find(read).unwrap()
     };
@@ -159,12 +159,12 @@ async fn wrong_peer_size_is_detected() {
     assert_eq!(registry.requests(), []);
     assert_eq!(read(name, 1_000_000).0, 206);
     until(node.dir.path(), || (read(name, 2_500_000) == (206, content[2_500_000..2_500_100].to_vec())).then_some(()));
-    node.says(&["WARN", "peer quarantined", "Size", &liar.identity.peer().to_string()]);
+    node.wait_for_log(&["WARN", "peer quarantined", "Size", &liar.identity.peer().to_string()]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn proof_mode_serves_no_unproved_bytes() {
-    let content = noise(25_000_000);
+    let content = random_bytes(25_000_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
     let strict = "trust = \"proof\"";
@@ -179,13 +179,13 @@ async fn proof_mode_serves_no_unproved_bytes() {
     let (sent, group) = (registry.sent.load(Ordering::SeqCst), 4 * PIECE as usize);
     assert!(sent <= content.len() * 105 / 100 + group, "the registry sent {sent} bytes of {}", content.len());
 
-    let content = noise(24_999_999);
+    let content = random_bytes(24_999_999);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
     let node = Node::start_with(&registry.name, 9, &[], strict);
-    node.sees(1);
+    node.wait_for_members(1);
     let (liar, _member, _dir) = Liar::join(&node).await;
-    node.sees(2);
+    node.wait_for_members(2);
     let (status, part) = ask(&node.listen, "GET", &path, "Range: bytes=3000000-14000000\r\n").unwrap();
     assert!(status == 206 && part == content[3_000_000..=14_000_000], "a part is read from the registry");
     assert_eq!(liar.told.load(Ordering::SeqCst), 0);
@@ -198,14 +198,14 @@ async fn proof_mode_serves_no_unproved_bytes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn non_members_are_refused_with_fix_logged() {
-    let content = noise(1_000_000);
+    let content = random_bytes(1_000_000);
     let registry = Registry::start(content.clone());
     let node = Node::start(&registry.name, 7, &[]);
-    node.sees(1);
+    node.wait_for_members(1);
     // A node with another cluster key.
-    let stranger = Node::start(&registry.name, 8, &[&node]);
-    for log in [&stranger, &node] {
-        log.says(&["WARN", "cluster key mismatch", "swarm.cluster_key_file"]);
+    let outsider = Node::start(&registry.name, 8, &[&node]);
+    for log in [&outsider, &node] {
+        log.wait_for_log(&["WARN", "cluster key mismatch", "swarm.cluster_key_file"]);
     }
     // A non-member at the gossip port.
     let gossip = until(node.dir.path(), || {
@@ -218,7 +218,7 @@ async fn non_members_are_refused_with_fix_logged() {
     });
     let mut dialler = libp2p::SwarmBuilder::with_new_identity()
         .with_tokio()
-        .with_tcp(libp2p::tcp::Config::default(), libp2p::noise::Config::new, libp2p::yamux::Config::default)
+        .with_tcp(libp2p::tcp::Config::default(), libp2p::random_bytes::Config::new, libp2p::yamux::Config::default)
         .unwrap()
         .with_behaviour(|_| libp2p::allow_block_list::Behaviour::<libp2p::allow_block_list::BlockedPeers>::default())
         .unwrap()
@@ -240,7 +240,7 @@ async fn non_members_are_refused_with_fix_logged() {
         tokio::time::timeout(Duration::from_secs(20), closed).await.expect("a stranger is not kept");
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
-    node.says(&["WARN", "gossip connection from a non-member", "swarm.cluster_key_file"]);
+    node.wait_for_log(&["WARN", "gossip connection from a non-member", "swarm.cluster_key_file"]);
     assert!(node.get(&blob("some/repo", &content)).0 == 200);
 }
 
@@ -312,7 +312,7 @@ impl Raw {
     }
 
     /// Sends `again` repeatedly until the node closes the connection; returns the number of bytes sent.
-    async fn say_for_ever(mut self, head: &[u8], again: &[u8]) -> usize {
+    async fn send_endlessly(mut self, head: &[u8], again: &[u8]) -> usize {
         use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
         let mut said = 0;
         if self.0.write_all(head).await.is_err() {
@@ -325,9 +325,9 @@ impl Raw {
             }
         };
         // The node may respond before it closes.
-        let hearing = async { while from.read(&mut [0; 4096]).await.is_ok_and(|read| read > 0) {} };
+        let draining = async { while from.read(&mut [0; 4096]).await.is_ok_and(|read| read > 0) {} };
         let both = async {
-            tokio::select! { () = saying => {}, () = hearing => {} }
+            tokio::select! { () = saying => {}, () = draining => {} }
         };
         tokio::time::timeout(Duration::from_secs(30), both).await.expect("the node ends it");
         said
@@ -342,22 +342,25 @@ fn memory(node: &Node) -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn greedy_members_are_limited() {
-    let content = noise(30_000_000);
+    let content = random_bytes(30_000_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
     let node = Node::start_with(&registry.name, 7, &[], "tls = false");
-    node.sees(1);
+    node.wait_for_members(1);
     assert!(node.get(&path) == (200, content.to_vec()));
     let before = memory(&node);
 
     // Endless headers and bodies.
     let raw = Raw::connect(&node.swarm, 7, 1).await.unwrap();
     let said =
-        raw.say_for_ever(b"POST /swarm/1/ask HTTP/1.1\r\n", &[b"X: ", &[b'x'; 1000][..], b"\r\n"].concat()).await;
+        raw.send_endlessly(b"POST /swarm/1/ask HTTP/1.1\r\n", &[b"X: ", &[b'x'; 1000][..], b"\r\n"].concat()).await;
     assert!(said < 16 << 20, "{said} bytes of headers were taken");
     let raw = Raw::connect(&node.swarm, 7, 1).await.unwrap();
     let said = raw
-        .say_for_ever(b"POST /swarm/1/report HTTP/1.1\r\nHost: x\r\nContent-Length: 9999999999\r\n\r\n", &[0; 64 << 10])
+        .send_endlessly(
+            b"POST /swarm/1/report HTTP/1.1\r\nHost: x\r\nContent-Length: 9999999999\r\n\r\n",
+            &[0; 64 << 10],
+        )
         .await;
     assert!(said < 16 << 20, "{said} bytes of a body were taken");
 
@@ -395,7 +398,7 @@ async fn greedy_members_are_limited() {
     let mut answer = [0; 12];
     other.0.read_exact(&mut answer).await.unwrap();
     assert_eq!(&answer, b"HTTP/1.1 200");
-    node.says(&["WARN", "limit of 16 connections per peer"]);
+    node.wait_for_log(&["WARN", "limit of 16 connections per peer"]);
     let grown = memory(&node).saturating_sub(before);
     assert!(grown < 64 << 20, "{grown} bytes of memory for one member");
     // A peer that reads nothing is disconnected.
@@ -413,10 +416,10 @@ async fn greedy_members_are_limited() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_non_members_do_not_block_members() {
-    let content = noise(3_000_000);
+    let content = random_bytes(3_000_000);
     let registry = Registry::start(content.clone());
     let node = Node::start(&registry.name, 7, &[]);
-    node.sees(1);
+    node.wait_for_members(1);
     let to: SocketAddr = node.swarm.parse().unwrap();
     let mut silent = Vec::new();
     for _ in 0..300 {
@@ -424,9 +427,9 @@ async fn idle_non_members_do_not_block_members() {
         socket.bind(([127, 0, 0, 9], 0).into()).unwrap();
         silent.push(socket.connect(to).await.unwrap());
     }
-    node.says(&["WARN", "unauthenticated connections per address"]);
+    node.wait_for_log(&["WARN", "unauthenticated connections per address"]);
     let member = Node::start(&registry.name, 7, &[&node]);
-    member.sees(2);
+    member.wait_for_members(2);
     drop(silent);
     assert!(member.get(&blob("some/repo", &content)) == (200, content.to_vec()));
 }

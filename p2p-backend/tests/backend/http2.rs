@@ -14,25 +14,25 @@ use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 
 use crate::authority::Authority;
-use crate::server::{digest, patient, sample};
+use crate::server::{digest, long_timeouts, sample};
 
 /// For connections that are meant to stay silent.
 fn limits() -> Timeouts {
     let limit = Duration::from_secs(4);
-    Timeouts { first_byte: limit, stall: limit, ..patient() }
+    Timeouts { first_byte: limit, stall: limit, ..long_timeouts() }
 }
 
 type Http2 = Connection<TlsStream<TcpStream>, Bytes>;
 
 /// The behavior of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Temper {
+enum H2Fault {
     /// No fault.
     Good,
     /// Answers one request, sends GOAWAY and closes.
-    GoesAfterOne,
+    GoAwayAfterOne,
     /// Sends GOAWAY at the first request, without processing it.
-    Goes,
+    GoAway,
     /// Resets every stream before the response headers.
     Resets(Reason),
     /// Resets every stream in the middle of a body.
@@ -53,7 +53,7 @@ struct Server {
 }
 
 impl Server {
-    async fn start(tempers: &'static [Temper]) -> Option<Self> {
+    async fn start(faults: &'static [H2Fault]) -> Option<Self> {
         let authority = Authority::new()?;
         let acceptor = authority.acceptor(&[b"h2"]);
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -62,17 +62,17 @@ impl Server {
         let count = Arc::clone(&connections);
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let temper = tempers.get(count.fetch_add(1, SeqCst)).copied().unwrap_or(Temper::Good);
+                let fault = faults.get(count.fetch_add(1, SeqCst)).copied().unwrap_or(H2Fault::Good);
                 let acceptor = acceptor.clone();
                 tokio::spawn(async move {
                     let Ok(stream) = acceptor.accept(stream).await else { return };
-                    if temper == Temper::Dead {
+                    if fault == H2Fault::Dead {
                         let _stream = stream;
                         std::future::pending::<()>().await;
                         return;
                     }
                     let Ok(connection) = h2::server::handshake(stream).await else { return };
-                    talk(connection, temper).await;
+                    talk(connection, fault).await;
                 });
             }
         });
@@ -80,7 +80,7 @@ impl Server {
     }
 
     fn client(&self) -> Client {
-        self.client_with(patient())
+        self.client_with(long_timeouts())
     }
 
     fn client_with(&self, timeouts: Timeouts) -> Client {
@@ -98,17 +98,17 @@ impl Server {
     }
 }
 
-async fn talk(mut connection: Http2, temper: Temper) {
+async fn talk(mut connection: Http2, fault: H2Fault) {
     let mut held = Vec::new();
     while let Some(Ok((request, mut answer))) = connection.accept().await {
-        match temper {
-            Temper::Good | Temper::GoesAfterOne => drop(send(&request, &mut answer, usize::MAX)),
-            Temper::Goes => {
+        match fault {
+            H2Fault::Good | H2Fault::GoAwayAfterOne => drop(send(&request, &mut answer, usize::MAX)),
+            H2Fault::GoAway => {
                 connection.abrupt_shutdown(Reason::NO_ERROR);
                 continue;
             }
-            Temper::Resets(reason) => answer.send_reset(reason),
-            Temper::ResetsBodies => {
+            H2Fault::Resets(reason) => answer.send_reset(reason),
+            H2Fault::ResetsBodies => {
                 let mut body = send(&request, &mut answer, 5);
                 // After the bytes, not instead of them.
                 tokio::spawn(async move {
@@ -119,17 +119,17 @@ async fn talk(mut connection: Http2, temper: Temper) {
                 });
                 continue;
             }
-            Temper::StallsBodies => {
+            H2Fault::StallsBodies => {
                 held.push((None, send(&request, &mut answer, 5)));
                 continue;
             }
-            Temper::OnlyPings => {
+            H2Fault::OnlyPings => {
                 held.push((Some(answer), None));
                 continue;
             }
-            Temper::Dead => unreachable!("it has no HTTP/2"),
+            H2Fault::Dead => unreachable!("it has no HTTP/2"),
         };
-        if temper == Temper::GoesAfterOne {
+        if fault == H2Fault::GoAwayAfterOne {
             connection.graceful_shutdown();
         }
     }
@@ -171,62 +171,65 @@ async fn readers_share_one_connection() {
 
 #[tokio::test]
 async fn goaway_causes_no_failure() {
-    for tempers in
-        [&[Temper::GoesAfterOne, Temper::GoesAfterOne][..], &[Temper::Goes], &[Temper::Resets(Reason::REFUSED_STREAM)]]
-    {
-        let tempers: &'static [Temper] = tempers;
-        let Some(server) = Server::start(tempers).await else { return };
+    for faults in [
+        &[H2Fault::GoAwayAfterOne, H2Fault::GoAwayAfterOne][..],
+        &[H2Fault::GoAway],
+        &[H2Fault::Resets(Reason::REFUSED_STREAM)],
+    ] {
+        let faults: &'static [H2Fault] = faults;
+        let Some(server) = Server::start(faults).await else { return };
         let client = server.client();
         for _ in 0..4 {
-            assert_eq!(read(&client).await.unwrap(), expected(), "{tempers:?}");
+            assert_eq!(read(&client).await.unwrap(), expected(), "{faults:?}");
         }
-        assert!(server.connections() >= 2, "{tempers:?}");
+        assert!(server.connections() >= 2, "{faults:?}");
     }
 }
 
 #[tokio::test]
 async fn reset_before_headers_is_retried() {
-    let Some(server) = Server::start(&[Temper::Resets(Reason::INTERNAL_ERROR)]).await else { return };
+    let Some(server) = Server::start(&[H2Fault::Resets(Reason::INTERNAL_ERROR)]).await else { return };
     assert_eq!(read(&server.client()).await.unwrap(), expected());
     assert_eq!(server.connections(), 2);
 }
 
 #[tokio::test]
 async fn reset_body_is_transient_error() {
-    let Some(server) = Server::start(&[Temper::ResetsBodies]).await else { return };
+    let Some(server) = Server::start(&[H2Fault::ResetsBodies]).await else { return };
     let error = read(&server.client()).await.unwrap_err();
     assert!(error.is_transient() && error.to_string().contains("broke"), "{error}");
 }
 
 #[tokio::test]
 async fn silent_connection_is_retired_after_timeout() {
-    for temper in [&[Temper::OnlyPings][..], &[Temper::StallsBodies], &[Temper::Dead]] {
-        let temper: &'static [Temper] = temper;
-        let Some(server) = Server::start(temper).await else { return };
+    for fault in [&[H2Fault::OnlyPings][..], &[H2Fault::StallsBodies], &[H2Fault::Dead]] {
+        let fault: &'static [H2Fault] = fault;
+        let Some(server) = Server::start(fault).await else { return };
         let client = server.client_with(limits());
         let error = read(&client).await.unwrap_err();
         assert!(error.is_transient(), "{error}");
-        assert_eq!(read(&client).await.unwrap(), expected(), "{temper:?}: the next reader gets a new connection");
-        assert_eq!(server.connections(), 2, "{temper:?}");
+        assert_eq!(read(&client).await.unwrap(), expected(), "{fault:?}: the next reader gets a new connection");
+        assert_eq!(server.connections(), 2, "{fault:?}");
     }
 }
 
 #[tokio::test]
 async fn silent_connection_is_retired_after_cancel() {
-    let Some(server) = Server::start(&[Temper::OnlyPings]).await else { return };
+    let Some(server) = Server::start(&[H2Fault::OnlyPings]).await else { return };
     let client = server.client();
     // The timeout is longer than this reader waits, as may happen under a route's deadline.
-    let patient = Timeouts { first_byte: Duration::from_secs(60), stall: Duration::from_secs(1), ..limits() };
-    let options = ClientOptions { tls: server.authority.trusted(), timeouts: patient, ..ClientOptions::default() };
+    let long_timeouts = Timeouts { first_byte: Duration::from_secs(60), stall: Duration::from_secs(1), ..limits() };
+    let options =
+        ClientOptions { tls: server.authority.trusted(), timeouts: long_timeouts, ..ClientOptions::default() };
     let other = Client::new(&server.host, options).unwrap();
     drop(client);
     // The first reader times out; on a busy machine the silence may still be too short when the next one starts.
-    let impatient = async || tokio::time::timeout(Duration::from_millis(3200), read(&other)).await;
-    assert!(impatient().await.is_err());
-    let mut next = impatient().await;
+    let with_deadline = async || tokio::time::timeout(Duration::from_millis(3200), read(&other)).await;
+    assert!(with_deadline().await.is_err());
+    let mut next = with_deadline().await;
     for _ in 0..5 {
         if next.is_err() {
-            next = impatient().await;
+            next = with_deadline().await;
         }
     }
     assert_eq!(next.expect("a new connection").unwrap(), expected());

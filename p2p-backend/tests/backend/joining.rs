@@ -83,7 +83,7 @@ impl Machine {
     }
 
     /// Waits until the ready members are those at these addresses.
-    fn sees(&self, addresses: &[&str]) {
+    fn wait_for_members(&self, addresses: &[&str]) {
         until(self.dir.path(), || {
             let peers: Vec<Peer> = self.ask("127.0.0.1:4002/swarm/peers")?;
             let ready = peers.iter().filter(|peer| peer.standing == "ready");
@@ -125,9 +125,9 @@ fn multihomed_seed_learns_its_address() {
     pair[0].sh("ip link add out up type veth peer name far; ip address add 10.80.0.2/24 dev out");
     pair[0].sh("ip link set far up; ip route add default via 10.80.0.1");
     pair[0].start("");
-    pair[0].sees(&["10.80.0.2"]);
+    pair[0].wait_for_members(&["10.80.0.2"]);
     pair[1].start(SEED);
-    pair.iter().for_each(|machine| machine.sees(&BOTH));
+    pair.iter().for_each(|machine| machine.wait_for_members(&BOTH));
 }
 
 #[test]
@@ -135,12 +135,12 @@ fn nodes_follow_late_network_and_address_change() {
     let Some(mut pair) = Machine::pair() else { return };
     for machine in &mut pair {
         machine.start(SEED);
-        machine.sees(&["127.0.0.1"]);
+        machine.wait_for_members(&["127.0.0.1"]);
     }
     connect(&pair);
-    pair.iter().for_each(|machine| machine.sees(&BOTH));
+    pair.iter().for_each(|machine| machine.wait_for_members(&BOTH));
     pair[0].sh("ip address flush dev eth0; ip address add 10.79.1.9/24 dev eth0");
-    pair.iter().for_each(|machine| machine.sees(&["10.79.1.2", "10.79.1.9"]));
+    pair.iter().for_each(|machine| machine.wait_for_members(&["10.79.1.2", "10.79.1.9"]));
 }
 
 #[test]
@@ -152,7 +152,7 @@ fn dual_stack_nodes_join_over_either_family() {
             machine.sh(&format!("ip address add {ip}/{prefix} dev eth0"));
             machine.start(&format!("listen = \"[::]:4011\"\ngossip_listen = \"[::]:4012\"\nseeds = [{:?}]", ips[0]));
         }
-        pair.iter().for_each(|machine| machine.sees(&members));
+        pair.iter().for_each(|machine| machine.wait_for_members(&members));
         pair[0].reaches(2);
     }
 }
@@ -166,7 +166,7 @@ fn node_joins_on_full_disk() {
     pair[1].sh("mkdir disk; mount -t tmpfs -o nr_inodes=16 none disk; touch $(seq -f disk/ballast%g 16) || true");
     pair.iter_mut().for_each(|machine| machine.start(SEED));
     for machine in &pair {
-        machine.sees(&BOTH);
+        machine.wait_for_members(&BOTH);
         assert!(machine.log().contains("disk full"));
         assert_eq!(machine.sh("curl -s --noproxy '*' 127.0.0.1:4003/healthy"), "ok\n");
     }

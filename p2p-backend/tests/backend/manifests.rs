@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use nydus_backend::registry::{MAX_MANIFEST, RegistryError};
 
-use crate::server::{How, Reply, Seen, Server, digest};
+use crate::server::{Framing, Reply, Seen, Server, digest};
 
 const MANIFEST: &str = r#"{"schemaVersion":2,"mediaType":"application/vnd.oci.image.manifest.v1+json","layers":[]}"#;
 
@@ -24,14 +24,14 @@ async fn manifest_digest_is_computed_locally() {
 
 #[tokio::test]
 async fn endless_manifest_is_refused() {
-    let registry = Server::start(|_| Reply::new(200).body(vec![b' '; 1 << 16]).how(How::Endless)).await;
+    let registry = Server::start(|_| Reply::new(200).body(vec![b' '; 1 << 16]).framing(Framing::Endless)).await;
     let error = registry.client().manifest("r", "latest").await.unwrap_err();
     assert!(error.to_string().contains(&MAX_MANIFEST.to_string()) && !error.is_transient(), "{error}");
 }
 
 #[tokio::test]
 async fn endless_token_fails_permanently() {
-    let service = Server::start(|_| Reply::new(200).body(vec![b' '; 1 << 16]).how(How::Endless)).await;
+    let service = Server::start(|_| Reply::new(200).body(vec![b' '; 1 << 16]).framing(Framing::Endless)).await;
     let challenge = format!(r#"Bearer realm="{}""#, service.url("/token"));
     let registry = Server::start(move |_| Reply::new(401).header("WWW-Authenticate", challenge.clone())).await;
     let error = registry.client().manifest("r", "latest").await.unwrap_err();

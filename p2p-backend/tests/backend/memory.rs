@@ -7,12 +7,12 @@ use std::time::Duration;
 use nix::sys::signal::Signal;
 
 use crate::daemon::{Daemon, config};
-use crate::registry::{Registry, blob, noise};
+use crate::registry::{Registry, blob, random_bytes};
 
 #[cfg(target_env = "gnu")]
 #[test]
 fn memory_is_released_after_load() {
-    let (dir, content) = (tempfile::tempdir().unwrap(), noise(8 << 20));
+    let (dir, content) = (tempfile::tempdir().unwrap(), random_bytes(8 << 20));
     let (path, registry) = (blob("some/repo", &content), Registry::start(content.clone()));
     let daemon = Daemon::start(&config(dir.path(), &registry.name));
     let kib = || -> u64 {

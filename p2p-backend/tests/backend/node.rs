@@ -82,7 +82,7 @@ impl Node {
     }
 
     /// Waits until it has this many members.
-    pub(crate) fn sees(&self, members: usize) {
+    pub(crate) fn wait_for_members(&self, members: usize) {
         until(self.dir.path(), || (self.metric("nydus_p2p_swarm_members") == members as u64).then_some(()));
     }
 
@@ -106,7 +106,7 @@ impl Node {
     }
 
     /// Waits for a log line that contains all `words`.
-    pub(crate) fn says(&self, words: &[&str]) {
+    pub(crate) fn wait_for_log(&self, words: &[&str]) {
         let told = || self.log().lines().any(|line| words.iter().all(|word| line.contains(word))).then_some(());
         until(self.dir.path(), told);
     }
@@ -168,6 +168,6 @@ pub(crate) fn cluster_with(registry: &Registry, count: usize, keys: &str) -> Vec
     while nodes.len() < count {
         nodes.push(Node::start_with(&registry.name, 7, &[&nodes[0]], keys));
     }
-    nodes.iter().for_each(|node| node.sees(count));
+    nodes.iter().for_each(|node| node.wait_for_members(count));
     nodes
 }

@@ -11,7 +11,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use crate::daemon::{Daemon, config, part, program};
-use crate::registry::{Mode, Registry, blob, noise};
+use crate::registry::{Mode, Registry, blob, random_bytes};
 
 fn check(config: &Path, flags: &[&str]) -> Output {
     program().arg("--config").arg(config).arg("--check-config").args(flags).output().unwrap()
@@ -69,7 +69,7 @@ fn check_reads_same_files_as_start() {
 #[test]
 fn sigterm_exits_cleanly_and_kill_keeps_pieces() {
     let dir = tempfile::tempdir().unwrap();
-    let content = noise(3_500_000);
+    let content = random_bytes(3_500_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
     let (config, sent) = (config(dir.path(), &registry.name), &registry.sent);
@@ -77,7 +77,7 @@ fn sigterm_exits_cleanly_and_kill_keeps_pieces() {
     let mut daemon = Daemon::start(&config);
     assert!(daemon.get(&path) == *content);
     // A reader has its bytes before they are stored.
-    daemon.says("blob finished");
+    daemon.wait_for_log("blob finished");
     let second = program().arg("--config").arg(&config).output().unwrap();
     assert!(!second.status.success());
     assert!(String::from_utf8_lossy(&second.stderr).contains("in use by another nydus-p2p"));
@@ -94,13 +94,13 @@ fn sigterm_exits_cleanly_and_kill_keeps_pieces() {
 #[test]
 fn registry_faults_get_timely_attributed_errors() {
     let dir = tempfile::tempdir().unwrap();
-    let content = noise(9_000_000);
+    let content = random_bytes(9_000_000);
     let registry = Registry::start(content.clone());
     let daemon = Daemon::start(&config(dir.path(), &registry.name));
     let (path, other) = (blob("some/repo", &content), blob("other/repo", &content));
     assert_eq!(part(&daemon.address, &path, 0..10).unwrap(), (206, content[..10].to_vec()));
 
-    for mode in [Mode::Wedged, Mode::Down] {
+    for mode in [Mode::Hung, Mode::Down] {
         registry.set(mode);
         let begin = Instant::now();
         let (status, body) = part(&daemon.address, &other, 0..10).unwrap();
@@ -125,7 +125,7 @@ fn registry_faults_get_timely_attributed_errors() {
 #[test]
 fn kills_under_load_keep_data_intact() {
     let dir = tempfile::tempdir().unwrap();
-    let content = noise(12_000_000);
+    let content = random_bytes(12_000_000);
     let registry = Registry::start(content.clone());
     let config = config(dir.path(), &registry.name);
     let path = blob("some/repo", &content);
@@ -184,7 +184,7 @@ async fn readers_bypass_hung_mirror_and_return() {
     use nydus_backend::http::Timeouts;
     use nydus_backend::{Avoid, Route, RouteOptions, Urgency};
     let dir = tempfile::tempdir().unwrap();
-    let content = noise(6_000_000);
+    let content = random_bytes(6_000_000);
     let registry = Registry::start(content.clone());
     let daemon = Daemon::start(&config(dir.path(), &registry.name));
     let table = serde_json::json!({
@@ -220,7 +220,7 @@ async fn readers_bypass_hung_mirror_and_return() {
 #[test]
 fn data_dir_entries_are_made_private() {
     let dir = tempfile::tempdir().unwrap();
-    let content = noise(100_000);
+    let content = random_bytes(100_000);
     let registry = Registry::start(content.clone());
     let (config, data) = (config(dir.path(), &registry.name), dir.path().join("data"));
     let mode = |path: &Path| path.metadata().unwrap().permissions().mode() & 0o777;
@@ -231,7 +231,7 @@ fn data_dir_entries_are_made_private() {
         let mut daemon = Daemon::start(&config);
         assert!(daemon.get(&blob("some/repo", &content)) == *content);
         if first {
-            daemon.says("blob finished");
+            daemon.wait_for_log("blob finished");
         }
         daemon.end(Signal::SIGKILL);
         assert_eq!(mode(&data), 0o755, "the directory may be shared");

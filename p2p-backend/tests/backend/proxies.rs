@@ -11,19 +11,19 @@ use tokio::net::{TcpListener, TcpStream};
 use crate::authority::Authority;
 use crate::child;
 use crate::daemon::{self, Daemon};
-use crate::server::{Reply, Server, digest, patient, sample};
+use crate::server::{Reply, Server, digest, long_timeouts, sample};
 
 async fn read(host: &str, options: ClientOptions) -> Result<bytes::Bytes, RegistryError> {
     Client::new(host, options).unwrap().blob_range("r", &digest(b"x"), 0..5).await
 }
 
 fn plain() -> ClientOptions {
-    ClientOptions { scheme: Scheme::Http, timeouts: patient(), ..ClientOptions::default() }
+    ClientOptions { scheme: Scheme::Http, timeouts: long_timeouts(), ..ClientOptions::default() }
 }
 
 /// A proxy's response to CONNECT.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Manner {
+enum ProxyFault {
     /// Opens the tunnel for `me:secret`, and challenges other clients.
     Strict,
     /// Answers with 403.
@@ -35,7 +35,7 @@ enum Manner {
 }
 
 /// Starts a proxy that connects every tunnel to `target`.
-async fn proxy(manner: Manner, target: String) -> (String, Arc<AtomicUsize>) {
+async fn proxy(fault: ProxyFault, target: String) -> (String, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let tunnels = Arc::new(AtomicUsize::new(0));
@@ -50,12 +50,12 @@ async fn proxy(manner: Manner, target: String) -> (String, Arc<AtomicUsize>) {
                     head += &std::mem::take(&mut line);
                 }
                 let known = head.to_ascii_lowercase().contains("proxy-authorization: basic bwu6c2vjcmv0");
-                let answer = match manner {
-                    Manner::Strict if known && head.starts_with("CONNECT registry.test:443 ") => "200 Yes",
-                    Manner::Strict => "407 Who are you",
-                    Manner::Refuses => "403 No",
-                    Manner::Dies => return,
-                    Manner::Silent => std::future::pending().await,
+                let answer = match fault {
+                    ProxyFault::Strict if known && head.starts_with("CONNECT registry.test:443 ") => "200 Yes",
+                    ProxyFault::Strict => "407 Who are you",
+                    ProxyFault::Refuses => "403 No",
+                    ProxyFault::Dies => return,
+                    ProxyFault::Silent => std::future::pending().await,
                 };
                 stream.write_all(format!("HTTP/1.1 {answer}\r\n\r\n").as_bytes()).await.unwrap();
                 if answer.starts_with("200") {
@@ -76,7 +76,7 @@ async fn connect_proxy_is_used_and_failures_name_it() {
         let tls = Tls { ca_cert_files: vec![std::env::var("AUTHORITY").unwrap().into()], ..Tls::default() };
         // The child that uses this account is meant to fail, also at a silent proxy.
         let fails = std::env::var("HTTPS_PROXY").unwrap().contains("other:hidden");
-        let mut timeouts = patient();
+        let mut timeouts = long_timeouts();
         timeouts.connect /= if fails { 12 } else { 1 };
         let options = ClientOptions { tls, timeouts, ..ClientOptions::default() };
         match read("registry.test", options).await {
@@ -97,7 +97,7 @@ async fn connect_proxy_is_used_and_failures_name_it() {
         String::from_utf8(output.stdout).unwrap()
     };
 
-    let (strict, tunnels) = proxy(Manner::Strict, target.clone()).await;
+    let (strict, tunnels) = proxy(ProxyFault::Strict, target.clone()).await;
     let told = ask(&format!("http://me:secret@{strict}"), "").await;
     assert!(told.contains("came:") && tunnels.load(SeqCst) == 1, "{told}");
     // `.test` never resolves.
@@ -108,10 +108,10 @@ async fn connect_proxy_is_used_and_failures_name_it() {
     let told = ask(&format!("http://me:secret@{strict}"), ".registry.test").await;
     assert!(told.contains("came:") && tunnels.load(SeqCst) == 2, "{told}");
 
-    let dead = Server::nobody().await.to_string();
+    let dead = Server::unused_address().await.to_string();
     let mut failures = vec![(strict, "authorization required"), (dead, "refused")];
-    for (manner, reason) in [(Manner::Refuses, "unsuccessful"), (Manner::Dies, ""), (Manner::Silent, "")] {
-        failures.push((proxy(manner, target.clone()).await.0, reason));
+    for (fault, reason) in [(ProxyFault::Refuses, "unsuccessful"), (ProxyFault::Dies, ""), (ProxyFault::Silent, "")] {
+        failures.push((proxy(fault, target.clone()).await.0, reason));
     }
     for (address, reason) in failures {
         let told = ask(&format!("http://other:hidden@{address}"), "").await;
@@ -124,7 +124,7 @@ async fn connect_proxy_is_used_and_failures_name_it() {
 #[tokio::test]
 async fn loopback_bypasses_environment_proxy() {
     if !child::is_child() {
-        let dead = format!("http://{}", Server::nobody().await);
+        let dead = format!("http://{}", Server::unused_address().await);
         let variables = [("HTTP_PROXY", &*dead), ("http_proxy", &dead), ("HTTPS_PROXY", &dead), ("ALL_PROXY", &dead)];
         let name = "proxies::loopback_bypasses_environment_proxy";
         child::succeeded(&child::run(name, &variables).await);
@@ -141,8 +141,8 @@ async fn loopback_bypasses_environment_proxy() {
 #[tokio::test]
 async fn mirror_tunnels_use_proxy_unless_exempt() {
     let inner = Server::start(|_| Reply::new(200).body("hello")).await;
-    let (strict, tunnels) = proxy(Manner::Strict, inner.host()).await;
-    let (proxy, own) = (format!("http://me:secret@{strict}"), Server::nobody().await.to_string());
+    let (strict, tunnels) = proxy(ProxyFault::Strict, inner.host()).await;
+    let (proxy, own) = (format!("http://me:secret@{strict}"), Server::unused_address().await.to_string());
     // `.test` never resolves, so only the proxy can reach it.
     for (proxy, exempt, is_proxied) in
         [(&proxy, "registry.test:5000", true), (&proxy, "registry.test:443", false), (&own, "", false)]

@@ -6,7 +6,7 @@ use nydus_backend::{Config, Route, RouteOptions, SourceError, Urgency};
 use nydus_rafs::BlobId;
 use serde_json::{Value, json};
 
-use crate::server::{Reply, Seen, patient, sample};
+use crate::server::{Reply, Seen, long_timeouts, sample};
 
 pub(crate) fn blob() -> BlobId {
     "b10b".parse().unwrap()
@@ -15,13 +15,13 @@ pub(crate) fn blob() -> BlobId {
 pub(crate) fn options() -> RouteOptions {
     RouteOptions {
         deadline: Duration::from_secs(20),
-        mirror_limits: patient(),
-        registry_limits: patient(),
+        mirror_limits: long_timeouts(),
+        registry_limits: long_timeouts(),
         ..RouteOptions::default()
     }
 }
 
-pub(crate) fn impatient(millis: u64) -> RouteOptions {
+pub(crate) fn with_deadline(millis: u64) -> RouteOptions {
     RouteOptions { deadline: Duration::from_millis(millis), ..options() }
 }
 

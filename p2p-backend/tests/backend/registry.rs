@@ -15,7 +15,7 @@ pub(crate) const TOKEN: &str = "Bearer only-the-callers-have-it";
 pub(crate) enum Mode {
     Good,
     /// Accepts, and never answers.
-    Wedged,
+    Hung,
     /// Cuts every body after this many bytes.
     Cut(usize),
     /// 503 for everything.
@@ -25,12 +25,12 @@ pub(crate) enum Mode {
     /// Pauses after each block of this many bytes, for this many milliseconds.
     Slow(usize, u64),
     /// Ignores ranges, as pull-through caches do.
-    Undivided {
+    NoRanges {
         says_size: bool,
         private: bool,
     },
     /// Like [`Private`](Self::Private), but delays HEAD until the mode changes.
-    Thinking,
+    DelayedHead,
 }
 
 /// A recorded request.
@@ -110,20 +110,20 @@ fn answer(
         }
     }
     seen.lock().unwrap().push(Request { head, shown: shown.clone() });
-    while head && *mode.lock().unwrap() == Mode::Thinking {
+    while head && *mode.lock().unwrap() == Mode::DelayedHead {
         std::thread::sleep(std::time::Duration::from_millis(5));
     }
     let (size, mut cut, mut pause) = (content.len(), usize::MAX, None);
     // Not in the match, which would hold the lock for the whole transfer.
     let mode = *mode.lock().unwrap();
     match mode {
-        Mode::Private | Mode::Thinking | Mode::Undivided { private: true, .. } if shown != TOKEN => {
+        Mode::Private | Mode::DelayedHead | Mode::NoRanges { private: true, .. } if shown != TOKEN => {
             return write!(
                 stream,
                 "HTTP/1.1 401 x\r\nWWW-Authenticate: Bearer realm=\"http://127.0.0.1:1/token\"\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
             );
         }
-        Mode::Undivided { says_size, .. } => {
+        Mode::NoRanges { says_size, .. } => {
             let length = if says_size { format!("Content-Length: {size}\r\n") } else { String::new() };
             write!(stream, "HTTP/1.1 200 OK\r\n{length}Connection: close\r\n\r\n")?;
             for part in content.chunks(64 << 10).take_while(|_| !head) {
@@ -133,10 +133,10 @@ fn answer(
             sent_whole.fetch_add(usize::from(!head), Ordering::SeqCst);
             return Ok(());
         }
-        Mode::Private | Mode::Good | Mode::Thinking => {}
+        Mode::Private | Mode::Good | Mode::DelayedHead => {}
         Mode::Slow(bytes, milliseconds) => pause = Some((bytes, std::time::Duration::from_millis(milliseconds))),
         // Until the client disconnects.
-        Mode::Wedged => return stream.read(&mut [0]).map(drop),
+        Mode::Hung => return stream.read(&mut [0]).map(drop),
         Mode::Down => return write!(stream, "HTTP/1.1 503 x\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"),
         Mode::Cut(bytes) => cut = bytes,
     }
@@ -160,7 +160,7 @@ fn answer(
 }
 
 /// Bytes without a period.
-pub(crate) fn noise(size: u32) -> Arc<Vec<u8>> {
+pub(crate) fn random_bytes(size: u32) -> Arc<Vec<u8>> {
     Arc::new((0..size).flat_map(|at| at.wrapping_mul(2_654_435_761).to_be_bytes()).take(size as usize).collect())
 }
 

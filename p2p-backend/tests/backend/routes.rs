@@ -8,8 +8,8 @@ use nydus_backend::memory::{Fault, Memory};
 use nydus_backend::{Avoid, Config, Route, RouteOptions, SourceError, Urgency};
 use serde_json::json;
 
-use crate::reader::{blob, expected, good, impatient, options, read, route};
-use crate::server::{How, Reply, Seen, Server, hasty, sample};
+use crate::reader::{blob, expected, good, options, read, route, with_deadline};
+use crate::server::{Framing, Reply, Seen, Server, sample, short_timeouts};
 
 #[tokio::test]
 async fn mirror_is_tried_first_with_headers() {
@@ -42,10 +42,10 @@ async fn any_mirror_error_falls_through() {
         Reply::new(429).header("Retry-After", "3600"),
         Reply::new(416),
         Reply::new(200).header("Content-Type", "text/html").body("<html>"),
-        Reply::new(206).header("Content-Range", "bytes 10-19/1000").body(expected()).how(How::Cut(3)),
-        Reply::new(206).header("Content-Range", "bytes 10-19/1000").body(expected()).how(How::Stall(3)),
-        Reply::new(200).how(How::Never),
-        Reply::new(200).how(How::Slam),
+        Reply::new(206).header("Content-Range", "bytes 10-19/1000").body(expected()).framing(Framing::Cut(3)),
+        Reply::new(206).header("Content-Range", "bytes 10-19/1000").body(expected()).framing(Framing::Stall(3)),
+        Reply::new(200).framing(Framing::Never),
+        Reply::new(200).framing(Framing::Close),
     ];
     for reply in replies {
         let text = format!("{reply:?}");
@@ -54,7 +54,7 @@ async fn any_mirror_error_falls_through() {
         let route = route(
             &origin.host(),
             json!([{"host": mirror.url("")}]),
-            RouteOptions { mirror_limits: hasty(), ..options() },
+            RouteOptions { mirror_limits: short_timeouts(), ..options() },
         );
         let served = route.read_from(&blob(), 10..20, Urgency::Demand, Avoid::Nothing).await.unwrap();
         assert_eq!((served.bytes, served.from_mirror), (expected(), false), "{text}");
@@ -67,14 +67,14 @@ async fn silent_mirror_is_skipped_until_healthy() {
     let wedged = Arc::new(AtomicBool::new(true));
     let state = Arc::clone(&wedged);
     let mirror = Server::start(move |seen: &Seen| match state.load(SeqCst) {
-        true => Reply::new(200).how(How::Never),
+        true => Reply::new(200).framing(Framing::Never),
         false if seen.path() == "/healthy" => Reply::new(200),
         false => good(seen),
     })
     .await;
     let origin = Server::start(good).await;
     let mirrors = json!([{"host": mirror.url(""), "ping_url": mirror.url("/healthy"), "health_check_interval": 1}]);
-    let route = route(&origin.host(), mirrors, RouteOptions { mirror_limits: hasty(), ..options() });
+    let route = route(&origin.host(), mirrors, RouteOptions { mirror_limits: short_timeouts(), ..options() });
     for _ in 0..3 {
         assert_eq!(read(&route).await.unwrap(), expected());
     }
@@ -93,8 +93,8 @@ async fn silent_mirror_is_skipped_until_healthy() {
 #[tokio::test]
 async fn refusing_mirror_is_skipped_after_limit() {
     let origin = Server::start(good).await;
-    let nobody = Server::nobody().await;
-    let mirrors = json!([{"host": format!("http://{nobody}"), "failure_limit": 2, "health_check_interval": 1}]);
+    let unused_address = Server::unused_address().await;
+    let mirrors = json!([{"host": format!("http://{unused_address}"), "failure_limit": 2, "health_check_interval": 1}]);
     let route = route(&origin.host(), mirrors, options());
     for _ in 0..4 {
         read(&route).await.unwrap();
@@ -102,7 +102,7 @@ async fn refusing_mirror_is_skipped_after_limit() {
     let counts = route.counters().snapshot();
     assert_eq!((counts.reads, counts.errors), (6, 2));
     // The mirror starts, and a probe finds it.
-    let mirror = Server::start_at(nobody, good).await;
+    let mirror = Server::start_at(unused_address, good).await;
     for _ in 0..200 {
         read(&route).await.unwrap();
         if mirror.count("/blobs/") > 0 {
@@ -158,8 +158,8 @@ async fn mirror_challenge_goes_directly_to_token_service() {
         _ => Reply::new(401).header("WWW-Authenticate", challenge.clone()),
     })
     .await;
-    let nobody = Server::nobody().await.to_string();
-    let table = json!({"scheme": "http", "host": nobody, "repo": "a/b", "auth": "dTpw",
+    let unused_address = Server::unused_address().await.to_string();
+    let table = json!({"scheme": "http", "host": unused_address, "repo": "a/b", "auth": "dTpw",
         "mirrors": [{"host": mirror.url(""), "auth_through": false}]});
     let route = Route::open(&Config::from_parts("registry", table).unwrap(), options()).unwrap();
     assert_eq!(read(&route).await.unwrap(), expected());
@@ -181,7 +181,7 @@ async fn proxy_gets_plain_requests_and_falls_back() {
     assert_eq!(read(&route).await.unwrap(), expected());
     let mut alone = table;
     alone["proxy"]["fallback"] = json!(false);
-    let route = Route::open(&Config::from_parts("registry", alone).unwrap(), impatient(700)).unwrap();
+    let route = Route::open(&Config::from_parts("registry", alone).unwrap(), with_deadline(700)).unwrap();
     assert!(read(&route).await.is_err());
     assert_eq!(origin.count("/blobs/"), 1);
 }
@@ -300,7 +300,7 @@ async fn open_validates_config_without_connecting() {
 async fn memory_backend_honours_deadline() {
     let memory = Memory::new();
     memory.insert(blob(), sample(1000));
-    let route = Route::memory(memory.clone(), impatient(100));
+    let route = Route::memory(memory.clone(), with_deadline(100));
     memory.inject([Fault::Hang, Fault::Short(1), Fault::Fail]);
     assert!(matches!(read(&route).await, Err(SourceError::Deadline { .. })));
     assert!(matches!(read(&route).await, Err(SourceError::Outside { .. })));
@@ -327,17 +327,20 @@ async fn every_failure_suggests_fix() {
         (page(), "login page"),
         (Reply::new(200).body(sample(15)), "push the image again"),
         (Reply::new(302).header("Location", "/v2/again"), "is that host a registry"),
-        (Reply::new(200).how(How::Slam), "check the network"),
-        (Reply::new(200).how(How::Never), "check its load"),
-        (Reply::new(206).header("Content-Range", "bytes 10-19/1000").body(expected()).how(How::Stall(3)), "its load"),
+        (Reply::new(200).framing(Framing::Close), "check the network"),
+        (Reply::new(200).framing(Framing::Never), "check its load"),
+        (
+            Reply::new(206).header("Content-Range", "bytes 10-19/1000").body(expected()).framing(Framing::Stall(3)),
+            "its load",
+        ),
     ];
     // One pool, because making them all at once takes longer than the limits of a loopback host.
-    let options = impatient(4000);
+    let options = with_deadline(4000);
     let _held = route("127.0.0.1:9", json!([]), options.clone());
     let cases = answers.into_iter().map(async |(reply, advice)| {
         let text = format!("{reply:?}");
         let origin = Server::start(move |_| reply.clone()).await;
-        let registry_limits = if advice.ends_with("its load") { hasty() } else { options.registry_limits };
+        let registry_limits = if advice.ends_with("its load") { short_timeouts() } else { options.registry_limits };
         let options = RouteOptions { registry_limits, ..options.clone() };
         let error = read(&route(&origin.host(), json!([]), options)).await.unwrap_err().to_string();
         for part in [origin.host().as_str(), "repository a/b", "b10b", advice] {

@@ -49,7 +49,7 @@ impl Seen {
 
 /// The framing of a response, or its fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum How {
+pub(crate) enum Framing {
     /// With `Content-Length`.
     Whole,
     /// In chunks.
@@ -65,7 +65,7 @@ pub(crate) enum How {
     /// No response.
     Never,
     /// The connection closes without a response.
-    Slam,
+    Close,
 }
 
 /// A response.
@@ -74,12 +74,12 @@ pub(crate) struct Reply {
     status: u16,
     headers: Vec<(String, String)>,
     body: Bytes,
-    how: How,
+    framing: Framing,
 }
 
 impl Reply {
     pub(crate) fn new(status: u16) -> Self {
-        Self { status, headers: Vec::new(), body: Bytes::new(), how: How::Whole }
+        Self { status, headers: Vec::new(), body: Bytes::new(), framing: Framing::Whole }
     }
 
     pub(crate) fn header(mut self, name: &str, value: impl Into<String>) -> Self {
@@ -92,8 +92,8 @@ impl Reply {
         self
     }
 
-    pub(crate) fn how(mut self, how: How) -> Self {
-        self.how = how;
+    pub(crate) fn framing(mut self, framing: Framing) -> Self {
+        self.framing = framing;
         self
     }
 
@@ -155,7 +155,7 @@ impl Server {
     }
 
     /// A port without a listener, below those that the kernel hands out to the servers of other tests.
-    pub(crate) async fn nobody() -> SocketAddr {
+    pub(crate) async fn unused_address() -> SocketAddr {
         static NEXT: std::sync::atomic::AtomicU16 = std::sync::atomic::AtomicU16::new(11_000);
         loop {
             let address = SocketAddr::from(([127, 0, 0, 1], NEXT.fetch_add(1, std::sync::atomic::Ordering::Relaxed)));
@@ -195,19 +195,19 @@ impl Server {
 }
 
 /// Timeouts that a busy machine does not reach.
-pub(crate) fn patient() -> Timeouts {
+pub(crate) fn long_timeouts() -> Timeouts {
     let long = Duration::from_secs(60);
     Timeouts { connect: long, first_byte: long, stall: long }
 }
 
 /// Short timeouts, only for a server that is meant to stay silent.
-pub(crate) fn hasty() -> Timeouts {
+pub(crate) fn short_timeouts() -> Timeouts {
     let short = Duration::from_millis(400);
-    Timeouts { first_byte: short, stall: short, ..patient() }
+    Timeouts { first_byte: short, stall: short, ..long_timeouts() }
 }
 
 pub(crate) fn client(host: &str, options: ClientOptions) -> Client {
-    Client::new(host, ClientOptions { scheme: Scheme::Http, timeouts: patient(), ..options }).unwrap()
+    Client::new(host, ClientOptions { scheme: Scheme::Http, timeouts: long_timeouts(), ..options }).unwrap()
 }
 
 pub(crate) fn digest(bytes: &[u8]) -> String {
@@ -286,18 +286,18 @@ async fn receive(stream: &mut BufStream<TcpStream>) -> std::io::Result<Option<Se
 
 /// Returns whether the connection may be used again.
 async fn send(stream: &mut BufStream<TcpStream>, reply: &Reply, head_only: bool) -> std::io::Result<bool> {
-    match reply.how {
-        How::Never => std::future::pending().await,
-        How::Slam => return Ok(false),
+    match reply.framing {
+        Framing::Never => std::future::pending().await,
+        Framing::Close => return Ok(false),
         _ => {}
     }
     let mut head = format!("HTTP/1.1 {} Whatever\r\n", reply.status);
     for (name, value) in &reply.headers {
         head += &format!("{name}: {value}\r\n");
     }
-    match reply.how {
-        How::Chunked | How::Endless => head += "Transfer-Encoding: chunked\r\n",
-        How::UntilClose => head += "Connection: close\r\n",
+    match reply.framing {
+        Framing::Chunked | Framing::Endless => head += "Transfer-Encoding: chunked\r\n",
+        Framing::UntilClose => head += "Connection: close\r\n",
         _ if reply.headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("content-length")) => {}
         _ => head += &format!("Content-Length: {}\r\n", reply.body.len()),
     }
@@ -307,36 +307,36 @@ async fn send(stream: &mut BufStream<TcpStream>, reply: &Reply, head_only: bool)
         return Ok(true);
     }
     let chunk = |bytes: &[u8]| [format!("{:x}\r\n", bytes.len()).as_bytes(), bytes, b"\r\n"].concat();
-    let keep = match reply.how {
-        How::Whole => {
+    let keep = match reply.framing {
+        Framing::Whole => {
             stream.write_all(&reply.body).await?;
             true
         }
-        How::UntilClose => {
+        Framing::UntilClose => {
             stream.write_all(&reply.body).await?;
             false
         }
-        How::Cut(bytes) => {
+        Framing::Cut(bytes) => {
             stream.write_all(&reply.body[..bytes]).await?;
             false
         }
-        How::Stall(bytes) => {
+        Framing::Stall(bytes) => {
             stream.write_all(&reply.body[..bytes]).await?;
             stream.flush().await?;
             std::future::pending().await
         }
-        How::Chunked => {
+        Framing::Chunked => {
             for piece in reply.body.chunks(7) {
                 stream.write_all(&chunk(piece)).await?;
             }
             stream.write_all(b"0\r\n\r\n").await?;
             true
         }
-        How::Endless => loop {
+        Framing::Endless => loop {
             stream.write_all(&chunk(&reply.body)).await?;
             stream.flush().await?;
         },
-        How::Never | How::Slam => unreachable!("returned above"),
+        Framing::Never | Framing::Close => unreachable!("returned above"),
     };
     stream.flush().await?;
     Ok(keep)

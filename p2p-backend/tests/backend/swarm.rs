@@ -10,17 +10,17 @@ use nix::sys::signal::Signal;
 use nydus_backend::overview::{Blob, Peer, Status};
 
 use crate::node::{Node, ask, cluster, cluster_with, until};
-use crate::registry::{Mode, Registry, Request, TOKEN, blob, noise};
+use crate::registry::{Mode, Registry, Request, TOKEN, blob, random_bytes};
 
 #[test]
 fn simultaneous_nodes_fetch_blob_once() {
-    let content = noise(24_500_000);
+    let content = random_bytes(24_500_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
     let first = Node::start(&registry.name, 7, &[]);
     let nodes = [Node::start(&registry.name, 7, &[&first]), Node::start(&registry.name, 7, &[&first]), first];
     for node in &nodes {
-        node.sees(3);
+        node.wait_for_members(3);
     }
     std::thread::scope(|scope| {
         for node in &nodes {
@@ -53,13 +53,13 @@ fn simultaneous_nodes_fetch_blob_once() {
 
 #[test]
 fn unranged_blob_leaves_registry_once() {
-    let content = noise(60_000_000);
+    let content = random_bytes(60_000_000);
     let path = blob("some/repo", &content);
     for (says_size, private, at_once) in
         [(true, false, true), (false, false, true), (false, true, true), (false, true, false)]
     {
         let registry = Registry::start(content.clone());
-        registry.set(Mode::Undivided { says_size, private });
+        registry.set(Mode::NoRanges { says_size, private });
         let nodes = cluster(&registry, 3);
         let read = |node: &Node| {
             let (status, bytes) = if private { node.get_as(&path, TOKEN) } else { node.get(&path) };
@@ -85,7 +85,7 @@ fn unranged_blob_leaves_registry_once() {
 
 #[test]
 fn killed_node_fails_no_other_read() {
-    let content = noise(60_000_000);
+    let content = random_bytes(60_000_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
     let mut nodes = cluster(&registry, 4);
@@ -115,7 +115,7 @@ fn killed_node_fails_no_other_read() {
 
 #[test]
 fn caller_token_authorizes_only_its_caller() {
-    let content = noise(9_000_000);
+    let content = random_bytes(9_000_000);
     let path = blob("secret/repo", &content);
     let registry = Registry::start(content.clone());
     registry.set(Mode::Private);
@@ -146,11 +146,11 @@ fn caller_token_authorizes_only_its_caller() {
 
 #[test]
 fn miss_fetches_and_authorizes_in_one_request() {
-    let content = noise(3_000_000);
+    let content = random_bytes(3_000_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
     let node = Node::start(&registry.name, 7, &[]);
-    node.sees(1);
+    node.wait_for_members(1);
     let part = |token: &str| {
         let headers = format!("Range: bytes=0-999999\r\n{token}");
         ask(&node.listen, "GET", &path, &headers).unwrap()
@@ -169,7 +169,7 @@ fn miss_fetches_and_authorizes_in_one_request() {
 
 #[test]
 fn peer_bytes_wait_for_parallel_authorization() {
-    let content = noise(41_000_000);
+    let content = random_bytes(41_000_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
     let mut nodes = cluster(&registry, 2);
@@ -184,13 +184,13 @@ fn peer_bytes_wait_for_parallel_authorization() {
     reader.kill(Signal::SIGKILL);
     std::fs::remove_dir_all(blobs).unwrap();
     reader.run();
-    nodes[0].sees(2);
-    reader.sees(2);
+    nodes[0].wait_for_members(2);
+    reader.wait_for_members(2);
     let sent = registry.sent.load(Ordering::SeqCst);
     // The other node's grant does not apply to another repository.
     let path = blob("other/repo", &content);
     for (token, may) in [("Bearer wrong", false), (TOKEN, true)] {
-        registry.set(Mode::Thinking);
+        registry.set(Mode::DelayedHead);
         let told = reader.log().len();
         std::thread::scope(|scope| {
             let reading = scope.spawn(|| {
@@ -217,7 +217,7 @@ fn peer_bytes_wait_for_parallel_authorization() {
 
 #[test]
 fn token_goes_only_to_its_own_registry() {
-    let content = noise(9_000_000);
+    let content = random_bytes(9_000_000);
     let path = blob("some/repo", &content);
     let (open, private) = (Registry::start(content.clone()), Registry::start(content.clone()));
     private.set(Mode::Private);
@@ -233,7 +233,7 @@ fn token_goes_only_to_its_own_registry() {
 
 #[test]
 fn cached_blob_survives_registry_outage() {
-    let content = noise(12_000_000);
+    let content = random_bytes(12_000_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
     let mut nodes = cluster(&registry, 3);
@@ -247,17 +247,17 @@ fn cached_blob_survives_registry_outage() {
     assert!(second.get(&path) == (200, content.to_vec()));
     // A restarted node keeps its cache, and announces it.
     assert_eq!(first.kill(Signal::SIGTERM), Some(0));
-    seed.sees(2);
+    seed.wait_for_members(2);
     first.run();
-    seed.sees(3);
+    seed.wait_for_members(3);
     assert_eq!(second.kill(Signal::SIGTERM), Some(0));
-    seed.sees(2);
+    seed.wait_for_members(2);
     assert!(seed.get(&path) == (200, content.to_vec()));
 }
 
 #[test]
 fn corrupt_peer_reaches_no_reader_and_loses_trust() {
-    let content = noise(24_000_000);
+    let content = random_bytes(24_000_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
     let nodes = cluster(&registry, 3);
@@ -285,29 +285,29 @@ fn corrupt_peer_reaches_no_reader_and_loses_trust() {
     assert!(status == 206 && part == content[3_000_000..=5_000_000]);
     let again = registry.sent.load(Ordering::SeqCst) - before;
     assert!((2_000_000..=4 << 20).contains(&again), "the registry sent {again} bytes again");
-    reader.says(&["WARN", "peer quarantined", "Bytes"]);
+    reader.wait_for_log(&["WARN", "peer quarantined", "Bytes"]);
 }
 
 #[test]
 fn misconfigured_nodes_log_fix_and_read_alone() {
-    let content = noise(3_000_000);
+    let content = random_bytes(3_000_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
     let first = Node::start(&registry.name, 7, &[]);
-    first.sees(1);
-    let stranger = Node::start(&registry.name, 8, &[&first]);
-    stranger.says(&["WARN", "cluster key mismatch", "cluster_key_file"]);
+    first.wait_for_members(1);
+    let outsider = Node::start(&registry.name, 8, &[&first]);
+    outsider.wait_for_log(&["WARN", "cluster key mismatch", "cluster_key_file"]);
     let mut copy = Node::start(&registry.name, 7, &[&first]);
-    first.sees(2);
+    first.wait_for_members(2);
     copy.kill(Signal::SIGKILL);
     std::fs::copy(first.dir.path().join("data/identity"), copy.dir.path().join("data/identity")).unwrap();
     copy.run();
-    copy.says(&["ERROR", "a data directory was copied", "remove `identity`"]);
-    first.says(&["ERROR", "a data directory was copied"]);
+    copy.wait_for_log(&["ERROR", "a data directory was copied", "remove `identity`"]);
+    first.wait_for_log(&["ERROR", "a data directory was copied"]);
     let mut hidden = Node::start(&registry.name, 7, &[]);
     hidden.configure("seeds = []", &format!("seeds = [{:?}]\nadvertise = \"127.0.0.1:1\"", first.swarm));
-    hidden.says(&["ERROR", "a member cannot reach us", "swarm.advertise", "127.0.0.1:1"]);
-    for node in [&stranger, &copy, &hidden, &first] {
+    hidden.wait_for_log(&["ERROR", "a member cannot reach us", "swarm.advertise", "127.0.0.1:1"]);
+    for node in [&outsider, &copy, &hidden, &first] {
         assert!(node.get(&path) == (200, content.to_vec()));
         assert!(!node.log().contains(&hex::encode([7; 32])) && !node.log().contains(&hex::encode([8; 32])));
     }
@@ -317,7 +317,7 @@ fn misconfigured_nodes_log_fix_and_read_alone() {
 fn nearly_full_cache_withdraws_and_keeps_serving() {
     let registries: Vec<(Registry, String, Arc<Vec<u8>>)> = (0..4)
         .map(|number| {
-            let content = noise(6_000_000 + number);
+            let content = random_bytes(6_000_000 + number);
             (Registry::start(content.clone()), blob("some/repo", &content), content)
         })
         .collect();
@@ -355,7 +355,7 @@ fn holds_nothing(node: &Node) -> bool {
 
 #[test]
 fn forgotten_blob_stays_deleted_everywhere() {
-    let content = noise(6_000_000);
+    let content = random_bytes(6_000_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
     let mut nodes = cluster_with(&registry, 2, "summary = \"1s\"");
@@ -374,27 +374,27 @@ fn forgotten_blob_stays_deleted_everywhere() {
     }
     nodes[1].kill(Signal::SIGTERM);
     nodes[1].run();
-    nodes[1].sees(2);
+    nodes[1].wait_for_members(2);
     assert!(nodes[1].get(&path).0 >= 500 && holds_nothing(&nodes[1]));
 }
 
 #[test]
 fn rate_limits_are_enforced() {
-    let content = noise(9_000_000);
+    let content = random_bytes(9_000_000);
     let path = blob("some/repo", &content);
     for (first, second) in
         [("source_rate = \"4MiB\"", ""), ("upload_rate = \"4MiB\"", ""), ("", "download_rate = \"4MiB\"")]
     {
         let registry = Registry::start(content.clone());
         let holder = Node::start_with(&registry.name, 7, &[], first);
-        holder.sees(1);
+        holder.wait_for_members(1);
         let begin = Instant::now();
         assert!(holder.get(&path) == (200, content.to_vec()));
         let mut took = begin.elapsed();
         if !first.contains("source") {
             let reader = Node::start_with(&registry.name, 7, &[&holder], second);
-            holder.sees(2);
-            reader.sees(2);
+            holder.wait_for_members(2);
+            reader.wait_for_members(2);
             let begin = Instant::now();
             assert!(reader.get(&path) == (200, content.to_vec()));
             // Bytes that it read from the registry do not count.
@@ -409,7 +409,7 @@ fn rate_limits_are_enforced() {
 
 #[test]
 fn summaries_stay_in_zone_and_forget_crosses() {
-    let content = noise(6_000_000);
+    let content = random_bytes(6_000_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
     let mut nodes: Vec<Node> = Vec::new();
@@ -417,7 +417,7 @@ fn summaries_stay_in_zone_and_forget_crosses() {
         let keys = format!("zone = {zone:?}\ngossip_members = 3\nsummary = \"1s\"");
         nodes.push(Node::start_with(&registry.name, 7, &nodes.first().into_iter().collect::<Vec<_>>(), &keys));
     }
-    nodes.iter().for_each(|node| node.sees(4));
+    nodes.iter().for_each(|node| node.wait_for_members(4));
     for node in &nodes {
         assert!(node.get(&path) == (200, content.to_vec()));
     }
@@ -444,14 +444,14 @@ fn summaries_stay_in_zone_and_forget_crosses() {
 
 #[test]
 fn peer_restart_causes_no_warning() {
-    let registry = Registry::start(noise(1000));
+    let registry = Registry::start(random_bytes(1000));
     let mut nodes = cluster(&registry, 2);
     let before = nodes[0].log().len();
     for signal in [Signal::SIGTERM, Signal::SIGKILL] {
         nodes[1].kill(signal);
         nodes[1].run();
-        nodes[1].sees(2);
-        nodes[0].sees(2);
+        nodes[1].wait_for_members(2);
+        nodes[0].wait_for_members(2);
     }
     let log = nodes[0].log().split_off(before);
     assert!(!log.contains("WARN") && !log.contains("ERROR"), "{log}");
@@ -459,18 +459,18 @@ fn peer_restart_causes_no_warning() {
 
 #[test]
 fn restarted_node_serves_cache_to_peers() {
-    let content = noise(3_000_000);
+    let content = random_bytes(3_000_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
     let mut holder = Node::start(&registry.name, 7, &[]);
-    holder.sees(1);
+    holder.wait_for_members(1);
     assert!(holder.get(&path) == (200, content.to_vec()));
-    holder.says(&["blob finished"]);
+    holder.wait_for_log(&["blob finished"]);
     holder.kill(Signal::SIGTERM);
     holder.run();
     let reader = Node::start(&registry.name, 7, &[&holder]);
-    holder.sees(2);
-    reader.sees(2);
+    holder.wait_for_members(2);
+    reader.wait_for_members(2);
     // Authorization needs the registry; afterwards the holder is the only source.
     assert_eq!(ask(&reader.listen, "HEAD", &path, "").unwrap().0, 200);
     registry.set(Mode::Down);

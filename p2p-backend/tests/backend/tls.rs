@@ -7,10 +7,10 @@ use nydus_backend::http::{HttpError, Tls};
 use nydus_backend::registry::{Client, ClientOptions, RegistryError, Scheme};
 
 use crate::authority::Authority;
-use crate::server::{Reply, Server, digest, patient, sample};
+use crate::server::{Reply, Server, digest, long_timeouts, sample};
 
 fn options(scheme: Scheme, tls: Tls) -> ClientOptions {
-    ClientOptions { scheme, tls, timeouts: patient(), ..ClientOptions::default() }
+    ClientOptions { scheme, tls, timeouts: long_timeouts(), ..ClientOptions::default() }
 }
 
 fn trusting(file: &Path) -> Tls {
@@ -52,10 +52,10 @@ async fn plain_loopback_registry_is_detected() {
     let plain = Server::start(|seen| Reply::ranged(seen, &sample(100))).await;
     read(&plain.host(), options(Scheme::Auto, Tls::default())).await.unwrap();
     // A registry that is down is probed again.
-    let nobody = Server::nobody().await;
-    let client = Client::new(&nobody.to_string(), options(Scheme::Auto, Tls::default())).unwrap();
+    let unused_address = Server::unused_address().await;
+    let client = Client::new(&unused_address.to_string(), options(Scheme::Auto, Tls::default())).unwrap();
     assert!(client.blob_range("r", &digest(b"x"), 0..5).await.is_err());
-    let _server = Server::start_at(nobody, |seen| Reply::ranged(seen, &sample(100))).await;
+    let _server = Server::start_at(unused_address, |seen| Reply::ranged(seen, &sample(100))).await;
     client.blob_range("r", &digest(b"x"), 0..5).await.unwrap();
     // The response of a Go TLS server to plain requests.
     let go = Server::start(|_| Reply::new(400).body("Client sent an HTTP request to an HTTPS server.\n")).await;

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use nydus_backend::registry::Mounted;
 
-use crate::server::{How, Reply, Seen, Server, digest, sample};
+use crate::server::{Framing, Reply, Seen, Server, digest, sample};
 
 /// A registry with upload sessions, whose addresses are relative, have a query and change with every step.
 #[derive(Default)]
@@ -189,7 +189,7 @@ async fn source_error_fails_upload() {
     assert!(upload.stream(None, futures::stream::iter(pieces)).await.is_err());
     let server = Server::start(|seen: &Seen| match seen.method.as_str() {
         "POST" => Reply::new(202).header("Location", "/u"),
-        _ => Reply::new(200).how(How::Slam),
+        _ => Reply::new(200).framing(Framing::Close),
     })
     .await;
     let upload = server.client().start_upload("r").await.unwrap();

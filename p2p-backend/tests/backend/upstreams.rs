@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 
 use crate::node::{Node, ask, cluster, cluster_with};
-use crate::registry::{Registry, blob, noise};
+use crate::registry::{Registry, blob, random_bytes};
 
 const SIZE: u32 = 12 << 20;
 
@@ -15,12 +15,12 @@ fn behind(mirror: &str, trusted: bool) -> String {
 /// Adds a node with an upstream mirror to a cluster.
 fn join(registry: &Registry, nodes: &mut Vec<Node>, mirror: &str) {
     nodes.push(Node::start_with(&registry.name, 7, &[&nodes[0]], mirror));
-    nodes.iter().for_each(|node| node.sees(nodes.len()));
+    nodes.iter().for_each(|node| node.wait_for_members(nodes.len()));
 }
 
 #[test]
 fn trusted_mirror_bytes_reach_peers() {
-    let content = noise(SIZE);
+    let content = random_bytes(SIZE);
     let [registry, mirror] = [(); 2].map(|()| Registry::start(content.clone()));
     for node in &cluster_with(&registry, 3, &behind(&mirror.name, true)) {
         assert!(node.get(&blob("a", &content)).1 == *content);
@@ -31,7 +31,7 @@ fn trusted_mirror_bytes_reach_peers() {
 
 #[test]
 fn untrusted_mirror_bytes_need_digest_match() {
-    let content = noise(SIZE);
+    let content = random_bytes(SIZE);
     let path = blob("a", &content);
     for lies in [true, false] {
         let served: Vec<u8> = content.iter().map(|byte| byte ^ u8::from(lies)).collect();
@@ -43,7 +43,7 @@ fn untrusted_mirror_bytes_need_digest_match() {
         let range = format!("Range: bytes=0-{}\r\n", end - 1);
         assert!(ask(&nodes[1].listen, "GET", &path, &range).unwrap().1 == served[..end]);
         if !lies {
-            nodes[1].says(&["blob finished"]);
+            nodes[1].wait_for_log(&["blob finished"]);
             // Only HEAD works from here on.
             registry.set(crate::registry::Mode::Cut(0));
         }
@@ -54,12 +54,13 @@ fn untrusted_mirror_bytes_need_digest_match() {
 
 #[test]
 fn member_mirror_does_not_deadlock() {
-    let content = noise(3 * SIZE);
+    let content = random_bytes(3 * SIZE);
     let registry = Registry::start(content.clone());
     // No timeout that would resolve a cycle before the reader gives up.
-    let patient = "deadline = \"600s\"\n[timeouts]\nfirst_byte_mirror = \"600s\"\nheaders = \"60s\"\nstall = \"60s\"\n";
-    let mut nodes = cluster_with(&registry, 1, patient);
-    let mirror = patient.to_owned() + &behind(&nodes[0].listen, true);
+    let long_timeouts =
+        "deadline = \"600s\"\n[timeouts]\nfirst_byte_mirror = \"600s\"\nheaders = \"60s\"\nstall = \"60s\"\n";
+    let mut nodes = cluster_with(&registry, 1, long_timeouts);
+    let mirror = long_timeouts.to_owned() + &behind(&nodes[0].listen, true);
     join(&registry, &mut nodes, &mirror);
     assert!(nodes[1].get(&blob("a", &content)).1 == *content);
     assert!(nodes.iter().all(|node| !node.log().contains("sent nothing")));

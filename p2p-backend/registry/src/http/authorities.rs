@@ -16,22 +16,22 @@ use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootC
 struct Authorities {
     own: RootCertStore,
     provider: Arc<CryptoProvider>,
-    judge: OnceLock<Result<Judge, Error>>,
+    loaded: OnceLock<Result<Verifier, Error>>,
 }
 
 /// A certificate verifier and its roots.
 #[derive(Debug)]
-struct Judge {
+struct Verifier {
     verifier: Arc<WebPkiServerVerifier>,
     authorities: Arc<RootCertStore>,
 }
 
 /// webpki's error for a CA certificate used as a server certificate; it is raised after the validity period was checked.
-const AUTHORITY: &str = "CaUsedAsEndEntity";
+const CA_AS_END_ENTITY: &str = "CaUsedAsEndEntity";
 
-impl Judge {
+impl Verifier {
     /// Whether the certificate is itself a trusted CA, and so needs no issuer.
-    fn believes(&self, certificate: &CertificateDer<'_>) -> bool {
+    fn is_trusted_root(&self, certificate: &CertificateDer<'_>) -> bool {
         let mut itself = RootCertStore::empty();
         itself.add(certificate.clone().into_owned()).is_ok()
             && itself.roots.iter().all(|one| self.authorities.roots.contains(one))
@@ -55,7 +55,7 @@ pub(super) fn read(pem: &[u8], into: &mut RootCertStore) -> Result<(), String> {
 pub(super) fn config(own: RootCertStore) -> Result<ClientConfig, Error> {
     let provider = CryptoProvider::get_default().cloned();
     let provider = provider.ok_or_else(|| Error::General("no TLS crypto provider is installed".to_owned()))?;
-    let authorities = Authorities { own, provider: Arc::clone(&provider), judge: OnceLock::new() };
+    let authorities = Authorities { own, provider: Arc::clone(&provider), loaded: OnceLock::new() };
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .dangerous()
@@ -66,7 +66,7 @@ pub(super) fn config(own: RootCertStore) -> Result<ClientConfig, Error> {
 }
 
 impl Authorities {
-    fn judge(&self) -> Result<&Judge, Error> {
+    fn loaded(&self) -> Result<&Verifier, Error> {
         let read = || {
             let mut all = self.own.clone();
             let system = rustls_native_certs::load_native_certs();
@@ -86,9 +86,9 @@ impl Authorities {
                 WebPkiServerVerifier::builder_with_provider(Arc::clone(&authorities), Arc::clone(&self.provider))
                     .build()
                     .map_err(|error| Error::General(error.to_string()))?;
-            Ok(Judge { verifier, authorities })
+            Ok(Verifier { verifier, authorities })
         };
-        self.judge.get_or_init(read).as_ref().map_err(Clone::clone)
+        self.loaded.get_or_init(read).as_ref().map_err(Clone::clone)
     }
 }
 
@@ -101,16 +101,16 @@ impl ServerCertVerifier for Authorities {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let judge = self.judge()?;
-        match judge.verifier.verify_server_cert(end_entity, intermediates, name, ocsp_response, now) {
+        let loaded = self.loaded()?;
+        match loaded.verifier.verify_server_cert(end_entity, intermediates, name, ocsp_response, now) {
             // Many guides for small registries create self-signed certificates with the CA flag.
             Err(Error::InvalidCertificate(CertificateError::Other(why)))
-                if why.to_string() == AUTHORITY && judge.believes(end_entity) =>
+                if why.to_string() == CA_AS_END_ENTITY && loaded.is_trusted_root(end_entity) =>
             {
                 verify_server_name(&ParsedCertificate::try_from(end_entity)?, name)?;
                 Ok(ServerCertVerified::assertion())
             }
-            judged => judged,
+            result => result,
         }
     }
 
@@ -120,7 +120,7 @@ impl ServerCertVerifier for Authorities {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.judge()?.verifier.verify_tls12_signature(message, certificate, signature)
+        self.loaded()?.verifier.verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -129,7 +129,7 @@ impl ServerCertVerifier for Authorities {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.judge()?.verifier.verify_tls13_signature(message, certificate, signature)
+        self.loaded()?.verifier.verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use reqwest::Response;
 
 use super::HttpError;
-use super::error::innermost;
+use super::error::root_cause;
 use super::lanes::Lane;
 
 /// A response body with a stall timeout.
@@ -34,9 +34,9 @@ impl Body {
             return Err(HttpError::Stalled { host: self.host.clone(), limit: self.stall });
         };
         if let Some(wait) = wait {
-            wait.over();
+            wait.complete();
         }
-        outcome.map_err(|error| HttpError::Broken { host: self.host.clone(), reason: innermost(&error) })
+        outcome.map_err(|error| HttpError::Broken { host: self.host.clone(), reason: root_cause(&error) })
     }
 
     /// Returns up to `limit` bytes, and whether the body is complete. An error ends the read early.

@@ -93,15 +93,15 @@ fn through(proxy: &Option<String>) -> String {
 }
 
 /// Returns the cause of a connect error.
-pub(super) fn no_connection(error: &(dyn std::error::Error + 'static)) -> String {
+pub(super) fn connect_reason(error: &(dyn std::error::Error + 'static)) -> String {
     match tls(error) {
         Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)) => PLAIN.to_owned(),
-        _ => innermost(error),
+        _ => root_cause(error),
     }
 }
 
 /// Returns the message of the root cause: the outer errors add nothing, and may contain a signed URL.
-pub(super) fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
+pub(super) fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
     let mut last = error;
     while let Some(source) = last.source() {
         last = source;
@@ -124,7 +124,7 @@ pub(super) fn is_unacknowledged(error: &(dyn std::error::Error + 'static)) -> bo
 }
 
 /// Returns the certificate error in the chain, if any.
-pub(super) fn distrust(error: &(dyn std::error::Error + 'static)) -> Option<String> {
+pub(super) fn certificate_error(error: &(dyn std::error::Error + 'static)) -> Option<String> {
     match tls(error)? {
         rustls::Error::InvalidCertificate(reason) => Some(format!("{reason:?}")),
         _ => None,

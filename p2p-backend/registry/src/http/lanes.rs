@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// A request that is cancelled after this long, or after its own timeout if that is shorter, retires its pool.
-const LONG: Duration = Duration::from_secs(3);
+const LONG_WAIT: Duration = Duration::from_secs(3);
 
 /// The kind of a pool; the value indexes [`Lanes`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,7 +61,7 @@ impl Lanes {
         Ok(Lane { all: Arc::clone(self), kind, client })
     }
 
-    fn leave(&self, kind: Kind, client: &Arc<reqwest::Client>) {
+    fn retire(&self, kind: Kind, client: &Arc<reqwest::Client>) {
         let slot = &mut self.0.lock().unwrap_or_else(PoisonError::into_inner)[kind as usize];
         if slot.as_ref().is_some_and(|current| Arc::ptr_eq(current, client)) {
             tracing::debug!(?kind, "retiring a connection pool after a timeout");
@@ -80,35 +80,35 @@ pub(super) struct Lane {
 
 impl Lane {
     /// Retires the pool: requests in flight continue, and new ones get new connections.
-    pub(super) fn leave(&self) {
-        self.all.leave(self.kind, &self.client);
+    pub(super) fn retire(&self) {
+        self.all.retire(self.kind, &self.client);
     }
 
     /// Starts a wait with the timeout `limit`.
     pub(super) fn wait(&self, limit: Duration) -> Wait<'_> {
-        Wait { lane: self, since: Some(Instant::now()), patience: limit.min(LONG) }
+        Wait { lane: self, since: Some(Instant::now()), retire_after: limit.min(LONG_WAIT) }
     }
 }
 
-/// A pending request. Dropping it after a long time without [`Wait::over`] retires the pool.
+/// A pending request. Dropping it after a long time without [`Wait::complete`] retires the pool.
 #[must_use = "dropping it early counts as an unanswered request"]
 pub(super) struct Wait<'l> {
     lane: &'l Lane,
     since: Option<Instant>,
-    patience: Duration,
+    retire_after: Duration,
 }
 
 impl Wait<'_> {
     /// Records that a response or an error has arrived.
-    pub(super) fn over(mut self) {
+    pub(super) fn complete(mut self) {
         self.since = None;
     }
 }
 
 impl Drop for Wait<'_> {
     fn drop(&mut self) {
-        if self.since.is_some_and(|since| since.elapsed() >= self.patience) {
-            self.lane.leave();
+        if self.since.is_some_and(|since| since.elapsed() >= self.retire_after) {
+            self.lane.retire();
         }
     }
 }
@@ -126,21 +126,21 @@ mod tests {
         let first = get();
         let wait = first.wait(limit);
         tokio::time::sleep(limit).await;
-        wait.over();
-        let impatient = first.wait(limit);
+        wait.complete();
+        let cancelled = first.wait(limit);
         tokio::time::sleep(Duration::from_secs(1)).await;
-        drop(impatient);
+        drop(cancelled);
         assert!(Arc::ptr_eq(&first.client, &get().client), "an answer, and a reader that went soon");
         let (one, other) = (first.wait(limit), first.wait(limit));
-        tokio::time::sleep(LONG).await;
+        tokio::time::sleep(LONG_WAIT).await;
         drop(one);
         let second = get();
         assert!(!Arc::ptr_eq(&first.client, &second.client), "a reader that waited long");
         drop(other);
         assert!(Arc::ptr_eq(&second.client, &get().client), "its neighbour says nothing about the new one");
-        first.leave();
+        first.retire();
         assert!(Arc::ptr_eq(&second.client, &get().client), "nor does its own end");
-        second.leave();
+        second.retire();
         assert!(!Arc::ptr_eq(&second.client, &get().client));
     }
 }

@@ -56,8 +56,8 @@ mod tests {
         let first = get(Proxy::Direct);
         assert!(Arc::ptr_eq(&first.0, &get(Proxy::Direct).0));
         assert!(!Arc::ptr_eq(&first.0, &get(Proxy::Environment).0));
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("ca.pem");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("ca.pem");
         let with_file = || {
             let tls = Tls { ca_cert_files: vec![path.clone()], ..Tls::default() };
             pools.get(HttpOptions { tls, ..options(Proxy::Direct) })

@@ -52,18 +52,18 @@ fn is_link_local(address: IpAddr) -> bool {
 
 /// The system resolver, with round-robin within each address family.
 #[derive(Debug, Default)]
-pub(super) struct Names {
+pub(super) struct Resolver {
     turn: Arc<AtomicUsize>,
     reach: Reach,
 }
 
-impl Names {
+impl Resolver {
     pub(super) fn new(reach: Reach) -> Self {
         Self { turn: Arc::default(), reach }
     }
 }
 
-impl Resolve for Names {
+impl Resolve for Resolver {
     fn resolve(&self, name: Name) -> Resolving {
         let (turn, reach) = (self.turn.fetch_add(1, Ordering::Relaxed), self.reach);
         Box::pin(async move {
@@ -72,13 +72,13 @@ impl Resolve for Names {
             if found.is_empty() && !all.is_empty() {
                 return Err(format!("`{}` has link-local addresses only, which are blocked", name.as_str()).into());
             }
-            Ok(Box::new(turned(found, turn).into_iter()) as Addrs)
+            Ok(Box::new(rotated(found, turn).into_iter()) as Addrs)
         })
     }
 }
 
 /// Rotates the addresses of each family. The first family stays first: the other one is tried after 300 ms anyway.
-fn turned(addresses: Vec<SocketAddr>, turn: usize) -> Vec<SocketAddr> {
+fn rotated(addresses: Vec<SocketAddr>, turn: usize) -> Vec<SocketAddr> {
     let first_is_v4 = addresses.first().is_some_and(SocketAddr::is_ipv4);
     let (mut first, mut second): (Vec<_>, Vec<_>) =
         addresses.into_iter().partition(|address| address.is_ipv4() == first_is_v4);
@@ -102,8 +102,8 @@ mod tests {
             |texts: &[&str]| -> Vec<SocketAddr> { texts.iter().map(|text| text.parse().unwrap()).collect() };
         let found = addresses(&["[::1]:0", "10.0.0.1:0", "[::2]:0", "10.0.0.2:0", "10.0.0.3:0"]);
         let expected = addresses(&["[::2]:0", "[::1]:0", "10.0.0.2:0", "10.0.0.3:0", "10.0.0.1:0"]);
-        assert_eq!(turned(found, 1), expected);
-        assert!(turned(Vec::new(), 7).is_empty());
+        assert_eq!(rotated(found, 1), expected);
+        assert!(rotated(Vec::new(), 7).is_empty());
     }
 
     #[test]

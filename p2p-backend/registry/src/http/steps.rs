@@ -56,9 +56,9 @@ pub(crate) async fn step<F: Future>(step: Step, work: F) -> F::Output {
 
 /// A layer that records the connect phase.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Noted;
+pub(super) struct RecordConnect;
 
-impl<S> Layer<S> for Noted {
+impl<S> Layer<S> for RecordConnect {
     type Service = Connecting<S>;
 
     fn layer(&self, connector: S) -> Connecting<S> {

@@ -19,9 +19,9 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use nydus_rafs::Algorithm;
 use reqwest::{Response, Url};
 
-use super::head::{self, Odd, Plan};
+use super::head::{self, BodyError, BodyPlan};
 use super::redirect::is_redirect;
-use super::{Call, Client, MAX_REMEMBERED, RegistryError, Traffic, Who, lock, name};
+use super::{AuthIdentity, Call, Client, MAX_CACHED, RegistryError, Traffic, lock, name};
 use crate::http::{Body, loggable};
 
 /// Called whenever bytes of a response arrive, with all bytes so far.
@@ -63,7 +63,7 @@ impl Targets {
 
     fn keep(&self, key: TargetKey, target: Url) {
         let mut all = lock(&self.0);
-        if all.len() >= MAX_REMEMBERED {
+        if all.len() >= MAX_CACHED {
             all.clear();
         }
         all.insert(key, target);
@@ -192,7 +192,7 @@ impl Client {
         match self.head_blob(repository, digest, &BlobRequest::default()).await {
             Ok(Some(size)) => return Ok(size),
             Ok(None) => {}
-            Err(error) if says_nothing(&error) => {}
+            Err(error) if is_head_unsupported(&error) => {}
             Err(error) => return Err(error),
         }
         let stream = self.blob(repository, digest, &BlobRequest::range(0..1)).await?;
@@ -205,7 +205,7 @@ impl Client {
     /// Returns whether a blob exists: from HEAD, or from a GET of the first byte if HEAD is refused.
     pub async fn has_blob(&self, repository: &str, digest: &str) -> Result<bool, RegistryError> {
         let mut asked = self.head_blob(repository, digest, &BlobRequest::default()).await.map(drop);
-        if asked.as_ref().is_err_and(says_nothing) {
+        if asked.as_ref().is_err_and(is_head_unsupported) {
             asked = self.blob(repository, digest, &BlobRequest::range(0..1)).await.map(drop);
         }
         match asked {
@@ -270,7 +270,7 @@ impl Client {
             let answer = if target.origin() == call.url.origin() {
                 self.call(&Call { url: target.clone(), ..call.clone() }).await
             } else {
-                self.send_elsewhere(call, target.clone()).await
+                self.send_cross_origin(call, target.clone()).await
             };
             match answer {
                 Ok(response) if response.status().is_success() => return Ok(response),
@@ -315,12 +315,12 @@ impl Client {
         let url = self.url(&format!("v2/{}/blobs/{}", name(repository)?, name(digest)?)).await?;
         let mut call = Call::new(method, url, repository, self.access());
         if request.range.is_none() && call.method == Method::GET {
-            call.patience = Some(Duration::from_secs(self.0.patience.load(Ordering::Relaxed)));
+            call.patience = Some(Duration::from_secs(self.0.whole_blob_timeout.load(Ordering::Relaxed)));
         }
         call.headers = request.headers.clone();
         call.headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
-        if let Some(theirs) = &request.authorization {
-            call.who = Who::Caller(Some(theirs.clone()));
+        if let Some(given) = &request.authorization {
+            call.who = AuthIdentity::Caller(Some(given.clone()));
         }
         if let Some(range) = &request.range {
             let last = range.end.checked_sub(1).filter(|last| *last >= range.start);
@@ -334,11 +334,11 @@ impl Client {
     fn stream(&self, response: Response, request: &BlobRequest) -> Result<BlobStream, RegistryError> {
         let url = loggable(response.url());
         let body =
-            head::judge(response.status(), response.headers(), response.content_length(), request.range.as_ref());
-        let Plan { skip, left, total, ignores_ranges } = match body {
+            head::plan_body(response.status(), response.headers(), response.content_length(), request.range.as_ref());
+        let BodyPlan { skip, left, total, ignores_ranges } = match body {
             Ok(plan) => plan,
-            Err(Odd::Form(reason)) => return Err(RegistryError::Form { url, reason }),
-            Err(Odd::Short { want, have }) => return Err(RegistryError::Short { url, want, have }),
+            Err(BodyError::Form(reason)) => return Err(RegistryError::Form { url, reason }),
+            Err(BodyError::Short { want, have }) => return Err(RegistryError::Short { url, want, have }),
         };
         Ok(BlobStream {
             exact_ranges: response.headers().contains_key(head::EXACT_RANGES),
@@ -356,17 +356,17 @@ impl Client {
 
 /// Returns whether an error only means that HEAD is unsupported: object stores refuse it with a signature for GET, and other hosts lack it.
 /// A 404 is conclusive.
-fn says_nothing(error: &RegistryError) -> bool {
+fn is_head_unsupported(error: &RegistryError) -> bool {
     matches!(error.status().map(|status| status.as_u16()), Some(400 | 403 | 405 | 406 | 501))
 }
 
 fn target_key(call: &Call<'_>) -> TargetKey {
-    let mark = |theirs: &Option<HeaderValue>| {
-        let proof = theirs.as_ref().map_or(&[][..], HeaderValue::as_bytes);
+    let mark = |given: &Option<HeaderValue>| {
+        let proof = given.as_ref().map_or(&[][..], HeaderValue::as_bytes);
         Algorithm::Sha256.digest(proof).0
     };
     match &call.who {
-        Who::Ours => (call.url.path().to_owned(), None),
-        Who::Caller(theirs) => (call.url.path().to_owned(), Some(mark(theirs))),
+        AuthIdentity::Ours => (call.url.path().to_owned(), None),
+        AuthIdentity::Caller(given) => (call.url.path().to_owned(), Some(mark(given))),
     }
 }

@@ -12,11 +12,11 @@ use reqwest::{Request, Response, Url};
 
 use super::head::retry_after;
 use super::token::{MARK, TokenKey};
-use super::{Challenge, Client, MAX_REMEMBERED, Refusal, RegistryError, challenges, lock, secret};
+use super::{Challenge, Client, MAX_CACHED, Refusal, RegistryError, challenges, lock, secret};
 use crate::http::loggable;
 
 /// Bytes of an error response's body that are kept for the message.
-pub(super) const MAX_EXPLANATION: usize = 2048;
+pub(super) const MAX_ERROR_BODY: usize = 2048;
 
 /// The access that a request needs; determines the token's scope.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -53,7 +53,7 @@ pub struct Call<'c> {
     /// Additional headers that are not sent to redirect targets.
     pub own_headers: HeaderMap,
     pub body: Option<Bytes>,
-    pub who: Who,
+    pub who: AuthIdentity,
     /// Overrides the client's first-byte timeout.
     pub patience: Option<Duration>,
     /// Bypasses the cached redirect target.
@@ -63,7 +63,7 @@ pub struct Call<'c> {
 /// The identity with which a request is sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[doc(hidden)]
-pub enum Who {
+pub enum AuthIdentity {
     /// The client's: challenges are answered with its credential.
     Ours,
     /// A caller's, with this `Authorization` or none. The client's credential is not used, and a 401 is final.
@@ -80,7 +80,7 @@ impl<'c> Call<'c> {
             headers: HeaderMap::new(),
             own_headers: HeaderMap::new(),
             body: None,
-            who: Who::Ours,
+            who: AuthIdentity::Ours,
             patience: None,
             revalidate: false,
         }
@@ -89,13 +89,13 @@ impl<'c> Call<'c> {
 
 /// The authentication scheme that a registry last demanded.
 #[derive(Debug, Clone)]
-pub(super) enum Wanted {
+pub(super) enum AuthScheme {
     Basic,
     Token(TokenKey),
 }
 
 /// An `Authorization` value and its origin, which a 401 invalidates.
-pub(super) enum Proof {
+pub(super) enum Authorization {
     None,
     Given(Option<HeaderValue>),
     Basic(HeaderValue),
@@ -103,7 +103,7 @@ pub(super) enum Proof {
     Static(HeaderValue),
 }
 
-impl Proof {
+impl Authorization {
     pub(super) fn header(&self) -> Option<&HeaderValue> {
         match self {
             Self::None => None,
@@ -121,11 +121,11 @@ impl Client {
         for last in [false, false, true] {
             // A mirror may accept the mark without a token; if it does not, the token is requested again.
             let has_mark = !without && self.mark().is_some();
-            let proof = if bare { Ok(Proof::None) } else { self.proof(call, has_mark).await };
+            let proof = if bare { Ok(Authorization::None) } else { self.proof(call, has_mark).await };
             let proof = match proof {
                 Err(error @ RegistryError::Token { .. }) if has_mark && error.is_transient() => {
                     without = true;
-                    Proof::None
+                    Authorization::None
                 }
                 proof => proof?,
             };
@@ -137,14 +137,14 @@ impl Client {
             let key = (call.repository.to_owned(), call.access.clone());
             // Invalidates the rejected token, even if no attempt follows.
             match &proof {
-                Proof::None | Proof::Given(_) | Proof::Basic(_) => {}
-                Proof::Static(value) => self.0.identity.refuse_static(value),
-                Proof::Token(_, key, text) => self.0.identity.refuse(key, text),
+                Authorization::None | Authorization::Given(_) | Authorization::Basic(_) => {}
+                Authorization::Static(value) => self.0.identity.refuse_static(value),
+                Authorization::Token(_, key, text) => self.0.identity.refuse(key, text),
             }
             // Repeating a rejected password could lock the account.
-            let hopeless = last || matches!(proof, Proof::Given(_) | Proof::Basic(_));
-            if hopeless {
-                if !matches!(proof, Proof::Given(_)) {
+            let is_final = last || matches!(proof, Authorization::Given(_) | Authorization::Basic(_));
+            if is_final {
+                if !matches!(proof, Authorization::Given(_)) {
                     lock(&self.0.wanted).remove(&key);
                 }
                 return Err(self.refusal(&call.method, response).await);
@@ -152,14 +152,14 @@ impl Client {
             match self.choose(&offered, call) {
                 Some(wanted) => {
                     let mut all = lock(&self.0.wanted);
-                    if all.len() >= MAX_REMEMBERED {
+                    if all.len() >= MAX_CACHED {
                         all.clear();
                     }
                     all.insert(key, wanted);
                     bare = false;
                 }
                 // Some registries reject a stale token without a challenge; the previous challenge most likely applies.
-                None if matches!(proof, Proof::Token(..)) && !renewed => renewed = true,
+                None if matches!(proof, Authorization::Token(..)) && !renewed => renewed = true,
                 // Otherwise an anonymous request may get a challenge.
                 None if proof.header().is_some() => {
                     lock(&self.0.wanted).remove(&key);
@@ -180,60 +180,60 @@ impl Client {
         if let Some(proof) = proof {
             headers.insert(AUTHORIZATION, proof.clone());
         }
-        if call.who == Who::Ours
+        if call.who == AuthIdentity::Ours
             && let Some(mark) = self.mark()
         {
             headers.insert(MARK, mark);
         }
         *request.body_mut() = call.body.clone().map(Into::into);
         let response = self.send(request, call.patience).await?;
-        self.pass_warnings_on(&response);
+        self.log_warnings(&response);
         Ok(response)
     }
 
     /// Sends a request unchanged, with an optional first-byte timeout.
-    pub(super) async fn send(&self, request: Request, patience: Option<Duration>) -> Result<Response, RegistryError> {
+    pub(super) async fn send(&self, request: Request, timeout: Option<Duration>) -> Result<Response, RegistryError> {
         self.0.traffic.count_request();
-        let limit = patience.unwrap_or(self.http().timeouts().first_byte);
+        let limit = timeout.unwrap_or(self.http().timeouts().first_byte);
         // Boxed: it would enlarge every caller's future, which is moved before it is polled.
         Ok(Box::pin(self.http().send_within(request, limit)).await?)
     }
 
     /// Logs each distinct `Warning` header once.
-    fn pass_warnings_on(&self, response: &Response) {
-        const MOST: usize = 64;
+    fn log_warnings(&self, response: &Response) {
+        const MAX_WARNINGS: usize = 64;
         for warning in response.headers().get_all(WARNING) {
             let mut warned = lock(&self.0.warned);
-            if warned.len() < MOST && warned.insert(warning.as_bytes().to_vec()) {
+            if warned.len() < MAX_WARNINGS && warned.insert(warning.as_bytes().to_vec()) {
                 let text = String::from_utf8_lossy(warning.as_bytes()).into_owned();
                 tracing::warn!(registry = self.0.host, "the registry says: {}", text.escape_debug());
             }
         }
     }
 
-    /// Returns the authorization for a request; `can_do_without` is passed to [`Identity::token`](super::token::Identity::token).
-    pub(super) async fn proof(&self, call: &Call<'_>, can_do_without: bool) -> Result<Proof, RegistryError> {
-        if let Who::Caller(theirs) = &call.who {
-            return Ok(Proof::Given(theirs.clone()));
+    /// Returns the authorization for a request; `is_optional` is passed to [`Identity::token`](super::token::Identity::token).
+    pub(super) async fn proof(&self, call: &Call<'_>, is_optional: bool) -> Result<Authorization, RegistryError> {
+        if let AuthIdentity::Caller(given) = &call.who {
+            return Ok(Authorization::Given(given.clone()));
         }
         if let Some(value) = self.0.identity.static_bearer() {
-            return Ok(Proof::Static(value));
+            return Ok(Authorization::Static(value));
         }
         let wanted = lock(&self.0.wanted).get(&(call.repository.to_owned(), call.access.clone())).cloned();
         match wanted {
-            None => Ok(Proof::None),
-            Some(Wanted::Basic) => Ok(self.0.identity.basic().map_or(Proof::None, Proof::Basic)),
-            Some(Wanted::Token(key)) => {
+            None => Ok(Authorization::None),
+            Some(AuthScheme::Basic) => Ok(self.0.identity.basic().map_or(Authorization::None, Authorization::Basic)),
+            Some(AuthScheme::Token(key)) => {
                 // Boxed: this rare future would enlarge every request.
-                let text = Box::pin(self.0.identity.token(&key, can_do_without)).await?;
+                let text = Box::pin(self.0.identity.token(&key, is_optional)).await?;
                 let value = secret(&format!("Bearer {text}"))?;
-                Ok(Proof::Token(value, key, text))
+                Ok(Authorization::Token(value, key, text))
             }
         }
     }
 
     /// Selects a supported challenge; Bearer first, because it shows the password to fewer hosts.
-    fn choose(&self, offered: &[Challenge], call: &Call<'_>) -> Option<Wanted> {
+    fn choose(&self, offered: &[Challenge], call: &Call<'_>) -> Option<AuthScheme> {
         let bearer = offered.iter().find_map(|challenge| match challenge {
             Challenge::Bearer { realm, service, scope } => {
                 let realm = call.url.join(realm).ok()?;
@@ -248,7 +248,7 @@ impl Client {
                 }
                 scopes.sort_unstable();
                 scopes.dedup();
-                Some(Wanted::Token(TokenKey {
+                Some(AuthScheme::Token(TokenKey {
                     realm,
                     service: service.clone(),
                     scopes,
@@ -259,7 +259,7 @@ impl Client {
         });
         bearer.or_else(|| {
             let basic = offered.contains(&Challenge::Basic) && self.0.identity.basic().is_some();
-            basic.then_some(Wanted::Basic)
+            basic.then_some(AuthScheme::Basic)
         })
     }
 
@@ -274,7 +274,7 @@ impl Client {
         let by_mirror = headers.get("x-dragonfly-error-type").is_some_and(|value| value == "proxy");
         let (body, _) = match *method {
             Method::HEAD => (Bytes::new(), true),
-            _ => self.http().body(response).beginning(MAX_EXPLANATION).await,
+            _ => self.http().body(response).beginning(MAX_ERROR_BODY).await,
         };
         RegistryError::Refused(Box::new(Refusal {
             method: method.clone(),

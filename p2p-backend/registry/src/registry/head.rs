@@ -20,7 +20,7 @@ pub const AWAITED: &str = "x-shoal-awaited";
 
 /// How to extract the requested bytes from a body.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Plan {
+pub(super) struct BodyPlan {
     /// Bytes to discard first.
     pub(super) skip: u64,
     /// Bytes to read after them, if known.
@@ -33,58 +33,58 @@ pub(super) struct Plan {
 
 /// Why a body does not match the request.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Odd {
+pub(super) enum BodyError {
     Form(String),
     Short { want: u64, have: u64 },
 }
 
 /// Validates the response headers against the requested range.
-pub(super) fn judge(
+pub(super) fn plan_body(
     status: StatusCode,
     headers: &HeaderMap,
     length: Option<u64>,
-    asked: Option<&Range<u64>>,
-) -> Result<Plan, Odd> {
-    let form = |reason: &str| Err(Odd::Form(reason.to_owned()));
+    requested: Option<&Range<u64>>,
+) -> Result<BodyPlan, BodyError> {
+    let form = |reason: &str| Err(BodyError::Form(reason.to_owned()));
     if let Some(reason) = no_blob(headers) {
-        return Err(Odd::Form(reason));
+        return Err(BodyError::Form(reason));
     }
-    let Some(asked) = asked else {
+    let Some(requested) = requested else {
         return if status == StatusCode::OK {
-            Ok(Plan { skip: 0, left: length, total: length, ignores_ranges: false })
+            Ok(BodyPlan { skip: 0, left: length, total: length, ignores_ranges: false })
         } else {
             form("with a part of the blob where all of it was asked for")
         };
     };
-    let want = asked.end - asked.start;
+    let want = requested.end - requested.start;
     if status == StatusCode::OK {
-        if let Some(length) = length.filter(|length| *length < asked.end) {
-            return Err(Odd::Short { want, have: length.saturating_sub(asked.start) });
+        if let Some(length) = length.filter(|length| *length < requested.end) {
+            return Err(BodyError::Short { want, have: length.saturating_sub(requested.start) });
         }
-        let ignores_ranges = asked.start != 0 || length != Some(want);
-        return Ok(Plan { skip: asked.start, left: Some(want), total: length, ignores_ranges });
+        let ignores_ranges = requested.start != 0 || length != Some(want);
+        return Ok(BodyPlan { skip: requested.start, left: Some(want), total: length, ignores_ranges });
     }
     if !headers.contains_key(CONTENT_RANGE) {
         // The range is unknown; a matching length is the only hint, and digests verify the rest.
         return if length == Some(want) {
-            Ok(Plan { skip: 0, left: Some(want), total: None, ignores_ranges: false })
+            Ok(BodyPlan { skip: 0, left: Some(want), total: None, ignores_ranges: false })
         } else {
             form("with 206 but without `Content-Range`")
         };
     }
     let Some((given, total)) = content_range(headers) else {
-        return Err(Odd::Form(format!("with `Content-Range: {}`", text(headers, CONTENT_RANGE).escape_debug())));
+        return Err(BodyError::Form(format!("with `Content-Range: {}`", text(headers, CONTENT_RANGE).escape_debug())));
     };
-    if given.start > asked.start || given.end <= asked.start {
-        return Err(Odd::Form(format!("with bytes {given:?} where {asked:?} were asked for")));
+    if given.start > requested.start || given.end <= requested.start {
+        return Err(BodyError::Form(format!("with bytes {given:?} where {requested:?} were asked for")));
     }
-    if given.end < asked.end {
-        return Err(Odd::Short { want, have: given.end - asked.start });
+    if given.end < requested.end {
+        return Err(BodyError::Short { want, have: given.end - requested.start });
     }
     if length.is_some_and(|length| length != given.end - given.start) {
         return form("with a `Content-Length` that contradicts its `Content-Range`");
     }
-    Ok(Plan { skip: asked.start - given.start, left: Some(want), total, ignores_ranges: false })
+    Ok(BodyPlan { skip: requested.start - given.start, left: Some(want), total, ignores_ranges: false })
 }
 
 /// Returns why a body cannot be a blob: it is encoded, a web page or multipart.
@@ -125,8 +125,8 @@ pub fn content_range(headers: &HeaderMap) -> Option<(Range<u64>, Option<u64>)> {
         "*" => None,
         digits => Some(digits.parse().ok()?),
     };
-    let sound = unit.eq_ignore_ascii_case("bytes") && first < end && total.is_none_or(|total| end <= total);
-    sound.then_some((first..end, total))
+    let is_valid = unit.eq_ignore_ascii_case("bytes") && first < end && total.is_none_or(|total| end <= total);
+    is_valid.then_some((first..end, total))
 }
 
 fn text(headers: &HeaderMap, name: HeaderName) -> &str {
@@ -159,8 +159,8 @@ mod tests {
         pairs.iter().map(pair).collect()
     }
 
-    fn plan(skip: u64, left: u64, total: Option<u64>, ignores_ranges: bool) -> Result<Plan, Odd> {
-        Ok(Plan { skip, left: Some(left), total, ignores_ranges })
+    fn plan(skip: u64, left: u64, total: Option<u64>, ignores_ranges: bool) -> Result<BodyPlan, BodyError> {
+        Ok(BodyPlan { skip, left: Some(left), total, ignores_ranges })
     }
 
     #[test]
@@ -173,16 +173,16 @@ mod tests {
             (ok, headers(&[]), Some(100), 10..20, plan(10, 10, Some(100), true)),
             (ok, headers(&[]), None, 10..20, plan(10, 10, None, true)),
             (ok, headers(&[]), Some(100), 0..100, plan(0, 100, Some(100), false)),
-            (ok, headers(&[]), Some(15), 10..20, Err(Odd::Short { want: 10, have: 5 })),
+            (ok, headers(&[]), Some(15), 10..20, Err(BodyError::Short { want: 10, have: 5 })),
             // Exact, wider, narrower and unstated ranges.
             (partial, range("bytes 10-19/100"), Some(10), 10..20, plan(0, 10, Some(100), false)),
             (partial, range("bytes 10-19/*"), None, 10..20, plan(0, 10, None, false)),
             (partial, range("bytes 0-99/100"), Some(100), 10..20, plan(10, 10, Some(100), false)),
-            (partial, range("bytes 10-14/15"), Some(5), 10..20, Err(Odd::Short { want: 10, have: 5 })),
+            (partial, range("bytes 10-14/15"), Some(5), 10..20, Err(BodyError::Short { want: 10, have: 5 })),
             (partial, headers(&[]), Some(10), 10..20, plan(0, 10, None, false)),
         ];
-        for (status, headers, length, asked, expected) in table {
-            assert_eq!(judge(status, &headers, length, Some(&asked)), expected, "{headers:?}");
+        for (status, headers, length, requested, expected) in table {
+            assert_eq!(plan_body(status, &headers, length, Some(&requested)), expected, "{headers:?}");
         }
         for (status, pairs, length) in [
             (partial, &[("content-range", "bytes 11-20/100")][..], Some(10)),
@@ -198,8 +198,8 @@ mod tests {
             (ok, &[("content-type", "Text/HTML; charset=utf-8")], Some(100)),
             (ok, &[("content-encoding", "gzip")], Some(100)),
         ] {
-            let judged = judge(status, &headers(pairs), length, Some(&(10..20)));
-            assert!(matches!(judged, Err(Odd::Form(_))), "{pairs:?}: {judged:?}");
+            let planned = plan_body(status, &headers(pairs), length, Some(&(10..20)));
+            assert!(matches!(planned, Err(BodyError::Form(_))), "{pairs:?}: {planned:?}");
         }
     }
 
@@ -225,14 +225,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_headers_never_panic(value in prop::collection::vec(any::<u8>(), 0..60), asked in 0_u64..100) {
+        fn arbitrary_headers_never_panic(value in prop::collection::vec(any::<u8>(), 0..60), requested in 0_u64..100) {
             let Ok(value) = HeaderValue::from_bytes(&value) else { return Ok(()) };
             let map: HeaderMap =
                 [CONTENT_RANGE, CONTENT_LENGTH, CONTENT_TYPE, CONTENT_ENCODING, RETRY_AFTER].map(|name| (name, value.clone())).into_iter().collect();
             let wait = retry_after(&map, SystemTime::now());
             prop_assert!(wait.is_none_or(|wait| wait <= Duration::from_secs(86_400)));
             for status in [StatusCode::OK, StatusCode::PARTIAL_CONTENT] {
-                let _ = judge(status, &map, length(&map), Some(&(asked..asked + 10)));
+                let _ = plan_body(status, &map, length(&map), Some(&(requested..requested + 10)));
             }
         }
 
@@ -245,7 +245,7 @@ mod tests {
             let total_text = total.map_or("*".to_owned(), |total| total.to_string());
             let map = headers(&[("content-range", &format!("bytes {first}-{}/{total_text}", first + size - 1))]);
             let status = StatusCode::from_u16(status).unwrap();
-            if let Ok(plan) = judge(status, &map, length, Some(&(start..start + want))) {
+            if let Ok(plan) = plan_body(status, &map, length, Some(&(start..start + want))) {
                 let begins = if status == StatusCode::OK { 0 } else { first };
                 prop_assert_eq!(begins + plan.skip, start);
                 prop_assert_eq!(plan.left, Some(want));

@@ -40,7 +40,7 @@ pub struct Upload {
     location: Url,
     sent: u64,
     /// The registry's minimum size for every part but the last.
-    least: u64,
+    min_part: u64,
 }
 
 impl Client {
@@ -140,9 +140,9 @@ impl Client {
 
     fn session(&self, repository: &str, access: Access, response: &Response) -> Result<Upload, RegistryError> {
         let location = next_location(response)?;
-        let least = response.headers().get("oci-chunk-min-length");
-        let least = least.and_then(|least| least.to_str().ok()?.trim().parse().ok()).unwrap_or(0);
-        Ok(Upload { client: self.clone(), repository: repository.to_owned(), access, location, sent: 0, least })
+        let min_part = response.headers().get("oci-chunk-min-length");
+        let min_part = min_part.and_then(|min_part| min_part.to_str().ok()?.trim().parse().ok()).unwrap_or(0);
+        Ok(Upload { client: self.clone(), repository: repository.to_owned(), access, location, sent: 0, min_part })
     }
 
     /// Returns the `Authorization` for `url`; none if it has another origin than the registry.
@@ -173,7 +173,7 @@ impl Upload {
 
     /// Returns the minimum size of every part but the last; 0 if the registry states none.
     pub fn least_part(&self) -> u64 {
-        self.least
+        self.min_part
     }
 
     /// Queries how many bytes arrived before an interruption, so that the rest can be sent as a [`Self::part`]. After an error that is not
@@ -183,14 +183,15 @@ impl Upload {
         let response = self.client.call(&call).await?;
         let known = [StatusCode::NO_CONTENT, StatusCode::OK, StatusCode::ACCEPTED];
         let response = self.client.expect(&call.method, response, &known).await?;
-        let range = response.headers().get(RANGE).and_then(|range| range.to_str().ok()).and_then(arrived);
+        let range = response.headers().get(RANGE).and_then(|range| range.to_str().ok()).and_then(received_bytes);
         let reason = || "an upload status request without a valid `Range`".to_owned();
-        let arrived = range.ok_or_else(|| RegistryError::Form { url: loggable(response.url()), reason: reason() })?;
+        let received_bytes =
+            range.ok_or_else(|| RegistryError::Form { url: loggable(response.url()), reason: reason() })?;
         if response.headers().contains_key(LOCATION) {
             self.location = next_location(&response)?;
         }
-        self.sent = arrived;
-        Ok(arrived)
+        self.sent = received_bytes;
+        Ok(received_bytes)
     }
 
     /// Returns whether an upload that failed with `error` may be restarted from the beginning.
@@ -313,7 +314,7 @@ impl Upload {
         }
         *request.body_mut() = Some(body);
         client.0.traffic.count_request();
-        while_moving(&client.0.http, request, moved).await
+        send_until_stalled(&client.0.http, request, moved).await
     }
 }
 
@@ -334,8 +335,8 @@ impl Progress {
 /// Sends a request with a long body, and fails when it makes no progress.
 ///
 /// After the last byte the registry may still hash and store the blob, so the timeout is a minute.
-async fn while_moving(http: &Http, request: Request, moved: &Progress) -> Result<Response, RegistryError> {
-    const PATIENCE: Duration = Duration::from_secs(60);
+async fn send_until_stalled(http: &Http, request: Request, moved: &Progress) -> Result<Response, RegistryError> {
+    const STALL_TIMEOUT: Duration = Duration::from_secs(60);
     let host = crate::http::authority(request.url());
     let sending = http.send_within(request, Duration::from_secs(86_400));
     tokio::pin!(sending);
@@ -343,10 +344,10 @@ async fn while_moving(http: &Http, request: Request, moved: &Progress) -> Result
     loop {
         tokio::select! {
             outcome = &mut sending => return Ok(outcome?),
-            () = tokio::time::sleep(PATIENCE) => {
+            () = tokio::time::sleep(STALL_TIMEOUT) => {
                 let now = moved.total();
                 if now == before {
-                    return Err(crate::http::HttpError::Stalled { host, limit: PATIENCE }.into());
+                    return Err(crate::http::HttpError::Stalled { host, limit: STALL_TIMEOUT }.into());
                 }
                 before = now;
             }
@@ -355,7 +356,7 @@ async fn while_moving(http: &Http, request: Request, moved: &Progress) -> Result
 }
 
 /// Parses the `Range` of an upload status, `0-N` with an optional `bytes=`, into the number of bytes received.
-fn arrived(range: &str) -> Option<u64> {
+fn received_bytes(range: &str) -> Option<u64> {
     let range = range.trim().trim_start_matches("bytes").trim_start_matches(['=', ' ']);
     let (first, last) = range.split_once('-')?;
     match (first.parse::<u64>().ok()?, last.parse::<u64>().ok()?) {
@@ -375,11 +376,11 @@ fn next_location(response: &Response) -> Result<Url, RegistryError> {
 
 #[cfg(test)]
 mod tests {
-    use super::arrived;
+    use super::received_bytes;
 
     #[test]
     fn upload_range_variants_parse() {
-        for (range, wanted) in [
+        for (range, expected) in [
             ("0-0", Some(0)),
             ("0-1023", Some(1024)),
             ("bytes=0-9", Some(10)),
@@ -389,7 +390,7 @@ mod tests {
             ("", None),
             ("0-18446744073709551615", None),
         ] {
-            assert_eq!(arrived(range), wanted, "{range}");
+            assert_eq!(received_bytes(range), expected, "{range}");
         }
     }
 }

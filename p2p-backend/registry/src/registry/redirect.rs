@@ -27,14 +27,14 @@ impl Client {
             response = if next.origin() == call.url.origin() {
                 self.call(&Call { url: next, body: None, ..call.clone() }).await?
             } else {
-                self.send_elsewhere(call, next).await?
+                self.send_cross_origin(call, next).await?
             };
         }
         Err(RegistryError::Redirect { url: loggable(&call.url), reason: "in a loop, or too often" })
     }
 
     /// Sends `call` to another origin, without `Authorization` and the registry's own headers.
-    pub(crate) async fn send_elsewhere(&self, call: &Call<'_>, url: Url) -> Result<Response, RegistryError> {
+    pub(crate) async fn send_cross_origin(&self, call: &Call<'_>, url: Url) -> Result<Response, RegistryError> {
         let mut request = Request::new(call.method.clone(), url);
         *request.headers_mut() = call.headers.clone();
         request.headers_mut().remove(AUTHORIZATION);

@@ -9,7 +9,7 @@ use std::net::Ipv6Addr;
 use std::str::FromStr;
 
 /// Maximum length of a repository name.
-const LONGEST: usize = 255;
+const MAX_REPOSITORY_LEN: usize = 255;
 
 /// The name of an image: registry, repository, and a tag or digest or both.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -112,7 +112,7 @@ fn read(text: &str) -> Result<Reference, &'static str> {
     }
     let official = registry == "docker.io" && !repository.contains('/');
     let repository = if official { format!("library/{repository}") } else { repository.to_owned() };
-    if repository.len() > LONGEST {
+    if repository.len() > MAX_REPOSITORY_LEN {
         return Err("a repository has 255 characters at most");
     }
     let latest = (tag.is_none() && digest.is_none()).then_some("latest");
@@ -213,12 +213,12 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(4096))]
         #[test]
         fn parser_agrees_with_reference_regex(text in names()) {
-            let ours = text.parse::<Reference>().ok();
-            let theirs = text.parse::<distribution::Reference>().ok();
-            prop_assert_eq!(ours.as_ref().map(ToString::to_string), theirs.as_ref().map(ToString::to_string));
+            let actual = text.parse::<Reference>().ok();
+            let expected = text.parse::<distribution::Reference>().ok();
+            prop_assert_eq!(actual.as_ref().map(ToString::to_string), expected.as_ref().map(ToString::to_string));
             let parts = |one: &Reference| (one.registry().to_owned(), one.repository().to_owned());
-            let theirs = theirs.map(|one| (one.registry().to_owned(), one.repository().to_owned()));
-            prop_assert_eq!(ours.as_ref().map(parts), theirs);
+            let expected = expected.map(|one| (one.registry().to_owned(), one.repository().to_owned()));
+            prop_assert_eq!(actual.as_ref().map(parts), expected);
         }
     }
 

@@ -25,9 +25,9 @@ use crate::http::{Http, HttpError, Step, is_loopback, loggable, step};
 /// Sent to the token service; some use it for statistics.
 const CLIENT_ID: &str = "shoal-registry-client";
 /// The protocol's default token lifetime.
-const DEFAULT_LIFE: Duration = Duration::from_secs(60);
+const DEFAULT_LIFETIME: Duration = Duration::from_secs(60);
 /// Caps the lifetime that a token service declares.
-const LONGEST_LIFE: Duration = Duration::from_secs(86_400);
+const MAX_LIFETIME: Duration = Duration::from_secs(86_400);
 /// A token is renewed this long before it expires, or a quarter of its lifetime if that is shorter.
 const MARGIN: Duration = Duration::from_secs(20);
 /// Identifies the caller to a mirror: a hash of the credential. When no token is available, the mirror still knows what the registry
@@ -35,7 +35,7 @@ const MARGIN: Duration = Duration::from_secs(20);
 #[doc(hidden)]
 pub const MARK: HeaderName = HeaderName::from_static("x-shoal-caller");
 /// Tokens are a few kilobytes; some with many groups are larger.
-const MAX_ANSWER: usize = 1 << 20;
+const MAX_RESPONSE: usize = 1 << 20;
 
 /// The token service and the scopes of a token.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -140,9 +140,9 @@ impl Identity {
         }
     }
 
-    /// Returns a token for `key`, from the cache or from the token service. With `can_do_without`, a cached failure is returned without a
+    /// Returns a token for `key`, from the cache or from the token service. With `is_optional`, a cached failure is returned without a
     /// new request.
-    pub(super) async fn token(&self, key: &TokenKey, can_do_without: bool) -> Result<String, RegistryError> {
+    pub(super) async fn token(&self, key: &TokenKey, is_optional: bool) -> Result<String, RegistryError> {
         let came = Instant::now();
         let slot = Arc::clone(lock(&self.state).slots.entry(key.clone()).or_default());
         let mut held = slot.held.lock().await;
@@ -151,7 +151,7 @@ impl Identity {
             return Ok(token.text.clone());
         }
         if let Some((when, error)) = &held.failed
-            && (*when >= came || can_do_without)
+            && (*when >= came || is_optional)
         {
             return Err(error.clone());
         }
@@ -255,7 +255,7 @@ impl Identity {
     async fn read(&self, method: Method, response: Response) -> Result<Token, RegistryError> {
         let (url, status) = (loggable(response.url()), response.status());
         let wait = retry_after(response.headers(), std::time::SystemTime::now());
-        let (body, whole) = self.http.body(response).beginning(MAX_ANSWER).await;
+        let (body, whole) = self.http.body(response).beginning(MAX_RESPONSE).await;
         if !status.is_success() {
             return Err(RegistryError::Refused(Box::new(Refusal {
                 method,
@@ -264,12 +264,12 @@ impl Identity {
                 retry_after: wait,
                 challenges: Vec::new(),
                 by_mirror: false,
-                body: body.slice(..body.len().min(super::MAX_EXPLANATION)),
+                body: body.slice(..body.len().min(super::MAX_ERROR_BODY)),
             })));
         }
         let form = |reason: &str| RegistryError::Form { url: url.clone(), reason: reason.to_owned() };
-        if !whole && body.len() >= MAX_ANSWER {
-            return Err(RegistryError::too_large(&url, "a token", MAX_ANSWER as u64));
+        if !whole && body.len() >= MAX_RESPONSE {
+            return Err(RegistryError::too_large(&url, "a token", MAX_RESPONSE as u64));
         }
         if !whole {
             return Err(form("with a truncated token"));
@@ -313,8 +313,8 @@ fn parse(body: &[u8], now: Instant) -> Option<Token> {
         other => other.as_f64(),
     });
     let life = match life {
-        Some(seconds) if seconds >= 1.0 => Duration::from_secs_f64(seconds.min(LONGEST_LIFE.as_secs_f64())),
-        _ => DEFAULT_LIFE,
+        Some(seconds) if seconds >= 1.0 => Duration::from_secs_f64(seconds.min(MAX_LIFETIME.as_secs_f64())),
+        _ => DEFAULT_LIFETIME,
     };
     Some(Token { text, renew: now + (life - MARGIN.min(life / 4)), end: now + life })
 }

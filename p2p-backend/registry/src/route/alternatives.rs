@@ -18,15 +18,15 @@ use nydus_rafs::BlobId;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout_at};
 
-use super::source::Ask;
+use super::source::SourceRequest;
 use super::{Avoid, CredentialSource, Reply, Route, RouteOptions, SourceError, Urgency};
 use crate::config::Config;
 use crate::registry::lock;
 
 /// The next location is tried after this long without a byte, or after a quarter of the deadline if that is shorter.
-const STALL: Duration = Duration::from_secs(2);
+const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Minimum interval between lookups.
-const INTERVAL: Duration = Duration::from_millis(250);
+const LOOKUP_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Lists the current alternatives.
 pub(super) type Lookup = Arc<dyn Fn() -> BoxFuture<'static, Result<Vec<Alternative>, String>> + Send + Sync>;
@@ -51,7 +51,7 @@ impl Alternative {
 pub(super) struct Alternatives {
     lookup: Lookup,
     /// When the last lookup began; locked while one runs.
-    looked: tokio::sync::Mutex<Option<Instant>>,
+    last_lookup: tokio::sync::Mutex<Option<Instant>>,
     known: Mutex<Known>,
 }
 
@@ -91,7 +91,7 @@ impl PartialEq for Place {
 
 impl Alternatives {
     pub(super) fn new(lookup: Lookup) -> Self {
-        Self { lookup, looked: tokio::sync::Mutex::default(), known: Mutex::default() }
+        Self { lookup, last_lookup: tokio::sync::Mutex::default(), known: Mutex::default() }
     }
 
     /// Returns the best location for `blob` that is not in `started`.
@@ -120,17 +120,17 @@ impl Alternatives {
 
     /// Updates the list; concurrent reads share one lookup. The old list stays if it fails.
     async fn look_up(&self) {
-        let came = Instant::now();
-        let mut looked = self.looked.lock().await;
-        match *looked {
-            Some(last) if last >= came => return,
-            Some(last) => tokio::time::sleep_until(last + INTERVAL).await,
+        let started = Instant::now();
+        let mut last_lookup = self.last_lookup.lock().await;
+        match *last_lookup {
+            Some(last) if last >= started => return,
+            Some(last) => tokio::time::sleep_until(last + LOOKUP_INTERVAL).await,
             None => {}
         }
         let began = Instant::now();
         match (self.lookup)().await {
             Ok(found) => {
-                *looked = Some(began);
+                *last_lookup = Some(began);
                 let mut known = lock(&self.known);
                 let others = found.into_iter().map(|Alternative { config, blobs, credentials }| {
                     let kept = known.others.iter().find(|(other, _)| other.config == config);
@@ -141,7 +141,7 @@ impl Alternatives {
             }
             Err(why) => {
                 // Reads that waited for this lookup do not repeat it one after another.
-                *looked = Some(Instant::now());
+                *last_lookup = Some(Instant::now());
                 tracing::warn!(why, "cannot look up other sources of the image");
             }
         }
@@ -170,28 +170,37 @@ impl Other {
 impl Route {
     /// Tries the configured backend and its alternatives until one succeeds. Returns the configured backend's error if that was tried; the
     /// others are logged.
-    pub(super) async fn ask_any(&self, blob: &BlobId, ask: &Ask<'_>, urgency: Urgency) -> Result<Reply, SourceError> {
+    pub(super) async fn request_any(
+        &self,
+        blob: &BlobId,
+        request: &SourceRequest<'_>,
+        urgency: Urgency,
+    ) -> Result<Reply, SourceError> {
         let (began, budget) = (Instant::now(), self.budget(urgency));
         let deadline = began + budget;
-        let Some(alternatives) = &self.0.alternatives else { return self.ask_own(blob, ask, urgency, deadline).await };
+        let Some(alternatives) = &self.0.alternatives else {
+            return self.request_own(blob, request, urgency, deadline).await;
+        };
 
         // The caller sees the bytes of the first attempt only: those of two at once would be mixed.
         let flowing = AtomicBool::new(false);
         let note = |_: &[u8]| flowing.store(true, Ordering::Relaxed);
         let show = |bytes: &[u8]| {
             note(bytes);
-            ask.show(bytes);
+            request.show(bytes);
         };
-        let (first, later) = (ask.with_progress(&show), ask.with_progress(&note));
+        let (first, later) = (request.with_progress(&show), request.with_progress(&note));
         let attempt = |place: Place, is_first: bool| {
-            let ask = if is_first { &first } else { &later };
+            let request = if is_first { &first } else { &later };
             async move {
                 let route = match &place {
                     Place::Own => Ok(self),
                     Place::Other(other) => other.route(&self.0.options, deadline).await,
                 };
                 let outcome = match route {
-                    Ok(route) => route.ask_own(blob, ask, urgency, deadline).await.map(|reply| (reply, route.clone())),
+                    Ok(route) => {
+                        route.request_own(blob, request, urgency, deadline).await.map(|reply| (reply, route.clone()))
+                    }
                     Err(error) => Err(error),
                 };
                 (place, outcome)
@@ -205,7 +214,7 @@ impl Route {
         let mut outdated = true;
         loop {
             let in_time = Instant::now() < deadline;
-            match alternatives.next(blob, ask.avoid(), &started) {
+            match alternatives.next(blob, request.avoid(), &started) {
                 Some(place) if in_time || started.is_empty() => {
                     running.push(attempt(place.clone(), started.is_empty()));
                     started.push(place);
@@ -221,11 +230,11 @@ impl Route {
             }
             let stalled = async {
                 // A request that a mirror has queued is not stalled.
-                if let Some((_, priority)) = ask.deferrable().filter(|_| self.asks_mirror()) {
+                if let Some((_, priority)) = request.deferrable().filter(|_| self.uses_mirror()) {
                     priority.raised().await;
                 }
                 loop {
-                    tokio::time::sleep(STALL.min(budget / 4)).await;
+                    tokio::time::sleep(STALL_TIMEOUT.min(budget / 4)).await;
                     // A slow transfer must not use up the whole deadline.
                     if !flowing.swap(false, Ordering::Relaxed) || began.elapsed() >= budget / 2 {
                         break;

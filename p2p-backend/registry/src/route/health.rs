@@ -14,15 +14,15 @@ use tokio::time::Instant;
 use crate::registry::RegistryError;
 
 /// Maximum interval between probes of a source that keeps failing.
-const LONGEST_INTERVAL: Duration = Duration::from_secs(60);
+const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The cost of a failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Weight {
+pub(super) enum FailureCost {
     /// An immediate error, such as a refused or broken connection.
     Quick,
     /// A timeout.
-    Silent,
+    Timeout,
 }
 
 /// The health of one source. The caller supplies the time.
@@ -40,13 +40,13 @@ pub(super) struct Health {
 #[derive(Debug, Clone)]
 pub(super) struct Pause {
     pub(super) until: Instant,
-    pub(super) wish: RegistryError,
+    pub(super) response: RegistryError,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Down {
     since: Instant,
-    weight: Weight,
+    cost: FailureCost,
 }
 
 impl Health {
@@ -64,19 +64,19 @@ impl Health {
     }
 
     /// Records a failure; returns whether it marked the source down.
-    pub(super) fn failed(&mut self, weight: Weight, now: Instant) -> bool {
-        self.failures = match weight {
-            Weight::Quick => self.failures.saturating_add(1),
-            Weight::Silent => self.failures.max(self.limit),
+    pub(super) fn failed(&mut self, cost: FailureCost, now: Instant) -> bool {
+        self.failures = match cost {
+            FailureCost::Quick => self.failures.saturating_add(1),
+            FailureCost::Timeout => self.failures.max(self.limit),
         };
         match &mut self.down {
             // The latest failure predicts the cost of the next request.
             Some(down) => {
-                down.weight = weight;
+                down.cost = cost;
                 false
             }
             None if self.failures >= self.limit => {
-                self.down = Some(Down { since: now, weight });
+                self.down = Some(Down { since: now, cost });
                 true
             }
             None => false,
@@ -111,13 +111,13 @@ impl Health {
 
     /// Returns whether a request would probably time out.
     pub(super) fn is_silent(&self) -> bool {
-        self.down.is_some_and(|down| down.weight == Weight::Silent)
+        self.down.is_some_and(|down| down.cost == FailureCost::Timeout)
     }
 
     /// Returns the time until the next probe.
     pub(super) fn probe_after(&self) -> Duration {
         let doubled = self.interval.saturating_mul(1 << self.relapses.min(6));
-        doubled.min(LONGEST_INTERVAL.max(self.interval))
+        doubled.min(MAX_PROBE_INTERVAL.max(self.interval))
     }
 }
 
@@ -130,22 +130,22 @@ mod tests {
     async fn breaker_opens_and_half_opens() {
         let now = Instant::now();
         let mut health = Health::new(3, Duration::from_secs(5));
-        assert!(!health.failed(Weight::Quick, now));
-        assert!(!health.failed(Weight::Quick, now));
+        assert!(!health.failed(FailureCost::Quick, now));
+        assert!(!health.failed(FailureCost::Quick, now));
         assert!(!health.succeeded());
-        assert!(!health.failed(Weight::Quick, now));
-        assert!(!health.failed(Weight::Quick, now));
-        assert!(health.failed(Weight::Quick, now));
+        assert!(!health.failed(FailureCost::Quick, now));
+        assert!(!health.failed(FailureCost::Quick, now));
+        assert!(health.failed(FailureCost::Quick, now));
         assert!(!health.is_silent());
         assert_eq!(health.probe_after(), Duration::from_secs(5));
         health.revived();
         assert_eq!(health.down_since(), None);
-        assert!(health.failed(Weight::Silent, now));
+        assert!(health.failed(FailureCost::Timeout, now));
         assert!(health.is_silent());
         assert_eq!(health.probe_after(), Duration::from_secs(10));
         assert!(health.succeeded());
         assert_eq!(health.probe_after(), Duration::from_secs(5));
-        assert!(health.failed(Weight::Silent, now));
+        assert!(health.failed(FailureCost::Timeout, now));
     }
 
     proptest! {
@@ -158,13 +158,13 @@ mod tests {
             for step in steps {
                 match step {
                     0 => { health.succeeded(); in_a_row = 0; }
-                    1 => { health.failed(Weight::Quick, now); in_a_row += 1; }
-                    2 => { health.failed(Weight::Silent, now); in_a_row = limit.max(1); }
+                    1 => { health.failed(FailureCost::Quick, now); in_a_row += 1; }
+                    2 => { health.failed(FailureCost::Timeout, now); in_a_row = limit.max(1); }
                     _ => health.revived(),
                 }
                 prop_assert!(in_a_row < limit.max(1) || health.down_since().is_some() || step == 3);
                 prop_assert!(in_a_row > 0 || health.down_since().is_none());
-                prop_assert!(health.probe_after() <= LONGEST_INTERVAL);
+                prop_assert!(health.probe_after() <= MAX_PROBE_INTERVAL);
             }
         }
     }

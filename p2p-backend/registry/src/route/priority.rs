@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 /// How long a mirror may stall the response to a low-priority request: its own `timeouts.whole_blob`.
-pub(super) const LONGEST_TURN: Duration = Duration::from_secs(180);
+pub(super) const PREFETCH_STALL_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Whether a mirror may queue a prefetch behind other requests. It only rises, and clones share it.
 ///

@@ -18,16 +18,16 @@ use super::sources::Sources;
 use crate::credentials::Credential;
 
 /// Timeout for a lookup, which may run a helper that calls a cloud API.
-const PATIENCE: Duration = Duration::from_secs(10);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum interval between lookups.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-type Answer = Result<Credential, String>;
+type CredentialResult = Result<Credential, String>;
 
 /// Provides the current credential of one repository, and optionally other locations of its blobs. Cheap to clone.
 #[derive(Clone)]
 pub struct CredentialSource {
-    ask: Arc<dyn Fn() -> BoxFuture<'static, Answer> + Send + Sync>,
+    get: Arc<dyn Fn() -> BoxFuture<'static, CredentialResult> + Send + Sync>,
     lookup: Option<Lookup>,
 }
 
@@ -39,11 +39,11 @@ impl fmt::Debug for CredentialSource {
 
 impl CredentialSource {
     /// Creates a source from a lookup function. Its errors are logged, so they must not contain secrets.
-    pub fn new<F>(ask: impl Fn() -> F + Send + Sync + 'static) -> Self
+    pub fn new<F>(get: impl Fn() -> F + Send + Sync + 'static) -> Self
     where
-        F: Future<Output = Answer> + Send + 'static,
+        F: Future<Output = CredentialResult> + Send + 'static,
     {
-        Self { ask: Arc::new(move || ask().boxed()), lookup: None }
+        Self { get: Arc::new(move || get().boxed()), lookup: None }
     }
 
     /// Adds a function that lists other locations of the repository's blobs, called when a read fails or stalls.
@@ -55,8 +55,8 @@ impl CredentialSource {
         Self { lookup: Some(Arc::new(move || list().boxed())), ..self }
     }
 
-    pub(super) fn current(&self) -> BoxFuture<'static, Answer> {
-        (self.ask)()
+    pub(super) fn current(&self) -> BoxFuture<'static, CredentialResult> {
+        (self.get)()
     }
 
     pub(super) fn lookup(&self) -> Option<Lookup> {
@@ -67,12 +67,12 @@ impl CredentialSource {
 /// A repository's credential provider, and the time of the last lookup.
 pub(super) struct Renewal {
     source: CredentialSource,
-    asked: tokio::sync::Mutex<Option<Instant>>,
+    last_lookup: tokio::sync::Mutex<Option<Instant>>,
 }
 
 impl Renewal {
     pub(super) fn new(source: CredentialSource) -> Self {
-        Self { source, asked: tokio::sync::Mutex::default() }
+        Self { source, last_lookup: tokio::sync::Mutex::default() }
     }
 }
 
@@ -84,22 +84,22 @@ impl Sources {
 
     /// Returns whether the credential has changed since [`Sources::credentials_seen`] returned `seen`, renewing it if possible.
     pub(super) async fn has_newer_credential(&self, seen: u64, deadline: Instant) -> bool {
-        let came = Instant::now();
+        let started = Instant::now();
         let Some(renewal) = &self.renewal else { return self.credentials_seen() != seen };
-        let Ok(mut asked) = timeout_at(deadline, renewal.asked.lock()).await else { return false };
+        let Ok(mut last_lookup) = timeout_at(deadline, renewal.last_lookup.lock()).await else { return false };
         if self.credentials_seen() != seen {
             return true;
         }
-        if let Some(last) = *asked {
-            if last >= came {
+        if let Some(last) = *last_lookup {
+            if last >= started {
                 return false;
             }
             if timeout_at(deadline, tokio::time::sleep_until(last + INTERVAL)).await.is_err() {
                 return false;
             }
         }
-        let answer = timeout_at(deadline.min(Instant::now() + PATIENCE), renewal.source.current()).await;
-        *asked = Some(Instant::now());
+        let answer = timeout_at(deadline.min(Instant::now() + LOOKUP_TIMEOUT), renewal.source.current()).await;
+        *last_lookup = Some(Instant::now());
         let place = &self.place;
         match answer {
             Ok(Ok(credential)) if credential != Credential::Anonymous && !self.uses(&credential) => {

@@ -8,8 +8,8 @@ use nydus_rafs::BlobId;
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout};
 
-use super::health::Weight;
-use super::source::{Answer, Ask, Source};
+use super::health::FailureCost;
+use super::source::{Source, SourceRequest, SourceResponse};
 use super::sources::Sources;
 use super::{Reply, Route, SourceError, Urgency, error};
 use crate::http::HttpError;
@@ -18,17 +18,17 @@ use crate::registry::RegistryError;
 /// The initial and the maximum backoff between rounds.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
 /// Rounds with a malformed response before the failure is final.
-const ODD_ROUNDS: u32 = 4;
+const MALFORMED_ROUNDS: u32 = 4;
 /// Rounds of a prefetch: no reader is waiting, and a demand read retries anyway.
 const PREFETCH_ROUNDS: u32 = 2;
 
 impl Route {
     /// Tries the sources in rounds until one succeeds, one fails permanently, or the deadline passes.
-    pub(super) async fn go_round(
+    pub(super) async fn read_with_retry(
         &self,
         sources: &Arc<Sources>,
         blob: &BlobId,
-        ask: &Ask<'_>,
+        request: &SourceRequest<'_>,
         urgency: Urgency,
         mut deadline: Instant,
     ) -> Result<Reply, SourceError> {
@@ -36,7 +36,7 @@ impl Route {
         if sources.down_since().is_some_and(|since| began.duration_since(since) >= self.0.options.outage) {
             deadline = deadline.min(began + self.0.options.outage_wait);
         }
-        let outcome = self.rounds(sources, blob, ask, urgency, deadline).await;
+        let outcome = self.rounds(sources, blob, request, urgency, deadline).await;
         outcome.map_err(|failure| {
             let error = failure.into_error(sources.place.to_string(), blob.clone(), began.elapsed());
             self.log(blob, &error, urgency);
@@ -48,37 +48,37 @@ impl Route {
         &self,
         sources: &Arc<Sources>,
         blob: &BlobId,
-        ask: &Ask<'_>,
+        request: &SourceRequest<'_>,
         urgency: Urgency,
         mut deadline: Instant,
     ) -> Result<Reply, Failure> {
         let mut last: Option<RegistryError> = None;
         let mut backoff = BACKOFF.0;
-        let mut odd = 0;
+        let mut malformed = 0;
         let mut renewed = false;
         'rounds: for round in 1_u32.. {
             sources.note_traffic();
             let credentials = sources.credentials_seen();
-            let chosen = sources.choose(ask.avoid());
+            let chosen = sources.choose(request.avoid());
             let count = chosen.len();
             for (index, source) in chosen.into_iter().enumerate() {
                 let now = Instant::now();
                 // A slow source must leave time for the next one.
                 let is_last = index + 1 == count;
                 let limit = deadline.saturating_duration_since(now) / if is_last { 1 } else { 2 };
-                let (outcome, queued) = attempt(&source, &sources.repository, blob, ask, limit).await;
+                let (outcome, queued) = attempt(&source, &sources.repository, blob, request, limit).await;
                 deadline += queued;
-                self.0.options.counters.attempt(ask.length(), now.elapsed(), matches!(outcome, Ok(Ok(_))));
+                self.0.options.counters.attempt(request.length(), now.elapsed(), matches!(outcome, Ok(Ok(_))));
                 let error = match outcome {
                     Ok(Ok(answer)) => {
                         source.succeeded();
                         sources.note_round(true);
-                        self.0.options.counters.arrived(ask.length(), source.is_mirror());
+                        self.0.options.counters.arrived(request.length(), source.is_mirror());
                         return Ok((answer, Arc::clone(source.name()), source.is_mirror()));
                     }
                     Ok(Err(error)) => error,
                     Err(_) => {
-                        source.failed(Weight::Silent);
+                        source.failed(FailureCost::Timeout);
                         last = last.or(Some(
                             HttpError::Silent { host: source.name().to_string(), proxy: None, limit: now.elapsed() }
                                 .into(),
@@ -90,10 +90,10 @@ impl Route {
                     }
                 };
                 tracing::debug!(source = %source.name(), %blob, %error, "blob source request failed");
-                match source.judge(&error, urgency) {
-                    Judgement::Ask => {}
-                    Judgement::Odd => odd += 1,
-                    Judgement::Stop(failure) => {
+                match source.classify(&error, urgency) {
+                    RetryAction::Retry => {}
+                    RetryAction::RetryBriefly => malformed += 1,
+                    RetryAction::Stop(failure) => {
                         let failure = failure(error);
                         let denied = matches!(failure, Failure::Denied(_));
                         if denied && !renewed && sources.has_newer_credential(credentials, deadline).await {
@@ -106,15 +106,15 @@ impl Route {
                 last = Some(error);
             }
             sources.note_round(false);
-            let enough = odd >= ODD_ROUNDS || (urgency == Urgency::Prefetch && round >= PREFETCH_ROUNDS);
+            let enough = malformed >= MALFORMED_ROUNDS || (urgency == Urgency::Prefetch && round >= PREFETCH_ROUNDS);
             if enough && let Some(error) = last {
                 return Err(Failure::Unavailable(error));
             }
             let now = Instant::now();
-            let (pause, wish) = sources.pause(now);
+            let (pause, response) = sources.pause(now);
             let left = deadline.saturating_duration_since(now);
             if pause >= left || left < BACKOFF.0 {
-                return Err(match last.or(wish) {
+                return Err(match last.or(response) {
                     Some(error) if pause > Duration::ZERO => Failure::Unavailable(error),
                     last => Failure::Deadline(last),
                 });
@@ -136,11 +136,11 @@ async fn attempt(
     source: &Source,
     repository: &str,
     blob: &BlobId,
-    ask: &Ask<'_>,
+    request: &SourceRequest<'_>,
     limit: Duration,
-) -> (Result<Result<Answer, RegistryError>, Elapsed>, Duration) {
-    let (began, mut asking) = (Instant::now(), pin!(source.ask(repository, blob, ask)));
-    let Some((range, priority)) = ask.deferrable().filter(|_| source.is_mirror()) else {
+) -> (Result<Result<SourceResponse, RegistryError>, Elapsed>, Duration) {
+    let (began, mut asking) = (Instant::now(), pin!(source.send(repository, blob, request)));
+    let Some((range, priority)) = request.deferrable().filter(|_| source.is_mirror()) else {
         return (timeout(limit, asking).await, Duration::ZERO);
     };
     tokio::select! {
@@ -160,11 +160,11 @@ async fn attempt(
 }
 
 /// What to do after a source's error.
-pub(crate) enum Judgement {
+pub(crate) enum RetryAction {
     /// Try the next source, and all of them again later.
-    Ask,
+    Retry,
     /// The same, for a few rounds only: the response is malformed, perhaps permanently.
-    Odd,
+    RetryBriefly,
     /// No other source can help.
     Stop(fn(RegistryError) -> Failure),
 }

@@ -12,9 +12,9 @@ use reqwest::{Request, Url};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::health::{Health, Pause, Weight};
-use super::priority::LONGEST_TURN;
-use super::{Avoid, Failure, Judgement, Priority, Urgency};
+use super::health::{FailureCost, Health, Pause};
+use super::priority::PREFETCH_STALL_TIMEOUT;
+use super::{Avoid, Failure, Priority, RetryAction, Urgency};
 use crate::http::{HttpError, Step, step};
 use crate::registry::head::{AWAITED, PRIORITY};
 use crate::registry::{BlobRequest, BlobStream, Client, Progress, RegistryError, lock};
@@ -22,10 +22,10 @@ use crate::registry::{BlobRequest, BlobStream, Client, Progress, RegistryError, 
 /// The pause after a 429 without `Retry-After`.
 const DEFAULT_PAUSE: Duration = Duration::from_secs(1);
 /// Caps `Retry-After`: rate limits are lifted early, and credentials change.
-const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+const MAX_PAUSE: Duration = Duration::from_secs(60);
 
 /// A request to a source.
-pub(super) enum Ask<'p> {
+pub(super) enum SourceRequest<'p> {
     Bytes {
         range: Range<u64>,
         priority: Priority,
@@ -39,7 +39,7 @@ pub(super) enum Ask<'p> {
     },
 }
 
-impl Ask<'_> {
+impl SourceRequest<'_> {
     pub(super) fn avoid(&self) -> Avoid {
         match self {
             Self::Bytes { avoid, .. } => *avoid,
@@ -56,13 +56,13 @@ impl Ask<'_> {
     }
 
     /// Returns the same request with another progress callback.
-    pub(super) fn with_progress<'p>(&self, progress: Progress<'p>) -> Ask<'p> {
+    pub(super) fn with_progress<'p>(&self, progress: Progress<'p>) -> SourceRequest<'p> {
         match *self {
             Self::Bytes { ref range, ref priority, avoid, .. } => {
-                Ask::Bytes { range: range.clone(), priority: priority.clone(), avoid, progress }
+                SourceRequest::Bytes { range: range.clone(), priority: priority.clone(), avoid, progress }
             }
-            Self::Size => Ask::Size,
-            Self::Whole { urgency } => Ask::Whole { urgency },
+            Self::Size => SourceRequest::Size,
+            Self::Whole { urgency } => SourceRequest::Whole { urgency },
         }
     }
 
@@ -83,7 +83,7 @@ impl Ask<'_> {
 }
 
 /// A source's response.
-pub(super) enum Answer {
+pub(super) enum SourceResponse {
     /// The bytes, and whether the whole blob was sent for them.
     Bytes(Bytes, bool),
     Size(u64),
@@ -109,7 +109,7 @@ pub(super) struct Source {
     pub(super) health: Mutex<Health>,
     pub(super) probing: Mutex<bool>,
     /// Whether this mirror's refusal of the repository was logged.
-    pub(super) told_refusal: AtomicBool,
+    pub(super) logged_refusal: AtomicBool,
     /// Its last response declared that it reads ranges before the rest of their pieces.
     pub(super) exact_ranges: AtomicBool,
     pub(super) common: Arc<Common>,
@@ -134,40 +134,46 @@ impl Source {
         lock(&self.health).down_since()
     }
 
-    pub(super) async fn ask(&self, repository: &str, blob: &BlobId, ask: &Ask<'_>) -> Result<Answer, RegistryError> {
+    pub(super) async fn send(
+        &self,
+        repository: &str,
+        blob: &BlobId,
+        request: &SourceRequest<'_>,
+    ) -> Result<SourceResponse, RegistryError> {
         let digest = format!("sha256:{blob}");
-        match ask {
-            Ask::Size => self.client.blob_size(repository, &digest).await.map(Answer::Size),
-            Ask::Whole { urgency } => {
-                let mut request = BlobRequest::default();
+        match request {
+            SourceRequest::Size => self.client.blob_size(repository, &digest).await.map(SourceResponse::Size),
+            SourceRequest::Whole { urgency } => {
+                let mut blob_request = BlobRequest::default();
                 if self.is_mirror() {
-                    request.headers = hints(*urgency, Avoid::Nothing);
+                    blob_request.headers = hints(*urgency, Avoid::Nothing);
                 }
-                self.client.blob(repository, &digest, &request).await.map(Box::new).map(Answer::Whole)
+                self.client.blob(repository, &digest, &blob_request).await.map(Box::new).map(SourceResponse::Whole)
             }
-            Ask::Bytes { range, priority, avoid, progress } => {
-                let mut request = BlobRequest::range(range.clone());
+            SourceRequest::Bytes { range, priority, avoid, progress } => {
+                let mut blob_request = BlobRequest::range(range.clone());
                 let urgency = if priority.is_high() { Urgency::Demand } else { Urgency::Prefetch };
                 if self.is_mirror() {
-                    request.headers = hints(urgency, *avoid);
+                    blob_request.headers = hints(urgency, *avoid);
                 }
-                let mut stream = self.client.blob(repository, &digest, &request).await?;
+                let mut stream = self.client.blob(repository, &digest, &blob_request).await?;
                 if self.is_mirror() && urgency == Urgency::Prefetch {
-                    stream.allow_pause(LONGEST_TURN);
+                    stream.allow_pause(PREFETCH_STALL_TIMEOUT);
                 }
                 self.exact_ranges.store(stream.exact_ranges, Ordering::Relaxed);
                 let ignores_ranges = stream.ignores_ranges();
                 let bytes = step(Step::Transfer, stream.read_with_progress(range.end - range.start, *progress)).await?;
-                Ok(Answer::Bytes(bytes, ignores_ranges))
+                Ok(SourceResponse::Bytes(bytes, ignores_ranges))
             }
         }
     }
 
     /// Raises the priority of a pending request at a mirror. The request continues: a new one would lose the bytes in flight.
     pub(super) async fn raise(&self, repository: &str, blob: &BlobId, range: Range<u64>) {
-        let mut request = BlobRequest { headers: hints(Urgency::Demand, Avoid::Nothing), ..BlobRequest::range(range) };
-        request.headers.insert(AWAITED, HeaderValue::from_static("1"));
-        if let Err(error) = self.client.head_range(repository, &format!("sha256:{blob}"), &request).await {
+        let mut blob_request =
+            BlobRequest { headers: hints(Urgency::Demand, Avoid::Nothing), ..BlobRequest::range(range) };
+        blob_request.headers.insert(AWAITED, HeaderValue::from_static("1"));
+        if let Err(error) = self.client.head_range(repository, &format!("sha256:{blob}"), &blob_request).await {
             tracing::debug!(source = %self.name, %blob, %error, "could not raise the priority of a prefetch");
         }
     }
@@ -179,8 +185,8 @@ impl Source {
         }
     }
 
-    pub(super) fn failed(self: &Arc<Self>, weight: Weight) {
-        if lock(&self.health).failed(weight, Instant::now()) {
+    pub(super) fn failed(self: &Arc<Self>, cost: FailureCost) {
+        if lock(&self.health).failed(cost, Instant::now()) {
             let then = if self.last { "reads wait for it" } else { "reads skip it" };
             tracing::warn!(source = %self.name, "blob source unreachable; {then} until it recovers");
             self.probe();
@@ -188,44 +194,46 @@ impl Source {
     }
 
     /// Classifies an error for the read, and updates the source's health.
-    pub(super) fn judge(self: &Arc<Self>, error: &RegistryError, urgency: Urgency) -> Judgement {
+    pub(super) fn classify(self: &Arc<Self>, error: &RegistryError, urgency: Urgency) -> RetryAction {
         let status = error.status();
         match error {
-            RegistryError::Http(HttpError::Silent { .. } | HttpError::Stalled { .. }) => self.failed(Weight::Silent),
-            RegistryError::Http(HttpError::Connect { slow: true, .. }) => self.failed(Weight::Silent),
-            RegistryError::Http(_) => self.failed(Weight::Quick),
+            RegistryError::Http(HttpError::Silent { .. } | HttpError::Stalled { .. }) => {
+                self.failed(FailureCost::Timeout)
+            }
+            RegistryError::Http(HttpError::Connect { slow: true, .. }) => self.failed(FailureCost::Timeout),
+            RegistryError::Http(_) => self.failed(FailureCost::Quick),
             // A mirror's 5xx usually concerns its upstream; it costs no time, and the next source is tried anyway.
-            _ if self.last && status.is_some_and(|status| status.is_server_error()) => self.failed(Weight::Quick),
+            _ if self.last && status.is_some_and(|status| status.is_server_error()) => self.failed(FailureCost::Quick),
             _ => {}
         }
         if status == Some(StatusCode::TOO_MANY_REQUESTS) {
-            let wait = error.retry_after().unwrap_or(DEFAULT_PAUSE).min(LONGEST_PAUSE);
-            lock(&self.health).pause(Pause { until: Instant::now() + wait, wish: error.clone() });
+            let wait = error.retry_after().unwrap_or(DEFAULT_PAUSE).min(MAX_PAUSE);
+            lock(&self.health).pause(Pause { until: Instant::now() + wait, response: error.clone() });
             if self.is_mirror() && urgency == Urgency::Prefetch {
                 // The mirror is shedding load; bypassing it would only move the load to the registry.
-                return Judgement::Stop(Failure::Unavailable);
+                return RetryAction::Stop(Failure::Unavailable);
             }
-            return Judgement::Ask;
+            return RetryAction::Retry;
         }
         if !self.last {
-            self.tell_refusal(error);
-            return Judgement::Ask;
+            self.log_refusal(error);
+            return RetryAction::Retry;
         }
         match (error, status.map(|status| status.as_u16())) {
-            (RegistryError::Token { .. }, Some(400..=499)) | (_, Some(401 | 403)) => Judgement::Stop(Failure::Denied),
-            (_, Some(404 | 410)) => Judgement::Stop(Failure::Missing),
-            (RegistryError::Http(HttpError::Untrusted { .. }), _) => Judgement::Stop(Failure::Unavailable),
-            (RegistryError::Http(error), _) if error.is_without_tls() => Judgement::Stop(Failure::Unavailable),
-            (_, Some(408)) => Judgement::Ask,
-            (_, Some(300..=499)) | (RegistryError::Redirect { .. }, _) => Judgement::Odd,
-            (RegistryError::Form { .. } | RegistryError::Short { .. }, _) => Judgement::Odd,
-            (error, _) if error.is_transient() => Judgement::Ask,
-            _ => Judgement::Stop(Failure::Unavailable),
+            (RegistryError::Token { .. }, Some(400..=499)) | (_, Some(401 | 403)) => RetryAction::Stop(Failure::Denied),
+            (_, Some(404 | 410)) => RetryAction::Stop(Failure::Missing),
+            (RegistryError::Http(HttpError::Untrusted { .. }), _) => RetryAction::Stop(Failure::Unavailable),
+            (RegistryError::Http(error), _) if error.is_without_tls() => RetryAction::Stop(Failure::Unavailable),
+            (_, Some(408)) => RetryAction::Retry,
+            (_, Some(300..=499)) | (RegistryError::Redirect { .. }, _) => RetryAction::RetryBriefly,
+            (RegistryError::Form { .. } | RegistryError::Short { .. }, _) => RetryAction::RetryBriefly,
+            (error, _) if error.is_transient() => RetryAction::Retry,
+            _ => RetryAction::Stop(Failure::Unavailable),
         }
     }
 
     /// Logs once that a mirror refuses this repository; reads would otherwise bypass it unnoticed.
-    fn tell_refusal(&self, error: &RegistryError) {
+    fn log_refusal(&self, error: &RegistryError) {
         let refused = match (error, error.status().map(|status| status.as_u16())) {
             (_, Some(400..=403 | 405..=407)) => true,
             // Shoal's mirror returns this for a registry that it is not configured for.
@@ -234,7 +242,7 @@ impl Source {
             }
             _ => false,
         };
-        if refused && !self.told_refusal.swap(true, Ordering::Relaxed) {
+        if refused && !self.logged_refusal.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 source = %self.name, %error,
                 "a mirror refuses this repository and reads skip it; let the mirror serve its registry"
@@ -251,7 +259,7 @@ impl Source {
         }
     }
 
-    async fn is_well(&self) -> bool {
+    async fn is_healthy(&self) -> bool {
         // A 401 or 404 still shows that the registry is up.
         let alive = |status: StatusCode| status.as_u16() < 500;
         match &self.ping {
@@ -280,7 +288,7 @@ async fn probe(source: Weak<Source>) {
             *lock(&source.probing) = false;
             return;
         }
-        if source.is_well().await {
+        if source.is_healthy().await {
             // In this order: a request that fails right after recovery must be able to start a new probe.
             *lock(&source.probing) = false;
             lock(&source.health).revived();

@@ -12,7 +12,7 @@ use super::health::Health;
 use super::renewal::Renewal;
 use super::source::{Common, Kind, Source};
 use super::{Avoid, RouteOptions, SourceError};
-use crate::config::{Mirror, Proxy as ProxyConfig, Registry, asked_at};
+use crate::config::{Mirror, Proxy as ProxyConfig, Registry, parse_url};
 use crate::credentials::Credential;
 use crate::http::{Proxy, Timeouts, Tls};
 use crate::registry::{Client, ClientOptions, RegistryError, Scheme, headers, lock};
@@ -20,7 +20,7 @@ use crate::registry::{Client, ClientOptions, RegistryError, Scheme, headers, loc
 /// The registry is probed as often as mirrors are by default.
 const ORIGIN_INTERVAL: Duration = Duration::from_secs(5);
 /// Consecutive failures after which the registry is marked down.
-const ORIGIN_LIMIT: u32 = 3;
+const ORIGIN_FAILURE_LIMIT: u32 = 3;
 /// Probes of the registry pause after this long without reads.
 const ORIGIN_PAUSE: Duration = Duration::from_secs(300);
 
@@ -113,9 +113,9 @@ impl Sources {
                 ping: None,
                 last: true,
                 pause: ORIGIN_PAUSE,
-                health: Mutex::new(Health::new(ORIGIN_LIMIT, ORIGIN_INTERVAL)),
+                health: Mutex::new(Health::new(ORIGIN_FAILURE_LIMIT, ORIGIN_INTERVAL)),
                 probing: Mutex::new(false),
-                told_refusal: AtomicBool::new(false),
+                logged_refusal: AtomicBool::new(false),
                 exact_ranges: AtomicBool::new(false),
                 common: Arc::clone(&common),
             }));
@@ -154,7 +154,7 @@ impl Sources {
 
     /// Returns whether this is the credential in use.
     pub(super) fn uses(&self, credential: &Credential) -> bool {
-        self.origin.shows(credential)
+        self.origin.uses(credential)
     }
 
     pub(super) fn note_traffic(&self) {
@@ -186,8 +186,8 @@ impl Sources {
     pub(super) fn choose(&self, avoid: Avoid) -> Vec<Arc<Source>> {
         let now = Instant::now();
         let open: Vec<_> = self.all.iter().filter(|source| lock(&source.health).paused(now).is_none()).collect();
-        let well = open.iter().filter(|source| source.down_since().is_none());
-        let mut chosen: Vec<Arc<Source>> = well.map(|source| Arc::clone(source)).collect();
+        let healthy = open.iter().filter(|source| source.down_since().is_none());
+        let mut chosen: Vec<Arc<Source>> = healthy.map(|source| Arc::clone(source)).collect();
         if chosen.is_empty() {
             // No source is healthy. Those that fail quickly cost nothing to try; if there are none, all are tried.
             let quick = open.iter().filter(|source| !lock(&source.health).is_silent());
@@ -212,11 +212,11 @@ impl Sources {
             let health = lock(&source.health);
             let Some(pause) = health.paused(now) else { return (Duration::ZERO, None) };
             if shortest.as_ref().is_none_or(|(until, _)| pause.until < *until) {
-                shortest = Some((pause.until, pause.wish.clone()));
+                shortest = Some((pause.until, pause.response.clone()));
             }
         }
         match shortest {
-            Some((until, wish)) => (until.duration_since(now), Some(wish)),
+            Some((until, response)) => (until.duration_since(now), Some(response)),
             None => (Duration::ZERO, None),
         }
     }
@@ -248,7 +248,7 @@ fn open_mirror(
     let ping = mirror.ping().map_err(|error| format!("`ping_url`: {error}"))?;
     let authority = crate::http::authority(&url);
     let client = origin.mirror(&authority, options).map_err(|error| error.to_string())?;
-    client.tell_mark();
+    client.enable_mark();
     Ok(Source {
         kind: Kind::Mirror,
         name: format!("{}://{authority}", url.scheme()).into(),
@@ -258,7 +258,7 @@ fn open_mirror(
         pause: Duration::from_secs(mirror.health_check_pause_elapsed),
         health: Mutex::new(Health::new(mirror.failure_limit, Duration::from_secs(mirror.health_check_interval))),
         probing: Mutex::new(false),
-        told_refusal: AtomicBool::new(false),
+        logged_refusal: AtomicBool::new(false),
         exact_ranges: AtomicBool::new(false),
         common: Arc::clone(common),
     })
@@ -271,10 +271,10 @@ fn open_proxy(
     common: &Arc<Common>,
 ) -> Result<Source, String> {
     let ProxyConfig { url, ping_url, fallback, check_interval, check_pause_elapsed, use_http, .. } = &config.proxy;
-    let parsed = asked_at(url).map_err(|error| format!("`url`: {error}"))?;
+    let parsed = parse_url(url).map_err(|error| format!("`url`: {error}"))?;
     let ping = match ping_url.as_str() {
         "" => None,
-        text => Some(asked_at(text).map_err(|error| format!("`ping_url`: {error}"))?),
+        text => Some(parse_url(text).map_err(|error| format!("`ping_url`: {error}"))?),
     };
     let scheme = if *use_http { Scheme::Http } else { options.scheme };
     let options = ClientOptions { proxy: Proxy::Url(parsed.to_string()), scheme, ..options };
@@ -288,7 +288,7 @@ fn open_proxy(
         pause: Duration::from_secs(*check_pause_elapsed),
         health: Mutex::new(Health::new(5, Duration::from_secs(*check_interval))),
         probing: Mutex::new(false),
-        told_refusal: AtomicBool::new(false),
+        logged_refusal: AtomicBool::new(false),
         exact_ranges: AtomicBool::new(false),
         common: Arc::clone(common),
     })

@@ -3,11 +3,11 @@
 use futures::future::join_all;
 use nydus_rafs::BlobId;
 
-use super::source::Ask;
+use super::source::SourceRequest;
 use super::{Avoid, Backend, Priority, Route};
 
 /// Maximum number of blobs whose redirect targets are resolved, each over its own connection.
-const MOST_BLOBS: usize = 8;
+const MAX_BLOBS: usize = 8;
 
 impl Route {
     /// Prepares the first reads of `blobs`, given with their stored sizes. It tries once, and a failure counts against no source.
@@ -15,15 +15,20 @@ impl Route {
         let Backend::Registry(sources) = &self.0.backend else { return };
         let Some(source) = sources.choose(Avoid::Nothing).into_iter().next() else { return };
         blobs.sort_by_key(|(_, size)| *size);
-        let (ask, blobs) = if source.is_mirror() {
+        let (request, blobs) = if source.is_mirror() {
             // One byte would make a mirror fetch a piece. The size is free, unless the registry states none and the blob must be read.
-            (Ask::Size, &blobs[..blobs.len().min(1)])
+            (SourceRequest::Size, &blobs[..blobs.len().min(1)])
         } else {
             // Redirect targets are signed for GET.
-            let ask = Ask::Bytes { range: 0..1, priority: Priority::high(), avoid: Avoid::Nothing, progress: &|_| {} };
-            (ask, &blobs[blobs.len().saturating_sub(MOST_BLOBS)..])
+            let request = SourceRequest::Bytes {
+                range: 0..1,
+                priority: Priority::high(),
+                avoid: Avoid::Nothing,
+                progress: &|_| {},
+            };
+            (request, &blobs[blobs.len().saturating_sub(MAX_BLOBS)..])
         };
-        let answers = join_all(blobs.iter().map(|(blob, _)| source.ask(&sources.repository, blob, &ask))).await;
+        let answers = join_all(blobs.iter().map(|(blob, _)| source.send(&sources.repository, blob, &request))).await;
         if let Some(error) = answers.into_iter().find_map(Result::err) {
             tracing::debug!(source = %source.name(), %error, "warm-up failed; the first read connects by itself");
         }

@@ -79,16 +79,16 @@ mod tests {
     const BOB: Peer = Peer([2; 32]);
     const ME: Peer = Peer([9; 32]);
 
-    fn says(by: Peer, sum: u8) -> PieceAttestation {
+    fn attestation(by: Peer, sum: u8) -> PieceAttestation {
         PieceAttestation { by, sum: [sum; 32] }
     }
 
     #[test]
     fn attestations_never_amount_to_proof() {
         let mut records = Attestations::default();
-        assert_eq!(records.attested(0, says(ANN, 1)), Finding::Consistent);
+        assert_eq!(records.attested(0, attestation(ANN, 1)), Finding::Consistent);
         assert!(!records.proved(0));
-        records.attested(0, says(BOB, 1));
+        records.attested(0, attestation(BOB, 1));
         assert!(!records.proved(0), "one attacker can run two members");
         records.read(0, ME, [1; 32]);
         assert!(records.proved(0));
@@ -97,10 +97,10 @@ mod tests {
     #[test]
     fn registry_read_reveals_false_attestation() {
         let mut records = Attestations::default();
-        records.attested(0, says(ANN, 1));
+        records.attested(0, attestation(ANN, 1));
         records.suspect(0);
         assert_eq!(records.read(0, ME, [2; 32]), Finding::Guilty(ANN, Misbehavior::FalseAttestation));
-        records.attested(1, says(ANN, 1));
+        records.attested(1, attestation(ANN, 1));
         records.suspect(1);
         assert_eq!(records.read(1, ME, [1; 32]), Finding::Consistent, "then it is the registry's own fault");
         assert!(records.proved(1));
@@ -109,9 +109,12 @@ mod tests {
     #[test]
     fn conflicting_hashes_are_evidence_or_dispute() {
         let mut records = Attestations::default();
-        records.attested(0, says(ANN, 1));
-        assert_eq!(records.attested(0, says(ANN, 2)), Finding::Guilty(ANN, Misbehavior::ConflictingAttestations));
-        let finding = records.attested(0, says(BOB, 2));
+        records.attested(0, attestation(ANN, 1));
+        assert_eq!(
+            records.attested(0, attestation(ANN, 2)),
+            Finding::Guilty(ANN, Misbehavior::ConflictingAttestations)
+        );
+        let finding = records.attested(0, attestation(BOB, 2));
         assert_eq!(finding, Finding::Disputed);
     }
 }

@@ -10,7 +10,7 @@ use crate::time::Time;
 use crate::view::Peer;
 
 /// Wrong entries after which a peer's are all dropped.
-const MOST_MISSES: u8 = 3;
+const MAX_MISSES: u8 = 3;
 
 #[derive(Debug, Default)]
 pub(crate) struct Neighbour {
@@ -59,7 +59,7 @@ impl PeerAvailability {
         neighbour.have.remove(piece);
         neighbour.coming.remove(piece);
         neighbour.misses += 1;
-        if neighbour.misses >= MOST_MISSES {
+        if neighbour.misses >= MAX_MISSES {
             self.forget(peer);
         }
     }

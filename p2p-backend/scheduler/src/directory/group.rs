@@ -22,7 +22,7 @@ const SAMPLE: usize = 48;
 const STALE: Duration = Duration::from_secs(2);
 const STALE_PIECES: u32 = 8;
 /// A lease cannot be renewed beyond the time of a group at 5 Mbit/s.
-const LONGEST_LEASE: Duration = Duration::from_secs(8);
+const MAX_LEASE: Duration = Duration::from_secs(8);
 /// A peer that still waits for a piece costs as much as one with so many pieces to send first.
 pub(crate) const WAITING_COST: u32 = 2;
 
@@ -87,7 +87,7 @@ impl HolderDirectory {
 
     pub(super) fn lease(&mut self, cx: &Context, to: Peer, mask: Mask, until: Time) {
         self.expect(to, mask, cx.now);
-        let limit = cx.now + cx.patient(Rule::Lease.limit(LONGEST_LEASE));
+        let limit = cx.now + cx.adaptive_timeout(Rule::Lease.limit(MAX_LEASE));
         self.leases.push(Lease { to, mask, until, limit, acknowledged: false });
     }
 

@@ -20,7 +20,7 @@ const UNORDERED: u32 = 1 << 31;
 /// Pieces that are considered while the next ones are scarce.
 const LOOKAHEAD: usize = 48;
 /// Busy replies after which the delay stops growing.
-const MOST_DELAY_STEPS: u32 = 4;
+const MAX_DELAY_STEPS: u32 = 4;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Priority {
@@ -198,7 +198,7 @@ impl Downloads {
 
     /// A holder is busy. Nodes that read in order all want the same piece, so it waits, longer each time, and later ones go first.
     pub(crate) fn holder_busy(&mut self, at: Place, piece_time: Duration, now: Time) {
-        let most_steps = if self.is_next(at) { 0 } else { MOST_DELAY_STEPS };
+        let most_steps = if self.is_next(at) { 0 } else { MAX_DELAY_STEPS };
         let Some(queue) = self.blobs.get_mut(&at.object) else { return };
         let Some(Download { attempts, priority, for_peers: false, .. }) = queue.downloads.get_mut(&at.piece) else {
             return;

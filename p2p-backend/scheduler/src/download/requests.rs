@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::context::{Context, Timer};
-use crate::download::{RegistryReads, SOON, Source};
+use crate::download::{BUSY_RETRY, RegistryReads, Source};
 use crate::grid::{Mask, Object, PIECE, group_of};
 use crate::peers::Peers;
 use crate::place::Scope;
 use crate::port::OutgoingId;
 use crate::protocol::{Origin, PieceRequest, RequestMode, Urgency};
-use crate::registries::{Trouble, UNRANGED_PATIENCE};
+use crate::registries::{Trouble, UNRANGED_TIMEOUT_FACTOR};
 use crate::rules::Rule;
 use crate::time::Time;
 use crate::view::Peer;
@@ -21,13 +21,13 @@ const STALL_PIECES: u32 = 8;
 /// The deadline of a search for replicas, which a holder answers at once.
 const REPLICA_DEADLINE: Duration = Duration::from_millis(500);
 /// How many deadlines a peer gets that waits for a failing registry.
-const EXTENSIONS: u32 = 3;
+const MAX_EXTENSIONS: u32 = 3;
 /// The windows protect peers. Without any, only memory limits the reads, which hold a piece each.
 const WINDOW_WITHOUT_PEERS: usize = 192;
 /// A piece that would take longer, at its rate during [`SLOW_INTERVAL`], is hedged: 64 KiB/s.
 const SLOW_PIECE: Duration = Duration::from_secs(16);
 /// A peer is to blame if it is also so many times slower than this node's link.
-const TRICKLE: u32 = 256;
+const SLOW_PEER_FACTOR: u32 = 256;
 const SLOW_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
@@ -141,7 +141,7 @@ impl OutgoingRequest {
 
     /// Whether it is slow even for a flow on a full link.
     pub(crate) fn trickles(&self, cx: &Context) -> bool {
-        self.times.slow.is_some_and(|piece_time| piece_time > cx.timing.pieces(TRICKLE))
+        self.times.slow.is_some_and(|piece_time| piece_time > cx.timing.pieces(SLOW_PEER_FACTOR))
     }
 
     fn stalls_at(&self, cx: &Context) -> Time {
@@ -194,12 +194,14 @@ impl OutgoingRequest {
         let limit = match self.scope.mode {
             // A stand-in waits as long again.
             _ if self.trickles(cx) => cx.config.deadline / 2,
-            RequestMode::Holder => cx.patient(cx.config.deadline * 2),
+            RequestMode::Holder => cx.adaptive_timeout(cx.config.deadline * 2),
             RequestMode::CachedOnly if matches!(self.stage, Stage::Requested { .. }) => {
                 cx.config.deadline.min(REPLICA_DEADLINE) + cx.timing.message_slack(cx.now)
             }
-            RequestMode::CachedOnly => cx.patient(cx.config.deadline.min(REPLICA_DEADLINE)),
-            RequestMode::Home | RequestMode::NoReferral => cx.patient(Rule::Promises.limit(cx.config.deadline)),
+            RequestMode::CachedOnly => cx.adaptive_timeout(cx.config.deadline.min(REPLICA_DEADLINE)),
+            RequestMode::Home | RequestMode::NoReferral => {
+                cx.adaptive_timeout(Rule::Promises.limit(cx.config.deadline))
+            }
         };
         self.times.progressed + limit
     }
@@ -210,19 +212,19 @@ impl OutgoingRequest {
         if now >= silent_at {
             return Timeout::Silent;
         }
-        let within = |deadlines: u32| waits && now < sent + cx.patient(cx.config.deadline * deadlines);
+        let within = |deadlines: u32| waits && now < sent + cx.adaptive_timeout(cx.config.deadline * deadlines);
         // At every check, so that a whole deadline is left when the keeper begins to send.
-        if limits.unranged && within(UNRANGED_PATIENCE) {
+        if limits.unranged && within(UNRANGED_TIMEOUT_FACTOR) {
             self.renew_deadline(now);
         }
         // Another source would only wait for the same registry. One peer's report prevents the hedge, not the deadline.
-        let trouble = if within(EXTENSIONS) { limits.registry } else { Trouble::None };
+        let trouble = if within(MAX_EXTENSIONS) { limits.registry } else { Trouble::None };
         let deadline = self.deadline(cx);
         if now >= deadline && trouble != Trouble::Confirmed {
             return Timeout::Deadline { unproductive: self.scope.is_to_home() || !waits };
         }
         // The limits shrink when delays are forgotten.
-        let mut next = silent_at.min(deadline.max(now + SOON)).min(now + STALL / 4);
+        let mut next = silent_at.min(deadline.max(now + BUSY_RETRY)).min(now + STALL / 4);
         let mut unanswered = false;
         if let Stage::Requested { hedged: hedged @ false } = &mut self.stage
             && !self.speculative
@@ -283,7 +285,7 @@ impl OutgoingRequests {
 
     /// A peer says that its registry holds up a piece that it streams. Another node would read no faster.
     pub(crate) fn held_up(&mut self, cx: &Context, peer: Peer) {
-        let earliest = cx.now - cx.patient(cx.config.deadline * EXTENSIONS * 2);
+        let earliest = cx.now - cx.adaptive_timeout(cx.config.deadline * MAX_EXTENSIONS * 2);
         let streams = |request: &&mut OutgoingRequest| request.scope.peer == peer && request.receiving().is_some();
         for request in self.0.values_mut().filter(streams).filter(|request| request.times.began > earliest) {
             request.renew_deadline(cx.now);

@@ -10,9 +10,9 @@ use crate::time::Time;
 use crate::view::Peer;
 
 /// A peer that breaks connections, or falls silent again, within this time is not worth another try.
-const OFTEN: Duration = Duration::from_secs(1);
+const FLAP_WINDOW: Duration = Duration::from_secs(1);
 /// Breaks within this time have one cause: a home node whose registry fails aborts all its uploads.
-const SAME_CAUSE: Duration = Duration::from_millis(100);
+const SAME_CAUSE_WINDOW: Duration = Duration::from_millis(100);
 /// A piece at 1 Gbit/s.
 const FIRST_PIECE_TIME: Duration = Duration::from_micros(8500);
 
@@ -92,7 +92,7 @@ impl PeerHealth {
     /// A request or report of a peer does not always end its penalty: the link may work in one direction only.
     pub(crate) fn contacted_by(&mut self, peer: &Peer, now: Time) {
         if let Some(health) = self.peers.get_mut(peer) {
-            health.unreachable.pardon(OFTEN, now);
+            health.unreachable.pardon(FLAP_WINDOW, now);
             health.heard = now;
         }
     }
@@ -104,10 +104,10 @@ impl PeerHealth {
     /// Returns whether its connections break too often.
     pub(crate) fn connection_broke(&mut self, peer: Peer, now: Time) -> bool {
         let last = &mut self.of(peer).last_break;
-        if last.is_some_and(|last| now.since(last) < SAME_CAUSE) {
+        if last.is_some_and(|last| now.since(last) < SAME_CAUSE_WINDOW) {
             return false;
         }
-        last.replace(now).is_some_and(|last| now.since(last) < OFTEN)
+        last.replace(now).is_some_and(|last| now.since(last) < FLAP_WINDOW)
     }
 
     pub(crate) fn mark_unproductive(&mut self, peer: Peer, until: Time) {

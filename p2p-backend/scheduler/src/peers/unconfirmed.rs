@@ -12,13 +12,13 @@ use crate::time::Time;
 use crate::view::Peer;
 
 /// The oldest introduction makes room.
-const MOST: usize = 1024;
+const MAX_ENTRIES: usize = 1024;
 /// Invented names of one peer do not evict the introductions of others.
-const MOST_BY_ONE: usize = 128;
+const MAX_PER_INTRODUCER: usize = 128;
 /// By then the view has the peer, or it does not exist.
 pub(super) const LIFETIME: Duration = Duration::from_secs(60);
 /// Failed introductions tolerated per peer, and twice as many in total: a new member may have left again.
-const TOLERATED: u32 = 2;
+const MAX_FAILED_INTRODUCTIONS: u32 = 2;
 
 #[derive(Debug, Clone, Copy)]
 struct Entry {
@@ -44,8 +44,8 @@ impl UnconfirmedPeers {
             entry.at = now;
             return;
         }
-        let floods = self.entries.values().filter(|entry| entry.by == by).count() >= MOST_BY_ONE;
-        if floods || self.entries.len() >= MOST {
+        let floods = self.entries.values().filter(|entry| entry.by == by).count() >= MAX_PER_INTRODUCER;
+        if floods || self.entries.len() >= MAX_ENTRIES {
             let candidates = self.entries.iter().filter(|(_, entry)| !floods || entry.by == by);
             if let Some(oldest) = candidates.min_by_key(|(_, entry)| entry.at).map(|(peer, _)| *peer) {
                 self.entries.remove(&oldest);
@@ -77,13 +77,13 @@ impl UnconfirmedPeers {
     }
 
     fn ignores(&self, by: &Peer, now: Time) -> bool {
-        Rule::Introductions.holds() && self.failures_of(by, now) > TOLERATED
+        Rule::Introductions.holds() && self.failures_of(by, now) > MAX_FAILED_INTRODUCTIONS
     }
 
     fn ignores_all(&self, now: Time) -> bool {
         let failed: u32 = self.failures.keys().map(|by| self.failures_of(by, now)).sum();
         let met = || self.entries.values().filter(|entry| entry.met).count();
-        Rule::Introductions.holds() && failed > 2 * TOLERATED && failed as usize > met()
+        Rule::Introductions.holds() && failed > 2 * MAX_FAILED_INTRODUCTIONS && failed as usize > met()
     }
 
     pub(super) fn has(&self, peer: &Peer, now: Time) -> bool {
@@ -120,10 +120,10 @@ mod tests {
     #[test]
     fn introductions_are_bounded_and_expire() {
         let mut introduced = UnconfirmedPeers::default();
-        let teller = |number: u64| peer(1_000_000 + number / 64);
-        (0..MOST as u64 + 10).for_each(|number| introduced.note(peer(number), teller(number), at(number)));
-        let last = MOST as u64 + 9;
-        assert_eq!(introduced.entries.len(), MOST);
+        let introducer = |number: u64| peer(1_000_000 + number / 64);
+        (0..MAX_ENTRIES as u64 + 10).for_each(|number| introduced.note(peer(number), introducer(number), at(number)));
+        let last = MAX_ENTRIES as u64 + 9;
+        assert_eq!(introduced.entries.len(), MAX_ENTRIES);
         assert!(introduced.has(&peer(last), at(last)) && !introduced.has(&peer(0), at(1)), "the oldest made room");
         assert!(!introduced.has(&peer(last), at(last + 60)));
         introduced.tidy(at(last), |other| *other == peer(last));
@@ -135,9 +135,9 @@ mod tests {
     fn flooding_introducer_evicts_own_entries() {
         let mut introduced = UnconfirmedPeers::default();
         introduced.note(peer(0), BOB, at(0));
-        (1..=4 * MOST as u64).for_each(|number| introduced.note(peer(number), ANN, at(1)));
+        (1..=4 * MAX_ENTRIES as u64).for_each(|number| introduced.note(peer(number), ANN, at(1)));
         assert!(introduced.has(&peer(0), at(1)));
-        assert_eq!(introduced.entries.len(), MOST_BY_ONE + 1);
+        assert_eq!(introduced.entries.len(), MAX_PER_INTRODUCER + 1);
     }
 
     #[test]
@@ -159,12 +159,12 @@ mod tests {
 
     #[test]
     fn introductions_are_ignored_while_most_fail() {
-        let teller = |number: u64| peer(1000 + number);
-        let tell = |introduced: &mut UnconfirmedPeers| {
-            (0..9).for_each(|number| introduced.note(peer(number), teller(number), at(0)));
+        let introducer = |number: u64| peer(1000 + number);
+        let introduce = |introduced: &mut UnconfirmedPeers| {
+            (0..9).for_each(|number| introduced.note(peer(number), introducer(number), at(0)));
         };
         let mut introduced = UnconfirmedPeers::default();
-        tell(&mut introduced);
+        introduce(&mut introduced);
         introduced.met(&peer(8));
         (0..4).for_each(|number| assert_eq!(introduced.missed(&peer(number), at(1)), [peer(number)]));
         assert_eq!(introduced.missed(&peer(4), at(1)).len(), 4, "every unconfirmed peer, of any introducer");
@@ -173,7 +173,7 @@ mod tests {
         assert!(!introduced.has(&peer(20), at(2)));
         // In a mass join, some of the new members have left again.
         let mut introduced = UnconfirmedPeers::default();
-        tell(&mut introduced);
+        introduce(&mut introduced);
         (100..110).for_each(|number| {
             introduced.note(peer(number), BOB, at(0));
             introduced.met(&peer(number));

@@ -15,7 +15,7 @@ use crate::view::{Peer, View};
 
 /// How often the deletion of a blob that is being uploaded is tried, and for how many eviction notices.
 const UNLINK_RETRY: Duration = Duration::from_secs(1);
-const MOST_NOTICES: u32 = 6;
+const MAX_NOTICES: u32 = 6;
 
 impl Scheduler {
     pub(super) fn restored(
@@ -173,7 +173,7 @@ impl Scheduler {
         if self.downloads.is_active(object) && !self.tombstones.has(object, now) {
             self.catalog.entry(object).withdrawn = None;
             self.announcements.plan_summary(&mut self.cx);
-        } else if self.uploads.serves(object) && now.since(since) < self.cx.config.eviction_notice * MOST_NOTICES {
+        } else if self.uploads.serves(object) && now.since(since) < self.cx.config.eviction_notice * MAX_NOTICES {
             self.cx.set_timer(now + UNLINK_RETRY, Timer::Unlink(object));
         } else {
             self.catalog.entry(object).clear();

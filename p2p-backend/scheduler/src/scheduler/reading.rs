@@ -14,12 +14,12 @@ use crate::protocol::{Origin, PieceAttestation, RequestMode, Sum, Urgency};
 use crate::rules::Rule;
 use crate::scheduler::Scheduler;
 /// How long a credential of this node that the registry refused is not tried for a blob.
-const DENIED_FOR: Duration = Duration::from_secs(300);
+const DENIAL_TTL: Duration = Duration::from_secs(300);
 /// The backoff after a failure, doubled with each further one.
 const BACKOFF: Duration = Duration::from_millis(250);
 /// Readers fail after so many failures and so much time; until then a peer may bring the piece.
-const MOST_FAILURES: u32 = 5;
-const LEAST_PATIENCE: Duration = Duration::from_secs(10);
+const MAX_FAILURES: u32 = 5;
+const MIN_RETRY_TIME: Duration = Duration::from_secs(10);
 /// Pieces in one read of a node without peers; with peers a read ends with its group.
 pub const LONGEST_READ: u32 = 8;
 
@@ -266,8 +266,8 @@ impl Scheduler {
             if matches!(end, ReadEnd::Failed | ReadEnd::TimedOut | ReadEnd::Invalid) {
                 download.attempts.registry_failures += 1;
                 failures = failures.max(download.attempts.registry_failures);
-                if download.attempts.registry_failures >= MOST_FAILURES
-                    && download.progress.elapsed(now) >= LEAST_PATIENCE
+                if download.attempts.registry_failures >= MAX_FAILURES
+                    && download.progress.elapsed(now) >= MIN_RETRY_TIME
                 {
                     hopeless.push(at);
                 }
@@ -289,7 +289,7 @@ impl Scheduler {
             }
             ReadEnd::Denied => {
                 if is_own {
-                    blob.registry.denied_until = now + DENIED_FOR;
+                    blob.registry.denied_until = now + DENIAL_TTL;
                 }
                 self.checked(&read.request.access(), Verdict::Denied);
             }

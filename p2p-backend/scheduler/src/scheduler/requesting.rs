@@ -7,7 +7,8 @@ use crate::config::Trust;
 use crate::context::Timer;
 use crate::directory::saturate;
 use crate::download::{
-    Accepts, Backoff, Download, Limits, Mandate, OutgoingRequest, Provenance, RETRY, Received, SOON, Source, Timeout,
+    Accepts, BUSY_RETRY, Backoff, Download, Limits, Mandate, OutgoingRequest, Provenance, RETRY, Received, Source,
+    Timeout,
 };
 use crate::grid::{Mask, Object, Pieces};
 use crate::place::{Place, Scope};
@@ -192,9 +193,9 @@ impl Scheduler {
         // a reader waits for does not stay at the end of a long chain if a holder turns up.
         let has_trouble =
             depth.is_some() && self.registries.trouble(self.catalog.origin(at.object), now) != Trouble::None;
-        let patience = self.cx.timing.pieces(CHAIN_PIECES).max(self.cx.config.peer_timeout);
+        let max_wait = self.cx.timing.pieces(CHAIN_PIECES).max(self.cx.config.peer_timeout);
         let is_late =
-            self.downloads.is(at, |download| download.progress.elapsed(now) > patience) && self.downloads.is_next(at);
+            self.downloads.is(at, |download| download.progress.elapsed(now) > max_wait) && self.downloads.is_next(at);
         if is_late && depth > Some(0) && !has_trouble {
             self.downloads.set_hedge(at, true);
             self.downloads.wake(at.object);
@@ -229,7 +230,7 @@ impl Scheduler {
             }
             self.downloads.update(at, |download| {
                 download.attempts.home_busy += u32::from(scope.is_to_home());
-                download.progress.postpone_within(self.cx.patient(self.cx.config.deadline), now);
+                download.progress.postpone_within(self.cx.adaptive_timeout(self.cx.config.deadline), now);
             });
         }
     }
@@ -320,7 +321,9 @@ impl Scheduler {
         match end {
             End::Finished | End::Declined => {}
             // A dead peer will refuse the next connection.
-            End::Broken if !self.peers.health.connection_broke(scope.peer, now) => backoff = Backoff::Busy(now + SOON),
+            End::Broken if !self.peers.health.connection_broke(scope.peer, now) => {
+                backoff = Backoff::Busy(now + BUSY_RETRY)
+            }
             End::Broken | End::Refused => self.mark_unreachable(scope.peer),
         }
         scope.places(mask).for_each(|at| self.give_back(id, at, backoff));

@@ -16,9 +16,9 @@ use crate::view::Peer;
 /// The latest first keepalive; before the peer hedges.
 const FIRST_KEEPALIVE: Duration = Duration::from_millis(20);
 /// A registry that sends nothing for so long within a piece has paused.
-const HELD_UP: Duration = Duration::from_millis(500);
+const REGISTRY_STALL: Duration = Duration::from_millis(500);
 /// A receiver of less than 17 KiB/s is cut off.
-const LONGEST_UPLOAD: Duration = Duration::from_secs(60);
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Scheduler {
     pub(super) fn requested(&mut self, peer: Peer, incoming: IncomingId, request: PieceRequest) {
@@ -264,7 +264,7 @@ impl Scheduler {
         let (scope, below, waiting, queued) = (request.scope, request.below, request.waiting(), request.queued());
         let (is_first, due) =
             (!std::mem::replace(&mut request.acknowledged, true), request.idle_since + FIRST_KEEPALIVE);
-        if sending_since.is_some_and(|since| now.since(since) >= LONGEST_UPLOAD) {
+        if sending_since.is_some_and(|since| now.since(since) >= UPLOAD_TIMEOUT) {
             return self.abort(id);
         }
         // No frame fits into a piece, so one that the registry holds up is kept alive on another connection.
@@ -287,7 +287,7 @@ impl Scheduler {
             }
             let backoff = self.registries.backoff(self.catalog.origin(scope.object), now).unwrap_or(now).since(now);
             // A stalled registry is failing too, and peers wait longer if several home nodes report that.
-            let has_paused = scope.places(Mask::ALL).any(|at| self.is_held_up(at, HELD_UP));
+            let has_paused = scope.places(Mask::ALL).any(|at| self.is_held_up(at, REGISTRY_STALL));
             let retry_after = u32::try_from(backoff.as_millis()).unwrap_or(u32::MAX).max(has_paused.into());
             for (depth, mask) in by_depth {
                 self.cx.answer(id, Frame::Pending { mask, depth: Some(depth), retry_after });

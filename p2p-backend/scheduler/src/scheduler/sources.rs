@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use crate::context::Timer;
 use crate::directory::WAITING_COST;
-use crate::download::{Accepts, Backoff, Download, Mandate, Provenance, RETRY, SOON, Source};
+use crate::download::{Accepts, BUSY_RETRY, Backoff, Download, Mandate, Provenance, RETRY, Source};
 use crate::grid::Object;
 use crate::place::Place;
 use crate::port::{Command, Credential, Failure, Incident};
 use crate::protocol::{Origin, RequestMode, Urgency};
-use crate::registries::{Registries, UNRANGED_PATIENCE};
+use crate::registries::{Registries, UNRANGED_TIMEOUT_FACTOR};
 use crate::rules::Rule;
 use crate::scheduler::Scheduler;
 use crate::sole_reader::RECENT;
@@ -22,7 +22,7 @@ use crate::view::{Homes, Peer};
 /// A node requests no more than it can receive within this time.
 const WINDOW_TIME: Duration = Duration::from_millis(150);
 /// With fewer requests the link is idle whenever a source is busy. Prefetch has half, which leaves room for demand.
-const LEAST_WINDOW: usize = 4;
+const MIN_WINDOW: usize = 4;
 /// Peers that a home node asks for a replica.
 const REPLICA_CANDIDATES: usize = 4;
 /// The same for a node that reads in place of the home node, to which no holder has reported.
@@ -32,9 +32,9 @@ const BUSY_UNTIL_STAND_IN: u32 = 2;
 /// Busy replies after which, given half a deadline, the next home node is asked.
 const BUSY_UNTIL_NEXT_HOME: u32 = 8;
 /// Prefetch falls back to the registry so many times later, because home nodes take turns.
-const PREFETCH_PATIENCE: u32 = 5;
+const PREFETCH_FALLBACK_FACTOR: u32 = 5;
 /// How long a backoff that peers reported delays a download.
-const HEARSAY: Duration = Duration::from_secs(10);
+const REPORTED_BACKOFF_TTL: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 enum Plan {
@@ -68,13 +68,13 @@ impl Scheduler {
             // The reader waits for this piece, while those that it needs later fill the window.
             let skips_window = hedges || is_owed || self.downloads.is_next(at);
             if is_full != Some(urgency) && !skips_window && self.has_peers() {
-                let least = if urgency == Urgency::Demand { LEAST_WINDOW } else { LEAST_WINDOW / 2 };
+                let least = if urgency == Urgency::Demand { MIN_WINDOW } else { MIN_WINDOW / 2 };
                 let credit = self.requests.window_credit(&self.cx, object) + self.reads.queued(object);
                 let window = self.cx.timing.fitting(WINDOW_TIME, least, self.cx.config.window) + credit;
                 is_full = (self.downloads.fetching(object, urgency) >= window).then_some(urgency);
             }
             if !skips_window && is_full == Some(urgency) {
-                let long = self.cx.patient(2 * self.cx.config.deadline);
+                let long = self.cx.adaptive_timeout(2 * self.cx.config.deadline);
                 self.downloads.update(at, |download| download.wait_for_window(long, now));
             } else if !is_owed && !self.requests.has_room(&self.cx, &self.peers, &self.reads, urgency) {
                 return self.downloads.starve(object, urgency);
@@ -128,14 +128,14 @@ impl Scheduler {
         // The home node of a zone that cannot read a leased piece passes the lease on.
         let passes_lease = has_lease && (self.directory.is_leased(at, now) || self.credential_for(at).is_none());
         let must_read = accepts == Accepts::RegistryOnly || self.is_alone(object) || (has_lease && !passes_lease);
-        let patience = match download.urgency() {
-            _ if self.is_slow_to_come(object) => UNRANGED_PATIENCE,
-            Urgency::Prefetch => PREFETCH_PATIENCE,
+        let factor = match download.urgency() {
+            _ if self.is_slow_to_come(object) => UNRANGED_TIMEOUT_FACTOR,
+            Urgency::Prefetch => PREFETCH_FALLBACK_FACTOR,
             Urgency::Demand => 1,
         };
         let hedges = download.wants_hedge();
         // A request has its own timeouts.
-        let is_overdue = !hedges && download.progress.is_overdue(self.fallback_after() * patience, now);
+        let is_overdue = !hedges && download.progress.is_overdue(self.fallback_after() * factor, now);
         // One read at a time: lateness is no evidence, and all nodes may be late together.
         if must_read || (is_overdue && self.reads.fallbacks() == 0) {
             let plan = if must_read { self.plan_read(at, Vec::new()) } else { self.plan_takeover(at) }?;
@@ -263,8 +263,11 @@ impl Scheduler {
         } else if let Some(credential) = credential.filter(|_| provenance != Provenance::Registry) {
             return Some(Plan::Read(origin, credential, candidates));
         }
-        let backoff =
-            if download.progress.elapsed(now) < HEARSAY { Registries::any_backoff } else { Registries::backoff };
+        let backoff = if download.progress.elapsed(now) < REPORTED_BACKOFF_TTL {
+            Registries::any_backoff
+        } else {
+            Registries::backoff
+        };
         let invalid_until = self.catalog.get(at.object).registry.invalid_until;
         let mut wait = backoff(&self.registries, &origin, now).max(Some(invalid_until).filter(|until| *until > now));
         if wait.is_none() && download.urgency() == Urgency::Prefetch && Rule::Budget.holds() {
@@ -282,7 +285,7 @@ impl Scheduler {
             (None, None) => {
                 self.lease_to_waiter(at);
                 self.downloads.get(at)?;
-                Some(if is_overdue { Plan::Fail(Failure::Refused) } else { Plan::Wait(now + SOON) })
+                Some(if is_overdue { Plan::Fail(Failure::Refused) } else { Plan::Wait(now + BUSY_RETRY) })
             }
         }
     }
@@ -339,7 +342,7 @@ impl Scheduler {
 
     /// Returns when a busy holder or a lease holder can be asked: a home node rather waits than reads a piece twice.
     fn holder_available_at(&mut self, at: Place) -> Option<Time> {
-        let soon = self.cx.now + SOON;
+        let soon = self.cx.now + BUSY_RETRY;
         let leased = self.directory.live_leases(at.object, at.group(), self.cx.now).has(at.piece);
         let download = self.downloads.get(at)?;
         let available_at = |peer: &Peer| match download.attempts.backoff(peer) {
@@ -378,7 +381,7 @@ impl Scheduler {
         let (now, me) = (self.cx.now, self.peers.me);
         // A busy home node remains the home node for a limited time, because the next one would read the registry again.
         let skips_busy = download.attempts.home_busy >= BUSY_UNTIL_NEXT_HOME
-            && download.progress.elapsed(now) >= self.cx.patient(self.cx.config.deadline / 2);
+            && download.progress.elapsed(now) >= self.cx.adaptive_timeout(self.cx.config.deadline / 2);
         let above =
             [&homes.zone, &homes.all].into_iter().flat_map(|ranks| ranks.iter().take_while(|peer| **peer != me));
         for peer in above.filter(|peer| self.usable(peer)) {

@@ -22,8 +22,8 @@ mod unranged;
 mod upstreams;
 
 const ME: Peer = Peer([9; 32]);
-const THING: Object = Object(Digest([7; 32]));
-const HERE: &str = "a.example/team/image";
+const OBJECT: Object = Object(Digest([7; 32]));
+const ORIGIN: &str = "a.example/team/image";
 
 fn other(number: u8) -> Peer {
     Peer([number; 32])
@@ -48,9 +48,9 @@ fn at(milliseconds: u64) -> Time {
 fn want(number: u64, pieces: std::ops::Range<u32>, urgency: Urgency, caller: port::Caller) -> Event {
     Event::Want {
         want: ReaderId(number),
-        object: THING,
+        object: OBJECT,
         size: Some(100 * PIECE),
-        origin: HERE.into(),
+        origin: ORIGIN.into(),
         pieces,
         urgency,
         order: Order::InOrder,
@@ -122,7 +122,7 @@ fn begin(number: u8, caller: port::Caller) -> Event {
         want: ReaderId(number.into()),
         object: Object(Digest([number; 32])),
         size: None,
-        origin: HERE.into(),
+        origin: ORIGIN.into(),
         pieces: 0..1,
         urgency: Urgency::Demand,
         order: Order::InOrder,

@@ -6,7 +6,7 @@
 use crate::download::Backoff;
 use crate::grid::Object;
 use crate::place::Scope;
-use crate::registries::{Trouble, UNRANGED_FOR};
+use crate::registries::{Trouble, UNRANGED_TTL};
 use crate::scheduler::Scheduler;
 use crate::view::Peer;
 
@@ -49,14 +49,14 @@ impl Scheduler {
 
     /// The registry has begun to send the whole blob to this node.
     pub(super) fn spooling(&mut self, object: Object) {
-        self.track(object).registry.spooled_until = self.cx.now + UNRANGED_FOR;
+        self.track(object).registry.spooled_until = self.cx.now + UNRANGED_TTL;
         self.become_keeper(object);
     }
 
     /// Requests to home nodes are cancelled, because those would ask this node.
     pub(super) fn become_keeper(&mut self, object: Object) {
         let now = self.cx.now;
-        if std::mem::replace(&mut self.track(object).registry.unranged_until, now + UNRANGED_FOR) <= now {
+        if std::mem::replace(&mut self.track(object).registry.unranged_until, now + UNRANGED_TTL) <= now {
             self.cancel_where(Backoff::Busy(now), |request| {
                 request.scope.object == object && request.scope.is_to_home() && request.receiving().is_none()
             });

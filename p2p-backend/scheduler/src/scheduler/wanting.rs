@@ -19,7 +19,7 @@ use crate::rules::Rule;
 use crate::scheduler::Scheduler;
 
 /// The longest wait for a peer's notice that a blob is public.
-const LONGEST_DEFERRAL: Duration = Duration::from_secs(1);
+const MAX_DEFERRAL: Duration = Duration::from_secs(1);
 
 impl Scheduler {
     pub(super) fn want(
@@ -89,7 +89,7 @@ impl Scheduler {
             && reader.pieces.clone().any(|piece| !self.catalog.has(object.at(piece)));
         if asks_peers && config.trust == Trust::Members && self.checks.seems_public(&access.origin, now) {
             self.checks.defer(access.clone());
-            self.cx.set_timer(now + config.peer_timeout.min(LONGEST_DEFERRAL), Timer::DeferredCheck(object));
+            self.cx.set_timer(now + config.peer_timeout.min(MAX_DEFERRAL), Timer::DeferredCheck(object));
         } else {
             self.cx.emit(Command::Check { access: access.clone() });
         }

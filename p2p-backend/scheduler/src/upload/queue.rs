@@ -14,7 +14,7 @@ use crate::time::Time;
 use crate::view::Peer;
 
 /// Concurrent uploads to one peer.
-const MOST_PER_PEER: usize = 2;
+const MAX_PER_PEER: usize = 2;
 /// Queued pieces of one peer that count into the backlog: a peer that requests everything must not drive the others away.
 const COUNTED_PER_PEER: usize = 4;
 
@@ -57,7 +57,7 @@ impl UploadQueue {
         let running = || self.running.values().map(|(upload, _)| upload);
         !self.running.contains_key(&next.incoming)
             && self.moving().filter(|other| other.at == next.at).count() < config.uploads_per_piece
-            && running().filter(|other| other.to == next.to).count() < MOST_PER_PEER
+            && running().filter(|other| other.to == next.to).count() < MAX_PER_PEER
     }
 
     fn moving(&self) -> impl Iterator<Item = &Upload> {

@@ -17,20 +17,20 @@ fn digest() -> Digest {
     Digest(sha2::Sha256::digest(content()).into())
 }
 
-struct Bed {
+struct Fixture {
     dir: tempfile::TempDir,
     usage: Arc<AtomicU64>,
     blob: Arc<Blob>,
 }
 
-fn bed() -> Bed {
+fn fixture() -> Fixture {
     let dir = tempfile::tempdir().unwrap();
     let usage = Arc::new(AtomicU64::new(0));
     let blob = Arc::new(Blob::create(dir.path(), digest(), SIZE, usage.clone()));
-    Bed { dir, usage, blob }
+    Fixture { dir, usage, blob }
 }
 
-impl Bed {
+impl Fixture {
     fn fill(&self, pieces: Range<u64>, source: PieceSource) {
         for claim in self.blob.claim(pieces, &FetchGroup::new([0; 32], true)).0 {
             give(&self.blob, claim, source, &content());
@@ -70,13 +70,13 @@ fn is_ready(blob: &Blob, piece: u64) -> bool {
 
 #[test]
 fn cached_read_returns_only_verified_bytes() {
-    let bed = bed();
-    assert_eq!(bed.blob.read_cached(0, &(0..10)), None, "absent");
-    bed.fill(0..2, PieceSource::Registry);
+    let fixture = fixture();
+    assert_eq!(fixture.blob.read_cached(0, &(0..10)), None, "absent");
+    fixture.fill(0..2, PieceSource::Registry);
     // The pages may be evicted, or the file system may not support RWF_NOWAIT.
-    let cached = bed.blob.read_cached(1, &(PIECE + 5..2 * PIECE));
+    let cached = fixture.blob.read_cached(1, &(PIECE + 5..2 * PIECE));
     assert!(cached.is_none_or(|bytes| bytes == content()[PIECE as usize + 5..2 * PIECE as usize]));
-    let later = bed.reopened().unwrap();
+    let later = fixture.reopened().unwrap();
     assert_eq!(later.read_cached(1, &(PIECE..PIECE + 10)), None, "not verified since the restart");
     later.read(1, PIECE..PIECE + 10).unwrap();
     let cached = later.read_cached(1, &(PIECE..PIECE + 10));
@@ -87,116 +87,119 @@ fn cached_read_returns_only_verified_bytes() {
 
 #[test]
 fn claim_run_stops_at_taken_piece() {
-    let bed = bed();
+    let fixture = fixture();
     let launch = FetchGroup::new([0; 32], true);
-    let (other, _) = bed.blob.claim(2..3, &launch);
-    let (mine, subscriptions) = bed.blob.claim(0..4, &launch);
+    let (other, _) = fixture.blob.claim(2..3, &launch);
+    let (mine, subscriptions) = fixture.blob.claim(0..4, &launch);
     assert_eq!(mine.iter().map(Claim::piece).collect::<Vec<_>>(), [0, 1]);
     assert_eq!(subscriptions.len(), 2);
-    assert!(bed.blob.claim(1..4, &launch).0.is_empty());
+    assert!(fixture.blob.claim(1..4, &launch).0.is_empty());
     drop((other, mine));
-    assert_eq!(bed.blob.claim(0..4, &launch).0.len(), 4);
+    assert_eq!(fixture.blob.claim(0..4, &launch).0.len(), 4);
 }
 
 #[tokio::test]
 async fn dropped_claim_releases_piece_and_wakes_waiters() {
-    let bed = bed();
-    let (claims, mut subscriptions) = bed.blob.claim(0..1, &FetchGroup::new([0; 32], true));
-    let Look::Inflight(mut joined) = bed.blob.look(0) else { panic!("not being filled") };
+    let fixture = fixture();
+    let (claims, mut subscriptions) = fixture.blob.claim(0..1, &FetchGroup::new([0; 32], true));
+    let Look::Inflight(mut joined) = fixture.blob.look(0) else { panic!("not being filled") };
     let waiting = tokio::spawn(async move { joined.after(0).await });
     tokio::task::yield_now().await;
     drop(claims);
     let woken = tokio::time::timeout(std::time::Duration::from_secs(30), waiting).await.expect("the waiter is woken");
     assert!(matches!(woken.unwrap(), Step::End(End::Abandoned)));
     assert!(matches!(subscriptions[0].after(0).await, Step::End(End::Abandoned)));
-    assert!(matches!(bed.blob.look(0), Look::Absent));
+    assert!(matches!(fixture.blob.look(0), Look::Absent));
 }
 
 #[tokio::test]
 async fn failure_reaches_waiters_and_is_not_cached() {
-    let bed = bed();
-    let (claims, mut subscriptions) = bed.blob.claim(0..2, &FetchGroup::new([0; 32], true));
+    let fixture = fixture();
+    let (claims, mut subscriptions) = fixture.blob.claim(0..2, &FetchGroup::new([0; 32], true));
     for claim in claims {
         claim.fail(Arc::new(UpstreamError::Entangled));
     }
     for subscription in &mut subscriptions {
         assert!(matches!(subscription.after(0).await, Step::End(End::Failed(_))));
     }
-    assert!(matches!(bed.blob.look(0), Look::Absent));
-    assert_eq!(bed.blob.claim(0..4, &FetchGroup::new([0; 32], true)).0.len(), 4);
+    assert!(matches!(fixture.blob.look(0), Look::Absent));
+    assert_eq!(fixture.blob.claim(0..4, &FetchGroup::new([0; 32], true)).0.len(), 4);
 }
 
 #[tokio::test]
 async fn readers_stream_inflight_piece_then_disk() {
-    let bed = bed();
-    let (mut claims, mut subscriptions) = bed.blob.claim(0..1, &FetchGroup::new([0; 32], true));
+    let fixture = fixture();
+    let (mut claims, mut subscriptions) = fixture.blob.claim(0..1, &FetchGroup::new([0; 32], true));
     let claim = claims.pop().unwrap();
     claim.inflight().push(Bytes::copy_from_slice(&content()[..10]));
     assert!(matches!(subscriptions[0].after(4).await, Step::Bytes(bytes) if bytes == content()[4..10]));
     claim.inflight().push(Bytes::copy_from_slice(&content()[10..PIECE as usize]));
     assert!(
-        bed.blob.commit(claim, PieceSource::Registry, Some(QuotaReservation::new(bed.usage.clone(), PIECE))).unwrap()
+        fixture
+            .blob
+            .commit(claim, PieceSource::Registry, Some(QuotaReservation::new(fixture.usage.clone(), PIECE)))
+            .unwrap()
     );
     assert!(matches!(subscriptions[0].after(10).await, Step::End(End::Stored)));
-    assert_eq!(bed.blob.read(0, 100..200).unwrap(), content()[100..200]);
+    assert_eq!(fixture.blob.read(0, 100..200).unwrap(), content()[100..200]);
 }
 
 #[tokio::test]
 async fn unstored_piece_stays_readable_for_subscribers() {
-    let bed = bed();
-    let (mut claims, mut subscriptions) = bed.blob.claim(0..1, &FetchGroup::new([0; 32], true));
+    let fixture = fixture();
+    let (mut claims, mut subscriptions) = fixture.blob.claim(0..1, &FetchGroup::new([0; 32], true));
     let claim = claims.pop().unwrap();
     claim.inflight().push(Bytes::copy_from_slice(&content()[..PIECE as usize]));
-    assert!(!bed.blob.commit(claim, PieceSource::Registry, None).unwrap());
-    assert!(matches!(bed.blob.look(0), Look::Absent));
+    assert!(!fixture.blob.commit(claim, PieceSource::Registry, None).unwrap());
+    assert!(matches!(fixture.blob.look(0), Look::Absent));
     assert!(matches!(subscriptions[0].after(7).await, Step::Bytes(bytes) if bytes == content()[7..PIECE as usize]));
-    assert_eq!(bed.usage.load(Ordering::Relaxed), 0);
+    assert_eq!(fixture.usage.load(Ordering::Relaxed), 0);
 }
 
 #[test]
 fn pieces_and_seal_survive_restart() {
-    let bed = bed();
-    bed.fill(1..3, PieceSource::Registry);
-    let again = bed.reopened().unwrap();
+    let fixture = fixture();
+    fixture.fill(1..3, PieceSource::Registry);
+    let again = fixture.reopened().unwrap();
     assert_eq!((0..4).map(|piece| is_ready(&again, piece)).collect::<Vec<_>>(), [false, true, true, false]);
-    assert_eq!(bed.usage.load(Ordering::Relaxed), 2 * PIECE);
+    assert_eq!(fixture.usage.load(Ordering::Relaxed), 2 * PIECE);
     assert_eq!(again.read(2, 2 * PIECE + 5..2 * PIECE + 9).unwrap(), content()[2 * PIECE as usize + 5..][..4]);
 
-    bed.fill(0..1, PieceSource::Registry);
-    bed.fill(3..4, PieceSource::Mirror(0));
+    fixture.fill(0..1, PieceSource::Registry);
+    fixture.fill(3..4, PieceSource::Mirror(0));
     let read = std::cell::Cell::new(0);
-    assert_eq!(bed.blob.prove_until(|| read.replace(read.get() + 1) == 1), Verdict::NotNow);
+    assert_eq!(fixture.blob.prove_until(|| read.replace(read.get() + 1) == 1), Verdict::NotNow);
     assert_eq!(read.get(), 2, "a stop ends the check at the next piece");
-    assert!(bed.blob.wants_proof());
+    assert!(fixture.blob.wants_proof());
     let sources = vec![(PieceSource::Registry, 3 * PIECE), (PieceSource::Mirror(0), 100)];
-    assert_eq!(bed.blob.prove(), Verdict::Proved(sources));
-    assert_eq!(bed.blob.prove(), Verdict::NotNow, "once is enough");
-    let again = bed.reopened().unwrap();
+    assert_eq!(fixture.blob.prove(), Verdict::Proved(sources));
+    assert_eq!(fixture.blob.prove(), Verdict::NotNow, "once is enough");
+    let again = fixture.reopened().unwrap();
     assert!(again.proved() && !again.wants_proof());
 }
 
 #[test]
 fn flipped_byte_is_detected_on_first_use() {
-    let bed = bed();
-    bed.fill(0..4, PieceSource::Registry);
-    assert!(matches!(bed.blob.prove(), Verdict::Proved(_)));
-    bed.flip("data", PIECE + 777);
-    let again = bed.reopened().unwrap();
+    let fixture = fixture();
+    fixture.fill(0..4, PieceSource::Registry);
+    assert!(matches!(fixture.blob.prove(), Verdict::Proved(_)));
+    fixture.flip("data", PIECE + 777);
+    let again = fixture.reopened().unwrap();
     assert_eq!(again.read(1, PIECE..PIECE + 4), None, "even where the wanted bytes are good");
     assert!(!is_ready(&again, 1) && is_ready(&again, 0));
     assert!(!again.proved(), "a blob that lost a piece is not proved");
-    assert_eq!(bed.usage.load(Ordering::Relaxed), SIZE - PIECE);
-    assert!(!is_ready(&bed.reopened().unwrap(), 1), "and the loss is recorded");
+    assert_eq!(fixture.usage.load(Ordering::Relaxed), SIZE - PIECE);
+    assert!(!is_ready(&fixture.reopened().unwrap(), 1), "and the loss is recorded");
 }
 
 #[test]
 fn corrupt_map_never_yields_wrong_bytes() {
-    let bed = bed();
-    bed.fill(0..4, PieceSource::Registry);
-    assert!(matches!(bed.blob.prove(), Verdict::Proved(_)));
-    let good = std::fs::read(bed.path("pieces")).unwrap();
+    let fixture = fixture();
+    fixture.fill(0..4, PieceSource::Registry);
+    assert!(matches!(fixture.blob.prove(), Verdict::Proved(_)));
+    let good = std::fs::read(fixture.path("pieces")).unwrap();
     let look = || {
-        let Some(again) = bed.reopened() else { return };
+        let Some(again) = fixture.reopened() else { return };
         for piece in 0..again.pieces() {
             let extent = again.extent(piece);
             let wanted = &content()[extent.start as usize..extent.end as usize];
@@ -206,46 +209,46 @@ fn corrupt_map_never_yields_wrong_bytes() {
     for at in (0..good.len()).step_by(5) {
         let mut bad = good.clone();
         bad[at] ^= 1 << (at % 8);
-        std::fs::write(bed.path("pieces"), &bad).unwrap();
+        std::fs::write(fixture.path("pieces"), &bad).unwrap();
         look();
     }
     for cut in [0, 7, 31, 40, 64, 80, good.len() - 1] {
-        std::fs::write(bed.path("pieces"), &good[..cut]).unwrap();
+        std::fs::write(fixture.path("pieces"), &good[..cut]).unwrap();
         look();
     }
-    std::fs::write(bed.path("pieces"), &good).unwrap();
-    std::fs::write(bed.path("data"), &content()[..PIECE as usize]).unwrap();
-    assert!(bed.reopened().is_none(), "data of the wrong length is not loaded");
+    std::fs::write(fixture.path("pieces"), &good).unwrap();
+    std::fs::write(fixture.path("data"), &content()[..PIECE as usize]).unwrap();
+    assert!(fixture.reopened().is_none(), "data of the wrong length is not loaded");
 }
 
 #[test]
 fn sums_without_data_are_rejected() {
     // The state after a power cut in which the map reached the disk and the data did not.
-    let bed = bed();
-    bed.fill(0..4, PieceSource::Registry);
-    let data = OpenOptions::new().write(true).open(bed.path("data")).unwrap();
+    let fixture = fixture();
+    fixture.fill(0..4, PieceSource::Registry);
+    let data = OpenOptions::new().write(true).open(fixture.path("data")).unwrap();
     data.set_len(0).unwrap();
     data.set_len(SIZE).unwrap();
-    let again = bed.reopened().unwrap();
+    let again = fixture.reopened().unwrap();
     for piece in 0..again.pieces() {
         assert_eq!(again.read(piece, again.extent(piece)), None);
     }
-    assert_eq!(bed.usage.load(Ordering::Relaxed), 0);
+    assert_eq!(fixture.usage.load(Ordering::Relaxed), 0);
 }
 
 #[test]
 fn digest_mismatch_drops_pieces_and_names_sources() {
-    let bed = bed();
-    bed.fill(0..3, PieceSource::Registry);
+    let fixture = fixture();
+    fixture.fill(0..3, PieceSource::Registry);
     let mut lie = content();
     lie[3 * PIECE as usize + 1] ^= 1;
-    let (mut claims, _held) = bed.blob.claim(3..4, &FetchGroup::new([0; 32], false));
-    give(&bed.blob, claims.pop().unwrap(), PieceSource::Mirror(2), &lie);
+    let (mut claims, _held) = fixture.blob.claim(3..4, &FetchGroup::new([0; 32], false));
+    give(&fixture.blob, claims.pop().unwrap(), PieceSource::Mirror(2), &lie);
     let sources = vec![(PieceSource::Registry, 3 * PIECE), (PieceSource::Mirror(2), 100)];
-    assert_eq!(bed.blob.prove(), Verdict::Mismatch(sources));
-    assert!((0..4).all(|piece| !is_ready(&bed.blob, piece)));
-    assert!(bed.blob.registry_only.load(Ordering::Relaxed));
-    assert!(bed.reopened().is_none(), "nothing of it is reloaded");
+    assert_eq!(fixture.blob.prove(), Verdict::Mismatch(sources));
+    assert!((0..4).all(|piece| !is_ready(&fixture.blob, piece)));
+    assert!(fixture.blob.registry_only.load(Ordering::Relaxed));
+    assert!(fixture.reopened().is_none(), "nothing of it is reloaded");
 }
 
 #[test]
@@ -257,7 +260,7 @@ fn empty_blob_is_complete() {
 }
 
 /// Runs one thread's random operations; `holders` is the model's count of claims per piece.
-fn meddle(blob: &Arc<Blob>, holders: &[AtomicUsize], content: &[u8], seed: u64) {
+fn run_random_operations(blob: &Arc<Blob>, holders: &[AtomicUsize], content: &[u8], seed: u64) {
     let mut random = fastrand::Rng::with_seed(seed);
     for _ in 0..400 {
         let piece = random.u64(..blob.pieces());
@@ -304,25 +307,25 @@ fn meddle(blob: &Arc<Blob>, holders: &[AtomicUsize], content: &[u8], seed: u64) 
 #[test]
 fn concurrent_operations_keep_blob_consistent() {
     for round in 0..4 {
-        let bed = bed();
+        let fixture = fixture();
         let (content, holders) = (content(), [const { AtomicUsize::new(0) }; 4]);
         std::thread::scope(|scope| {
             for thread in 0..6 {
-                let (blob, holders, content) = (&bed.blob, &holders, &content);
-                scope.spawn(move || meddle(blob, holders, content, round * 100 + thread));
+                let (blob, holders, content) = (&fixture.blob, &holders, &content);
+                scope.spawn(move || run_random_operations(blob, holders, content, round * 100 + thread));
             }
         });
-        assert_eq!(bed.usage.load(Ordering::SeqCst), bed.blob.stored(), "usage equals the stored bytes");
-        let ready: Vec<u64> = (0..4).filter(|piece| is_ready(&bed.blob, *piece)).collect();
-        let again = bed.reopened();
+        assert_eq!(fixture.usage.load(Ordering::SeqCst), fixture.blob.stored(), "usage equals the stored bytes");
+        let ready: Vec<u64> = (0..4).filter(|piece| is_ready(&fixture.blob, *piece)).collect();
+        let again = fixture.reopened();
         let there = |blob: &Arc<Blob>| -> Vec<u64> { (0..4).filter(|piece| is_ready(blob, *piece)).collect() };
         let kept = again.as_ref().map(there);
         assert_eq!(kept.unwrap_or_default(), ready, "disk and memory agree");
-        bed.fill(0..4, PieceSource::Registry);
+        fixture.fill(0..4, PieceSource::Registry);
         for piece in 0..4 {
-            let claims = bed.blob.claim(piece..piece + 1, &FetchGroup::new([0; 32], true)).0;
-            claims.into_iter().for_each(|claim| give(&bed.blob, claim, PieceSource::Registry, &content));
+            let claims = fixture.blob.claim(piece..piece + 1, &FetchGroup::new([0; 32], true)).0;
+            claims.into_iter().for_each(|claim| give(&fixture.blob, claim, PieceSource::Registry, &content));
         }
-        assert!(matches!(bed.blob.prove(), Verdict::Proved(_)) || bed.blob.proved());
+        assert!(matches!(fixture.blob.prove(), Verdict::Proved(_)) || fixture.blob.proved());
     }
 }

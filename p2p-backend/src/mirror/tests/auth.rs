@@ -9,18 +9,18 @@ use super::*;
 async fn cached_private_blob_needs_authorization() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
-    let content = noise(2 * MIB, 10);
+    let content = random_bytes(2 * MIB, 10);
     let path = origin.blob("private/x", &content);
     let digest = path.rsplit('/').next().unwrap();
     origin.only("private/x", "Bearer good");
     origin.only("own/y", "Bearer other");
     let node = Node::start(dir.path(), &origin, "").await;
 
-    let (status, headers, _) = tell(node.get(&path)).await;
+    let (status, headers, _) = send(node.get(&path)).await;
     assert_eq!(status, 401);
     assert_eq!(headers["www-authenticate"], CHALLENGE, "the challenge is passed on as it is");
     assert!(!headers.contains_key("x-dragonfly-error-type"), "it is the registry's answer, not our trouble");
-    let (status, _, body) = tell(node.get(&path).header("Authorization", "Bearer good")).await;
+    let (status, _, body) = send(node.get(&path).header("Authorization", "Bearer good")).await;
     assert!(status == 200 && body == content);
     node.until("nydus_p2p_finished_blobs_total", 1).await;
     let served = node.metric("nydus_p2p_served_bytes_total").await;
@@ -46,7 +46,7 @@ async fn cached_private_blob_needs_authorization() {
                 if let Some(range) = range {
                     request = request.header("Range", range);
                 }
-                let (status, _, body) = tell(request).await;
+                let (status, _, body) = send(request).await;
                 assert_eq!(status, wanted, "{path} as {authorization:?}");
                 assert!(!body.windows(8).any(|window| content.windows(8).take(64).any(|known| known == window)));
             }
@@ -55,18 +55,18 @@ async fn cached_private_blob_needs_authorization() {
     assert_eq!(node.metric("nydus_p2p_served_bytes_total").await, served, "not a byte went out");
 
     let sent = origin.sent.load(Ordering::SeqCst);
-    let (status, _, body) = tell(node.get(&path).header("Authorization", "Bearer good")).await;
+    let (status, _, body) = send(node.get(&path).header("Authorization", "Bearer good")).await;
     assert!(status == 200 && body == content);
     assert_eq!(origin.sent.load(Ordering::SeqCst), sent, "who may, gets it from the cache");
 
     origin.set(Mode::Status(503));
-    let (status, _, body) = tell(node.get(&path).header("Authorization", "Bearer good")).await;
+    let (status, _, body) = send(node.get(&path).header("Authorization", "Bearer good")).await;
     assert!(status == 200 && body == content, "a known grant outlives the registry");
-    let (status, headers, _) = tell(node.get(&path).header("Authorization", "Bearer new")).await;
+    let (status, headers, _) = send(node.get(&path).header("Authorization", "Bearer new")).await;
     assert_eq!(status, 503, "whom nobody can vouch for is refused");
     assert_eq!(headers["x-dragonfly-error-type"], "proxy");
     origin.set(Mode::Status(429));
-    let (status, headers, _) = tell(node.get(&path).header("Authorization", "Bearer new")).await;
+    let (status, headers, _) = send(node.get(&path).header("Authorization", "Bearer new")).await;
     assert_eq!((status, headers["retry-after"].to_str().unwrap()), (429, "7"));
 }
 
@@ -74,14 +74,14 @@ async fn cached_private_blob_needs_authorization() {
 async fn redirected_blob_authorizes_in_one_request() {
     let dir = tempfile::tempdir().unwrap();
     let (origin, elsewhere) = (Origin::start().await, Origin::start().await);
-    let content = noise(2 * MIB, 12);
+    let content = random_bytes(2 * MIB, 12);
     let path = origin.blob("private/x", &content);
     elsewhere.blob("private/x", &content);
-    origin.set(Mode::Elsewhere(format!("http://{}", elsewhere.address)));
+    origin.set(Mode::Redirect(format!("http://{}", elsewhere.address)));
     let node = Node::start(dir.path(), &origin, "").await;
     let read = async |caller: &str| {
         origin.only("private/x", caller);
-        let (status, _, body) = tell(node.get(&path).header("Authorization", caller)).await;
+        let (status, _, body) = send(node.get(&path).header("Authorization", caller)).await;
         assert!(status == 200 && body == content);
         (origin.seen().len(), elsewhere.seen().len())
     };
@@ -98,7 +98,7 @@ async fn public_blob_needs_no_second_check() {
     let node = Node::start(dir.path(), &origin, "").await;
     assert_eq!(node.whole(&path).await, b"for all");
     let before = origin.seen().len();
-    let (status, _, body) = tell(node.get(&path).header("Authorization", "Bearer anything")).await;
+    let (status, _, body) = send(node.get(&path).header("Authorization", "Bearer anything")).await;
     assert_eq!((status, &body[..]), (200, &b"for all"[..]));
     assert_eq!(origin.seen().len(), before);
 }
@@ -107,14 +107,14 @@ async fn public_blob_needs_no_second_check() {
 async fn token_goes_only_to_its_registry() {
     let dir = tempfile::tempdir().unwrap();
     let (origin, other) = (Origin::start().await, Origin::start().await);
-    let content = noise(3 * MIB, 11);
+    let content = random_bytes(3 * MIB, 11);
     let path = origin.blob("private", &content);
     other.blob("private", &content);
     origin.only("private", "Bearer good");
-    origin.set(Mode::Elsewhere(format!("http://{}", other.address)));
+    origin.set(Mode::Redirect(format!("http://{}", other.address)));
     let node = Node::start(dir.path(), &origin, "").await;
     for range in ["bytes=0-9", "bytes=2097152-2097160"] {
-        let (status, _, _) = tell(node.get(&path).header("Authorization", "Bearer good").header("Range", range)).await;
+        let (status, _, _) = send(node.get(&path).header("Authorization", "Bearer good").header("Range", range)).await;
         assert_eq!(status, 206);
     }
     assert!(other.seen().iter().all(|seen| seen.authorization.is_none()));
@@ -123,18 +123,18 @@ async fn token_goes_only_to_its_registry() {
     other.set(Mode::Status(403));
     origin.set(Mode::Plain);
     let request = node.get(&path).header("Authorization", "Bearer good").header("Range", "bytes=1048576-1048580");
-    assert_eq!(tell(request).await.2, content[MIB..MIB + 5]);
+    assert_eq!(send(request).await.2, content[MIB..MIB + 5]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn saved_grants_serve_restart_during_outage() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
-    let content = noise(2 * MIB, 12);
+    let content = random_bytes(2 * MIB, 12);
     let (private, open) = (origin.blob("private", &content), origin.blob("open", &content));
     origin.only("private", "Bearer good");
     let get = async |node: &Node, path: &str, token: &str| {
-        let (status, _, body) = tell(node.get(path).header("Authorization", token)).await;
+        let (status, _, body) = send(node.get(path).header("Authorization", token)).await;
         (status, body == content)
     };
     let node = Node::start(dir.path(), &origin, "").await;
@@ -156,13 +156,13 @@ async fn saved_grants_serve_restart_during_outage() {
 async fn mark_identifies_tokenless_caller_during_outage() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
-    let content = noise(2 * MIB, 13);
+    let content = random_bytes(2 * MIB, 13);
     let path = origin.blob("private", &content);
     origin.only("private", "Bearer good");
     let get = async |node: &Node, mark: &str, token: Option<&str>| {
         let request = node.get(&path).header("X-Shoal-Caller", mark);
         let request = token.into_iter().fold(request, |request, token| request.header("Authorization", token));
-        let (status, _, body) = tell(request).await;
+        let (status, _, body) = send(request).await;
         (status, body == content)
     };
     let node = Node::start(dir.path(), &origin, "").await;
@@ -190,11 +190,11 @@ async fn stale_grant_skips_silent_registry() {
     let path = origin.blob("private", b"secret thing");
     origin.only("private", "Bearer good");
     let node = Node::start(dir.path(), &origin, "[timeouts]\nfirst_byte_registry = \"500ms\"").await;
-    let get = async || tell(node.get(&path).header("Authorization", "Bearer good").header("Range", "bytes=0-")).await.0;
+    let get = async || send(node.get(&path).header("Authorization", "Bearer good").header("Range", "bytes=0-")).await.0;
     assert_eq!(get().await, 206);
     node.stop().await;
     let node = Node::start(dir.path(), &origin, "[timeouts]\nfirst_byte_registry = \"500ms\"").await;
-    let get = async || tell(node.get(&path).header("Authorization", "Bearer good").header("Range", "bytes=0-")).await.0;
+    let get = async || send(node.get(&path).header("Authorization", "Bearer good").header("Range", "bytes=0-")).await.0;
     origin.set(Mode::Silent);
     let asked = origin.seen().len();
     for _ in 0..5 {
@@ -210,7 +210,7 @@ async fn stale_grant_skips_silent_registry() {
 }
 
 /// Starts a node with the account `puller` and the password `pass`.
-async fn lender(dir: &Path, origin: &Arc<Origin>) -> Node {
+async fn node_with_account(dir: &Path, origin: &Arc<Origin>) -> Node {
     let password = dir.join("password");
     std::fs::write(&password, "pass\n").unwrap();
     let mut config = config(&dir.join("data"), &[origin], "");
@@ -230,9 +230,9 @@ async fn configured_account_serves_anonymous_callers() {
     let path = origin.blob("private", b"secret thing");
     origin.only("private", PULLER);
     origin.challenge("Basic realm=\"r\"");
-    let node = lender(dir.path(), &origin).await;
+    let node = node_with_account(dir.path(), &origin).await;
     assert_eq!(node.whole(&path).await, b"secret thing");
-    let (status, ..) = tell(node.get(&path).header("Authorization", "Basic bad")).await;
+    let (status, ..) = send(node.get(&path).header("Authorization", "Basic bad")).await;
     assert_eq!(status, 200, "who asks with a wrong name could have asked with none");
 }
 
@@ -254,10 +254,10 @@ async fn configured_account_gets_tokens_others_get_challenge() {
     let challenge = format!("Bearer realm=\"http://{}/t\",service=\"s\"", listener.local_addr().unwrap());
     tokio::spawn(async move { axum::serve(listener, service).await });
     origin.challenge(&challenge);
-    let node = lender(dir.path(), &origin).await;
+    let node = node_with_account(dir.path(), &origin).await;
     assert_eq!(node.whole(&path).await, b"secret thing");
     assert_eq!(*asked.lock().unwrap(), [("/t".to_owned(), Some(PULLER.to_owned()))]);
-    let (status, headers, _) = tell(node.get(&other).header("Authorization", "Bearer wrong")).await;
+    let (status, headers, _) = send(node.get(&other).header("Authorization", "Bearer wrong")).await;
     assert_eq!((status, headers["www-authenticate"].to_str().unwrap()), (401, &*challenge), "theirs is relayed");
     assert_eq!(asked.lock().unwrap().len(), 1, "and no token is got in their name");
 }

@@ -14,7 +14,7 @@ fn data_files(dir: &Path) -> Vec<std::path::PathBuf> {
 async fn restart_keeps_good_pieces_and_refetches_bad() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
-    let content = noise(4 * MIB + 9, 20);
+    let content = random_bytes(4 * MIB + 9, 20);
     let path = origin.blob("a", &content);
     let node = Node::start(dir.path(), &origin, "").await;
     assert!(node.whole(&path).await == content);
@@ -68,7 +68,7 @@ async fn data_dir_has_one_owner() {
 async fn quota_evicts_lru_but_not_pinned() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
-    let contents: Vec<Vec<u8>> = (0..4).map(|seed| noise(6 * MIB, 30 + seed)).collect();
+    let contents: Vec<Vec<u8>> = (0..4).map(|seed| random_bytes(6 * MIB, 30 + seed)).collect();
     let paths: Vec<String> = contents.iter().map(|content| origin.blob("a", content)).collect();
     let node = Node::start(dir.path(), &origin, "quota = \"20MiB\"").await;
     for number in [0, 1, 2, 0] {
@@ -87,7 +87,7 @@ async fn quota_evicts_lru_but_not_pinned() {
     assert_eq!(origin.sent.load(Ordering::SeqCst) - before, 12 << 20, "the one that was not is gone");
 
     // A blob larger than the whole quota, while others are evicted for it, is still served.
-    let large = noise(30 * MIB, 40);
+    let large = random_bytes(30 * MIB, 40);
     let path = origin.blob("a", &large);
     assert!(node.whole(&path).await == large);
     assert!(node.metric("nydus_p2p_disk_usage_bytes").await <= 20 << 20);
@@ -118,7 +118,7 @@ async fn full_disk_still_serves() {
     let origin = Origin::start().await;
     let node = Node::start(dir.path(), &origin, "").await;
     for seed in [50, 51] {
-        let content = noise(9 * MIB + 1, seed);
+        let content = random_bytes(9 * MIB + 1, seed);
         let path = origin.blob("a", &content);
         assert!(node.whole(&path).await == content);
         let (status, _, part) = node.part(&path, "bytes=8388600-8388700").await;
@@ -133,7 +133,7 @@ async fn full_disk_still_serves() {
     let fill = |number: usize| std::fs::File::create(dir.path().join(format!("filler{number}")));
     assert!((0..64).any(|number| fill(number).is_err()));
     let evicted = node.metric("nydus_p2p_evictions_total").await;
-    let content = noise(3 * MIB, 52);
+    let content = random_bytes(3 * MIB, 52);
     let path = origin.blob("a", &content);
     // A reader gets its bytes before their write fails and evicts, so the next one may join a piece that is not stored.
     let mut tries = 0..100;

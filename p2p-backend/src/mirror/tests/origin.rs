@@ -28,11 +28,11 @@ pub(super) enum Mode {
     /// Sends 200 and the whole blob for any range.
     NoRanges,
     /// The same without a length, and HEAD finds only blobs that were read.
-    Bare,
+    NoLength,
     /// Blob responses wait until the gate opens.
     Slow,
     /// This status and body for every request.
-    Says(u16, &'static str),
+    StatusWithBody(u16, &'static str),
     /// A Content-Range one byte off.
     WrongRange,
     /// The connection breaks after this many bytes of a body.
@@ -44,7 +44,7 @@ pub(super) enum Mode {
     /// HEAD is answered with 405.
     NoHead,
     /// Redirects blobs to another host.
-    Elsewhere(String),
+    Redirect(String),
     /// Requests are accepted and never answered.
     Silent,
     /// A web page with 200.
@@ -52,7 +52,7 @@ pub(super) enum Mode {
     /// Blobs with a Content-Encoding.
     Encoded,
     /// Every byte of every blob is flipped.
-    Lies,
+    Corrupt,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -210,12 +210,12 @@ impl Origin {
             }
             Mode::Silent => std::future::pending().await,
             Mode::Slow if blob => drop(self.gate.subscribe().wait_for(|open| *open).await),
-            Mode::Says(status, words) => {
+            Mode::StatusWithBody(status, words) => {
                 *answer.status_mut() = (*status).try_into().unwrap();
                 *answer.body_mut() = Body::from(*words);
                 return answer;
             }
-            Mode::Bare if blob && !get && !known => {
+            Mode::NoLength if blob && !get && !known => {
                 *answer.status_mut() = http::StatusCode::NOT_FOUND;
                 return answer;
             }
@@ -239,7 +239,7 @@ impl Origin {
             answer.headers_mut().insert("www-authenticate", self.challenge.lock().unwrap().clone());
             return answer;
         }
-        if let (Mode::Elsewhere(place), true) = (&mode, blob) {
+        if let (Mode::Redirect(place), true) = (&mode, blob) {
             *answer.status_mut() = http::StatusCode::TEMPORARY_REDIRECT;
             answer.headers_mut().insert(LOCATION, format!("{place}{path}").parse().unwrap());
             return answer;
@@ -248,7 +248,7 @@ impl Origin {
             *answer.status_mut() = http::StatusCode::NOT_FOUND;
             return answer;
         };
-        if mode == Mode::Lies {
+        if mode == Mode::Corrupt {
             bytes = bytes.iter().map(|byte| !byte).collect();
         }
         answer.headers_mut().insert(CONTENT_TYPE, kind.parse().unwrap());
@@ -262,12 +262,12 @@ impl Origin {
             answer.headers_mut().insert("docker-content-digest", sha256(&bytes).parse().unwrap());
         }
         if !get {
-            if mode != Mode::Bare {
+            if mode != Mode::NoLength {
                 answer.headers_mut().insert(CONTENT_LENGTH, bytes.len().into());
             }
             return answer;
         }
-        if let Some((first, last)) = range.filter(|_| !matches!(mode, Mode::NoRanges | Mode::Bare)) {
+        if let Some((first, last)) = range.filter(|_| !matches!(mode, Mode::NoRanges | Mode::NoLength)) {
             let total = bytes.len() as u64;
             if first >= total {
                 *answer.status_mut() = http::StatusCode::RANGE_NOT_SATISFIABLE;
@@ -280,7 +280,7 @@ impl Origin {
             let value = format!("bytes {}-{}/{total}", first + off, last + off);
             answer.headers_mut().insert(CONTENT_RANGE, value.parse().unwrap());
         }
-        if mode != Mode::Bare {
+        if mode != Mode::NoLength {
             answer.headers_mut().insert(CONTENT_LENGTH, bytes.len().into());
         }
         self.bodies.fetch_add(1, Ordering::SeqCst);

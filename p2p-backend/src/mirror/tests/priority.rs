@@ -5,7 +5,7 @@ use nydus_registry::{Avoid, Priority, Route, RouteOptions, Urgency};
 use super::*;
 
 /// A mirror whose prefetch reads are all stalled at the registry, and one more blob.
-struct Bed {
+struct Fixture {
     node: Node,
     origin: Arc<Origin>,
     content: Vec<u8>,
@@ -14,16 +14,16 @@ struct Bed {
     _dir: tempfile::TempDir,
 }
 
-impl Bed {
+impl Fixture {
     async fn start(more: &str) -> Self {
-        let (dir, origin, content) = (tempfile::tempdir().unwrap(), Origin::start().await, noise(3 * MIB, 90));
+        let (dir, origin, content) = (tempfile::tempdir().unwrap(), Origin::start().await, random_bytes(3 * MIB, 90));
         let path = origin.blob("a", &content);
         let node = Node::start(dir.path(), &origin, more).await;
-        assert_eq!(tell(node.request(Method::HEAD, &path)).await.0, 200);
+        assert_eq!(send(node.request(Method::HEAD, &path)).await.0, 200);
         origin.set(Mode::Gated);
         let mut running = Vec::new();
         for seed in 0..nydus_scheduler::Config::default().prefetch_reads {
-            let path = origin.blob("a", &noise(MIB / 4, seed as u64));
+            let path = origin.blob("a", &random_bytes(MIB / 4, seed as u64));
             running.push(prefetch(&node, &path, "bytes=0-199999").send().await.unwrap());
         }
         // Only new bodies flow.
@@ -50,48 +50,48 @@ fn prefetch(node: &Node, path: &str, range: &str) -> reqwest::RequestBuilder {
 }
 
 /// Stalled reads do not time out, and headers are sent early.
-const STAYS: &str = "[timeouts]\nheaders = \"1s\"\nstall = \"600s\"";
+const NO_STALL_TIMEOUT: &str = "[timeouts]\nheaders = \"1s\"\nstall = \"600s\"";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn prefetch_queues_until_demand_joins() {
-    let bed = Bed::start(STAYS).await;
-    let queued = bed.queue("bytes=1048576-1048585").await;
-    assert_eq!(bed.node.part(&bed.path, "bytes=1048600-1048609").await.2, bed.content[MIB + 24..MIB + 34]);
-    assert_eq!(queued.bytes().await.unwrap(), bed.content[MIB..MIB + 10]);
-    assert_eq!(bed.reads(), [MIB as u64]);
+    let fixture = Fixture::start(NO_STALL_TIMEOUT).await;
+    let queued = fixture.queue("bytes=1048576-1048585").await;
+    assert_eq!(fixture.node.part(&fixture.path, "bytes=1048600-1048609").await.2, fixture.content[MIB + 24..MIB + 34]);
+    assert_eq!(queued.bytes().await.unwrap(), fixture.content[MIB..MIB + 10]);
+    assert_eq!(fixture.reads(), [MIB as u64]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn route_awaits_and_raises_queued_prefetch() {
-    let bed = Bed::start(STAYS).await;
+    let fixture = Fixture::start(NO_STALL_TIMEOUT).await;
     let config = serde_json::json!({"type": "registry", "config": {
-        "scheme": "http", "host": bed.origin.name(), "repo": "a", "mirrors": [{"host": format!("http://{}", bed.node.at)}],
+        "scheme": "http", "host": fixture.origin.name(), "repo": "a", "mirrors": [{"host": format!("http://{}", fixture.node.at)}],
     }});
     let mut options = RouteOptions { prefetch_deadline: Duration::from_secs(3600), ..RouteOptions::default() };
     options.mirror_limits.stall = Duration::from_millis(500);
     let route = Route::open(&serde_json::from_value(config).unwrap(), options).unwrap();
-    let (blob, priority) = (bed.path.rsplit(':').next().unwrap().parse().unwrap(), Priority::low());
+    let (blob, priority) = (fixture.path.rsplit(':').next().unwrap().parse().unwrap(), Priority::low());
     let range = 1_000_000..1_100_000;
     let read = route.read_with_priority(&blob, range, Urgency::Prefetch, &priority, Avoid::Nothing, &|_| {});
     let (served, ()) = tokio::join!(read, async {
         // Headers, and then twice the route's stall limit.
         for _ in 0..2 {
-            bed.queue("bytes=3000000-3000009").await;
+            fixture.queue("bytes=3000000-3000009").await;
         }
         priority.raise();
     });
     let served = served.unwrap();
-    assert!(served.from_mirror && served.bytes == bed.content[1_000_000..1_100_000]);
-    assert_eq!((bed.reads(), route.counters().snapshot().errors), (vec![0], 0));
+    assert!(served.from_mirror && served.bytes == fixture.content[1_000_000..1_100_000]);
+    assert_eq!((fixture.reads(), route.counters().snapshot().errors), (vec![0], 0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn prefetch_outlasts_demand_timeout() {
-    let (dir, origin, content) = (tempfile::tempdir().unwrap(), Origin::start().await, noise(2 * MIB, 91));
+    let (dir, origin, content) = (tempfile::tempdir().unwrap(), Origin::start().await, random_bytes(2 * MIB, 91));
     let path = origin.blob("a", &content);
     let limits = "[timeouts]\nheaders = \"300ms\"\nfirst_byte_registry = \"60s\"\nstall = \"500ms\"";
     let node = Node::start(dir.path(), &origin, limits).await;
-    while tell(node.request(Method::HEAD, &path)).await.0 != 200 {}
+    while send(node.request(Method::HEAD, &path)).await.0 != 200 {}
     origin.set(Mode::Slow);
     let waiting = prefetch(&node, &path, "bytes=0-9").send().await.unwrap();
     let demand = node.get(&path).header("Range", "bytes=1048576-1048585").send().await.unwrap();

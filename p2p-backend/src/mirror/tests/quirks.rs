@@ -8,14 +8,14 @@ use super::*;
 async fn lengthless_unranged_registry_sends_blob_once() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
-    let content = noise(9 * MIB + 5, 81);
+    let content = random_bytes(9 * MIB + 5, 81);
     let path = origin.blob("a", &content);
     origin.only("b", "Bearer b");
     let other = origin.blob("b", &content);
-    origin.set(Mode::Bare);
+    origin.set(Mode::NoLength);
     let node = Node::start(dir.path(), &origin, "").await;
     // The registry answers HEAD with 404 until the blob was read once.
-    let (status, headers, _) = tell(node.request(Method::HEAD, &path)).await;
+    let (status, headers, _) = send(node.request(Method::HEAD, &path)).await;
     assert_eq!((status, headers["content-length"].to_str().unwrap()), (200, content.len().to_string().as_str()));
     assert_eq!(node.part(&path, "bytes=9437180-").await.2, content[9 * MIB - 4..]);
     assert!(node.whole(&path).await == content);
@@ -24,7 +24,7 @@ async fn lengthless_unranged_registry_sends_blob_once() {
     assert_eq!(sent, content.len() as u64);
     // The registry still authorizes other callers, without sending the blob again.
     assert_eq!(node.part(&other, "bytes=0-9").await.0, 401);
-    let (status, _, bytes) = tell(node.get(&other).header("Authorization", "Bearer b")).await;
+    let (status, _, bytes) = send(node.get(&other).header("Authorization", "Bearer b")).await;
     assert!(
         status == 200 && bytes == content,
         "{status}: {:?}",
@@ -38,7 +38,7 @@ async fn lengthless_unranged_registry_sends_blob_once() {
 async fn whole_blob_request_waits_for_first_byte() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
-    let content = noise(3 * MIB, 82);
+    let content = random_bytes(3 * MIB, 82);
     let path = origin.blob("a", &content);
     origin.set(Mode::Slow);
     let limits = "[timeouts]\nheaders = \"200ms\"\nfirst_byte_registry = \"300ms\"\nstall = \"300ms\"";
@@ -64,7 +64,7 @@ async fn preconditions_apply_between_authorization_and_fetch() {
     let (same, other) = (format!("\"{}\"", origin::sha256(b"{}")), "\"other\"");
     for path in [&*blob, "/v2/a/manifests/latest", &manifest, &referrers] {
         for method in [Method::HEAD, Method::GET] {
-            let ask = |name: &str, tag: &str| tell(node.request(method.clone(), path).header(name, tag));
+            let ask = |name: &str, tag: &str| send(node.request(method.clone(), path).header(name, tag));
             let (status, headers, body) = ask("If-None-Match", &same).await;
             assert_eq!((status, body.len()), (304, 0), "{method} {path}");
             assert_eq!(headers["docker-content-digest"], same.trim_matches('"'));
@@ -73,9 +73,9 @@ async fn preconditions_apply_between_authorization_and_fetch() {
             assert_eq!((ask("If-None-Match", other).await.0, ask("If-Match", &same).await.0), (200, 200));
         }
     }
-    assert_eq!(tell(node.get(&blob).header("Range", "bytes=9-").header("If-None-Match", &same)).await.0, 304);
+    assert_eq!(send(node.get(&blob).header("Range", "bytes=9-").header("If-None-Match", &same)).await.0, 304);
     origin.only("b", "Bearer b");
-    assert_eq!(tell(node.get(&origin.blob("b", b"{}")).header("If-None-Match", &same)).await.0, 401);
+    assert_eq!(send(node.get(&origin.blob("b", b"{}")).header("If-None-Match", &same)).await.0, 401);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -83,7 +83,7 @@ async fn referrers_relay_applied_filters() {
     let (dir, origin) = (tempfile::tempdir().unwrap(), Origin::start().await);
     let path = origin.referrers("a", &origin::sha256(b"subject"));
     let node = Node::start(dir.path(), &origin, "").await;
-    let (status, headers, _) = tell(node.get(&format!("{path}?artifactType=x"))).await;
+    let (status, headers, _) = send(node.get(&format!("{path}?artifactType=x"))).await;
     assert_eq!((status, headers["oci-filters-applied"].to_str().unwrap()), (200, "artifactType"));
 }
 
@@ -96,7 +96,7 @@ async fn cached_manifest_is_not_downloaded_again() {
     let tag = "/v2/a/manifests/latest";
     let ask = |method: Method, path: &str| {
         let request = node.request(method, path).header("Accept", "application/vnd.oci.image.index.v1+json");
-        tell(request.header("Accept", "application/vnd.oci.image.manifest.v1+json"))
+        send(request.header("Accept", "application/vnd.oci.image.manifest.v1+json"))
     };
     // A HEAD goes to the registry, which counts no pull for it.
     let (status, headers, _) = ask(Method::HEAD, tag).await;
@@ -106,7 +106,7 @@ async fn cached_manifest_is_not_downloaded_again() {
         assert_eq!(ask(Method::GET, tag).await.2, b"{\"one\":1}");
     }
     assert_eq!(origin.count(&Method::GET), 1);
-    let (status, _, body) = tell(node.get(&path).header("Authorization", "Bearer other")).await;
+    let (status, _, body) = send(node.get(&path).header("Authorization", "Bearer other")).await;
     assert_eq!((status, &body[..], origin.count(&Method::GET)), (200, &b"{\"one\":1}"[..], 1));
     for seen in origin.seen() {
         let accept = seen.accept.unwrap();
@@ -123,15 +123,15 @@ async fn registry_error_and_namespace_are_relayed() {
     let origin = Origin::start().await;
     let node = Node::start(dir.path(), &origin, "").await;
     let said = r#"{"errors":[{"code":"TOOMANYREQUESTS","message":"log in for more","detail":null}]}"#;
-    origin.set(Mode::Says(429, said));
+    origin.set(Mode::StatusWithBody(429, said));
     let (status, headers, body) =
-        tell(node.client.get(format!("http://{}/v2/a/manifests/x?ns={}", node.at, node.registry))).await;
+        send(node.client.get(format!("http://{}/v2/a/manifests/x?ns={}", node.at, node.registry))).await;
     let body: serde_json::Value = serde_json::from_slice(&body).unwrap();
     assert_eq!((status, &body), (429, &serde_json::from_str(said).unwrap()));
     assert_eq!(headers["oci-namespace"].to_str().unwrap(), node.registry);
     origin.set(Mode::Plain);
     let code = async |path: &str| {
-        let (status, _, body) = tell(node.get(path)).await;
+        let (status, _, body) = send(node.get(path)).await;
         let body: serde_json::Value = serde_json::from_slice(&body).unwrap();
         (status, body["errors"][0]["code"].as_str().unwrap().to_owned())
     };
@@ -148,7 +148,7 @@ async fn proxy_serves_only_configured_registries() {
     let node = Node::start(dir.path(), &origin, &format!("default_registry = \"{}\"", origin.name())).await;
     let proxy = reqwest::Proxy::all(format!("http://{}", node.at)).unwrap();
     let client = reqwest::Client::builder().proxy(proxy).build().unwrap();
-    let get = async |of: &Arc<Origin>| tell(client.get(format!("http://{}{path}", of.name()))).await;
+    let get = async |of: &Arc<Origin>| send(client.get(format!("http://{}{path}", of.name()))).await;
     for _ in 0..2 {
         assert_eq!(get(&origin).await.2, b"hello");
     }

@@ -53,7 +53,7 @@ fn asked() -> impl Strategy<Value = Asked> {
     ]
 }
 
-struct Bed {
+struct Fixture {
     runtime: tokio::runtime::Runtime,
     node: Node,
     path: String,
@@ -61,18 +61,18 @@ struct Bed {
     _dir: tempfile::TempDir,
 }
 
-fn bed() -> &'static Bed {
-    static BED: OnceLock<Bed> = OnceLock::new();
-    BED.get_or_init(|| {
+fn fixture() -> &'static Fixture {
+    static FIXTURE: OnceLock<Fixture> = OnceLock::new();
+    FIXTURE.get_or_init(|| {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let dir = tempfile::tempdir().unwrap();
-        let content = noise(SIZE as usize, 6);
+        let content = random_bytes(SIZE as usize, 6);
         let (node, path) = runtime.block_on(async {
             let origin = Origin::start().await;
             let path = origin.blob("a", &content);
             (Node::start(dir.path(), &origin, "").await, path)
         });
-        Bed { runtime, node, path, content, _dir: dir }
+        Fixture { runtime, node, path, content, _dir: dir }
     })
 }
 
@@ -80,20 +80,20 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 96, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn range_response_matches_slice(asked in asked(), anew in any::<bool>()) {
-        let bed = bed();
-        bed.runtime.block_on(async {
-            let mut request = bed.node.get(&bed.path);
+    fn range_response_matches_slice(asked in asked(), refetch in any::<bool>()) {
+        let fixture = fixture();
+        fixture.runtime.block_on(async {
+            let mut request = fixture.node.get(&fixture.path);
             if let Some(header) = asked.header() {
                 request = request.header("Range", header);
             }
-            if anew {
+            if refetch {
                 // Half of the answers come over the registry again, half from the cache.
                 request = request.header("X-Shoal-No-Peer", "1");
             }
-            let (status, headers, body) = tell(request).await;
+            let (status, headers, body) = send(request).await;
             let told = |name: &str| headers.get(name).map(|value| value.to_str().unwrap().to_owned());
-            match (asked.of(&bed.content), &asked) {
+            match (asked.of(&fixture.content), &asked) {
                 (Some((_, slice)), Asked::Nothing) => {
                     assert_eq!(status, 200);
                     assert!(body == slice);

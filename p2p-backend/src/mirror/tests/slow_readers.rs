@@ -6,7 +6,7 @@ use super::*;
 async fn callers_share_read_ahead_budget() {
     let (dir, origin) = (tempfile::tempdir().unwrap(), Origin::start().await);
     let node = Node::start(dir.path(), &origin, "").await;
-    let content = noise(8 * MIB + 12, 95);
+    let content = random_bytes(8 * MIB + 12, 95);
     origin.set(Mode::Gated);
     let mut answers = Vec::new();
     for caller in 0..12 {

@@ -7,14 +7,14 @@ const CACHED: &str = "nydus_p2p_disk_usage_bytes";
 /// Requests a range as nydusd does.
 async fn exact(node: &Node, path: &str, range: std::ops::Range<usize>) -> Vec<u8> {
     let range = format!("bytes={}-{}", range.start, range.end - 1);
-    let (status, headers, bytes) = tell(node.get(path).header("Range", range).header("X-Shoal-Verifies", "1")).await;
+    let (status, headers, bytes) = send(node.get(path).header("Range", range).header("X-Shoal-Verifies", "1")).await;
     assert!(status == 206 && headers.contains_key("x-shoal-exact-ranges"), "{status} {headers:?}");
     bytes
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn piece_is_read_from_demanded_offset_first() {
-    let (dir, origin, content) = (tempfile::tempdir().unwrap(), Origin::start().await, noise(3 * MIB, 31));
+    let (dir, origin, content) = (tempfile::tempdir().unwrap(), Origin::start().await, random_bytes(3 * MIB, 31));
     let path = origin.blob("a", &content);
     let node = Node::start(dir.path(), &origin, "").await;
     // Bodies stop after 64 KiB: from the start of the piece these bytes would never come.
@@ -30,7 +30,7 @@ async fn piece_is_read_from_demanded_offset_first() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn exact_ranges_precede_backfill_and_shutdown_completes() {
-    let (dir, origin, content) = (tempfile::tempdir().unwrap(), Origin::start().await, noise(2 * MIB, 32));
+    let (dir, origin, content) = (tempfile::tempdir().unwrap(), Origin::start().await, random_bytes(2 * MIB, 32));
     let path = origin.blob("a", &content);
     let node = Node::start(dir.path(), &origin, "").await;
     origin.set(Mode::Gated);
@@ -50,7 +50,7 @@ async fn exact_ranges_precede_backfill_and_shutdown_completes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn interrupted_range_is_still_served() {
-    let (dir, origin, content) = (tempfile::tempdir().unwrap(), Origin::start().await, noise(2 * MIB, 33));
+    let (dir, origin, content) = (tempfile::tempdir().unwrap(), Origin::start().await, random_bytes(2 * MIB, 33));
     let path = origin.blob("a", &content);
     let node = Node::start(dir.path(), &origin, "").await;
     origin.set(Mode::CutAfter(700_000));
@@ -60,12 +60,12 @@ async fn interrupted_range_is_still_served() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reported_corrupt_partial_piece_is_refetched() {
-    let (dir, origin, content) = (tempfile::tempdir().unwrap(), Origin::start().await, noise(2 * MIB, 34));
+    let (dir, origin, content) = (tempfile::tempdir().unwrap(), Origin::start().await, random_bytes(2 * MIB, 34));
     let path = origin.blob("a", &content);
     let node = Node::start(dir.path(), &origin, "").await;
-    origin.set(Mode::Lies);
+    origin.set(Mode::Corrupt);
     assert_ne!(exact(&node, &path, 500_000..500_100).await, content[500_000..500_100]);
     origin.set(Mode::Plain);
     let again = node.get(&path).header("Range", "bytes=500000-500099").header("X-Shoal-No-Peer", "1");
-    assert_eq!(tell(again).await.2, content[500_000..500_100]);
+    assert_eq!(send(again).await.2, content[500_000..500_100]);
 }

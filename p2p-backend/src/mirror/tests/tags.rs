@@ -9,7 +9,7 @@ const KIND: &str = "application/vnd.oci.image.manifest.v1+json";
 async fn pull(node: &Node, token: Option<&str>) -> Result<String, u16> {
     let ask = async |method, path: &str| {
         let request = node.request(method, path).header("Accept", KIND);
-        let (status, headers, body) = tell(token.into_iter().fold(request, reqwest::RequestBuilder::bearer_auth)).await;
+        let (status, headers, body) = send(token.into_iter().fold(request, reqwest::RequestBuilder::bearer_auth)).await;
         if status == 200 { Ok((headers, String::from_utf8(body).unwrap())) } else { Err(status) }
     };
     let digest = ask(Method::HEAD, TAG).await?.0["docker-content-digest"].to_str().unwrap().to_owned();
@@ -44,15 +44,15 @@ async fn newer_answer_replaces_fallback() {
     assert_eq!(pull(&node, Some("ann")).await.unwrap(), "old");
     origin.manifest("a", "latest", "new");
     // With another token and another `Accept`, and the manifest is not fetched.
-    assert_eq!(tell(node.request(Method::HEAD, TAG).bearer_auth("bob")).await.0, 200);
+    assert_eq!(send(node.request(Method::HEAD, TAG).bearer_auth("bob")).await.0, 200);
     origin.set(Mode::Status(503));
     assert_eq!(pull(&node, Some("ann")).await, Err(502), "it has no grant for the new manifest");
-    assert_eq!(tell(node.get(TAG).bearer_auth("bob")).await.0, 502);
+    assert_eq!(send(node.get(TAG).bearer_auth("bob")).await.0, 502);
     origin.set(Mode::Plain);
     assert_eq!(node.whole(TAG).await, b"new");
     origin.set(Mode::Status(503));
     assert_eq!(pull(&node, Some("ann")).await.unwrap(), "new", "it is public");
-    assert_eq!(tell(node.get(TAG).bearer_auth("ann").header("Accept", "text/plain")).await.0, 502);
+    assert_eq!(send(node.get(TAG).bearer_auth("ann").header("Accept", "text/plain")).await.0, 502);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -75,7 +75,7 @@ async fn fallback_expires_with_grant() {
     pull(&node, Some("ann")).await.unwrap();
     origin.set(Mode::Status(503));
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!(tell(node.get(TAG).bearer_auth("ann").header("Accept", KIND)).await.0, 502);
+    assert_eq!(send(node.get(TAG).bearer_auth("ann").header("Accept", KIND)).await.0, 502);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -126,22 +126,22 @@ async fn outage_repeats_challenge_and_rejects_new_tokens() {
     origin.only("a", "Bearer ann");
     assert_eq!(pull(&node, None).await, Err(401));
     assert_eq!(pull(&node, Some("ann")).await.unwrap(), "old");
-    assert_eq!(tell(node.get(&layer).bearer_auth("ann")).await.0, 200);
+    assert_eq!(send(node.get(&layer).bearer_auth("ann")).await.0, 200);
     probed(&origin, 1).await;
     let manifest = format!("/v2/a/manifests/{}", origin::sha256(b"old"));
     for outage in [429, 503] {
         origin.set(Mode::Status(outage));
         for path in [TAG, &manifest] {
-            let (status, headers, _) = tell(node.get(path)).await;
+            let (status, headers, _) = send(node.get(path)).await;
             assert_eq!((status, headers["www-authenticate"].to_str().unwrap()), (401, &*challenge));
         }
         for path in [TAG, &manifest, &layer] {
-            assert_eq!(tell(node.get(path).bearer_auth("ann")).await.0, 200);
+            assert_eq!(send(node.get(path).bearer_auth("ann")).await.0, 200);
             for token in ["new", "anonymous"] {
-                assert!([429, 502, 503].contains(&tell(node.get(path).bearer_auth(token)).await.0));
+                assert!([429, 502, 503].contains(&send(node.get(path).bearer_auth(token)).await.0));
             }
         }
-        assert_ne!(tell(node.get("/v2/b/manifests/latest")).await.0, 401, "another repository");
+        assert_ne!(send(node.get("/v2/b/manifests/latest")).await.0, 401, "another repository");
     }
 }
 
@@ -153,23 +153,23 @@ async fn anonymous_grants_survive_outage_for_all() {
     origin.only("a", "Bearer ann");
     origin.also("a", "Bearer anonymous");
     assert_eq!(pull(&node, None).await, Err(401));
-    assert_eq!(tell(node.request(Method::HEAD, TAG).bearer_auth("ann").header("Accept", KIND)).await.0, 200);
+    assert_eq!(send(node.request(Method::HEAD, TAG).bearer_auth("ann").header("Accept", KIND)).await.0, 200);
     probed(&origin, 1).await;
     // Probes run in turn, so the earlier ones are recorded when the registry sees the next.
     for (count, path) in [(2, &layer), (3, &last)] {
-        assert_eq!(tell(node.get(path).bearer_auth("ann")).await.0, 200);
+        assert_eq!(send(node.get(path).bearer_auth("ann")).await.0, 200);
         probed(&origin, count).await;
     }
     assert_eq!(pull(&node, Some("ann")).await.unwrap(), "old");
-    assert_eq!(tell(node.get(&layer)).await.0, 401, "while the registry answers, it decides");
+    assert_eq!(send(node.get(&layer)).await.0, 401, "while the registry answers, it decides");
     origin.only("a", "Bearer ann");
-    assert_eq!(tell(node.get(&private).bearer_auth("ann")).await.0, 200);
+    assert_eq!(send(node.get(&private).bearer_auth("ann")).await.0, 200);
     probed(&origin, 4).await;
     for outage in [429, 503] {
         origin.set(Mode::Status(outage));
         for token in [None, Some("new")] {
             assert_eq!(pull(&node, token).await.unwrap(), "old");
-            let get = |path| tell(token.into_iter().fold(node.get(path), reqwest::RequestBuilder::bearer_auth));
+            let get = |path| send(token.into_iter().fold(node.get(path), reqwest::RequestBuilder::bearer_auth));
             assert_eq!(get(&layer).await.2, b"layer");
             assert_eq!(get(&private).await.0, outage);
         }

@@ -14,20 +14,20 @@ fn behind(mirror: &str, trusted: bool) -> String {
 async fn second_node_reads_from_first() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let origin = Origin::start().await;
-    let content = noise(5 * MIB + 3, 60);
+    let content = random_bytes(5 * MIB + 3, 60);
     let path = origin.blob("private", &content);
     origin.only("private", "Bearer good");
     let first = Node::start(dirs[0].path(), &origin, "").await;
     let second = Node::start(dirs[1].path(), &origin, &behind(&first.at.to_string(), true)).await;
     let third = Node::start(dirs[2].path(), &origin, &behind(&second.at.to_string(), false)).await;
-    let get = async |node: &Node| tell(node.get(&path).header("Authorization", "Bearer good")).await;
+    let get = async |node: &Node| send(node.get(&path).header("Authorization", "Bearer good")).await;
     assert!(get(&first).await.2 == content);
     let seen = origin.seen().len();
     assert!(get(&second).await.2 == content);
     assert_eq!(origin.seen().len(), seen, "a trusted mirror answers for rights and bytes");
     second.until("nydus_p2p_source_bytes_total{source=\"mirror\"}", content.len() as u64).await;
     second.until("nydus_p2p_finished_blobs_total", 1).await;
-    assert_eq!(tell(second.get(&path)).await.0, 401, "and refuses as the registry does");
+    assert_eq!(send(second.get(&path)).await.0, 401, "and refuses as the registry does");
 
     // Without trust it never sees the token, so it cannot help with what is private.
     assert!(get(&third).await.2 == content);
@@ -39,7 +39,7 @@ async fn second_node_reads_from_first() {
 async fn pending_mirror_response_blocks_only_its_pieces() {
     let dir = tempfile::tempdir().unwrap();
     let (origin, mirror) = (Origin::start().await, Origin::start().await);
-    let content = noise(3 * MIB, 67);
+    let content = random_bytes(3 * MIB, 67);
     let path = origin.blob("open", &content);
     mirror.blob("open", &content);
     mirror.set(Mode::Gated);
@@ -63,7 +63,7 @@ async fn pending_mirror_response_blocks_only_its_pieces() {
 async fn untrusted_mirror_serves_public_blobs() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let origin = Origin::start().await;
-    let content = noise(3 * MIB, 61);
+    let content = random_bytes(3 * MIB, 61);
     let path = origin.blob("open", &content);
     let first = Node::start(dirs[0].path(), &origin, "").await;
     let second = Node::start(dirs[1].path(), &origin, &behind(&first.at.to_string(), false)).await;
@@ -77,10 +77,10 @@ async fn untrusted_mirror_serves_public_blobs() {
 async fn corrupt_mirror_fails_digest_check() {
     let dir = tempfile::tempdir().unwrap();
     let (origin, liar) = (Origin::start().await, Origin::start().await);
-    let content = noise(4 * MIB, 62);
+    let content = random_bytes(4 * MIB, 62);
     let path = origin.blob("open", &content);
     liar.blob("open", &content);
-    liar.set(Mode::Lies);
+    liar.set(Mode::Corrupt);
     let node = Node::start(dir.path(), &origin, &behind(&liar.name(), false)).await;
     assert!(node.whole(&path).await != content, "nobody can know before the blob is whole");
     node.until("nydus_p2p_refuted_blobs_total", 1).await;
@@ -92,14 +92,14 @@ async fn corrupt_mirror_fails_digest_check() {
 async fn no_peer_request_reads_registry() {
     let dir = tempfile::tempdir().unwrap();
     let (origin, liar) = (Origin::start().await, Origin::start().await);
-    let content = noise(8 * MIB, 63);
+    let content = random_bytes(8 * MIB, 63);
     let path = origin.blob("open", &content);
     liar.blob("open", &content);
-    liar.set(Mode::Lies);
+    liar.set(Mode::Corrupt);
     let node = Node::start(dir.path(), &origin, &behind(&liar.name(), false)).await;
     let range = "bytes=2097000-3145800";
     assert!(node.part(&path, range).await.2 != content[2_097_000..=3_145_800]);
-    let again = tell(node.get(&path).header("Range", range).header("X-Shoal-No-Peer", "1")).await;
+    let again = send(node.get(&path).header("Range", range).header("X-Shoal-No-Peer", "1")).await;
     assert!(again.2 == content[2_097_000..=3_145_800]);
     // Two requests where the last piece of the first answer was still being stored; no piece twice either way.
     let mut asked = origin.gets();
@@ -117,7 +117,7 @@ async fn registry_resumes_after_mirror_breaks() {
     {
         let dir = tempfile::tempdir().unwrap();
         let (origin, broken) = (Origin::start().await, Origin::start().await);
-        let content = noise(3 * MIB, 64);
+        let content = random_bytes(3 * MIB, 64);
         let path = origin.blob("open", &content);
         broken.blob("open", &content);
         broken.set(mode.clone());
@@ -139,7 +139,7 @@ async fn registry_resumes_after_mirror_breaks() {
 async fn broken_registry_read_resumes() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
-    let content = noise(4 * MIB, 65);
+    let content = random_bytes(4 * MIB, 65);
     let path = origin.blob("open", &content);
     origin.set(Mode::CutAfter(700_000));
     let node = Node::start(dir.path(), &origin, "").await;
@@ -161,7 +161,7 @@ async fn malformed_response_error_is_not_cached() {
     ] {
         let dir = tempfile::tempdir().unwrap();
         let origin = Origin::start().await;
-        let content = noise(2 * MIB, 66);
+        let content = random_bytes(2 * MIB, 66);
         let path = origin.blob("open", &content);
         origin.set(mode.clone());
         let node = Node::start(dir.path(), &origin, QUICK).await;
@@ -180,7 +180,7 @@ async fn malformed_response_error_is_not_cached() {
 async fn unranged_registry_is_read_once() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
-    let content = noise(6 * MIB + 1, 67);
+    let content = random_bytes(6 * MIB + 1, 67);
     let path = origin.blob("open", &content);
     origin.set(Mode::NoRanges);
     let node = Node::start(dir.path(), &origin, "").await;
@@ -209,7 +209,7 @@ async fn metadata_redirect_is_blocked() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     let path = origin.blob("open", b"0123456789");
-    origin.set(Mode::Elsewhere("http://169.254.169.254".into()));
+    origin.set(Mode::Redirect("http://169.254.169.254".into()));
     let node = Node::start(dir.path(), &origin, "").await;
     let (status, _, body) = node.part(&path, "bytes=3-4").await;
     let body = String::from_utf8(body).unwrap();
@@ -220,7 +220,7 @@ async fn metadata_redirect_is_blocked() {
 async fn mutual_mirrors_do_not_deadlock() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let origin = Origin::start().await;
-    let content = Arc::new(noise(6 * MIB, 68));
+    let content = Arc::new(random_bytes(6 * MIB, 68));
     let path = origin.blob("open", &content);
     // Two ports that are free now: each must know the other's before it starts.
     let free = async || TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
@@ -228,8 +228,8 @@ async fn mutual_mirrors_do_not_deadlock() {
     let mut nodes = Vec::new();
     for number in 0..2 {
         // No timeout that would resolve a deadlock.
-        let patient = "[timeouts]\nfirst_byte_mirror = \"600s\"\nheaders = \"600s\"\nstall = \"600s\"";
-        let more = format!("{}\n{patient}", behind(&ports[1 - number].to_string(), true));
+        let long_timeouts = "[timeouts]\nfirst_byte_mirror = \"600s\"\nheaders = \"600s\"\nstall = \"600s\"";
+        let more = format!("{}\n{long_timeouts}", behind(&ports[1 - number].to_string(), true));
         let mut config = config(dirs[number].path(), &[&origin], &more);
         config.listen = ports[number];
         nodes.push(Arc::new(Node::with(config, origin.name()).await));
@@ -249,7 +249,7 @@ async fn mutual_mirrors_do_not_deadlock() {
 async fn hung_mirror_leaves_time_for_registry() {
     let dir = tempfile::tempdir().unwrap();
     let (origin, wedged) = (Origin::start().await, Origin::start().await);
-    let content = noise(2 * MIB, 69);
+    let content = random_bytes(2 * MIB, 69);
     let path = origin.blob("open", &content);
     wedged.set(Mode::Silent);
     // The mirror may take longer to answer than callers wait for headers.
@@ -265,7 +265,7 @@ async fn stalled_caller_is_disconnected_and_unpinned() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     // More than the buffers of two sockets hold.
-    let contents: Vec<Vec<u8>> = (0..2).map(|seed| noise(40 * MIB, 70 + seed)).collect();
+    let contents: Vec<Vec<u8>> = (0..2).map(|seed| random_bytes(40 * MIB, 70 + seed)).collect();
     let paths: Vec<String> = contents.iter().map(|content| origin.blob("open", content)).collect();
     let node = Node::start(dir.path(), &origin, &format!("quota = \"48MiB\"\n{QUICK}")).await;
     assert!(node.whole(&paths[0]).await == contents[0]);
@@ -293,7 +293,7 @@ async fn stalled_caller_is_disconnected_and_unpinned() {
 async fn headers_come_early_and_stalled_body_aborts() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
-    let content = noise(4 * MIB, 73);
+    let content = random_bytes(4 * MIB, 73);
     let path = origin.blob("open", &content);
     let limits = "[timeouts]\nheaders = \"300ms\"\nfirst_byte_registry = \"60s\"\nstall = \"1s\"";
     let node = Node::start(dir.path(), &origin, limits).await;

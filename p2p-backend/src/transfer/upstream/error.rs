@@ -33,7 +33,7 @@ pub enum PrepareError {
 
 /// The body of an upstream's error response.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Said {
+pub(crate) enum ErrorBody {
     /// The `errors` array of the registry protocol.
     Errors(serde_json::Value),
     /// One line of plain text.
@@ -98,18 +98,18 @@ impl UpstreamError {
     }
 
     /// Returns the upstream's own error message.
-    pub(crate) fn said(&self) -> Option<Said> {
+    pub(crate) fn error_body(&self) -> Option<ErrorBody> {
         let (Self::Refused { body, .. } | Self::Busy { body, .. } | Self::Broken { body, .. }) = self else {
             return None;
         };
         if let Ok(mut answer) = serde_json::from_slice::<serde_json::Value>(body) {
             let errors = answer.get_mut("errors").map(serde_json::Value::take);
-            return errors.filter(|errors| errors.as_array().is_some_and(|all| !all.is_empty())).map(Said::Errors);
+            return errors.filter(|errors| errors.as_array().is_some_and(|all| !all.is_empty())).map(ErrorBody::Errors);
         }
         // Keep one line of text, but no markup.
         let text = String::from_utf8_lossy(body);
         let line = text.lines().next().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('<'))?;
-        Some(Said::Text(line.chars().take(400).collect()))
+        Some(ErrorBody::Text(line.chars().take(400).collect()))
     }
 
     /// Whether it concerns the caller or the resource rather than the upstream's health.
@@ -118,12 +118,12 @@ impl UpstreamError {
     }
 
     /// Whether it is a timeout, which used up the caller's time.
-    pub(crate) fn is_silence(&self) -> bool {
+    pub(crate) fn is_timeout(&self) -> bool {
         matches!(self, Self::Silent { .. } | Self::Unreachable { source: HttpError::Connect { slow: true, .. }, .. })
     }
 
     /// Whether it concerns the upstream's health, so that an operator can act.
-    pub(super) fn is_trouble(&self) -> bool {
+    pub(super) fn is_upstream_fault(&self) -> bool {
         !matches!(self, Self::Refused { .. } | Self::Busy { .. } | Self::Entangled)
     }
 
@@ -162,27 +162,27 @@ mod tests {
             challenges: vec![],
             body: Bytes::new(),
         };
-        assert!(!refused.is_trouble());
+        assert!(!refused.is_upstream_fault());
         let source = HttpError::Untrusted { host: by.clone(), reason: "UnknownIssuer".into() };
         let wrong = UpstreamError::Unreachable { by, source };
-        assert!(wrong.is_trouble() && wrong.advice().contains("ca_files"));
+        assert!(wrong.is_upstream_fault() && wrong.advice().contains("ca_files"));
     }
 
     #[test]
     fn registry_message_is_kept() {
-        let said = |body: &'static str| {
+        let error_body = |body: &'static str| {
             let (by, status) = ("r.example".to_owned(), StatusCode::BAD_GATEWAY);
-            UpstreamError::Broken { by, status, body: Bytes::from_static(body.as_bytes()) }.said()
+            UpstreamError::Broken { by, status, body: Bytes::from_static(body.as_bytes()) }.error_body()
         };
         let errors = r#"[{"code":"DENIED","message":"pay first","detail":{"url":"https://r.example"}}]"#;
         let errors: serde_json::Value = serde_json::from_str(errors).unwrap();
         assert_eq!(
-            said(r#"{"errors":[{"code":"DENIED","message":"pay first","detail":{"url":"https://r.example"}}]}"#),
-            Some(Said::Errors(errors))
+            error_body(r#"{"errors":[{"code":"DENIED","message":"pay first","detail":{"url":"https://r.example"}}]}"#),
+            Some(ErrorBody::Errors(errors))
         );
-        assert_eq!(said("toomanyrequests: wait\nmore"), Some(Said::Text("toomanyrequests: wait".into())));
+        assert_eq!(error_body("toomanyrequests: wait\nmore"), Some(ErrorBody::Text("toomanyrequests: wait".into())));
         for nothing in ["", "<html>", "{}", r#"{"errors":[]}"#] {
-            assert_eq!(said(nothing), None, "{nothing}");
+            assert_eq!(error_body(nothing), None, "{nothing}");
         }
     }
 }

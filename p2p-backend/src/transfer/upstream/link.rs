@@ -9,7 +9,7 @@ use nydus_registry::registry::Client;
 /// Backoff for an unreachable mirror.
 const RETRY_UNREACHABLE: Duration = Duration::from_secs(5);
 /// Log throttle per upstream: during an outage every request fails.
-const TOLD: Duration = Duration::from_secs(30);
+const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A mirror or registry that is configured.
 #[derive(Debug)]
@@ -24,12 +24,12 @@ pub(super) struct Link {
     /// The end of the backoff.
     unreachable_until: Mutex<Option<Instant>>,
     /// When a failure was last logged.
-    told: Mutex<Option<Instant>>,
+    last_logged: Mutex<Option<Instant>>,
 }
 
 impl Link {
     pub(super) fn new(name: String, client: Client, trusted: bool, lends: bool) -> Self {
-        Self { name, client, trusted, lends, unreachable_until: Mutex::default(), told: Mutex::default() }
+        Self { name, client, trusted, lends, unreachable_until: Mutex::default(), last_logged: Mutex::default() }
     }
 
     pub(super) fn is_unreachable(&self) -> bool {
@@ -46,7 +46,9 @@ impl Link {
         if error.is_outage() {
             *self.unreachable_until.lock().unwrap_or_else(PoisonError::into_inner) = Some(now + RETRY_UNREACHABLE);
         }
-        if error.is_trouble() && is_news(&mut self.told.lock().unwrap_or_else(PoisonError::into_inner), now) {
+        if error.is_upstream_fault()
+            && should_log(&mut self.last_logged.lock().unwrap_or_else(PoisonError::into_inner), now)
+        {
             let advice = error.advice();
             tracing::warn!(upstream = %self.name, what, "could not read upstream: {error}{advice}");
         }
@@ -58,12 +60,12 @@ impl Link {
 }
 
 /// Whether to log a failure at `now`, given the time of the last line.
-fn is_news(told: &mut Option<Instant>, now: Instant) -> bool {
-    let news = told.is_none_or(|before| now.saturating_duration_since(before) >= TOLD);
-    if news {
-        *told = Some(now);
+fn should_log(last_logged: &mut Option<Instant>, now: Instant) -> bool {
+    let due = last_logged.is_none_or(|before| now.saturating_duration_since(before) >= LOG_INTERVAL);
+    if due {
+        *last_logged = Some(now);
     }
-    news
+    due
 }
 
 #[cfg(test)]
@@ -73,8 +75,9 @@ mod tests {
     #[test]
     fn failure_log_is_throttled() {
         let begin = Instant::now();
-        let mut told = None;
-        let news: Vec<bool> = [0, 1, 29, 30, 31, 60].map(|s| is_news(&mut told, begin + Duration::from_secs(s))).into();
-        assert_eq!(news, [true, false, false, true, false, true]);
+        let mut last_logged = None;
+        let due: Vec<bool> =
+            [0, 1, 29, 30, 31, 60].map(|s| should_log(&mut last_logged, begin + Duration::from_secs(s))).into();
+        assert_eq!(due, [true, false, false, true, false, true]);
     }
 }

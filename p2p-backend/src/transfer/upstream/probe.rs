@@ -5,7 +5,7 @@ use nydus_scheduler::port::Upstream;
 
 use super::{Call, UpstreamError, Upstreams};
 use nydus_registry::registry::head::{content_range, is_page, length};
-use nydus_registry::registry::{RegistryError, Who, is_redirect};
+use nydus_registry::registry::{AuthIdentity, RegistryError, is_redirect};
 
 /// The digest of the empty blob, for which some registries send no length.
 const EMPTY: &str = "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
@@ -37,7 +37,7 @@ impl Upstreams {
         let head = Call { method: Method::HEAD, authorization: None, whole: false, ..call.clone() };
         let answer = async {
             let mut request = self.request(Upstream::Registry, link, &head).await?;
-            request.who = Who::Ours;
+            request.who = AuthIdentity::Ours;
             if !call.is_blob() {
                 return self.follow(link, &request).await;
             }

@@ -70,7 +70,7 @@ impl Spools {
     /// Returns the spool for `name`.
     pub(super) fn find(&self, name: &str) -> Option<Arc<Spool>> {
         let mut all = lock(&self.all);
-        all.retain(|_, whole| whole.is_of_use());
+        all.retain(|_, whole| whole.is_usable());
         let whole = all.get(name)?.clone();
         whole.touch();
         Some(whole)
@@ -79,7 +79,7 @@ impl Spools {
     /// Creates the file for a blob, of `size` bytes if known.
     pub(super) fn begin(&self, name: &str, size: Option<u64>) -> io::Result<(Arc<Spool>, bool)> {
         let mut all = lock(&self.all);
-        if let Some(whole) = all.get(name).filter(|whole| whole.is_of_use()) {
+        if let Some(whole) = all.get(name).filter(|whole| whole.is_usable()) {
             return Ok((whole.clone(), false));
         }
         let path = self.dir.join(format!("whole-{}", self.next.fetch_add(1, Ordering::Relaxed)));
@@ -103,7 +103,7 @@ impl Spool {
         *lock(&self.used) = Instant::now();
     }
 
-    fn is_of_use(&self) -> bool {
+    fn is_usable(&self) -> bool {
         match self.flow.borrow().end {
             None => true,
             Some(None) => lock(&self.used).elapsed() < IDLE,
@@ -112,14 +112,14 @@ impl Spool {
     }
 
     /// Records that the registry authorized this caller for this path.
-    pub(super) fn let_in(&self, path: &str, caller: Option<&HeaderValue>) {
-        if !self.knows(path, caller) {
+    pub(super) fn authorize(&self, path: &str, caller: Option<&HeaderValue>) {
+        if !self.is_authorized(path, caller) {
             lock(&self.callers).push((path.to_owned(), caller.cloned()));
         }
     }
 
     /// Whether the registry authorized this caller for exactly this path.
-    pub(super) fn knows(&self, path: &str, caller: Option<&HeaderValue>) -> bool {
+    pub(super) fn is_authorized(&self, path: &str, caller: Option<&HeaderValue>) -> bool {
         lock(&self.callers).iter().any(|(place, known)| place == path && known.as_ref() == caller)
     }
 
@@ -251,8 +251,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let whole = Spools::new(dir.path().to_owned()).begin("a", None).unwrap().0;
         let (one, other) = (HeaderValue::from_static("Bearer one"), HeaderValue::from_static("Bearer other"));
-        whole.let_in("/a", Some(&one));
-        assert!(whole.knows("/a", Some(&one)) && !whole.knows("/a", Some(&other)) && !whole.knows("/a", None));
-        assert!(!whole.knows("/b", Some(&one)), "another repository needs its own authorization");
+        whole.authorize("/a", Some(&one));
+        assert!(
+            whole.is_authorized("/a", Some(&one))
+                && !whole.is_authorized("/a", Some(&other))
+                && !whole.is_authorized("/a", None)
+        );
+        assert!(!whole.is_authorized("/b", Some(&one)), "another repository needs its own authorization");
     }
 }

@@ -9,21 +9,21 @@ fn token_goes_only_to_callers_origin() {
     // A peer first names another origin that this node may read.
     scheduler.step(
         at(100_000),
-        asked(other(1), 1, request(THING, "b.example/evil/image", 0, RequestMode::Holder, Urgency::Demand)),
+        asked(other(1), 1, request(OBJECT, "b.example/evil/image", 0, RequestMode::Holder, Urgency::Demand)),
     );
     scheduler.step(
         at(100_000),
-        asked(other(1), 2, request(THING, "b.example/evil/image", 9, RequestMode::Home, Urgency::Demand)),
+        asked(other(1), 2, request(OBJECT, "b.example/evil/image", 9, RequestMode::Home, Urgency::Demand)),
     );
     let caller = Some([3; 32]);
     let mut commands = scheduler.step(at(100_010), want(1, 0..4, Urgency::Demand, caller));
     let checked =
-        Event::Checked { access: Access { caller, object: THING, origin: HERE.into() }, verdict: Verdict::Granted };
+        Event::Checked { access: Access { caller, object: OBJECT, origin: ORIGIN.into() }, verdict: Verdict::Granted };
     commands.extend(scheduler.step(at(100_020), checked));
     commands.extend(until(&mut scheduler, at(110_000)));
     let reads = reads(&commands);
     assert!(!reads.is_empty());
-    assert!(reads.iter().all(|(origin, ..)| **origin == *HERE), "{reads:?}");
+    assert!(reads.iter().all(|(origin, ..)| **origin == *ORIGIN), "{reads:?}");
 }
 
 fn checks(commands: &[Command]) -> usize {
@@ -82,7 +82,7 @@ fn lease_moves_on_after_registry_denial() {
     scheduler.step(at(100_000), view(&[]));
     // A peer that uploads is not a sole reader, so the home node tries first.
     let busy =
-        PieceRequest { can_read: true, backlog: 1, ..request(THING, HERE, 0, RequestMode::Home, Urgency::Demand) };
+        PieceRequest { can_read: true, backlog: 1, ..request(OBJECT, ORIGIN, 0, RequestMode::Home, Urgency::Demand) };
     let request = PieceRequest { mask: Mask::of(0), ..busy };
     let reading = reading(&scheduler.step(at(100_000), asked(other(1), 1, request.clone())));
     // It is not sent to the first one.
@@ -96,15 +96,15 @@ fn lease_moves_on_after_registry_denial() {
     };
     assert_eq!(leased(&scheduler.step(at(100_010), Event::ReadEnded { reading, end: ReadEnd::Denied })), [1]);
     // Comes before any response that no reader is known.
-    let mut says = |time, reading, end| {
-        let updates = HolderUpdate { object: THING, group: 0, have: Mask::NONE, reading, all: false };
+    let mut end_read = |time, reading, end| {
+        let updates = HolderUpdate { object: OBJECT, group: 0, have: Mask::NONE, reading, all: false };
         scheduler
             .step(at(time), Event::Reported { from: other(1), report: Report { backlog: 0, updates: vec![updates] } });
         leased(&until(&mut scheduler, at(end)))
     };
-    assert!(says(100_011, Mask::NONE, 100_012).is_empty(), "that was on its way when it got the lease");
-    assert!(says(100_013, Mask::of(0), 100_014).is_empty());
-    assert_eq!(says(100_015, Mask::NONE, 100_028), [2]);
+    assert!(end_read(100_011, Mask::NONE, 100_012).is_empty(), "that was on its way when it got the lease");
+    assert!(end_read(100_013, Mask::of(0), 100_014).is_empty());
+    assert_eq!(end_read(100_015, Mask::NONE, 100_028), [2]);
 }
 
 #[test]
@@ -123,16 +123,16 @@ fn home_announces_public_blob_to_waiters() {
     let unauthorized = |unauthorized| PieceRequest {
         unauthorized,
         mask: Mask::of(0),
-        ..request(THING, HERE, 0, RequestMode::Home, Urgency::Demand)
+        ..request(OBJECT, ORIGIN, 0, RequestMode::Home, Urgency::Demand)
     };
     let lent = vec!["a.example".to_owned()];
-    for (lent, request, says) in
+    for (lent, request, end_read) in
         [(vec![], unauthorized(true), true), (vec![], unauthorized(false), false), (lent, unauthorized(true), false)]
     {
         let mut scheduler = new_scheduler(Config { lent, ..Config::default() });
         scheduler.step(at(100_000), view(&[]));
         let reading = reading(&scheduler.step(at(100_000), asked(other(1), 1, request)));
-        scheduler.step(at(100_001), Event::Sized { object: THING, size: 70_000 });
+        scheduler.step(at(100_001), Event::Sized { object: OBJECT, size: 70_000 });
         let commands = scheduler.step(at(100_001), Event::ReadBytes { reading, piece: 0, got: 1000 });
         let public = |command: &Command| {
             matches!(command, Command::Answer { frame: Frame::Public { size: 70_000, lasts: 3600 }, .. })
@@ -141,7 +141,7 @@ fn home_announces_public_blob_to_waiters() {
             commands.iter().position(public),
             commands.iter().position(|command| matches!(command, Command::Send { .. })),
         );
-        assert_eq!((said.is_some(), sent.is_some()), (says, true), "{commands:?}");
+        assert_eq!((said.is_some(), sent.is_some()), (end_read, true), "{commands:?}");
         assert!(said < sent, "before the bytes");
     }
 }

@@ -8,7 +8,7 @@ fn leaving_node_announces_and_keeps_cache() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1), other(2)]));
     let pieces = (0..8).map(|piece| (piece, protocol::PieceAttestation { by: ME, sum: [0; 32] })).collect();
-    scheduler.step(at(100_000), Event::Restored { object: THING, size: Some(8 * PIECE), pieces, sealed: true });
+    scheduler.step(at(100_000), Event::Restored { object: OBJECT, size: Some(8 * PIECE), pieces, sealed: true });
     let commands = scheduler.step(at(100_001), Event::Drain);
     let place = |what: fn(&Command) -> bool| commands.iter().position(what);
     let told = place(
@@ -20,7 +20,7 @@ fn leaving_node_announces_and_keeps_cache() {
     let later = until(&mut scheduler, at(160_000));
     assert!(!later.iter().any(|command| matches!(command, Command::Unlink { .. })));
     let commands =
-        scheduler.step(at(160_000), asked(other(1), 1, request(THING, HERE, 0, RequestMode::Home, Urgency::Demand)));
+        scheduler.step(at(160_000), asked(other(1), 1, request(OBJECT, ORIGIN, 0, RequestMode::Home, Urgency::Demand)));
     assert!(matches!(commands[0], Command::Answer { frame: Frame::Gone { .. }, .. }));
 }
 
@@ -83,11 +83,11 @@ fn home_limits_prefetch_but_not_demand() {
     let commands = scheduler.step(at(100_000), want(1, 0..100, Urgency::Prefetch, None));
     assert_eq!(reads(&commands).len(), 1);
     // The same applies to peer requests.
-    let early =
-        scheduler.step(at(100_000), asked(other(1), 1, request(THING, HERE, 20, RequestMode::Home, Urgency::Prefetch)));
+    let early = scheduler
+        .step(at(100_000), asked(other(1), 1, request(OBJECT, ORIGIN, 20, RequestMode::Home, Urgency::Prefetch)));
     assert!(reads(&early).is_empty());
-    let commands =
-        scheduler.step(at(100_000), asked(other(1), 2, request(THING, HERE, 22, RequestMode::Home, Urgency::Demand)));
+    let commands = scheduler
+        .step(at(100_000), asked(other(1), 2, request(OBJECT, ORIGIN, 22, RequestMode::Home, Urgency::Demand)));
     assert_eq!(reads(&commands).len(), 1);
     // Once one is done, the next one begins.
     let first = reading(&early_reads(&mut scheduler));
@@ -106,17 +106,17 @@ fn early_reads(scheduler: &mut Scheduler) -> Vec<Command> {
 fn new_cache_epoch_invalidates_announcements() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
-    let summary = |generation| Summary { generation, objects: vec![(THING, 10)], forgotten: Vec::new() };
+    let summary = |generation| Summary { generation, objects: vec![(OBJECT, 10)], forgotten: Vec::new() };
     scheduler.step(at(100_000), Event::Summarized { from: other(1), summary: summary(4) });
-    let updates = HolderUpdate { object: THING, group: 0, have: Mask::ALL, reading: Mask::NONE, all: true };
+    let updates = HolderUpdate { object: OBJECT, group: 0, have: Mask::ALL, reading: Mask::NONE, all: true };
     scheduler
         .step(at(100_000), Event::Reported { from: other(1), report: Report { backlog: 0, updates: vec![updates] } });
-    assert!(scheduler.is_held(THING));
+    assert!(scheduler.is_held(OBJECT));
     scheduler.step(at(100_000), Event::Summarized { from: other(1), summary: summary(3) });
     scheduler.step(at(100_000), Event::Summarized { from: other(1), summary: summary(4) });
-    assert!(scheduler.is_held(THING), "an older or the same one is no news");
+    assert!(scheduler.is_held(OBJECT), "an older or the same one is no news");
     scheduler.step(at(100_000), Event::Summarized { from: other(1), summary: summary(5) });
-    assert!(!scheduler.is_held(THING));
+    assert!(!scheduler.is_held(OBJECT));
 }
 
 #[test]
@@ -124,10 +124,10 @@ fn excess_uploads_per_piece_queue() {
     let mut scheduler = new_scheduler(Config { uploads: 16, uploads_per_piece: 2, ..Config::default() });
     scheduler.step(at(100_000), view(&[other(1)]));
     let pieces = (0..8).map(|piece| (piece, protocol::PieceAttestation { by: ME, sum: [0; 32] })).collect();
-    scheduler.step(at(100_000), Event::Restored { object: THING, size: Some(8 * PIECE), pieces, sealed: true });
+    scheduler.step(at(100_000), Event::Restored { object: OBJECT, size: Some(8 * PIECE), pieces, sealed: true });
     let one = |piece: u32| PieceRequest {
         mask: Mask::of(piece),
-        ..request(THING, HERE, 0, RequestMode::CachedOnly, Urgency::Demand)
+        ..request(OBJECT, ORIGIN, 0, RequestMode::CachedOnly, Urgency::Demand)
     };
     let mut sent = Vec::new();
     for number in 1..=5 {
@@ -163,11 +163,11 @@ fn idle_node_announces_pieces_once() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1), other(2)]));
     let pieces = (0..8).map(|piece| (piece, protocol::PieceAttestation { by: ME, sum: [0; 32] })).collect();
-    scheduler.step(at(100_000), Event::Restored { object: THING, size: Some(8 * PIECE), pieces, sealed: true });
-    let said = until(&mut scheduler, at(700_000));
-    let gossip = said.iter().filter(|command| matches!(command, Command::Gossip { .. })).count();
+    scheduler.step(at(100_000), Event::Restored { object: OBJECT, size: Some(8 * PIECE), pieces, sealed: true });
+    let sent = until(&mut scheduler, at(700_000));
+    let gossip = sent.iter().filter(|command| matches!(command, Command::Gossip { .. })).count();
     // Two groups are reported to their homes, in one report to each.
-    assert!(gossip == 1 && said.len() <= 3, "{said:?}");
+    assert!(gossip == 1 && sent.len() <= 3, "{sent:?}");
 }
 
 #[test]
@@ -186,15 +186,15 @@ fn rejoined_peer_is_asked_again() {
 fn tombstones_are_rebroadcast() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
-    scheduler.step(at(100_000), Event::Forget { object: THING, lasts: Duration::from_secs(7200) });
+    scheduler.step(at(100_000), Event::Forget { object: OBJECT, lasts: Duration::from_secs(7200) });
     let mut told = |hours: std::ops::Range<u64>, joins: Option<Peer>| {
         let begin = at(100_000 + hours.start * 3_600_000);
-        let mut said = scheduler.step(begin, view(&[Some(other(1)), joins].into_iter().flatten().collect::<Vec<_>>()));
+        let mut sent = scheduler.step(begin, view(&[Some(other(1)), joins].into_iter().flatten().collect::<Vec<_>>()));
         // Long enough for a summary and its jitter.
-        said.extend(until(&mut scheduler, begin + Duration::from_secs(30)));
-        let soon = gossips(&said);
-        said.extend(until(&mut scheduler, at(100_000 + hours.end * 3_600_000)));
-        (soon, gossips(&said))
+        sent.extend(until(&mut scheduler, begin + Duration::from_secs(30)));
+        let soon = gossips(&sent);
+        sent.extend(until(&mut scheduler, at(100_000 + hours.end * 3_600_000)));
+        (soon, gossips(&sent))
     };
     let (soon, all) = told(0..1, None);
     assert!(soon >= 2 && all <= 12, "{soon} times soon, {all} times in an hour");
@@ -204,8 +204,8 @@ fn tombstones_are_rebroadcast() {
 }
 
 /// Counts the tombstone broadcasts.
-fn gossips(said: &[Command]) -> usize {
-    said.iter()
+fn gossips(sent: &[Command]) -> usize {
+    sent.iter()
         .filter(|command| matches!(command, Command::Gossip { summary } if !summary.forgotten.is_empty()))
         .count()
 }

@@ -7,17 +7,17 @@ fn peer_cannot_name_unconfigured_origin() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
     let pieces = vec![(0, protocol::PieceAttestation { by: ME, sum: [0; 32] })];
-    scheduler.step(at(100_000), Event::Restored { object: THING, size: Some(8 * PIECE), pieces, sealed: false });
+    scheduler.step(at(100_000), Event::Restored { object: OBJECT, size: Some(8 * PIECE), pieces, sealed: false });
     let one = PieceRequest {
         mask: Mask::of(0),
-        ..request(THING, "169.254.169.254/x/y", 0, RequestMode::Home, Urgency::Demand)
+        ..request(OBJECT, "169.254.169.254/x/y", 0, RequestMode::Home, Urgency::Demand)
     };
     scheduler.step(at(100_000), asked(other(1), 1, one));
     let commands = scheduler
-        .step(at(100_000), asked(other(1), 2, request(THING, HERE, 1, RequestMode::NoReferral, Urgency::Demand)));
+        .step(at(100_000), asked(other(1), 2, request(OBJECT, ORIGIN, 1, RequestMode::NoReferral, Urgency::Demand)));
     let mut all = commands;
     all.extend(until(&mut scheduler, at(110_000)));
-    assert!(reads(&all).iter().all(|(origin, ..)| **origin == *HERE), "{all:?}");
+    assert!(reads(&all).iter().all(|(origin, ..)| **origin == *ORIGIN), "{all:?}");
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn missing_object_requests_leave_no_state() {
     scheduler.step(at(100_000), view(&[other(1)]));
     for number in 0..200_u8 {
         let object = Object(Digest([number; 32]));
-        let question = request(object, HERE, 3, RequestMode::NoReferral, Urgency::Demand);
+        let question = request(object, ORIGIN, 3, RequestMode::NoReferral, Urgency::Demand);
         let commands = scheduler.step(at(100_000), asked(other(1), u64::from(number), question));
         for command in commands {
             if let Command::Read(ReadRequest { reading, .. }) = command {
@@ -127,7 +127,7 @@ fn reads_stop_at_object_end() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
     scheduler.step(at(100_000), want(1, 0..1, Urgency::Demand, None));
-    let question = request(THING, HERE, 100 / GROUP, RequestMode::NoReferral, Urgency::Demand);
+    let question = request(OBJECT, ORIGIN, 100 / GROUP, RequestMode::NoReferral, Urgency::Demand);
     let commands = scheduler.step(at(100_000), asked(other(1), 1, question));
     assert!(reads(&commands).is_empty());
     assert!(commands.iter().any(|command| matches!(command, Command::Answer { frame: Frame::Gone { .. }, .. })));

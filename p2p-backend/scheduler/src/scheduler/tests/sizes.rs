@@ -2,9 +2,10 @@
 
 use super::*;
 
-fn told(commands: &[Command]) -> Vec<u64> {
-    let told = |command: &Command| if let Command::PeerSize { size, .. } = command { Some(*size) } else { None };
-    commands.iter().filter_map(told).collect()
+fn stated_sizes(commands: &[Command]) -> Vec<u64> {
+    let stated_sizes =
+        |command: &Command| if let Command::PeerSize { size, .. } = command { Some(*size) } else { None };
+    commands.iter().filter_map(stated_sizes).collect()
 }
 
 fn map(bytes: u64) -> Frame {
@@ -25,9 +26,12 @@ fn beginning(trust: Trust) -> (Scheduler, Object, OutgoingId, Peer) {
 fn peer_size_grants_no_access() {
     let (mut scheduler, object, outgoing, _) = beginning(Trust::Members);
     let commands = scheduler.step(at(100_001), Event::Framed { outgoing, frame: map(1_500_000) });
-    assert!(told(&commands).is_empty() && scheduler.undoubted_size(&object).is_none(), "the registry may say it yet");
+    assert!(
+        stated_sizes(&commands).is_empty() && scheduler.undoubted_size(&object).is_none(),
+        "the registry may say it yet"
+    );
     let commands = scheduler.step(at(100_002), Event::SizeUnknown { object });
-    assert_eq!((told(&commands), grants(&commands)), (vec![1_500_000], vec![]));
+    assert_eq!((stated_sizes(&commands), grants(&commands)), (vec![1_500_000], vec![]));
     assert_eq!(scheduler.undoubted_size(&object), Some(1_500_000));
     // It is passed on as a size from a peer.
     assert_eq!(scheduler.have_map(object, &ME).size, Some(Size { bytes: 1_500_000, sure: false }));
@@ -38,9 +42,9 @@ fn peer_size_grants_no_access() {
 #[test]
 fn late_peer_size_is_accepted_or_checked() {
     let (mut scheduler, object, outgoing, liar) = beginning(Trust::Members);
-    assert!(told(&scheduler.step(at(100_001), Event::SizeUnknown { object })).is_empty());
+    assert!(stated_sizes(&scheduler.step(at(100_001), Event::SizeUnknown { object })).is_empty());
     let commands = scheduler.step(at(100_002), Event::Framed { outgoing, frame: map(700) });
-    assert_eq!(told(&commands), [700]);
+    assert_eq!(stated_sizes(&commands), [700]);
     scheduler.step(at(100_003), Event::Corrupt { object, pieces: Pieces::from(0..1) });
     assert_eq!(scheduler.undoubted_size(&object), None);
     let commands = scheduler.step(at(100_004), Event::Sized { object, size: 1_500_000 });
@@ -53,5 +57,5 @@ fn late_peer_size_is_accepted_or_checked() {
 fn proof_mode_ignores_peer_size() {
     let (mut scheduler, object, outgoing, _) = beginning(Trust::Proof);
     scheduler.step(at(100_001), Event::SizeUnknown { object });
-    assert!(told(&scheduler.step(at(100_002), Event::Framed { outgoing, frame: map(700) })).is_empty());
+    assert!(stated_sizes(&scheduler.step(at(100_002), Event::Framed { outgoing, frame: map(700) })).is_empty());
 }

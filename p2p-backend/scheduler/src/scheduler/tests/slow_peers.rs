@@ -13,7 +13,7 @@ fn settled(peers: u8) -> Scheduler {
 
 /// Returns the first piece of a group in which this node has that rank, and the group's home nodes.
 fn ranked(scheduler: &Scheduler, rank: usize) -> (u32, Vec<Peer>) {
-    let mut groups = (0..25).map(|group| (group * GROUP, scheduler.peers.view().homes(&ME, &THING, group).all));
+    let mut groups = (0..25).map(|group| (group * GROUP, scheduler.peers.view().homes(&ME, &OBJECT, group).all));
     groups.find(|(_, homes)| homes[rank] == ME).expect("one of so many groups")
 }
 
@@ -96,7 +96,7 @@ fn takeover_asks_all_peers_first() {
 fn reading_for_peer(urgency: Urgency) -> (Scheduler, port::RegistryReadId, u32) {
     let mut scheduler = settled(3);
     let (piece, _) = ranked(&scheduler, 0);
-    let request = request(THING, HERE, piece / GROUP, RequestMode::Home, urgency);
+    let request = request(OBJECT, ORIGIN, piece / GROUP, RequestMode::Home, urgency);
     let reading = reading(&scheduler.step(at(START), asked(other(1), 1, request)));
     (scheduler, reading, piece)
 }
@@ -114,7 +114,7 @@ fn stalled_upload_sends_keepalives() {
 fn raised_request_keeps_its_read() {
     let (mut scheduler, _, piece) = reading_for_peer(Urgency::Prefetch);
     let mut commands = scheduler.step(at(START + 1), Event::Disconnected { incoming: IncomingId(1) });
-    let again = request(THING, HERE, piece / GROUP, RequestMode::Home, Urgency::Demand);
+    let again = request(OBJECT, ORIGIN, piece / GROUP, RequestMode::Home, Urgency::Demand);
     commands.extend(scheduler.step(at(START + 2), asked(other(1), 2, again)));
     assert!(is_quiet(&commands) && !commands.iter().any(|command| matches!(command, Command::StopRead { .. })));
 }
@@ -141,7 +141,7 @@ fn remote_holder_is_left_to_zone_home() {
     scheduler.step(at(START), Event::View(Arc::new(View::new((0..16).map(member).collect(), at(START)))));
     let far = other(14);
     let holds_all =
-        PieceRequest { have: (0..100).into(), ..request(THING, HERE, 0, RequestMode::Holder, Urgency::Demand) };
+        PieceRequest { have: (0..100).into(), ..request(OBJECT, ORIGIN, 0, RequestMode::Holder, Urgency::Demand) };
     scheduler.step(at(START), want(1, 0..0, Urgency::Demand, None));
     scheduler.step(at(START), asked(far, 1, holds_all));
     let mut crossed = 0;
@@ -149,7 +149,7 @@ fn remote_holder_is_left_to_zone_home() {
         let (number, piece) = (u64::from(group) + 2, group * GROUP);
         let (_, to, _) =
             asks(&scheduler.step(at(START), want(number, piece..piece + 1, Urgency::Demand, None))).remove(0);
-        assert_eq!(to == far, scheduler.homes(THING, group).zone[0] == ME, "group {group}");
+        assert_eq!(to == far, scheduler.homes(OBJECT, group).zone[0] == ME, "group {group}");
         crossed += u32::from(to == far);
         scheduler.step(at(START), Event::Unwant { want: ReaderId(number) });
     }
@@ -160,8 +160,8 @@ fn remote_holder_is_left_to_zone_home() {
 fn stuck_uploads_do_not_count_as_load() {
     let mut scheduler = settled(8);
     let pieces = (0..8).map(|piece| (piece, protocol::PieceAttestation { by: ME, sum: [0; 32] })).collect();
-    scheduler.step(at(START), Event::Restored { object: THING, size: Some(8 * PIECE), pieces, sealed: true });
-    let group = |group| request(THING, HERE, group, RequestMode::Holder, Urgency::Demand);
+    scheduler.step(at(START), Event::Restored { object: OBJECT, size: Some(8 * PIECE), pieces, sealed: true });
+    let group = |group| request(OBJECT, ORIGIN, group, RequestMode::Holder, Urgency::Demand);
     for peer in 1..=3 {
         scheduler.step(at(START), asked(other(peer), peer.into(), group(0)));
     }
@@ -174,11 +174,11 @@ fn stuck_uploads_do_not_count_as_load() {
 fn relaying_home_takes_size_from_holder() {
     let mut scheduler = settled(3);
     let group = ranked(&scheduler, 0).0 / GROUP;
-    let update = HolderUpdate { object: THING, group, have: Mask::ALL, reading: Mask::NONE, all: false };
+    let update = HolderUpdate { object: OBJECT, group, have: Mask::ALL, reading: Mask::NONE, all: false };
     scheduler.step(at(START), Event::Reported { from: other(2), report: Report { backlog: 0, updates: vec![update] } });
-    let request = request(THING, HERE, group, RequestMode::NoReferral, Urgency::Demand);
+    let request = request(OBJECT, ORIGIN, group, RequestMode::NoReferral, Urgency::Demand);
     let (outgoing, ..) = asks(&scheduler.step(at(START), asked(other(1), 1, request))).remove(0);
     let map = HaveMap { size: Some(Size { bytes: 100 * PIECE, sure: true }), ..HaveMap::default() };
     scheduler.step(at(START + 1), Event::Framed { outgoing, frame: Frame::Map(map) });
-    assert_eq!(scheduler.known_size(&THING), Some(100 * PIECE));
+    assert_eq!(scheduler.known_size(&OBJECT), Some(100 * PIECE));
 }

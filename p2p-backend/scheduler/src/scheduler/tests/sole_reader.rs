@@ -11,12 +11,12 @@ fn leases(commands: &[Command]) -> Vec<Mask> {
 }
 
 fn reader() -> PieceRequest {
-    PieceRequest { can_read: true, mask: Mask::of(1), ..request(THING, HERE, 0, RequestMode::Home, Urgency::Demand) }
+    PieceRequest { can_read: true, mask: Mask::of(1), ..request(OBJECT, ORIGIN, 0, RequestMode::Home, Urgency::Demand) }
 }
 
 /// The registry allows anonymous reads.
 fn free() -> Event {
-    Event::Checked { access: Access { caller: None, object: THING, origin: HERE.into() }, verdict: Verdict::Granted }
+    Event::Checked { access: Access { caller: None, object: OBJECT, origin: ORIGIN.into() }, verdict: Verdict::Granted }
 }
 
 #[test]
@@ -41,7 +41,7 @@ fn sole_reader_reads_registry_and_gets_referrals() {
 #[test]
 fn home_reads_for_ineligible_peers() {
     let elsewhere = Object(Digest([8; 32]));
-    let busy = request(elsewhere, HERE, 0, RequestMode::Home, Urgency::Demand);
+    let busy = request(elsewhere, ORIGIN, 0, RequestMode::Home, Urgency::Demand);
     let known = |from| asked(from, 1, PieceRequest { have: (7..8).into(), ..reader() });
     let copies = PieceRequest { mode: RequestMode::CachedOnly, ..reader() };
     let cases: [(&str, PieceRequest, Option<Event>, bool); 11] = [
@@ -92,7 +92,7 @@ fn sole_reader_skips_home_until_registry_fails() {
     let object = Object(Digest([number; 32]));
     scheduler.step(
         at(100_001),
-        Event::Checked { access: Access { caller: None, object, origin: HERE.into() }, verdict: Verdict::Granted },
+        Event::Checked { access: Access { caller: None, object, origin: ORIGIN.into() }, verdict: Verdict::Granted },
     );
     let (number, commands) = begin_elsewhere(&mut scheduler, &mut numbers, None);
     let (outgoing, _, request) = asks(&commands).remove(0);
@@ -171,7 +171,7 @@ fn unauthorized_home_lease_implies_no_sole_reader() {
     scheduler.step(
         at(100_000),
         Event::Checked {
-            access: Access { caller: ann, object: THING, origin: HERE.into() },
+            access: Access { caller: ann, object: OBJECT, origin: ORIGIN.into() },
             verdict: Verdict::Granted,
         },
     );

@@ -39,7 +39,7 @@ fn stalled_home_looks_for_replicas_first() {
     scheduler.step(at(10_000), view(&[other(1), other(2), other(3)]));
     until(&mut scheduler, at(100_000));
     let first = |scheduler: &mut Scheduler, now: u64, group: u32| {
-        let request = request(THING, HERE, group, RequestMode::Home, Urgency::Demand);
+        let request = request(OBJECT, ORIGIN, group, RequestMode::Home, Urgency::Demand);
         let commands = scheduler.step(at(now), asked(other(1), u64::from(group), request));
         (
             !reads(&commands).is_empty(),
@@ -47,7 +47,7 @@ fn stalled_home_looks_for_replicas_first() {
         )
     };
     let mut ours = (0..200).filter(|group| {
-        let homes = scheduler.peers.view().homes(&ME, &THING, *group);
+        let homes = scheduler.peers.view().homes(&ME, &OBJECT, *group);
         homes.all.first() == Some(&ME)
     });
     let (before, after) = (ours.next().unwrap(), ours.next().unwrap());
@@ -63,14 +63,19 @@ fn contact_revives_unreachable_peer() {
     until(&mut scheduler, at(101_000));
     assert!(!scheduler.usable(&to));
     scheduler
-        .step(at(101_000), asked(to, 1, request(THING, HERE, question.group, RequestMode::Holder, Urgency::Demand)));
+        .step(at(101_000), asked(to, 1, request(OBJECT, ORIGIN, question.group, RequestMode::Holder, Urgency::Demand)));
     assert!(scheduler.usable(&to));
 }
 
 #[test]
 fn cached_only_request_has_short_deadline() {
-    let (patient, newcomer) = (Duration::from_secs(5), Duration::from_secs(1000));
-    let mut scheduler = new_scheduler(Config { peer_timeout: patient, hedge: patient, newcomer, ..Config::default() });
+    let (adaptive_timeout, newcomer) = (Duration::from_secs(5), Duration::from_secs(1000));
+    let mut scheduler = new_scheduler(Config {
+        peer_timeout: adaptive_timeout,
+        hedge: adaptive_timeout,
+        newcomer,
+        ..Config::default()
+    });
     scheduler.step(at(100_000), view(&[other(1)]));
     let (_, commands) = begin_asking(&mut scheduler, &mut (1..200), None, RequestMode::CachedOnly);
     let outgoing = asks(&commands)[0].0;

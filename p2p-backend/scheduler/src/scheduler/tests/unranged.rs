@@ -14,12 +14,12 @@ fn taken(commands: &[Command]) -> Vec<(std::ops::Range<u32>, bool)> {
 /// Returns a node among others, and a group of which the first of `homes` is the home while the second keeps the whole.
 fn among(homes: [Peer; 2]) -> (Scheduler, u32) {
     let object = |number: u8| Object(Digest([number; 32]));
-    assert_eq!(object(7), THING);
+    assert_eq!(object(7), OBJECT);
     let others = (1..60).map(other).filter(|peer| homes.contains(peer));
     let mut scheduler = new_scheduler(Config::default());
     let all: Vec<Peer> = others.collect();
     scheduler.step(at(100_000), view(&all));
-    let first = |group| scheduler.peers.view().homes(&ME, &THING, group).all[0];
+    let first = |group| scheduler.peers.view().homes(&ME, &OBJECT, group).all[0];
     let group = (1..24).find(|group| first(*group) == homes[0] && first(0) == homes[1]);
     (scheduler, group.unwrap_or(0))
 }
@@ -72,13 +72,13 @@ fn keeper_reads_for_home_without_cycle() {
     let question = PieceRequest {
         group,
         mask: Mask::of(piece),
-        ..request(THING, HERE, group, RequestMode::Home, Urgency::Demand)
+        ..request(OBJECT, ORIGIN, group, RequestMode::Home, Urgency::Demand)
     };
     let mut commands = scheduler.step(at(100_002), asked(home, 1, question));
     commands.extend(until(&mut scheduler, at(100_900)));
     assert_eq!(taken(&commands), [(piece..piece + 1, true)], "{commands:?}");
     // The whole blob arrives, so the rest is not requested.
-    scheduler.step(at(100_901), Event::RangesIgnored { object: THING });
+    scheduler.step(at(100_901), Event::RangesIgnored { object: OBJECT });
     let commands = scheduler.step(at(100_902), want(2, 0..24, Urgency::Demand, None));
     assert!(asks(&commands).is_empty() && !taken(&commands).is_empty(), "{commands:?}");
 }

@@ -17,7 +17,7 @@ fn attestation_requires_trusted_upstreams() {
     for trusted in [true, false] {
         let mut scheduler = alone(&[trusted]);
         let first = read(&scheduler.step(at(1), want(1, 0..2, Urgency::Demand, None))).unwrap();
-        assert_eq!(scheduler.piece_state(&THING, 0), Some(PieceState::ReadingMirror));
+        assert_eq!(scheduler.piece_state(&OBJECT, 0), Some(PieceState::ReadingMirror));
         let commands = scheduler.step(at(2), Event::ReadBytes { reading: first.reading, piece: 0, got: 9 });
         assert_eq!(grants(&commands).len(), usize::from(trusted));
         let commands = scheduler.step(at(3), Event::ReadEnded { reading: first.reading, end: ReadEnd::Failed });
@@ -27,7 +27,7 @@ fn attestation_requires_trusted_upstreams() {
             let commands = scheduler.step(at(4), Event::ReadPiece { reading, piece, sum: [1; 32] });
             assert!(commands.iter().any(|command| matches!(command, Command::Keep { .. })));
             assert_eq!(commands.iter().any(|command| matches!(command, Command::Attest { .. })), attested);
-            assert_eq!(scheduler.have_map(THING, &ME).have.has(piece), attested);
+            assert_eq!(scheduler.have_map(OBJECT, &ME).have.has(piece), attested);
         }
     }
 }
@@ -55,5 +55,5 @@ fn externally_granted_reader_changes_no_grant() {
     let read = read(&scheduler.step(at(1), event)).unwrap();
     scheduler.step(at(2), Event::ReadBytes { reading: read.reading, piece: 0, got: 9 });
     assert_eq!(scheduler.auth_cache().lookup(&read.access(), at(2)), crate::Authorization::Unknown);
-    assert!(!scheduler.seems_public(THING));
+    assert!(!scheduler.seems_public(OBJECT));
 }
