@@ -132,7 +132,7 @@ fn explore(scenario: impl Fn() + Send + Sync + 'static) {
 fn piece_has_one_writer_and_matches_disk() {
     explore(|| {
         let fixture = fixture();
-        let meddler = |fixture: Arc<Fixture>| {
+        let worker = |fixture: Arc<Fixture>| {
             for _ in 0..2 {
                 let piece = thread_rng().gen_range(0..3);
                 for claim in fixture.claim(piece..3) {
@@ -142,7 +142,7 @@ fn piece_has_one_writer_and_matches_disk() {
                 fixture.lose(piece);
             }
         };
-        join((0..3).map(|_| fixture.clone()).map(|fixture| thread::spawn(move || meddler(fixture))).collect());
+        join((0..3).map(|_| fixture.clone()).map(|fixture| thread::spawn(move || worker(fixture))).collect());
         let (ready, _) = fixture.table.inventory();
         let on_disk = (0..3).filter_map(|piece| fixture.stored(piece).map(|sum| (piece, sum))).collect::<Vec<_>>();
         assert_eq!(ready, on_disk);

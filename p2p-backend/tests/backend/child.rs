@@ -44,6 +44,6 @@ async fn finish(mut command: Command, name: &str, variables: &[(&str, &str)]) ->
 
 /// Panics with the child's output, unless it succeeded.
 pub(crate) fn succeeded(output: &Output) {
-    let said = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    assert!(output.status.success(), "{}\n{}", said(&output.stdout), said(&output.stderr));
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    assert!(output.status.success(), "{}\n{}", text(&output.stdout), text(&output.stderr));
 }

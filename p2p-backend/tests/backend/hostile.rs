@@ -26,7 +26,7 @@ use crate::registry::{Registry, blob, random_bytes};
 /// A member that answers every piece request with wrong bytes, and attests them as the registry's.
 struct Liar {
     identity: Arc<Identity>,
-    told: AtomicUsize,
+    reported: AtomicUsize,
     /// The size that it claims for every blob, which it declares public; zero makes no claim.
     size: AtomicU64,
     /// How often it has made that claim.
@@ -53,7 +53,7 @@ impl PeerHandler for Liar {
             say(Record::Piece { piece, offset: 0, length: u32::try_from(length).unwrap() });
             say(Record::Bytes(lie.into()));
             say(Record::Attestation { piece, signed });
-            self.told.fetch_add(1, Ordering::SeqCst);
+            self.reported.fetch_add(1, Ordering::SeqCst);
         }
         Ok(parts)
     }
@@ -83,7 +83,7 @@ impl Liar {
         let bound = Bound::bind(config, dir.path()).await.unwrap();
         let liar = Arc::new(Self {
             identity: bound.identity().clone(),
-            told: AtomicUsize::new(0),
+            reported: AtomicUsize::new(0),
             size: AtomicU64::new(0),
             size_claims: AtomicUsize::new(0),
         });
@@ -118,13 +118,13 @@ async fn verifying_reader_exposes_false_attestation() {
             node.wait_for_log(&["peer quarantined"]);
         }
     }
-    assert_eq!(lies, 1, "one lie is enough; it told {}", liar.told.load(Ordering::SeqCst));
+    assert_eq!(lies, 1, "one lie is enough; it told {}", liar.reported.load(Ordering::SeqCst));
     let peer = liar.identity.peer().to_string();
     node.wait_for_log(&["WARN", "peer quarantined", "FalseAttestation", &peer]);
     // The liar gets no more requests, and reads succeed.
-    let told = liar.told.load(Ordering::SeqCst);
+    let reported = liar.reported.load(Ordering::SeqCst);
     assert!(node.get(&path) == (200, content.to_vec()));
-    assert_eq!(liar.told.load(Ordering::SeqCst), told);
+    assert_eq!(liar.reported.load(Ordering::SeqCst), reported);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -188,7 +188,7 @@ async fn proof_mode_serves_no_unproved_bytes() {
     node.wait_for_members(2);
     let (status, part) = ask(&node.listen, "GET", &path, "Range: bytes=3000000-14000000\r\n").unwrap();
     assert!(status == 206 && part == content[3_000_000..=14_000_000], "a part is read from the registry");
-    assert_eq!(liar.told.load(Ordering::SeqCst), 0);
+    assert_eq!(liar.reported.load(Ordering::SeqCst), 0);
     let (status, bytes) = node.get(&path);
     assert_eq!(status, 200);
     assert!(content.starts_with(&bytes), "not one wrong byte");
@@ -210,11 +210,11 @@ async fn non_members_are_refused_with_fix_logged() {
     // A non-member at the gossip port.
     let gossip = until(node.dir.path(), || {
         // The port is not reported; it is the process's only other TCP listener.
-        let told =
+        let reported =
             [&node.listen, &node.metrics, &node.swarm].map(|address| address.parse::<SocketAddr>().unwrap().port());
         ports_of(node.child.as_ref().unwrap().id())
             .into_iter()
-            .find(|port| !told.contains(port) && speaks_multistream(*port))
+            .find(|port| !reported.contains(port) && speaks_multistream(*port))
     });
     let mut dialler = libp2p::SwarmBuilder::with_new_identity()
         .with_tokio()
@@ -314,14 +314,14 @@ impl Raw {
     /// Sends `again` repeatedly until the node closes the connection; returns the number of bytes sent.
     async fn send_endlessly(mut self, head: &[u8], again: &[u8]) -> usize {
         use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-        let mut said = 0;
+        let mut bytes_sent = 0;
         if self.0.write_all(head).await.is_err() {
-            return said;
+            return bytes_sent;
         }
         let (mut from, mut to) = self.0.split();
         let saying = async {
-            while said < 1 << 30 && to.write_all(again).await.is_ok() {
-                said += again.len();
+            while bytes_sent < 1 << 30 && to.write_all(again).await.is_ok() {
+                bytes_sent += again.len();
             }
         };
         // The node may respond before it closes.
@@ -330,7 +330,7 @@ impl Raw {
             tokio::select! { () = saying => {}, () = draining => {} }
         };
         tokio::time::timeout(Duration::from_secs(30), both).await.expect("the node ends it");
-        said
+        bytes_sent
     }
 }
 
@@ -352,17 +352,17 @@ async fn greedy_members_are_limited() {
 
     // Endless headers and bodies.
     let raw = Raw::connect(&node.swarm, 7, 1).await.unwrap();
-    let said =
+    let bytes_sent =
         raw.send_endlessly(b"POST /swarm/1/ask HTTP/1.1\r\n", &[b"X: ", &[b'x'; 1000][..], b"\r\n"].concat()).await;
-    assert!(said < 16 << 20, "{said} bytes of headers were taken");
+    assert!(bytes_sent < 16 << 20, "{bytes_sent} bytes of headers were taken");
     let raw = Raw::connect(&node.swarm, 7, 1).await.unwrap();
-    let said = raw
+    let bytes_sent = raw
         .send_endlessly(
             b"POST /swarm/1/report HTTP/1.1\r\nHost: x\r\nContent-Length: 9999999999\r\n\r\n",
             &[0; 64 << 10],
         )
         .await;
-    assert!(said < 16 << 20, "{said} bytes of a body were taken");
+    assert!(bytes_sent < 16 << 20, "{bytes_sent} bytes of a body were taken");
 
     // Requests whose responses are never read, on more connections than a member may have.
     let digest: Digest = path.rsplit_once(':').unwrap().1.parse().unwrap();

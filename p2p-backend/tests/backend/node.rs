@@ -107,8 +107,8 @@ impl Node {
 
     /// Waits for a log line that contains all `words`.
     pub(crate) fn wait_for_log(&self, words: &[&str]) {
-        let told = || self.log().lines().any(|line| words.iter().all(|word| line.contains(word))).then_some(());
-        until(self.dir.path(), told);
+        let logged = || self.log().lines().any(|line| words.iter().all(|word| line.contains(word))).then_some(());
+        until(self.dir.path(), logged);
     }
 
     pub(crate) fn kill(&mut self, signal: Signal) -> Option<i32> {
@@ -125,8 +125,8 @@ impl Drop for Node {
             let lines: Vec<&str> = log.lines().collect();
             let numbers = ask(&self.metrics, "GET", "/metrics", "").map(|(_, text)| text).unwrap_or_default();
             let numbers = String::from_utf8_lossy(&numbers).into_owned();
-            let told = numbers.lines().filter(|line| line.contains("_swarm_") && !line.starts_with('#'));
-            println!("{}", told.collect::<Vec<_>>().join("\n"));
+            let logged = numbers.lines().filter(|line| line.contains("_swarm_") && !line.starts_with('#'));
+            println!("{}", logged.collect::<Vec<_>>().join("\n"));
             println!("--- {}\n{}", self.swarm, lines[lines.len().saturating_sub(60)..].join("\n"));
         }
         if self.child.is_some() {

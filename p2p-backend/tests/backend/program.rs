@@ -22,16 +22,16 @@ fn invalid_config_error_names_key() {
     let dir = tempfile::tempdir().unwrap();
     let good = config(dir.path(), "localhost:5000");
     assert!(check(&good, &[]).status.success());
-    let told = |output: Output| {
+    let logged = |output: Output| {
         assert!(!output.status.success());
         String::from_utf8(output.stderr).unwrap()
     };
-    assert!(told(check(&good, &["--log-level", "a=b=c"])).contains("log_level"));
+    assert!(logged(check(&good, &["--log-level", "a=b=c"])).contains("log_level"));
     let bad = dir.path().join("bad.toml");
     std::fs::write(&bad, "quota = \"20GiB\"\n[[mirrors]]\nurl = \"http://x\"\n").unwrap();
-    let text = told(check(&bad, &[]));
+    let text = logged(check(&bad, &[]));
     assert!(text.contains("bad.toml") && text.contains("mirrors") && text.contains("line 2"), "{text}");
-    assert!(told(check(&dir.path().join("none.toml"), &[])).contains("none.toml"));
+    assert!(logged(check(&dir.path().join("none.toml"), &[])).contains("none.toml"));
 }
 
 #[test]
@@ -57,8 +57,8 @@ fn check_reads_same_files_as_start() {
     ] {
         std::fs::write(&good, format!("{text}\n{part}\n")).unwrap();
         let checked = check(&good, &[]);
-        let told = String::from_utf8(checked.stderr).unwrap();
-        assert!(!checked.status.success() && told.contains(named.as_str()), "{part}:\n{told}");
+        let logged = String::from_utf8(checked.stderr).unwrap();
+        assert!(!checked.status.success() && logged.contains(named.as_str()), "{part}:\n{logged}");
         assert!(!dir.path().join("data").exists(), "a check writes nothing");
         let started = program().arg("--config").arg(&good).output().unwrap();
         assert!(!started.status.success(), "{part}: the start does not mind");
@@ -118,8 +118,8 @@ fn registry_faults_get_timely_attributed_errors() {
     let name = registry.name.clone();
     let (code, log) = daemon.end(Signal::SIGTERM);
     assert_eq!(code, Some(0), "{log}");
-    let told = |line: &str| line.contains("WARN") && line.contains(&name) && line.contains("/v2/other/repo/blobs/");
-    assert!(log.lines().any(told), "no warning names registry and blob:\n{log}");
+    let logged = |line: &str| line.contains("WARN") && line.contains(&name) && line.contains("/v2/other/repo/blobs/");
+    assert!(log.lines().any(logged), "no warning names registry and blob:\n{log}");
 }
 
 #[test]
@@ -260,8 +260,8 @@ fn error_is_one_line_without_secrets() {
         ("#".repeat(2 << 20), "limit"),
     ] {
         std::fs::write(&path, text).unwrap();
-        let told = String::from_utf8(check(&path, &[]).stderr).unwrap();
-        assert_eq!((told.matches(cause).count(), told.lines().count()), (1, 1), "{told}");
-        assert!(!told.contains("hunter2"), "{told}");
+        let logged = String::from_utf8(check(&path, &[]).stderr).unwrap();
+        assert_eq!((logged.matches(cause).count(), logged.lines().count()), (1, 1), "{logged}");
+        assert!(!logged.contains("hunter2"), "{logged}");
     }
 }

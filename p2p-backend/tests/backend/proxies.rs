@@ -98,15 +98,18 @@ async fn connect_proxy_is_used_and_failures_name_it() {
     };
 
     let (strict, tunnels) = proxy(ProxyFault::Strict, target.clone()).await;
-    let told = ask(&format!("http://me:secret@{strict}"), "").await;
-    assert!(told.contains("came:") && tunnels.load(SeqCst) == 1, "{told}");
+    let logged = ask(&format!("http://me:secret@{strict}"), "").await;
+    assert!(logged.contains("came:") && tunnels.load(SeqCst) == 1, "{logged}");
     // `.test` never resolves.
-    let told = ask(&format!("http://me:secret@{strict}"), "example.org,.test").await;
-    assert!(told.contains("failed:") && !told.contains("through the proxy") && tunnels.load(SeqCst) == 1, "{told}");
+    let logged = ask(&format!("http://me:secret@{strict}"), "example.org,.test").await;
+    assert!(
+        logged.contains("failed:") && !logged.contains("through the proxy") && tunnels.load(SeqCst) == 1,
+        "{logged}"
+    );
 
     // A leading dot exempts only the names under it.
-    let told = ask(&format!("http://me:secret@{strict}"), ".registry.test").await;
-    assert!(told.contains("came:") && tunnels.load(SeqCst) == 2, "{told}");
+    let logged = ask(&format!("http://me:secret@{strict}"), ".registry.test").await;
+    assert!(logged.contains("came:") && tunnels.load(SeqCst) == 2, "{logged}");
 
     let dead = Server::unused_address().await.to_string();
     let mut failures = vec![(strict, "authorization required"), (dead, "refused")];
@@ -114,8 +117,8 @@ async fn connect_proxy_is_used_and_failures_name_it() {
         failures.push((proxy(fault, target.clone()).await.0, reason));
     }
     for (address, reason) in failures {
-        let told = ask(&format!("http://other:hidden@{address}"), "").await;
-        let line = told.lines().find(|line| line.contains("failed:")).unwrap_or_else(|| panic!("{told}"));
+        let logged = ask(&format!("http://other:hidden@{address}"), "").await;
+        let line = logged.lines().find(|line| line.contains("failed:")).unwrap_or_else(|| panic!("{logged}"));
         assert!(line.contains("registry.test") && line.contains(reason) && !line.contains("hidden"), "{line}");
         assert!(line.contains(&format!("through the proxy {address}")), "{line}");
     }

@@ -136,7 +136,7 @@ fn caller_token_authorizes_only_its_caller() {
         for token in ["", "Bearer wrong"] {
             let (status, body) = node.get_as(&path, token);
             assert_eq!(status, 401);
-            assert!(!content.windows(64).step_by(1 << 20).any(|part| body.windows(64).any(|told| told == part)));
+            assert!(!content.windows(64).step_by(1 << 20).any(|part| body.windows(64).any(|logged| logged == part)));
         }
         // The same digest in another repository needs its own authorization.
         assert_eq!(node.get_as(&blob("own/repo", &content), "Bearer wrong").0, 401);
@@ -191,14 +191,14 @@ fn peer_bytes_wait_for_parallel_authorization() {
     let path = blob("other/repo", &content);
     for (token, may) in [("Bearer wrong", false), (TOKEN, true)] {
         registry.set(Mode::DelayedHead);
-        let told = reader.log().len();
+        let logged = reader.log().len();
         std::thread::scope(|scope| {
             let reading = scope.spawn(|| {
                 let headers = format!("Range: bytes={}-{}\r\nAuthorization: {token}\r\n", at + 100, at + 2_000_000);
                 ask(&reader.listen, "GET", &path, &headers).unwrap()
             });
             until(reader.dir.path(), || {
-                reader.log()[told..].contains("piece held until its caller is authorized").then_some(())
+                reader.log()[logged..].contains("piece held until its caller is authorized").then_some(())
             });
             assert!(!reading.is_finished(), "nobody has said that this caller may have it");
             registry.set(Mode::Private);
@@ -369,8 +369,8 @@ fn forgotten_blob_stays_deleted_everywhere() {
         let files = std::fs::read_dir(node.dir.path().join("data/blobs")).unwrap().flatten();
         let names: Vec<String> = files.map(|file| file.file_name().into_string().unwrap()).collect();
         assert!(!names.iter().any(|name| name.contains(&digest[7..])), "{names:?}");
-        let (status, told) = node.get(&path);
-        assert!(status >= 500 && String::from_utf8_lossy(&told).contains("nydusctl swarm forget"), "{status}");
+        let (status, logged) = node.get(&path);
+        assert!(status >= 500 && String::from_utf8_lossy(&logged).contains("nydusctl swarm forget"), "{status}");
     }
     nodes[1].kill(Signal::SIGTERM);
     nodes[1].run();

@@ -67,7 +67,7 @@ pub(super) struct Seen {
 #[derive(Debug)]
 pub(super) struct Origin {
     pub(super) address: SocketAddr,
-    things: Mutex<HashMap<String, (String, Bytes)>>,
+    objects: Mutex<HashMap<String, (String, Bytes)>>,
     /// The accepted `Authorization` values per repository; other repositories are public.
     tokens: Mutex<HashMap<String, Vec<String>>>,
     seen: Mutex<Vec<Seen>>,
@@ -96,7 +96,7 @@ impl Origin {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let origin = Arc::new(Self {
             address: listener.local_addr().unwrap(),
-            things: Mutex::default(),
+            objects: Mutex::default(),
             tokens: Mutex::default(),
             seen: Mutex::default(),
             mode: Mutex::new(Mode::Plain),
@@ -121,26 +121,26 @@ impl Origin {
     /// Puts a blob into a repository; returns its path.
     pub(super) fn blob(&self, repo: &str, bytes: &[u8]) -> String {
         let path = format!("/v2/{repo}/blobs/{}", sha256(bytes));
-        let thing = ("application/octet-stream".into(), Bytes::copy_from_slice(bytes));
-        self.things.lock().unwrap().insert(path.clone(), thing);
+        let object = ("application/octet-stream".into(), Bytes::copy_from_slice(bytes));
+        self.objects.lock().unwrap().insert(path.clone(), object);
         path
     }
 
     /// Puts a manifest under a tag and its digest; returns the path by digest.
     pub(super) fn manifest(&self, repo: &str, tag: &str, body: &str) -> String {
-        let thing = ("application/vnd.oci.image.manifest.v1+json".to_owned(), Bytes::copy_from_slice(body.as_bytes()));
+        let object = ("application/vnd.oci.image.manifest.v1+json".to_owned(), Bytes::copy_from_slice(body.as_bytes()));
         let path = format!("/v2/{repo}/manifests/{}", sha256(body.as_bytes()));
-        let mut things = self.things.lock().unwrap();
-        things.insert(format!("/v2/{repo}/manifests/{tag}"), thing.clone());
-        things.insert(path.clone(), thing);
+        let mut objects = self.objects.lock().unwrap();
+        objects.insert(format!("/v2/{repo}/manifests/{tag}"), object.clone());
+        objects.insert(path.clone(), object);
         path
     }
 
     /// Lists no referrers for a digest; returns the path.
     pub(super) fn referrers(&self, repo: &str, digest: &str) -> String {
-        let thing = ("application/vnd.oci.image.index.v1+json".to_owned(), Bytes::from_static(b"{}"));
+        let object = ("application/vnd.oci.image.index.v1+json".to_owned(), Bytes::from_static(b"{}"));
         let path = format!("/v2/{repo}/referrers/{digest}");
-        self.things.lock().unwrap().insert(path.clone(), thing);
+        self.objects.lock().unwrap().insert(path.clone(), object);
         path
     }
 
@@ -244,7 +244,7 @@ impl Origin {
             answer.headers_mut().insert(LOCATION, format!("{place}{path}").parse().unwrap());
             return answer;
         }
-        let Some((kind, mut bytes)) = self.things.lock().unwrap().get(&path).cloned() else {
+        let Some((kind, mut bytes)) = self.objects.lock().unwrap().get(&path).cloned() else {
             *answer.status_mut() = http::StatusCode::NOT_FOUND;
             return answer;
         };

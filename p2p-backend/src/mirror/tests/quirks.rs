@@ -122,12 +122,12 @@ async fn registry_error_and_namespace_are_relayed() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     let node = Node::start(dir.path(), &origin, "").await;
-    let said = r#"{"errors":[{"code":"TOOMANYREQUESTS","message":"log in for more","detail":null}]}"#;
-    origin.set(Mode::StatusWithBody(429, said));
+    let reply_text = r#"{"errors":[{"code":"TOOMANYREQUESTS","message":"log in for more","detail":null}]}"#;
+    origin.set(Mode::StatusWithBody(429, reply_text));
     let (status, headers, body) =
         send(node.client.get(format!("http://{}/v2/a/manifests/x?ns={}", node.at, node.registry))).await;
     let body: serde_json::Value = serde_json::from_slice(&body).unwrap();
-    assert_eq!((status, &body), (429, &serde_json::from_str(said).unwrap()));
+    assert_eq!((status, &body), (429, &serde_json::from_str(reply_text).unwrap()));
     assert_eq!(headers["oci-namespace"].to_str().unwrap(), node.registry);
     origin.set(Mode::Plain);
     let code = async |path: &str| {
@@ -163,8 +163,8 @@ async fn proxy_serves_only_configured_registries() {
         (String::from_utf8(head).unwrap(), stream)
     };
     assert_eq!(tunnel(stranger.name()).await.0, "HTTP/1.1 502");
-    let (said, mut stream) = tunnel(origin.name()).await;
-    assert_eq!(said, "HTTP/1.1 200");
+    let (reply_text, mut stream) = tunnel(origin.name()).await;
+    assert_eq!(reply_text, "HTTP/1.1 200");
     let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut answer = String::new();

@@ -92,7 +92,7 @@ proptest! {
                 request = request.header("X-Shoal-No-Peer", "1");
             }
             let (status, headers, body) = send(request).await;
-            let told = |name: &str| headers.get(name).map(|value| value.to_str().unwrap().to_owned());
+            let header_text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap().to_owned());
             match (asked.of(&fixture.content), &asked) {
                 (Some((_, slice)), Asked::Nothing) => {
                     assert_eq!(status, 200);
@@ -102,14 +102,14 @@ proptest! {
                     assert_eq!(status, 206);
                     assert!(body == slice);
                     let range = format!("bytes {start}-{}/{SIZE}", start + slice.len() - 1);
-                    assert_eq!(told("content-range"), Some(range));
+                    assert_eq!(header_text("content-range"), Some(range));
                 }
                 (None, _) => {
                     assert_eq!(status, 416);
-                    assert_eq!(told("content-range"), Some(format!("bytes */{SIZE}")));
+                    assert_eq!(header_text("content-range"), Some(format!("bytes */{SIZE}")));
                 }
             }
-            assert_eq!(told("content-length"), Some(body.len().to_string()));
+            assert_eq!(header_text("content-length"), Some(body.len().to_string()));
         });
     }
 }

@@ -137,11 +137,11 @@ fn home_announces_public_blob_to_waiters() {
         let public = |command: &Command| {
             matches!(command, Command::Answer { frame: Frame::Public { size: 70_000, lasts: 3600 }, .. })
         };
-        let (said, sent) = (
+        let (stated, sent) = (
             commands.iter().position(public),
             commands.iter().position(|command| matches!(command, Command::Send { .. })),
         );
-        assert_eq!((said.is_some(), sent.is_some()), (end_read, true), "{commands:?}");
-        assert!(said < sent, "before the bytes");
+        assert_eq!((stated.is_some(), sent.is_some()), (end_read, true), "{commands:?}");
+        assert!(stated < sent, "before the bytes");
     }
 }

@@ -11,12 +11,12 @@ fn leaving_node_announces_and_keeps_cache() {
     scheduler.step(at(100_000), Event::Restored { object: OBJECT, size: Some(8 * PIECE), pieces, sealed: true });
     let commands = scheduler.step(at(100_001), Event::Drain);
     let place = |what: fn(&Command) -> bool| commands.iter().position(what);
-    let told = place(
+    let announced = place(
         |command| matches!(command, Command::Report { report, .. } if report.updates.iter().all(|updates| updates.have.is_empty())),
     );
     let gossip = place(|command| matches!(command, Command::Gossip { summary } if summary.objects.is_empty()));
     let drained = place(|command| matches!(command, Command::Drained));
-    assert!(told.is_some() && told < drained && gossip.is_some() && gossip < drained, "{commands:?}");
+    assert!(announced.is_some() && announced < drained && gossip.is_some() && gossip < drained, "{commands:?}");
     let later = until(&mut scheduler, at(160_000));
     assert!(!later.iter().any(|command| matches!(command, Command::Unlink { .. })));
     let commands =
@@ -187,7 +187,7 @@ fn tombstones_are_rebroadcast() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
     scheduler.step(at(100_000), Event::Forget { object: OBJECT, lasts: Duration::from_secs(7200) });
-    let mut told = |hours: std::ops::Range<u64>, joins: Option<Peer>| {
+    let mut announced = |hours: std::ops::Range<u64>, joins: Option<Peer>| {
         let begin = at(100_000 + hours.start * 3_600_000);
         let mut sent = scheduler.step(begin, view(&[Some(other(1)), joins].into_iter().flatten().collect::<Vec<_>>()));
         // Long enough for a summary and its jitter.
@@ -196,11 +196,11 @@ fn tombstones_are_rebroadcast() {
         sent.extend(until(&mut scheduler, at(100_000 + hours.end * 3_600_000)));
         (soon, gossips(&sent))
     };
-    let (soon, all) = told(0..1, None);
+    let (soon, all) = announced(0..1, None);
     assert!(soon >= 2 && all <= 12, "{soon} times soon, {all} times in an hour");
-    let (soon, all) = told(1..2, Some(other(2)));
+    let (soon, all) = announced(1..2, Some(other(2)));
     assert!(soon >= 1 && all <= 12, "{soon} times soon after a join, {all} times in an hour");
-    assert_eq!(told(3..9, None).1, 0, "the tombstone has expired");
+    assert_eq!(announced(3..9, None).1, 0, "the tombstone has expired");
 }
 
 /// Counts the tombstone broadcasts.

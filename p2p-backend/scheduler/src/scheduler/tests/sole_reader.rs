@@ -21,14 +21,14 @@ fn free() -> Event {
 
 #[test]
 fn sole_reader_reads_registry_and_gets_referrals() {
-    let told = |group| {
+    let outcome = |group| {
         let mut scheduler = new_scheduler(Config::default());
         scheduler.step(at(100_000), view(&[other(1), other(2)]));
         scheduler.step(at(100_000), free());
         let commands = scheduler.step(at(100_000), asked(other(1), 1, PieceRequest { group, ..reader() }));
         (!leases(&commands).is_empty()).then_some((scheduler, group))
     };
-    let (mut scheduler, group) = (0..100).find_map(told).expect("we are the home of some");
+    let (mut scheduler, group) = (0..100).find_map(outcome).expect("we are the home of some");
     let commands = scheduler.step(at(100_001), asked(other(2), 2, PieceRequest { group, ..reader() }));
     let sent_on = |command: &Command| match command {
         Command::Answer { frame: Frame::Refer { holders, .. }, .. } => holders[0].peer == other(1),
@@ -147,19 +147,19 @@ fn confirmed_sole_reader_reads_while_asking() {
             assert!(time >= first + 500);
             break (time, outgoing, mask, commands);
         }
-        let told = scheduler.step(at(time + 1), Event::Framed { outgoing, frame: Frame::Lease { mask } });
-        assert_eq!(reads(&told).len(), 1, "{told:?}");
-        read(&mut scheduler, time + 30, &told);
+        let outcome = scheduler.step(at(time + 1), Event::Framed { outgoing, frame: Frame::Lease { mask } });
+        assert_eq!(reads(&outcome).len(), 1, "{outcome:?}");
+        read(&mut scheduler, time + 30, &outcome);
     };
     // The lease causes no second read.
-    let told = scheduler.step(at(time + 1), Event::Framed { outgoing, frame: Frame::Lease { mask } });
-    assert!(reads(&told).is_empty() && !stops(&told), "{told:?}");
+    let outcome = scheduler.step(at(time + 1), Event::Framed { outgoing, frame: Frame::Lease { mask } });
+    assert!(reads(&outcome).is_empty() && !stops(&outcome), "{outcome:?}");
     read(&mut scheduler, time + 30, &ahead);
     let (time, outgoing, mask, ahead) = next(&mut scheduler);
     assert_eq!(reads(&ahead).len(), 1);
     let holders = vec![Holder { peer: other(1), have: mask, coming: Mask::NONE, backlog: 0 }];
-    let told = scheduler.step(at(time + 1), Event::Framed { outgoing, frame: Frame::Refer { mask, holders } });
-    assert!(stops(&told) && asks(&told).len() == 1, "{told:?}");
+    let outcome = scheduler.step(at(time + 1), Event::Framed { outgoing, frame: Frame::Refer { mask, holders } });
+    assert!(stops(&outcome) && asks(&outcome).len() == 1, "{outcome:?}");
     assert!(reads(&next(&mut scheduler).3).is_empty());
 }
 
@@ -183,9 +183,10 @@ fn unauthorized_home_lease_implies_no_sole_reader() {
             continue;
         };
         assert!(reads(&commands).is_empty(), "piece {piece}: {commands:?}");
-        let told = scheduler.step(at(time + 1), Event::Framed { outgoing, frame: Frame::Lease { mask: request.mask } });
-        assert_eq!(reads(&told).len(), 1, "{told:?}");
-        read(&mut scheduler, time + 30, &told);
+        let outcome =
+            scheduler.step(at(time + 1), Event::Framed { outgoing, frame: Frame::Lease { mask: request.mask } });
+        assert_eq!(reads(&outcome).len(), 1, "{outcome:?}");
+        read(&mut scheduler, time + 30, &outcome);
     }
 }
 
