@@ -8,6 +8,7 @@
 mod compat;
 pub mod config;
 pub mod credentials;
+mod error;
 pub mod go_flags;
 pub mod http;
 #[doc(hidden)]

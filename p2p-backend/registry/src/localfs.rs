@@ -10,7 +10,7 @@ use bytes::Bytes;
 use nydus_rafs::BlobId;
 
 use crate::config;
-use crate::route::SourceError;
+use crate::error::SourceError;
 
 /// Directories with blobs, or a single file that serves every blob id.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -11,8 +11,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use nydus_rafs::BlobId;
 
+use crate::error::SourceError;
 use crate::registry::lock;
-use crate::route::SourceError;
 
 /// A fault of one read.
 #[derive(Debug, Clone, PartialEq, Eq)]

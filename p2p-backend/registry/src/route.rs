@@ -10,7 +10,6 @@
 //! A read that fails or stalls falls back to other locations of the same blobs (`alternatives`).
 
 mod alternatives;
-mod error;
 mod health;
 mod priority;
 mod renewal;
@@ -34,7 +33,6 @@ use tokio::time::{Instant, timeout_at};
 
 pub use alternatives::Alternative;
 use alternatives::Alternatives;
-pub use error::SourceError;
 pub use priority::Priority;
 pub use renewal::CredentialSource;
 use source::{SourceRequest, SourceResponse};
@@ -43,12 +41,12 @@ pub use whole::WholeBlob;
 
 use crate::config::{BackendKind, Config};
 use crate::credentials::Credential;
+pub use crate::error::SourceError;
 use crate::http::{Pools, Timeouts};
 use crate::localfs::LocalFs;
 use crate::memory::Memory;
 use crate::metrics::Counters;
 use crate::registry::{Progress, lock};
-use rounds::{Failure, RetryAction};
 
 /// Minimum interval between warnings about the same failure of one blob; the others are logged at `debug`.
 const LOG_INTERVAL: Duration = Duration::from_secs(1);

@@ -9,9 +9,10 @@ use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout};
 
 use super::health::FailureCost;
-use super::source::{Source, SourceRequest, SourceResponse};
+use super::source::{RetryAction, Source, SourceRequest, SourceResponse};
 use super::sources::Sources;
-use super::{Reply, Route, SourceError, Urgency, error};
+use super::{Reply, Route, SourceError, Urgency};
+use crate::error::Failure;
 use crate::http::HttpError;
 use crate::registry::RegistryError;
 
@@ -157,41 +158,6 @@ async fn attempt(
         }
     };
     (timeout(limit, raised).await, queued)
-}
-
-/// What to do after a source's error.
-pub(crate) enum RetryAction {
-    /// Try the next source, and all of them again later.
-    Retry,
-    /// The same, for a few rounds only: the response is malformed, perhaps permanently.
-    RetryBriefly,
-    /// No other source can help.
-    Stop(fn(RegistryError) -> Failure),
-}
-
-/// Why the rounds ended.
-pub(crate) enum Failure {
-    Denied(RegistryError),
-    Missing(RegistryError),
-    Unavailable(RegistryError),
-    Deadline(Option<RegistryError>),
-}
-
-impl Failure {
-    fn into_error(self, place: String, blob: BlobId, after: Duration) -> SourceError {
-        match self {
-            Self::Denied(source) => SourceError::Denied { place, blob, source: Box::new(source) },
-            Self::Missing(source) => SourceError::Missing { place, blob, source: Box::new(source) },
-            Self::Unavailable(source) => {
-                let advice = error::advice(&source);
-                SourceError::Unavailable { place, blob, source: Box::new(source), advice }
-            }
-            Self::Deadline(last) => {
-                let advice = last.as_ref().map_or("", error::advice);
-                SourceError::Deadline { place, blob, after, last: last.map(Box::new), advice }
-            }
-        }
-    }
 }
 
 /// Returns a time between half of `wait` and `wait`, so that readers do not retry in lockstep.

@@ -14,7 +14,8 @@ use tokio::time::Instant;
 
 use super::health::{FailureCost, Health, Pause};
 use super::priority::PREFETCH_STALL_TIMEOUT;
-use super::{Avoid, Failure, Priority, RetryAction, Urgency};
+use super::{Avoid, Priority, Urgency};
+use crate::error::Failure;
 use crate::http::{HttpError, Step, step};
 use crate::registry::head::{AWAITED, PRIORITY};
 use crate::registry::{BlobRequest, BlobStream, Client, Progress, RegistryError, lock};
@@ -80,6 +81,16 @@ impl SourceRequest<'_> {
             Self::Size | Self::Whole { .. } => 0,
         }
     }
+}
+
+/// What to do after a source's error.
+pub(super) enum RetryAction {
+    /// Try the next source, and all of them again later.
+    Retry,
+    /// The same, for a few rounds only: the response is malformed, perhaps permanently.
+    RetryBriefly,
+    /// No other source can help.
+    Stop(fn(RegistryError) -> Failure),
 }
 
 /// A source's response.

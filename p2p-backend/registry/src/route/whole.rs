@@ -6,7 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use nydus_rafs::BlobId;
 
-use super::{Route, SourceError, Urgency, error};
+use super::{Route, SourceError, Urgency};
+use crate::error;
 use crate::registry::BlobStream;
 
 /// Bytes read at once from places that are no streams.

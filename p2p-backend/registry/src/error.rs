@@ -109,8 +109,33 @@ impl SourceError {
     }
 }
 
+/// The final failure of a read, without its context.
+pub(crate) enum Failure {
+    Denied(RegistryError),
+    Missing(RegistryError),
+    Unavailable(RegistryError),
+    Deadline(Option<RegistryError>),
+}
+
+impl Failure {
+    pub(crate) fn into_error(self, place: String, blob: BlobId, after: Duration) -> SourceError {
+        match self {
+            Self::Denied(source) => SourceError::Denied { place, blob, source: Box::new(source) },
+            Self::Missing(source) => SourceError::Missing { place, blob, source: Box::new(source) },
+            Self::Unavailable(source) => {
+                let advice = advice(&source);
+                SourceError::Unavailable { place, blob, source: Box::new(source), advice }
+            }
+            Self::Deadline(last) => {
+                let advice = last.as_ref().map_or("", advice);
+                SourceError::Deadline { place, blob, after, last: last.map(Box::new), advice }
+            }
+        }
+    }
+}
+
 /// Returns the suggested fix for `error`; begins with `; ` or is empty.
-pub(super) fn advice(error: &RegistryError) -> &'static str {
+pub(crate) fn advice(error: &RegistryError) -> &'static str {
     match error {
         RegistryError::Http(HttpError::Untrusted { .. }) => {
             "; add its CA certificate to `ca_cert_files`, or install the system's ca-certificates"
