@@ -47,7 +47,7 @@ use tokio_util::sync::CancellationToken;
 pub use config::Config;
 pub use gossip::{Audience, GossipError};
 pub use link::LinkError;
-pub use members::Table;
+pub use member::Table;
 pub use pool::RequestError;
 pub use proof::ProofError;
 

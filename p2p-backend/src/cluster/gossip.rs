@@ -28,8 +28,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::identity::Identity;
 use super::log_throttle::LogThrottle;
-use super::member::{Member, Standing};
-use super::members::{Members, Table};
+use super::member::{Member, Standing, Table};
+use super::members::Members;
 use super::peer::{Peer, peer_id};
 
 /// Outgoing connections to peers that receive this node's summaries.

@@ -1,6 +1,7 @@
 //! The member record that SWIM distributes.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
@@ -40,6 +41,9 @@ pub struct Member {
     /// Its life cycle state.
     pub standing: Standing,
 }
+
+/// The live members, including this node, sorted by peer id.
+pub type Table = Arc<Vec<Member>>;
 
 impl Member {
     /// Returns the first revision of the record for `peer`.
