@@ -1,5 +1,8 @@
 //! The public paths and names of earlier releases.
 
+#[cfg(feature = "mirror")]
+pub(crate) mod log_targets;
+
 // `mirror::Config` has a field whose type was released under this name.
 #[cfg(feature = "node")]
 #[doc(hidden)]

@@ -376,7 +376,7 @@ impl Config {
             key: "log_level".into(),
             reason: format!("`{}`: {source}; give error, warn, info, debug or trace", self.log_level),
         })?;
-        self.log_level = super::log_filter::with_moved_targets(&self.log_level);
+        self.log_level = crate::compat::log_targets::with_moved_targets(&self.log_level);
         Ok(self)
     }
 }

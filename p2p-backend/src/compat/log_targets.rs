@@ -1,0 +1,61 @@
+//! Keeps log filters working that name the modules of earlier releases.
+
+/// Released paths below `nydus_backend`, and where their log lines come from today.
+const MOVED: &[(&str, &[&str])] = &[
+    ("node", &["cluster"]),
+    ("node::remembered", &["cluster::peer_cache"]),
+    ("mirror::blob", &["cache::blob"]),
+    ("mirror::ledger", &["cache::auth_file"]),
+    ("mirror::quota", &["cache::store"]),
+    ("mirror::listener", &["proxy::listener"]),
+    ("mirror::server", &["proxy"]),
+    ("mirror::fetch", &["transfer::registry_reads", "transfer::storing"]),
+    ("mirror::reader", &["transfer::blob_reader"]),
+    ("mirror::upstream", &["transfer::upstream"]),
+    ("mirror::driver", &["transfer"]),
+    ("mirror::driver::admitting", &["transfer::storing"]),
+    ("mirror::driver::answering", &["transfer::uploads"]),
+    ("mirror::driver::asking", &["transfer::peer_requests"]),
+    ("mirror::driver::reading", &["transfer::registry_reads"]),
+    ("mirror::driver::tombs", &["transfer::tombstones"]),
+    ("mirror::driver::vouches", &["cache::attestations"]),
+];
+
+/// Puts directives for today's modules before `filter`, whose own therefore win. Doing it twice changes nothing.
+pub(crate) fn with_moved_targets(filter: &str) -> String {
+    let mut added = Vec::new();
+    for directive in filter.split(',').filter_map(|directive| directive.trim().strip_prefix("nydus_backend")) {
+        let (path, rest) = directive.split_at(directive.find(['=', '[']).unwrap_or(directive.len()));
+        let module = path.trim_start_matches("::");
+        let mut targets = match module.split("::").next() {
+            Some("" | "config" | "credentials" | "http" | "registry") => vec![format!("nydus_registry{path}")],
+            _ if module == "mirror" => ["cache", "proxy", "transfer"].map(|new| format!("nydus_backend::{new}")).into(),
+            _ => Vec::new(),
+        };
+        if let Some((below, new)) = MOVED.iter().rev().find_map(|(old, new)| Some((module.strip_prefix(old)?, new))) {
+            targets.extend(new.iter().map(|new| format!("nydus_backend::{new}{below}")));
+        }
+        added.extend(targets.into_iter().map(|target| format!("{target}{rest},")));
+    }
+    added.retain(|directive| !filter.contains(directive));
+    added.concat() + filter
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn released_targets_map_to_current_modules() {
+        for (filter, added) in [
+            ("info,nydus_backend::proxy=off", ""),
+            ("info,nydus_backend=debug", "nydus_registry=debug,"),
+            ("nydus_backend::registry::token=trace", "nydus_registry::registry::token=trace,"),
+            ("nydus_backend::node::gossip=off", "nydus_backend::cluster::gossip=off,"),
+            ("nydus_backend::mirror::driver::asking=trace", "nydus_backend::transfer::peer_requests=trace,"),
+            ("nydus_backend::mirror", "nydus_backend::cache,nydus_backend::proxy,nydus_backend::transfer,"),
+        ] {
+            assert_eq!(with_moved_targets(&with_moved_targets(filter)), format!("{added}{filter}"));
+        }
+    }
+}
