@@ -24,6 +24,7 @@ pub mod route;
 #[doc(hidden)]
 pub mod text;
 
+pub use compat::*;
 pub use config::{BackendKind, Config};
 pub use credentials::Credential;
-pub use route::{Avoid, CredentialSource, Priority, Route, RouteOptions, Served, SourceError, Urgency, WholeBlob};
+pub use route::{Avoid, CredentialSource, Priority, Route, RouteOptions, Served, SourceError, Urgency};

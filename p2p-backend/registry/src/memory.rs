@@ -66,6 +66,7 @@ impl Memory {
     }
 
     /// Sets the fault of every read while the queue is empty; `None` clears it.
+    #[deprecated = "use `inject`"]
     pub fn inject_always(&self, fault: Option<Fault>) {
         *lock(&self.0.always) = fault;
     }

@@ -61,6 +61,7 @@ impl Reference {
 
     /// Returns the name of the manifest `digest` in the same repository.
     #[must_use]
+    #[deprecated = "parse a reference that has the digest"]
     pub fn with_digest(&self, digest: &str) -> Self {
         Self { tag: None, digest: Some(digest.to_owned()), ..self.clone() }
     }
