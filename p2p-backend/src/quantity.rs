@@ -4,29 +4,17 @@ use std::time::Duration;
 
 use serde::{Deserialize, Deserializer};
 
-/// Reads `500ms`, `10s`, `2m`.
+/// Deserializes a duration such as `500ms`, `10s` or `1h30m`.
 pub(crate) fn duration<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
     let text = String::deserialize(from)?;
-    parse_duration(&text)
-        .ok_or_else(|| serde::de::Error::custom(format!("`{text}` is not a time such as 500ms, 10s or 2m")))
+    humantime::parse_duration(&text)
+        .map_err(|_| serde::de::Error::custom(format!("`{text}` is not a time such as 500ms, 10s, 2m or 1h30m")))
 }
 
-/// Reads `20GiB`, `512MiB`, `10GB`, plain bytes.
+/// Deserializes a size with [`parse_size`].
 pub(crate) fn size<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
     let text = String::deserialize(from)?;
     parse_size(&text).ok_or_else(|| serde::de::Error::custom(format!("`{text}` is not a size such as 512MiB or 20GiB")))
-}
-
-fn parse_duration(text: &str) -> Option<Duration> {
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let (number, unit) = text.split_at(digits);
-    let number: u64 = number.parse().ok()?;
-    match unit.trim() {
-        "ms" => Some(Duration::from_millis(number)),
-        "s" => Some(Duration::from_secs(number)),
-        "m" => Some(Duration::from_secs(number.checked_mul(60)?)),
-        _ => None,
-    }
 }
 
 /// Parses `20GiB`, `512MiB`, `10GB`, plain bytes.
@@ -47,4 +35,38 @@ pub fn parse_size(text: &str) -> Option<u64> {
         _ => return None,
     };
     number.checked_mul(factor)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use serde::de::value::{Error, StrDeserializer};
+
+    use super::*;
+
+    fn parse(text: &str) -> Result<Duration, Error> {
+        duration(StrDeserializer::new(text))
+    }
+
+    #[test]
+    fn durations_accept_hours_and_days() {
+        for (text, seconds) in [("1h", 3600), ("1h30m", 5400), ("7d", 604_800)] {
+            assert_eq!(parse(text), Ok(Duration::from_secs(seconds)));
+        }
+        for text in ["", "10", "s", "-1s", ".5s", "soon", "18446744073709551615m"] {
+            assert!(parse(text).unwrap_err().to_string().contains("such as 500ms"), "{text}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn released_durations_keep_their_value(
+            number in prop_oneof![0..100_u64, 0..1_u64 << 32],
+            (unit, millis) in prop::sample::select(vec![("ms", 1), ("s", 1000), ("m", 60_000)]),
+            (zeros, inner, trailing) in ("0{0,30}", r"\s{0,2}", r"\s{0,2}"),
+        ) {
+            let text = format!("{zeros}{number}{inner}{unit}{trailing}");
+            prop_assert_eq!(parse(&text), Ok(Duration::from_millis(number * millis)));
+        }
+    }
 }

@@ -470,7 +470,10 @@ mod tests {
         assert!(error_of("quota = \"1MiB\"").contains("16MiB"));
         assert!(error_of("quota = 5").contains("quota"));
         assert!(error_of("data_dir = \"x\"").contains("data_dir"));
-        assert!(error_of("[timeouts]\nstall = \"1h\"").contains("500ms"));
+        let malformed = error_of("[timeouts]\nstall = \"soon\"");
+        assert!(malformed.contains("timeouts.stall") && malformed.contains("500ms"), "{malformed}");
+        assert!(error_of("[timeouts]\nstall = \"1h\"").contains("`timeouts.stall`: 3600s is out of range"));
+        assert_eq!(parse("[rights]\ngrace = \"1h30m\"").unwrap().rights.grace, Duration::from_secs(5400));
         assert!(error_of("[timeouts]\nstall = \"0s\"").contains("timeouts.stall"));
         let extra = |text| ExtraConfig::parse(text, Path::new("x")).map(|extra| extra.whole_blob);
         assert_eq!(extra("[timeouts]\nwhole_blob = \"5m\"").unwrap(), Duration::from_secs(300));
