@@ -8,12 +8,11 @@ use std::process::Command;
 use std::sync::Arc;
 
 use nydus_backend::http::Tls;
+use nydus_test_support::needs;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::{ServerConfig, crypto};
-
-use crate::server::skipped;
 
 /// A CA, and a certificate that it issued for 127.0.0.1.
 pub(crate) struct Authority {
@@ -35,7 +34,7 @@ impl Authority {
                 "x509 -req -in server.csr -CA ca.pem -CAkey ca.key -CAcreateserial -days 2 -extfile names -out server.pem",
             );
         if !made {
-            skipped("the program `openssl` does not make certificates here");
+            needs::skip("an `openssl` that creates certificates");
         }
         made.then_some(Self { dir })
     }

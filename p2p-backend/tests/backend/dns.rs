@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 
 use nydus_backend::http::{Reach, Timeouts};
 use nydus_backend::registry::{Client, ClientOptions, RegistryError, Scheme};
+use nydus_test_support::needs;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use crate::child;
-use crate::server::{Reply, Server, digest, long_timeouts, sample, skipped};
+use crate::server::{Reply, Server, digest, long_timeouts, sample};
 
 /// Returns whether this is the process whose `/etc/hosts` may be written; else runs the test `name` in one.
 async fn has_private_hosts(name: &str) -> bool {
@@ -20,7 +21,7 @@ async fn has_private_hosts(name: &str) -> bool {
     let hosts = tempfile::NamedTempFile::new().unwrap();
     match child::run_with_hosts(&format!("dns::{name}"), hosts.path(), &[]).await {
         Some(output) => child::succeeded(&output),
-        None => skipped("a mount namespace cannot be had"),
+        None => needs::skip("a mount namespace"),
     }
     false
 }
@@ -82,7 +83,7 @@ async fn other_family_is_tried_in_parallel() {
     let port = server.address.port();
     name(&["::1", "127.0.0.1"]);
     if TcpSocket::new_v6().and_then(|socket| socket.bind("[::1]:0".parse().unwrap())).is_err() {
-        return skipped("there is no IPv6 here");
+        return needs::skip("IPv6");
     }
     let _dead = blackhole(format!("[::1]:{port}").parse().unwrap()).await;
     let begin = Instant::now();

@@ -8,10 +8,11 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use nydus_backend::registry::{Client, ClientOptions, Mounted, RegistryError, Scheme};
 use nydus_backend::{Config, Credential, Route, RouteOptions, Urgency};
+use nydus_test_support::needs;
 use serde_json::json;
 
 use crate::authority::Authority;
-use crate::server::{Reply, Seen, Server, digest, sample, skipped};
+use crate::server::{Reply, Seen, Server, digest, sample};
 
 struct Registry {
     child: Child,
@@ -41,7 +42,7 @@ async fn start(tls: &str, more: &str) -> Option<Registry> {
     match started {
         Ok(child) => Some(Registry { child, host, _data: data }),
         Err(error) => {
-            skipped(&format!("docker-registry cannot be started: {error}"));
+            needs::skip(format_args!("docker-registry ({error})"));
             None
         }
     }

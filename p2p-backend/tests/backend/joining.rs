@@ -7,6 +7,7 @@ use std::process::{Child, Command, Stdio};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nydus_backend::overview::{Delivery, Diagnosis, Peer};
+use nydus_test_support::needs;
 use serde::de::DeserializeOwned;
 use tempfile::TempDir;
 
@@ -26,8 +27,7 @@ impl Machine {
         let mut holder = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         if BufReader::new(holder.stdout.as_mut().unwrap()).lines().next().is_none() {
             holder.wait().unwrap();
-            assert!(std::env::var_os("CI").is_none(), "no namespaces, and in CI nothing may be skipped");
-            println!("skipped: needs network namespaces, ip and curl");
+            needs::skip("network namespaces, ip and curl");
             return None;
         }
         let dir = tempfile::tempdir().unwrap();

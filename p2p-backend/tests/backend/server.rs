@@ -219,13 +219,6 @@ pub(crate) fn sample(length: usize) -> Bytes {
     (0..length).map(|at| u8::try_from((at * 31 + at / 251) % 256).unwrap()).collect()
 }
 
-/// Says why a proof was left out; in CI nothing may be.
-#[expect(clippy::print_stdout, reason = "a skipped test says why")]
-pub(crate) fn skipped(why: &str) {
-    assert!(std::env::var_os("CI").is_none(), "{why}, and in CI nothing may be skipped");
-    println!("skipped: {why}");
-}
-
 async fn serve(mut stream: BufStream<TcpStream>, log: &Mutex<Vec<Seen>>, handler: &Handler) -> std::io::Result<()> {
     // Parsed as HTTP, the random bytes of a ClientHello sometimes look like an unfinished head, and the client waits for its timeout.
     if stream.fill_buf().await?.first() == Some(&TLS_HANDSHAKE) {

@@ -94,19 +94,13 @@ async fn quota_evicts_lru_but_not_pinned() {
     assert!(node.metric("nydus_p2p_unkept_pieces_total").await > 0);
 }
 
-#[expect(clippy::print_stderr, reason = "a skipped test says so")]
 #[tokio::test(flavor = "multi_thread")]
 async fn full_disk_still_serves() {
     let dir = tempfile::tempdir().unwrap();
     let flags = nix::mount::MsFlags::empty();
     if let Err(error) = nix::mount::mount(Some("tmpfs"), dir.path(), Some("tmpfs"), flags, Some("size=4m,nr_inodes=64"))
     {
-        assert!(
-            std::env::var_os("CI").is_none(),
-            "no tmpfs can be mounted ({error}), and in CI nothing may be skipped"
-        );
-        eprintln!("skipped: mounting a small tmpfs is not allowed here: {error}");
-        return;
+        return nydus_test_support::needs::skip(format_args!("permission to mount a tmpfs ({error})"));
     }
     struct Mounted<'a>(&'a Path);
     impl Drop for Mounted<'_> {
