@@ -181,7 +181,7 @@ impl Driver {
         let mut probed = self.upstreams.probe(&call, context.no_peer).await;
         if matches!(probed, Err(UpstreamError::Unsized { .. })) && !takes_all {
             if asks_peers && let Some(size) = self.size_from_peers(object).await {
-                self.feed(Event::CheckLabel { access, verdict: Verdict::Granted });
+                self.feed(Event::Checked { access, verdict: Verdict::Granted });
                 return Ok(size);
             }
             probed = self.upstreams.probe(&Call { takes_all: true, ..call }, context.no_peer).await;
@@ -198,7 +198,7 @@ impl Driver {
                 if error.is_refusal() { Verdict::Denied } else { Verdict::Unknown }
             }
         };
-        self.feed_all(&mut state, [Event::CheckLabel { access, verdict }]);
+        self.feed_all(&mut state, [Event::Checked { access, verdict }]);
         probed
     }
 

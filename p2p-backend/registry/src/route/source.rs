@@ -191,7 +191,7 @@ impl Source {
         let status = error.status();
         match error {
             RegistryError::Http(HttpError::Silent { .. } | HttpError::Stalled { .. }) => {
-                self.failed(FailureCost::Timeout)
+                self.failed(FailureCost::Timeout);
             }
             RegistryError::Http(HttpError::Connect { slow: true, .. }) => self.failed(FailureCost::Timeout),
             RegistryError::Http(_) => self.failed(FailureCost::Quick),

@@ -322,7 +322,7 @@ impl Scheduler {
             End::Finished | End::Declined => {}
             // A dead peer will refuse the next connection.
             End::Broken if !self.peers.health.connection_broke(scope.peer, now) => {
-                backoff = Backoff::Busy(now + BUSY_RETRY)
+                backoff = Backoff::Busy(now + BUSY_RETRY);
             }
             End::Broken | End::Refused => self.mark_unreachable(scope.peer),
         }
