@@ -71,7 +71,7 @@ impl Flags {
     }
 }
 
-#[expect(clippy::print_stderr, reason = "the last word of a program that could not start")]
+#[expect(clippy::print_stderr, reason = "reports why the program could not start")]
 fn main() -> ExitCode {
     if let Some(exit) = nydus_package::generate_if_requested(Flags::command) {
         return exit;

@@ -281,7 +281,7 @@ impl Route {
             (SourceResponse::Bytes(bytes, ignores_ranges), source, from_mirror) => {
                 Ok(Served { bytes, source, from_mirror, ignores_ranges })
             }
-            _ => unreachable!("bytes were asked for"),
+            _ => unreachable!("bytes were requested"),
         }
     }
 

@@ -17,7 +17,7 @@ use crate::registries::split_origin;
 use crate::time::Time;
 pub(crate) use pending::PendingChecks;
 
-/// Beyond so many grants the older half is dropped, which costs a request each.
+/// Beyond this many grants the older half is dropped, which costs a request each.
 const MAX_GRANTS: usize = 65_536;
 
 /// A caller reading a blob or manifest of a repository.
@@ -46,17 +46,17 @@ impl AuthKeys {
         blake3::keyed_hash(&self.0, &parts.concat()).into()
     }
 
-    /// Stands for the value of an Authorization header.
+    /// Hashes the value of an Authorization header.
     pub fn caller(&self, authorization: &[u8]) -> [u8; 32] {
         self.hash(&[b"caller", authorization])
     }
 
-    /// Stands for the mark of a credential, which outlives its tokens.
+    /// Hashes the mark of a credential, which outlives its tokens.
     pub fn mark(&self, mark: &[u8]) -> [u8; 32] {
         self.hash(&[b"mark", mark])
     }
 
-    /// Stands for an access.
+    /// Hashes an access.
     pub fn key(&self, access: &Access) -> [u8; 32] {
         let caller = access.caller.unwrap_or_else(|| self.hash(&[b"nobody"]));
         let (host, repo) = split_origin(&access.origin);
@@ -78,9 +78,9 @@ impl AuthKeys {
 pub enum Authorization {
     /// The registry has to be asked.
     Unknown,
-    /// Good if the registry cannot be asked.
+    /// Valid only while the registry is unreachable.
     Stale(Option<u64>),
-    /// Good.
+    /// Valid.
     Fresh(Option<u64>),
 }
 
@@ -89,9 +89,9 @@ pub enum Authorization {
 pub struct SavedGrant {
     /// See [`AuthKeys::key`].
     pub key: [u8; 32],
-    /// Of the blob.
+    /// The blob's size.
     pub size: u64,
-    /// Until it expires.
+    /// The remaining lifetime.
     pub left: Duration,
 }
 

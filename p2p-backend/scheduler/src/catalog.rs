@@ -22,7 +22,7 @@ const MAX_UNSIZED_PIECES: u32 = 4096;
 #[derive(Debug, Default)]
 pub(crate) struct Catalog {
     blobs: BTreeMap<Object, Blob>,
-    /// Stands for every untracked blob.
+    /// The default for every untracked blob.
     unknown: Blob,
 }
 

@@ -23,7 +23,7 @@ pub struct Config {
     pub node_window: usize,
     /// Pieces in one request to a holder.
     pub run: u32,
-    /// A holder with so many pieces to send is not asked.
+    /// A holder with this many pieces to send is not asked.
     pub backlog: u32,
     /// Concurrent uploads of one piece.
     pub uploads_per_piece: usize,
@@ -37,17 +37,17 @@ pub struct Config {
     pub queue: usize,
     /// An older upload is slow.
     pub slow_upload: Duration,
-    /// The least time without a response after which a second holder is asked.
+    /// The minimum time without a response after which a second holder is asked.
     pub hedge: Duration,
-    /// A peer that is silent for twice as long is unreachable; for so long if other peers have given up on it.
+    /// A peer is unreachable after twice this silence, or after this silence if other peers have given up on it.
     pub peer_timeout: Duration,
-    /// Of keepalives to waiting peers, and of lease renewals.
+    /// The interval of keepalives to waiting peers, and of lease renewals.
     pub keepalive_interval: Duration,
     /// Holder updates within this time share a report.
     pub report: Duration,
-    /// The least time between two summaries.
+    /// The minimum time between two summaries.
     pub summary: Duration,
-    /// A download without progress for so long reads the registry.
+    /// A download without progress for this long reads the registry.
     pub registry_fallback_after: Duration,
     /// Spreads those reads of different nodes.
     pub registry_fallback_jitter: Duration,
@@ -61,7 +61,7 @@ pub struct Config {
     pub peer_retry_after: Duration,
     /// Spreads the reports to new home nodes after a change of the view.
     pub rereport: Duration,
-    /// For so long after its start a home node looks for unreported replicas.
+    /// For this long after its start a home node looks for unreported replicas.
     pub newcomer: Duration,
     /// How long a withdrawn blob is still served.
     pub eviction_notice: Duration,

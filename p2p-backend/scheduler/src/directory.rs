@@ -30,7 +30,7 @@ const MAX_LISTED_GROUPS: u32 = 65_536;
 #[derive(Debug, Default)]
 pub(crate) struct Directory {
     blobs: BTreeMap<Object, BlobDirectory>,
-    /// Stands for every untracked blob.
+    /// The default for every untracked blob.
     unknown: BlobDirectory,
     claims: BTreeMap<Object, BTreeSet<Peer>>,
     generations: BTreeMap<Peer, u64>,

@@ -203,7 +203,7 @@ pub(crate) struct Download {
     state: State,
     readers: BTreeSet<ReaderId>,
     accepts: Accepts,
-    /// The least depth that was told to a peer. Waiting for a peer at or beyond it could close a cycle.
+    /// The least depth that was announced to a peer. Waiting for a peer at or beyond it could close a cycle.
     ceiling: Option<u8>,
     priority: queue::Priority,
 }

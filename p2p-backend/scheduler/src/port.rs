@@ -1,6 +1,6 @@
 //! The interface between the [`Scheduler`](crate::Scheduler) and its driver.
 //!
-//! The driver passes each [`Event`] to `step`, carries out every [`Command`] in order, and sends [`Event::Tick`] when `wake` says so. It may be
+//! The driver passes each [`Event`] to `step`, carries out every [`Command`] in order, and sends [`Event::Tick`] when `wake` is due. It may be
 //! late, but drops no command.
 //!
 //! ```text
@@ -68,7 +68,7 @@ pub enum Upstream {
     Registry,
 }
 
-/// With what an upstream is read.
+/// The credential of an upstream read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Credential {
     /// Anonymously, or with the account that this node lends.
@@ -149,7 +149,7 @@ pub enum Failure {
     Forgotten,
 }
 
-/// What is counted in the metrics.
+/// An event that the metrics count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Incident {
     Hedge,

@@ -130,7 +130,7 @@ impl PrefetchBudget {
         Some(self.next_byte).filter(|next| *next > now)
     }
 
-    /// A read of so many pieces begins.
+    /// A read of this many pieces begins.
     pub(crate) fn charge(&mut self, cx: &Context, pieces: u32) {
         let Some(cost) = (PIECE * 1_000_000).checked_div(cx.config.prefetch_rate).map(Duration::from_micros) else {
             return;

@@ -2,8 +2,8 @@
 //!
 //! Four rules hold throughout:
 //!
-//! * No cycle of waits: a node that lets peers wait tells its depth (0 reads the registry), and waits only for peers of less depth than
-//!   it ever told.
+//! * No cycle of waits: a node that lets peers wait announces its depth (0 reads the registry), and waits only for peers of less depth than
+//!   it ever announced.
 //! * Every wait ends: requests time out, and a download without progress falls back to the registry.
 //! * After two referrals the home node has to send the bytes.
 //! * A peer's piece is not cached, served or forwarded before its hash has matched.
@@ -255,7 +255,7 @@ impl Scheduler {
         }
     }
 
-    /// The process did not run for so long. Responses wait unread, so this silence counts against no peer; and what delays this node
+    /// The process did not run for this long. Responses wait unread, so this silence counts against no peer; and what delays this node
     /// may delay its peers.
     fn compensate_stall(&mut self, stall: Duration) {
         if stall.is_zero() || self.peers.epoch() == 0 {

@@ -71,7 +71,7 @@ impl Timing {
         self.piece_time.or_else(|| self.sampled(MIN_SAMPLE))
     }
 
-    /// Returns the time of so many pieces, or zero if nothing was received yet.
+    /// Returns the time of this many pieces, or zero if nothing was received yet.
     pub(crate) fn pieces(&self, count: u32) -> Duration {
         self.piece_time().unwrap_or_default() * count
     }

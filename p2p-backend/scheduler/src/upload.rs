@@ -19,7 +19,7 @@ use queue::{Upload, UploadQueue};
 const MAX_REQUESTS: u32 = 24;
 /// Peers that may wait for one piece in a small cluster: with more, the last would wait for the others' uploads.
 const MIN_WAITERS: usize = 3;
-/// One more may wait for each so many members, which keeps the tree of waiters shallow.
+/// One more may wait for each this many members, which keeps the tree of waiters shallow.
 const MEMBERS_PER_WAITER: usize = 1000;
 
 #[derive(Debug)]

@@ -14,7 +14,7 @@
 //! each sender's latest boot and last 128 numbers, and drops replays and packets of earlier boots. After its own
 //! restart it may accept an old packet once more, which is harmless because SWIM updates are versioned.
 //!
-//! A sender whose disk was restored counts from an earlier boot too. It is told the boot to overtake; its old packets
+//! A sender whose disk was restored counts from an earlier boot too. It is sent the boot to overtake; its old packets
 //! stay refused.
 
 use std::collections::HashMap;

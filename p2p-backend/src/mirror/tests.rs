@@ -206,7 +206,7 @@ async fn disconnecting_caller_does_not_affect_others() {
     assert!(first.await.unwrap_err().is_cancelled());
     origin.open_gate();
     assert!(second.await.unwrap() == content);
-    assert_eq!(origin.gets().len(), 1, "the fetch of the one who left went on for the other");
+    assert_eq!(origin.gets().len(), 1, "the fetch continued for the remaining caller");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -301,12 +301,12 @@ async fn manifests_are_cached_and_tags_revalidated() {
     assert_eq!((status, body.len()), (200, 0));
     assert_eq!(headers["docker-content-digest"].to_str().unwrap(), origin::sha256(b"{\"two\":2}"));
     let (status, ..) = send(node.get(tag).header("Authorization", "Bearer x")).await;
-    assert_eq!(status, 502, "but only to whom it was given");
+    assert_eq!(status, 502, "but only to authorized callers");
     origin.set(Mode::Plain);
     assert_eq!(send(node.get("/v2/a/b/manifests/v2")).await.0, 404);
     origin.set(Mode::Corrupt);
     let other = origin.manifest("a/b", "v3", "{\"three\":3}");
-    assert_eq!(send(node.get(&other)).await.0, 502, "a manifest that is not what its digest says is not passed on");
+    assert_eq!(send(node.get(&other)).await.0, 502, "a manifest with a wrong digest is not relayed");
 }
 
 #[tokio::test(flavor = "multi_thread")]

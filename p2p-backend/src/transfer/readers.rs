@@ -80,7 +80,7 @@ impl LocalReader {
 }
 
 impl DriverState {
-    /// Returns the reader's id, and the event that tells the scheduler of it.
+    /// Returns the reader's id, and the event that registers it with the scheduler.
     pub(super) fn add_reader(&mut self, local: LocalReader, pin: Option<&Pin>) -> (ReaderId, Event) {
         self.next += 1;
         let id = ReaderId(self.next);

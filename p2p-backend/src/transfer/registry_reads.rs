@@ -217,7 +217,7 @@ impl Transfer {
         self.answered.cancel();
     }
 
-    /// The spool of a blob that came whole is short-lived, so all of it goes into the cache.
+    /// The spool of a blob that was sent whole is short-lived, so all of it goes into the cache.
     fn cache_spooled(&self, pin: &Pin) {
         if self.request.upstream == Upstream::Registry {
             self.driver.feed(Event::RangesIgnored { object: self.request.object });

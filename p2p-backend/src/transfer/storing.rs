@@ -28,7 +28,7 @@ impl Driver {
         }
     }
 
-    /// Tells the scheduler of cached pieces that it does not know and that can be attested. Blocks.
+    /// Notifies the scheduler of cached pieces that it does not know and that can be attested. Blocks.
     pub(super) fn advertise(&self, pin: &Pin) {
         if let Some(event) = self.identity.as_ref().and_then(|identity| self.attestations.restore(pin, identity)) {
             self.feed(event);

@@ -15,7 +15,7 @@ use crate::cache::store::Pin;
 use crate::cluster::{BrokenOff, Parts, PeerHandler, Record};
 use nydus_scheduler::wire::Message as _;
 
-/// A peer that accepts no byte for so long counts as disconnected.
+/// A peer that accepts no byte for this long counts as disconnected.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Parts of a response that wait for the network. More would hide a full link from the scheduler.
 const BUFFERED: usize = 1;

@@ -56,7 +56,7 @@ pub(crate) struct Call<'a> {
     pub(crate) whole: bool,
     /// Whether to accept the whole blob from a registry that ignores the range.
     pub(crate) takes_all: bool,
-    /// Of the blob, if known.
+    /// The blob's size, if known.
     pub(crate) size: Option<u64>,
     /// Its answer authorizes the caller.
     pub(crate) authorizes: bool,

@@ -62,7 +62,7 @@ async fn refused_credential_is_renewed_within_read() {
         (Server::start(rotating_password(&accepted)).await, Server::start(rotating_password(&accepted)).await);
     let route = route(&origin.host(), json!([{"host": mirror.url("")}]), renewing(&known, &asked));
     assert_eq!(read(&route).await.unwrap(), expected());
-    assert_eq!(asked.load(SeqCst), 0, "nobody is asked while the credential is good");
+    assert_eq!(asked.load(SeqCst), 0, "no lookup while the credential is valid");
     accepted.store(2, SeqCst);
     known.store(2, SeqCst);
     let readers = (0..20).map(|_| read(&route));

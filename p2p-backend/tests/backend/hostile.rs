@@ -118,7 +118,7 @@ async fn verifying_reader_exposes_false_attestation() {
             node.wait_for_log(&["peer quarantined"]);
         }
     }
-    assert_eq!(lies, 1, "one lie is enough; it told {}", liar.reported.load(Ordering::SeqCst));
+    assert_eq!(lies, 1, "one false attestation suffices; it sent {}", liar.reported.load(Ordering::SeqCst));
     let peer = liar.identity.peer().to_string();
     node.wait_for_log(&["WARN", "peer quarantined", "FalseAttestation", &peer]);
     // The liar gets no more requests, and reads succeed.
@@ -227,7 +227,7 @@ async fn non_members_are_refused_with_fix_logged() {
     let begin = Instant::now();
     // A single rejection may concern a member whose join has not propagated yet.
     while !node.log().contains("gossip connection from a non-member") {
-        assert!(begin.elapsed() < Duration::from_secs(60), "nothing is said about it");
+        assert!(begin.elapsed() < Duration::from_secs(60), "the rejection is not logged");
         dialler.dial(address.clone()).unwrap();
         let closed = async {
             loop {
@@ -237,7 +237,7 @@ async fn non_members_are_refused_with_fix_logged() {
                 }
             }
         };
-        tokio::time::timeout(Duration::from_secs(20), closed).await.expect("a stranger is not kept");
+        tokio::time::timeout(Duration::from_secs(20), closed).await.expect("a non-member is disconnected");
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
     node.wait_for_log(&["WARN", "gossip connection from a non-member", "swarm.cluster_key_file"]);

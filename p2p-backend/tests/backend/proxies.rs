@@ -69,7 +69,7 @@ async fn proxy(fault: ProxyFault, target: String) -> (String, Arc<AtomicUsize>) 
     (address, tunnels)
 }
 
-#[expect(clippy::print_stdout, reason = "the child tells its parent what came of it")]
+#[expect(clippy::print_stdout, reason = "the child prints its result for the parent")]
 #[tokio::test]
 async fn connect_proxy_is_used_and_failures_name_it() {
     if child::is_child() {

@@ -200,7 +200,7 @@ fn peer_bytes_wait_for_parallel_authorization() {
             until(reader.dir.path(), || {
                 reader.log()[logged..].contains("piece held until its caller is authorized").then_some(())
             });
-            assert!(!reading.is_finished(), "nobody has said that this caller may have it");
+            assert!(!reading.is_finished(), "this caller is not authorized yet");
             registry.set(Mode::Private);
             let (status, bytes) = reading.join().unwrap();
             if may {

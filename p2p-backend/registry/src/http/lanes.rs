@@ -130,16 +130,16 @@ mod tests {
         let cancelled = first.wait(limit);
         tokio::time::sleep(Duration::from_secs(1)).await;
         drop(cancelled);
-        assert!(Arc::ptr_eq(&first.client, &get().client), "an answer, and a reader that went soon");
+        assert!(Arc::ptr_eq(&first.client, &get().client), "a response and an early cancel keep the pool");
         let (one, other) = (first.wait(limit), first.wait(limit));
         tokio::time::sleep(LONG_WAIT).await;
         drop(one);
         let second = get();
         assert!(!Arc::ptr_eq(&first.client, &second.client), "a reader that waited long");
         drop(other);
-        assert!(Arc::ptr_eq(&second.client, &get().client), "its neighbour says nothing about the new one");
+        assert!(Arc::ptr_eq(&second.client, &get().client), "a wait on the old pool does not retire the new one");
         first.retire();
-        assert!(Arc::ptr_eq(&second.client, &get().client), "nor does its own end");
+        assert!(Arc::ptr_eq(&second.client, &get().client), "nor does retiring the old pool");
         second.retire();
         assert!(!Arc::ptr_eq(&second.client, &get().client));
     }

@@ -29,7 +29,7 @@ pub(crate) enum BlobSize {
 }
 
 impl BlobSize {
-    /// Including hearsay.
+    /// Includes a size from a peer's request.
     pub(crate) fn any(self) -> Option<u64> {
         if let Self::Hearsay(bytes) = self { Some(bytes) } else { self.known() }
     }

@@ -23,7 +23,7 @@ const STALE: Duration = Duration::from_secs(2);
 const STALE_PIECES: u32 = 8;
 /// A lease cannot be renewed beyond the time of a group at 5 Mbit/s.
 const MAX_LEASE: Duration = Duration::from_secs(8);
-/// A peer that still waits for a piece costs as much as one with so many pieces to send first.
+/// A peer that still waits for a piece costs as much as one with this many pieces to send first.
 pub(crate) const WAITING_COST: u32 = 2;
 
 #[derive(Debug, Clone, Copy, Default)]

@@ -15,7 +15,7 @@ use crate::rules::Rule;
 use crate::time::Time;
 use crate::view::Peer;
 
-/// A request without bytes for so long, and for [`STALL_PIECES`], is stalled, and takes no room in the window.
+/// A request without bytes for this long, and for [`STALL_PIECES`], is stalled, and takes no room in the window.
 const STALL: Duration = Duration::from_secs(1);
 const STALL_PIECES: u32 = 8;
 /// The deadline of a search for replicas, which a holder answers at once.
@@ -26,7 +26,7 @@ const MAX_EXTENSIONS: u32 = 3;
 const WINDOW_WITHOUT_PEERS: usize = 192;
 /// A piece that would take longer, at its rate during [`SLOW_INTERVAL`], is hedged: 64 KiB/s.
 const SLOW_PIECE: Duration = Duration::from_secs(16);
-/// A peer is to blame if it is also so many times slower than this node's link.
+/// A peer is to blame if it is also this many times slower than this node's link.
 const SLOW_PEER_FACTOR: u32 = 256;
 const SLOW_INTERVAL: Duration = Duration::from_millis(500);
 

@@ -154,7 +154,7 @@ impl PeerHealth {
         self.of(peer).idle_at = self.of(peer).idle_at.max(now + self.piece_time() * u32::from(pieces));
     }
 
-    /// A request for so many pieces was referred to the peer.
+    /// A request for this many pieces was referred to the peer.
     pub(crate) fn add_backlog(&mut self, peer: Peer, pieces: u32, now: Time) {
         self.of(peer).idle_at = self.of(peer).idle_at.max(now) + self.piece_time() * pieces;
     }

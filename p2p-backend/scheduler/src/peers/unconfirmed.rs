@@ -149,12 +149,12 @@ mod tests {
         assert_eq!(introduced.missed(&peer(0), at(1)), [peer(0)]);
         assert_eq!(introduced.missed(&peer(1), at(1)), [peer(1)]);
         assert!(introduced.missed(&peer(9), at(1)).is_empty(), "it was there, and may be gone now");
-        assert_eq!(introduced.missed(&peer(2), at(1)).len(), 7, "that is too often: all of whom nothing was heard");
+        assert_eq!(introduced.missed(&peer(2), at(1)).len(), 7, "too many failures drop all unconfirmed introductions");
         assert!(introduced.has(&peer(9), at(1)) && introduced.has(&peer(20), at(1)));
         introduced.note(peer(30), ANN, at(2));
         assert!(!introduced.has(&peer(30), at(2)));
         introduced.note(peer(30), ANN, at(62));
-        assert!(introduced.has(&peer(30), at(62)), "not for ever");
+        assert!(introduced.has(&peer(30), at(62)), "only for a limited time");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! What the driver does for the scheduler.
+//! Commands from the scheduler to the driver.
 
 use std::ops::Range;
 

@@ -1,4 +1,4 @@
-//! What the driver tells the scheduler.
+//! Events from the driver to the scheduler.
 
 use std::ops::Range;
 use std::sync::Arc;

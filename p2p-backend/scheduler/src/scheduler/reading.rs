@@ -17,7 +17,7 @@ use crate::scheduler::Scheduler;
 const DENIAL_TTL: Duration = Duration::from_secs(300);
 /// The backoff after a failure, doubled with each further one.
 const BACKOFF: Duration = Duration::from_millis(250);
-/// Readers fail after so many failures and so much time; until then a peer may bring the piece.
+/// Readers fail after this many failures and so much time; until then a peer may bring the piece.
 const MAX_FAILURES: u32 = 5;
 const MIN_RETRY_TIME: Duration = Duration::from_secs(10);
 /// Pieces in one read of a node without peers; with peers a read ends with its group.
@@ -60,7 +60,7 @@ impl Scheduler {
         };
         let access @ Access { caller, .. } = Access { caller: credential.caller(), object, origin: origin.clone() };
         let is_authorized = self.auth.is_fresh(&access, now);
-        // A node that may be refused tells the depth that it would have then.
+        // A node that may be refused announces the depth that it would have then.
         let depth =
             if is_authorized || (first.lease_from().is_some() && caller.is_some()) { 0 } else { lessor_depth(first) };
         // A blob that a peer is receiving whole is taken a second time only if waiting does not help.

@@ -109,7 +109,7 @@ impl Scheduler {
         Some(request)
     }
 
-    /// Tells of a sign of life before a response: the peer has accepted the request's connection, or answered a step of its handshake.
+    /// Reports a sign of life before a response: the peer has accepted the request's connection, or answered a step of its handshake.
     pub fn connecting(&mut self, now: Time, outgoing: OutgoingId) -> Vec<Command> {
         self.advance(now);
         if let Some(request) = self.requests.get_mut(outgoing) {

@@ -15,7 +15,7 @@ use crate::view::Peer;
 
 /// The latest first keepalive; before the peer hedges.
 const FIRST_KEEPALIVE: Duration = Duration::from_millis(20);
-/// A registry that sends nothing for so long within a piece has paused.
+/// A registry that sends nothing for this long within a piece has paused.
 const REGISTRY_STALL: Duration = Duration::from_millis(500);
 /// A receiver of less than 17 KiB/s is cut off.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
@@ -303,7 +303,7 @@ impl Scheduler {
         }
     }
 
-    /// Whether the registry has sent no byte of a begun piece for so long.
+    /// Whether the registry has sent no byte of a begun piece for this long.
     fn is_held_up(&self, at: Place, time: Duration) -> bool {
         self.downloads.is(at, |download| self.cx.now.since(download.progress.last) >= time)
             && self.reads.is_streaming(at)

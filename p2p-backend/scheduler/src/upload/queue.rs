@@ -18,7 +18,7 @@ const MAX_PER_PEER: usize = 2;
 /// Queued pieces of one peer that count into the backlog: a peer that requests everything must not drive the others away.
 const COUNTED_PER_PEER: usize = 4;
 
-/// An upload that takes this time, and that of so many pieces, is stuck: its receiver has vanished or hardly reads.
+/// An upload that takes this time, and that of this many pieces, is stuck: its receiver has vanished or hardly reads.
 const STUCK: Duration = Duration::from_millis(500);
 const STUCK_PIECES: u32 = 16;
 

@@ -57,13 +57,13 @@ async fn cached_private_blob_needs_authorization() {
     let sent = origin.sent.load(Ordering::SeqCst);
     let (status, _, body) = send(node.get(&path).header("Authorization", "Bearer good")).await;
     assert!(status == 200 && body == content);
-    assert_eq!(origin.sent.load(Ordering::SeqCst), sent, "who may, gets it from the cache");
+    assert_eq!(origin.sent.load(Ordering::SeqCst), sent, "an authorized caller is served from the cache");
 
     origin.set(Mode::Status(503));
     let (status, _, body) = send(node.get(&path).header("Authorization", "Bearer good")).await;
     assert!(status == 200 && body == content, "a known grant outlives the registry");
     let (status, headers, _) = send(node.get(&path).header("Authorization", "Bearer new")).await;
-    assert_eq!(status, 503, "whom nobody can vouch for is refused");
+    assert_eq!(status, 503, "a caller without a grant is refused");
     assert_eq!(headers["x-dragonfly-error-type"], "proxy");
     origin.set(Mode::Status(429));
     let (status, headers, _) = send(node.get(&path).header("Authorization", "Bearer new")).await;
@@ -87,7 +87,7 @@ async fn redirected_blob_authorizes_in_one_request() {
     };
     let before = read("Bearer one").await;
     node.until("nydus_p2p_finished_blobs_total", 1).await;
-    assert_eq!(read("Bearer two").await, (before.0 + 1, before.1), "the redirect says that it may");
+    assert_eq!(read("Bearer two").await, (before.0 + 1, before.1), "the redirect authorizes the caller");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -145,7 +145,7 @@ async fn saved_grants_serve_restart_during_outage() {
     let node = Node::start(dir.path(), &origin, "").await;
     assert_eq!(get(&node, &private, "Bearer good").await, (200, true));
     assert_eq!(get(&node, &open, "Bearer any").await, (200, true));
-    assert_eq!(get(&node, &private, "Bearer other").await, (503, false), "whom nobody can vouch for is refused");
+    assert_eq!(get(&node, &private, "Bearer other").await, (503, false), "a caller without a grant is refused");
     // The registry is back and has revoked the access, which overrides the saved grant.
     origin.set(Mode::Plain);
     origin.only("private", "Bearer new");
@@ -167,7 +167,7 @@ async fn mark_identifies_tokenless_caller_during_outage() {
     };
     let node = Node::start(dir.path(), &origin, "").await;
     assert_eq!(get(&node, "ann", Some("Bearer good")).await, (200, true));
-    assert_eq!(get(&node, "ann", None).await, (401, false), "where the registry can be asked, its word counts");
+    assert_eq!(get(&node, "ann", None).await, (401, false), "a reachable registry decides");
     origin.set(Mode::Status(503));
     for token in [None, Some("Bearer old")] {
         assert_eq!(get(&node, "ann", token).await, (200, true));
@@ -233,7 +233,7 @@ async fn configured_account_serves_anonymous_callers() {
     let node = node_with_account(dir.path(), &origin).await;
     assert_eq!(node.whole(&path).await, b"secret thing");
     let (status, ..) = send(node.get(&path).header("Authorization", "Basic bad")).await;
-    assert_eq!(status, 200, "who asks with a wrong name could have asked with none");
+    assert_eq!(status, 200, "a wrong credential gets what an anonymous caller gets");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -82,7 +82,7 @@ async fn corrupt_mirror_fails_digest_check() {
     liar.blob("open", &content);
     liar.set(Mode::Corrupt);
     let node = Node::start(dir.path(), &origin, &behind(&liar.name(), false)).await;
-    assert!(node.whole(&path).await != content, "nobody can know before the blob is whole");
+    assert!(node.whole(&path).await != content, "undetectable until the blob is complete");
     node.until("nydus_p2p_refuted_blobs_total", 1).await;
     assert!(node.whole(&path).await == content, "its bytes are gone and it is not asked again for this blob");
     node.until("nydus_p2p_finished_blobs_total", 1).await;
@@ -168,7 +168,7 @@ async fn malformed_response_error_is_not_cached() {
         let (status, headers, body) = node.part(&path, "bytes=0-9").await;
         let body = String::from_utf8_lossy(&body).into_owned();
         assert_eq!(status, wanted, "{mode:?}: {body}");
-        assert!(body.contains(&origin.name()), "names who failed: {body}");
+        assert!(body.contains(&origin.name()), "names the failed upstream: {body}");
         assert_eq!(headers.contains_key("x-dragonfly-error-type"), wanted >= 500);
         origin.set(Mode::Plain);
         let retry = node.part(&path, "bytes=0-9").await;

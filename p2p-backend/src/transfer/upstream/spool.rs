@@ -51,7 +51,7 @@ pub(super) struct Spool {
 #[derive(Debug, Clone, Default)]
 struct Flow {
     got: u64,
-    /// Of the blob, once that is known.
+    /// The blob's size, once known.
     size: Option<u64>,
     /// Set when the download ends, with the reason if it failed.
     end: Option<Option<String>>,

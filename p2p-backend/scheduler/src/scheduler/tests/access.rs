@@ -59,7 +59,7 @@ fn peer_public_notice_replaces_registry_check() {
 
 #[test]
 fn peer_copy_grants_no_access() {
-    // For so long a node looks for copies of what it reads as their home.
+    // For this long a node looks for copies of what it reads as their home.
     let mut scheduler = new_scheduler(Config { newcomer: Duration::from_secs(1000), ..Config::default() });
     scheduler.step(at(90_000), view(&[other(1)]));
     until(&mut scheduler, at(100_000));
@@ -72,8 +72,8 @@ fn peer_copy_grants_no_access() {
     let (outgoing, attestation) =
         (asks(&commands)[0].0, Some(protocol::PieceAttestation { by: other(1), sum: [5; 32] }));
     let commands = scheduler.step(at(100_002), Event::Arrived { outgoing, piece: 0, sum: [5; 32], attestation });
-    assert_eq!(checks(&commands), 1, "the read of the registry that would have told is over");
-    assert_eq!(checks(&begin_elsewhere(&mut scheduler, &mut numbers, None).1), 0, "a home says it as before");
+    assert_eq!(checks(&commands), 1, "the registry read that would have authorized it has ended");
+    assert_eq!(checks(&begin_elsewhere(&mut scheduler, &mut numbers, None).1), 0, "a home node still announces it");
 }
 
 #[test]

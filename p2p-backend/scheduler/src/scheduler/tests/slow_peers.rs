@@ -61,7 +61,7 @@ fn home_with_stalled_registry_is_awaited() {
         })
     };
     assert!(wait(0..15), "longer than the home node waits itself");
-    assert!(!wait(15..40), "not for ever");
+    assert!(!wait(15..40), "only for a limited time");
 }
 
 #[test]

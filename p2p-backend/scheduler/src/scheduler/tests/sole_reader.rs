@@ -28,7 +28,7 @@ fn sole_reader_reads_registry_and_gets_referrals() {
         let commands = scheduler.step(at(100_000), asked(other(1), 1, PieceRequest { group, ..reader() }));
         (!leases(&commands).is_empty()).then_some((scheduler, group))
     };
-    let (mut scheduler, group) = (0..100).find_map(outcome).expect("we are the home of some");
+    let (mut scheduler, group) = (0..100).find_map(outcome).expect("this node is the home of some");
     let commands = scheduler.step(at(100_001), asked(other(2), 2, PieceRequest { group, ..reader() }));
     let sent_on = |command: &Command| match command {
         Command::Answer { frame: Frame::Refer { holders, .. }, .. } => holders[0].peer == other(1),
