@@ -250,13 +250,13 @@ impl Directory {
             .for_each(|group| group.compensate_stall(stall));
     }
 
-    pub(crate) fn tidy(&mut self, peers: &Peers, now: Time) {
+    pub(crate) fn clean_up(&mut self, peers: &Peers, now: Time) {
         self.generations.retain(|peer, _| peers.in_view(peer));
         self.claims.values_mut().for_each(|claimants| claimants.retain(|peer| peers.in_view(peer)));
         self.claims.retain(|_, claimants| !claimants.is_empty());
         self.listed.clear();
         for blob in self.blobs.values_mut() {
-            blob.groups.retain(|_, group| group.tidy(now, peers, &mut self.listed));
+            blob.groups.retain(|_, group| group.clean_up(now, peers, &mut self.listed));
         }
     }
 }

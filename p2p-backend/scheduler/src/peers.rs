@@ -119,9 +119,9 @@ impl Peers {
         }
     }
 
-    pub(crate) fn tidy(&mut self, now: Time) {
+    pub(crate) fn clean_up(&mut self, now: Time) {
         let member = |peer: &Peer| self.view.member(peer).is_some();
-        self.unconfirmed.tidy(now, member);
-        self.health.tidy(now, member);
+        self.unconfirmed.clean_up(now, member);
+        self.health.clean_up(now, member);
     }
 }

@@ -24,7 +24,7 @@ const FIRST_READ_TIME: Duration = Duration::from_millis(60);
 
 /// Whether a registry failed or limited its rate a moment ago.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Trouble {
+pub(crate) enum RegistryHealth {
     None,
     /// By one peer.
     Reported,
@@ -85,13 +85,15 @@ impl Registries {
         self.get(origin)?.reported.filter(|until| *until > now).max(self.backoff(origin, now))
     }
 
-    pub(crate) fn trouble(&self, origin: &Origin, now: Time) -> Trouble {
-        let Some(registry) = self.get(origin) else { return Trouble::None };
+    pub(crate) fn registry_health(&self, origin: &Origin, now: Time) -> RegistryHealth {
+        let Some(registry) = self.get(origin) else { return RegistryHealth::None };
         let recent = |at| now.since(at) < RECOVERY;
         match if recent(registry.reported_at) { registry.witnesses.len() } else { 0 } {
-            witnesses if witnesses >= BACKOFF_QUORUM || registry.backoff.is_some_and(recent) => Trouble::Confirmed,
-            0 => Trouble::None,
-            _ => Trouble::Reported,
+            witnesses if witnesses >= BACKOFF_QUORUM || registry.backoff.is_some_and(recent) => {
+                RegistryHealth::Confirmed
+            }
+            0 => RegistryHealth::None,
+            _ => RegistryHealth::Reported,
         }
     }
 

@@ -251,7 +251,7 @@ impl Scheduler {
                 }
             }
             Timer::DeferredCheck(object) => self.checks.run_deferred(&mut self.cx, object, true),
-            Timer::Tidy => self.tidy(),
+            Timer::Tidy => self.clean_up(),
         }
     }
 
@@ -280,11 +280,11 @@ impl Scheduler {
         self.catalog.entry(object)
     }
 
-    fn tidy(&mut self) {
+    fn clean_up(&mut self) {
         let now = self.cx.now;
-        self.peers.tidy(now);
-        self.tombstones.tidy(now);
-        self.directory.tidy(&self.peers, now);
+        self.peers.clean_up(now);
+        self.tombstones.clean_up(now);
+        self.directory.clean_up(&self.peers, now);
         for object in self.catalog.objects() {
             let in_use = self.downloads.is_active(object) || self.directory.group_count(object) > 0;
             if !in_use && self.catalog.get(object).have().is_empty() {

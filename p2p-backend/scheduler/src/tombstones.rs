@@ -57,12 +57,12 @@ impl Tombstones {
     /// Returns whether they are to be gossiped now; the next pause is twice as long.
     pub(crate) fn take_due(&mut self, cx: &mut Context) -> bool {
         let Some((_, pause)) = self.repeat.take_if(|(due, _)| *due <= cx.now) else { return false };
-        self.tidy(cx.now);
+        self.clean_up(cx.now);
         self.repeat_within(cx, (pause * 2).min(MAX_PAUSE));
         !self.expiry.is_empty()
     }
 
-    pub(crate) fn tidy(&mut self, now: Time) {
+    pub(crate) fn clean_up(&mut self, now: Time) {
         self.expiry.retain(|_, until| *until > now);
     }
 }

@@ -218,7 +218,7 @@ async fn non_members_are_refused_with_fix_logged() {
     });
     let mut dialler = libp2p::SwarmBuilder::with_new_identity()
         .with_tokio()
-        .with_tcp(libp2p::tcp::Config::default(), libp2p::random_bytes::Config::new, libp2p::yamux::Config::default)
+        .with_tcp(libp2p::tcp::Config::default(), libp2p::noise::Config::new, libp2p::yamux::Config::default)
         .unwrap()
         .with_behaviour(|_| libp2p::allow_block_list::Behaviour::<libp2p::allow_block_list::BlockedPeers>::default())
         .unwrap()

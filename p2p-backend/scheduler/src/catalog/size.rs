@@ -20,7 +20,7 @@ pub(crate) enum BlobSize {
     #[default]
     Unknown,
     /// From a peer's request; good enough to bound a read.
-    Hearsay(u64),
+    Requested(u64),
     /// Local readers are served with it.
     Claimed(SizeClaim),
     /// A claim that corrupt pieces or another peer contradicted.
@@ -31,7 +31,7 @@ pub(crate) enum BlobSize {
 impl BlobSize {
     /// Includes a size from a peer's request.
     pub(crate) fn any(self) -> Option<u64> {
-        if let Self::Hearsay(bytes) = self { Some(bytes) } else { self.known() }
+        if let Self::Requested(bytes) = self { Some(bytes) } else { self.known() }
     }
 
     pub(crate) fn known(self) -> Option<u64> {
@@ -67,7 +67,7 @@ impl BlobSize {
         *self = bytes.filter(|_| self.claim().is_none()).map_or(*self, Self::Confirmed);
     }
 
-    pub(crate) fn hear(&mut self, bytes: Option<u64>) {
-        *self = bytes.filter(|_| self.known().is_none()).map_or(*self, Self::Hearsay);
+    pub(crate) fn note_requested(&mut self, bytes: Option<u64>) {
+        *self = bytes.filter(|_| self.known().is_none()).map_or(*self, Self::Requested);
     }
 }

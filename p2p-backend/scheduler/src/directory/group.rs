@@ -150,7 +150,7 @@ impl HolderDirectory {
     }
 
     /// Drops former members and stale predictions, and counts the rest into `listed`. Returns whether anything is left.
-    pub(super) fn tidy(&mut self, now: Time, peers: &Peers, listed: &mut BTreeMap<Peer, u32>) -> bool {
+    pub(super) fn clean_up(&mut self, now: Time, peers: &Peers, listed: &mut BTreeMap<Peer, u32>) -> bool {
         self.entries.retain(|peer, entry| {
             if now.since(entry.heard) > STALE {
                 entry.coming = Mask::NONE;

@@ -10,7 +10,7 @@ use crate::peers::Peers;
 use crate::place::Scope;
 use crate::port::OutgoingId;
 use crate::protocol::{Origin, PieceRequest, RequestMode, Urgency};
-use crate::registries::{Trouble, UNRANGED_TIMEOUT_FACTOR};
+use crate::registries::{RegistryHealth, UNRANGED_TIMEOUT_FACTOR};
 use crate::rules::Rule;
 use crate::time::Time;
 use crate::view::Peer;
@@ -86,7 +86,7 @@ pub(crate) struct Limits {
     pub(crate) silence: Duration,
     /// The peer's last byte on any connection.
     pub(crate) peer_heard: Time,
-    pub(crate) registry: Trouble,
+    pub(crate) registry: RegistryHealth,
     /// The registry ignores ranges, so the last piece comes after all others.
     pub(crate) unranged: bool,
 }
@@ -140,7 +140,7 @@ impl OutgoingRequest {
     }
 
     /// Whether it is slow even for a flow on a full link.
-    pub(crate) fn trickles(&self, cx: &Context) -> bool {
+    pub(crate) fn is_very_slow(&self, cx: &Context) -> bool {
         self.times.slow.is_some_and(|piece_time| piece_time > cx.timing.pieces(SLOW_PEER_FACTOR))
     }
 
@@ -193,7 +193,7 @@ impl OutgoingRequest {
     fn deadline(&self, cx: &Context) -> Time {
         let limit = match self.scope.mode {
             // A stand-in waits as long again.
-            _ if self.trickles(cx) => cx.config.deadline / 2,
+            _ if self.is_very_slow(cx) => cx.config.deadline / 2,
             RequestMode::Holder => cx.adaptive_timeout(cx.config.deadline * 2),
             RequestMode::CachedOnly if matches!(self.stage, Stage::Requested { .. }) => {
                 cx.config.deadline.min(REPLICA_DEADLINE) + cx.timing.message_slack(cx.now)
@@ -218,9 +218,9 @@ impl OutgoingRequest {
             self.renew_deadline(now);
         }
         // Another source would only wait for the same registry. One peer's report prevents the hedge, not the deadline.
-        let trouble = if within(MAX_EXTENSIONS) { limits.registry } else { Trouble::None };
+        let registry_health = if within(MAX_EXTENSIONS) { limits.registry } else { RegistryHealth::None };
         let deadline = self.deadline(cx);
-        if now >= deadline && trouble != Trouble::Confirmed {
+        if now >= deadline && registry_health != RegistryHealth::Confirmed {
             return Timeout::Deadline { unproductive: self.scope.is_to_home() || !waits };
         }
         // The limits shrink when delays are forgotten.
@@ -236,8 +236,9 @@ impl OutgoingRequest {
                 next = next.min(hedge_at);
             }
         }
-        let stalled =
-            self.is_stalled(cx) && trouble == Trouble::None && !std::mem::replace(&mut self.times.stalled, true);
+        let stalled = self.is_stalled(cx)
+            && registry_health == RegistryHealth::None
+            && !std::mem::replace(&mut self.times.stalled, true);
         Timeout::NotYet { next, unanswered, stalled, slow: self.sample_rate(cx) }
     }
 

@@ -25,7 +25,7 @@ struct Penalty {
 
 impl Penalty {
     /// Ends it on the peer's own claim, at most once per `interval`.
-    fn pardon(&mut self, interval: Duration, now: Time) {
+    fn lift(&mut self, interval: Duration, now: Time) {
         if self.until > now && now.since(self.pardoned_at) >= interval {
             *self = Self { until: Time::default(), pardoned_at: now };
         }
@@ -92,7 +92,7 @@ impl PeerHealth {
     /// A request or report of a peer does not always end its penalty: the link may work in one direction only.
     pub(crate) fn contacted_by(&mut self, peer: &Peer, now: Time) {
         if let Some(health) = self.peers.get_mut(peer) {
-            health.unreachable.pardon(FLAP_WINDOW, now);
+            health.unreachable.lift(FLAP_WINDOW, now);
             health.heard = now;
         }
     }
@@ -121,7 +121,7 @@ impl PeerHealth {
     /// A peer claims more pieces than before, so it had only been waiting itself.
     pub(crate) fn made_progress(&mut self, peer: &Peer, interval: Duration, now: Time) {
         if let Some(health) = self.peers.get_mut(peer) {
-            health.unproductive.pardon(interval, now);
+            health.unproductive.lift(interval, now);
         }
     }
 
@@ -179,7 +179,7 @@ impl PeerHealth {
         self.peers.values_mut().for_each(|health| health.heard = now.min(health.heard + stall));
     }
 
-    pub(super) fn tidy(&mut self, now: Time, member: impl Fn(&Peer) -> bool) {
+    pub(super) fn clean_up(&mut self, now: Time, member: impl Fn(&Peer) -> bool) {
         self.peers.retain(|peer, health| health.quarantined_until > now || health.requested > 0 || member(peer));
     }
 }
@@ -242,7 +242,7 @@ mod tests {
         assert!(health.quarantine(peer, now, end));
         assert!(!health.quarantine(peer, now, end), "that is no news");
         health.mark_reachable(&peer);
-        health.tidy(now, |_| false);
+        health.clean_up(now, |_| false);
         assert!(!health.usable(&peer, now) && health.quarantined(&peer, now));
         assert!(health.usable(&peer, end));
     }

@@ -94,7 +94,7 @@ impl UnconfirmedPeers {
         self.entries.get(peer).is_some_and(|entry| entry.met)
     }
 
-    pub(super) fn tidy(&mut self, now: Time, member: impl Fn(&Peer) -> bool) {
+    pub(super) fn clean_up(&mut self, now: Time, member: impl Fn(&Peer) -> bool) {
         self.entries.retain(|peer, entry| now.since(entry.at) < LIFETIME && !member(peer));
         self.failures.retain(|_, (_, at)| now.since(*at) < LIFETIME);
     }
@@ -126,7 +126,7 @@ mod tests {
         assert_eq!(introduced.entries.len(), MAX_ENTRIES);
         assert!(introduced.has(&peer(last), at(last)) && !introduced.has(&peer(0), at(1)), "the oldest made room");
         assert!(!introduced.has(&peer(last), at(last + 60)));
-        introduced.tidy(at(last), |other| *other == peer(last));
+        introduced.clean_up(at(last), |other| *other == peer(last));
         assert!(!introduced.has(&peer(last), at(last)), "the view has it now");
         assert!(introduced.entries.len() < 60);
     }

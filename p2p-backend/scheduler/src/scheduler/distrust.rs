@@ -37,7 +37,7 @@ impl Scheduler {
             Some(attestation) => match self.catalog.entry(at.object).attestations.attested(piece, attestation) {
                 Finding::Consistent => return self.delivered(id, scope, at),
                 finding => {
-                    self.judge(&finding, at);
+                    self.apply_finding(&finding, at);
                     (Backoff::Busy(now), Accepts::RegistryOnly)
                 }
             },
@@ -90,7 +90,7 @@ impl Scheduler {
         pieces.iter().for_each(|piece| self.replace(object.at(piece), Accepts::RegistryOnly));
     }
 
-    pub(super) fn judge(&mut self, finding: &Finding, at: Place) {
+    pub(super) fn apply_finding(&mut self, finding: &Finding, at: Place) {
         if let Finding::Guilty(peer, misbehavior) = *finding {
             self.quarantine(peer, misbehavior, at);
         }

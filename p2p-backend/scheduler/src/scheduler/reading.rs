@@ -183,7 +183,7 @@ impl Scheduler {
         let (me, attestations) = (self.peers.me, &mut self.catalog.entry(object).attestations);
         if provenance == Provenance::Registry {
             let finding = attestations.read(piece, me, sum);
-            self.judge(&finding, at);
+            self.apply_finding(&finding, at);
         } else {
             attestations.attested(piece, PieceAttestation { by: me, sum });
         }
@@ -282,7 +282,7 @@ impl Scheduler {
             ReadEnd::Failed | ReadEnd::TimedOut => self.registries.back_off(origin, backoff(1), now),
             // That concerns this blob only, and a peer's size may be the cause.
             ReadEnd::Invalid => {
-                if let BlobSize::Hearsay(_) = blob.size {
+                if let BlobSize::Requested(_) = blob.size {
                     blob.size = BlobSize::Unknown;
                 }
                 blob.registry.invalid_until = now + backoff(2);

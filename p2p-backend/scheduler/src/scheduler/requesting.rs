@@ -14,7 +14,7 @@ use crate::grid::{Mask, Object, Pieces};
 use crate::place::{Place, Scope};
 use crate::port::{Command, End, Event, Incident, OutgoingId};
 use crate::protocol::{Frame, HaveMap, Holder, Other, PieceRequest, RequestMode, Size};
-use crate::registries::Trouble;
+use crate::registries::RegistryHealth;
 use crate::rules::Rule;
 use crate::scheduler::Scheduler;
 use crate::time::Time;
@@ -191,8 +191,8 @@ impl Scheduler {
         }
         // The hedge for a late first frame is over, and a second source would wait for the same failing registry. But the piece that
         // a reader waits for does not stay at the end of a long chain if a holder turns up.
-        let has_trouble =
-            depth.is_some() && self.registries.trouble(self.catalog.origin(at.object), now) != Trouble::None;
+        let has_trouble = depth.is_some()
+            && self.registries.registry_health(self.catalog.origin(at.object), now) != RegistryHealth::None;
         let max_wait = self.cx.timing.pieces(CHAIN_PIECES).max(self.cx.config.peer_timeout);
         let is_late =
             self.downloads.is(at, |download| download.progress.elapsed(now) > max_wait) && self.downloads.is_next(at);
@@ -275,7 +275,7 @@ impl Scheduler {
         let Some(request) = self.requests.get_mut(id).filter(|request| request.expects(piece)) else { return };
         let (at, more) = (request.scope.object.at(piece), request.received(piece, got, self.cx.now));
         // A peer must not buy time by being slow.
-        let is_outlier = request.trickles(&self.cx) && !self.cx.timing.pieces(1).is_zero();
+        let is_outlier = request.is_very_slow(&self.cx) && !self.cx.timing.pieces(1).is_zero();
         for at in request.scope.places(request.mask()) {
             self.downloads.update(at, |download| download.progress.last = self.cx.now);
         }
@@ -338,7 +338,7 @@ impl Scheduler {
         let limits = Limits {
             silence: Rule::Silence.limit(timeout + self.cx.timing.message_slack(now)),
             peer_heard: self.peers.health.last_heard(&scope.peer),
-            registry: self.registries.trouble(self.catalog.origin(scope.object), now),
+            registry: self.registries.registry_health(self.catalog.origin(scope.object), now),
             unranged: self.is_slow_to_come(scope.object),
         };
         let Some(request) = self.requests.get_mut(id) else { return };
@@ -399,7 +399,7 @@ impl Scheduler {
     }
 
     pub(super) fn drop_from_request(&mut self, id: OutgoingId, at: Place) {
-        let was_slow = self.requests.get(id).is_some_and(|request| request.trickles(&self.cx));
+        let was_slow = self.requests.get(id).is_some_and(|request| request.is_very_slow(&self.cx));
         if let Some(peer) = self.settle(id, at).filter(|_| self.requests.get(id).is_none()) {
             self.cx.emit(Command::Cancel { outgoing: id });
             // Another source was faster, so this node's link was not the limit.

@@ -82,7 +82,7 @@ impl Scheduler {
         let (now, is_configured) = (self.cx.now, self.cx.config.reads(&request.origin));
         let blob = self.track(request.object);
         if is_configured {
-            blob.size.hear(request.size);
+            blob.size.note_requested(request.size);
             blob.offer_origin(&request.origin, false);
         }
         let have = blob.bound(request.have);

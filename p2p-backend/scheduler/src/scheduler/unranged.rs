@@ -6,7 +6,7 @@
 use crate::download::Backoff;
 use crate::grid::Object;
 use crate::place::Scope;
-use crate::registries::{Trouble, UNRANGED_TTL};
+use crate::registries::{RegistryHealth, UNRANGED_TTL};
 use crate::scheduler::Scheduler;
 use crate::view::Peer;
 
@@ -21,7 +21,8 @@ impl Scheduler {
 
     /// Whether pieces are late only because the blob comes in order. A failing registry may fail only the keeper.
     pub(super) fn is_slow_to_come(&self, object: Object) -> bool {
-        self.is_unranged(object) && self.registries.trouble(self.catalog.origin(object), self.cx.now) == Trouble::None
+        self.is_unranged(object)
+            && self.registries.registry_health(self.catalog.origin(object), self.cx.now) == RegistryHealth::None
     }
 
     /// None if it is this node.
