@@ -50,7 +50,7 @@ use sparse::Backfill;
 use tombstones::Tombstones;
 use upstream::Upstreams;
 
-/// How often it is checked whether the cache is nearly full.
+/// Interval between checks for a nearly full cache.
 const QUOTA_INTERVAL: Duration = Duration::from_secs(1);
 /// Complete pieces that wait for the disk before reads of upstreams pause.
 const PENDING_WRITES: u32 = 32;
@@ -206,7 +206,7 @@ impl Driver {
             let mut commands = state.scheduler.step(self.now(), event);
             // Requests to peers last, so that they do not delay one to the registry.
             commands.sort_by_key(|command| matches!(command, Command::Request { .. }));
-            commands.into_iter().for_each(|command| own.carry_out(state, command));
+            commands.into_iter().for_each(|command| own.execute(state, command));
         }
         // Deadlines mostly move further away; one early wake-up costs less than following them.
         let wake = state.scheduler.wake();
@@ -218,7 +218,7 @@ impl Driver {
 
     fn connecting(self: &Arc<Self>, outgoing: OutgoingId) {
         let state = &mut *self.state();
-        state.scheduler.connecting(self.now(), outgoing).into_iter().for_each(|command| self.carry_out(state, command));
+        state.scheduler.connecting(self.now(), outgoing).into_iter().for_each(|command| self.execute(state, command));
         self.feed_all(state, []);
     }
 
@@ -244,14 +244,14 @@ impl Driver {
                 digest = evicted.recv() => digest.into_iter().collect(),
                 _ = interval.tick(), if self.node().is_some() => {
                     let store = self.store.clone();
-                    tokio::task::spawn_blocking(move || store.next_to_leave()).await.unwrap_or_default()
+                    tokio::task::spawn_blocking(move || store.eviction_candidates()).await.unwrap_or_default()
                 }
             };
             self.feed_all(&mut self.state(), digests.into_iter().map(|digest| Event::Evict { object: Object(digest) }));
         }
     }
 
-    fn carry_out(self: &Arc<Self>, state: &mut DriverState, command: Command) {
+    fn execute(self: &Arc<Self>, state: &mut DriverState, command: Command) {
         match command {
             Command::Request { outgoing, to, request } => self.request(state, outgoing, to, request),
             Command::Cancel { outgoing } => {
@@ -296,7 +296,7 @@ impl Driver {
         }
     }
 
-    /// Brings the gauges up to date.
+    /// Updates the gauges.
     pub(crate) fn update_metrics(&self) {
         self.store.report();
         self.upstreams.report();
@@ -333,7 +333,7 @@ impl Driver {
     }
 }
 
-/// Returns a piece's number as the scheduler has it; none beyond the largest blob.
+/// Converts a piece index to the scheduler's type; none beyond the largest blob.
 pub(crate) fn narrow(piece: u64) -> Option<u32> {
     u32::try_from(piece).ok().filter(|piece| *piece <= MOST_PIECES)
 }

@@ -14,18 +14,18 @@ use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use crate::{input, text};
 
 /// Timeout for a credential helper: it may call a cloud API while a mount or read is blocked.
-const HELPER_LIMIT: Duration = Duration::from_secs(5);
+const HELPER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The user whose password is a refresh token.
+/// The user name that marks the password as a refresh token.
 pub const IDENTITY: &str = "<token>";
 
-/// A proof of identity for one registry.
+/// A credential for one registry.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub enum Credential {
-    /// None.
+    /// No credential.
     #[default]
     Anonymous,
-    /// A user and a password, shown to the registry itself or to its token service.
+    /// A user and a password, sent to the registry or to its token service.
     Basic {
         /// The user.
         user: String,
@@ -34,7 +34,7 @@ pub enum Credential {
     },
     /// A refresh token, for the token service only.
     Identity(String),
-    /// An access token, shown to the registry as it is until it is refused.
+    /// An access token, sent to the registry until it is rejected.
     Bearer(String),
 }
 
@@ -52,34 +52,30 @@ impl fmt::Debug for Credential {
 /// Why credentials could not be used.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum CredentialError {
-    /// `auth` of a configuration is not what it must be. The text is not repeated: it is secret.
+    /// The `auth` value is malformed. The error does not quote it, since it is secret.
     #[error("`auth` is not the base64 form of `user:password`")]
     Malformed,
-    /// Docker's configuration exists but does not yield the credential.
+    /// Docker's configuration exists, but the lookup failed.
     #[error("could not load the credential for {registry} from {}: {reason}", path.display())]
     Docker {
         /// The registry.
         registry: String,
         /// The configuration file.
         path: PathBuf,
-        /// What went wrong.
+        /// The cause.
         reason: String,
     },
 }
 
 impl Credential {
-    /// Decodes `auth` of nydusd's and docker's configurations: base64 of `user:password`. Empty is anonymous; the user `<token>` means
-    /// that the password is a refresh token.
-    ///
-    /// # Errors
-    ///
-    /// [`CredentialError::Malformed`].
+    /// Decodes the `auth` value of nydusd's and Docker's configurations: base64 of `user:password`. An empty value is anonymous; with the
+    /// user `<token>` the password is a refresh token.
     pub fn from_auth(auth: &str) -> Result<Self, CredentialError> {
         let auth = auth.trim();
         if auth.is_empty() {
             return Ok(Self::Anonymous);
         }
-        // Some programs break it into lines.
+        // Some programs wrap it into lines.
         let auth: String = auth.split_ascii_whitespace().collect();
         let bytes = STANDARD
             .decode(&auth)
@@ -89,7 +85,7 @@ impl Credential {
         let (user, password) = text.split_once(':').ok_or(CredentialError::Malformed)?;
         let password = password.trim_matches('\0');
         match user {
-            // So docker's helpers name it.
+            // The convention of Docker's credential helpers.
             IDENTITY => Ok(Self::Identity(password.to_owned())),
             _ => Ok(Self::Basic { user: user.to_owned(), password: password.to_owned() }),
         }
@@ -103,15 +99,12 @@ impl Credential {
         }
     }
 
-    /// Looks `registry` up in `DOCKER_AUTH_CONFIG`, which holds what the file would, and in docker's configuration
-    /// (`$DOCKER_CONFIG/config.json`, else `~/.docker/config.json`), asking its credential helpers. No file and no entry are anonymous.
+    /// Looks up `registry` in `DOCKER_AUTH_CONFIG`, which has the format of the file, and then in Docker's configuration
+    /// (`$DOCKER_CONFIG/config.json`, else `~/.docker/config.json`) and its credential helpers. Without a file or an entry the result is
+    /// anonymous.
     ///
-    /// `registry` is a host as in an image name; Docker Hub is found under all its names. Helpers are
-    /// programs, so this blocks, for at most five seconds: call it from a thread that may wait.
-    ///
-    /// # Errors
-    ///
-    /// [`CredentialError::Docker`] if the file cannot be read or a helper fails.
+    /// `registry` is a host as in an image name; Docker Hub is found under all its names. Blocks for up to five seconds while a helper
+    /// runs, and fails if the file is unreadable or a helper fails.
     pub fn from_docker_config(registry: &str) -> Result<Self, CredentialError> {
         let text = std::env::var("DOCKER_AUTH_CONFIG").unwrap_or_default();
         if !text.trim().is_empty() {
@@ -129,11 +122,7 @@ impl Credential {
         Self::from_docker_config_at(path, registry)
     }
 
-    /// As [`Credential::from_docker_config`], with the file given.
-    ///
-    /// # Errors
-    ///
-    /// As [`Credential::from_docker_config`].
+    /// Like [`Credential::from_docker_config`], but reads the file at `path`.
     pub fn from_docker_config_at(path: PathBuf, registry: &str) -> Result<Self, CredentialError> {
         let text = match input::read_named(&path, input::MAX_LIST) {
             Ok(text) => text,
@@ -149,32 +138,32 @@ fn refuse(registry: &str, path: &Path, reason: String) -> CredentialError {
     CredentialError::Docker { registry: registry.to_owned(), path: path.to_owned(), reason }
 }
 
-/// Has a credential helper say what it holds for a server.
-fn ask_helper(helper: &str, server: &str) -> Result<Credential, String> {
+/// Gets the credential for `server` from a credential helper.
+fn run_helper(helper: &str, server: &str) -> Result<Credential, String> {
     #[derive(serde::Deserialize)]
     #[serde(rename_all = "PascalCase")]
-    struct Answer {
+    struct HelperResponse {
         username: String,
         secret: String,
     }
 
     let program = format!("docker-credential-{helper}");
-    let output = input::run(Command::new(&program).arg("get"), server.as_bytes(), HELPER_LIMIT);
+    let output = input::run(Command::new(&program).arg("get"), server.as_bytes(), HELPER_TIMEOUT);
     let output = output.map_err(|error| match error.kind() {
         std::io::ErrorKind::TimedOut => {
-            format!("the helper {helper} did not answer within {} s", HELPER_LIMIT.as_secs())
+            format!("the helper {helper} did not answer within {} s", HELPER_TIMEOUT.as_secs())
         }
         _ => format!("the helper {program}: {error}"),
     })?;
     if !output.status.success() {
         let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-        // What helpers say when they hold nothing for this server; it is no failure.
+        // Helpers print this when they have no credential for the server; it is not a failure.
         if stdout.contains("credentials not found") || stderr.contains("credentials not found") {
             return Ok(Credential::Anonymous);
         }
         return Err(format!("{program} failed: {:.500}", stderr.trim()));
     }
-    let Answer { username, secret } =
+    let HelperResponse { username, secret } =
         text::from_json(&output.stdout).map_err(|error| format!("the helper {program}: invalid response: {error}"))?;
     Ok(match username.as_str() {
         IDENTITY if secret.is_empty() => Credential::Anonymous,
@@ -183,18 +172,18 @@ fn ask_helper(helper: &str, server: &str) -> Result<Credential, String> {
     })
 }
 
-/// Docker's configuration file: where it is, and which of its entries is used.
+/// Locates Docker's configuration file and selects its entry for a registry.
 pub mod docker_config {
     use std::collections::BTreeMap;
     use std::path::PathBuf;
 
     use serde::Deserialize;
 
-    use super::{Credential, ask_helper};
+    use super::{Credential, run_helper};
     use crate::input;
     use crate::text::from_json;
 
-    /// Names of Docker Hub; the last is the one that helpers know.
+    /// Names of Docker Hub; credential helpers use the last one.
     const HUB: [&str; 5] = [
         "docker.io",
         "index.docker.io",
@@ -205,14 +194,14 @@ pub mod docker_config {
 
     /// Returns the current user's file.
     pub fn path() -> Option<PathBuf> {
-        let folder = match std::env::var_os("DOCKER_CONFIG") {
-            Some(folder) if !folder.is_empty() => PathBuf::from(folder),
+        let dir = match std::env::var_os("DOCKER_CONFIG") {
+            Some(dir) if !dir.is_empty() => PathBuf::from(dir),
             _ => PathBuf::from(std::env::var_os("HOME")?).join(".docker"),
         };
-        Some(folder.join("config.json"))
+        Some(dir.join("config.json"))
     }
 
-    /// What the file says of accounts. Other programs write other things into it, and empty ones.
+    /// The credential sections of the file. Other programs add unknown keys and null values.
     #[derive(Debug, Default, Deserialize)]
     #[serde(rename_all = "camelCase", default)]
     pub(super) struct File {
@@ -256,19 +245,19 @@ pub mod docker_config {
         }
     }
 
-    /// Returns the host of an entry's name, which may be a URL, end in a slash, or go on with a path.
+    /// Returns the host in an entry's name, which may be a URL or have a path.
     fn host(name: &str) -> String {
         let bare = name.trim().split_once("://").map_or(name.trim(), |(_, rest)| rest);
         bare.split('/').next().unwrap_or_default().to_ascii_lowercase()
     }
 
-    /// Tells whether an entry of this name is for `registry`.
+    /// Returns whether the entry `name` matches `registry`.
     fn is_for(name: &str, registry: &str) -> bool {
         let (host, registry) = (host(name), host(registry));
         host == registry || HUB.contains(&host.as_str()) && HUB.contains(&registry.as_str())
     }
 
-    /// Returns the entry for `registry`: the one that names nothing but the host, if there are several.
+    /// Returns the entry for `registry`; among several, the one with the shortest path.
     fn entry<'m, T>(map: &'m Option<BTreeMap<String, T>>, registry: &str) -> Option<(&'m String, &'m T)> {
         let all = map.iter().flatten().filter(|(name, _)| is_for(name, registry));
         all.min_by_key(|(name, _)| (name.trim_end_matches('/').matches('/').count(), name.len()))
@@ -288,16 +277,16 @@ pub mod docker_config {
             let helper = entry(&self.cred_helpers, registry).map(|(name, helper)| (helper, name.as_str()));
             let server = if HUB.contains(&registry) { HUB[HUB.len() - 1] } else { registry };
             let store = self.creds_store.as_ref().map(|store| (store, server));
-            let mut trouble = None;
+            let mut first_error = None;
             for (helper, server) in helper.into_iter().chain(store).filter(|(helper, _)| !helper.is_empty()) {
-                match ask_helper(helper, server) {
+                match run_helper(helper, server) {
                     Ok(Credential::Anonymous) => {}
                     Ok(found) => return Ok(found),
-                    Err(reason) => drop(trouble.get_or_insert(reason)),
+                    Err(reason) => drop(first_error.get_or_insert(reason)),
                 }
             }
-            let filed = entry(&self.auths, registry).and_then(|(_, entry)| entry.as_ref());
-            match (filed.map_or(Ok(Credential::Anonymous), Entry::credential)?, trouble) {
+            let stored = entry(&self.auths, registry).and_then(|(_, entry)| entry.as_ref());
+            match (stored.map_or(Ok(Credential::Anonymous), Entry::credential)?, first_error) {
                 (Credential::Anonymous, Some(reason)) => Err(reason),
                 (found, _) => Ok(found),
             }
@@ -315,7 +304,7 @@ pub mod docker_config {
         Entry(String, PathBuf),
     }
 
-    /// Tells where the account for `registry` comes from.
+    /// Returns where the credential for `registry` comes from.
     pub fn account(registry: &str) -> Account {
         if let Ok(text) = std::env::var("DOCKER_AUTH_CONFIG")
             && let Ok(file) = File::parse(text.as_bytes())
@@ -342,7 +331,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn auth_is_base64_of_user_and_password_and_the_password_may_hold_colons() {
+    fn auth_decodes_user_and_password() {
         let expected = Credential::Basic { user: "u".into(), password: "p:q".into() };
         assert_eq!(Credential::from_auth(" dTpwOnE=\n").unwrap(), expected);
         assert_eq!(Credential::from_auth("dTpwOnE").unwrap(), expected);
@@ -366,9 +355,9 @@ mod tests {
     }
 
     #[test]
-    fn docker_config_is_searched_under_the_names_docker_uses() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("config.json");
+    fn docker_config_matches_registry_aliases() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("config.json");
         std::fs::write(
             &path,
             r#"{"auths":{"https://index.docker.io/v1/":{"auth":"aHViOnB3"},"127.0.0.1:5000":{"auth":"dTpw"},
@@ -383,7 +372,7 @@ mod tests {
         assert_eq!(find("tok.example"), Credential::Identity("refresh".into()));
         assert_eq!(find("elsewhere.example"), Credential::Anonymous);
         assert_eq!(
-            Credential::from_docker_config_at(folder.path().join("absent"), "docker.io").unwrap(),
+            Credential::from_docker_config_at(dir.path().join("absent"), "docker.io").unwrap(),
             Credential::Anonymous
         );
         std::fs::write(&path, "{").unwrap();
@@ -391,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn docker_config_is_read_as_other_programs_write_it() {
+    fn docker_config_accepts_third_party_variants() {
         let file = |text: &str| docker_config::File::parse(text.as_bytes()).unwrap();
         let basic = Ok(Credential::Basic { user: "u".into(), password: "pw".into() });
         let wrapped = format!("{}\\n{}", &STANDARD.encode("u:pw")[..3], &STANDARD.encode("u:pw")[3..]);

@@ -1,4 +1,4 @@
-//! Reads files and the output of helper programs into memory, after a look at their kind and within a limit.
+//! Reads files and the output of helper programs into memory, with a file type check and a size limit.
 //!
 //! `docs/LIMITS.md` lists which input has which limit. An input above its limit fails with [`io::ErrorKind::FileTooLarge`].
 
@@ -30,7 +30,7 @@ const NULL_DEVICE: u64 = nix::sys::stat::makedev(1, 3);
 /// Opens a regular file, and returns its length.
 pub fn open(path: &Path) -> io::Result<(File, u64)> {
     let regular = |found: fs::Metadata| if found.is_file() { Ok(found.len()) } else { Err(not_regular()) };
-    // Before, because opening a device has effects; after, because the name may have changed.
+    // Checked before the open, because opening a device has side effects, and after it, because the file may have been replaced.
     regular(fs::metadata(path)?)?;
     let file = open_without_waiting(path)?;
     let size = regular(file.metadata()?)?;
@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn kind_and_size_are_checked_before_the_content() {
+    fn type_and_size_are_checked_first() {
         let dir = tempfile::tempdir().unwrap();
         let path = |name| dir.path().join(name);
         fs::write(path("full"), "1234").unwrap();
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_may_name_a_pipe_or_the_null_device() {
+    fn named_input_accepts_pipe_and_null() {
         for text in ["text", ""] {
             let (reader, mut writer) = io::pipe().unwrap();
             let writing = std::thread::spawn(move || writer.write_all(text.as_bytes()));
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_helper_is_stopped_when_it_floods_or_hangs() {
+    fn flooding_or_hung_helper_is_killed() {
         let shell = |script, timeout| run(Command::new("sh").args(["-c", script]), b"request", timeout);
         let long = Duration::from_secs(600);
         let output = shell("cat; printf complaint >&2; exit 3", long).unwrap();

@@ -1,13 +1,14 @@
-//! Reads and writes registries: tokens, redirects, mirrors in front of them, credentials, local directories.
+//! A client for OCI registries: tokens, redirects, mirrors, credentials and local directories.
 //!
-//! [`Route`] is what readers of images use: it knows the mirrors, the registry behind them, and how long to try.
-//! [`registry::Client`] speaks the OCI distribution protocol for the converter, the snapshotter and the mirror.
-//! Items that are hidden from this documentation let `nydus-p2p` relay requests, or are shared by all programs (`input`, `private`,
-//! `text`), and may change in any release.
+//! [`Route`] reads blobs from mirrors and the registry, with retries and a deadline. [`registry::Client`] implements the OCI distribution
+//! protocol for the converter, the snapshotter and the mirror. Items that are hidden from this documentation let `nydus-p2p` relay
+//! requests, or are shared by all programs (`input`, `private`, `text`), and may change in any release.
 #![forbid(unsafe_code)]
 
+mod compat;
 pub mod config;
 pub mod credentials;
+mod error;
 pub mod go_flags;
 pub mod http;
 #[doc(hidden)]
@@ -23,6 +24,7 @@ pub mod route;
 #[doc(hidden)]
 pub mod text;
 
+pub use compat::*;
 pub use config::{BackendKind, Config};
 pub use credentials::Credential;
-pub use route::{Avoid, CredentialSource, Priority, Route, RouteOptions, Served, SourceError, Urgency, WholeBlob};
+pub use route::{Avoid, CredentialSource, Priority, Route, RouteOptions, Served, SourceError, Urgency};

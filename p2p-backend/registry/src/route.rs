@@ -1,16 +1,15 @@
-//! From a blob's name to its bytes: mirrors in order, then the origin, until a deadline.
+//! Reads blobs from mirrors in order, then from the origin, until a deadline.
 //!
-//! A read tries each healthy source in turn. A mirror's refusal is never final; the origin's is, if it concerns the
-//! blob (not found, denied). After a failed round the read backs off (0.1 s, doubling to 5 s, with jitter) and retries
-//! until its deadline, which bounds the wait regardless of timeouts, sources and attempts.
+//! A read tries each healthy source in turn. A mirror's refusal is never final; the origin's is, if it concerns the blob (not found,
+//! denied). After a failed round the read backs off (0.1 s, doubling to 5 s, with jitter) and retries until its deadline, which bounds the
+//! wait regardless of timeouts, sources and attempts.
 //!
-//! Source failures are tracked (`health`); blob failures are never cached. If no source is healthy, those that fail
-//! quickly are tried anyway, because a real request is a better test than a probe.
+//! Source failures are tracked (`health`); blob failures are never cached. If no source is healthy, those that fail quickly are tried
+//! anyway, because a real request is a better test than a probe.
 //!
-//! A read that fails or stalls turns to the other places that hold the same blobs (`alternatives`).
+//! A read that fails or stalls falls back to other locations of the same blobs (`alternatives`).
 
 mod alternatives;
-mod error;
 mod health;
 mod priority;
 mod renewal;
@@ -18,7 +17,6 @@ mod rounds;
 mod source;
 mod sources;
 mod warm_up;
-mod whole;
 
 use std::collections::HashMap;
 use std::fmt;
@@ -34,28 +32,28 @@ use tokio::time::{Instant, timeout_at};
 
 pub use alternatives::Alternative;
 use alternatives::Alternatives;
-pub use error::SourceError;
 pub use priority::Priority;
 pub use renewal::CredentialSource;
-use source::{Answer, Ask};
+use source::{SourceRequest, SourceResponse};
 use sources::Sources;
-pub use whole::WholeBlob;
 
+#[expect(deprecated, reason = "the released path")]
+pub use crate::compat::WholeBlob;
 use crate::config::{BackendKind, Config};
 use crate::credentials::Credential;
+pub use crate::error::SourceError;
 use crate::http::{Pools, Timeouts};
 use crate::localfs::LocalFs;
 use crate::memory::Memory;
 use crate::metrics::Counters;
 use crate::registry::{Progress, lock};
-use rounds::{Failure, Judgement};
 
-/// Between two lines about the same failure of one blob; the others are logged at the level `debug`.
+/// Minimum interval between warnings about the same failure of one blob; the others are logged at `debug`.
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
-/// Failures whose lines are remembered.
+/// Maximum number of failures tracked for log throttling.
 const MAX_LOGGED: usize = 256;
 
-/// How soon the bytes are wanted.
+/// The urgency of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Urgency {
     /// A background read.
@@ -64,7 +62,7 @@ pub enum Urgency {
     Demand,
 }
 
-/// Which sources a read must not trust.
+/// The sources that a read avoids.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Avoid {
     /// None.
@@ -78,39 +76,38 @@ pub enum Avoid {
 /// Bytes and their source.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Served {
-    /// Exactly the bytes that were asked for.
+    /// Exactly the requested bytes.
     pub bytes: Bytes,
     /// The mirror, registry, directory or store, for messages.
     pub source: Arc<str>,
     /// The source was a mirror or proxy.
     pub from_mirror: bool,
-    /// The source ignores ranges and sent the whole blob up to these bytes: reading it once as a whole is cheaper
-    /// than asking for further parts.
+    /// The source ignores ranges and sent the blob from its start, so one read of the whole blob is cheaper than more ranges.
     pub ignores_ranges: bool,
 }
 
 /// Route options beyond the backend's configuration.
 #[derive(Debug, Clone)]
 pub struct RouteOptions {
-    /// How long a read with [`Urgency::Demand`] may take.
+    /// The deadline of a read with [`Urgency::Demand`].
     pub deadline: Duration,
-    /// How long a read with [`Urgency::Prefetch`] may take, besides its wait at a mirror while its [`Priority`] is low.
+    /// The deadline of a read with [`Urgency::Prefetch`], excluding its wait at a mirror while its [`Priority`] is low.
     pub prefetch_deadline: Duration,
     /// After all sources have been down for this long, reads use a shorter deadline.
     pub outage: Duration,
-    /// How long a read waits then.
+    /// That shorter deadline.
     pub outage_wait: Duration,
-    /// Counts what the route does.
+    /// The route's counters.
     pub counters: Arc<Counters>,
-    /// Takes the place of the credential in the configuration.
+    /// Overrides the credential in the configuration.
     pub credential: Option<Credential>,
-    /// Asked for the current credential when the registry refuses the one in use, and for alternatives when a read fails.
+    /// Provides the current credential when the registry rejects the one in use, and alternatives when a read fails.
     pub renewal: Option<CredentialSource>,
-    /// How long mirrors and proxies may be silent; the configuration may lower it.
+    /// The timeouts for mirrors and proxies; the configuration may lower them.
     pub mirror_limits: Timeouts,
-    /// How long the registry may be silent; the configuration may lower it.
+    /// The timeouts for the registry; the configuration may lower them.
     pub registry_limits: Timeouts,
-    /// Where connections are taken from. A program with many routes gives all of them the same.
+    /// The connection pools, which all routes of a process should share.
     pub pools: Pools,
 }
 
@@ -131,7 +128,7 @@ impl Default for RouteOptions {
     }
 }
 
-/// A way to the blobs of one repository. Cheap to clone.
+/// Reads the blobs of one repository. Cheap to clone.
 #[derive(Clone)]
 pub struct Route(Arc<Inner>);
 
@@ -143,8 +140,8 @@ struct Inner {
     logged: Mutex<HashMap<(BlobId, Discriminant<SourceError>), Instant>>,
 }
 
-/// An answer, the name of its source, and whether that is a mirror.
-type Reply = (Answer, Arc<str>, bool);
+/// A response, the name of its source, and whether that is a mirror.
+type Reply = (SourceResponse, Arc<str>, bool);
 
 enum Backend {
     LocalFs(LocalFs),
@@ -159,18 +156,13 @@ impl fmt::Debug for Route {
 }
 
 impl From<Memory> for Route {
-    /// Makes a route to a store in memory, with short deadlines.
     fn from(memory: Memory) -> Self {
         Self::memory(memory, RouteOptions::default())
     }
 }
 
 impl Route {
-    /// Makes a route and logs which mirrors are in force; opens no connection.
-    ///
-    /// # Errors
-    ///
-    /// [`SourceError::Config`] if the configuration lacks something or contradicts itself.
+    /// Creates a route and logs its mirrors; opens no connection. Fails if the configuration is incomplete or contradictory.
     pub fn open(config: &Config, options: RouteOptions) -> Result<Self, SourceError> {
         let backend = match config {
             Config::LocalFs(config) => Backend::LocalFs(LocalFs::open(config)?),
@@ -179,7 +171,7 @@ impl Route {
         Ok(Self::new(backend, options))
     }
 
-    /// Makes a route to a store in memory.
+    /// Creates a route to an in-memory store.
     pub fn memory(memory: Memory, options: RouteOptions) -> Self {
         Self::new(Backend::Memory(memory), options)
     }
@@ -208,7 +200,7 @@ impl Route {
         self.backend_kind().name()
     }
 
-    /// Returns where the route leads in the end, for messages.
+    /// Describes the origin, for messages.
     pub fn place(&self) -> String {
         match &self.0.backend {
             Backend::LocalFs(local) => local.place().display().to_string(),
@@ -222,34 +214,26 @@ impl Route {
         if let Backend::Registry(sources) = &self.0.backend { Some(&sources.host) } else { None }
     }
 
-    /// Returns whether reads go to a mirror that fetches whole pieces for a few bytes; assumed until it says otherwise.
+    /// Returns whether reads go to a mirror that fetches whole pieces for a few bytes; assumed until a response shows otherwise.
     pub fn fetches_whole_pieces(&self) -> bool {
         let Backend::Registry(sources) = &self.0.backend else { return false };
         let chosen = sources.choose(Avoid::Nothing);
         chosen.first().is_some_and(|source| source.is_mirror() && !source.exact_ranges.load(Ordering::Relaxed))
     }
 
-    /// Replaces the credential while the route is in use; reads under way finish with the old one.
+    /// Replaces the credential; reads in flight finish with the old one.
     pub fn set_credential(&self, credential: Credential) {
         if let Backend::Registry(sources) = &self.0.backend {
             sources.set_credential(credential);
         }
     }
 
-    /// Returns exactly the bytes `stored` of blob `blob`.
-    ///
-    /// # Errors
-    ///
-    /// [`SourceError`], at the latest when the deadline of the options has passed.
+    /// Returns exactly the bytes `stored` of `blob`, or fails by the deadline.
     pub async fn read(&self, blob: &BlobId, stored: Range<u64>, urgency: Urgency) -> Result<Bytes, SourceError> {
         Ok(self.read_from(blob, stored, urgency, Avoid::Nothing).await?.bytes)
     }
 
-    /// As [`Route::read`], but takes sources to avoid and returns the source used.
-    ///
-    /// # Errors
-    ///
-    /// As [`Route::read`].
+    /// Like [`Route::read`], but takes sources to avoid and returns the source used.
     pub async fn read_from(
         &self,
         blob: &BlobId,
@@ -260,12 +244,8 @@ impl Route {
         self.read_with_progress(blob, stored, urgency, avoid, &|_| {}).await
     }
 
-    /// As [`Route::read_from`], and shows the bytes of a registry or mirror while they arrive. Each attempt begins at the first byte
-    /// again, and one that fails may have shown wrong ones.
-    ///
-    /// # Errors
-    ///
-    /// As [`Route::read`].
+    /// Like [`Route::read_from`], and passes the bytes from a registry or mirror to `progress` as they arrive. Each attempt restarts at the
+    /// first byte, and a failed one may have passed wrong bytes.
     pub async fn read_with_progress(
         &self,
         blob: &BlobId,
@@ -277,12 +257,8 @@ impl Route {
         self.read_with_priority(blob, stored, urgency, &urgency.into(), avoid, progress).await
     }
 
-    /// As [`Route::read_with_progress`], with a priority at mirrors that may rise meanwhile. `urgency` decides how long and how often the
-    /// read is tried.
-    ///
-    /// # Errors
-    ///
-    /// As [`Route::read`].
+    /// Like [`Route::read_with_progress`], with a priority at mirrors that may rise meanwhile. `urgency` determines the deadline and the
+    /// retries.
     pub async fn read_with_priority(
         &self,
         blob: &BlobId,
@@ -300,59 +276,53 @@ impl Route {
                 ignores_ranges: false,
             });
         }
-        let ask = Ask::Bytes { range: stored, priority: priority.clone(), avoid, progress };
-        match self.ask_any(blob, &ask, urgency).await? {
-            (Answer::Bytes(bytes, ignores_ranges), source, from_mirror) => {
+        let request = SourceRequest::Bytes { range: stored, priority: priority.clone(), avoid, progress };
+        match self.request_any(blob, &request, urgency).await? {
+            (SourceResponse::Bytes(bytes, ignores_ranges), source, from_mirror) => {
                 Ok(Served { bytes, source, from_mirror, ignores_ranges })
             }
-            _ => unreachable!("bytes were asked for"),
+            _ => unreachable!("bytes were requested"),
         }
     }
 
     /// Returns the size of blob `blob` as stored.
-    ///
-    /// # Errors
-    ///
-    /// As [`Route::read`].
     pub async fn size(&self, blob: &BlobId) -> Result<u64, SourceError> {
-        match self.ask_any(blob, &Ask::Size, Urgency::Demand).await? {
-            (Answer::Size(size), ..) => Ok(size),
-            _ => unreachable!("the size was asked for"),
-        }
+        Ok(self.size_and_source(blob, Urgency::Demand).await?.0)
     }
 
-    /// Streams all of `blob`: for sources that ignore ranges ([`Served::ignores_ranges`]), and for callers that need
-    /// the whole blob. Opening is retried like a read; a broken stream is not.
-    ///
-    /// # Errors
-    ///
-    /// As [`Route::read`].
-    pub async fn stream(&self, blob: &BlobId, urgency: Urgency) -> Result<WholeBlob, SourceError> {
-        match self.ask_any(blob, &Ask::Whole { urgency }, urgency).await? {
-            (Answer::Whole(stream), source, from_mirror) => {
-                Ok(WholeBlob::from_registry(self.clone(), blob.clone(), stream, source, from_mirror))
-            }
-            (Answer::Size(size), ..) => Ok(WholeBlob::in_pieces(self.clone(), blob.clone(), size, urgency)),
-            (Answer::Bytes(..), ..) => unreachable!("all of it was asked for"),
-        }
-    }
-
-    /// Asks the backend of the configuration alone. Local ones have no streams, and answer [`Ask::Whole`] with the size.
-    async fn ask_own(
+    pub(crate) async fn size_and_source(
         &self,
         blob: &BlobId,
-        ask: &Ask<'_>,
+        urgency: Urgency,
+    ) -> Result<(u64, Arc<str>), SourceError> {
+        match self.request_any(blob, &SourceRequest::Size, urgency).await? {
+            (SourceResponse::Size(size), source, _) => Ok((size, source)),
+            _ => unreachable!("the size was requested"),
+        }
+    }
+
+    /// Sends a request to the configured backend only.
+    async fn request_own(
+        &self,
+        blob: &BlobId,
+        request: &SourceRequest<'_>,
         urgency: Urgency,
         deadline: Instant,
     ) -> Result<Reply, SourceError> {
-        let (began, length) = (Instant::now(), ask.length());
-        let size = |size| (Answer::Size(size), self.place().into(), false);
-        let local = match (&self.0.backend, ask) {
-            (Backend::Registry(sources), _) => return self.go_round(sources, blob, ask, urgency, deadline).await,
-            (Backend::LocalFs(local), Ask::Size | Ask::Whole { .. }) => return local.size(blob).await.map(size),
-            (Backend::Memory(memory), Ask::Size | Ask::Whole { .. }) => return memory.size(blob).await.map(size),
-            (Backend::LocalFs(local), Ask::Bytes { range, .. }) => local.read(blob, range.clone()).await,
-            (Backend::Memory(memory), Ask::Bytes { range, .. }) => {
+        let (began, length) = (Instant::now(), request.length());
+        let size = |size| (SourceResponse::Size(size), self.place().into(), false);
+        let local = match (&self.0.backend, request) {
+            (Backend::Registry(sources), _) => {
+                return self.read_with_retry(sources, blob, request, urgency, deadline).await;
+            }
+            (Backend::LocalFs(local), SourceRequest::Size) => {
+                return local.size(blob).await.map(size);
+            }
+            (Backend::Memory(memory), SourceRequest::Size) => {
+                return memory.size(blob).await.map(size);
+            }
+            (Backend::LocalFs(local), SourceRequest::Bytes { range, .. }) => local.read(blob, range.clone()).await,
+            (Backend::Memory(memory), SourceRequest::Bytes { range, .. }) => {
                 match timeout_at(deadline, memory.read(blob, range.clone())).await {
                     Ok(Ok(bytes)) if bytes.len() as u64 != length => Err(SourceError::Outside {
                         place: "memory".to_owned(),
@@ -374,10 +344,10 @@ impl Route {
         self.0.options.counters.attempt(length, began.elapsed(), local.is_ok());
         let bytes = local.inspect_err(|error| self.log(blob, error, urgency))?;
         self.0.options.counters.arrived(length, false);
-        Ok((Answer::Bytes(bytes, false), self.place().into(), false))
+        Ok((SourceResponse::Bytes(bytes, false), self.place().into(), false))
     }
 
-    fn asks_mirror(&self) -> bool {
+    fn uses_mirror(&self) -> bool {
         let Backend::Registry(sources) = &self.0.backend else { return false };
         sources.choose(Avoid::Nothing).first().is_some_and(|source| source.is_mirror())
     }
@@ -389,7 +359,7 @@ impl Route {
         }
     }
 
-    /// Logs a failed read, unless it failed in the same way just now: many readers wait for one blob.
+    /// Logs a failed read, throttled because many readers wait for one blob.
     fn log(&self, blob: &BlobId, error: &SourceError, urgency: Urgency) {
         let now = Instant::now();
         let mut logged = lock(&self.0.logged);

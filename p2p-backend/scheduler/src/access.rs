@@ -17,8 +17,8 @@ use crate::registries::split_origin;
 use crate::time::Time;
 pub(crate) use pending::PendingChecks;
 
-/// Beyond so many grants the older half is dropped, which costs a request each.
-const MOST: usize = 65_536;
+/// Beyond this many grants the older half is dropped, which costs a request each.
+const MAX_GRANTS: usize = 65_536;
 
 /// A caller reading a blob or manifest of a repository.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -46,17 +46,17 @@ impl AuthKeys {
         blake3::keyed_hash(&self.0, &parts.concat()).into()
     }
 
-    /// Stands for the value of an Authorization header.
+    /// Hashes the value of an Authorization header.
     pub fn caller(&self, authorization: &[u8]) -> [u8; 32] {
         self.hash(&[b"caller", authorization])
     }
 
-    /// Stands for the mark of a credential, which outlives its tokens.
+    /// Hashes the mark of a credential, which outlives its tokens.
     pub fn mark(&self, mark: &[u8]) -> [u8; 32] {
         self.hash(&[b"mark", mark])
     }
 
-    /// Stands for an access.
+    /// Hashes an access.
     pub fn key(&self, access: &Access) -> [u8; 32] {
         let caller = access.caller.unwrap_or_else(|| self.hash(&[b"nobody"]));
         let (host, repo) = split_origin(&access.origin);
@@ -78,9 +78,9 @@ impl AuthKeys {
 pub enum Authorization {
     /// The registry has to be asked.
     Unknown,
-    /// Good if the registry cannot be asked.
+    /// Valid only while the registry is unreachable.
     Stale(Option<u64>),
-    /// Good.
+    /// Valid.
     Fresh(Option<u64>),
 }
 
@@ -89,9 +89,9 @@ pub enum Authorization {
 pub struct SavedGrant {
     /// See [`AuthKeys::key`].
     pub key: [u8; 32],
-    /// Of the blob.
+    /// The blob's size.
     pub size: u64,
-    /// Until it expires.
+    /// The remaining lifetime.
     pub left: Duration,
 }
 
@@ -126,7 +126,7 @@ impl AuthCache {
         let grant = |&SavedGrant { key, size, left }| {
             (key, Grant { size: Some(size), fresh_until: now, expiry: now + self.grace.min(left), public: None })
         };
-        (self.keys, self.grants) = (keys, saved.iter().take(MOST).map(grant).collect());
+        (self.keys, self.grants) = (keys, saved.iter().take(MAX_GRANTS).map(grant).collect());
     }
 
     /// Returns the grants to store, if they changed since the last call.
@@ -176,9 +176,9 @@ impl AuthCache {
     }
 
     fn insert(&mut self, access: &Access, grant: Grant) {
-        if self.grants.len() >= MOST {
+        if self.grants.len() >= MAX_GRANTS {
             let mut expiries: Vec<Time> = self.grants.values().map(|grant| grant.expiry).collect();
-            let median = *expiries.select_nth_unstable(MOST / 2).1;
+            let median = *expiries.select_nth_unstable(MAX_GRANTS / 2).1;
             self.grants.retain(|_, grant| grant.expiry > median);
         }
         self.grants.insert(self.keys.key(access), grant);
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_grant_is_for_one_caller_one_repository_and_one_digest() {
+    fn grant_binds_caller_repository_and_digest() {
         let (mut cache, ann) = granted(ANN);
         assert_eq!(cache.lookup(&ann, at(0)), Fresh(SIZE));
         for other in [ann.by(BOB), ann.by(None), access(ANN, "r/y", 1), access(ANN, "q/x", 1), access(ANN, "r/x", 2)] {
@@ -240,14 +240,14 @@ mod tests {
     }
 
     #[test]
-    fn an_anonymous_grant_is_for_all_callers() {
+    fn anonymous_grant_covers_all_callers() {
         let (cache, public) = granted(None);
         assert_eq!(cache.lookup(&public.by(BOB), at(0)), Fresh(SIZE));
         assert_eq!(cache.lookup(&access(BOB, "r/y", 1), at(0)), Unknown);
     }
 
     #[test]
-    fn grants_grow_stale_and_end() {
+    fn grants_go_stale_then_expire() {
         for (caller, fresh) in [(ANN, 300), (None, 3600)] {
             let (cache, access) = granted(caller);
             let found =
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_earlier_process_knew_stands_in_for_silence_only() {
+    fn restored_grants_apply_only_during_outage() {
         let (mut cache, ann) = granted(ANN);
         cache.grant(&ann.by(BOB), None, at(0));
         let saved = cache.take_changes(at(0)).unwrap();
@@ -270,9 +270,9 @@ mod tests {
     #[test]
     fn memory_is_bounded() {
         let (mut cache, ann) = granted(ANN);
-        for number in 0..MOST as u64 + 10 {
+        for number in 0..MAX_GRANTS as u64 + 10 {
             cache.grant(&ann.by(Some(cache.keys.caller(&number.to_le_bytes()))), SIZE, Time(number));
         }
-        assert!((MOST / 4..=MOST).contains(&cache.grants.len()));
+        assert!((MAX_GRANTS / 4..=MAX_GRANTS).contains(&cache.grants.len()));
     }
 }

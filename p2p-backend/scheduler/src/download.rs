@@ -1,12 +1,4 @@
-//! A missing piece on its way to this node.
-//!
-//! ```text
-//!   Queued ──no source yet──▶ BackingOff, AwaitingRegistry ──timer──▶ Queued
-//!     │ ▲
-//!     ▼ │ last source failed
-//!   Fetching: a request to a peer (Requested ▶ Waiting ▶ Receiving) or a read of an upstream (Requested ▶ Receiving),
-//!             a second of them while the first is slow; ends when the piece is cached or no longer wanted
-//! ```
+//! The download of one missing piece.
 
 mod queue;
 mod reads;
@@ -29,9 +21,9 @@ pub(crate) use requests::{Limits, OutgoingRequest, OutgoingRequests, Timeout};
 /// How long a peer that could not deliver a piece is not asked for it.
 pub(crate) const RETRY: Duration = Duration::from_millis(500);
 /// When to look again for a source that is only busy.
-pub(crate) const SOON: Duration = Duration::from_millis(10);
+pub(crate) const BUSY_RETRY: Duration = Duration::from_millis(10);
 /// Referrals after which the home node has to send the bytes.
-const MOST_REFERRALS: u32 = 2;
+const MAX_REFERRALS: u32 = 2;
 
 /// What the download of a piece is doing. With two sources it is the later of their states in this list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -142,7 +134,7 @@ impl Backoff {
     }
 }
 
-/// What was tried without success.
+/// The sources that were tried without success.
 #[derive(Debug, Default)]
 pub(crate) struct Attempts {
     pub(crate) referrals: u32,
@@ -211,7 +203,7 @@ pub(crate) struct Download {
     state: State,
     readers: BTreeSet<ReaderId>,
     accepts: Accepts,
-    /// The least depth that was told to a peer. Waiting for a peer at or beyond it could close a cycle.
+    /// The least depth that was announced to a peer. Waiting for a peer at or beyond it could close a cycle.
     ceiling: Option<u8>,
     priority: queue::Priority,
 }
@@ -255,7 +247,7 @@ impl Download {
     }
 
     pub(crate) fn refuses_referrals(&self) -> bool {
-        self.attempts.referrals >= MOST_REFERRALS || self.accepts != Accepts::AnyPeer
+        self.attempts.referrals >= MAX_REFERRALS || self.accepts != Accepts::AnyPeer
     }
 
     pub(crate) fn lease_from(&self) -> Option<Peer> {

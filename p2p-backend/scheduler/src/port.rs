@@ -1,6 +1,6 @@
 //! The interface between the [`Scheduler`](crate::Scheduler) and its driver.
 //!
-//! The driver passes each [`Event`] to `step`, carries out every [`Command`] in order, and sends [`Event::Tick`] when `wake` says so. It may be
+//! The driver passes each [`Event`] to `step`, carries out every [`Command`] in order, and sends [`Event::Tick`] when `wake` is due. It may be
 //! late, but drops no command.
 //!
 //! ```text
@@ -43,7 +43,7 @@ pub struct Reader {
     pub caller: Caller,
     /// It was granted before, and may read to its end.
     pub authorized: bool,
-    /// It checks the bytes against digests of its own.
+    /// It verifies the bytes against its own digests.
     pub verifies: bool,
     /// It got wrong bytes, and accepts only the registry's.
     pub no_peer: bool,
@@ -60,7 +60,7 @@ pub enum Order {
     Any,
 }
 
-/// Where a read goes.
+/// The target of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Upstream {
     /// An index into [`Config::mirrors`](crate::Config::mirrors).
@@ -68,7 +68,7 @@ pub enum Upstream {
     Registry,
 }
 
-/// With what an upstream is read.
+/// The credential of an upstream read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Credential {
     /// Anonymously, or with the account that this node lends.
@@ -95,7 +95,7 @@ pub enum End {
     Broken,
 }
 
-/// How a read ended.
+/// The outcome of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadEnd {
     Finished,
@@ -149,7 +149,7 @@ pub enum Failure {
     Forgotten,
 }
 
-/// What is counted in the metrics.
+/// An event that the metrics count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Incident {
     Hedge,

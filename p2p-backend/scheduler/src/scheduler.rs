@@ -2,8 +2,8 @@
 //!
 //! Four rules hold throughout:
 //!
-//! * No cycle of waits: a node that lets peers wait tells its depth (0 reads the registry), and waits only for peers of less depth than
-//!   it ever told.
+//! * No cycle of waits: a node that lets peers wait announces its depth (0 reads the registry), and waits only for peers of less depth than
+//!   it ever announced.
 //! * Every wait ends: requests time out, and a download without progress falls back to the registry.
 //! * After two referrals the home node has to send the bytes.
 //! * A peer's piece is not cached, served or forwarded before its hash has matched.
@@ -45,7 +45,7 @@ use crate::upload::Uploads;
 use crate::view::{Homes, Peer};
 pub use reading::LONGEST_READ;
 
-const TIDY_INTERVAL: Duration = Duration::from_secs(60);
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 /// A timer that fires so late shows that the process did not run.
 const STALL: Duration = Duration::from_millis(200);
 
@@ -75,7 +75,7 @@ impl Scheduler {
     /// Creates the scheduler of node `me`, without a view. `generation` rises whenever the cache is lost; equal seeds make equal choices.
     pub fn new(me: Peer, generation: u64, config: Config, seed: u64, now: Time) -> Self {
         let mut cx = Context::new(config, seed, now);
-        cx.set_timer(now + TIDY_INTERVAL, Timer::Tidy);
+        cx.set_timer(now + CLEANUP_INTERVAL, Timer::Tidy);
         Self {
             auth: AuthCache::new(&cx.config),
             cx,
@@ -251,11 +251,11 @@ impl Scheduler {
                 }
             }
             Timer::DeferredCheck(object) => self.checks.run_deferred(&mut self.cx, object, true),
-            Timer::Tidy => self.tidy(),
+            Timer::Tidy => self.clean_up(),
         }
     }
 
-    /// The process did not run for so long. Responses wait unread, so this silence counts against no peer; and what delays this node
+    /// The process did not run for this long. Responses wait unread, so this silence counts against no peer; and what delays this node
     /// may delay its peers.
     fn compensate_stall(&mut self, stall: Duration) {
         if stall.is_zero() || self.peers.epoch() == 0 {
@@ -280,11 +280,11 @@ impl Scheduler {
         self.catalog.entry(object)
     }
 
-    fn tidy(&mut self) {
+    fn clean_up(&mut self) {
         let now = self.cx.now;
-        self.peers.tidy(now);
-        self.tombstones.tidy(now);
-        self.directory.tidy(&self.peers, now);
+        self.peers.clean_up(now);
+        self.tombstones.clean_up(now);
+        self.directory.clean_up(&self.peers, now);
         for object in self.catalog.objects() {
             let in_use = self.downloads.is_active(object) || self.directory.group_count(object) > 0;
             if !in_use && self.catalog.get(object).have().is_empty() {
@@ -293,7 +293,7 @@ impl Scheduler {
                 self.directory.untrack(object);
             }
         }
-        self.cx.set_timer(now + TIDY_INTERVAL, Timer::Tidy);
+        self.cx.set_timer(now + CLEANUP_INTERVAL, Timer::Tidy);
     }
 
     /// Whether only upstreams can deliver a blob. A joining peer may send requests before the view has it.

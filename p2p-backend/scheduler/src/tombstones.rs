@@ -10,7 +10,7 @@ use crate::time::Time;
 
 /// Longer than a node is likely to be away.
 pub const TOMBSTONE_LIFETIME: Duration = Duration::from_secs(24 * 3600);
-const LONGEST_PAUSE: Duration = Duration::from_secs(3600);
+const MAX_PAUSE: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, Default)]
 pub(crate) struct Tombstones {
@@ -45,7 +45,7 @@ impl Tombstones {
         self.expiry.iter().map(|(object, until)| (*object, left(until))).filter(|(_, left)| *left > 0).collect()
     }
 
-    /// Gossip may be lost, and a node that was away has not heard it.
+    /// Gossip may be lost, and a node that was offline has missed it.
     pub(crate) fn repeat_within(&mut self, cx: &mut Context, pause: Duration) {
         let at = cx.now + pause;
         if !self.expiry.is_empty() && self.repeat.is_none_or(|(due, _)| due > at) {
@@ -57,12 +57,12 @@ impl Tombstones {
     /// Returns whether they are to be gossiped now; the next pause is twice as long.
     pub(crate) fn take_due(&mut self, cx: &mut Context) -> bool {
         let Some((_, pause)) = self.repeat.take_if(|(due, _)| *due <= cx.now) else { return false };
-        self.tidy(cx.now);
-        self.repeat_within(cx, (pause * 2).min(LONGEST_PAUSE));
+        self.clean_up(cx.now);
+        self.repeat_within(cx, (pause * 2).min(MAX_PAUSE));
         !self.expiry.is_empty()
     }
 
-    pub(crate) fn tidy(&mut self, now: Time) {
+    pub(crate) fn clean_up(&mut self, now: Time) {
         self.expiry.retain(|_, until| *until > now);
     }
 }

@@ -68,7 +68,7 @@ const SMALL_ZONE: usize = 8;
 /// Zones with more homes are split.
 const LARGE_ZONE: usize = 256;
 /// Clusters with fewer settled members use all that are ready.
-const FEW: usize = 8;
+const SMALL_CLUSTER: usize = 8;
 
 /// How many ranked home nodes are tried before the registry.
 pub const RANKS: usize = 8;
@@ -82,14 +82,14 @@ impl View {
         Self::default().next(members, now)
     }
 
-    /// Returns the view after this one; the driver makes one when members change, and when [`View::settles`] says so.
+    /// Returns the next view; the driver creates one when members change, and at the time that [`View::settles`] returns.
     #[must_use]
     pub fn next(&self, mut members: Vec<Member>, now: Time) -> Self {
         members.sort_by_key(|member| member.peer);
         members.dedup_by_key(|member| member.peer);
         let weights = members.iter().map(|member| seed(&member.peer.0)).collect();
         let settled = |member: &Member| member.home && now.since(member.since) >= Self::SETTLE;
-        let few = members.iter().filter(|member| settled(member)).count() < FEW;
+        let few = members.iter().filter(|member| settled(member)).count() < SMALL_CLUSTER;
         let is_home = |member: &Member| if few { member.home } else { settled(member) };
         let mut sizes = BTreeMap::<Zone, usize>::new();
         for member in &members {
@@ -224,7 +224,7 @@ mod tests {
 
     use super::*;
 
-    const THING: Object = Object(Digest([7; 32]));
+    const OBJECT: Object = Object(Digest([7; 32]));
     const GROUPS: u32 = 400;
 
     fn at(seconds: u64) -> Time {
@@ -246,14 +246,14 @@ mod tests {
     }
 
     fn home(view: &View, group: u32) -> Peer {
-        view.homes(&view.members()[0].peer, &THING, group).all[0]
+        view.homes(&view.members()[0].peer, &OBJECT, group).all[0]
     }
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(40))]
 
         #[test]
-        fn one_that_comes_or_goes_moves_only_its_share(numbers in btree_set(0..1_000_000_u64, 12..60), pick in any::<prop::sample::Index>()) {
+        fn membership_change_moves_only_its_share(numbers in btree_set(0..1_000_000_u64, 12..60), pick in any::<prop::sample::Index>()) {
             let one = *pick.get(&numbers.iter().copied().collect::<Vec<_>>());
             let (with, without) = (view(numbers.clone()), view(numbers.iter().copied().filter(|number| *number != one)));
             let mut moved = 0;
@@ -263,7 +263,7 @@ mod tests {
                 moved += usize::from(before != after);
                 // The next in rank takes over, so all nodes can predict the successor.
                 if before != after {
-                    prop_assert_eq!(with.homes(&peer(one), &THING, group).all[1], after);
+                    prop_assert_eq!(with.homes(&peer(one), &OBJECT, group).all[1], after);
                 }
             }
             // Six standard deviations of a fair share.
@@ -272,7 +272,7 @@ mod tests {
         }
 
         #[test]
-        fn whoever_sees_whom_somebody_reads(
+        fn differing_views_cause_no_request_cycle(
             numbers in btree_set(0..1_000_000_u64, 2..40),
             seen in vec(any::<u64>(), 40),
             group in 0..GROUPS,
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn small_zones_are_pooled_whatever_their_history() {
+    fn small_zones_pool_regardless_of_history() {
         let members = |zone: u32, numbers: std::ops::Range<u64>| {
             numbers.map(move |number| Member { zone: Zone(zone), ..member(u64::from(zone) * 1000 + number) })
         };
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn one_is_a_home_when_the_others_have_heard_of_it() {
+    fn member_becomes_home_after_settling() {
         let mut members: Vec<Member> = (0..10).map(member).collect();
         members[3].since = at(97);
         let homes = |view: &View| (0..GROUPS).map(|group| home(view, group)).collect::<BTreeSet<_>>();

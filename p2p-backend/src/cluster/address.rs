@@ -1,17 +1,17 @@
-//! Which address this node advertises.
+//! Chooses the address that this node advertises.
 //!
-//! Unless the configuration fixes it, the node starts with a guess, and replaces it with the address that a member
-//! observes and can dial back.
+//! Unless the configuration fixes it, the node starts with a guess, and replaces it with the address that a member observes and can dial
+//! back.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 use nydus_registry::http::Reach;
 
 /// Addresses reserved for documentation (RFC 5737, RFC 3849), which only a default route covers.
-const BEYOND: [IpAddr; 2] =
+const DEFAULT_ROUTE_PROBES: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
 
-/// What the configuration says about the advertised address.
+/// The configuration's constraint on the advertised address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Addressing {
     /// `swarm.advertise`, or a specific address in `swarm.listen`.
@@ -38,7 +38,7 @@ impl Addressing {
 
     /// Returns the source address of the default route, else an interface address, else loopback.
     pub(super) fn guess(self) -> IpAddr {
-        let routed = BEYOND.into_iter().filter_map(source_towards);
+        let routed = DEFAULT_ROUTE_PROBES.into_iter().filter_map(source_towards);
         let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
         let mut all = routed.chain(interfaces.iter().map(if_addrs::Interface::ip));
         let usable = |ip: &IpAddr| self.serves(*ip) && !ip.is_loopback() && Reach::NotLinkLocal.covers(*ip);
@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_observed_address_is_offered_first_unless_the_current_one_works() {
+    fn observed_address_is_offered_first_unless_confirmed() {
         use Addressing::{DualStack, Fixed, Ipv4};
         for (addressing, own, confirmed, seen, offers) in [
             (Fixed, "10.0.0.1:7", false, "10.1.0.1", "[10.0.0.1:7]"),

@@ -22,9 +22,9 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// Read buffer size: TLS alone would read 4 KiB at a time.
 const READ_BUFFER: usize = 32 << 10;
 
-/// Unsent bytes that a socket accepts. It would take megabytes otherwise: uploads would seem to end at once, and later frames wait
-/// behind them.
-const UNSENT: u32 = 128 << 10;
+/// Limits a socket's unsent bytes. With the default of megabytes, uploads would seem to end at once, and later frames would wait behind
+/// them.
+const MAX_UNSENT: u32 = 128 << 10;
 
 /// The pause before a second and a third attempt to connect.
 const REDIAL: Duration = Duration::from_millis(150);
@@ -117,7 +117,7 @@ impl Linker {
     /// Authenticates an incoming connection.
     pub(super) async fn accept(&self, mut stream: TcpStream) -> Result<Link, LinkError> {
         stream.set_nodelay(true).map_err(LinkError::Connect)?;
-        socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT).map_err(LinkError::Connect)?;
+        socket2::SockRef::from(&stream).set_tcp_notsent_lowat(MAX_UNSENT).map_err(LinkError::Connect)?;
         let Some(tls) = &self.tls else {
             let plain = Channel { peer: None, exported: [0; 32] };
             let peer = proof::accept(&mut stream, &self.identity, &self.keys, plain).await?;
@@ -135,7 +135,7 @@ impl Linker {
     }
 }
 
-/// TCP repeats a SYN that a full link has dropped only after a second, by when the peer counts as silent.
+/// Redials early: TCP retransmits a dropped SYN only after a second, by when the peer has timed out.
 async fn dial(address: SocketAddr) -> io::Result<TcpStream> {
     let after = async |pause| {
         tokio::time::sleep(pause).await;
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn members_are_linked_by_tls_or_in_plain_text_and_know_each_other() {
+    async fn members_authenticate_with_and_without_tls() {
         for tls in [true, false] {
             let met = handshake(linker(1, 7, tls), linker(2, 7, tls), Some(peer(1))).await;
             assert_eq!(met, [Ok(peer(2)), Ok(peer(1))]);
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn peer_id_key_and_tls_mismatches_are_refused_with_the_reason() {
+    async fn handshake_mismatches_report_their_cause() {
         for tls in [true, false] {
             let [_, dialled] = handshake(linker(1, 7, tls), linker(2, 7, tls), Some(peer(3))).await;
             assert!(dialled.unwrap_err().contains(&peer(3).to_string()));

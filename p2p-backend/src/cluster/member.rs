@@ -1,6 +1,7 @@
 //! The member record that SWIM distributes.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
@@ -8,7 +9,7 @@ use super::peer::Peer;
 use nydus_registry::http::Reach;
 
 /// Maximum length of a zone name, in bytes.
-pub(super) const MOST_ZONE: usize = 63;
+pub(super) const MAX_ZONE_LEN: usize = 63;
 
 /// A member's life cycle state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,6 +42,9 @@ pub struct Member {
     pub standing: Standing,
 }
 
+/// The live members, including this node, sorted by peer id.
+pub type Table = Arc<Vec<Member>>;
+
 impl Member {
     /// Returns the first revision of the record for `peer`.
     pub fn new(peer: Peer, address: SocketAddr, zone: &str, boot: u32, generation: u64) -> Self {
@@ -70,7 +74,7 @@ impl Member {
     pub(super) fn is_valid(&self) -> bool {
         let ip = self.address.ip();
         let reachable = !ip.is_unspecified() && !ip.is_multicast() && Reach::NotLinkLocal.covers(ip);
-        self.zone.len() <= MOST_ZONE && self.address.port() != 0 && reachable
+        self.zone.len() <= MAX_ZONE_LEN && self.address.port() != 0 && reachable
     }
 }
 
@@ -95,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unusable_addresses_and_long_zone_names_are_invalid() {
+    fn bad_addresses_and_long_zones_are_invalid() {
         let at = |address: &str| Member::new(Peer([1; 32]), address.parse().unwrap(), "a", 1, 1);
         assert!(at("10.0.0.2:4011").is_valid() && at("[fd00::2]:4011").is_valid());
         for address in

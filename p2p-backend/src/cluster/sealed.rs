@@ -14,7 +14,7 @@
 //! each sender's latest boot and last 128 numbers, and drops replays and packets of earlier boots. After its own
 //! restart it may accept an old packet once more, which is harmless because SWIM updates are versioned.
 //!
-//! A sender whose disk was restored counts from an earlier boot too. It is told the boot to overtake; its old packets
+//! A sender whose disk was restored counts from an earlier boot too. It is sent the boot to overtake; its old packets
 //! stay refused.
 
 use std::collections::HashMap;
@@ -30,7 +30,7 @@ const HEADER: usize = 57;
 /// Bytes that sealing adds.
 pub(super) const OVERHEAD: usize = HEADER + 16;
 /// Maximum number of tracked senders; beyond it, packets from new senders are dropped.
-pub(super) const MOST_SENDERS: usize = 16_384;
+pub(super) const MAX_SENDERS: usize = 16_384;
 
 /// Why a packet is dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -82,7 +82,7 @@ impl Sealer {
         Ok(Self { cluster_key: key.clone(), prefix, key: sender_key(key, &prefix), number: 0 })
     }
 
-    /// Continues as a later boot.
+    /// Sets the boot counter, and derives its key.
     pub(super) fn set_boot(&mut self, boot: u32) {
         self.prefix[37..41].copy_from_slice(&boot.to_be_bytes());
         self.key = sender_key(&self.cluster_key, &self.prefix);
@@ -103,7 +103,7 @@ impl Sealer {
     }
 }
 
-/// Returns the text of a packet that [`Opener::open`] has decrypted and dropped as [`Dropped::EarlierBoot`].
+/// Returns the plaintext of a packet that [`Opener::open`] has decrypted and dropped as [`Dropped::EarlierBoot`].
 pub(super) fn decrypted(packet: &[u8]) -> &[u8] {
     &packet[HEADER..packet.len() + HEADER - OVERHEAD]
 }
@@ -204,7 +204,7 @@ impl Opener {
                     sender.boot > boot || (sender.boot == boot && sender.prefix[41..49] != header[41..49])
                 });
                 let ahead = later.map(|sender| sender.boot.max(boot.saturating_add(1)));
-                if known.is_none() && self.senders.len() >= MOST_SENDERS {
+                if known.is_none() && self.senders.len() >= MAX_SENDERS {
                     return Err(Dropped::Replayed);
                 }
                 let key = sender_key(key, header);
@@ -225,7 +225,7 @@ impl Opener {
 
     /// Drops former members once the table is half full.
     pub(super) fn forget(&mut self, is_member: impl Fn(&Peer) -> bool) {
-        if self.senders.len() > MOST_SENDERS / 2 {
+        if self.senders.len() > MAX_SENDERS / 2 {
             self.senders.retain(|peer, _| is_member(peer));
         }
     }
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_packet_is_opened_once_by_those_who_have_the_key() {
+    fn packet_opens_once_with_right_key() {
         let ann = identity(1);
         let mut sealer = Sealer::new(&ann, &keys(7)).unwrap();
         let mut opener = Opener::new(identity(2).peer(), keys(7));
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn no_changed_byte_goes_unnoticed() {
+    fn any_changed_byte_is_detected() {
         let mut sealer = Sealer::new(&identity(1), &keys(7)).unwrap();
         let packet = sealer.seal(b"text");
         for at in 0..packet.len() {
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn own_packets_are_distinguished_from_those_of_a_clone() {
+    fn own_packets_differ_from_clones() {
         let (mut ours, mut copys) =
             (Sealer::new(&identity(1), &keys(7)).unwrap(), Sealer::new(&identity(1), &keys(7)).unwrap());
         let mut opener = Opener::new(identity(1).peer(), keys(7));
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn packets_of_an_earlier_boot_are_dropped() {
+    fn earlier_boot_packets_are_dropped() {
         let dir = tempfile::tempdir().unwrap();
         let old = Identity::take_up(dir.path()).unwrap();
         let mut sealer = Sealer::new(&old, &keys(7)).unwrap();
@@ -312,7 +312,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn each_number_is_taken_once_whatever_the_order(order in prop::collection::vec(1..60_usize, 1..80)) {
+        fn replay_window_accepts_each_number_once(order in prop::collection::vec(1..60_usize, 1..80)) {
             let mut sealer = Sealer::new(&identity(1), &keys(7)).unwrap();
             let packets: Vec<Vec<u8>> = (0..60).map(|_| sealer.seal(b"x")).collect();
             let mut opener = Opener::new(identity(2).peer(), keys(7));
@@ -324,7 +324,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_a_packet_or_dropped(mut bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_bytes_are_dropped(mut bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             let mut opener = Opener::new(identity(2).peer(), keys(7));
             prop_assert!(opener.open(&mut bytes).is_err());
         }

@@ -10,7 +10,7 @@ use super::peer::Peer;
 
 pub(super) struct Entry {
     pub(super) timer: Timer<Member>,
-    /// Whether it has been due before.
+    /// Whether it was postponed once already.
     pub(super) postponed: bool,
 }
 
@@ -51,7 +51,7 @@ impl Timers {
     }
 
     /// Cancels the timers that would declare `peer` down.
-    pub(super) fn acquit(&mut self, peer: Peer) {
+    pub(super) fn cancel_suspicion(&mut self, peer: Peer) {
         self.due.retain(|_, entry| entry.suspect().is_none_or(|member| member.peer() != peer));
     }
 

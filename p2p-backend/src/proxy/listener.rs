@@ -16,7 +16,7 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use super::unread::unread;
 
-/// How often within the stall time it is checked whether the caller of a blocked connection has read.
+/// Progress checks of a blocked connection per stall timeout.
 const CHECKS: u32 = 10;
 
 /// Closes connections whose caller reads no byte for `stall`.
@@ -56,7 +56,7 @@ pub(crate) struct Connection {
 
 #[derive(Debug)]
 struct Blocked {
-    /// The bytes that the caller had not read at the last check, if the kernel tells.
+    /// The bytes that the caller had not read at the last check, if the kernel reports them.
     unread: Option<u64>,
     /// When that number last changed.
     since: Instant,
@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_caller_is_cut_off_only_once_it_stops_reading() {
+    async fn only_stalled_caller_is_disconnected() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut caller = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let stall = crate::mirror::config::Timeouts::default().stall;
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn small_parts_of_answers_are_sent_at_once() {
+    async fn small_writes_are_not_delayed() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let mut listener = StallListener { listener, stall: Duration::from_secs(1) };

@@ -8,8 +8,8 @@ use std::time::Instant;
 use http::HeaderValue;
 use nydus_rafs::Digest;
 
-/// Beyond so many tags, the one with the oldest answer is dropped.
-const MOST_TAGS: usize = 4096;
+/// Beyond this many tags, the one with the oldest answer is dropped.
+const MAX_TAGS: usize = 4096;
 
 /// The hash of a tag with its registry and repository.
 pub(super) type TagKey = [u8; 32];
@@ -22,7 +22,7 @@ pub(super) struct Descriptor {
     pub(super) size: Option<u64>,
 }
 
-/// What an upstream said of a tag.
+/// An upstream's resolution of a tag.
 #[derive(Debug, Clone)]
 pub(super) struct Resolution {
     /// None if the tag is gone, or the answer did not identify a manifest.
@@ -48,7 +48,7 @@ impl Tags {
             return digest(newer) == digest(&resolution);
         }
         self.0.insert(key, resolution);
-        if self.0.len() > MOST_TAGS
+        if self.0.len() > MAX_TAGS
             && let Some(oldest) = self.0.iter().min_by_key(|(_, known)| known.asked).map(|(key, _)| *key)
         {
             self.0.remove(&oldest);
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_answer_to_an_earlier_request_replaces_nothing() {
+    fn late_answer_replaces_nothing() {
         let (mut tags, early) = (Tags::default(), Instant::now());
         let late = early + Duration::from_secs(1);
         assert!(tags.note([1; 32], resolution(2, late)));
@@ -90,12 +90,12 @@ mod tests {
     }
 
     #[test]
-    fn only_the_oldest_tag_makes_room() {
+    fn oldest_tag_is_evicted() {
         let (mut tags, begin) = (Tags::default(), Instant::now());
         let key = |number: usize| blake3::hash(&number.to_le_bytes()).into();
-        for number in 0..=MOST_TAGS {
+        for number in 0..=MAX_TAGS {
             tags.note(key(number), resolution(1, begin + Duration::from_secs(number as u64)));
         }
-        assert!(tags.get(&key(0)).is_none() && tags.0.len() == MOST_TAGS);
+        assert!(tags.get(&key(0)).is_none() && tags.0.len() == MAX_TAGS);
     }
 }

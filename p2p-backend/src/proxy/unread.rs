@@ -1,7 +1,7 @@
-//! How much of what was written to a TCP connection its other end has not read, from the kernel's `sock_diag(7)`.
+//! Counts the bytes of a TCP connection that the other end has not read, with the kernel's `sock_diag(7)`.
 //!
-//! Writability does not tell: it takes a third of a send buffer of some MiB, and a receiver opens its window in steps of up to a
-//! sixteenth of its own buffer.
+//! Writability is too coarse: it takes a third of a send buffer of some MiB, and a receiver opens its window in steps of up to a sixteenth
+//! of its own buffer.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_byte_that_a_local_caller_reads_is_seen_in_either_family() {
+    fn unread_bytes_are_exact_in_both_families() {
         for (listen, connect) in [("127.0.0.1", "127.0.0.1"), ("::1", "::1"), ("::ffff:127.0.0.1", "127.0.0.1")] {
             // A machine may have no IPv6.
             let Ok(listener) = TcpListener::bind((listen, 0)) else { continue };

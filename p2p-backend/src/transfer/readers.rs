@@ -80,7 +80,7 @@ impl LocalReader {
 }
 
 impl DriverState {
-    /// Returns the reader's id, and the event that tells the scheduler of it.
+    /// Returns the reader's id, and the event that registers it with the scheduler.
     pub(super) fn add_reader(&mut self, local: LocalReader, pin: Option<&Pin>) -> (ReaderId, Event) {
         self.next += 1;
         let id = ReaderId(self.next);
@@ -108,7 +108,7 @@ impl DriverState {
         };
         let own = || Arc::new(UpstreamError::Invalid { by: "scheduler".into(), reason: reason.into() });
         let error = reader.error.clone().filter(|_| why != Failure::Forgotten).unwrap_or_else(own);
-        // These may concern only the range, such as one beyond the end; the check then goes on with HEAD.
+        // These may concern only the range, such as one beyond the end; the check then continues with HEAD.
         let is_inconclusive = error.is_refusal() || matches!(*error, UpstreamError::Invalid { .. });
         if !(matches!(why, Failure::Unavailable | Failure::Refused) && is_inconclusive) {
             reader.decide(Err(error.clone()));

@@ -21,7 +21,7 @@ use nydus_scheduler::Object;
 use nydus_scheduler::port::Event;
 
 /// How often the removal of a blob in use is retried.
-const AGAIN: Duration = Duration::from_secs(1);
+const UNLINK_RETRY: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) struct Tombstones {
@@ -124,7 +124,7 @@ impl Driver {
         let own = self.clone();
         self.spawn(async move {
             while own.store.has(&digest) {
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(UNLINK_RETRY).await;
                 own.store.unlink(&digest);
             }
         });
@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_forgotten_is_so_after_a_restart_for_as_long_as_it_was_to_be() {
+    fn tombstones_survive_restart_until_expiry() {
         let dir = tempfile::tempdir().unwrap();
         let begin = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000);
         let (one, other) = (Object(Digest([1; 32])), Object(Digest([2; 32])));

@@ -13,7 +13,7 @@ use nydus_scheduler::port::Event;
 use nydus_scheduler::{Peer, Time, View, Zone};
 
 /// Changes within this interval are coalesced.
-const TOGETHER: Duration = Duration::from_millis(100);
+const COALESCE_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) fn find(table: &Table, peer: &Peer) -> Option<Member> {
     table.binary_search_by_key(peer, Member::peer).ok().map(|at| table[at].clone())
@@ -38,7 +38,7 @@ fn log_changes(event: &str, table: &Table, other: &Table, me: Peer) {
 impl Driver {
     /// Sends the scheduler a new view whenever the membership changes.
     pub(super) async fn watch_members(self: Arc<Self>, mut table: watch::Receiver<Table>) {
-        // Since when each has been ready, by our clock.
+        // Since when each member has been ready, by the local clock.
         let mut since: HashMap<(Peer, u32), Time> = HashMap::new();
         let (mut view, mut before) = (Arc::new(View::default()), Table::default());
         loop {
@@ -77,7 +77,7 @@ impl Driver {
                     if changed.is_err() {
                         return;
                     }
-                    tokio::time::sleep(TOGETHER).await;
+                    tokio::time::sleep(COALESCE_INTERVAL).await;
                 }
                 () = settled => {}
             }

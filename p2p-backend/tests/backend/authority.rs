@@ -1,6 +1,6 @@
-//! Certificates of an authority of its own, and servers that show them.
+//! A private CA, and TLS servers with its certificate.
 //!
-//! They are made by the `openssl` program, because making some is not worth a dependency.
+//! The `openssl` program creates the certificates, which saves a dependency.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -8,48 +8,47 @@ use std::process::Command;
 use std::sync::Arc;
 
 use nydus_backend::http::Tls;
+use nydus_test_support::needs;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::{ServerConfig, crypto};
 
-use crate::server::skipped;
-
-/// An authority, and a certificate that it gave to 127.0.0.1.
+/// A CA, and a certificate that it issued for 127.0.0.1.
 pub(crate) struct Authority {
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 impl Authority {
     pub(crate) fn new() -> Option<Self> {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let run = |arguments: &str| {
-            let done = Command::new("openssl").args(arguments.split(' ')).current_dir(folder.path()).output();
+            let done = Command::new("openssl").args(arguments.split(' ')).current_dir(dir.path()).output();
             done.is_ok_and(|done| done.status.success())
         };
         let names = "subjectAltName=IP:127.0.0.1,DNS:registry.test\nextendedKeyUsage=serverAuth\n";
-        std::fs::write(folder.path().join("names"), names).unwrap();
+        std::fs::write(dir.path().join("names"), names).unwrap();
         let made = run("req -x509 -newkey rsa:2048 -nodes -keyout ca.key -out ca.pem -days 2 -subj /CN=authority")
             && run("req -newkey rsa:2048 -nodes -keyout server.key -out server.csr -subj /CN=server")
             && run(
                 "x509 -req -in server.csr -CA ca.pem -CAkey ca.key -CAcreateserial -days 2 -extfile names -out server.pem",
             );
         if !made {
-            skipped("the program `openssl` does not make certificates here");
+            needs::skip("an `openssl` that creates certificates");
         }
-        made.then_some(Self { folder })
+        made.then_some(Self { dir })
     }
 
     pub(crate) fn file(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.dir.path().join(name)
     }
 
-    /// What a client needs to believe it.
+    /// Returns client settings that trust the CA.
     pub(crate) fn trusted(&self) -> Tls {
         Tls { ca_cert_files: vec![self.file("ca.pem")], ..Tls::default() }
     }
 
-    /// What a server needs to show its certificate; `protocols` are offered in the handshake.
+    /// Returns an acceptor with the certificate; `protocols` are offered by ALPN.
     pub(crate) fn acceptor(&self, protocols: &[&[u8]]) -> TlsAcceptor {
         let chain = CertificateDer::pem_file_iter(self.file("server.pem")).unwrap();
         let chain = chain.collect::<Result<_, _>>().unwrap();
@@ -73,7 +72,7 @@ impl Authority {
             while let Ok((stream, _)) = listener.accept().await {
                 let acceptor = acceptor.clone();
                 tokio::spawn(async move {
-                    // Go's servers answer a plain request with a sentence; others hang up, as this one does.
+                    // Go's servers answer a plain request with a message; others close the connection, as this one does.
                     let Ok(mut outer) = acceptor.accept(stream).await else { return };
                     let mut inner = tokio::net::TcpStream::connect(inner).await.unwrap();
                     drop(tokio::io::copy_bidirectional(&mut outer, &mut inner).await);

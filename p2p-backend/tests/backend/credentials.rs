@@ -7,11 +7,11 @@ use std::time::Duration;
 use nydus_backend::{Avoid, Credential, CredentialSource, RouteOptions, Urgency};
 use serde_json::json;
 
-use crate::reader::{blob, expected, good, impatient, options, read, route};
+use crate::reader::{blob, expected, good, options, read, route, with_deadline};
 use crate::server::{Reply, Seen, Server};
 
 #[tokio::test]
-async fn a_new_credential_is_used_by_mirrors_and_registry_alike() {
+async fn new_credential_applies_to_all_sources() {
     let guarded = |seen: &Seen| match seen.header("authorization") {
         "Basic dTpw" => good(seen),
         _ => Reply::new(401).header("WWW-Authenticate", "Basic"),
@@ -24,11 +24,11 @@ async fn a_new_credential_is_used_by_mirrors_and_registry_alike() {
     assert!(served.from_mirror);
 }
 
-/// A registry that believes one password at a time, `u:` and the number.
-fn turning(believed: &Arc<AtomicUsize>) -> impl Fn(&Seen) -> Reply + Send + Sync + use<> {
-    let believed = Arc::clone(believed);
+/// A registry that accepts one password at a time: the number in `accepted`, for the user `u`.
+fn rotating_password(accepted: &Arc<AtomicUsize>) -> impl Fn(&Seen) -> Reply + Send + Sync + use<> {
+    let accepted = Arc::clone(accepted);
     move |seen: &Seen| {
-        let right = basic(believed.load(SeqCst)).basic_header().unwrap();
+        let right = basic(accepted.load(SeqCst)).basic_header().unwrap();
         if seen.header("authorization") == right {
             good(seen)
         } else {
@@ -41,7 +41,7 @@ fn basic(number: usize) -> Credential {
     Credential::Basic { user: "u".into(), password: number.to_string() }
 }
 
-/// Options with a source that knows the password `known`, and counts how often it is asked.
+/// Options with a credential source that returns the password `known`, and counts its calls.
 fn renewing(known: &Arc<AtomicUsize>, asked: &Arc<AtomicUsize>) -> RouteOptions {
     let (known, asked) = (Arc::clone(known), Arc::clone(asked));
     let source = CredentialSource::new(move || {
@@ -56,13 +56,14 @@ fn renewing(known: &Arc<AtomicUsize>, asked: &Arc<AtomicUsize>) -> RouteOptions 
 }
 
 #[tokio::test]
-async fn a_refused_credential_is_replaced_by_the_current_one_within_the_same_read() {
-    let [believed, known, asked] = [1, 1, 0].map(|number| Arc::new(AtomicUsize::new(number)));
-    let (origin, mirror) = (Server::start(turning(&believed)).await, Server::start(turning(&believed)).await);
+async fn refused_credential_is_renewed_within_read() {
+    let [accepted, known, asked] = [1, 1, 0].map(|number| Arc::new(AtomicUsize::new(number)));
+    let (origin, mirror) =
+        (Server::start(rotating_password(&accepted)).await, Server::start(rotating_password(&accepted)).await);
     let route = route(&origin.host(), json!([{"host": mirror.url("")}]), renewing(&known, &asked));
     assert_eq!(read(&route).await.unwrap(), expected());
-    assert_eq!(asked.load(SeqCst), 0, "nobody is asked while the credential is good");
-    believed.store(2, SeqCst);
+    assert_eq!(asked.load(SeqCst), 0, "no lookup while the credential is valid");
+    accepted.store(2, SeqCst);
     known.store(2, SeqCst);
     let readers = (0..20).map(|_| read(&route));
     for outcome in futures::future::join_all(readers).await {
@@ -72,9 +73,9 @@ async fn a_refused_credential_is_replaced_by_the_current_one_within_the_same_rea
 }
 
 #[tokio::test]
-async fn a_refusal_stands_while_there_is_no_other_credential_and_nobody_asks_in_a_tight_loop() {
-    let [believed, known, asked] = [2, 1, 0].map(|number| Arc::new(AtomicUsize::new(number)));
-    let origin = Server::start(turning(&believed)).await;
+async fn unchanged_credential_fails_without_busy_loop() {
+    let [accepted, known, asked] = [2, 1, 0].map(|number| Arc::new(AtomicUsize::new(number)));
+    let origin = Server::start(rotating_password(&accepted)).await;
     let route = route(&origin.host(), json!([]), renewing(&known, &asked));
     let begun = std::time::Instant::now();
     for _ in 0..2 {
@@ -90,9 +91,9 @@ async fn a_refusal_stands_while_there_is_no_other_credential_and_nobody_asks_in_
 }
 
 #[tokio::test]
-async fn a_source_of_credentials_that_hangs_or_fails_costs_a_bounded_time() {
-    let [believed, never] = [2, 0].map(|number| Arc::new(AtomicUsize::new(number)));
-    let origin = Server::start(turning(&believed)).await;
+async fn failing_credential_source_takes_bounded_time() {
+    let [accepted, never] = [2, 0].map(|number| Arc::new(AtomicUsize::new(number)));
+    let origin = Server::start(rotating_password(&accepted)).await;
     for hangs in [true, false] {
         let asked = Arc::clone(&never);
         let source = CredentialSource::new(move || {
@@ -104,7 +105,7 @@ async fn a_source_of_credentials_that_hangs_or_fails_costs_a_bounded_time() {
                 Err("the snapshotter is not there".to_owned())
             }
         });
-        let options = RouteOptions { credential: Some(basic(1)), renewal: Some(source), ..impatient(1500) };
+        let options = RouteOptions { credential: Some(basic(1)), renewal: Some(source), ..with_deadline(1500) };
         assert!(read(&route(&origin.host(), json!([]), options)).await.unwrap_err().is_denied());
     }
     assert_eq!(never.load(SeqCst), 2);

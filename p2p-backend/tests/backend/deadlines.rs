@@ -1,4 +1,4 @@
-//! Time: how long readers wait for sources that are silent, slow, busy or away.
+//! Deadlines of reads from silent, slow, busy or unreachable sources.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
@@ -7,12 +7,12 @@ use std::time::Duration;
 use nydus_backend::{Avoid, RouteOptions, SourceError, Urgency};
 use serde_json::{Value, json};
 
-use crate::reader::{blob, expected, good, impatient, options, read, read_in_time, route};
-use crate::server::{How, Reply, Server};
+use crate::reader::{blob, expected, good, options, read, read_in_time, route, with_deadline};
+use crate::server::{Framing, Reply, Server};
 
 #[tokio::test]
-async fn a_registry_that_comes_back_in_time_is_never_noticed() {
-    let address = Server::nobody().await;
+async fn short_outage_is_invisible() {
+    let address = Server::unused_address().await;
     let route = route(&address.to_string(), json!([]), options());
     let reading = tokio::spawn({
         let route = route.clone();
@@ -30,16 +30,16 @@ async fn a_registry_that_comes_back_in_time_is_never_noticed() {
 }
 
 #[tokio::test]
-async fn a_read_ends_at_its_deadline_and_the_next_one_asks_again() {
-    for how in [How::Never, How::Slam] {
+async fn read_ends_at_deadline_and_next_retries() {
+    for framing in [Framing::Never, Framing::Close] {
         let broken = Arc::new(AtomicBool::new(true));
         let state = Arc::clone(&broken);
         let origin = Server::start(move |seen| match state.load(SeqCst) {
-            true => Reply::new(200).how(how),
+            true => Reply::new(200).framing(framing),
             false => good(seen),
         })
         .await;
-        let route = route(&origin.host(), json!([]), impatient(900));
+        let route = route(&origin.host(), json!([]), with_deadline(900));
         let error = read(&route).await.unwrap_err();
         assert!(matches!(error, SourceError::Deadline { .. }), "{error}");
         let text = error.to_string();
@@ -52,13 +52,13 @@ async fn a_read_ends_at_its_deadline_and_the_next_one_asks_again() {
 }
 
 #[tokio::test]
-async fn in_a_long_outage_reads_wait_a_short_time_and_notice_its_end() {
-    // A mirror that is well has nothing either while its registry is away.
+async fn long_outage_shortens_deadline_until_recovery() {
+    // A healthy mirror has nothing to serve either while its registry is down.
     let back = Arc::new(AtomicBool::new(false));
     let behind = Arc::clone(&back);
     let mirror = Server::start(move |seen| if behind.load(SeqCst) { good(seen) } else { Reply::new(502) }).await;
     for mirrors in [json!([]), json!([{"host": format!("http://{}", mirror.host()), "failure_limit": 200}])] {
-        let address = Server::nobody().await;
+        let address = Server::unused_address().await;
         let outage = Duration::from_millis(300);
         let options = RouteOptions { outage, outage_wait: Duration::from_millis(500), ..options() };
         let route = route(&address.to_string(), mirrors, options);
@@ -77,14 +77,14 @@ async fn in_a_long_outage_reads_wait_a_short_time_and_notice_its_end() {
 }
 
 #[tokio::test]
-async fn a_trickle_cannot_use_up_the_time_of_the_source_behind_it() {
-    // Each byte comes within the stall time, the whole range never.
+async fn slow_source_leaves_time_for_next() {
+    // Each byte arrives within the stall timeout, but the range never completes.
     let mirror = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let host = format!("http://{}", mirror.local_addr().unwrap());
     let trickle = tokio::spawn(async move {
         use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
         let (mut stream, _) = mirror.accept().await.unwrap();
-        // An answer before the request would be no answer.
+        // A response sent before the request would be invalid.
         assert!(stream.read(&mut [0; 4096]).await.unwrap() > 0);
         let head = "HTTP/1.1 206 x\r\nContent-Range: bytes 10-909/1000\r\nContent-Length: 900\r\n\r\n";
         stream.write_all(head.as_bytes()).await.unwrap();
@@ -93,14 +93,14 @@ async fn a_trickle_cannot_use_up_the_time_of_the_source_behind_it() {
         }
     });
     let origin = Server::start(good).await;
-    let route = route(&origin.host(), json!([{"host": host}]), impatient(10_000));
+    let route = route(&origin.host(), json!([{"host": host}]), with_deadline(10_000));
     let served = route.read_from(&blob(), 10..910, Urgency::Demand, Avoid::Nothing).await.unwrap();
     assert!(!served.from_mirror);
     trickle.abort();
 }
 
 #[tokio::test]
-async fn a_wait_longer_than_the_deadline_is_not_begun() {
+async fn retry_after_beyond_deadline_fails_early() {
     let origin = Server::start(|_| Reply::new(429).header("Retry-After", "3600")).await;
     let route = route(&origin.host(), json!([]), options());
     let error = read(&route).await.unwrap_err();
@@ -109,10 +109,10 @@ async fn a_wait_longer_than_the_deadline_is_not_begun() {
 }
 
 #[tokio::test]
-async fn a_deadline_holds_however_many_sources_are_silent() {
+async fn deadline_holds_with_many_silent_sources() {
     let mut silent = Vec::new();
     for _ in 0..6 {
-        silent.push(Server::start(|_| Reply::new(200).how(How::Never)).await);
+        silent.push(Server::start(|_| Reply::new(200).framing(Framing::Never)).await);
     }
     // The registry answers, and its token service does not.
     let challenge = format!("Bearer realm=\"{}\"", silent[5].url("/token"));
@@ -120,13 +120,13 @@ async fn a_deadline_holds_however_many_sources_are_silent() {
     let mirrors: Vec<Value> = silent[..5].iter().map(|mirror| json!({"host": mirror.url("")})).collect();
     let limit = Duration::from_secs(60);
     let long = nydus_backend::http::Timeouts { connect: limit, first_byte: limit, stall: limit };
-    let options = RouteOptions { mirror_limits: long, registry_limits: long, ..impatient(1500) };
+    let options = RouteOptions { mirror_limits: long, registry_limits: long, ..with_deadline(1500) };
     let error = read(&route(&origin.host(), Value::Array(mirrors), options)).await.unwrap_err();
     let SourceError::Deadline { after, .. } = error else { panic!("{error}") };
     assert!(after < Duration::from_secs(10), "the limits add up to 7 minutes, and it waited {after:?}");
 }
 
-/// Who says 429.
+/// The server that returns 429.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Busy {
     Registry,
@@ -135,9 +135,10 @@ enum Busy {
 }
 
 /// Reads through a registry, its token service and its store, of which one is busy once.
-async fn read_past(busy: Busy, wish: Option<&str>) -> Result<bytes::Bytes, SourceError> {
+async fn read_past(busy: Busy, retry_after: Option<&str>) -> Result<bytes::Bytes, SourceError> {
     let once = Arc::new(AtomicBool::new(true));
-    let reply = wish.into_iter().fold(Reply::new(429), |reply, wish| reply.header("Retry-After", wish));
+    let reply =
+        retry_after.into_iter().fold(Reply::new(429), |reply, retry_after| reply.header("Retry-After", retry_after));
     let at = |place: Busy| {
         let (once, reply) = (Arc::clone(&once), reply.clone());
         move || (busy == place && once.swap(false, SeqCst)).then(|| reply.clone())
@@ -156,19 +157,19 @@ async fn read_past(busy: Busy, wish: Option<&str>) -> Result<bytes::Bytes, Sourc
 }
 
 #[tokio::test]
-async fn whoever_asks_for_patience_gets_it_within_the_deadline_and_not_beyond() {
+async fn retry_after_is_honoured_within_deadline() {
     let date = |seconds| httpdate::fmt_http_date(std::time::SystemTime::now() + Duration::from_secs(seconds));
     let (soon, late) = (date(2), date(3600));
     let mut cases = Vec::new();
     for busy in [Busy::Registry, Busy::TokenService, Busy::Store] {
-        for (wish, comes) in [(None, true), (Some("1"), true), (Some(&*soon), true), (Some(&*late), false)] {
-            cases.push(async move { (busy, wish, comes, read_past(busy, wish).await) });
+        for (retry_after, comes) in [(None, true), (Some("1"), true), (Some(&*soon), true), (Some(&*late), false)] {
+            cases.push(async move { (busy, retry_after, comes, read_past(busy, retry_after).await) });
         }
     }
-    for (busy, wish, comes, outcome) in futures::future::join_all(cases).await {
+    for (busy, retry_after, comes, outcome) in futures::future::join_all(cases).await {
         match outcome {
-            Ok(bytes) => assert!(comes && bytes == expected(), "{busy:?} {wish:?}"),
-            Err(error) => assert!(!comes && error.to_string().contains("429"), "{busy:?} {wish:?}: {error}"),
+            Ok(bytes) => assert!(comes && bytes == expected(), "{busy:?} {retry_after:?}"),
+            Err(error) => assert!(!comes && error.to_string().contains("429"), "{busy:?} {retry_after:?}: {error}"),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Those who mean a node ill: members that lie, strangers at its ports, and members without measure.
+//! Hostile input: lying members, non-members at a node's ports, and members that exhaust resources.
 
 use std::io::{Read, Write};
 use std::net::SocketAddr;
@@ -21,16 +21,16 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::mpsc;
 
 use crate::node::{Node, ask, cluster_with, until};
-use crate::registry::{Registry, blob, noise};
+use crate::registry::{Registry, blob, random_bytes};
 
-/// A member that answers every ask with bytes of its own, and signs them as if the registry had sent them.
+/// A member that answers every piece request with wrong bytes, and attests them as the registry's.
 struct Liar {
     identity: Arc<Identity>,
-    told: AtomicUsize,
-    /// The size that it says everything to have that anybody may read; zero says nothing.
+    reported: AtomicUsize,
+    /// The size that it claims for every blob, which it declares public; zero makes no claim.
     size: AtomicU64,
-    /// Those whom it told that.
-    let_in: AtomicUsize,
+    /// How often it has made that claim.
+    size_claims: AtomicUsize,
 }
 
 impl PeerHandler for Liar {
@@ -41,7 +41,7 @@ impl PeerHandler for Liar {
         let size = self.size.load(Ordering::SeqCst);
         if size > 0 && request.unauthorized {
             say(Record::Message(Frame::Public { size, lasts: 60 }.encode().into()));
-            self.let_in.fetch_add(1, Ordering::SeqCst);
+            self.size_claims.fetch_add(1, Ordering::SeqCst);
         }
         for piece in request.mask.pieces(request.group) {
             let start = u64::from(piece) * PIECE;
@@ -53,7 +53,7 @@ impl PeerHandler for Liar {
             say(Record::Piece { piece, offset: 0, length: u32::try_from(length).unwrap() });
             say(Record::Bytes(lie.into()));
             say(Record::Attestation { piece, signed });
-            self.told.fetch_add(1, Ordering::SeqCst);
+            self.reported.fetch_add(1, Ordering::SeqCst);
         }
         Ok(parts)
     }
@@ -66,7 +66,7 @@ impl PeerHandler for Liar {
 }
 
 impl Liar {
-    /// Makes one a member of the cluster of `node`.
+    /// Starts one as a member of the cluster of `node`.
     async fn join(node: &Node) -> (Arc<Self>, Member, TempDir) {
         let dir = tempfile::tempdir().unwrap();
         let key = dir.path().join("key");
@@ -83,24 +83,24 @@ impl Liar {
         let bound = Bound::bind(config, dir.path()).await.unwrap();
         let liar = Arc::new(Self {
             identity: bound.identity().clone(),
-            told: AtomicUsize::new(0),
+            reported: AtomicUsize::new(0),
             size: AtomicU64::new(0),
-            let_in: AtomicUsize::new(0),
+            size_claims: AtomicUsize::new(0),
         });
         (liar.clone(), bound.start(liar).unwrap(), dir)
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_signs_wrong_bytes_is_found_out_by_a_reader_that_verifies() {
-    // Of so many groups the liar is the home of some.
-    let content = noise(41_000_000);
+async fn verifying_reader_exposes_false_attestation() {
+    // With this many groups the liar is the home node of some.
+    let content = random_bytes(41_000_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
     let node = Node::start(&registry.name, 7, &[]);
-    node.sees(1);
+    node.wait_for_members(1);
     let (liar, _member, _dir) = Liar::join(&node).await;
-    node.sees(2);
+    node.wait_for_members(2);
     let part = |at: usize, headers: &str| {
         let end = (at + PIECE as usize).min(content.len());
         let headers = format!("Range: bytes={at}-{}\r\nX-Shoal-Verifies: 1\r\n{headers}", end - 1);
@@ -115,41 +115,41 @@ async fn a_member_that_signs_wrong_bytes_is_found_out_by_a_reader_that_verifies(
             // As nydusd does when a chunk does not match its digest.
             assert_eq!(part(at, "X-Shoal-No-Peer: 1\r\n"), (true, true), "the registry's own bytes at {at}");
             // The reader has these bytes before they are hashed.
-            node.says(&["peer quarantined"]);
+            node.wait_for_log(&["peer quarantined"]);
         }
     }
-    assert_eq!(lies, 1, "one lie is enough; it told {}", liar.told.load(Ordering::SeqCst));
+    assert_eq!(lies, 1, "one false attestation suffices; it sent {}", liar.reported.load(Ordering::SeqCst));
     let peer = liar.identity.peer().to_string();
-    node.says(&["WARN", "peer quarantined", "FalseAttestation", &peer]);
-    // It is not asked again, and all is well.
-    let told = liar.told.load(Ordering::SeqCst);
+    node.wait_for_log(&["WARN", "peer quarantined", "FalseAttestation", &peer]);
+    // The liar gets no more requests, and reads succeed.
+    let reported = liar.reported.load(Ordering::SeqCst);
     assert!(node.get(&path) == (200, content.to_vec()));
-    assert_eq!(liar.told.load(Ordering::SeqCst), told);
+    assert_eq!(liar.reported.load(Ordering::SeqCst), reported);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_names_a_wrong_size_is_found_out_where_it_matters() {
-    let content = noise(3_000_000);
+async fn wrong_peer_size_is_detected() {
+    let content = random_bytes(3_000_000);
     let registry = Registry::start(content.clone());
     let node = Node::start(&registry.name, 7, &[]);
-    node.sees(1);
+    node.wait_for_members(1);
     let read = |name: u8, begin: usize| {
         let path = format!("/v2/some/repo/blobs/sha256:{}", hex::encode([name; 32]));
         ask(&node.listen, "GET", &path, &format!("Range: bytes={begin}-{}\r\n", begin + 99)).unwrap()
     };
-    // The registry lets anybody read something there, and so is asked nothing about what members say that of.
+    // One anonymous read succeeds, so the registry is not asked about blobs that members declare public.
     assert_eq!(read(0, 0).0, 206);
     let (liar, _member, _dir) = Liar::join(&node).await;
-    node.sees(2);
+    node.wait_for_members(2);
     let mut names = 1..;
     // Returns the next name whose home is the liar.
     let mut next = |size| {
         liar.size.store(size, Ordering::SeqCst);
-        let before = liar.let_in.load(Ordering::SeqCst);
+        let before = liar.size_claims.load(Ordering::SeqCst);
         let read = |name: &u8| {
             registry.requests();
             assert_eq!(read(*name, 0).0, 206);
-            liar.let_in.load(Ordering::SeqCst) > before
+            liar.size_claims.load(Ordering::SeqCst) > before
         };
         names.find(read).unwrap()
     };
@@ -159,17 +159,17 @@ async fn a_member_that_names_a_wrong_size_is_found_out_where_it_matters() {
     assert_eq!(registry.requests(), []);
     assert_eq!(read(name, 1_000_000).0, 206);
     until(node.dir.path(), || (read(name, 2_500_000) == (206, content[2_500_000..2_500_100].to_vec())).then_some(()));
-    node.says(&["WARN", "peer quarantined", "Size", &liar.identity.peer().to_string()]);
+    node.wait_for_log(&["WARN", "peer quarantined", "Size", &liar.identity.peer().to_string()]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn where_proof_is_asked_for_nobody_is_given_a_member_s_word() {
-    let content = noise(25_000_000);
+async fn proof_mode_serves_no_unproved_bytes() {
+    let content = random_bytes(25_000_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
     let strict = "trust = \"proof\"";
     let nodes = cluster_with(&registry, 3, strict);
-    // What is read whole leaves the registry once all the same.
+    // A blob that is read whole still leaves the registry once.
     std::thread::scope(|scope| {
         for node in &nodes {
             scope.spawn(|| assert!(node.get(&path) == (200, content.to_vec())));
@@ -179,16 +179,16 @@ async fn where_proof_is_asked_for_nobody_is_given_a_member_s_word() {
     let (sent, group) = (registry.sent.load(Ordering::SeqCst), 4 * PIECE as usize);
     assert!(sent <= content.len() * 105 / 100 + group, "the registry sent {sent} bytes of {}", content.len());
 
-    let content = noise(24_999_999);
+    let content = random_bytes(24_999_999);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
     let node = Node::start_with(&registry.name, 9, &[], strict);
-    node.sees(1);
+    node.wait_for_members(1);
     let (liar, _member, _dir) = Liar::join(&node).await;
-    node.sees(2);
+    node.wait_for_members(2);
     let (status, part) = ask(&node.listen, "GET", &path, "Range: bytes=3000000-14000000\r\n").unwrap();
     assert!(status == 206 && part == content[3_000_000..=14_000_000], "a part is read from the registry");
-    assert_eq!(liar.told.load(Ordering::SeqCst), 0);
+    assert_eq!(liar.reported.load(Ordering::SeqCst), 0);
     let (status, bytes) = node.get(&path);
     assert_eq!(status, 200);
     assert!(content.starts_with(&bytes), "not one wrong byte");
@@ -197,24 +197,24 @@ async fn where_proof_is_asked_for_nobody_is_given_a_member_s_word() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn strangers_at_the_ports_are_refused_and_the_log_names_the_fix() {
-    let content = noise(1_000_000);
+async fn non_members_are_refused_with_fix_logged() {
+    let content = random_bytes(1_000_000);
     let registry = Registry::start(content.clone());
     let node = Node::start(&registry.name, 7, &[]);
-    node.sees(1);
-    // Whoever has another cluster key and comes for bytes.
-    let stranger = Node::start(&registry.name, 8, &[&node]);
-    for log in [&stranger, &node] {
-        log.says(&["WARN", "cluster key mismatch", "swarm.cluster_key_file"]);
+    node.wait_for_members(1);
+    // A node with another cluster key.
+    let outsider = Node::start(&registry.name, 8, &[&node]);
+    for log in [&outsider, &node] {
+        log.wait_for_log(&["WARN", "cluster key mismatch", "swarm.cluster_key_file"]);
     }
-    // Whoever comes for gossip.
+    // A non-member at the gossip port.
     let gossip = until(node.dir.path(), || {
-        // The port is not told to operators; it is the only other one on which the process listens for TCP.
-        let told =
+        // The port is not reported; it is the process's only other TCP listener.
+        let reported =
             [&node.listen, &node.metrics, &node.swarm].map(|address| address.parse::<SocketAddr>().unwrap().port());
         ports_of(node.child.as_ref().unwrap().id())
             .into_iter()
-            .find(|port| !told.contains(port) && speaks_multistream(*port))
+            .find(|port| !reported.contains(port) && speaks_multistream(*port))
     });
     let mut dialler = libp2p::SwarmBuilder::with_new_identity()
         .with_tokio()
@@ -225,9 +225,9 @@ async fn strangers_at_the_ports_are_refused_and_the_log_names_the_fix() {
         .build();
     let address: libp2p::Multiaddr = format!("/ip4/127.0.0.1/tcp/{gossip}").parse().unwrap();
     let begin = Instant::now();
-    // One who is refused once may be a member whose joining is not known yet.
+    // A single rejection may concern a member whose join has not propagated yet.
     while !node.log().contains("gossip connection from a non-member") {
-        assert!(begin.elapsed() < Duration::from_secs(60), "nothing is said about it");
+        assert!(begin.elapsed() < Duration::from_secs(60), "the rejection is not logged");
         dialler.dial(address.clone()).unwrap();
         let closed = async {
             loop {
@@ -237,10 +237,10 @@ async fn strangers_at_the_ports_are_refused_and_the_log_names_the_fix() {
                 }
             }
         };
-        tokio::time::timeout(Duration::from_secs(20), closed).await.expect("a stranger is not kept");
+        tokio::time::timeout(Duration::from_secs(20), closed).await.expect("a non-member is disconnected");
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
-    node.says(&["WARN", "gossip connection from a non-member", "swarm.cluster_key_file"]);
+    node.wait_for_log(&["WARN", "gossip connection from a non-member", "swarm.cluster_key_file"]);
     assert!(node.get(&blob("some/repo", &content)).0 == 200);
 }
 
@@ -279,7 +279,7 @@ fn speaks_multistream(port: u16) -> bool {
     greet().unwrap_or(false)
 }
 
-/// A member's connection in plain text, on which anything can be said.
+/// A member's unencrypted connection, for sending arbitrary bytes.
 struct Raw(TcpStream);
 
 impl Raw {
@@ -311,57 +311,60 @@ impl Raw {
         if answer[0] == 0 { Ok(Self(stream)) } else { Err(std::io::ErrorKind::PermissionDenied.into()) }
     }
 
-    /// Says this again and again until the node ends the connection; returns how many bytes it took.
-    async fn say_for_ever(mut self, head: &[u8], again: &[u8]) -> usize {
+    /// Sends `again` repeatedly until the node closes the connection; returns the number of bytes sent.
+    async fn send_endlessly(mut self, head: &[u8], again: &[u8]) -> usize {
         use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-        let mut said = 0;
+        let mut bytes_sent = 0;
         if self.0.write_all(head).await.is_err() {
-            return said;
+            return bytes_sent;
         }
         let (mut from, mut to) = self.0.split();
         let saying = async {
-            while said < 1 << 30 && to.write_all(again).await.is_ok() {
-                said += again.len();
+            while bytes_sent < 1 << 30 && to.write_all(again).await.is_ok() {
+                bytes_sent += again.len();
             }
         };
-        // It may answer first; then it hears no more.
-        let hearing = async { while from.read(&mut [0; 4096]).await.is_ok_and(|read| read > 0) {} };
+        // The node may respond before it closes.
+        let draining = async { while from.read(&mut [0; 4096]).await.is_ok_and(|read| read > 0) {} };
         let both = async {
-            tokio::select! { () = saying => {}, () = hearing => {} }
+            tokio::select! { () = saying => {}, () = draining => {} }
         };
         tokio::time::timeout(Duration::from_secs(30), both).await.expect("the node ends it");
-        said
+        bytes_sent
     }
 }
 
-/// Returns the bytes of memory that a node's process has.
+/// Returns the memory of a node's process, in bytes.
 fn memory(node: &Node) -> u64 {
     let statm = std::fs::read_to_string(format!("/proc/{}/statm", node.child.as_ref().unwrap().id())).unwrap();
     statm.split(' ').nth(1).unwrap().parse::<u64>().unwrap() * 4096
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_without_measure_get_no_more_than_their_share() {
-    let content = noise(30_000_000);
+async fn greedy_members_are_limited() {
+    let content = random_bytes(30_000_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
     let node = Node::start_with(&registry.name, 7, &[], "tls = false");
-    node.sees(1);
+    node.wait_for_members(1);
     assert!(node.get(&path) == (200, content.to_vec()));
     let before = memory(&node);
 
-    // Heads and bodies without end.
+    // Endless headers and bodies.
     let raw = Raw::connect(&node.swarm, 7, 1).await.unwrap();
-    let said =
-        raw.say_for_ever(b"POST /swarm/1/ask HTTP/1.1\r\n", &[b"X: ", &[b'x'; 1000][..], b"\r\n"].concat()).await;
-    assert!(said < 16 << 20, "{said} bytes of headers were taken");
+    let bytes_sent =
+        raw.send_endlessly(b"POST /swarm/1/ask HTTP/1.1\r\n", &[b"X: ", &[b'x'; 1000][..], b"\r\n"].concat()).await;
+    assert!(bytes_sent < 16 << 20, "{bytes_sent} bytes of headers were taken");
     let raw = Raw::connect(&node.swarm, 7, 1).await.unwrap();
-    let said = raw
-        .say_for_ever(b"POST /swarm/1/report HTTP/1.1\r\nHost: x\r\nContent-Length: 9999999999\r\n\r\n", &[0; 64 << 10])
+    let bytes_sent = raw
+        .send_endlessly(
+            b"POST /swarm/1/report HTTP/1.1\r\nHost: x\r\nContent-Length: 9999999999\r\n\r\n",
+            &[0; 64 << 10],
+        )
         .await;
-    assert!(said < 16 << 20, "{said} bytes of a body were taken");
+    assert!(bytes_sent < 16 << 20, "{bytes_sent} bytes of a body were taken");
 
-    // Asks whose answers nobody takes, and more connections than a member may have.
+    // Requests whose responses are never read, on more connections than a member may have.
     let digest: Digest = path.rsplit_once(':').unwrap().1.parse().unwrap();
     let request = PieceRequest {
         object: nydus_scheduler::Object(digest),
@@ -395,15 +398,15 @@ async fn members_without_measure_get_no_more_than_their_share() {
     let mut answer = [0; 12];
     other.0.read_exact(&mut answer).await.unwrap();
     assert_eq!(&answer, b"HTTP/1.1 200");
-    node.says(&["WARN", "limit of 16 connections per peer"]);
+    node.wait_for_log(&["WARN", "limit of 16 connections per peer"]);
     let grown = memory(&node).saturating_sub(before);
     assert!(grown < 64 << 20, "{grown} bytes of memory for one member");
-    // Whoever takes nothing is left.
+    // A peer that reads nothing is disconnected.
     let mut last = held.into_inner().unwrap().swap_remove(0);
     let rest = tokio::time::timeout(Duration::from_secs(60), async {
         tokio::time::sleep(Duration::from_secs(12)).await;
         let mut sink = Vec::new();
-        // The beginning that the network held, and then the end.
+        // The bytes in the socket buffers, and then EOF.
         let _ = last.0.read_to_end(&mut sink).await;
         sink.len()
     });
@@ -412,11 +415,11 @@ async fn members_without_measure_get_no_more_than_their_share() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn strangers_that_say_nothing_keep_no_member_out() {
-    let content = noise(3_000_000);
+async fn idle_non_members_do_not_block_members() {
+    let content = random_bytes(3_000_000);
     let registry = Registry::start(content.clone());
     let node = Node::start(&registry.name, 7, &[]);
-    node.sees(1);
+    node.wait_for_members(1);
     let to: SocketAddr = node.swarm.parse().unwrap();
     let mut silent = Vec::new();
     for _ in 0..300 {
@@ -424,9 +427,9 @@ async fn strangers_that_say_nothing_keep_no_member_out() {
         socket.bind(([127, 0, 0, 9], 0).into()).unwrap();
         silent.push(socket.connect(to).await.unwrap());
     }
-    node.says(&["WARN", "unauthenticated connections per address"]);
+    node.wait_for_log(&["WARN", "unauthenticated connections per address"]);
     let member = Node::start(&registry.name, 7, &[&node]);
-    member.sees(2);
+    member.wait_for_members(2);
     drop(silent);
     assert!(member.get(&blob("some/repo", &content)) == (200, content.to_vec()));
 }

@@ -1,4 +1,4 @@
-//! Joining, with each node in a network namespace of its own and with the default ports.
+//! Joining, with each node in its own network namespace and with the default ports.
 
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::PermissionsExt as _;
@@ -7,6 +7,7 @@ use std::process::{Child, Command, Stdio};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nydus_backend::overview::{Delivery, Diagnosis, Peer};
+use nydus_test_support::needs;
 use serde::de::DeserializeOwned;
 use tempfile::TempDir;
 
@@ -26,8 +27,7 @@ impl Machine {
         let mut holder = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         if BufReader::new(holder.stdout.as_mut().unwrap()).lines().next().is_none() {
             holder.wait().unwrap();
-            assert!(std::env::var_os("CI").is_none(), "no namespaces, and in CI nothing may be skipped");
-            println!("skipped: needs network namespaces, ip and curl");
+            needs::skip("network namespaces, ip and curl");
             return None;
         }
         let dir = tempfile::tempdir().unwrap();
@@ -36,7 +36,7 @@ impl Machine {
         Some(Self { dir, holder, daemon: None })
     }
 
-    /// Returns two machines with a cable between their `eth0`, which have no address yet.
+    /// Returns two machines whose `eth0` are a veth pair without addresses.
     fn pair() -> Option<[Self; 2]> {
         let pair = [Self::new()?, Self::new()?];
         pair[0].sh(&format!("ip link add eth0 type veth peer name eth0 netns {}", pair[1].holder.id()));
@@ -83,7 +83,7 @@ impl Machine {
     }
 
     /// Waits until the ready members are those at these addresses.
-    fn sees(&self, addresses: &[&str]) {
+    fn wait_for_members(&self, addresses: &[&str]) {
         until(self.dir.path(), || {
             let peers: Vec<Peer> = self.ask("127.0.0.1:4002/swarm/peers")?;
             let ready = peers.iter().filter(|peer| peer.standing == "ready");
@@ -93,7 +93,7 @@ impl Machine {
         });
     }
 
-    /// Waits until `swarm forget` reaches so many nodes.
+    /// Waits until `swarm forget` reaches this many nodes.
     fn reaches(&self, nodes: u64) {
         let request = format!("-X POST --unix-socket disk/data/control.sock x/swarm/forget/sha256:{}", "0".repeat(64));
         until(self.dir.path(), || self.ask(&request).filter(|to: &Delivery| to.reachable == nodes));
@@ -119,32 +119,32 @@ fn connect(pair: &[Machine; 2]) {
 }
 
 #[test]
-fn a_seed_with_two_networks_learns_the_address_at_which_it_is_reached() {
+fn multihomed_seed_learns_its_address() {
     let Some(mut pair) = Machine::pair() else { return };
     connect(&pair);
     pair[0].sh("ip link add out up type veth peer name far; ip address add 10.80.0.2/24 dev out");
     pair[0].sh("ip link set far up; ip route add default via 10.80.0.1");
     pair[0].start("");
-    pair[0].sees(&["10.80.0.2"]);
+    pair[0].wait_for_members(&["10.80.0.2"]);
     pair[1].start(SEED);
-    pair.iter().for_each(|machine| machine.sees(&BOTH));
+    pair.iter().for_each(|machine| machine.wait_for_members(&BOTH));
 }
 
 #[test]
-fn nodes_that_start_before_the_network_join_and_follow_a_new_address_of_the_seed() {
+fn nodes_follow_late_network_and_address_change() {
     let Some(mut pair) = Machine::pair() else { return };
     for machine in &mut pair {
         machine.start(SEED);
-        machine.sees(&["127.0.0.1"]);
+        machine.wait_for_members(&["127.0.0.1"]);
     }
     connect(&pair);
-    pair.iter().for_each(|machine| machine.sees(&BOTH));
+    pair.iter().for_each(|machine| machine.wait_for_members(&BOTH));
     pair[0].sh("ip address flush dev eth0; ip address add 10.79.1.9/24 dev eth0");
-    pair.iter().for_each(|machine| machine.sees(&["10.79.1.2", "10.79.1.9"]));
+    pair.iter().for_each(|machine| machine.wait_for_members(&["10.79.1.2", "10.79.1.9"]));
 }
 
 #[test]
-fn nodes_that_listen_on_both_families_join_and_gossip_over_either() {
+fn dual_stack_nodes_join_over_either_family() {
     for (ips, prefix, members) in [(BOTH, "24", BOTH), (["fd00::1", "fd00::2"], "64 nodad", ["[fd00::1]", "[fd00::2]"])]
     {
         let Some(mut pair) = Machine::pair() else { return };
@@ -152,21 +152,21 @@ fn nodes_that_listen_on_both_families_join_and_gossip_over_either() {
             machine.sh(&format!("ip address add {ip}/{prefix} dev eth0"));
             machine.start(&format!("listen = \"[::]:4011\"\ngossip_listen = \"[::]:4012\"\nseeds = [{:?}]", ips[0]));
         }
-        pair.iter().for_each(|machine| machine.sees(&members));
+        pair.iter().for_each(|machine| machine.wait_for_members(&members));
         pair[0].reaches(2);
     }
 }
 
 #[test]
-fn a_node_starts_and_joins_on_a_full_disk() {
+fn node_joins_on_full_disk() {
     let Some(mut pair) = Machine::pair() else { return };
     connect(&pair);
-    // One has no room for bytes, the other none for names.
+    // One has no free blocks, the other no free inodes.
     pair[0].sh("mkdir disk; mount -t tmpfs -o size=4k none disk; echo > disk/ballast");
     pair[1].sh("mkdir disk; mount -t tmpfs -o nr_inodes=16 none disk; touch $(seq -f disk/ballast%g 16) || true");
     pair.iter_mut().for_each(|machine| machine.start(SEED));
     for machine in &pair {
-        machine.sees(&BOTH);
+        machine.wait_for_members(&BOTH);
         assert!(machine.log().contains("disk full"));
         assert_eq!(machine.sh("curl -s --noproxy '*' 127.0.0.1:4003/healthy"), "ok\n");
     }

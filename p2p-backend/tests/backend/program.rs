@@ -1,4 +1,4 @@
-//! The program `nydus-p2p` from outside: its flags, its signals, and what a kill leaves.
+//! `nydus-p2p` as a process: flags, signals and recovery after a kill.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -11,31 +11,31 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use crate::daemon::{Daemon, config, part, program};
-use crate::registry::{Mode, Registry, blob, noise};
+use crate::registry::{Mode, Registry, blob, random_bytes};
 
 fn check(config: &Path, flags: &[&str]) -> Output {
     program().arg("--config").arg(config).arg("--check-config").args(flags).output().unwrap()
 }
 
 #[test]
-fn a_wrong_configuration_is_refused_by_name() {
+fn invalid_config_error_names_key() {
     let dir = tempfile::tempdir().unwrap();
     let good = config(dir.path(), "localhost:5000");
     assert!(check(&good, &[]).status.success());
-    let told = |output: Output| {
+    let logged = |output: Output| {
         assert!(!output.status.success());
         String::from_utf8(output.stderr).unwrap()
     };
-    assert!(told(check(&good, &["--log-level", "a=b=c"])).contains("log_level"));
+    assert!(logged(check(&good, &["--log-level", "a=b=c"])).contains("log_level"));
     let bad = dir.path().join("bad.toml");
     std::fs::write(&bad, "quota = \"20GiB\"\n[[mirrors]]\nurl = \"http://x\"\n").unwrap();
-    let text = told(check(&bad, &[]));
+    let text = logged(check(&bad, &[]));
     assert!(text.contains("bad.toml") && text.contains("mirrors") && text.contains("line 2"), "{text}");
-    assert!(told(check(&dir.path().join("none.toml"), &[])).contains("none.toml"));
+    assert!(logged(check(&dir.path().join("none.toml"), &[])).contains("none.toml"));
 }
 
 #[test]
-fn what_the_start_would_read_is_read_by_the_check() {
+fn check_reads_same_files_as_start() {
     let dir = tempfile::tempdir().unwrap();
     let good = config(dir.path(), "localhost:5000");
     let text = std::fs::read_to_string(&good).unwrap();
@@ -57,8 +57,8 @@ fn what_the_start_would_read_is_read_by_the_check() {
     ] {
         std::fs::write(&good, format!("{text}\n{part}\n")).unwrap();
         let checked = check(&good, &[]);
-        let told = String::from_utf8(checked.stderr).unwrap();
-        assert!(!checked.status.success() && told.contains(named.as_str()), "{part}:\n{told}");
+        let logged = String::from_utf8(checked.stderr).unwrap();
+        assert!(!checked.status.success() && logged.contains(named.as_str()), "{part}:\n{logged}");
         assert!(!dir.path().join("data").exists(), "a check writes nothing");
         let started = program().arg("--config").arg(&good).output().unwrap();
         assert!(!started.status.success(), "{part}: the start does not mind");
@@ -67,9 +67,9 @@ fn what_the_start_would_read_is_read_by_the_check() {
 }
 
 #[test]
-fn it_ends_well_when_told_and_keeps_its_pieces_when_killed() {
+fn sigterm_exits_cleanly_and_kill_keeps_pieces() {
     let dir = tempfile::tempdir().unwrap();
-    let content = noise(3_500_000);
+    let content = random_bytes(3_500_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
     let (config, sent) = (config(dir.path(), &registry.name), &registry.sent);
@@ -77,7 +77,7 @@ fn it_ends_well_when_told_and_keeps_its_pieces_when_killed() {
     let mut daemon = Daemon::start(&config);
     assert!(daemon.get(&path) == *content);
     // A reader has its bytes before they are stored.
-    daemon.says("blob finished");
+    daemon.wait_for_log("blob finished");
     let second = program().arg("--config").arg(&config).output().unwrap();
     assert!(!second.status.success());
     assert!(String::from_utf8_lossy(&second.stderr).contains("in use by another nydus-p2p"));
@@ -92,15 +92,15 @@ fn it_ends_well_when_told_and_keeps_its_pieces_when_killed() {
 }
 
 #[test]
-fn it_answers_in_time_and_says_who_failed_whatever_the_registry_does() {
+fn registry_faults_get_timely_attributed_errors() {
     let dir = tempfile::tempdir().unwrap();
-    let content = noise(9_000_000);
+    let content = random_bytes(9_000_000);
     let registry = Registry::start(content.clone());
     let daemon = Daemon::start(&config(dir.path(), &registry.name));
     let (path, other) = (blob("some/repo", &content), blob("other/repo", &content));
     assert_eq!(part(&daemon.address, &path, 0..10).unwrap(), (206, content[..10].to_vec()));
 
-    for mode in [Mode::Wedged, Mode::Down] {
+    for mode in [Mode::Hung, Mode::Down] {
         registry.set(mode);
         let begin = Instant::now();
         let (status, body) = part(&daemon.address, &other, 0..10).unwrap();
@@ -118,14 +118,14 @@ fn it_answers_in_time_and_says_who_failed_whatever_the_registry_does() {
     let name = registry.name.clone();
     let (code, log) = daemon.end(Signal::SIGTERM);
     assert_eq!(code, Some(0), "{log}");
-    let told = |line: &str| line.contains("WARN") && line.contains(&name) && line.contains("/v2/other/repo/blobs/");
-    assert!(log.lines().any(told), "no warning names registry and blob:\n{log}");
+    let logged = |line: &str| line.contains("WARN") && line.contains(&name) && line.contains("/v2/other/repo/blobs/");
+    assert!(log.lines().any(logged), "no warning names registry and blob:\n{log}");
 }
 
 #[test]
-fn kills_under_load_cost_no_byte_and_leave_what_was_fetched() {
+fn kills_under_load_keep_data_intact() {
     let dir = tempfile::tempdir().unwrap();
-    let content = noise(12_000_000);
+    let content = random_bytes(12_000_000);
     let registry = Registry::start(content.clone());
     let config = config(dir.path(), &registry.name);
     let path = blob("some/repo", &content);
@@ -142,7 +142,7 @@ fn kills_under_load_cost_no_byte_and_leave_what_was_fetched() {
                     at = (at + 777_777) % (content.len() - 200_000);
                     let to = address.lock().unwrap().clone();
                     if let Ok((206, bytes)) = part(&to, &path, at..at + 200_000) {
-                        // A kill may cut a body short; what came is right.
+                        // A kill may truncate a body, but the received bytes are correct.
                         assert!(content[at..at + 200_000].starts_with(&bytes), "wrong bytes at {at}");
                         right.fetch_add(usize::from(bytes.len() == 200_000), Ordering::SeqCst);
                     }
@@ -165,7 +165,7 @@ fn kills_under_load_cost_no_byte_and_leave_what_was_fetched() {
     }
     let daemon = Daemon::start(&config);
     assert!(daemon.get(&path) == *content);
-    // What it learned about rights is on the disk soon; then nobody else is needed.
+    // The grants are saved soon; after that the registry is not needed.
     let written = || dir.path().join("data/rights").metadata().and_then(|file| file.modified()).ok();
     let begin = std::time::SystemTime::now();
     part(&daemon.address, &blob("another/repo", &content), 0..1).unwrap();
@@ -180,11 +180,11 @@ fn kills_under_load_cost_no_byte_and_leave_what_was_fetched() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn readers_go_past_a_mirror_that_hangs_and_come_back_to_it() {
+async fn readers_bypass_hung_mirror_and_return() {
     use nydus_backend::http::Timeouts;
     use nydus_backend::{Avoid, Route, RouteOptions, Urgency};
     let dir = tempfile::tempdir().unwrap();
-    let content = noise(6_000_000);
+    let content = random_bytes(6_000_000);
     let registry = Registry::start(content.clone());
     let daemon = Daemon::start(&config(dir.path(), &registry.name));
     let table = serde_json::json!({
@@ -218,9 +218,9 @@ async fn readers_go_past_a_mirror_that_hangs_and_come_back_to_it() {
 }
 
 #[test]
-fn the_data_directory_is_private_inside_and_what_was_left_open_is_tightened() {
+fn data_dir_entries_are_made_private() {
     let dir = tempfile::tempdir().unwrap();
-    let content = noise(100_000);
+    let content = random_bytes(100_000);
     let registry = Registry::start(content.clone());
     let (config, data) = (config(dir.path(), &registry.name), dir.path().join("data"));
     let mode = |path: &Path| path.metadata().unwrap().permissions().mode() & 0o777;
@@ -231,7 +231,7 @@ fn the_data_directory_is_private_inside_and_what_was_left_open_is_tightened() {
         let mut daemon = Daemon::start(&config);
         assert!(daemon.get(&blob("some/repo", &content)) == *content);
         if first {
-            daemon.says("blob finished");
+            daemon.wait_for_log("blob finished");
         }
         daemon.end(Signal::SIGKILL);
         assert_eq!(mode(&data), 0o755, "the directory may be shared");
@@ -247,7 +247,7 @@ fn the_data_directory_is_private_inside_and_what_was_left_open_is_tightened() {
 }
 
 #[test]
-fn an_error_is_one_line_with_each_cause_once_and_no_secret() {
+fn error_is_one_line_without_secrets() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("config.toml");
     let lend = "[[registry]]\nname = \"a.example\"\n[registry.lend]\nusername = \"a\"";
@@ -260,8 +260,8 @@ fn an_error_is_one_line_with_each_cause_once_and_no_secret() {
         ("#".repeat(2 << 20), "limit"),
     ] {
         std::fs::write(&path, text).unwrap();
-        let told = String::from_utf8(check(&path, &[]).stderr).unwrap();
-        assert_eq!((told.matches(cause).count(), told.lines().count()), (1, 1), "{told}");
-        assert!(!told.contains("hunter2"), "{told}");
+        let logged = String::from_utf8(check(&path, &[]).stderr).unwrap();
+        assert_eq!((logged.matches(cause).count(), logged.lines().count()), (1, 1), "{logged}");
+        assert!(!logged.contains("hunter2"), "{logged}");
     }
 }

@@ -1,4 +1,4 @@
-//! Proxies that the environment names: used for everybody but this machine, and named when they stand in the way.
+//! Proxies from the environment: used for all hosts but loopback, and named in errors.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
@@ -11,31 +11,31 @@ use tokio::net::{TcpListener, TcpStream};
 use crate::authority::Authority;
 use crate::child;
 use crate::daemon::{self, Daemon};
-use crate::server::{Reply, Server, digest, patient, sample};
+use crate::server::{Reply, Server, digest, long_timeouts, sample};
 
 async fn read(host: &str, options: ClientOptions) -> Result<bytes::Bytes, RegistryError> {
     Client::new(host, options).unwrap().blob_range("r", &digest(b"x"), 0..5).await
 }
 
 fn plain() -> ClientOptions {
-    ClientOptions { scheme: Scheme::Http, timeouts: patient(), ..ClientOptions::default() }
+    ClientOptions { scheme: Scheme::Http, timeouts: long_timeouts(), ..ClientOptions::default() }
 }
 
-/// What a proxy does with a wish for a tunnel.
+/// A proxy's response to CONNECT.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Manner {
-    /// Opens it for who shows `me:secret`, and asks others for it.
+enum ProxyFault {
+    /// Opens the tunnel for `me:secret`, and challenges other clients.
     Strict,
     /// Answers with 403.
     Refuses,
-    /// Hangs up.
+    /// Closes the connection.
     Dies,
-    /// Says nothing.
+    /// Never responds.
     Silent,
 }
 
-/// A proxy that leads every tunnel to `target`.
-async fn proxy(manner: Manner, target: String) -> (String, Arc<AtomicUsize>) {
+/// Starts a proxy that connects every tunnel to `target`.
+async fn proxy(fault: ProxyFault, target: String) -> (String, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let tunnels = Arc::new(AtomicUsize::new(0));
@@ -50,12 +50,12 @@ async fn proxy(manner: Manner, target: String) -> (String, Arc<AtomicUsize>) {
                     head += &std::mem::take(&mut line);
                 }
                 let known = head.to_ascii_lowercase().contains("proxy-authorization: basic bwu6c2vjcmv0");
-                let answer = match manner {
-                    Manner::Strict if known && head.starts_with("CONNECT registry.test:443 ") => "200 Yes",
-                    Manner::Strict => "407 Who are you",
-                    Manner::Refuses => "403 No",
-                    Manner::Dies => return,
-                    Manner::Silent => std::future::pending().await,
+                let answer = match fault {
+                    ProxyFault::Strict if known && head.starts_with("CONNECT registry.test:443 ") => "200 Yes",
+                    ProxyFault::Strict => "407 Who are you",
+                    ProxyFault::Refuses => "403 No",
+                    ProxyFault::Dies => return,
+                    ProxyFault::Silent => std::future::pending().await,
                 };
                 stream.write_all(format!("HTTP/1.1 {answer}\r\n\r\n").as_bytes()).await.unwrap();
                 if answer.starts_with("200") {
@@ -69,14 +69,14 @@ async fn proxy(manner: Manner, target: String) -> (String, Arc<AtomicUsize>) {
     (address, tunnels)
 }
 
-#[expect(clippy::print_stdout, reason = "the child tells its parent what came of it")]
+#[expect(clippy::print_stdout, reason = "the child prints its result for the parent")]
 #[tokio::test]
-async fn a_registry_behind_a_tunnel_is_read_and_a_proxy_that_does_not_open_one_is_named() {
+async fn connect_proxy_is_used_and_failures_name_it() {
     if child::is_child() {
         let tls = Tls { ca_cert_files: vec![std::env::var("AUTHORITY").unwrap().into()], ..Tls::default() };
         // The child that uses this account is meant to fail, also at a silent proxy.
         let fails = std::env::var("HTTPS_PROXY").unwrap().contains("other:hidden");
-        let mut timeouts = patient();
+        let mut timeouts = long_timeouts();
         timeouts.connect /= if fails { 12 } else { 1 };
         let options = ClientOptions { tls, timeouts, ..ClientOptions::default() };
         match read("registry.test", options).await {
@@ -89,7 +89,7 @@ async fn a_registry_behind_a_tunnel_is_read_and_a_proxy_that_does_not_open_one_i
     let inner = Server::start(|seen| Reply::ranged(seen, &sample(100))).await;
     let target = authority.wrap(inner.address).await;
     let file = authority.file("ca.pem").display().to_string();
-    let name = "proxies::a_registry_behind_a_tunnel_is_read_and_a_proxy_that_does_not_open_one_is_named";
+    let name = "proxies::connect_proxy_is_used_and_failures_name_it";
     let ask = async |proxy: &str, exempt: &str| {
         let variables = [("AUTHORITY", &*file), ("HTTPS_PROXY", proxy), ("NO_PROXY", exempt)];
         let output = child::run(name, &variables).await;
@@ -97,53 +97,56 @@ async fn a_registry_behind_a_tunnel_is_read_and_a_proxy_that_does_not_open_one_i
         String::from_utf8(output.stdout).unwrap()
     };
 
-    let (strict, tunnels) = proxy(Manner::Strict, target.clone()).await;
-    let told = ask(&format!("http://me:secret@{strict}"), "").await;
-    assert!(told.contains("came:") && tunnels.load(SeqCst) == 1, "{told}");
-    // `.test` is resolved by nobody.
-    let told = ask(&format!("http://me:secret@{strict}"), "example.org,.test").await;
-    assert!(told.contains("failed:") && !told.contains("through the proxy") && tunnels.load(SeqCst) == 1, "{told}");
+    let (strict, tunnels) = proxy(ProxyFault::Strict, target.clone()).await;
+    let logged = ask(&format!("http://me:secret@{strict}"), "").await;
+    assert!(logged.contains("came:") && tunnels.load(SeqCst) == 1, "{logged}");
+    // `.test` never resolves.
+    let logged = ask(&format!("http://me:secret@{strict}"), "example.org,.test").await;
+    assert!(
+        logged.contains("failed:") && !logged.contains("through the proxy") && tunnels.load(SeqCst) == 1,
+        "{logged}"
+    );
 
     // A leading dot exempts only the names under it.
-    let told = ask(&format!("http://me:secret@{strict}"), ".registry.test").await;
-    assert!(told.contains("came:") && tunnels.load(SeqCst) == 2, "{told}");
+    let logged = ask(&format!("http://me:secret@{strict}"), ".registry.test").await;
+    assert!(logged.contains("came:") && tunnels.load(SeqCst) == 2, "{logged}");
 
-    let dead = Server::nobody().await.to_string();
+    let dead = Server::unused_address().await.to_string();
     let mut failures = vec![(strict, "authorization required"), (dead, "refused")];
-    for (manner, reason) in [(Manner::Refuses, "unsuccessful"), (Manner::Dies, ""), (Manner::Silent, "")] {
-        failures.push((proxy(manner, target.clone()).await.0, reason));
+    for (fault, reason) in [(ProxyFault::Refuses, "unsuccessful"), (ProxyFault::Dies, ""), (ProxyFault::Silent, "")] {
+        failures.push((proxy(fault, target.clone()).await.0, reason));
     }
     for (address, reason) in failures {
-        let told = ask(&format!("http://other:hidden@{address}"), "").await;
-        let line = told.lines().find(|line| line.contains("failed:")).unwrap_or_else(|| panic!("{told}"));
+        let logged = ask(&format!("http://other:hidden@{address}"), "").await;
+        let line = logged.lines().find(|line| line.contains("failed:")).unwrap_or_else(|| panic!("{logged}"));
         assert!(line.contains("registry.test") && line.contains(reason) && !line.contains("hidden"), "{line}");
         assert!(line.contains(&format!("through the proxy {address}")), "{line}");
     }
 }
 
 #[tokio::test]
-async fn the_environments_proxy_is_not_used_for_loopback() {
+async fn loopback_bypasses_environment_proxy() {
     if !child::is_child() {
-        let dead = format!("http://{}", Server::nobody().await);
+        let dead = format!("http://{}", Server::unused_address().await);
         let variables = [("HTTP_PROXY", &*dead), ("http_proxy", &dead), ("HTTPS_PROXY", &dead), ("ALL_PROXY", &dead)];
-        let name = "proxies::the_environments_proxy_is_not_used_for_loopback";
+        let name = "proxies::loopback_bypasses_environment_proxy";
         child::succeeded(&child::run(name, &variables).await);
         return;
     }
     let server = Server::start(|seen| Reply::ranged(seen, &sample(100))).await;
     read(&server.host(), plain()).await.unwrap();
     read(&format!("localhost:{}", server.address.port()), plain()).await.unwrap();
-    // And it is used for everybody else.
+    // It is used for all other hosts.
     let error = read("registry.invalid", plain()).await.unwrap_err().to_string();
     assert!(error.contains("refused"), "{error}");
 }
 
 #[tokio::test]
-async fn the_mirror_s_tunnels_go_through_the_proxy_unless_they_are_exempt() {
+async fn mirror_tunnels_use_proxy_unless_exempt() {
     let inner = Server::start(|_| Reply::new(200).body("hello")).await;
-    let (strict, tunnels) = proxy(Manner::Strict, inner.host()).await;
-    let (proxy, own) = (format!("http://me:secret@{strict}"), Server::nobody().await.to_string());
-    // `.test` is resolved by nobody, so only the proxy leads there.
+    let (strict, tunnels) = proxy(ProxyFault::Strict, inner.host()).await;
+    let (proxy, own) = (format!("http://me:secret@{strict}"), Server::unused_address().await.to_string());
+    // `.test` never resolves, so only the proxy can reach it.
     for (proxy, exempt, is_proxied) in
         [(&proxy, "registry.test:5000", true), (&proxy, "registry.test:443", false), (&own, "", false)]
     {

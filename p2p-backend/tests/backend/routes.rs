@@ -1,4 +1,4 @@
-//! Routes: mirrors that come and go, a registry that does the same, and readers who must not notice.
+//! Routes: failover between mirrors and the registry, invisible to readers.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
@@ -8,11 +8,11 @@ use nydus_backend::memory::{Fault, Memory};
 use nydus_backend::{Avoid, Config, Route, RouteOptions, SourceError, Urgency};
 use serde_json::json;
 
-use crate::reader::{blob, expected, good, impatient, options, read, route};
-use crate::server::{How, Reply, Seen, Server, hasty, sample};
+use crate::reader::{blob, expected, good, options, read, route, with_deadline};
+use crate::server::{Framing, Reply, Seen, Server, sample, short_timeouts};
 
 #[tokio::test]
-async fn a_mirror_is_asked_first_with_its_headers_and_ours() {
+async fn mirror_is_tried_first_with_headers() {
     let (origin, mirror) = (Server::start(good).await, Server::start(good).await);
     let mirrors = json!([{"host": mirror.url(""), "headers": {"X-Own": "1"}}]);
     let route = route(&origin.host(), mirrors, options());
@@ -32,7 +32,7 @@ async fn a_mirror_is_asked_first_with_its_headers_and_ours() {
 }
 
 #[tokio::test]
-async fn whatever_a_mirror_answers_the_next_source_is_asked() {
+async fn any_mirror_error_falls_through() {
     let replies = [
         Reply::new(500),
         Reply::new(503).header("X-Dragonfly-Error-Type", "proxy"),
@@ -42,10 +42,10 @@ async fn whatever_a_mirror_answers_the_next_source_is_asked() {
         Reply::new(429).header("Retry-After", "3600"),
         Reply::new(416),
         Reply::new(200).header("Content-Type", "text/html").body("<html>"),
-        Reply::new(206).header("Content-Range", "bytes 10-19/1000").body(expected()).how(How::Cut(3)),
-        Reply::new(206).header("Content-Range", "bytes 10-19/1000").body(expected()).how(How::Stall(3)),
-        Reply::new(200).how(How::Never),
-        Reply::new(200).how(How::Slam),
+        Reply::new(206).header("Content-Range", "bytes 10-19/1000").body(expected()).framing(Framing::Cut(3)),
+        Reply::new(206).header("Content-Range", "bytes 10-19/1000").body(expected()).framing(Framing::Stall(3)),
+        Reply::new(200).framing(Framing::Never),
+        Reply::new(200).framing(Framing::Close),
     ];
     for reply in replies {
         let text = format!("{reply:?}");
@@ -54,7 +54,7 @@ async fn whatever_a_mirror_answers_the_next_source_is_asked() {
         let route = route(
             &origin.host(),
             json!([{"host": mirror.url("")}]),
-            RouteOptions { mirror_limits: hasty(), ..options() },
+            RouteOptions { mirror_limits: short_timeouts(), ..options() },
         );
         let served = route.read_from(&blob(), 10..20, Urgency::Demand, Avoid::Nothing).await.unwrap();
         assert_eq!((served.bytes, served.from_mirror), (expected(), false), "{text}");
@@ -63,18 +63,18 @@ async fn whatever_a_mirror_answers_the_next_source_is_asked() {
 }
 
 #[tokio::test]
-async fn a_silent_mirror_costs_one_reader_and_is_asked_again_when_it_says_that_it_is_well() {
+async fn silent_mirror_is_skipped_until_healthy() {
     let wedged = Arc::new(AtomicBool::new(true));
     let state = Arc::clone(&wedged);
     let mirror = Server::start(move |seen: &Seen| match state.load(SeqCst) {
-        true => Reply::new(200).how(How::Never),
+        true => Reply::new(200).framing(Framing::Never),
         false if seen.path() == "/healthy" => Reply::new(200),
         false => good(seen),
     })
     .await;
     let origin = Server::start(good).await;
     let mirrors = json!([{"host": mirror.url(""), "ping_url": mirror.url("/healthy"), "health_check_interval": 1}]);
-    let route = route(&origin.host(), mirrors, RouteOptions { mirror_limits: hasty(), ..options() });
+    let route = route(&origin.host(), mirrors, RouteOptions { mirror_limits: short_timeouts(), ..options() });
     for _ in 0..3 {
         assert_eq!(read(&route).await.unwrap(), expected());
     }
@@ -91,18 +91,18 @@ async fn a_silent_mirror_costs_one_reader_and_is_asked_again_when_it_says_that_i
 }
 
 #[tokio::test]
-async fn a_mirror_that_refuses_connections_is_skipped_after_its_limit() {
+async fn refusing_mirror_is_skipped_after_limit() {
     let origin = Server::start(good).await;
-    let nobody = Server::nobody().await;
-    let mirrors = json!([{"host": format!("http://{nobody}"), "failure_limit": 2, "health_check_interval": 1}]);
+    let unused_address = Server::unused_address().await;
+    let mirrors = json!([{"host": format!("http://{unused_address}"), "failure_limit": 2, "health_check_interval": 1}]);
     let route = route(&origin.host(), mirrors, options());
     for _ in 0..4 {
         read(&route).await.unwrap();
     }
     let counts = route.counters().snapshot();
     assert_eq!((counts.reads, counts.errors), (6, 2));
-    // It comes up, and is found.
-    let mirror = Server::start_at(nobody, good).await;
+    // The mirror starts, and a probe finds it.
+    let mirror = Server::start_at(unused_address, good).await;
     for _ in 0..200 {
         read(&route).await.unwrap();
         if mirror.count("/blobs/") > 0 {
@@ -114,7 +114,7 @@ async fn a_mirror_that_refuses_connections_is_skipped_after_its_limit() {
 }
 
 #[tokio::test]
-async fn a_mirror_is_asked_without_a_token_when_there_is_none_to_be_had() {
+async fn mirror_is_tried_without_token_during_outage() {
     let service = Server::start(|_| Reply::new(200).body(r#"{"token":"t","expires_in":1}"#)).await;
     let challenge = format!("Bearer realm=\"{}\",service=\"s\"", service.url("/token"));
     let guarded = move |seen: &Seen| match seen.header("authorization") {
@@ -142,7 +142,7 @@ async fn a_mirror_is_asked_without_a_token_when_there_is_none_to_be_had() {
     let [first, second, outage, later, other] = marks[..] else { panic!("{seen:?}") };
     assert!(!first.is_empty() && [second, outage, later] == [first; 3] && ![first, ""].contains(&other), "{marks:?}");
     assert!(seen[2..].iter().all(|seen| seen.header("authorization").is_empty()));
-    // The outage is over: the mirror wants a token again, and there is one, also where only the mirror can be reached.
+    // After the outage the mirror requires a token again, and gets one, even if the registry is unreachable.
     away.store(false, SeqCst);
     let _service = Server::start_at(place, |_| Reply::new(200).body(r#"{"token":"t"}"#)).await;
     read(&route).await.unwrap();
@@ -150,7 +150,7 @@ async fn a_mirror_is_asked_without_a_token_when_there_is_none_to_be_had() {
 }
 
 #[tokio::test]
-async fn a_mirrors_challenge_is_answered_by_asking_the_token_service_directly() {
+async fn mirror_challenge_goes_directly_to_token_service() {
     let service = Server::start(|_| Reply::new(200).body(r#"{"token":"t"}"#)).await;
     let challenge = format!("Bearer realm=\"{}\",service=\"s\"", service.url("/token"));
     let mirror = Server::start(move |seen: &Seen| match seen.header("authorization") {
@@ -158,8 +158,8 @@ async fn a_mirrors_challenge_is_answered_by_asking_the_token_service_directly() 
         _ => Reply::new(401).header("WWW-Authenticate", challenge.clone()),
     })
     .await;
-    let nobody = Server::nobody().await.to_string();
-    let table = json!({"scheme": "http", "host": nobody, "repo": "a/b", "auth": "dTpw",
+    let unused_address = Server::unused_address().await.to_string();
+    let table = json!({"scheme": "http", "host": unused_address, "repo": "a/b", "auth": "dTpw",
         "mirrors": [{"host": mirror.url(""), "auth_through": false}]});
     let route = Route::open(&Config::from_parts("registry", table).unwrap(), options()).unwrap();
     assert_eq!(read(&route).await.unwrap(), expected());
@@ -168,7 +168,7 @@ async fn a_mirrors_challenge_is_answered_by_asking_the_token_service_directly() 
 }
 
 #[tokio::test]
-async fn a_proxy_sees_plain_requests_and_is_gone_round() {
+async fn proxy_gets_plain_requests_and_falls_back() {
     let origin = Server::start(good).await;
     let proxy = Server::start(good).await;
     let table = json!({"scheme": "http", "host": origin.host(), "repo": "a/b",
@@ -181,13 +181,13 @@ async fn a_proxy_sees_plain_requests_and_is_gone_round() {
     assert_eq!(read(&route).await.unwrap(), expected());
     let mut alone = table;
     alone["proxy"]["fallback"] = json!(false);
-    let route = Route::open(&Config::from_parts("registry", alone).unwrap(), impatient(700)).unwrap();
+    let route = Route::open(&Config::from_parts("registry", alone).unwrap(), with_deadline(700)).unwrap();
     assert!(read(&route).await.is_err());
     assert_eq!(origin.count("/blobs/"), 1);
 }
 
 #[tokio::test]
-async fn the_registrys_word_about_a_blob_is_final_for_one_read() {
+async fn registry_refusal_is_final_for_one_read() {
     let status = Arc::new(AtomicUsize::new(404));
     let state = Arc::clone(&status);
     let origin = Server::start(move |seen| match state.load(SeqCst) {
@@ -205,7 +205,7 @@ async fn the_registrys_word_about_a_blob_is_final_for_one_read() {
 }
 
 #[tokio::test]
-async fn answers_without_sense_are_not_asked_for_until_the_deadline() {
+async fn malformed_responses_fail_before_deadline() {
     let origin = Server::start(|_| Reply::new(200).body(sample(15))).await;
     let route = route(&origin.host(), json!([]), options());
     let error = read(&route).await.unwrap_err();
@@ -214,7 +214,7 @@ async fn answers_without_sense_are_not_asked_for_until_the_deadline() {
 }
 
 #[tokio::test]
-async fn a_read_that_must_avoid_mirrors_asks_the_registry_and_tells_mirrors_why() {
+async fn avoiding_mirrors_reads_registry_and_sends_hints() {
     let (origin, mirror) = (Server::start(good).await, Server::start(good).await);
     let route = route(&origin.host(), json!([{"host": mirror.url("")}]), options());
     let served = route.read_from(&blob(), 10..20, Urgency::Demand, Avoid::Mirrors).await.unwrap();
@@ -227,7 +227,7 @@ async fn a_read_that_must_avoid_mirrors_asks_the_registry_and_tells_mirrors_why(
 }
 
 #[tokio::test]
-async fn a_prefetch_gives_up_early_and_does_not_go_past_a_mirror_that_is_busy() {
+async fn prefetch_fails_early_and_respects_busy_mirror() {
     let origin = Server::start(|_| Reply::new(503)).await;
     let from = route(&origin.host(), json!([]), options());
     assert!(from.read(&blob(), 0..5, Urgency::Prefetch).await.is_err());
@@ -241,7 +241,7 @@ async fn a_prefetch_gives_up_early_and_does_not_go_past_a_mirror_that_is_busy() 
 }
 
 #[tokio::test]
-async fn a_host_that_ignores_ranges_is_pointed_out() {
+async fn ignored_range_is_reported() {
     let origin = Server::start(|_| Reply::new(200).body(sample(1000))).await;
     let route = route(&origin.host(), json!([]), options());
     let served = route.read_from(&blob(), 10..20, Urgency::Demand, Avoid::Nothing).await.unwrap();
@@ -249,7 +249,8 @@ async fn a_host_that_ignores_ranges_is_pointed_out() {
 }
 
 #[tokio::test]
-async fn a_whole_blob_streams_from_every_kind_of_source() {
+#[expect(deprecated, reason = "covers the released interface")]
+async fn whole_blob_streams_from_every_backend() {
     let origin = Server::start(|_| Reply::new(200).body(sample(3_000_000))).await;
     let mirror = Server::start(|_| Reply::new(502)).await;
     let memory = Memory::new();
@@ -268,7 +269,7 @@ async fn a_whole_blob_streams_from_every_kind_of_source() {
 }
 
 #[tokio::test]
-async fn the_size_of_a_blob_goes_the_same_way() {
+async fn size_uses_same_failover() {
     let origin = Server::start(good).await;
     let mirror = Server::start(|_| Reply::new(500)).await;
     let route = route(&origin.host(), json!([{"host": mirror.url("")}]), options());
@@ -276,7 +277,7 @@ async fn the_size_of_a_blob_goes_the_same_way() {
 }
 
 #[tokio::test]
-async fn opening_a_route_connects_to_nobody_and_names_what_is_missing() {
+async fn open_validates_config_without_connecting() {
     let origin = Server::start(good).await;
     drop(route(&origin.host(), json!([{"host": origin.url("")}]), options()));
     assert!(origin.seen().is_empty());
@@ -297,10 +298,10 @@ async fn opening_a_route_connects_to_nobody_and_names_what_is_missing() {
 }
 
 #[tokio::test]
-async fn a_store_in_memory_keeps_deadlines_too() {
+async fn memory_backend_honours_deadline() {
     let memory = Memory::new();
     memory.insert(blob(), sample(1000));
-    let route = Route::memory(memory.clone(), impatient(100));
+    let route = Route::memory(memory.clone(), with_deadline(100));
     memory.inject([Fault::Hang, Fault::Short(1), Fault::Fail]);
     assert!(matches!(read(&route).await, Err(SourceError::Deadline { .. })));
     assert!(matches!(read(&route).await, Err(SourceError::Outside { .. })));
@@ -310,7 +311,7 @@ async fn a_store_in_memory_keeps_deadlines_too() {
 }
 
 #[tokio::test]
-async fn each_way_to_fail_says_what_to_do() {
+async fn every_failure_suggests_fix() {
     let page = || Reply::new(200).header("Content-Type", "text/html").body("<html>");
     let service = Server::start(|_| Reply::new(503)).await;
     let challenge = format!("Bearer realm=\"{}\"", service.url("/token"));
@@ -327,17 +328,20 @@ async fn each_way_to_fail_says_what_to_do() {
         (page(), "login page"),
         (Reply::new(200).body(sample(15)), "push the image again"),
         (Reply::new(302).header("Location", "/v2/again"), "is that host a registry"),
-        (Reply::new(200).how(How::Slam), "check the network"),
-        (Reply::new(200).how(How::Never), "check its load"),
-        (Reply::new(206).header("Content-Range", "bytes 10-19/1000").body(expected()).how(How::Stall(3)), "its load"),
+        (Reply::new(200).framing(Framing::Close), "check the network"),
+        (Reply::new(200).framing(Framing::Never), "check its load"),
+        (
+            Reply::new(206).header("Content-Range", "bytes 10-19/1000").body(expected()).framing(Framing::Stall(3)),
+            "its load",
+        ),
     ];
     // One pool, because making them all at once takes longer than the limits of a loopback host.
-    let options = impatient(4000);
+    let options = with_deadline(4000);
     let _held = route("127.0.0.1:9", json!([]), options.clone());
     let cases = answers.into_iter().map(async |(reply, advice)| {
         let text = format!("{reply:?}");
         let origin = Server::start(move |_| reply.clone()).await;
-        let registry_limits = if advice.ends_with("its load") { hasty() } else { options.registry_limits };
+        let registry_limits = if advice.ends_with("its load") { short_timeouts() } else { options.registry_limits };
         let options = RouteOptions { registry_limits, ..options.clone() };
         let error = read(&route(&origin.host(), json!([]), options)).await.unwrap_err().to_string();
         for part in [origin.host().as_str(), "repository a/b", "b10b", advice] {
@@ -349,7 +353,7 @@ async fn each_way_to_fail_says_what_to_do() {
 }
 
 #[tokio::test]
-async fn mirrors_are_asked_in_their_order_before_the_registry() {
+async fn mirrors_are_tried_in_order() {
     let first = Server::start(|_| Reply::new(500)).await;
     let (second, third, origin) = (Server::start(good).await, Server::start(good).await, Server::start(good).await);
     let mirrors = json!([{"host": first.url("")}, {"host": second.url("")}, {"host": third.url("")}]);
@@ -362,7 +366,7 @@ async fn mirrors_are_asked_in_their_order_before_the_registry() {
 }
 
 #[tokio::test]
-async fn after_a_warm_up_the_first_read_needs_neither_token_nor_redirect() {
+async fn warm_up_saves_token_and_redirect() {
     let store = Server::start(good).await;
     let service = Server::start(|_| Reply::new(200).body(r#"{"token":"t"}"#)).await;
     let (challenge, target) = (format!("Bearer realm=\"{}\"", service.url("/t")), store.url("/x"));

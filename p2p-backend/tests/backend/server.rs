@@ -1,4 +1,4 @@
-//! A server that speaks just enough HTTP/1.1 to be wrong in every way.
+//! A minimal HTTP/1.1 server that can violate the protocol.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -16,11 +16,11 @@ use tokio::task::JoinSet;
 /// The first byte of a TLS connection (RFC 8446, 5.1).
 const TLS_HANDSHAKE: u8 = 22;
 
-/// A request as it came.
+/// A received request.
 #[derive(Debug, Clone)]
 pub(crate) struct Seen {
     pub(crate) method: String,
-    /// Path and query, or a whole URL from a client that takes us for a proxy.
+    /// Path and query, or an absolute URL from a proxy client.
     pub(crate) target: String,
     pub(crate) headers: HashMap<String, String>,
     pub(crate) body: Vec<u8>,
@@ -47,39 +47,39 @@ impl Seen {
     }
 }
 
-/// How an answer is sent.
+/// The framing of a response, or its fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum How {
+pub(crate) enum Framing {
     /// With `Content-Length`.
     Whole,
     /// In chunks.
     Chunked,
     /// Without a length, until the connection closes.
     UntilClose,
-    /// With `Content-Length`, but only so many bytes of it; then the connection closes.
+    /// With `Content-Length`, but the connection closes after this many bytes.
     Cut(usize),
-    /// With `Content-Length`, but only so many bytes of it; then nothing.
+    /// With `Content-Length`, but the body stalls after this many bytes.
     Stall(usize),
-    /// The body again and again, in chunks, without end.
+    /// Repeats the body in chunks, without end.
     Endless,
-    /// Not at all.
+    /// No response.
     Never,
-    /// The connection closes without an answer.
-    Slam,
+    /// The connection closes without a response.
+    Close,
 }
 
-/// An answer.
+/// A response.
 #[derive(Debug, Clone)]
 pub(crate) struct Reply {
     status: u16,
     headers: Vec<(String, String)>,
     body: Bytes,
-    how: How,
+    framing: Framing,
 }
 
 impl Reply {
     pub(crate) fn new(status: u16) -> Self {
-        Self { status, headers: Vec::new(), body: Bytes::new(), how: How::Whole }
+        Self { status, headers: Vec::new(), body: Bytes::new(), framing: Framing::Whole }
     }
 
     pub(crate) fn header(mut self, name: &str, value: impl Into<String>) -> Self {
@@ -92,12 +92,12 @@ impl Reply {
         self
     }
 
-    pub(crate) fn how(mut self, how: How) -> Self {
-        self.how = how;
+    pub(crate) fn framing(mut self, framing: Framing) -> Self {
+        self.framing = framing;
         self
     }
 
-    /// What a good host answers: the range that was asked for.
+    /// Returns the correct response: the requested range.
     pub(crate) fn ranged(seen: &Seen, all: &Bytes) -> Self {
         let range = seen.header("range").strip_prefix("bytes=").and_then(|text| text.split_once('-'));
         let Some((first, last)) = range else {
@@ -155,7 +155,7 @@ impl Server {
     }
 
     /// A port without a listener, below those that the kernel hands out to the servers of other tests.
-    pub(crate) async fn nobody() -> SocketAddr {
+    pub(crate) async fn unused_address() -> SocketAddr {
         static NEXT: std::sync::atomic::AtomicU16 = std::sync::atomic::AtomicU16::new(11_000);
         loop {
             let address = SocketAddr::from(([127, 0, 0, 1], NEXT.fetch_add(1, std::sync::atomic::Ordering::Relaxed)));
@@ -194,36 +194,29 @@ impl Server {
     }
 }
 
-/// Limits that a busy machine does not reach.
-pub(crate) fn patient() -> Timeouts {
+/// Timeouts that a busy machine does not reach.
+pub(crate) fn long_timeouts() -> Timeouts {
     let long = Duration::from_secs(60);
     Timeouts { connect: long, first_byte: long, stall: long }
 }
 
-/// Short limits, only for a server that is meant to stay silent.
-pub(crate) fn hasty() -> Timeouts {
+/// Short timeouts, only for a server that is meant to stay silent.
+pub(crate) fn short_timeouts() -> Timeouts {
     let short = Duration::from_millis(400);
-    Timeouts { first_byte: short, stall: short, ..patient() }
+    Timeouts { first_byte: short, stall: short, ..long_timeouts() }
 }
 
 pub(crate) fn client(host: &str, options: ClientOptions) -> Client {
-    Client::new(host, ClientOptions { scheme: Scheme::Http, timeouts: patient(), ..options }).unwrap()
+    Client::new(host, ClientOptions { scheme: Scheme::Http, timeouts: long_timeouts(), ..options }).unwrap()
 }
 
 pub(crate) fn digest(bytes: &[u8]) -> String {
     format!("sha256:{}", hex::encode(sha2::Sha256::digest(bytes)))
 }
 
-/// Some bytes in which every place is different from its neighbours.
+/// Returns bytes that differ from their neighbours.
 pub(crate) fn sample(length: usize) -> Bytes {
     (0..length).map(|at| u8::try_from((at * 31 + at / 251) % 256).unwrap()).collect()
-}
-
-/// Says why a proof was left out; in CI nothing may be.
-#[expect(clippy::print_stdout, reason = "a skipped test says why")]
-pub(crate) fn skipped(why: &str) {
-    assert!(std::env::var_os("CI").is_none(), "{why}, and in CI nothing may be skipped");
-    println!("skipped: {why}");
 }
 
 async fn serve(mut stream: BufStream<TcpStream>, log: &Mutex<Vec<Seen>>, handler: &Handler) -> std::io::Result<()> {
@@ -286,18 +279,18 @@ async fn receive(stream: &mut BufStream<TcpStream>) -> std::io::Result<Option<Se
 
 /// Returns whether the connection may be used again.
 async fn send(stream: &mut BufStream<TcpStream>, reply: &Reply, head_only: bool) -> std::io::Result<bool> {
-    match reply.how {
-        How::Never => std::future::pending().await,
-        How::Slam => return Ok(false),
+    match reply.framing {
+        Framing::Never => std::future::pending().await,
+        Framing::Close => return Ok(false),
         _ => {}
     }
     let mut head = format!("HTTP/1.1 {} Whatever\r\n", reply.status);
     for (name, value) in &reply.headers {
         head += &format!("{name}: {value}\r\n");
     }
-    match reply.how {
-        How::Chunked | How::Endless => head += "Transfer-Encoding: chunked\r\n",
-        How::UntilClose => head += "Connection: close\r\n",
+    match reply.framing {
+        Framing::Chunked | Framing::Endless => head += "Transfer-Encoding: chunked\r\n",
+        Framing::UntilClose => head += "Connection: close\r\n",
         _ if reply.headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("content-length")) => {}
         _ => head += &format!("Content-Length: {}\r\n", reply.body.len()),
     }
@@ -307,36 +300,36 @@ async fn send(stream: &mut BufStream<TcpStream>, reply: &Reply, head_only: bool)
         return Ok(true);
     }
     let chunk = |bytes: &[u8]| [format!("{:x}\r\n", bytes.len()).as_bytes(), bytes, b"\r\n"].concat();
-    let keep = match reply.how {
-        How::Whole => {
+    let keep = match reply.framing {
+        Framing::Whole => {
             stream.write_all(&reply.body).await?;
             true
         }
-        How::UntilClose => {
+        Framing::UntilClose => {
             stream.write_all(&reply.body).await?;
             false
         }
-        How::Cut(bytes) => {
+        Framing::Cut(bytes) => {
             stream.write_all(&reply.body[..bytes]).await?;
             false
         }
-        How::Stall(bytes) => {
+        Framing::Stall(bytes) => {
             stream.write_all(&reply.body[..bytes]).await?;
             stream.flush().await?;
             std::future::pending().await
         }
-        How::Chunked => {
+        Framing::Chunked => {
             for piece in reply.body.chunks(7) {
                 stream.write_all(&chunk(piece)).await?;
             }
             stream.write_all(b"0\r\n\r\n").await?;
             true
         }
-        How::Endless => loop {
+        Framing::Endless => loop {
             stream.write_all(&chunk(&reply.body)).await?;
             stream.flush().await?;
         },
-        How::Never | How::Slam => unreachable!("returned above"),
+        Framing::Never | Framing::Close => unreachable!("returned above"),
     };
     stream.flush().await?;
     Ok(keep)

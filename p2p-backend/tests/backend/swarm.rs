@@ -1,4 +1,4 @@
-//! Several nodes as real processes on loopback, in one swarm: what leaves the registry, and what does not.
+//! Clusters of real processes on loopback, and their registry traffic.
 
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
@@ -10,17 +10,17 @@ use nix::sys::signal::Signal;
 use nydus_backend::overview::{Blob, Peer, Status};
 
 use crate::node::{Node, ask, cluster, cluster_with, until};
-use crate::registry::{Mode, Registry, Request, TOKEN, blob, noise};
+use crate::registry::{Mode, Registry, Request, TOKEN, blob, random_bytes};
 
 #[test]
-fn nodes_that_start_at_once_take_a_blob_from_the_registry_once() {
-    let content = noise(24_500_000);
+fn simultaneous_nodes_fetch_blob_once() {
+    let content = random_bytes(24_500_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
     let first = Node::start(&registry.name, 7, &[]);
     let nodes = [Node::start(&registry.name, 7, &[&first]), Node::start(&registry.name, 7, &[&first]), first];
     for node in &nodes {
-        node.sees(3);
+        node.wait_for_members(3);
     }
     std::thread::scope(|scope| {
         for node in &nodes {
@@ -35,7 +35,7 @@ fn nodes_that_start_at_once_take_a_blob_from_the_registry_once() {
     assert!(sent <= content.len() * 105 / 100, "the registry sent {sent} bytes of {}", content.len());
     let from_peers: u64 = nodes.iter().map(Node::peer_bytes).sum();
     assert!(from_peers as usize >= content.len() * 19 / 10, "{from_peers} bytes came from peers");
-    // Each finishes with the whole proved, and says so in a line and to its operator.
+    // Each node verifies the whole blob, and reports that in its log and its status.
     for node in &nodes {
         until(node.dir.path(), || node.log().contains("blob finished").then_some(()));
         let (code, status) = ask(&node.metrics, "GET", "/swarm/status", "").unwrap();
@@ -52,14 +52,14 @@ fn nodes_that_start_at_once_take_a_blob_from_the_registry_once() {
 }
 
 #[test]
-fn what_a_registry_does_not_divide_leaves_it_once_for_the_whole_cluster() {
-    let content = noise(60_000_000);
+fn unranged_blob_leaves_registry_once() {
+    let content = random_bytes(60_000_000);
     let path = blob("some/repo", &content);
     for (says_size, private, at_once) in
         [(true, false, true), (false, false, true), (false, true, true), (false, true, false)]
     {
         let registry = Registry::start(content.clone());
-        registry.set(Mode::Undivided { says_size, private });
+        registry.set(Mode::NoRanges { says_size, private });
         let nodes = cluster(&registry, 3);
         let read = |node: &Node| {
             let (status, bytes) = if private { node.get_as(&path, TOKEN) } else { node.get(&path) };
@@ -74,18 +74,18 @@ fn what_a_registry_does_not_divide_leaves_it_once_for_the_whole_cluster() {
                 }
             }
         });
-        // Who has no right gets nothing of what is here.
+        // An unauthorized caller gets no cached bytes.
         assert!(!private || nodes.iter().all(|node| node.get(&path).0 == 401));
         assert_eq!(registry.sent_whole.load(Ordering::SeqCst), 1, "says a size: {says_size}, private: {private}");
-        // Answers that are left at once have sent something, too.
+        // Responses that were dropped at once have sent some bytes too.
         let sent = registry.sent.load(Ordering::SeqCst);
         assert!(sent <= content.len() * 3 / 2, "the registry sent {sent} bytes of {}", content.len());
     }
 }
 
 #[test]
-fn a_node_that_is_killed_in_the_middle_costs_no_read() {
-    let content = noise(60_000_000);
+fn killed_node_fails_no_other_read() {
+    let content = random_bytes(60_000_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
     let mut nodes = cluster(&registry, 4);
@@ -94,7 +94,7 @@ fn a_node_that_is_killed_in_the_middle_costs_no_read() {
     let (victims, others) = (victim.listen.clone(), &nodes);
     std::thread::scope(|scope| {
         let path = &path;
-        // What becomes of its own readers is their affair.
+        // Its own readers may fail.
         scope.spawn(move || drop(ask(&victims, "GET", path, "")));
         for node in others {
             let content = content.clone();
@@ -114,8 +114,8 @@ fn a_node_that_is_killed_in_the_middle_costs_no_read() {
 }
 
 #[test]
-fn a_token_that_only_callers_have_opens_its_own_caller_s_way_and_nobody_else_s() {
-    let content = noise(9_000_000);
+fn caller_token_authorizes_only_its_caller() {
+    let content = random_bytes(9_000_000);
     let path = blob("secret/repo", &content);
     let registry = Registry::start(content.clone());
     registry.set(Mode::Private);
@@ -131,26 +131,26 @@ fn a_token_that_only_callers_have_opens_its_own_caller_s_way_and_nobody_else_s()
     });
     let sent = registry.sent.load(Ordering::SeqCst);
     assert!(sent <= content.len() * 105 / 100, "the registry sent {sent} bytes of {}", content.len());
-    // All of it is here now, for those who may have it.
+    // The blob is cached now, for authorized callers only.
     for node in &nodes {
         for token in ["", "Bearer wrong"] {
             let (status, body) = node.get_as(&path, token);
             assert_eq!(status, 401);
-            assert!(!content.windows(64).step_by(1 << 20).any(|part| body.windows(64).any(|told| told == part)));
+            assert!(!content.windows(64).step_by(1 << 20).any(|part| body.windows(64).any(|logged| logged == part)));
         }
-        // The digest under a name of the caller's own is another question.
+        // The same digest in another repository needs its own authorization.
         assert_eq!(node.get_as(&blob("own/repo", &content), "Bearer wrong").0, 401);
         assert!(!node.log().contains("only-the-callers-have-it"), "a token is in a log");
     }
 }
 
 #[test]
-fn a_miss_is_one_request_whose_answer_is_the_caller_s_right_as_well() {
-    let content = noise(3_000_000);
+fn miss_fetches_and_authorizes_in_one_request() {
+    let content = random_bytes(3_000_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
     let node = Node::start(&registry.name, 7, &[]);
-    node.sees(1);
+    node.wait_for_members(1);
     let part = |token: &str| {
         let headers = format!("Range: bytes=0-999999\r\n{token}");
         ask(&node.listen, "GET", &path, &headers).unwrap()
@@ -161,21 +161,21 @@ fn a_miss_is_one_request_whose_answer_is_the_caller_s_right_as_well() {
     let (status, bytes) = part(&format!("Authorization: {TOKEN}\r\n"));
     assert!(status == 206 && bytes == content[..1_000_000]);
     assert_eq!(registry.requests(), [Request { head: false, shown: TOKEN.into() }]);
-    // It is remembered, and is nobody else's.
+    // The grant is cached, for this caller only.
     assert_eq!(part(&format!("Authorization: {TOKEN}\r\n")).0, 206);
     assert_eq!(registry.requests(), []);
     assert_eq!(part("").0, 401);
 }
 
 #[test]
-fn bytes_from_members_come_beside_the_question_and_wait_for_its_answer() {
-    let content = noise(41_000_000);
+fn peer_bytes_wait_for_parallel_authorization() {
+    let content = random_bytes(41_000_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
     let mut nodes = cluster(&registry, 2);
     let mut reader = nodes.pop().unwrap();
     assert!(nodes[0].get_as(&path, TOKEN) == (200, content.to_vec()));
-    // A group whose home is the other node: the reader did not take it from the registry. Of ten there is one.
+    // Finds a group whose home is the other node, so that the reader did not fetch it from the registry. One in ten will do.
     let blobs = reader.dir.path().join("data/blobs");
     let taken = std::fs::read(blobs.join(path.rsplit_once(':').unwrap().1).with_extension("data")).unwrap_or_default();
     let groups = (0..content.len()).step_by(4 << 20);
@@ -184,23 +184,23 @@ fn bytes_from_members_come_beside_the_question_and_wait_for_its_answer() {
     reader.kill(Signal::SIGKILL);
     std::fs::remove_dir_all(blobs).unwrap();
     reader.run();
-    nodes[0].sees(2);
-    reader.sees(2);
+    nodes[0].wait_for_members(2);
+    reader.wait_for_members(2);
     let sent = registry.sent.load(Ordering::SeqCst);
-    // What the other node knows of who may read it there says nothing about another place.
+    // The other node's grant does not apply to another repository.
     let path = blob("other/repo", &content);
     for (token, may) in [("Bearer wrong", false), (TOKEN, true)] {
-        registry.set(Mode::Thinking);
-        let told = reader.log().len();
+        registry.set(Mode::DelayedHead);
+        let logged = reader.log().len();
         std::thread::scope(|scope| {
             let reading = scope.spawn(|| {
                 let headers = format!("Range: bytes={}-{}\r\nAuthorization: {token}\r\n", at + 100, at + 2_000_000);
                 ask(&reader.listen, "GET", &path, &headers).unwrap()
             });
             until(reader.dir.path(), || {
-                reader.log()[told..].contains("piece held until its caller is authorized").then_some(())
+                reader.log()[logged..].contains("piece held until its caller is authorized").then_some(())
             });
-            assert!(!reading.is_finished(), "nobody has said that this caller may have it");
+            assert!(!reading.is_finished(), "this caller is not authorized yet");
             registry.set(Mode::Private);
             let (status, bytes) = reading.join().unwrap();
             if may {
@@ -216,8 +216,8 @@ fn bytes_from_members_come_beside_the_question_and_wait_for_its_answer() {
 }
 
 #[test]
-fn a_token_is_shown_to_the_registry_that_it_is_for_and_to_no_other_with_the_same_blob() {
-    let content = noise(9_000_000);
+fn token_goes_only_to_its_own_registry() {
+    let content = random_bytes(9_000_000);
     let path = blob("some/repo", &content);
     let (open, private) = (Registry::start(content.clone()), Registry::start(content.clone()));
     private.set(Mode::Private);
@@ -232,12 +232,12 @@ fn a_token_is_shown_to_the_registry_that_it_is_for_and_to_no_other_with_the_same
 }
 
 #[test]
-fn the_registry_may_go_once_one_node_has_it_all() {
-    let content = noise(12_000_000);
+fn cached_blob_survives_registry_outage() {
+    let content = random_bytes(12_000_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
     let mut nodes = cluster(&registry, 3);
-    // Who may read it was asked while the registry was there.
+    // The callers were authorized while the registry was up.
     for node in &nodes {
         assert_eq!(ask(&node.listen, "HEAD", &path, "").unwrap().0, 200);
     }
@@ -245,28 +245,28 @@ fn the_registry_may_go_once_one_node_has_it_all() {
     assert!(first.get(&path) == (200, content.to_vec()));
     registry.set(Mode::Down);
     assert!(second.get(&path) == (200, content.to_vec()));
-    // One that comes back has what it had, and says so.
+    // A restarted node keeps its cache, and announces it.
     assert_eq!(first.kill(Signal::SIGTERM), Some(0));
-    seed.sees(2);
+    seed.wait_for_members(2);
     first.run();
-    seed.sees(3);
+    seed.wait_for_members(3);
     assert_eq!(second.kill(Signal::SIGTERM), Some(0));
-    seed.sees(2);
+    seed.wait_for_members(2);
     assert!(seed.get(&path) == (200, content.to_vec()));
 }
 
 #[test]
-fn wrong_bytes_of_a_member_reach_no_reader_and_cost_it_its_trust() {
-    let content = noise(24_000_000);
+fn corrupt_peer_reaches_no_reader_and_loses_trust() {
+    let content = random_bytes(24_000_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
     let nodes = cluster(&registry, 3);
     let [reader, others @ ..] = &nodes[..] else { panic!("three nodes") };
     assert!(others[0].get(&path) == (200, content.to_vec()));
-    // What these processes have checked once is on disks that lie now.
+    // Corrupts on disk the pieces that these processes have verified once.
     for node in others {
         let data = node.dir.path().join(format!("data/blobs/{}.data", path.rsplit_once(':').unwrap().1));
-        // Who is no home of any of its groups (peer ids are drawn) has never seen it.
+        // A node that is home to none of the groups (peer ids are random) does not have the blob.
         if !data.exists() {
             continue;
         }
@@ -285,39 +285,39 @@ fn wrong_bytes_of_a_member_reach_no_reader_and_cost_it_its_trust() {
     assert!(status == 206 && part == content[3_000_000..=5_000_000]);
     let again = registry.sent.load(Ordering::SeqCst) - before;
     assert!((2_000_000..=4 << 20).contains(&again), "the registry sent {again} bytes again");
-    reader.says(&["WARN", "peer quarantined", "Bytes"]);
+    reader.wait_for_log(&["WARN", "peer quarantined", "Bytes"]);
 }
 
 #[test]
-fn strangers_copies_and_the_unreachable_are_told_what_to_do_and_read_by_themselves() {
-    let content = noise(3_000_000);
+fn misconfigured_nodes_log_fix_and_read_alone() {
+    let content = random_bytes(3_000_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
     let first = Node::start(&registry.name, 7, &[]);
-    first.sees(1);
-    let stranger = Node::start(&registry.name, 8, &[&first]);
-    stranger.says(&["WARN", "cluster key mismatch", "cluster_key_file"]);
+    first.wait_for_members(1);
+    let outsider = Node::start(&registry.name, 8, &[&first]);
+    outsider.wait_for_log(&["WARN", "cluster key mismatch", "cluster_key_file"]);
     let mut copy = Node::start(&registry.name, 7, &[&first]);
-    first.sees(2);
+    first.wait_for_members(2);
     copy.kill(Signal::SIGKILL);
     std::fs::copy(first.dir.path().join("data/identity"), copy.dir.path().join("data/identity")).unwrap();
     copy.run();
-    copy.says(&["ERROR", "a data directory was copied", "remove `identity`"]);
-    first.says(&["ERROR", "a data directory was copied"]);
+    copy.wait_for_log(&["ERROR", "a data directory was copied", "remove `identity`"]);
+    first.wait_for_log(&["ERROR", "a data directory was copied"]);
     let mut hidden = Node::start(&registry.name, 7, &[]);
     hidden.configure("seeds = []", &format!("seeds = [{:?}]\nadvertise = \"127.0.0.1:1\"", first.swarm));
-    hidden.says(&["ERROR", "a member cannot reach us", "swarm.advertise", "127.0.0.1:1"]);
-    for node in [&stranger, &copy, &hidden, &first] {
+    hidden.wait_for_log(&["ERROR", "a member cannot reach us", "swarm.advertise", "127.0.0.1:1"]);
+    for node in [&outsider, &copy, &hidden, &first] {
         assert!(node.get(&path) == (200, content.to_vec()));
         assert!(!node.log().contains(&hex::encode([7; 32])) && !node.log().contains(&hex::encode([8; 32])));
     }
 }
 
 #[test]
-fn a_cache_that_is_nearly_full_withdraws_what_is_to_leave_and_keeps_serving() {
+fn nearly_full_cache_withdraws_and_keeps_serving() {
     let registries: Vec<(Registry, String, Arc<Vec<u8>>)> = (0..4)
         .map(|number| {
-            let content = noise(6_000_000 + number);
+            let content = random_bytes(6_000_000 + number);
             (Registry::start(content.clone()), blob("some/repo", &content), content)
         })
         .collect();
@@ -333,13 +333,13 @@ fn a_cache_that_is_nearly_full_withdraws_what_is_to_leave_and_keeps_serving() {
             assert!(status == 200 && bytes == **content, "round {round}");
         }
     }
-    // What is above nine tenths leaves by itself, ten seconds after it was withdrawn.
+    // Usage above 90 % is evicted, ten seconds after the eviction notice.
     let limit = (16 << 20) * 9 / 10;
     until(small.dir.path(), || (small.metric("nydus_p2p_disk_usage_bytes") <= limit).then_some(()));
     assert!(small.metric("nydus_p2p_disk_usage_bytes") > 0);
 }
 
-/// Has a node's operator say that a blob is to be forgotten.
+/// Runs `swarm forget` for a blob on `node`.
 fn forget(node: &Node, path: &str) {
     let digest = path.rsplit_once('/').unwrap().1;
     let mut stream = UnixStream::connect(node.dir.path().join("data/control.sock")).unwrap();
@@ -354,8 +354,8 @@ fn holds_nothing(node: &Node) -> bool {
 }
 
 #[test]
-fn what_the_operator_has_forgotten_goes_everywhere_and_does_not_come_back() {
-    let content = noise(6_000_000);
+fn forgotten_blob_stays_deleted_everywhere() {
+    let content = random_bytes(6_000_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
     let mut nodes = cluster_with(&registry, 2, "summary = \"1s\"");
@@ -369,35 +369,35 @@ fn what_the_operator_has_forgotten_goes_everywhere_and_does_not_come_back() {
         let files = std::fs::read_dir(node.dir.path().join("data/blobs")).unwrap().flatten();
         let names: Vec<String> = files.map(|file| file.file_name().into_string().unwrap()).collect();
         assert!(!names.iter().any(|name| name.contains(&digest[7..])), "{names:?}");
-        let (status, told) = node.get(&path);
-        assert!(status >= 500 && String::from_utf8_lossy(&told).contains("nydusctl swarm forget"), "{status}");
+        let (status, logged) = node.get(&path);
+        assert!(status >= 500 && String::from_utf8_lossy(&logged).contains("nydusctl swarm forget"), "{status}");
     }
     nodes[1].kill(Signal::SIGTERM);
     nodes[1].run();
-    nodes[1].sees(2);
+    nodes[1].wait_for_members(2);
     assert!(nodes[1].get(&path).0 >= 500 && holds_nothing(&nodes[1]));
 }
 
 #[test]
-fn bytes_pass_no_faster_than_the_operator_lets_them() {
-    let content = noise(9_000_000);
+fn rate_limits_are_enforced() {
+    let content = random_bytes(9_000_000);
     let path = blob("some/repo", &content);
     for (first, second) in
         [("source_rate = \"4MiB\"", ""), ("upload_rate = \"4MiB\"", ""), ("", "download_rate = \"4MiB\"")]
     {
         let registry = Registry::start(content.clone());
         let holder = Node::start_with(&registry.name, 7, &[], first);
-        holder.sees(1);
+        holder.wait_for_members(1);
         let begin = Instant::now();
         assert!(holder.get(&path) == (200, content.to_vec()));
         let mut took = begin.elapsed();
         if !first.contains("source") {
             let reader = Node::start_with(&registry.name, 7, &[&holder], second);
-            holder.sees(2);
-            reader.sees(2);
+            holder.wait_for_members(2);
+            reader.wait_for_members(2);
             let begin = Instant::now();
             assert!(reader.get(&path) == (200, content.to_vec()));
-            // What it read itself all the same does not count.
+            // Bytes that it read from the registry do not count.
             let part = reader.peer_bytes() as f64 / content.len() as f64;
             assert!(part > 0.2, "only {part} of it came from the member");
             took = begin.elapsed().div_f64(part);
@@ -408,8 +408,8 @@ fn bytes_pass_no_faster_than_the_operator_lets_them() {
 }
 
 #[test]
-fn many_members_tell_their_own_zone_what_they_hold_and_all_zones_what_the_operator_says() {
-    let content = noise(6_000_000);
+fn summaries_stay_in_zone_and_forget_crosses() {
+    let content = random_bytes(6_000_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
     let mut nodes: Vec<Node> = Vec::new();
@@ -417,7 +417,7 @@ fn many_members_tell_their_own_zone_what_they_hold_and_all_zones_what_the_operat
         let keys = format!("zone = {zone:?}\ngossip_members = 3\nsummary = \"1s\"");
         nodes.push(Node::start_with(&registry.name, 7, &nodes.first().into_iter().collect::<Vec<_>>(), &keys));
     }
-    nodes.iter().for_each(|node| node.sees(4));
+    nodes.iter().for_each(|node| node.wait_for_members(4));
     for node in &nodes {
         assert!(node.get(&path) == (200, content.to_vec()));
     }
@@ -443,34 +443,34 @@ fn many_members_tell_their_own_zone_what_they_hold_and_all_zones_what_the_operat
 }
 
 #[test]
-fn a_peer_that_restarts_causes_no_warning() {
-    let registry = Registry::start(noise(1000));
+fn peer_restart_causes_no_warning() {
+    let registry = Registry::start(random_bytes(1000));
     let mut nodes = cluster(&registry, 2);
     let before = nodes[0].log().len();
     for signal in [Signal::SIGTERM, Signal::SIGKILL] {
         nodes[1].kill(signal);
         nodes[1].run();
-        nodes[1].sees(2);
-        nodes[0].sees(2);
+        nodes[1].wait_for_members(2);
+        nodes[0].wait_for_members(2);
     }
     let log = nodes[0].log().split_off(before);
     assert!(!log.contains("WARN") && !log.contains("ERROR"), "{log}");
 }
 
 #[test]
-fn a_restarted_node_serves_its_cache_to_peers() {
-    let content = noise(3_000_000);
+fn restarted_node_serves_cache_to_peers() {
+    let content = random_bytes(3_000_000);
     let path = blob("some/repo", &content);
     let registry = Registry::start(content.clone());
     let mut holder = Node::start(&registry.name, 7, &[]);
-    holder.sees(1);
+    holder.wait_for_members(1);
     assert!(holder.get(&path) == (200, content.to_vec()));
-    holder.says(&["blob finished"]);
+    holder.wait_for_log(&["blob finished"]);
     holder.kill(Signal::SIGTERM);
     holder.run();
     let reader = Node::start(&registry.name, 7, &[&holder]);
-    holder.sees(2);
-    reader.sees(2);
+    holder.wait_for_members(2);
+    reader.wait_for_members(2);
     // Authorization needs the registry; afterwards the holder is the only source.
     assert_eq!(ask(&reader.listen, "HEAD", &path, "").unwrap().0, 200);
     registry.set(Mode::Down);

@@ -1,4 +1,4 @@
-//! Registries with certificates of an authority of their own, and https that must not become http.
+//! Registries with a private CA, and protection against downgrades to HTTP.
 
 use std::path::Path;
 
@@ -7,10 +7,10 @@ use nydus_backend::http::{HttpError, Tls};
 use nydus_backend::registry::{Client, ClientOptions, RegistryError, Scheme};
 
 use crate::authority::Authority;
-use crate::server::{Reply, Server, digest, patient, sample};
+use crate::server::{Reply, Server, digest, long_timeouts, sample};
 
 fn options(scheme: Scheme, tls: Tls) -> ClientOptions {
-    ClientOptions { scheme, tls, timeouts: patient(), ..ClientOptions::default() }
+    ClientOptions { scheme, tls, timeouts: long_timeouts(), ..ClientOptions::default() }
 }
 
 fn trusting(file: &Path) -> Tls {
@@ -22,7 +22,7 @@ async fn read(host: &str, options: ClientOptions) -> Result<bytes::Bytes, Regist
 }
 
 #[tokio::test]
-async fn a_private_authority_is_believed_only_if_it_is_named() {
+async fn private_ca_is_trusted_only_if_configured() {
     let (Some(authority), Some(other)) = (Authority::new(), Authority::new()) else { return };
     let inner = Server::start(|seen| Reply::ranged(seen, &sample(100))).await;
     let host = authority.wrap(inner.address).await;
@@ -48,16 +48,16 @@ async fn https_never_becomes_http() {
 }
 
 #[tokio::test]
-async fn a_loopback_registry_without_tls_is_found_out() {
+async fn plain_loopback_registry_is_detected() {
     let plain = Server::start(|seen| Reply::ranged(seen, &sample(100))).await;
     read(&plain.host(), options(Scheme::Auto, Tls::default())).await.unwrap();
-    // One that is not there yet is asked again.
-    let nobody = Server::nobody().await;
-    let client = Client::new(&nobody.to_string(), options(Scheme::Auto, Tls::default())).unwrap();
+    // A registry that is down is probed again.
+    let unused_address = Server::unused_address().await;
+    let client = Client::new(&unused_address.to_string(), options(Scheme::Auto, Tls::default())).unwrap();
     assert!(client.blob_range("r", &digest(b"x"), 0..5).await.is_err());
-    let _server = Server::start_at(nobody, |seen| Reply::ranged(seen, &sample(100))).await;
+    let _server = Server::start_at(unused_address, |seen| Reply::ranged(seen, &sample(100))).await;
     client.blob_range("r", &digest(b"x"), 0..5).await.unwrap();
-    // What a TLS server of Go says to plain requests.
+    // The response of a Go TLS server to plain requests.
     let go = Server::start(|_| Reply::new(400).body("Client sent an HTTP request to an HTTPS server.\n")).await;
     assert!(read(&go.host(), options(Scheme::Auto, Tls::default())).await.is_err());
     assert_eq!(go.count("/blobs/"), 0);

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A wait that its reader gave up is held against the connection from here on, if the limit is not shorter.
-const LONG: Duration = Duration::from_secs(3);
+/// A request that is cancelled after this long, or after its own timeout if that is shorter, retires its pool.
+const LONG_WAIT: Duration = Duration::from_secs(3);
 
-/// How a pool differs from its sisters; the value indexes [`Lanes`].
+/// The kind of a pool; the value indexes [`Lanes`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Direct = 0,
@@ -41,12 +41,12 @@ impl Kind {
     }
 }
 
-/// The pools of one set of options, made when they are first used.
+/// The pools of one set of options, created on first use.
 #[derive(Debug, Default)]
 pub(super) struct Lanes(Mutex<[Option<Arc<reqwest::Client>>; 4]>);
 
 impl Lanes {
-    /// Returns the pool of this kind, made by `make` if there is none.
+    /// Returns the pool of this kind, creating it with `make` if needed.
     pub(super) fn get<E>(
         self: &Arc<Self>,
         kind: Kind,
@@ -55,13 +55,13 @@ impl Lanes {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let client = match &mut all[kind as usize] {
             Some(client) => Arc::clone(client),
-            // Made under the lock: it takes milliseconds, once, and others would only make theirs meanwhile.
+            // Created under the lock: it takes milliseconds, once, and concurrent callers would only create duplicates.
             empty => Arc::clone(empty.insert(Arc::new(make()?))),
         };
         Ok(Lane { all: Arc::clone(self), kind, client })
     }
 
-    fn leave(&self, kind: Kind, client: &Arc<reqwest::Client>) {
+    fn retire(&self, kind: Kind, client: &Arc<reqwest::Client>) {
         let slot = &mut self.0.lock().unwrap_or_else(PoisonError::into_inner)[kind as usize];
         if slot.as_ref().is_some_and(|current| Arc::ptr_eq(current, client)) {
             tracing::debug!(?kind, "retiring a connection pool after a timeout");
@@ -70,7 +70,7 @@ impl Lanes {
     }
 }
 
-/// A pool in use; it travels with the answer that came through it.
+/// A handle to a pool, attached to each response that came through it.
 #[derive(Debug, Clone)]
 pub(super) struct Lane {
     all: Arc<Lanes>,
@@ -79,36 +79,36 @@ pub(super) struct Lane {
 }
 
 impl Lane {
-    /// Gives the pool up: what is under way in it goes on, and new requests get new connections.
-    pub(super) fn leave(&self) {
-        self.all.leave(self.kind, &self.client);
+    /// Retires the pool: requests in flight continue, and new ones get new connections.
+    pub(super) fn retire(&self) {
+        self.all.retire(self.kind, &self.client);
     }
 
-    /// Begins to wait for something that should take less than `limit`.
+    /// Starts a wait with the timeout `limit`.
     pub(super) fn wait(&self, limit: Duration) -> Wait<'_> {
-        Wait { lane: self, since: Some(Instant::now()), patience: limit.min(LONG) }
+        Wait { lane: self, since: Some(Instant::now()), retire_after: limit.min(LONG_WAIT) }
     }
 }
 
-/// A pending request. Dropping it after a long time without [`Wait::over`] retires the pool.
+/// A pending request. Dropping it after a long time without [`Wait::complete`] retires the pool.
 #[must_use = "dropping it early counts as an unanswered request"]
 pub(super) struct Wait<'l> {
     lane: &'l Lane,
     since: Option<Instant>,
-    patience: Duration,
+    retire_after: Duration,
 }
 
 impl Wait<'_> {
-    /// Something came, be it an error.
-    pub(super) fn over(mut self) {
+    /// Records that a response or an error has arrived.
+    pub(super) fn complete(mut self) {
         self.since = None;
     }
 }
 
 impl Drop for Wait<'_> {
     fn drop(&mut self) {
-        if self.since.is_some_and(|since| since.elapsed() >= self.patience) {
-            self.lane.leave();
+        if self.since.is_some_and(|since| since.elapsed() >= self.retire_after) {
+            self.lane.retire();
         }
     }
 }
@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_pool_is_left_after_a_wait_in_vain_and_only_then() {
+    async fn pool_retires_only_after_long_wait() {
         drop(rustls::crypto::ring::default_provider().install_default());
         let lanes = Arc::new(Lanes::default());
         let get = || lanes.get(Kind::Direct, || reqwest::Client::builder().build()).unwrap();
@@ -126,21 +126,21 @@ mod tests {
         let first = get();
         let wait = first.wait(limit);
         tokio::time::sleep(limit).await;
-        wait.over();
-        let impatient = first.wait(limit);
+        wait.complete();
+        let cancelled = first.wait(limit);
         tokio::time::sleep(Duration::from_secs(1)).await;
-        drop(impatient);
-        assert!(Arc::ptr_eq(&first.client, &get().client), "an answer, and a reader that went soon");
+        drop(cancelled);
+        assert!(Arc::ptr_eq(&first.client, &get().client), "a response and an early cancel keep the pool");
         let (one, other) = (first.wait(limit), first.wait(limit));
-        tokio::time::sleep(LONG).await;
+        tokio::time::sleep(LONG_WAIT).await;
         drop(one);
         let second = get();
         assert!(!Arc::ptr_eq(&first.client, &second.client), "a reader that waited long");
         drop(other);
-        assert!(Arc::ptr_eq(&second.client, &get().client), "its neighbour says nothing about the new one");
-        first.leave();
-        assert!(Arc::ptr_eq(&second.client, &get().client), "nor does its own end");
-        second.leave();
+        assert!(Arc::ptr_eq(&second.client, &get().client), "a wait on the old pool does not retire the new one");
+        first.retire();
+        assert!(Arc::ptr_eq(&second.client, &get().client), "nor does retiring the old pool");
+        second.retire();
         assert!(!Arc::ptr_eq(&second.client, &get().client));
     }
 }

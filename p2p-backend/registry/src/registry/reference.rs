@@ -1,15 +1,15 @@
-//! Names of images, read as docker reads them.
+//! Image references, parsed as Docker parses them.
 //!
-//! `busybox` is `docker.io/library/busybox:latest`, and `docker.io` is reached at `registry-1.docker.io`. The grammar
-//! is that of github.com/distribution/reference, parsed without its regular expression: compiling that would add 30 ms
-//! to every conversion, mount and pull.
+//! `busybox` is `docker.io/library/busybox:latest`, and `docker.io` is reached at `registry-1.docker.io`. The grammar is that of
+//! github.com/distribution/reference, parsed without its regular expression: compiling that would add 30 ms to every conversion, mount and
+//! pull.
 
 use std::fmt;
 use std::net::Ipv6Addr;
 use std::str::FromStr;
 
-/// Characters of a repository at most.
-const LONGEST: usize = 255;
+/// Maximum length of a repository name.
+const MAX_REPOSITORY_LEN: usize = 255;
 
 /// The name of an image: registry, repository, and a tag or digest or both.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -20,7 +20,7 @@ pub struct Reference {
     digest: Option<String>,
 }
 
-/// Text that does not name an image.
+/// An invalid image reference.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("`{text}` does not name an image ({reason}); names look like `registry.example:5000/group/name:tag`")]
 pub struct InvalidReference {
@@ -54,19 +54,20 @@ impl Reference {
         self.digest.as_deref()
     }
 
-    /// Returns what to ask the registry for: the digest if there is one, else the tag.
+    /// Returns the digest if there is one, else the tag.
     pub fn target(&self) -> &str {
         self.digest().or(self.tag()).unwrap_or("latest")
     }
 
     /// Returns the name of the manifest `digest` in the same repository.
     #[must_use]
+    #[deprecated = "parse a reference that has the digest"]
     pub fn with_digest(&self, digest: &str) -> Self {
         Self { tag: None, digest: Some(digest.to_owned()), ..self.clone() }
     }
 }
 
-/// Returns the host (and port) to connect to for the registry that names call `registry`.
+/// Returns the host (and port) to connect to for the registry name `registry`.
 pub fn host_of(registry: &str) -> &str {
     match registry {
         "docker.io" | "index.docker.io" => "registry-1.docker.io",
@@ -112,7 +113,7 @@ fn read(text: &str) -> Result<Reference, &'static str> {
     }
     let official = registry == "docker.io" && !repository.contains('/');
     let repository = if official { format!("library/{repository}") } else { repository.to_owned() };
-    if repository.len() > LONGEST {
+    if repository.len() > MAX_REPOSITORY_LEN {
         return Err("a repository has 255 characters at most");
     }
     let latest = (tag.is_none() && digest.is_none()).then_some("latest");
@@ -120,14 +121,14 @@ fn read(text: &str) -> Result<Reference, &'static str> {
     Ok(Reference { registry: registry.to_owned(), repository, tag, digest })
 }
 
-/// Returns whether the part before the first slash names a registry, and not a group of docker's own.
+/// Returns whether the part before the first slash is a registry, and not a Docker Hub namespace.
 fn is_registry(text: &str) -> bool {
     let (host, port) = match text.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')) {
         Some((host, port)) => (host, Some(port)),
         None => (text, None),
     };
     let label = |label: &str| {
-        // Underscores are no part of host names, and of names in private networks all the same.
+        // Underscores are invalid in host names, but occur in private networks.
         let inner = |c: u8| c.is_ascii_alphanumeric() || b"-_".contains(&c);
         !label.is_empty() && label.bytes().all(inner) && !label.starts_with(['-', '_']) && !label.ends_with(['-', '_'])
     };
@@ -137,7 +138,7 @@ fn is_registry(text: &str) -> bool {
     named && port.is_none_or(is_port) && (host.split('.').all(label) || address(host).is_some())
 }
 
-/// Returns whether this may stand between the slashes of a repository.
+/// Returns whether this is a valid path component of a repository.
 fn is_component(text: &str) -> bool {
     let is_word = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     let mut separators = text.split(is_word).filter(|between| !between.is_empty());
@@ -176,7 +177,7 @@ mod tests {
 
     use super::*;
 
-    /// Text made of what names are made of, most of which name something.
+    /// Generates references, most of them valid.
     fn names() -> impl Strategy<Value = String> {
         let word = || {
             prop::sample::select(vec![
@@ -212,24 +213,24 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(4096))]
         #[test]
-        fn names_are_read_as_the_regular_expression_reads_them(text in names()) {
-            let ours = text.parse::<Reference>().ok();
-            let theirs = text.parse::<distribution::Reference>().ok();
-            prop_assert_eq!(ours.as_ref().map(ToString::to_string), theirs.as_ref().map(ToString::to_string));
+        fn parser_agrees_with_reference_regex(text in names()) {
+            let actual = text.parse::<Reference>().ok();
+            let expected = text.parse::<distribution::Reference>().ok();
+            prop_assert_eq!(actual.as_ref().map(ToString::to_string), expected.as_ref().map(ToString::to_string));
             let parts = |one: &Reference| (one.registry().to_owned(), one.repository().to_owned());
-            let theirs = theirs.map(|one| (one.registry().to_owned(), one.repository().to_owned()));
-            prop_assert_eq!(ours.as_ref().map(parts), theirs);
+            let expected = expected.map(|one| (one.registry().to_owned(), one.repository().to_owned()));
+            prop_assert_eq!(actual.as_ref().map(parts), expected);
         }
     }
 
     #[test]
-    fn an_account_in_a_name_is_not_quoted() {
+    fn error_hides_userinfo() {
         let error = "me:hunter2@x@r.example/a:1".parse::<Reference>().expect_err("an account").to_string();
         assert!(error.starts_with("`…@r.example/a:1`") && error.contains("docker login"), "{error}");
     }
 
     #[test]
-    fn names_are_completed_as_docker_completes_them() {
+    fn defaults_match_docker() {
         let hex = "a".repeat(64);
         let digest = format!("sha256:{hex}");
         for (text, whole, host, target) in [
@@ -247,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_name_is_refused_by_name() {
+    fn invalid_reference_is_quoted_in_error() {
         for text in ["", "r.example/UPPER case", "a b", "r.example/a@sha256:12", "[::g]:1/a", "a/"] {
             let error = text.parse::<Reference>().unwrap_err().to_string();
             assert!(error.contains(text), "{error}");

@@ -1,10 +1,10 @@
-//! Other places that hold the blobs of a route: further repositories of the same image, or a local directory.
+//! Other locations of a route's blobs: other repositories of the same image, or a local directory.
 //!
-//! They are looked up only when a read fails or stalls, so a healthy route pays nothing. A place that fails is followed by
-//! the next at once. One that stalls keeps its attempt while the next is started beside it, because it may be the only one
-//! with the blob. All attempts share the deadline of the read, and the place that answered is the first of later reads.
+//! They are looked up only when a read fails or stalls, so a healthy route pays nothing. After a failure the next location is tried at
+//! once. A stalled attempt continues while the next one starts, because its location may be the only one with the blob. All attempts share
+//! the read's deadline, and later reads start with the location that succeeded.
 //!
-//! Each place is a route of its own, with its own mirrors, health and credential.
+//! Each location is a separate route, with its own mirrors, health and credential.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,20 +18,20 @@ use nydus_rafs::BlobId;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout_at};
 
-use super::source::Ask;
+use super::source::SourceRequest;
 use super::{Avoid, CredentialSource, Reply, Route, RouteOptions, SourceError, Urgency};
 use crate::config::Config;
 use crate::registry::lock;
 
-/// How long a read goes without a byte before the next place is started; at most a quarter of its time.
-const STALL: Duration = Duration::from_secs(2);
-/// Between two lookups.
-const INTERVAL: Duration = Duration::from_millis(250);
+/// The next location is tried after this long without a byte, or after a quarter of the deadline if that is shorter.
+const STALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Minimum interval between lookups.
+const LOOKUP_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Lists the alternatives as they are now.
+/// Lists the current alternatives.
 pub(super) type Lookup = Arc<dyn Fn() -> BoxFuture<'static, Result<Vec<Alternative>, String>> + Send + Sync>;
 
-/// Another place with blobs of a route.
+/// Another location of a route's blobs.
 #[derive(Debug, Clone)]
 pub struct Alternative {
     config: Config,
@@ -40,8 +40,8 @@ pub struct Alternative {
 }
 
 impl Alternative {
-    /// Describes a place that holds `blobs`, or all of them for `None`. `credentials` is asked before the first read from it,
-    /// and after each refusal.
+    /// Describes a location that holds `blobs`, or all blobs for `None`. `credentials` is called before the first read from it, and after
+    /// each refusal.
     pub fn new(config: Config, blobs: Option<Vec<BlobId>>, credentials: Option<CredentialSource>) -> Self {
         Self { config, blobs, credentials }
     }
@@ -51,16 +51,16 @@ impl Alternative {
 pub(super) struct Alternatives {
     lookup: Lookup,
     /// When the last lookup began; locked while one runs.
-    looked: tokio::sync::Mutex<Option<Instant>>,
+    last_lookup: tokio::sync::Mutex<Option<Instant>>,
     known: Mutex<Known>,
 }
 
 #[derive(Default)]
 struct Known {
-    /// Each place with the blobs that it holds.
+    /// Each location with the blobs that it holds.
     others: Vec<(Arc<Other>, Option<Vec<BlobId>>)>,
     served: HashMap<BlobId, Place>,
-    /// Where a blob is looked for first that was not read yet.
+    /// The first location to try for a blob that was not read yet.
     latest: Place,
 }
 
@@ -91,21 +91,21 @@ impl PartialEq for Place {
 
 impl Alternatives {
     pub(super) fn new(lookup: Lookup) -> Self {
-        Self { lookup, looked: tokio::sync::Mutex::default(), known: Mutex::default() }
+        Self { lookup, last_lookup: tokio::sync::Mutex::default(), known: Mutex::default() }
     }
 
-    /// Returns the best place for `blob` that is not among `started`.
+    /// Returns the best location for `blob` that is not in `started`.
     fn next(&self, blob: &BlobId, avoid: Avoid, started: &[Place]) -> Option<Place> {
         let known = lock(&self.known);
         let preferred = known.served.get(blob).unwrap_or(&known.latest);
         let holders = known.others.iter().filter(|(_, blobs)| blobs.as_ref().is_none_or(|blobs| blobs.contains(blob)));
         let places = std::iter::once(Place::Own).chain(holders.map(|(other, _)| Place::Other(other.clone())));
-        // After corrupt data, the place that sent it comes last.
+        // After corrupt data, the location that sent it comes last.
         let comes_later = |place: &Place| (place == preferred) == (avoid == Avoid::Mirrors);
         places.filter(|place| !started.contains(place)).min_by_key(comes_later)
     }
 
-    /// Notes that `place` has served `blob`; returns whether the read would have begun elsewhere.
+    /// Records that `place` has served `blob`; returns whether the preferred location changed.
     fn note_served(&self, blob: &BlobId, place: Place) -> bool {
         let mut known = lock(&self.known);
         let moved = *known.served.get(blob).unwrap_or(&known.latest) != place;
@@ -120,17 +120,17 @@ impl Alternatives {
 
     /// Updates the list; concurrent reads share one lookup. The old list stays if it fails.
     async fn look_up(&self) {
-        let came = Instant::now();
-        let mut looked = self.looked.lock().await;
-        match *looked {
-            Some(last) if last >= came => return,
-            Some(last) => tokio::time::sleep_until(last + INTERVAL).await,
+        let started = Instant::now();
+        let mut last_lookup = self.last_lookup.lock().await;
+        match *last_lookup {
+            Some(last) if last >= started => return,
+            Some(last) => tokio::time::sleep_until(last + LOOKUP_INTERVAL).await,
             None => {}
         }
         let began = Instant::now();
         match (self.lookup)().await {
             Ok(found) => {
-                *looked = Some(began);
+                *last_lookup = Some(began);
                 let mut known = lock(&self.known);
                 let others = found.into_iter().map(|Alternative { config, blobs, credentials }| {
                     let kept = known.others.iter().find(|(other, _)| other.config == config);
@@ -141,7 +141,7 @@ impl Alternatives {
             }
             Err(why) => {
                 // Reads that waited for this lookup do not repeat it one after another.
-                *looked = Some(Instant::now());
+                *last_lookup = Some(Instant::now());
                 tracing::warn!(why, "cannot look up other sources of the image");
             }
         }
@@ -168,30 +168,39 @@ impl Other {
 }
 
 impl Route {
-    /// Asks the route's own backend and its alternatives until one answers. The error is that of the own backend, if that
-    /// was asked; the others are in the log.
-    pub(super) async fn ask_any(&self, blob: &BlobId, ask: &Ask<'_>, urgency: Urgency) -> Result<Reply, SourceError> {
+    /// Tries the configured backend and its alternatives until one succeeds. Returns the configured backend's error if that was tried; the
+    /// others are logged.
+    pub(super) async fn request_any(
+        &self,
+        blob: &BlobId,
+        request: &SourceRequest<'_>,
+        urgency: Urgency,
+    ) -> Result<Reply, SourceError> {
         let (began, budget) = (Instant::now(), self.budget(urgency));
         let deadline = began + budget;
-        let Some(alternatives) = &self.0.alternatives else { return self.ask_own(blob, ask, urgency, deadline).await };
+        let Some(alternatives) = &self.0.alternatives else {
+            return self.request_own(blob, request, urgency, deadline).await;
+        };
 
         // The caller sees the bytes of the first attempt only: those of two at once would be mixed.
         let flowing = AtomicBool::new(false);
         let note = |_: &[u8]| flowing.store(true, Ordering::Relaxed);
         let show = |bytes: &[u8]| {
             note(bytes);
-            ask.show(bytes);
+            request.show(bytes);
         };
-        let (first, later) = (ask.with_progress(&show), ask.with_progress(&note));
+        let (first, later) = (request.with_progress(&show), request.with_progress(&note));
         let attempt = |place: Place, is_first: bool| {
-            let ask = if is_first { &first } else { &later };
+            let request = if is_first { &first } else { &later };
             async move {
                 let route = match &place {
                     Place::Own => Ok(self),
                     Place::Other(other) => other.route(&self.0.options, deadline).await,
                 };
                 let outcome = match route {
-                    Ok(route) => route.ask_own(blob, ask, urgency, deadline).await.map(|reply| (reply, route.clone())),
+                    Ok(route) => {
+                        route.request_own(blob, request, urgency, deadline).await.map(|reply| (reply, route.clone()))
+                    }
                     Err(error) => Err(error),
                 };
                 (place, outcome)
@@ -201,11 +210,11 @@ impl Route {
         let (mut started, mut running) = (Vec::new(), FuturesUnordered::new());
         let mut lookup = std::pin::pin!(Fuse::terminated());
         let mut failure = None;
-        // Whether to look for more places once the known ones are started.
+        // Whether to look up more locations once the known ones are started.
         let mut outdated = true;
         loop {
             let in_time = Instant::now() < deadline;
-            match alternatives.next(blob, ask.avoid(), &started) {
+            match alternatives.next(blob, request.avoid(), &started) {
                 Some(place) if in_time || started.is_empty() => {
                     running.push(attempt(place.clone(), started.is_empty()));
                     started.push(place);
@@ -221,12 +230,12 @@ impl Route {
             }
             let stalled = async {
                 // A request that a mirror has queued is not stalled.
-                if let Some((_, priority)) = ask.deferrable().filter(|_| self.asks_mirror()) {
+                if let Some((_, priority)) = request.deferrable().filter(|_| self.uses_mirror()) {
                     priority.raised().await;
                 }
                 loop {
-                    tokio::time::sleep(STALL.min(budget / 4)).await;
-                    // A trickle may not use up all the time.
+                    tokio::time::sleep(STALL_TIMEOUT.min(budget / 4)).await;
+                    // A slow transfer must not use up the whole deadline.
                     if !flowing.swap(false, Ordering::Relaxed) || began.elapsed() >= budget / 2 {
                         break;
                     }
@@ -270,7 +279,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn alternatives_are_looked_up_after_a_failure_only_and_asked_for_their_own_blobs() {
+    #[expect(deprecated, reason = "covers the released interface")]
+    async fn alternatives_are_used_only_after_failure() {
         let [own, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let [here, there, unlisted] = ["here", "there", "unlisted"].map(|name| name.parse::<BlobId>().unwrap());
         std::fs::write(own.path().join("here"), "own").unwrap();
@@ -296,7 +306,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_place_that_served_comes_first_unless_its_bytes_were_corrupt() {
+    async fn last_source_is_preferred_unless_corrupt() {
         let [own, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let blob: BlobId = "b".parse().unwrap();
         std::fs::write(other.path().join("b"), "alt").unwrap();

@@ -1,4 +1,4 @@
-//! The retry loop of a read: which source is asked next, how long it pauses, and when it gives up.
+//! The retry loop of a read: source order, backoff and deadline.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -8,27 +8,28 @@ use nydus_rafs::BlobId;
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout};
 
-use super::health::Weight;
-use super::source::{Answer, Ask, Source};
+use super::health::FailureCost;
+use super::source::{RetryAction, Source, SourceRequest, SourceResponse};
 use super::sources::Sources;
-use super::{Reply, Route, SourceError, Urgency, error};
+use super::{Reply, Route, SourceError, Urgency};
+use crate::error::Failure;
 use crate::http::HttpError;
 use crate::registry::RegistryError;
 
-/// First and longest wait between two rounds.
+/// The initial and the maximum backoff between rounds.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
 /// Rounds with a malformed response before the failure is final.
-const ODD_ROUNDS: u32 = 4;
+const MALFORMED_ROUNDS: u32 = 4;
 /// Rounds of a prefetch: no reader is waiting, and a demand read retries anyway.
 const PREFETCH_ROUNDS: u32 = 2;
 
 impl Route {
-    /// Asks the sources round after round until one answers, one refuses for good, or time is up.
-    pub(super) async fn go_round(
+    /// Tries the sources in rounds until one succeeds, one fails permanently, or the deadline passes.
+    pub(super) async fn read_with_retry(
         &self,
         sources: &Arc<Sources>,
         blob: &BlobId,
-        ask: &Ask<'_>,
+        request: &SourceRequest<'_>,
         urgency: Urgency,
         mut deadline: Instant,
     ) -> Result<Reply, SourceError> {
@@ -36,7 +37,7 @@ impl Route {
         if sources.down_since().is_some_and(|since| began.duration_since(since) >= self.0.options.outage) {
             deadline = deadline.min(began + self.0.options.outage_wait);
         }
-        let outcome = self.rounds(sources, blob, ask, urgency, deadline).await;
+        let outcome = self.rounds(sources, blob, request, urgency, deadline).await;
         outcome.map_err(|failure| {
             let error = failure.into_error(sources.place.to_string(), blob.clone(), began.elapsed());
             self.log(blob, &error, urgency);
@@ -48,37 +49,37 @@ impl Route {
         &self,
         sources: &Arc<Sources>,
         blob: &BlobId,
-        ask: &Ask<'_>,
+        request: &SourceRequest<'_>,
         urgency: Urgency,
         mut deadline: Instant,
     ) -> Result<Reply, Failure> {
         let mut last: Option<RegistryError> = None;
         let mut backoff = BACKOFF.0;
-        let mut odd = 0;
+        let mut malformed = 0;
         let mut renewed = false;
         'rounds: for round in 1_u32.. {
             sources.note_traffic();
             let credentials = sources.credentials_seen();
-            let chosen = sources.choose(ask.avoid());
+            let chosen = sources.choose(request.avoid());
             let count = chosen.len();
             for (index, source) in chosen.into_iter().enumerate() {
                 let now = Instant::now();
-                // Another source is left, so this one may not use up all the time with a trickle.
+                // A slow source must leave time for the next one.
                 let is_last = index + 1 == count;
                 let limit = deadline.saturating_duration_since(now) / if is_last { 1 } else { 2 };
-                let (outcome, queued) = attempt(&source, &sources.repository, blob, ask, limit).await;
+                let (outcome, queued) = attempt(&source, &sources.repository, blob, request, limit).await;
                 deadline += queued;
-                self.0.options.counters.attempt(ask.length(), now.elapsed(), matches!(outcome, Ok(Ok(_))));
+                self.0.options.counters.attempt(request.length(), now.elapsed(), matches!(outcome, Ok(Ok(_))));
                 let error = match outcome {
                     Ok(Ok(answer)) => {
                         source.succeeded();
                         sources.note_round(true);
-                        self.0.options.counters.arrived(ask.length(), source.is_mirror());
+                        self.0.options.counters.arrived(request.length(), source.is_mirror());
                         return Ok((answer, Arc::clone(source.name()), source.is_mirror()));
                     }
                     Ok(Err(error)) => error,
                     Err(_) => {
-                        source.failed(Weight::Silent);
+                        source.failed(FailureCost::Timeout);
                         last = last.or(Some(
                             HttpError::Silent { host: source.name().to_string(), proxy: None, limit: now.elapsed() }
                                 .into(),
@@ -90,10 +91,10 @@ impl Route {
                     }
                 };
                 tracing::debug!(source = %source.name(), %blob, %error, "blob source request failed");
-                match source.judge(&error, urgency) {
-                    Judgement::Ask => {}
-                    Judgement::Odd => odd += 1,
-                    Judgement::Stop(failure) => {
+                match source.classify(&error, urgency) {
+                    RetryAction::Retry => {}
+                    RetryAction::RetryBriefly => malformed += 1,
+                    RetryAction::Stop(failure) => {
                         let failure = failure(error);
                         let denied = matches!(failure, Failure::Denied(_));
                         if denied && !renewed && sources.has_newer_credential(credentials, deadline).await {
@@ -106,20 +107,20 @@ impl Route {
                 last = Some(error);
             }
             sources.note_round(false);
-            let enough = odd >= ODD_ROUNDS || (urgency == Urgency::Prefetch && round >= PREFETCH_ROUNDS);
+            let enough = malformed >= MALFORMED_ROUNDS || (urgency == Urgency::Prefetch && round >= PREFETCH_ROUNDS);
             if enough && let Some(error) = last {
                 return Err(Failure::Unavailable(error));
             }
             let now = Instant::now();
-            let (pause, wish) = sources.pause(now);
+            let (pause, response) = sources.pause(now);
             let left = deadline.saturating_duration_since(now);
             if pause >= left || left < BACKOFF.0 {
-                return Err(match last.or(wish) {
+                return Err(match last.or(response) {
                     Some(error) if pause > Duration::ZERO => Failure::Unavailable(error),
                     last => Failure::Deadline(last),
                 });
             }
-            // Towards the end the waits become short again: a source may come back in the last seconds too.
+            // The backoff shrinks towards the deadline: a source may recover in the last seconds.
             let wait = jittered(backoff).min(left / 2).max(pause);
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
@@ -131,16 +132,16 @@ impl Route {
     }
 }
 
-/// Asks one source, for `limit` at most. Also returns the time that did not count, because a mirror was free to queue the request.
+/// Tries one source for at most `limit`. Also returns the time excluded from the limit, in which a mirror could queue the request.
 async fn attempt(
     source: &Source,
     repository: &str,
     blob: &BlobId,
-    ask: &Ask<'_>,
+    request: &SourceRequest<'_>,
     limit: Duration,
-) -> (Result<Result<Answer, RegistryError>, Elapsed>, Duration) {
-    let (began, mut asking) = (Instant::now(), pin!(source.ask(repository, blob, ask)));
-    let Some((range, priority)) = ask.deferrable().filter(|_| source.is_mirror()) else {
+) -> (Result<Result<SourceResponse, RegistryError>, Elapsed>, Duration) {
+    let (began, mut asking) = (Instant::now(), pin!(source.send(repository, blob, request)));
+    let Some((range, priority)) = request.deferrable().filter(|_| source.is_mirror()) else {
         return (timeout(limit, asking).await, Duration::ZERO);
     };
     tokio::select! {
@@ -157,41 +158,6 @@ async fn attempt(
         }
     };
     (timeout(limit, raised).await, queued)
-}
-
-/// What to do after a source's error.
-pub(crate) enum Judgement {
-    /// Ask the next source, and all of them again later.
-    Ask,
-    /// The same, but not often: the answer makes no sense and may never do.
-    Odd,
-    /// No other source can help.
-    Stop(fn(RegistryError) -> Failure),
-}
-
-/// Why the rounds ended.
-pub(crate) enum Failure {
-    Denied(RegistryError),
-    Missing(RegistryError),
-    Unavailable(RegistryError),
-    Deadline(Option<RegistryError>),
-}
-
-impl Failure {
-    fn into_error(self, place: String, blob: BlobId, after: Duration) -> SourceError {
-        match self {
-            Self::Denied(source) => SourceError::Denied { place, blob, source: Box::new(source) },
-            Self::Missing(source) => SourceError::Missing { place, blob, source: Box::new(source) },
-            Self::Unavailable(source) => {
-                let advice = error::advice(&source);
-                SourceError::Unavailable { place, blob, source: Box::new(source), advice }
-            }
-            Self::Deadline(last) => {
-                let advice = last.as_ref().map_or("", error::advice);
-                SourceError::Deadline { place, blob, after, last: last.map(Box::new), advice }
-            }
-        }
-    }
 }
 
 /// Returns a time between half of `wait` and `wait`, so that readers do not retry in lockstep.

@@ -1,4 +1,4 @@
-//! One place to ask for blobs: how it is asked, what its answers mean, and whether it is well.
+//! One blob source: its requests, the classification of its errors, and its health checks.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,39 +12,30 @@ use reqwest::{Request, Url};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::health::{Health, Pause, Weight};
-use super::priority::LONGEST_TURN;
-use super::{Avoid, Failure, Judgement, Priority, Urgency};
+use super::health::{FailureCost, Health, Pause};
+use super::priority::PREFETCH_STALL_TIMEOUT;
+use super::{Avoid, Priority, Urgency};
+use crate::error::Failure;
 use crate::http::{HttpError, Step, step};
 use crate::registry::head::{AWAITED, PRIORITY};
-use crate::registry::{BlobRequest, BlobStream, Client, Progress, RegistryError, lock};
+use crate::registry::{BlobRequest, Client, Progress, RegistryError, lock};
 
-/// A registry that says 429 without saying how long to wait.
+/// The pause after a 429 without `Retry-After`.
 const DEFAULT_PAUSE: Duration = Duration::from_secs(1);
-/// A wish to be left alone is not granted for longer than this without asking again: limits are lifted early,
-/// and credentials change.
-const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+/// Caps `Retry-After`: rate limits are lifted early, and credentials change.
+const MAX_PAUSE: Duration = Duration::from_secs(60);
 
-/// What is wanted of a source.
-pub(super) enum Ask<'p> {
-    Bytes {
-        range: Range<u64>,
-        priority: Priority,
-        avoid: Avoid,
-        progress: Progress<'p>,
-    },
+/// A request to a source.
+pub(super) enum SourceRequest<'p> {
+    Bytes { range: Range<u64>, priority: Priority, avoid: Avoid, progress: Progress<'p> },
     Size,
-    /// All of it, as it comes.
-    Whole {
-        urgency: Urgency,
-    },
 }
 
-impl Ask<'_> {
+impl SourceRequest<'_> {
     pub(super) fn avoid(&self) -> Avoid {
         match self {
             Self::Bytes { avoid, .. } => *avoid,
-            Self::Size | Self::Whole { .. } => Avoid::Nothing,
+            Self::Size => Avoid::Nothing,
         }
     }
 
@@ -56,39 +47,47 @@ impl Ask<'_> {
         }
     }
 
-    /// Returns the same request with another observer of its bytes.
-    pub(super) fn with_progress<'p>(&self, progress: Progress<'p>) -> Ask<'p> {
+    /// Returns the same request with another progress callback.
+    pub(super) fn with_progress<'p>(&self, progress: Progress<'p>) -> SourceRequest<'p> {
         match *self {
             Self::Bytes { ref range, ref priority, avoid, .. } => {
-                Ask::Bytes { range: range.clone(), priority: priority.clone(), avoid, progress }
+                SourceRequest::Bytes { range: range.clone(), priority: priority.clone(), avoid, progress }
             }
-            Self::Size => Ask::Size,
-            Self::Whole { urgency } => Ask::Whole { urgency },
+            Self::Size => SourceRequest::Size,
         }
     }
 
-    /// Shows the observer the bytes that have arrived.
+    /// Passes the bytes received so far to the progress callback.
     pub(super) fn show(&self, bytes: &[u8]) {
         if let Self::Bytes { progress, .. } = self {
             progress(bytes);
         }
     }
 
-    /// Returns the bytes asked for; a size is none, and a whole blob is counted as it comes.
+    /// Returns the number of requested bytes.
     pub(super) fn length(&self) -> u64 {
         match self {
             Self::Bytes { range, .. } => range.end - range.start,
-            Self::Size | Self::Whole { .. } => 0,
+            Self::Size => 0,
         }
     }
 }
 
-/// What a source gave.
-pub(super) enum Answer {
+/// What to do after a source's error.
+pub(super) enum RetryAction {
+    /// Try the next source, and all of them again later.
+    Retry,
+    /// The same, for a few rounds only: the response is malformed, perhaps permanently.
+    RetryBriefly,
+    /// No other source can help.
+    Stop(fn(RegistryError) -> Failure),
+}
+
+/// A source's response.
+pub(super) enum SourceResponse {
     /// The bytes, and whether the whole blob was sent for them.
     Bytes(Bytes, bool),
     Size(u64),
-    Whole(Box<BlobStream>),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -98,7 +97,7 @@ pub(super) enum Kind {
     Origin,
 }
 
-/// One place to ask.
+/// A mirror, proxy or registry.
 pub(super) struct Source {
     pub(super) kind: Kind,
     pub(super) name: Arc<str>,
@@ -109,14 +108,14 @@ pub(super) struct Source {
     pub(super) pause: Duration,
     pub(super) health: Mutex<Health>,
     pub(super) probing: Mutex<bool>,
-    /// Whether it was said that this mirror refuses the repository: once is enough.
-    pub(super) told_refusal: AtomicBool,
-    /// Its last answer said that it reads ranges before the rest of their pieces.
+    /// Whether this mirror's refusal of the repository was logged.
+    pub(super) logged_refusal: AtomicBool,
+    /// Its last response declared that it reads ranges before the rest of their pieces.
     pub(super) exact_ranges: AtomicBool,
     pub(super) common: Arc<Common>,
 }
 
-/// What the sources of a route share.
+/// State shared by the sources of a route.
 pub(super) struct Common {
     pub(super) used: Mutex<Instant>,
     pub(super) revived: Notify,
@@ -135,41 +134,39 @@ impl Source {
         lock(&self.health).down_since()
     }
 
-    pub(super) async fn ask(&self, repository: &str, blob: &BlobId, ask: &Ask<'_>) -> Result<Answer, RegistryError> {
+    pub(super) async fn send(
+        &self,
+        repository: &str,
+        blob: &BlobId,
+        request: &SourceRequest<'_>,
+    ) -> Result<SourceResponse, RegistryError> {
         let digest = format!("sha256:{blob}");
-        match ask {
-            Ask::Size => self.client.blob_size(repository, &digest).await.map(Answer::Size),
-            Ask::Whole { urgency } => {
-                let mut request = BlobRequest::default();
-                if self.is_mirror() {
-                    request.headers = hints(*urgency, Avoid::Nothing);
-                }
-                self.client.blob(repository, &digest, &request).await.map(Box::new).map(Answer::Whole)
-            }
-            Ask::Bytes { range, priority, avoid, progress } => {
-                let mut request = BlobRequest::range(range.clone());
+        match request {
+            SourceRequest::Size => self.client.blob_size(repository, &digest).await.map(SourceResponse::Size),
+            SourceRequest::Bytes { range, priority, avoid, progress } => {
+                let mut blob_request = BlobRequest::range(range.clone());
                 let urgency = if priority.is_high() { Urgency::Demand } else { Urgency::Prefetch };
                 if self.is_mirror() {
-                    request.headers = hints(urgency, *avoid);
+                    blob_request.headers = hints(urgency, *avoid);
                 }
-                let mut stream = self.client.blob(repository, &digest, &request).await?;
+                let mut stream = self.client.blob(repository, &digest, &blob_request).await?;
                 if self.is_mirror() && urgency == Urgency::Prefetch {
-                    stream.allow_pause(LONGEST_TURN);
+                    stream.allow_pause(PREFETCH_STALL_TIMEOUT);
                 }
                 self.exact_ranges.store(stream.exact_ranges, Ordering::Relaxed);
                 let ignores_ranges = stream.ignores_ranges();
                 let bytes = step(Step::Transfer, stream.read_with_progress(range.end - range.start, *progress)).await?;
-                Ok(Answer::Bytes(bytes, ignores_ranges))
+                Ok(SourceResponse::Bytes(bytes, ignores_ranges))
             }
         }
     }
 
-    /// Tells a mirror that a reader waits for bytes that were requested with low priority. The request for them goes on: a new one
-    /// would lose what is on its way.
+    /// Raises the priority of a pending request at a mirror. The request continues: a new one would lose the bytes in flight.
     pub(super) async fn raise(&self, repository: &str, blob: &BlobId, range: Range<u64>) {
-        let mut request = BlobRequest { headers: hints(Urgency::Demand, Avoid::Nothing), ..BlobRequest::range(range) };
-        request.headers.insert(AWAITED, HeaderValue::from_static("1"));
-        if let Err(error) = self.client.head_range(repository, &format!("sha256:{blob}"), &request).await {
+        let mut blob_request =
+            BlobRequest { headers: hints(Urgency::Demand, Avoid::Nothing), ..BlobRequest::range(range) };
+        blob_request.headers.insert(AWAITED, HeaderValue::from_static("1"));
+        if let Err(error) = self.client.head_range(repository, &format!("sha256:{blob}"), &blob_request).await {
             tracing::debug!(source = %self.name, %blob, %error, "could not raise the priority of a prefetch");
         }
     }
@@ -181,62 +178,64 @@ impl Source {
         }
     }
 
-    pub(super) fn failed(self: &Arc<Self>, weight: Weight) {
-        if lock(&self.health).failed(weight, Instant::now()) {
+    pub(super) fn failed(self: &Arc<Self>, cost: FailureCost) {
+        if lock(&self.health).failed(cost, Instant::now()) {
             let then = if self.last { "reads wait for it" } else { "reads skip it" };
             tracing::warn!(source = %self.name, "blob source unreachable; {then} until it recovers");
             self.probe();
         }
     }
 
-    /// Decides what an error of this source means for the read, and notes what it means for the source.
-    pub(super) fn judge(self: &Arc<Self>, error: &RegistryError, urgency: Urgency) -> Judgement {
+    /// Classifies an error for the read, and updates the source's health.
+    pub(super) fn classify(self: &Arc<Self>, error: &RegistryError, urgency: Urgency) -> RetryAction {
         let status = error.status();
         match error {
-            RegistryError::Http(HttpError::Silent { .. } | HttpError::Stalled { .. }) => self.failed(Weight::Silent),
-            RegistryError::Http(HttpError::Connect { slow: true, .. }) => self.failed(Weight::Silent),
-            RegistryError::Http(_) => self.failed(Weight::Quick),
-            // A mirror's 5xx is mostly about what is behind it; it cost no time, and others are asked anyway.
-            _ if self.last && status.is_some_and(|status| status.is_server_error()) => self.failed(Weight::Quick),
+            RegistryError::Http(HttpError::Silent { .. } | HttpError::Stalled { .. }) => {
+                self.failed(FailureCost::Timeout);
+            }
+            RegistryError::Http(HttpError::Connect { slow: true, .. }) => self.failed(FailureCost::Timeout),
+            RegistryError::Http(_) => self.failed(FailureCost::Quick),
+            // A mirror's 5xx usually concerns its upstream; it costs no time, and the next source is tried anyway.
+            _ if self.last && status.is_some_and(|status| status.is_server_error()) => self.failed(FailureCost::Quick),
             _ => {}
         }
         if status == Some(StatusCode::TOO_MANY_REQUESTS) {
-            let wait = error.retry_after().unwrap_or(DEFAULT_PAUSE).min(LONGEST_PAUSE);
-            lock(&self.health).pause(Pause { until: Instant::now() + wait, wish: error.clone() });
+            let wait = error.retry_after().unwrap_or(DEFAULT_PAUSE).min(MAX_PAUSE);
+            lock(&self.health).pause(Pause { until: Instant::now() + wait, response: error.clone() });
             if self.is_mirror() && urgency == Urgency::Prefetch {
-                // The mirror asks for less; going past it would only move the load to the registry.
-                return Judgement::Stop(Failure::Unavailable);
+                // The mirror is shedding load; bypassing it would only move the load to the registry.
+                return RetryAction::Stop(Failure::Unavailable);
             }
-            return Judgement::Ask;
+            return RetryAction::Retry;
         }
         if !self.last {
-            self.tell_refusal(error);
-            return Judgement::Ask;
+            self.log_refusal(error);
+            return RetryAction::Retry;
         }
         match (error, status.map(|status| status.as_u16())) {
-            (RegistryError::Token { .. }, Some(400..=499)) | (_, Some(401 | 403)) => Judgement::Stop(Failure::Denied),
-            (_, Some(404 | 410)) => Judgement::Stop(Failure::Missing),
-            (RegistryError::Http(HttpError::Untrusted { .. }), _) => Judgement::Stop(Failure::Unavailable),
-            (RegistryError::Http(error), _) if error.is_without_tls() => Judgement::Stop(Failure::Unavailable),
-            (_, Some(408)) => Judgement::Ask,
-            (_, Some(300..=499)) | (RegistryError::Redirect { .. }, _) => Judgement::Odd,
-            (RegistryError::Form { .. } | RegistryError::Short { .. }, _) => Judgement::Odd,
-            (error, _) if error.is_transient() => Judgement::Ask,
-            _ => Judgement::Stop(Failure::Unavailable),
+            (RegistryError::Token { .. }, Some(400..=499)) | (_, Some(401 | 403)) => RetryAction::Stop(Failure::Denied),
+            (_, Some(404 | 410)) => RetryAction::Stop(Failure::Missing),
+            (RegistryError::Http(HttpError::Untrusted { .. }), _) => RetryAction::Stop(Failure::Unavailable),
+            (RegistryError::Http(error), _) if error.is_without_tls() => RetryAction::Stop(Failure::Unavailable),
+            (_, Some(408)) => RetryAction::Retry,
+            (_, Some(300..=499)) | (RegistryError::Redirect { .. }, _) => RetryAction::RetryBriefly,
+            (RegistryError::Form { .. } | RegistryError::Short { .. }, _) => RetryAction::RetryBriefly,
+            (error, _) if error.is_transient() => RetryAction::Retry,
+            _ => RetryAction::Stop(Failure::Unavailable),
         }
     }
 
     /// Logs once that a mirror refuses this repository; reads would otherwise bypass it unnoticed.
-    fn tell_refusal(&self, error: &RegistryError) {
+    fn log_refusal(&self, error: &RegistryError) {
         let refused = match (error, error.status().map(|status| status.as_u16())) {
             (_, Some(400..=403 | 405..=407)) => true,
-            // So says our own mirror of a registry that it may not ask.
+            // Shoal's mirror returns this for a registry that it is not configured for.
             (RegistryError::Refused(refusal), Some(502)) => {
                 refusal.by_mirror && String::from_utf8_lossy(&refusal.body).contains("\"UNSUPPORTED\"")
             }
             _ => false,
         };
-        if refused && !self.told_refusal.swap(true, Ordering::Relaxed) {
+        if refused && !self.logged_refusal.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 source = %self.name, %error,
                 "a mirror refuses this repository and reads skip it; let the mirror serve its registry"
@@ -253,8 +252,8 @@ impl Source {
         }
     }
 
-    async fn is_well(&self) -> bool {
-        // A registry that wants a credential, or does not know this path, is there.
+    async fn is_healthy(&self) -> bool {
+        // A 401 or 404 still shows that the registry is up.
         let alive = |status: StatusCode| status.as_u16() < 500;
         match &self.ping {
             Some(url) => match self.client.http().send(Request::new(Method::GET, url.clone())).await {
@@ -270,7 +269,7 @@ impl Source {
     }
 }
 
-/// Asks a source until it is well, is no longer used, or is gone. Holds it only while it asks.
+/// Probes a source until it is healthy, idle or dropped. Holds a strong reference only during a probe.
 async fn probe(source: Weak<Source>) {
     loop {
         let Some(wait) = source.upgrade().map(|source| lock(&source.health).probe_after()) else { return };
@@ -282,7 +281,7 @@ async fn probe(source: Weak<Source>) {
             *lock(&source.probing) = false;
             return;
         }
-        if source.is_well().await {
+        if source.is_healthy().await {
             // In this order: a request that fails right after recovery must be able to start a new probe.
             *lock(&source.probing) = false;
             lock(&source.health).revived();
@@ -297,7 +296,7 @@ async fn probe(source: Weak<Source>) {
 fn hints(urgency: Urgency, avoid: Avoid) -> HeaderMap {
     let mut map = HeaderMap::new();
     map.insert("x-dragonfly-prefetch", HeaderValue::from_static("true"));
-    // Every chunk is compared with its digest, so bytes that are only vouched for will do.
+    // Every chunk is verified against its digest, so attested bytes suffice.
     map.insert("x-shoal-verifies", HeaderValue::from_static("1"));
     let priority = match urgency {
         Urgency::Prefetch => "3",
@@ -310,7 +309,7 @@ fn hints(urgency: Urgency, avoid: Avoid) -> HeaderMap {
         }
         Avoid::Mirrors => {
             map.insert(http::header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
-            // Our own mirror drops the pieces that were wrong and reads them from the registry.
+            // Shoal's mirror drops the corrupt pieces and reads them from the registry.
             map.insert("x-shoal-no-peer", HeaderValue::from_static("1"));
         }
     }

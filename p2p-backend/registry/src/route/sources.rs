@@ -12,32 +12,32 @@ use super::health::Health;
 use super::renewal::Renewal;
 use super::source::{Common, Kind, Source};
 use super::{Avoid, RouteOptions, SourceError};
-use crate::config::{Mirror, Proxy as ProxyConfig, Registry, asked_at};
+use crate::config::{Mirror, Proxy as ProxyConfig, Registry, parse_url};
 use crate::credentials::Credential;
 use crate::http::{Proxy, Timeouts, Tls};
 use crate::registry::{Client, ClientOptions, RegistryError, Scheme, headers, lock};
 
 /// The registry is probed as often as mirrors are by default.
 const ORIGIN_INTERVAL: Duration = Duration::from_secs(5);
-/// Failures in a row after which the registry is called down.
-const ORIGIN_LIMIT: u32 = 3;
-/// Without reads for so long, the registry is not probed.
+/// Consecutive failures after which the registry is marked down.
+const ORIGIN_FAILURE_LIMIT: u32 = 3;
+/// Probes of the registry pause after this long without reads.
 const ORIGIN_PAUSE: Duration = Duration::from_secs(300);
 
-/// All places to ask for the blobs of one repository.
+/// The sources of one repository's blobs.
 pub(super) struct Sources {
     /// The registry and repository, for messages.
     pub(super) place: Arc<str>,
     pub(super) host: String,
     pub(super) repository: String,
-    /// In the order in which they are asked; the registry is last, if it is asked at all.
+    /// In the order in which they are tried; the registry is last, if it is used at all.
     all: Vec<Arc<Source>>,
     origin: Client,
     common: Arc<Common>,
     pub(super) renewal: Option<Renewal>,
     /// How often the credential was replaced.
     pub(super) replaced: AtomicU64,
-    /// When the first round since the last answer ended without any.
+    /// When the first failed round since the last success ended.
     unanswered: Mutex<Option<Instant>>,
 }
 
@@ -113,9 +113,9 @@ impl Sources {
                 ping: None,
                 last: true,
                 pause: ORIGIN_PAUSE,
-                health: Mutex::new(Health::new(ORIGIN_LIMIT, ORIGIN_INTERVAL)),
+                health: Mutex::new(Health::new(ORIGIN_FAILURE_LIMIT, ORIGIN_INTERVAL)),
                 probing: Mutex::new(false),
-                told_refusal: AtomicBool::new(false),
+                logged_refusal: AtomicBool::new(false),
                 exact_ranges: AtomicBool::new(false),
                 common: Arc::clone(&common),
             }));
@@ -144,7 +144,7 @@ impl Sources {
 
     pub(super) fn set_credential(&self, credential: Credential) {
         self.origin.set_credential(credential);
-        // The mirrors share the identity, but remember redirects and challenges of their own.
+        // The mirrors share the identity, but cache their own redirects and challenges.
         for source in &self.all {
             source.client.forget();
             lock(&source.health).end_pause();
@@ -152,9 +152,9 @@ impl Sources {
         self.replaced.fetch_add(1, Ordering::Release);
     }
 
-    /// Tells whether the sources show this credential already.
+    /// Returns whether this is the credential in use.
     pub(super) fn uses(&self, credential: &Credential) -> bool {
-        self.origin.shows(credential)
+        self.origin.uses(credential)
     }
 
     pub(super) fn note_traffic(&self) {
@@ -166,28 +166,28 @@ impl Sources {
         }
     }
 
-    /// Waits until a probe finds a source well again.
+    /// Waits until a source recovers.
     pub(super) async fn revived(&self) {
         self.common.revived.notified().await;
     }
 
-    /// Notes whether a round of all sources brought an answer.
+    /// Records whether a round succeeded.
     pub(super) fn note_round(&self, answered: bool) {
         let mut unanswered = lock(&self.unanswered);
         *unanswered = if answered { None } else { unanswered.or_else(|| Some(Instant::now())) };
     }
 
-    /// Returns since when reads have had no answer. A mirror may be well meanwhile, and have nothing without the registry behind it.
+    /// Returns since when all reads have failed. A mirror may be healthy meanwhile, yet have nothing to serve without the registry.
     pub(super) fn down_since(&self) -> Option<Instant> {
         *lock(&self.unanswered)
     }
 
-    /// Returns the sources worth asking now, in order.
+    /// Returns the sources to try, in order.
     pub(super) fn choose(&self, avoid: Avoid) -> Vec<Arc<Source>> {
         let now = Instant::now();
         let open: Vec<_> = self.all.iter().filter(|source| lock(&source.health).paused(now).is_none()).collect();
-        let well = open.iter().filter(|source| source.down_since().is_none());
-        let mut chosen: Vec<Arc<Source>> = well.map(|source| Arc::clone(source)).collect();
+        let healthy = open.iter().filter(|source| source.down_since().is_none());
+        let mut chosen: Vec<Arc<Source>> = healthy.map(|source| Arc::clone(source)).collect();
         if chosen.is_empty() {
             // No source is healthy. Those that fail quickly cost nothing to try; if there are none, all are tried.
             let quick = open.iter().filter(|source| !lock(&source.health).is_silent());
@@ -197,7 +197,7 @@ impl Sources {
             chosen = open.into_iter().cloned().collect();
         }
         if avoid == Avoid::Mirrors {
-            // The registry first, whatever its health; what mirrors hold is the thing to avoid.
+            // The registry comes first even if it is unhealthy: the mirrors' caches are suspect.
             chosen.retain(|source| source.is_mirror());
             let origin = self.all.iter().filter(|source| !source.is_mirror());
             chosen = origin.cloned().chain(chosen).collect();
@@ -212,11 +212,11 @@ impl Sources {
             let health = lock(&source.health);
             let Some(pause) = health.paused(now) else { return (Duration::ZERO, None) };
             if shortest.as_ref().is_none_or(|(until, _)| pause.until < *until) {
-                shortest = Some((pause.until, pause.wish.clone()));
+                shortest = Some((pause.until, pause.response.clone()));
             }
         }
         match shortest {
-            Some((until, wish)) => (until.duration_since(now), Some(wish)),
+            Some((until, response)) => (until.duration_since(now), Some(response)),
             None => (Duration::ZERO, None),
         }
     }
@@ -225,7 +225,7 @@ impl Sources {
 fn configured_credential(config: &Registry) -> Result<Credential, crate::credentials::CredentialError> {
     let token = config.registry_token.as_deref().unwrap_or("").trim();
     let basic = Credential::from_auth(config.auth.as_deref().unwrap_or(""))?;
-    // Where both are given the password is kept: it can get new tokens, and the token would only save the first request.
+    // The password wins over a token: it can get new tokens, while the token would only save the first request.
     Ok(if token.is_empty() || basic != Credential::Anonymous { basic } else { Credential::Bearer(token.to_owned()) })
 }
 
@@ -248,7 +248,7 @@ fn open_mirror(
     let ping = mirror.ping().map_err(|error| format!("`ping_url`: {error}"))?;
     let authority = crate::http::authority(&url);
     let client = origin.mirror(&authority, options).map_err(|error| error.to_string())?;
-    client.tell_mark();
+    client.enable_mark();
     Ok(Source {
         kind: Kind::Mirror,
         name: format!("{}://{authority}", url.scheme()).into(),
@@ -258,7 +258,7 @@ fn open_mirror(
         pause: Duration::from_secs(mirror.health_check_pause_elapsed),
         health: Mutex::new(Health::new(mirror.failure_limit, Duration::from_secs(mirror.health_check_interval))),
         probing: Mutex::new(false),
-        told_refusal: AtomicBool::new(false),
+        logged_refusal: AtomicBool::new(false),
         exact_ranges: AtomicBool::new(false),
         common: Arc::clone(common),
     })
@@ -271,10 +271,10 @@ fn open_proxy(
     common: &Arc<Common>,
 ) -> Result<Source, String> {
     let ProxyConfig { url, ping_url, fallback, check_interval, check_pause_elapsed, use_http, .. } = &config.proxy;
-    let parsed = asked_at(url).map_err(|error| format!("`url`: {error}"))?;
+    let parsed = parse_url(url).map_err(|error| format!("`url`: {error}"))?;
     let ping = match ping_url.as_str() {
         "" => None,
-        text => Some(asked_at(text).map_err(|error| format!("`ping_url`: {error}"))?),
+        text => Some(parse_url(text).map_err(|error| format!("`ping_url`: {error}"))?),
     };
     let scheme = if *use_http { Scheme::Http } else { options.scheme };
     let options = ClientOptions { proxy: Proxy::Url(parsed.to_string()), scheme, ..options };
@@ -288,7 +288,7 @@ fn open_proxy(
         pause: Duration::from_secs(*check_pause_elapsed),
         health: Mutex::new(Health::new(5, Duration::from_secs(*check_interval))),
         probing: Mutex::new(false),
-        told_refusal: AtomicBool::new(false),
+        logged_refusal: AtomicBool::new(false),
         exact_ranges: AtomicBool::new(false),
         common: Arc::clone(common),
     })

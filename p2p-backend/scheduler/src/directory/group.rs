@@ -22,8 +22,8 @@ const SAMPLE: usize = 48;
 const STALE: Duration = Duration::from_secs(2);
 const STALE_PIECES: u32 = 8;
 /// A lease cannot be renewed beyond the time of a group at 5 Mbit/s.
-const LONGEST_LEASE: Duration = Duration::from_secs(8);
-/// A peer that still waits for a piece costs as much as one with so many pieces to send first.
+const MAX_LEASE: Duration = Duration::from_secs(8);
+/// A peer that still waits for a piece costs as much as one with this many pieces to send first.
 pub(crate) const WAITING_COST: u32 = 2;
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -87,7 +87,7 @@ impl HolderDirectory {
 
     pub(super) fn lease(&mut self, cx: &Context, to: Peer, mask: Mask, until: Time) {
         self.expect(to, mask, cx.now);
-        let limit = cx.now + cx.patient(Rule::Lease.limit(LONGEST_LEASE));
+        let limit = cx.now + cx.adaptive_timeout(Rule::Lease.limit(MAX_LEASE));
         self.leases.push(Lease { to, mask, until, limit, acknowledged: false });
     }
 
@@ -150,7 +150,7 @@ impl HolderDirectory {
     }
 
     /// Drops former members and stale predictions, and counts the rest into `listed`. Returns whether anything is left.
-    pub(super) fn tidy(&mut self, now: Time, peers: &Peers, listed: &mut BTreeMap<Peer, u32>) -> bool {
+    pub(super) fn clean_up(&mut self, now: Time, peers: &Peers, listed: &mut BTreeMap<Peer, u32>) -> bool {
         self.entries.retain(|peer, entry| {
             if now.since(entry.heard) > STALE {
                 entry.coming = Mask::NONE;

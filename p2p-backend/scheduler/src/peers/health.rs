@@ -10,9 +10,9 @@ use crate::time::Time;
 use crate::view::Peer;
 
 /// A peer that breaks connections, or falls silent again, within this time is not worth another try.
-const OFTEN: Duration = Duration::from_secs(1);
+const FLAP_WINDOW: Duration = Duration::from_secs(1);
 /// Breaks within this time have one cause: a home node whose registry fails aborts all its uploads.
-const SAME_CAUSE: Duration = Duration::from_millis(100);
+const SAME_CAUSE_WINDOW: Duration = Duration::from_millis(100);
 /// A piece at 1 Gbit/s.
 const FIRST_PIECE_TIME: Duration = Duration::from_micros(8500);
 
@@ -25,7 +25,7 @@ struct Penalty {
 
 impl Penalty {
     /// Ends it on the peer's own claim, at most once per `interval`.
-    fn pardon(&mut self, interval: Duration, now: Time) {
+    fn lift(&mut self, interval: Duration, now: Time) {
         if self.until > now && now.since(self.pardoned_at) >= interval {
             *self = Self { until: Time::default(), pardoned_at: now };
         }
@@ -92,7 +92,7 @@ impl PeerHealth {
     /// A request or report of a peer does not always end its penalty: the link may work in one direction only.
     pub(crate) fn contacted_by(&mut self, peer: &Peer, now: Time) {
         if let Some(health) = self.peers.get_mut(peer) {
-            health.unreachable.pardon(OFTEN, now);
+            health.unreachable.lift(FLAP_WINDOW, now);
             health.heard = now;
         }
     }
@@ -104,10 +104,10 @@ impl PeerHealth {
     /// Returns whether its connections break too often.
     pub(crate) fn connection_broke(&mut self, peer: Peer, now: Time) -> bool {
         let last = &mut self.of(peer).last_break;
-        if last.is_some_and(|last| now.since(last) < SAME_CAUSE) {
+        if last.is_some_and(|last| now.since(last) < SAME_CAUSE_WINDOW) {
             return false;
         }
-        last.replace(now).is_some_and(|last| now.since(last) < OFTEN)
+        last.replace(now).is_some_and(|last| now.since(last) < FLAP_WINDOW)
     }
 
     pub(crate) fn mark_unproductive(&mut self, peer: Peer, until: Time) {
@@ -121,7 +121,7 @@ impl PeerHealth {
     /// A peer claims more pieces than before, so it had only been waiting itself.
     pub(crate) fn made_progress(&mut self, peer: &Peer, interval: Duration, now: Time) {
         if let Some(health) = self.peers.get_mut(peer) {
-            health.unproductive.pardon(interval, now);
+            health.unproductive.lift(interval, now);
         }
     }
 
@@ -154,7 +154,7 @@ impl PeerHealth {
         self.of(peer).idle_at = self.of(peer).idle_at.max(now + self.piece_time() * u32::from(pieces));
     }
 
-    /// A request for so many pieces was referred to the peer.
+    /// A request for this many pieces was referred to the peer.
     pub(crate) fn add_backlog(&mut self, peer: Peer, pieces: u32, now: Time) {
         self.of(peer).idle_at = self.of(peer).idle_at.max(now) + self.piece_time() * pieces;
     }
@@ -179,7 +179,7 @@ impl PeerHealth {
         self.peers.values_mut().for_each(|health| health.heard = now.min(health.heard + stall));
     }
 
-    pub(super) fn tidy(&mut self, now: Time, member: impl Fn(&Peer) -> bool) {
+    pub(super) fn clean_up(&mut self, now: Time, member: impl Fn(&Peer) -> bool) {
         self.peers.retain(|peer, health| health.quarantined_until > now || health.requested > 0 || member(peer));
     }
 }
@@ -189,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unreachability_expires_and_ends_with_a_response() {
+    fn unreachability_ends_by_expiry_or_response() {
         let mut health = PeerHealth::default();
         let (peer, now) = (Peer([1; 32]), Time(1_000_000));
         health.mark_unreachable(peer, now + Duration::from_secs(20));
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_ends_unreachability_once_per_second() {
+    fn message_clears_unreachability_once_per_second() {
         let mut health = PeerHealth::default();
         let (peer, now) = (Peer([1; 32]), Time(10_000_000));
         for (after, reachable) in [(0, true), (100, false), (1100, true)] {
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unproductive_peer_is_not_asked_until_it_delivers() {
+    fn unproductive_peer_is_skipped_until_delivery() {
         let mut health = PeerHealth::default();
         let (peer, now) = (Peer([1; 32]), Time(1_000_000));
         health.mark_unproductive(peer, now + Duration::from_secs(20));
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn claimed_progress_pardons_a_peer_once_per_interval() {
+    fn claimed_progress_counts_once_per_interval() {
         let mut health = PeerHealth::default();
         let (peer, often) = (Peer([1; 32]), Duration::from_secs(6));
         for (seconds, usable) in [(10, true), (13, false), (16, true)] {
@@ -235,14 +235,14 @@ mod tests {
     }
 
     #[test]
-    fn a_quarantine_outlives_signs_of_life_and_membership() {
+    fn quarantine_outlives_messages_and_membership() {
         let mut health = PeerHealth::default();
         let (peer, now) = (Peer([1; 32]), Time(1_000_000));
         let end = now + Duration::from_secs(3600);
         assert!(health.quarantine(peer, now, end));
         assert!(!health.quarantine(peer, now, end), "that is no news");
         health.mark_reachable(&peer);
-        health.tidy(now, |_| false);
+        health.clean_up(now, |_| false);
         assert!(!health.usable(&peer, now) && health.quarantined(&peer, now));
         assert!(health.usable(&peer, end));
     }

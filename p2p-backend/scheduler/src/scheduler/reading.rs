@@ -14,12 +14,12 @@ use crate::protocol::{Origin, PieceAttestation, RequestMode, Sum, Urgency};
 use crate::rules::Rule;
 use crate::scheduler::Scheduler;
 /// How long a credential of this node that the registry refused is not tried for a blob.
-const DENIED_FOR: Duration = Duration::from_secs(300);
+const DENIAL_TTL: Duration = Duration::from_secs(300);
 /// The backoff after a failure, doubled with each further one.
 const BACKOFF: Duration = Duration::from_millis(250);
-/// Readers fail after so many failures and so much time; until then a peer may bring the piece.
-const MOST_FAILURES: u32 = 5;
-const LEAST_PATIENCE: Duration = Duration::from_secs(10);
+/// Readers fail after this many failures and so much time; until then a peer may bring the piece.
+const MAX_FAILURES: u32 = 5;
+const MIN_RETRY_TIME: Duration = Duration::from_secs(10);
 /// Pieces in one read of a node without peers; with peers a read ends with its group.
 pub const LONGEST_READ: u32 = 8;
 
@@ -60,7 +60,7 @@ impl Scheduler {
         };
         let access @ Access { caller, .. } = Access { caller: credential.caller(), object, origin: origin.clone() };
         let is_authorized = self.auth.is_fresh(&access, now);
-        // A node that may be refused tells the depth that it would have then.
+        // A node that may be refused announces the depth that it would have then.
         let depth =
             if is_authorized || (first.lease_from().is_some() && caller.is_some()) { 0 } else { lessor_depth(first) };
         // A blob that a peer is receiving whole is taken a second time only if waiting does not help.
@@ -183,7 +183,7 @@ impl Scheduler {
         let (me, attestations) = (self.peers.me, &mut self.catalog.entry(object).attestations);
         if provenance == Provenance::Registry {
             let finding = attestations.read(piece, me, sum);
-            self.judge(&finding, at);
+            self.apply_finding(&finding, at);
         } else {
             attestations.attested(piece, PieceAttestation { by: me, sum });
         }
@@ -266,8 +266,8 @@ impl Scheduler {
             if matches!(end, ReadEnd::Failed | ReadEnd::TimedOut | ReadEnd::Invalid) {
                 download.attempts.registry_failures += 1;
                 failures = failures.max(download.attempts.registry_failures);
-                if download.attempts.registry_failures >= MOST_FAILURES
-                    && download.progress.elapsed(now) >= LEAST_PATIENCE
+                if download.attempts.registry_failures >= MAX_FAILURES
+                    && download.progress.elapsed(now) >= MIN_RETRY_TIME
                 {
                     hopeless.push(at);
                 }
@@ -282,14 +282,14 @@ impl Scheduler {
             ReadEnd::Failed | ReadEnd::TimedOut => self.registries.back_off(origin, backoff(1), now),
             // That concerns this blob only, and a peer's size may be the cause.
             ReadEnd::Invalid => {
-                if let BlobSize::Hearsay(_) = blob.size {
+                if let BlobSize::Requested(_) = blob.size {
                     blob.size = BlobSize::Unknown;
                 }
                 blob.registry.invalid_until = now + backoff(2);
             }
             ReadEnd::Denied => {
                 if is_own {
-                    blob.registry.denied_until = now + DENIED_FOR;
+                    blob.registry.denied_until = now + DENIAL_TTL;
                 }
                 self.checked(&read.request.access(), Verdict::Denied);
             }

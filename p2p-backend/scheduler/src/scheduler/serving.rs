@@ -15,10 +15,10 @@ use crate::view::Peer;
 
 /// The latest first keepalive; before the peer hedges.
 const FIRST_KEEPALIVE: Duration = Duration::from_millis(20);
-/// A registry that sends nothing for so long within a piece has paused.
-const HELD_UP: Duration = Duration::from_millis(500);
+/// A registry that sends nothing for this long within a piece has paused.
+const REGISTRY_STALL: Duration = Duration::from_millis(500);
 /// A receiver of less than 17 KiB/s is cut off.
-const LONGEST_UPLOAD: Duration = Duration::from_secs(60);
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Scheduler {
     pub(super) fn requested(&mut self, peer: Peer, incoming: IncomingId, request: PieceRequest) {
@@ -46,7 +46,7 @@ impl Scheduler {
         }
         self.uploads.close_if_done(&mut self.cx, incoming);
         if let Some(request) = self.uploads.get(incoming) {
-            // A waiting peer can take waiters of its own as soon as it knows its depth.
+            // A waiting peer can accept waiters itself as soon as it knows its depth.
             let delay = if request.waiting().is_empty() { FIRST_KEEPALIVE } else { Duration::ZERO };
             self.cx.set_timer(now + delay, Timer::Incoming(incoming));
         }
@@ -82,7 +82,7 @@ impl Scheduler {
         let (now, is_configured) = (self.cx.now, self.cx.config.reads(&request.origin));
         let blob = self.track(request.object);
         if is_configured {
-            blob.size.hear(request.size);
+            blob.size.note_requested(request.size);
             blob.offer_origin(&request.origin, false);
         }
         let have = blob.bound(request.have);
@@ -264,7 +264,7 @@ impl Scheduler {
         let (scope, below, waiting, queued) = (request.scope, request.below, request.waiting(), request.queued());
         let (is_first, due) =
             (!std::mem::replace(&mut request.acknowledged, true), request.idle_since + FIRST_KEEPALIVE);
-        if sending_since.is_some_and(|since| now.since(since) >= LONGEST_UPLOAD) {
+        if sending_since.is_some_and(|since| now.since(since) >= UPLOAD_TIMEOUT) {
             return self.abort(id);
         }
         // No frame fits into a piece, so one that the registry holds up is kept alive on another connection.
@@ -286,8 +286,8 @@ impl Scheduler {
                 }
             }
             let backoff = self.registries.backoff(self.catalog.origin(scope.object), now).unwrap_or(now).since(now);
-            // A registry that has paused is in trouble too, and peers that hear so from several home nodes wait longer.
-            let has_paused = scope.places(Mask::ALL).any(|at| self.is_held_up(at, HELD_UP));
+            // A stalled registry is failing too, and peers wait longer if several home nodes report that.
+            let has_paused = scope.places(Mask::ALL).any(|at| self.is_held_up(at, REGISTRY_STALL));
             let retry_after = u32::try_from(backoff.as_millis()).unwrap_or(u32::MAX).max(has_paused.into());
             for (depth, mask) in by_depth {
                 self.cx.answer(id, Frame::Pending { mask, depth: Some(depth), retry_after });
@@ -303,7 +303,7 @@ impl Scheduler {
         }
     }
 
-    /// Whether the registry has sent no byte of a begun piece for so long.
+    /// Whether the registry has sent no byte of a begun piece for this long.
     fn is_held_up(&self, at: Place, time: Duration) -> bool {
         self.downloads.is(at, |download| self.cx.now.since(download.progress.last) >= time)
             && self.reads.is_streaming(at)

@@ -1,4 +1,4 @@
-//! Who gets what.
+//! Authorization of callers.
 
 use std::sync::atomic::Ordering;
 
@@ -6,21 +6,21 @@ use super::origin::{CHALLENGE, Mode};
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cached_private_blob_is_for_those_alone_whom_the_registry_lets_in() {
+async fn cached_private_blob_needs_authorization() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
-    let content = noise(2 * MIB, 10);
+    let content = random_bytes(2 * MIB, 10);
     let path = origin.blob("private/x", &content);
     let digest = path.rsplit('/').next().unwrap();
     origin.only("private/x", "Bearer good");
     origin.only("own/y", "Bearer other");
     let node = Node::start(dir.path(), &origin, "").await;
 
-    let (status, headers, _) = tell(node.get(&path)).await;
+    let (status, headers, _) = send(node.get(&path)).await;
     assert_eq!(status, 401);
     assert_eq!(headers["www-authenticate"], CHALLENGE, "the challenge is passed on as it is");
     assert!(!headers.contains_key("x-dragonfly-error-type"), "it is the registry's answer, not our trouble");
-    let (status, _, body) = tell(node.get(&path).header("Authorization", "Bearer good")).await;
+    let (status, _, body) = send(node.get(&path).header("Authorization", "Bearer good")).await;
     assert!(status == 200 && body == content);
     node.until("nydus_p2p_finished_blobs_total", 1).await;
     let served = node.metric("nydus_p2p_served_bytes_total").await;
@@ -46,7 +46,7 @@ async fn a_cached_private_blob_is_for_those_alone_whom_the_registry_lets_in() {
                 if let Some(range) = range {
                     request = request.header("Range", range);
                 }
-                let (status, _, body) = tell(request).await;
+                let (status, _, body) = send(request).await;
                 assert_eq!(status, wanted, "{path} as {authorization:?}");
                 assert!(!body.windows(8).any(|window| content.windows(8).take(64).any(|known| known == window)));
             }
@@ -55,86 +55,86 @@ async fn a_cached_private_blob_is_for_those_alone_whom_the_registry_lets_in() {
     assert_eq!(node.metric("nydus_p2p_served_bytes_total").await, served, "not a byte went out");
 
     let sent = origin.sent.load(Ordering::SeqCst);
-    let (status, _, body) = tell(node.get(&path).header("Authorization", "Bearer good")).await;
+    let (status, _, body) = send(node.get(&path).header("Authorization", "Bearer good")).await;
     assert!(status == 200 && body == content);
-    assert_eq!(origin.sent.load(Ordering::SeqCst), sent, "who may, gets it from the cache");
+    assert_eq!(origin.sent.load(Ordering::SeqCst), sent, "an authorized caller is served from the cache");
 
     origin.set(Mode::Status(503));
-    let (status, _, body) = tell(node.get(&path).header("Authorization", "Bearer good")).await;
+    let (status, _, body) = send(node.get(&path).header("Authorization", "Bearer good")).await;
     assert!(status == 200 && body == content, "a known grant outlives the registry");
-    let (status, headers, _) = tell(node.get(&path).header("Authorization", "Bearer new")).await;
-    assert_eq!(status, 503, "whom nobody can vouch for is refused");
+    let (status, headers, _) = send(node.get(&path).header("Authorization", "Bearer new")).await;
+    assert_eq!(status, 503, "a caller without a grant is refused");
     assert_eq!(headers["x-dragonfly-error-type"], "proxy");
     origin.set(Mode::Status(429));
-    let (status, headers, _) = tell(node.get(&path).header("Authorization", "Bearer new")).await;
+    let (status, headers, _) = send(node.get(&path).header("Authorization", "Bearer new")).await;
     assert_eq!((status, headers["retry-after"].to_str().unwrap()), (429, "7"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_right_to_a_cached_blob_that_lies_elsewhere_costs_one_request() {
+async fn redirected_blob_authorizes_in_one_request() {
     let dir = tempfile::tempdir().unwrap();
     let (origin, elsewhere) = (Origin::start().await, Origin::start().await);
-    let content = noise(2 * MIB, 12);
+    let content = random_bytes(2 * MIB, 12);
     let path = origin.blob("private/x", &content);
     elsewhere.blob("private/x", &content);
-    origin.set(Mode::Elsewhere(format!("http://{}", elsewhere.address)));
+    origin.set(Mode::Redirect(format!("http://{}", elsewhere.address)));
     let node = Node::start(dir.path(), &origin, "").await;
     let read = async |caller: &str| {
         origin.only("private/x", caller);
-        let (status, _, body) = tell(node.get(&path).header("Authorization", caller)).await;
+        let (status, _, body) = send(node.get(&path).header("Authorization", caller)).await;
         assert!(status == 200 && body == content);
         (origin.seen().len(), elsewhere.seen().len())
     };
     let before = read("Bearer one").await;
     node.until("nydus_p2p_finished_blobs_total", 1).await;
-    assert_eq!(read("Bearer two").await, (before.0 + 1, before.1), "the redirect says that it may");
+    assert_eq!(read("Bearer two").await, (before.0 + 1, before.1), "the redirect authorizes the caller");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_anybody_may_read_costs_the_next_caller_no_question() {
+async fn public_blob_needs_no_second_check() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     let path = origin.blob("open", b"for all");
     let node = Node::start(dir.path(), &origin, "").await;
     assert_eq!(node.whole(&path).await, b"for all");
     let before = origin.seen().len();
-    let (status, _, body) = tell(node.get(&path).header("Authorization", "Bearer anything")).await;
+    let (status, _, body) = send(node.get(&path).header("Authorization", "Bearer anything")).await;
     assert_eq!((status, &body[..]), (200, &b"for all"[..]));
     assert_eq!(origin.seen().len(), before);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_goes_to_its_registry_and_nowhere_else() {
+async fn token_goes_only_to_its_registry() {
     let dir = tempfile::tempdir().unwrap();
     let (origin, other) = (Origin::start().await, Origin::start().await);
-    let content = noise(3 * MIB, 11);
+    let content = random_bytes(3 * MIB, 11);
     let path = origin.blob("private", &content);
     other.blob("private", &content);
     origin.only("private", "Bearer good");
-    origin.set(Mode::Elsewhere(format!("http://{}", other.address)));
+    origin.set(Mode::Redirect(format!("http://{}", other.address)));
     let node = Node::start(dir.path(), &origin, "").await;
     for range in ["bytes=0-9", "bytes=2097152-2097160"] {
-        let (status, _, _) = tell(node.get(&path).header("Authorization", "Bearer good").header("Range", range)).await;
+        let (status, _, _) = send(node.get(&path).header("Authorization", "Bearer good").header("Range", range)).await;
         assert_eq!(status, 206);
     }
     assert!(other.seen().iter().all(|seen| seen.authorization.is_none()));
     assert_eq!(origin.seen().len(), 1, "the second piece was asked where the first was found: {:?}", origin.seen());
-    // The place dies; the registry is asked again.
+    // The redirect target expires, so the registry is asked again.
     other.set(Mode::Status(403));
     origin.set(Mode::Plain);
     let request = node.get(&path).header("Authorization", "Bearer good").header("Range", "bytes=1048576-1048580");
-    assert_eq!(tell(request).await.2, content[MIB..MIB + 5]);
+    assert_eq!(send(request).await.2, content[MIB..MIB + 5]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mirror_that_starts_while_the_registry_is_down_serves_those_whom_it_let_in_before() {
+async fn saved_grants_serve_restart_during_outage() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
-    let content = noise(2 * MIB, 12);
+    let content = random_bytes(2 * MIB, 12);
     let (private, open) = (origin.blob("private", &content), origin.blob("open", &content));
     origin.only("private", "Bearer good");
     let get = async |node: &Node, path: &str, token: &str| {
-        let (status, _, body) = tell(node.get(path).header("Authorization", token)).await;
+        let (status, _, body) = send(node.get(path).header("Authorization", token)).await;
         (status, body == content)
     };
     let node = Node::start(dir.path(), &origin, "").await;
@@ -145,29 +145,29 @@ async fn a_mirror_that_starts_while_the_registry_is_down_serves_those_whom_it_le
     let node = Node::start(dir.path(), &origin, "").await;
     assert_eq!(get(&node, &private, "Bearer good").await, (200, true));
     assert_eq!(get(&node, &open, "Bearer any").await, (200, true));
-    assert_eq!(get(&node, &private, "Bearer other").await, (503, false), "whom nobody can vouch for is refused");
-    // The registry is back and has changed its mind: its word counts, not what was written down.
+    assert_eq!(get(&node, &private, "Bearer other").await, (503, false), "a caller without a grant is refused");
+    // The registry is back and has revoked the access, which overrides the saved grant.
     origin.set(Mode::Plain);
     origin.only("private", "Bearer new");
     assert_eq!(get(&node, &private, "Bearer good").await, (401, false));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_comes_without_a_token_during_an_outage_is_known_by_the_mark_of_its_credential() {
+async fn mark_identifies_tokenless_caller_during_outage() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
-    let content = noise(2 * MIB, 13);
+    let content = random_bytes(2 * MIB, 13);
     let path = origin.blob("private", &content);
     origin.only("private", "Bearer good");
     let get = async |node: &Node, mark: &str, token: Option<&str>| {
         let request = node.get(&path).header("X-Shoal-Caller", mark);
         let request = token.into_iter().fold(request, |request, token| request.header("Authorization", token));
-        let (status, _, body) = tell(request).await;
+        let (status, _, body) = send(request).await;
         (status, body == content)
     };
     let node = Node::start(dir.path(), &origin, "").await;
     assert_eq!(get(&node, "ann", Some("Bearer good")).await, (200, true));
-    assert_eq!(get(&node, "ann", None).await, (401, false), "where the registry can be asked, its word counts");
+    assert_eq!(get(&node, "ann", None).await, (401, false), "a reachable registry decides");
     origin.set(Mode::Status(503));
     for token in [None, Some("Bearer old")] {
         assert_eq!(get(&node, "ann", token).await, (200, true));
@@ -176,7 +176,7 @@ async fn who_comes_without_a_token_during_an_outage_is_known_by_the_mark_of_its_
     node.stop().await;
     let node = Node::start(dir.path(), &origin, "").await;
     assert_eq!(get(&node, "ann", None).await, (200, true));
-    // The registry is back, and says that she may not any more.
+    // The registry is back, and denies the access.
     origin.set(Mode::Status(403));
     assert_eq!(get(&node, "ann", Some("Bearer good")).await, (403, false));
     origin.set(Mode::Status(503));
@@ -184,24 +184,24 @@ async fn who_comes_without_a_token_during_an_outage_is_known_by_the_mark_of_its_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_waits_for_a_silent_registry_whom_it_let_in_before() {
+async fn stale_grant_skips_silent_registry() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     let path = origin.blob("private", b"secret thing");
     origin.only("private", "Bearer good");
     let node = Node::start(dir.path(), &origin, "[timeouts]\nfirst_byte_registry = \"500ms\"").await;
-    let get = async || tell(node.get(&path).header("Authorization", "Bearer good").header("Range", "bytes=0-")).await.0;
+    let get = async || send(node.get(&path).header("Authorization", "Bearer good").header("Range", "bytes=0-")).await.0;
     assert_eq!(get().await, 206);
     node.stop().await;
     let node = Node::start(dir.path(), &origin, "[timeouts]\nfirst_byte_registry = \"500ms\"").await;
-    let get = async || tell(node.get(&path).header("Authorization", "Bearer good").header("Range", "bytes=0-")).await.0;
+    let get = async || send(node.get(&path).header("Authorization", "Bearer good").header("Range", "bytes=0-")).await.0;
     origin.set(Mode::Silent);
     let asked = origin.seen().len();
     for _ in 0..5 {
         assert_eq!(get().await, 206);
     }
     assert_eq!(origin.seen().len(), asked + 1, "one caller waited for all");
-    // It is asked again by and by, and its word counts.
+    // The registry is rechecked periodically, and its answer wins.
     origin.set(Mode::Plain);
     origin.only("private", "Bearer new");
     while get().await != 401 {
@@ -209,8 +209,8 @@ async fn nobody_waits_for_a_silent_registry_whom_it_let_in_before() {
     }
 }
 
-/// A node that lends `puller` with the password `pass`.
-async fn lender(dir: &Path, origin: &Arc<Origin>) -> Node {
+/// Starts a node with the account `puller` and the password `pass`.
+async fn node_with_account(dir: &Path, origin: &Arc<Origin>) -> Node {
     let password = dir.join("password");
     std::fs::write(&password, "pass\n").unwrap();
     let mut config = config(&dir.join("data"), &[origin], "");
@@ -224,20 +224,20 @@ async fn lender(dir: &Path, origin: &Arc<Origin>) -> Node {
 const PULLER: &str = "Basic cHVsbGVyOnBhc3M=";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lent_account_is_used_for_callers_without_their_own() {
+async fn configured_account_serves_anonymous_callers() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     let path = origin.blob("private", b"secret thing");
     origin.only("private", PULLER);
     origin.challenge("Basic realm=\"r\"");
-    let node = lender(dir.path(), &origin).await;
+    let node = node_with_account(dir.path(), &origin).await;
     assert_eq!(node.whole(&path).await, b"secret thing");
-    let (status, ..) = tell(node.get(&path).header("Authorization", "Basic bad")).await;
-    assert_eq!(status, 200, "who asks with a wrong name could have asked with none");
+    let (status, ..) = send(node.get(&path).header("Authorization", "Basic bad")).await;
+    assert_eq!(status, 200, "a wrong credential gets what an anonymous caller gets");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lent_account_gets_tokens_and_callers_with_their_own_are_told_the_challenge() {
+async fn configured_account_gets_tokens_others_get_challenge() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     let (path, other) = (origin.blob("private", b"secret thing"), origin.blob("closed", b"other thing"));
@@ -254,10 +254,10 @@ async fn a_lent_account_gets_tokens_and_callers_with_their_own_are_told_the_chal
     let challenge = format!("Bearer realm=\"http://{}/t\",service=\"s\"", listener.local_addr().unwrap());
     tokio::spawn(async move { axum::serve(listener, service).await });
     origin.challenge(&challenge);
-    let node = lender(dir.path(), &origin).await;
+    let node = node_with_account(dir.path(), &origin).await;
     assert_eq!(node.whole(&path).await, b"secret thing");
     assert_eq!(*asked.lock().unwrap(), [("/t".to_owned(), Some(PULLER.to_owned()))]);
-    let (status, headers, _) = tell(node.get(&other).header("Authorization", "Bearer wrong")).await;
+    let (status, headers, _) = send(node.get(&other).header("Authorization", "Bearer wrong")).await;
     assert_eq!((status, headers["www-authenticate"].to_str().unwrap()), (401, &*challenge), "theirs is relayed");
     assert_eq!(asked.lock().unwrap().len(), 1, "and no token is got in their name");
 }

@@ -1,4 +1,4 @@
-//! What the disk keeps, loses, and refuses.
+//! Persistence, eviction and full disks.
 
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::Ordering;
@@ -11,10 +11,10 @@ fn data_files(dir: &Path) -> Vec<std::path::PathBuf> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restart_keeps_what_is_good_and_reads_again_what_is_not() {
+async fn restart_keeps_good_pieces_and_refetches_bad() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
-    let content = noise(4 * MIB + 9, 20);
+    let content = random_bytes(4 * MIB + 9, 20);
     let path = origin.blob("a", &content);
     let node = Node::start(dir.path(), &origin, "").await;
     assert!(node.whole(&path).await == content);
@@ -54,7 +54,7 @@ async fn a_restart_keeps_what_is_good_and_reads_again_what_is_not() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_process_owns_a_data_directory() {
+async fn data_dir_has_one_owner() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     let node = Node::start(dir.path(), &origin, "").await;
@@ -65,20 +65,20 @@ async fn one_process_owns_a_data_directory() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_quota_evicts_what_was_unused_for_longest_and_never_what_is_read() {
+async fn quota_evicts_lru_but_not_pinned() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
-    let contents: Vec<Vec<u8>> = (0..4).map(|seed| noise(6 * MIB, 30 + seed)).collect();
+    let contents: Vec<Vec<u8>> = (0..4).map(|seed| random_bytes(6 * MIB, 30 + seed)).collect();
     let paths: Vec<String> = contents.iter().map(|content| origin.blob("a", content)).collect();
     let node = Node::start(dir.path(), &origin, "quota = \"20MiB\"").await;
     for number in [0, 1, 2, 0] {
         assert!(node.whole(&paths[number]).await == contents[number]);
     }
-    // Until it is compared with its name a blob is in use, and others have to leave in its place.
+    // A blob is pinned until its digest is checked, and others would be evicted instead.
     node.until("nydus_p2p_finished_blobs_total", 3).await;
     let before = origin.sent.load(Ordering::SeqCst);
     assert!(node.whole(&paths[3]).await == contents[3]);
-    // A reader has its bytes before the last of them are kept.
+    // A reader gets its bytes before the last of them are stored.
     node.until("nydus_p2p_evictions_total", 1).await;
     assert!(node.metric("nydus_p2p_disk_usage_bytes").await <= 20 << 20);
     assert!(node.whole(&paths[0]).await == contents[0]);
@@ -87,26 +87,20 @@ async fn the_quota_evicts_what_was_unused_for_longest_and_never_what_is_read() {
     assert_eq!(origin.sent.load(Ordering::SeqCst) - before, 12 << 20, "the one that was not is gone");
 
     // A blob larger than the whole quota, while others are evicted for it, is still served.
-    let large = noise(30 * MIB, 40);
+    let large = random_bytes(30 * MIB, 40);
     let path = origin.blob("a", &large);
     assert!(node.whole(&path).await == large);
     assert!(node.metric("nydus_p2p_disk_usage_bytes").await <= 20 << 20);
     assert!(node.metric("nydus_p2p_unkept_pieces_total").await > 0);
 }
 
-#[expect(clippy::print_stderr, reason = "a skipped test says so")]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_disk_does_not_stand_in_the_way() {
+async fn full_disk_still_serves() {
     let dir = tempfile::tempdir().unwrap();
     let flags = nix::mount::MsFlags::empty();
     if let Err(error) = nix::mount::mount(Some("tmpfs"), dir.path(), Some("tmpfs"), flags, Some("size=4m,nr_inodes=64"))
     {
-        assert!(
-            std::env::var_os("CI").is_none(),
-            "no tmpfs can be mounted ({error}), and in CI nothing may be skipped"
-        );
-        eprintln!("skipped: mounting a small tmpfs is not allowed here: {error}");
-        return;
+        return nydus_test_support::needs::skip(format_args!("permission to mount a tmpfs ({error})"));
     }
     struct Mounted<'a>(&'a Path);
     impl Drop for Mounted<'_> {
@@ -118,7 +112,7 @@ async fn a_full_disk_does_not_stand_in_the_way() {
     let origin = Origin::start().await;
     let node = Node::start(dir.path(), &origin, "").await;
     for seed in [50, 51] {
-        let content = noise(9 * MIB + 1, seed);
+        let content = random_bytes(9 * MIB + 1, seed);
         let path = origin.blob("a", &content);
         assert!(node.whole(&path).await == content);
         let (status, _, part) = node.part(&path, "bytes=8388600-8388700").await;
@@ -129,13 +123,13 @@ async fn a_full_disk_does_not_stand_in_the_way() {
     let health = node.client.get(format!("http://{}/healthy", node.health)).send().await.unwrap();
     assert_eq!(health.status(), 200, "a full disk is met");
 
-    // Not even room for the names of its files: what nobody reads has to leave for them, too.
+    // Without free inodes, unused blobs are evicted too.
     let fill = |number: usize| std::fs::File::create(dir.path().join(format!("filler{number}")));
     assert!((0..64).any(|number| fill(number).is_err()));
     let evicted = node.metric("nydus_p2p_evictions_total").await;
-    let content = noise(3 * MIB, 52);
+    let content = random_bytes(3 * MIB, 52);
     let path = origin.blob("a", &content);
-    // A reader has its bytes before their write fails and makes room, so the next one may join a piece that is not kept.
+    // A reader gets its bytes before their write fails and evicts, so the next one may join a piece that is not stored.
     let mut tries = 0..100;
     while node.metric("nydus_p2p_finished_blobs_total").await == 0 {
         assert!(tries.next().is_some(), "the blob is never cached");

@@ -1,4 +1,4 @@
-//! A registry to test against: real HTTP, real ranges, and every fault on demand.
+//! A mock registry with real HTTP, ranges and injected faults.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -19,23 +19,23 @@ use tokio::sync::watch;
 
 pub(super) const CHALLENGE: &str = "Bearer realm=\"https://auth.example/token\",service=\"reg\",scope=\"x\"";
 
-/// How it behaves.
+/// The registry's behavior.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Mode {
     Plain,
     /// Bodies stop after their first 64 KiB until the gate opens.
     Gated,
-    /// 200 and everything, whatever the range.
+    /// Sends 200 and the whole blob for any range.
     NoRanges,
-    /// The same without saying how much, and HEAD knows only blobs that were read.
-    Bare,
-    /// Blobs are thought about until the gate opens.
+    /// The same without a length, and HEAD finds only blobs that were read.
+    NoLength,
+    /// Blob responses wait until the gate opens.
     Slow,
-    /// This status and these words for everything.
-    Says(u16, &'static str),
+    /// This status and body for every request.
+    StatusWithBody(u16, &'static str),
     /// A Content-Range one byte off.
     WrongRange,
-    /// Bodies end after so many bytes, with a broken connection.
+    /// The connection breaks after this many bytes of a body.
     CutAfter(usize),
     /// This status for everything.
     Status(u16),
@@ -43,8 +43,8 @@ pub(super) enum Mode {
     GetStatus(u16),
     /// HEAD is answered with 405.
     NoHead,
-    /// Blobs are at another host.
-    Elsewhere(String),
+    /// Redirects blobs to another host.
+    Redirect(String),
     /// Requests are accepted and never answered.
     Silent,
     /// A web page with 200.
@@ -52,7 +52,7 @@ pub(super) enum Mode {
     /// Blobs with a Content-Encoding.
     Encoded,
     /// Every byte of every blob is flipped.
-    Lies,
+    Corrupt,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -67,8 +67,8 @@ pub(super) struct Seen {
 #[derive(Debug)]
 pub(super) struct Origin {
     pub(super) address: SocketAddr,
-    things: Mutex<HashMap<String, (String, Bytes)>>,
-    /// Who may read which repository; a repository that is not here is for all.
+    objects: Mutex<HashMap<String, (String, Bytes)>>,
+    /// The accepted `Authorization` values per repository; other repositories are public.
     tokens: Mutex<HashMap<String, Vec<String>>>,
     seen: Mutex<Vec<Seen>>,
     mode: Mutex<Mode>,
@@ -96,7 +96,7 @@ impl Origin {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let origin = Arc::new(Self {
             address: listener.local_addr().unwrap(),
-            things: Mutex::default(),
+            objects: Mutex::default(),
             tokens: Mutex::default(),
             seen: Mutex::default(),
             mode: Mutex::new(Mode::Plain),
@@ -121,26 +121,26 @@ impl Origin {
     /// Puts a blob into a repository; returns its path.
     pub(super) fn blob(&self, repo: &str, bytes: &[u8]) -> String {
         let path = format!("/v2/{repo}/blobs/{}", sha256(bytes));
-        let thing = ("application/octet-stream".into(), Bytes::copy_from_slice(bytes));
-        self.things.lock().unwrap().insert(path.clone(), thing);
+        let object = ("application/octet-stream".into(), Bytes::copy_from_slice(bytes));
+        self.objects.lock().unwrap().insert(path.clone(), object);
         path
     }
 
     /// Puts a manifest under a tag and its digest; returns the path by digest.
     pub(super) fn manifest(&self, repo: &str, tag: &str, body: &str) -> String {
-        let thing = ("application/vnd.oci.image.manifest.v1+json".to_owned(), Bytes::copy_from_slice(body.as_bytes()));
+        let object = ("application/vnd.oci.image.manifest.v1+json".to_owned(), Bytes::copy_from_slice(body.as_bytes()));
         let path = format!("/v2/{repo}/manifests/{}", sha256(body.as_bytes()));
-        let mut things = self.things.lock().unwrap();
-        things.insert(format!("/v2/{repo}/manifests/{tag}"), thing.clone());
-        things.insert(path.clone(), thing);
+        let mut objects = self.objects.lock().unwrap();
+        objects.insert(format!("/v2/{repo}/manifests/{tag}"), object.clone());
+        objects.insert(path.clone(), object);
         path
     }
 
     /// Lists no referrers for a digest; returns the path.
     pub(super) fn referrers(&self, repo: &str, digest: &str) -> String {
-        let thing = ("application/vnd.oci.image.index.v1+json".to_owned(), Bytes::from_static(b"{}"));
+        let object = ("application/vnd.oci.image.index.v1+json".to_owned(), Bytes::from_static(b"{}"));
         let path = format!("/v2/{repo}/referrers/{digest}");
-        self.things.lock().unwrap().insert(path.clone(), thing);
+        self.objects.lock().unwrap().insert(path.clone(), object);
         path
     }
 
@@ -156,7 +156,7 @@ impl Origin {
         *self.mode.lock().unwrap() = mode;
     }
 
-    /// Says to whom it does not know what it wants to see.
+    /// Sets the challenge for unauthorized callers.
     pub(super) fn challenge(&self, text: &str) {
         *self.challenge.lock().unwrap() = text.parse().unwrap();
     }
@@ -169,7 +169,7 @@ impl Origin {
         self.seen.lock().unwrap().clone()
     }
 
-    /// Returns the ranges that were asked for by GET.
+    /// Returns the ranges requested with GET.
     pub(super) fn gets(&self) -> Vec<(u64, u64)> {
         let gets = self.seen().into_iter().filter(|seen| seen.method == Method::GET);
         gets.filter_map(|seen| seen.range).collect()
@@ -210,12 +210,12 @@ impl Origin {
             }
             Mode::Silent => std::future::pending().await,
             Mode::Slow if blob => drop(self.gate.subscribe().wait_for(|open| *open).await),
-            Mode::Says(status, words) => {
+            Mode::StatusWithBody(status, words) => {
                 *answer.status_mut() = (*status).try_into().unwrap();
                 *answer.body_mut() = Body::from(*words);
                 return answer;
             }
-            Mode::Bare if blob && !get && !known => {
+            Mode::NoLength if blob && !get && !known => {
                 *answer.status_mut() = http::StatusCode::NOT_FOUND;
                 return answer;
             }
@@ -239,16 +239,16 @@ impl Origin {
             answer.headers_mut().insert("www-authenticate", self.challenge.lock().unwrap().clone());
             return answer;
         }
-        if let (Mode::Elsewhere(place), true) = (&mode, blob) {
+        if let (Mode::Redirect(place), true) = (&mode, blob) {
             *answer.status_mut() = http::StatusCode::TEMPORARY_REDIRECT;
             answer.headers_mut().insert(LOCATION, format!("{place}{path}").parse().unwrap());
             return answer;
         }
-        let Some((kind, mut bytes)) = self.things.lock().unwrap().get(&path).cloned() else {
+        let Some((kind, mut bytes)) = self.objects.lock().unwrap().get(&path).cloned() else {
             *answer.status_mut() = http::StatusCode::NOT_FOUND;
             return answer;
         };
-        if mode == Mode::Lies {
+        if mode == Mode::Corrupt {
             bytes = bytes.iter().map(|byte| !byte).collect();
         }
         answer.headers_mut().insert(CONTENT_TYPE, kind.parse().unwrap());
@@ -262,12 +262,12 @@ impl Origin {
             answer.headers_mut().insert("docker-content-digest", sha256(&bytes).parse().unwrap());
         }
         if !get {
-            if mode != Mode::Bare {
+            if mode != Mode::NoLength {
                 answer.headers_mut().insert(CONTENT_LENGTH, bytes.len().into());
             }
             return answer;
         }
-        if let Some((first, last)) = range.filter(|_| !matches!(mode, Mode::NoRanges | Mode::Bare)) {
+        if let Some((first, last)) = range.filter(|_| !matches!(mode, Mode::NoRanges | Mode::NoLength)) {
             let total = bytes.len() as u64;
             if first >= total {
                 *answer.status_mut() = http::StatusCode::RANGE_NOT_SATISFIABLE;
@@ -280,7 +280,7 @@ impl Origin {
             let value = format!("bytes {}-{}/{total}", first + off, last + off);
             answer.headers_mut().insert(CONTENT_RANGE, value.parse().unwrap());
         }
-        if mode != Mode::Bare {
+        if mode != Mode::NoLength {
             answer.headers_mut().insert(CONTENT_LENGTH, bytes.len().into());
         }
         self.bodies.fetch_add(1, Ordering::SeqCst);

@@ -1,4 +1,4 @@
-//! Ranges against a slice.
+//! Compares range responses with slices of the content.
 
 use std::sync::OnceLock;
 
@@ -24,7 +24,7 @@ impl Asked {
         }
     }
 
-    /// What a slice of the content says; none where there is nothing.
+    /// Returns the expected offset and bytes; none if the range is unsatisfiable.
     fn of<'c>(&self, content: &'c [u8]) -> Option<(usize, &'c [u8])> {
         let size = content.len();
         let (start, end) = match *self {
@@ -53,7 +53,7 @@ fn asked() -> impl Strategy<Value = Asked> {
     ]
 }
 
-struct Bed {
+struct Fixture {
     runtime: tokio::runtime::Runtime,
     node: Node,
     path: String,
@@ -61,18 +61,18 @@ struct Bed {
     _dir: tempfile::TempDir,
 }
 
-fn bed() -> &'static Bed {
-    static BED: OnceLock<Bed> = OnceLock::new();
-    BED.get_or_init(|| {
+fn fixture() -> &'static Fixture {
+    static FIXTURE: OnceLock<Fixture> = OnceLock::new();
+    FIXTURE.get_or_init(|| {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let dir = tempfile::tempdir().unwrap();
-        let content = noise(SIZE as usize, 6);
+        let content = random_bytes(SIZE as usize, 6);
         let (node, path) = runtime.block_on(async {
             let origin = Origin::start().await;
             let path = origin.blob("a", &content);
             (Node::start(dir.path(), &origin, "").await, path)
         });
-        Bed { runtime, node, path, content, _dir: dir }
+        Fixture { runtime, node, path, content, _dir: dir }
     })
 }
 
@@ -80,20 +80,20 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 96, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn an_answer_to_a_range_is_the_slice_and_says_so(asked in asked(), anew in any::<bool>()) {
-        let bed = bed();
-        bed.runtime.block_on(async {
-            let mut request = bed.node.get(&bed.path);
+    fn range_response_matches_slice(asked in asked(), refetch in any::<bool>()) {
+        let fixture = fixture();
+        fixture.runtime.block_on(async {
+            let mut request = fixture.node.get(&fixture.path);
             if let Some(header) = asked.header() {
                 request = request.header("Range", header);
             }
-            if anew {
+            if refetch {
                 // Half of the answers come over the registry again, half from the cache.
                 request = request.header("X-Shoal-No-Peer", "1");
             }
-            let (status, headers, body) = tell(request).await;
-            let told = |name: &str| headers.get(name).map(|value| value.to_str().unwrap().to_owned());
-            match (asked.of(&bed.content), &asked) {
+            let (status, headers, body) = send(request).await;
+            let header_text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap().to_owned());
+            match (asked.of(&fixture.content), &asked) {
                 (Some((_, slice)), Asked::Nothing) => {
                     assert_eq!(status, 200);
                     assert!(body == slice);
@@ -102,14 +102,14 @@ proptest! {
                     assert_eq!(status, 206);
                     assert!(body == slice);
                     let range = format!("bytes {start}-{}/{SIZE}", start + slice.len() - 1);
-                    assert_eq!(told("content-range"), Some(range));
+                    assert_eq!(header_text("content-range"), Some(range));
                 }
                 (None, _) => {
                     assert_eq!(status, 416);
-                    assert_eq!(told("content-range"), Some(format!("bytes */{SIZE}")));
+                    assert_eq!(header_text("content-range"), Some(format!("bytes */{SIZE}")));
                 }
             }
-            assert_eq!(told("content-length"), Some(body.len().to_string()));
+            assert_eq!(header_text("content-length"), Some(body.len().to_string()));
         });
     }
 }

@@ -1,4 +1,4 @@
-//! Registries and mirrors that are slow, odd, dead or lying.
+//! Slow, malformed, dead and corrupt upstreams.
 
 use std::sync::atomic::Ordering;
 
@@ -11,23 +11,23 @@ fn behind(mirror: &str, trusted: bool) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_second_node_gets_its_bytes_from_the_first() {
+async fn second_node_reads_from_first() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let origin = Origin::start().await;
-    let content = noise(5 * MIB + 3, 60);
+    let content = random_bytes(5 * MIB + 3, 60);
     let path = origin.blob("private", &content);
     origin.only("private", "Bearer good");
     let first = Node::start(dirs[0].path(), &origin, "").await;
     let second = Node::start(dirs[1].path(), &origin, &behind(&first.at.to_string(), true)).await;
     let third = Node::start(dirs[2].path(), &origin, &behind(&second.at.to_string(), false)).await;
-    let get = async |node: &Node| tell(node.get(&path).header("Authorization", "Bearer good")).await;
+    let get = async |node: &Node| send(node.get(&path).header("Authorization", "Bearer good")).await;
     assert!(get(&first).await.2 == content);
     let seen = origin.seen().len();
     assert!(get(&second).await.2 == content);
     assert_eq!(origin.seen().len(), seen, "a trusted mirror answers for rights and bytes");
     second.until("nydus_p2p_source_bytes_total{source=\"mirror\"}", content.len() as u64).await;
     second.until("nydus_p2p_finished_blobs_total", 1).await;
-    assert_eq!(tell(second.get(&path)).await.0, 401, "and refuses as the registry does");
+    assert_eq!(send(second.get(&path)).await.0, 401, "and refuses as the registry does");
 
     // Without trust it never sees the token, so it cannot help with what is private.
     assert!(get(&third).await.2 == content);
@@ -36,16 +36,16 @@ async fn a_second_node_gets_its_bytes_from_the_first() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_first_answer_of_a_mirror_is_waited_on_for_what_it_holds_only() {
+async fn pending_mirror_response_blocks_only_its_pieces() {
     let dir = tempfile::tempdir().unwrap();
     let (origin, mirror) = (Origin::start().await, Origin::start().await);
-    let content = noise(3 * MIB, 67);
+    let content = random_bytes(3 * MIB, 67);
     let path = origin.blob("open", &content);
     mirror.blob("open", &content);
     mirror.set(Mode::Gated);
     let node = Node::start(dir.path(), &origin, &behind(&mirror.name(), true)).await;
     let first = node.get(&path).header("Range", "bytes=0-99999").send().await.unwrap();
-    // The piece behind it, while that answer is on its way.
+    // Requests the next piece while that response is in flight.
     let second = tokio::spawn(node.get(&path).header("Range", "bytes=1048576-1148575").send());
     let asked = async {
         while mirror.gets().len() < 2 {
@@ -60,10 +60,10 @@ async fn the_first_answer_of_a_mirror_is_waited_on_for_what_it_holds_only() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_untrusted_mirror_helps_with_what_is_public() {
+async fn untrusted_mirror_serves_public_blobs() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let origin = Origin::start().await;
-    let content = noise(3 * MIB, 61);
+    let content = random_bytes(3 * MIB, 61);
     let path = origin.blob("open", &content);
     let first = Node::start(dirs[0].path(), &origin, "").await;
     let second = Node::start(dirs[1].path(), &origin, &behind(&first.at.to_string(), false)).await;
@@ -74,32 +74,32 @@ async fn an_untrusted_mirror_helps_with_what_is_public() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lying_mirror_is_found_out_when_the_blob_is_whole() {
+async fn corrupt_mirror_fails_digest_check() {
     let dir = tempfile::tempdir().unwrap();
     let (origin, liar) = (Origin::start().await, Origin::start().await);
-    let content = noise(4 * MIB, 62);
+    let content = random_bytes(4 * MIB, 62);
     let path = origin.blob("open", &content);
     liar.blob("open", &content);
-    liar.set(Mode::Lies);
+    liar.set(Mode::Corrupt);
     let node = Node::start(dir.path(), &origin, &behind(&liar.name(), false)).await;
-    assert!(node.whole(&path).await != content, "nobody can know before the blob is whole");
+    assert!(node.whole(&path).await != content, "undetectable until the blob is complete");
     node.until("nydus_p2p_refuted_blobs_total", 1).await;
     assert!(node.whole(&path).await == content, "its bytes are gone and it is not asked again for this blob");
     node.until("nydus_p2p_finished_blobs_total", 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reader_that_found_a_bad_chunk_gets_the_registry_s_own_bytes() {
+async fn no_peer_request_reads_registry() {
     let dir = tempfile::tempdir().unwrap();
     let (origin, liar) = (Origin::start().await, Origin::start().await);
-    let content = noise(8 * MIB, 63);
+    let content = random_bytes(8 * MIB, 63);
     let path = origin.blob("open", &content);
     liar.blob("open", &content);
-    liar.set(Mode::Lies);
+    liar.set(Mode::Corrupt);
     let node = Node::start(dir.path(), &origin, &behind(&liar.name(), false)).await;
     let range = "bytes=2097000-3145800";
     assert!(node.part(&path, range).await.2 != content[2_097_000..=3_145_800]);
-    let again = tell(node.get(&path).header("Range", range).header("X-Shoal-No-Peer", "1")).await;
+    let again = send(node.get(&path).header("Range", range).header("X-Shoal-No-Peer", "1")).await;
     assert!(again.2 == content[2_097_000..=3_145_800]);
     // Two requests where the last piece of the first answer was still being stored; no piece twice either way.
     let mut asked = origin.gets();
@@ -111,13 +111,13 @@ async fn a_reader_that_found_a_bad_chunk_gets_the_registry_s_own_bytes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn where_a_mirror_breaks_off_the_registry_goes_on() {
+async fn registry_resumes_after_mirror_breaks() {
     for mode in
         [Mode::CutAfter(1_500_000), Mode::Gated, Mode::Silent, Mode::GetStatus(500), Mode::WrongRange, Mode::Html]
     {
         let dir = tempfile::tempdir().unwrap();
         let (origin, broken) = (Origin::start().await, Origin::start().await);
-        let content = noise(3 * MIB, 64);
+        let content = random_bytes(3 * MIB, 64);
         let path = origin.blob("open", &content);
         broken.blob("open", &content);
         broken.set(mode.clone());
@@ -136,10 +136,10 @@ async fn where_a_mirror_breaks_off_the_registry_goes_on() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_registry_that_breaks_off_is_asked_for_the_rest() {
+async fn broken_registry_read_resumes() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
-    let content = noise(4 * MIB, 65);
+    let content = random_bytes(4 * MIB, 65);
     let path = origin.blob("open", &content);
     origin.set(Mode::CutAfter(700_000));
     let node = Node::start(dir.path(), &origin, "").await;
@@ -148,7 +148,7 @@ async fn a_registry_that_breaks_off_is_asked_for_the_rest() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn odd_registries_are_an_error_that_is_not_remembered() {
+async fn malformed_response_error_is_not_cached() {
     for (mode, wanted) in [
         (Mode::WrongRange, 502),
         (Mode::Encoded, 502),
@@ -161,14 +161,14 @@ async fn odd_registries_are_an_error_that_is_not_remembered() {
     ] {
         let dir = tempfile::tempdir().unwrap();
         let origin = Origin::start().await;
-        let content = noise(2 * MIB, 66);
+        let content = random_bytes(2 * MIB, 66);
         let path = origin.blob("open", &content);
         origin.set(mode.clone());
         let node = Node::start(dir.path(), &origin, QUICK).await;
         let (status, headers, body) = node.part(&path, "bytes=0-9").await;
         let body = String::from_utf8_lossy(&body).into_owned();
         assert_eq!(status, wanted, "{mode:?}: {body}");
-        assert!(body.contains(&origin.name()), "names who failed: {body}");
+        assert!(body.contains(&origin.name()), "names the failed upstream: {body}");
         assert_eq!(headers.contains_key("x-dragonfly-error-type"), wanted >= 500);
         origin.set(Mode::Plain);
         let retry = node.part(&path, "bytes=0-9").await;
@@ -177,10 +177,10 @@ async fn odd_registries_are_an_error_that_is_not_remembered() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_registry_without_ranges_is_read_once() {
+async fn unranged_registry_is_read_once() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
-    let content = noise(6 * MIB + 1, 67);
+    let content = random_bytes(6 * MIB + 1, 67);
     let path = origin.blob("open", &content);
     origin.set(Mode::NoRanges);
     let node = Node::start(dir.path(), &origin, "").await;
@@ -193,7 +193,7 @@ async fn a_registry_without_ranges_is_read_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_registry_that_refuses_head_is_asked_for_one_byte() {
+async fn refused_head_falls_back_to_get() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     let path = origin.blob("open", b"0123456789");
@@ -205,11 +205,11 @@ async fn a_registry_that_refuses_head_is_asked_for_one_byte() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_redirect_to_the_metadata_service_is_not_followed() {
+async fn metadata_redirect_is_blocked() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     let path = origin.blob("open", b"0123456789");
-    origin.set(Mode::Elsewhere("http://169.254.169.254".into()));
+    origin.set(Mode::Redirect("http://169.254.169.254".into()));
     let node = Node::start(dir.path(), &origin, "").await;
     let (status, _, body) = node.part(&path, "bytes=3-4").await;
     let body = String::from_utf8(body).unwrap();
@@ -217,19 +217,19 @@ async fn a_redirect_to_the_metadata_service_is_not_followed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn mirrors_that_name_each_other_do_not_wait_for_each_other() {
+async fn mutual_mirrors_do_not_deadlock() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let origin = Origin::start().await;
-    let content = Arc::new(noise(6 * MIB, 68));
+    let content = Arc::new(random_bytes(6 * MIB, 68));
     let path = origin.blob("open", &content);
     // Two ports that are free now: each must know the other's before it starts.
     let free = async || TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     let ports = [free().await, free().await];
     let mut nodes = Vec::new();
     for number in 0..2 {
-        // No limit that would dissolve a deadlock by giving up.
-        let patient = "[timeouts]\nfirst_byte_mirror = \"600s\"\nheaders = \"600s\"\nstall = \"600s\"";
-        let more = format!("{}\n{patient}", behind(&ports[1 - number].to_string(), true));
+        // No timeout that would resolve a deadlock.
+        let long_timeouts = "[timeouts]\nfirst_byte_mirror = \"600s\"\nheaders = \"600s\"\nstall = \"600s\"";
+        let more = format!("{}\n{long_timeouts}", behind(&ports[1 - number].to_string(), true));
         let mut config = config(dirs[number].path(), &[&origin], &more);
         config.listen = ports[number];
         nodes.push(Arc::new(Node::with(config, origin.name()).await));
@@ -246,10 +246,10 @@ async fn mirrors_that_name_each_other_do_not_wait_for_each_other() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wedged_mirror_leaves_time_for_the_registry() {
+async fn hung_mirror_leaves_time_for_registry() {
     let dir = tempfile::tempdir().unwrap();
     let (origin, wedged) = (Origin::start().await, Origin::start().await);
-    let content = noise(2 * MIB, 69);
+    let content = random_bytes(2 * MIB, 69);
     let path = origin.blob("open", &content);
     wedged.set(Mode::Silent);
     // The mirror may take longer to answer than callers wait for headers.
@@ -260,12 +260,12 @@ async fn a_wedged_mirror_leaves_time_for_the_registry() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_caller_that_takes_nothing_is_cut_off_and_its_blob_can_leave() {
+async fn stalled_caller_is_disconnected_and_unpinned() {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     // More than the buffers of two sockets hold.
-    let contents: Vec<Vec<u8>> = (0..2).map(|seed| noise(40 * MIB, 70 + seed)).collect();
+    let contents: Vec<Vec<u8>> = (0..2).map(|seed| random_bytes(40 * MIB, 70 + seed)).collect();
     let paths: Vec<String> = contents.iter().map(|content| origin.blob("open", content)).collect();
     let node = Node::start(dir.path(), &origin, &format!("quota = \"48MiB\"\n{QUICK}")).await;
     assert!(node.whole(&paths[0]).await == contents[0]);
@@ -273,7 +273,7 @@ async fn a_caller_that_takes_nothing_is_cut_off_and_its_blob_can_leave() {
     let ask = format!("GET {}?ns={} HTTP/1.1\r\nHost: x\r\n\r\n", paths[0], node.registry);
     idle.write_all(ask.as_bytes()).await.unwrap();
     idle.readable().await.unwrap();
-    // It holds its blob until it is cut off; then another one has room.
+    // The caller pins its blob until it is disconnected; then the blob can be evicted.
     let mut evicted = false;
     for _ in 0..100 {
         assert!(node.whole(&paths[1]).await == contents[1]);
@@ -290,16 +290,16 @@ async fn a_caller_that_takes_nothing_is_cut_off_and_its_blob_can_leave() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn headers_come_before_the_bytes_and_a_body_without_bytes_is_cut() {
+async fn headers_come_early_and_stalled_body_aborts() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
-    let content = noise(4 * MIB, 73);
+    let content = random_bytes(4 * MIB, 73);
     let path = origin.blob("open", &content);
     let limits = "[timeouts]\nheaders = \"300ms\"\nfirst_byte_registry = \"60s\"\nstall = \"1s\"";
     let node = Node::start(dir.path(), &origin, limits).await;
     assert_eq!(node.part(&path, "bytes=0-9").await.2, content[..10]);
     origin.set(Mode::Silent);
-    // Who may is known, and the bytes are on their way, or not.
+    // The caller is authorized, but no bytes arrive.
     let begin = Instant::now();
     let answer = node.get(&path).header("Range", "bytes=3145728-3145737").send().await.unwrap();
     assert_eq!(answer.status(), 206);
@@ -309,7 +309,7 @@ async fn headers_come_before_the_bytes_and_a_body_without_bytes_is_cut() {
         begin.elapsed()
     );
     assert!(answer.bytes().await.is_err(), "a body that never came is not whole");
-    // Whether another may cannot be found out, and is told as soon.
+    // Authorization for another repository times out just as soon.
     let (status, ..) = node.part(&path.replace("/open/", "/other/"), "bytes=0-9").await;
     assert_eq!(status, 503);
     origin.set(Mode::Plain);

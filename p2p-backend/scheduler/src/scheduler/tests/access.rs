@@ -3,27 +3,27 @@
 use super::*;
 
 #[test]
-fn a_token_is_sent_only_to_its_callers_origin() {
+fn token_goes_only_to_callers_origin() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[]));
     // A peer first names another origin that this node may read.
     scheduler.step(
         at(100_000),
-        asked(other(1), 1, request(THING, "b.example/evil/image", 0, RequestMode::Holder, Urgency::Demand)),
+        asked(other(1), 1, request(OBJECT, "b.example/evil/image", 0, RequestMode::Holder, Urgency::Demand)),
     );
     scheduler.step(
         at(100_000),
-        asked(other(1), 2, request(THING, "b.example/evil/image", 9, RequestMode::Home, Urgency::Demand)),
+        asked(other(1), 2, request(OBJECT, "b.example/evil/image", 9, RequestMode::Home, Urgency::Demand)),
     );
     let caller = Some([3; 32]);
     let mut commands = scheduler.step(at(100_010), want(1, 0..4, Urgency::Demand, caller));
     let checked =
-        Event::Checked { access: Access { caller, object: THING, origin: HERE.into() }, verdict: Verdict::Granted };
+        Event::Checked { access: Access { caller, object: OBJECT, origin: ORIGIN.into() }, verdict: Verdict::Granted };
     commands.extend(scheduler.step(at(100_020), checked));
     commands.extend(until(&mut scheduler, at(110_000)));
     let reads = reads(&commands);
     assert!(!reads.is_empty());
-    assert!(reads.iter().all(|(origin, ..)| **origin == *HERE), "{reads:?}");
+    assert!(reads.iter().all(|(origin, ..)| **origin == *ORIGIN), "{reads:?}");
 }
 
 fn checks(commands: &[Command]) -> usize {
@@ -31,7 +31,7 @@ fn checks(commands: &[Command]) -> usize {
 }
 
 #[test]
-fn a_member_that_read_it_without_a_credential_lets_readers_in_and_spares_the_registry_the_next_question() {
+fn peer_public_notice_replaces_registry_check() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
     let (mut numbers, ann) = (1..200, Some([3; 32]));
@@ -58,8 +58,8 @@ fn a_member_that_read_it_without_a_credential_lets_readers_in_and_spares_the_reg
 }
 
 #[test]
-fn a_peer_copy_during_a_registry_read_grants_no_access() {
-    // For so long a node looks for copies of what it reads as their home.
+fn peer_copy_grants_no_access() {
+    // For this long a node looks for copies of what it reads as their home.
     let mut scheduler = new_scheduler(Config { newcomer: Duration::from_secs(1000), ..Config::default() });
     scheduler.step(at(90_000), view(&[other(1)]));
     until(&mut scheduler, at(100_000));
@@ -72,17 +72,17 @@ fn a_peer_copy_during_a_registry_read_grants_no_access() {
     let (outgoing, attestation) =
         (asks(&commands)[0].0, Some(protocol::PieceAttestation { by: other(1), sum: [5; 32] }));
     let commands = scheduler.step(at(100_002), Event::Arrived { outgoing, piece: 0, sum: [5; 32], attestation });
-    assert_eq!(checks(&commands), 1, "the read of the registry that would have told is over");
-    assert_eq!(checks(&begin_elsewhere(&mut scheduler, &mut numbers, None).1), 0, "a home says it as before");
+    assert_eq!(checks(&commands), 1, "the registry read that would have authorized it has ended");
+    assert_eq!(checks(&begin_elsewhere(&mut scheduler, &mut numbers, None).1), 0, "a home node still announces it");
 }
 
 #[test]
-fn a_lease_passes_to_the_next_peer_after_a_registry_denial() {
+fn lease_moves_on_after_registry_denial() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[]));
     // A peer that uploads is not a sole reader, so the home node tries first.
     let busy =
-        PieceRequest { can_read: true, backlog: 1, ..request(THING, HERE, 0, RequestMode::Home, Urgency::Demand) };
+        PieceRequest { can_read: true, backlog: 1, ..request(OBJECT, ORIGIN, 0, RequestMode::Home, Urgency::Demand) };
     let request = PieceRequest { mask: Mask::of(0), ..busy };
     let reading = reading(&scheduler.step(at(100_000), asked(other(1), 1, request.clone())));
     // It is not sent to the first one.
@@ -95,20 +95,20 @@ fn a_lease_passes_to_the_next_peer_after_a_registry_denial() {
         commands.iter().filter_map(lease).collect::<Vec<_>>()
     };
     assert_eq!(leased(&scheduler.step(at(100_010), Event::ReadEnded { reading, end: ReadEnd::Denied })), [1]);
-    // Before any peer is told that no reader is known.
-    let mut says = |time, reading, end| {
-        let updates = HolderUpdate { object: THING, group: 0, have: Mask::NONE, reading, all: false };
+    // Comes before any response that no reader is known.
+    let mut end_read = |time, reading, end| {
+        let updates = HolderUpdate { object: OBJECT, group: 0, have: Mask::NONE, reading, all: false };
         scheduler
             .step(at(time), Event::Reported { from: other(1), report: Report { backlog: 0, updates: vec![updates] } });
         leased(&until(&mut scheduler, at(end)))
     };
-    assert!(says(100_011, Mask::NONE, 100_012).is_empty(), "that was on its way when it got the lease");
-    assert!(says(100_013, Mask::of(0), 100_014).is_empty());
-    assert_eq!(says(100_015, Mask::NONE, 100_028), [2]);
+    assert!(end_read(100_011, Mask::NONE, 100_012).is_empty(), "that was on its way when it got the lease");
+    assert!(end_read(100_013, Mask::of(0), 100_014).is_empty());
+    assert_eq!(end_read(100_015, Mask::NONE, 100_028), [2]);
 }
 
 #[test]
-fn where_proof_is_asked_for_a_member_lets_nobody_in() {
+fn proof_mode_ignores_peer_public_notice() {
     let mut scheduler = new_scheduler(Config { trust: Trust::Proof, ..Config::default() });
     scheduler.step(at(100_000), view(&[other(1)]));
     let (_, commands) = begin_elsewhere(&mut scheduler, &mut (1..200), None);
@@ -119,29 +119,29 @@ fn where_proof_is_asked_for_a_member_lets_nobody_in() {
 }
 
 #[test]
-fn a_home_tells_waiting_peers_that_an_anonymously_read_blob_is_public() {
+fn home_announces_public_blob_to_waiters() {
     let unauthorized = |unauthorized| PieceRequest {
         unauthorized,
         mask: Mask::of(0),
-        ..request(THING, HERE, 0, RequestMode::Home, Urgency::Demand)
+        ..request(OBJECT, ORIGIN, 0, RequestMode::Home, Urgency::Demand)
     };
     let lent = vec!["a.example".to_owned()];
-    for (lent, request, says) in
+    for (lent, request, end_read) in
         [(vec![], unauthorized(true), true), (vec![], unauthorized(false), false), (lent, unauthorized(true), false)]
     {
         let mut scheduler = new_scheduler(Config { lent, ..Config::default() });
         scheduler.step(at(100_000), view(&[]));
         let reading = reading(&scheduler.step(at(100_000), asked(other(1), 1, request)));
-        scheduler.step(at(100_001), Event::Sized { object: THING, size: 70_000 });
+        scheduler.step(at(100_001), Event::Sized { object: OBJECT, size: 70_000 });
         let commands = scheduler.step(at(100_001), Event::ReadBytes { reading, piece: 0, got: 1000 });
         let public = |command: &Command| {
             matches!(command, Command::Answer { frame: Frame::Public { size: 70_000, lasts: 3600 }, .. })
         };
-        let (said, sent) = (
+        let (stated, sent) = (
             commands.iter().position(public),
             commands.iter().position(|command| matches!(command, Command::Send { .. })),
         );
-        assert_eq!((said.is_some(), sent.is_some()), (says, true), "{commands:?}");
-        assert!(said < sent, "before the bytes");
+        assert_eq!((stated.is_some(), sent.is_some()), (end_read, true), "{commands:?}");
+        assert!(stated < sent, "before the bytes");
     }
 }

@@ -4,28 +4,28 @@ use super::*;
 use crate::wire::Message as _;
 
 #[test]
-fn one_who_leaves_tells_everybody_and_keeps_its_cache() {
+fn leaving_node_announces_and_keeps_cache() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1), other(2)]));
     let pieces = (0..8).map(|piece| (piece, protocol::PieceAttestation { by: ME, sum: [0; 32] })).collect();
-    scheduler.step(at(100_000), Event::Restored { object: THING, size: Some(8 * PIECE), pieces, sealed: true });
+    scheduler.step(at(100_000), Event::Restored { object: OBJECT, size: Some(8 * PIECE), pieces, sealed: true });
     let commands = scheduler.step(at(100_001), Event::Drain);
     let place = |what: fn(&Command) -> bool| commands.iter().position(what);
-    let told = place(
+    let announced = place(
         |command| matches!(command, Command::Report { report, .. } if report.updates.iter().all(|updates| updates.have.is_empty())),
     );
     let gossip = place(|command| matches!(command, Command::Gossip { summary } if summary.objects.is_empty()));
     let drained = place(|command| matches!(command, Command::Drained));
-    assert!(told.is_some() && told < drained && gossip.is_some() && gossip < drained, "{commands:?}");
+    assert!(announced.is_some() && announced < drained && gossip.is_some() && gossip < drained, "{commands:?}");
     let later = until(&mut scheduler, at(160_000));
     assert!(!later.iter().any(|command| matches!(command, Command::Unlink { .. })));
     let commands =
-        scheduler.step(at(160_000), asked(other(1), 1, request(THING, HERE, 0, RequestMode::Home, Urgency::Demand)));
+        scheduler.step(at(160_000), asked(other(1), 1, request(OBJECT, ORIGIN, 0, RequestMode::Home, Urgency::Demand)));
     assert!(matches!(commands[0], Command::Answer { frame: Frame::Gone { .. }, .. }));
 }
 
 #[test]
-fn what_somebody_waits_for_is_asked_for_again_if_it_was_only_prefetched() {
+fn demand_repeats_prefetch_request() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
     let commands = scheduler.step(at(100_000), want(1, 0..100, Urgency::Prefetch, None));
@@ -41,7 +41,7 @@ fn what_somebody_waits_for_is_asked_for_again_if_it_was_only_prefetched() {
 }
 
 #[test]
-fn an_interrupted_piece_resumes_elsewhere_even_if_only_its_attestation_is_missing() {
+fn interrupted_piece_resumes_at_another_peer() {
     let whole = u32::try_from(PIECE).unwrap();
     for (came, from) in [(0, 0), (1, 0), (1000, 999), (whole, whole - 1)] {
         let mut scheduler = new_scheduler(Config::default());
@@ -62,7 +62,7 @@ fn an_interrupted_piece_resumes_elsewhere_even_if_only_its_attestation_is_missin
 }
 
 #[test]
-fn a_declining_peer_is_not_unreachable() {
+fn declining_peer_stays_reachable() {
     for (end, lives) in [(End::Declined, true), (End::Finished, true), (End::Refused, false)] {
         let mut scheduler = new_scheduler(Config::default());
         scheduler.step(at(100_000), view(&[other(1), other(2)]));
@@ -77,17 +77,17 @@ fn a_declining_peer_is_not_unreachable() {
 }
 
 #[test]
-fn a_home_reads_little_ahead_at_a_time_and_at_once_what_somebody_waits_for() {
+fn home_limits_prefetch_but_not_demand() {
     let mut scheduler = new_scheduler(Config { prefetch_reads: 1, ..Config::default() });
     scheduler.step(at(100_000), view(&[]));
     let commands = scheduler.step(at(100_000), want(1, 0..100, Urgency::Prefetch, None));
     assert_eq!(reads(&commands).len(), 1);
     // The same applies to peer requests.
-    let early =
-        scheduler.step(at(100_000), asked(other(1), 1, request(THING, HERE, 20, RequestMode::Home, Urgency::Prefetch)));
+    let early = scheduler
+        .step(at(100_000), asked(other(1), 1, request(OBJECT, ORIGIN, 20, RequestMode::Home, Urgency::Prefetch)));
     assert!(reads(&early).is_empty());
-    let commands =
-        scheduler.step(at(100_000), asked(other(1), 2, request(THING, HERE, 22, RequestMode::Home, Urgency::Demand)));
+    let commands = scheduler
+        .step(at(100_000), asked(other(1), 2, request(OBJECT, ORIGIN, 22, RequestMode::Home, Urgency::Demand)));
     assert_eq!(reads(&commands).len(), 1);
     // Once one is done, the next one begins.
     let first = reading(&early_reads(&mut scheduler));
@@ -103,31 +103,31 @@ fn early_reads(scheduler: &mut Scheduler) -> Vec<Command> {
 }
 
 #[test]
-fn a_new_cache_epoch_invalidates_earlier_announcements() {
+fn new_cache_epoch_invalidates_announcements() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
-    let summary = |generation| Summary { generation, objects: vec![(THING, 10)], forgotten: Vec::new() };
+    let summary = |generation| Summary { generation, objects: vec![(OBJECT, 10)], forgotten: Vec::new() };
     scheduler.step(at(100_000), Event::Summarized { from: other(1), summary: summary(4) });
-    let updates = HolderUpdate { object: THING, group: 0, have: Mask::ALL, reading: Mask::NONE, all: true };
+    let updates = HolderUpdate { object: OBJECT, group: 0, have: Mask::ALL, reading: Mask::NONE, all: true };
     scheduler
         .step(at(100_000), Event::Reported { from: other(1), report: Report { backlog: 0, updates: vec![updates] } });
-    assert!(scheduler.is_held(THING));
+    assert!(scheduler.is_held(OBJECT));
     scheduler.step(at(100_000), Event::Summarized { from: other(1), summary: summary(3) });
     scheduler.step(at(100_000), Event::Summarized { from: other(1), summary: summary(4) });
-    assert!(scheduler.is_held(THING), "an older or the same one is no news");
+    assert!(scheduler.is_held(OBJECT), "an older or the same one is no news");
     scheduler.step(at(100_000), Event::Summarized { from: other(1), summary: summary(5) });
-    assert!(!scheduler.is_held(THING));
+    assert!(!scheduler.is_held(OBJECT));
 }
 
 #[test]
-fn uploads_per_piece_are_limited_and_the_rest_queue() {
+fn excess_uploads_per_piece_queue() {
     let mut scheduler = new_scheduler(Config { uploads: 16, uploads_per_piece: 2, ..Config::default() });
     scheduler.step(at(100_000), view(&[other(1)]));
     let pieces = (0..8).map(|piece| (piece, protocol::PieceAttestation { by: ME, sum: [0; 32] })).collect();
-    scheduler.step(at(100_000), Event::Restored { object: THING, size: Some(8 * PIECE), pieces, sealed: true });
+    scheduler.step(at(100_000), Event::Restored { object: OBJECT, size: Some(8 * PIECE), pieces, sealed: true });
     let one = |piece: u32| PieceRequest {
         mask: Mask::of(piece),
-        ..request(THING, HERE, 0, RequestMode::CachedOnly, Urgency::Demand)
+        ..request(OBJECT, ORIGIN, 0, RequestMode::CachedOnly, Urgency::Demand)
     };
     let mut sent = Vec::new();
     for number in 1..=5 {
@@ -144,7 +144,7 @@ fn uploads_per_piece_are_limited_and_the_rest_queue() {
 }
 
 #[test]
-fn a_node_that_cannot_use_a_lease_backs_off() {
+fn unusable_lease_causes_backoff() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
     let commands = scheduler.step(at(100_000), want(1, 0..100, Urgency::Demand, None));
@@ -159,19 +159,19 @@ fn a_node_that_cannot_use_a_lease_backs_off() {
 }
 
 #[test]
-fn an_idle_node_announces_its_pieces_once() {
+fn idle_node_announces_pieces_once() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1), other(2)]));
     let pieces = (0..8).map(|piece| (piece, protocol::PieceAttestation { by: ME, sum: [0; 32] })).collect();
-    scheduler.step(at(100_000), Event::Restored { object: THING, size: Some(8 * PIECE), pieces, sealed: true });
-    let said = until(&mut scheduler, at(700_000));
-    let gossip = said.iter().filter(|command| matches!(command, Command::Gossip { .. })).count();
+    scheduler.step(at(100_000), Event::Restored { object: OBJECT, size: Some(8 * PIECE), pieces, sealed: true });
+    let sent = until(&mut scheduler, at(700_000));
+    let gossip = sent.iter().filter(|command| matches!(command, Command::Gossip { .. })).count();
     // Two groups are reported to their homes, in one report to each.
-    assert!(gossip == 1 && said.len() <= 3, "{said:?}");
+    assert!(gossip == 1 && sent.len() <= 3, "{sent:?}");
 }
 
 #[test]
-fn a_peer_that_rejoins_is_asked_again() {
+fn rejoined_peer_is_asked_again() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1), other(2)]));
     scheduler.peers.health.mark_unreachable(other(1), at(900_000));
@@ -183,35 +183,35 @@ fn a_peer_that_rejoins_is_asked_again() {
 }
 
 #[test]
-fn what_is_to_be_forgotten_is_told_again_to_whom_gossip_did_not_reach() {
+fn tombstones_are_rebroadcast() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
-    scheduler.step(at(100_000), Event::Forget { object: THING, lasts: Duration::from_secs(7200) });
-    let mut told = |hours: std::ops::Range<u64>, joins: Option<Peer>| {
+    scheduler.step(at(100_000), Event::Forget { object: OBJECT, lasts: Duration::from_secs(7200) });
+    let mut announced = |hours: std::ops::Range<u64>, joins: Option<Peer>| {
         let begin = at(100_000 + hours.start * 3_600_000);
-        let mut said = scheduler.step(begin, view(&[Some(other(1)), joins].into_iter().flatten().collect::<Vec<_>>()));
-        // Within what a summary and its jitter take.
-        said.extend(until(&mut scheduler, begin + Duration::from_secs(30)));
-        let soon = gossips(&said);
-        said.extend(until(&mut scheduler, at(100_000 + hours.end * 3_600_000)));
-        (soon, gossips(&said))
+        let mut sent = scheduler.step(begin, view(&[Some(other(1)), joins].into_iter().flatten().collect::<Vec<_>>()));
+        // Long enough for a summary and its jitter.
+        sent.extend(until(&mut scheduler, begin + Duration::from_secs(30)));
+        let soon = gossips(&sent);
+        sent.extend(until(&mut scheduler, at(100_000 + hours.end * 3_600_000)));
+        (soon, gossips(&sent))
     };
-    let (soon, all) = told(0..1, None);
+    let (soon, all) = announced(0..1, None);
     assert!(soon >= 2 && all <= 12, "{soon} times soon, {all} times in an hour");
-    let (soon, all) = told(1..2, Some(other(2)));
+    let (soon, all) = announced(1..2, Some(other(2)));
     assert!(soon >= 1 && all <= 12, "{soon} times soon after a join, {all} times in an hour");
-    assert_eq!(told(3..9, None).1, 0, "the tombstone has expired");
+    assert_eq!(announced(3..9, None).1, 0, "the tombstone has expired");
 }
 
 /// Counts the tombstone broadcasts.
-fn gossips(said: &[Command]) -> usize {
-    said.iter()
+fn gossips(sent: &[Command]) -> usize {
+    sent.iter()
         .filter(|command| matches!(command, Command::Gossip { summary } if !summary.forgotten.is_empty()))
         .count()
 }
 
 #[test]
-fn a_new_home_waits_for_peers_before_reading_a_faster_registry() {
+fn new_home_waits_for_peers_before_registry() {
     let mut scheduler = new_scheduler(Config { newcomer: Duration::from_secs(1000), ..Config::default() });
     scheduler.step(at(100_000), view(&[other(1), other(2)]));
     let (_, commands) = begin_asking(&mut scheduler, &mut (10..200), None, RequestMode::CachedOnly);

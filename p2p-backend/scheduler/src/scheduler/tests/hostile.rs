@@ -3,25 +3,25 @@
 use super::*;
 
 #[test]
-fn a_member_cannot_name_a_place_that_is_not_read() {
+fn peer_cannot_name_unconfigured_origin() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
     let pieces = vec![(0, protocol::PieceAttestation { by: ME, sum: [0; 32] })];
-    scheduler.step(at(100_000), Event::Restored { object: THING, size: Some(8 * PIECE), pieces, sealed: false });
+    scheduler.step(at(100_000), Event::Restored { object: OBJECT, size: Some(8 * PIECE), pieces, sealed: false });
     let one = PieceRequest {
         mask: Mask::of(0),
-        ..request(THING, "169.254.169.254/x/y", 0, RequestMode::Home, Urgency::Demand)
+        ..request(OBJECT, "169.254.169.254/x/y", 0, RequestMode::Home, Urgency::Demand)
     };
     scheduler.step(at(100_000), asked(other(1), 1, one));
     let commands = scheduler
-        .step(at(100_000), asked(other(1), 2, request(THING, HERE, 1, RequestMode::NoReferral, Urgency::Demand)));
+        .step(at(100_000), asked(other(1), 2, request(OBJECT, ORIGIN, 1, RequestMode::NoReferral, Urgency::Demand)));
     let mut all = commands;
     all.extend(until(&mut scheduler, at(110_000)));
-    assert!(reads(&all).iter().all(|(origin, ..)| **origin == *HERE), "{all:?}");
+    assert!(reads(&all).iter().all(|(origin, ..)| **origin == *ORIGIN), "{all:?}");
 }
 
 #[test]
-fn the_resume_offset_of_one_piece_is_not_used_for_another() {
+fn resume_offset_applies_to_one_piece() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[]));
     let commands = scheduler.step(at(100_000), want(1, 0..4, Urgency::Demand, None));
@@ -62,7 +62,7 @@ fn invented_peers_are_not_remembered() {
 }
 
 #[test]
-fn an_introduced_peer_is_asked_before_it_is_in_the_view() {
+fn introduced_peer_is_usable_before_view() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
     let commands = scheduler.step(at(100_000), want(1, 0..100, Urgency::Demand, None));
@@ -78,7 +78,7 @@ fn an_introduced_peer_is_asked_before_it_is_in_the_view() {
 }
 
 #[test]
-fn what_members_say_is_remembered_within_bounds() {
+fn peer_reports_use_bounded_memory() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
     let mut number = 0_u32;
@@ -103,12 +103,12 @@ fn what_members_say_is_remembered_within_bounds() {
 }
 
 #[test]
-fn requests_for_missing_objects_leave_no_state() {
+fn missing_object_requests_leave_no_state() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
     for number in 0..200_u8 {
         let object = Object(Digest([number; 32]));
-        let question = request(object, HERE, 3, RequestMode::NoReferral, Urgency::Demand);
+        let question = request(object, ORIGIN, 3, RequestMode::NoReferral, Urgency::Demand);
         let commands = scheduler.step(at(100_000), asked(other(1), u64::from(number), question));
         for command in commands {
             if let Command::Read(ReadRequest { reading, .. }) = command {
@@ -123,18 +123,18 @@ fn requests_for_missing_objects_leave_no_state() {
 }
 
 #[test]
-fn nothing_is_read_beyond_the_end() {
+fn reads_stop_at_object_end() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
     scheduler.step(at(100_000), want(1, 0..1, Urgency::Demand, None));
-    let question = request(THING, HERE, 100 / GROUP, RequestMode::NoReferral, Urgency::Demand);
+    let question = request(OBJECT, ORIGIN, 100 / GROUP, RequestMode::NoReferral, Urgency::Demand);
     let commands = scheduler.step(at(100_000), asked(other(1), 1, question));
     assert!(reads(&commands).is_empty());
     assert!(commands.iter().any(|command| matches!(command, Command::Answer { frame: Frame::Gone { .. }, .. })));
 }
 
 #[test]
-fn a_wrong_size_and_its_pieces_are_dropped_when_the_registry_corrects_it() {
+fn registry_correction_drops_wrong_size() {
     for (said, lies) in [(70_000, false), (70_001, true)] {
         let mut scheduler = new_scheduler(Config::default());
         scheduler.step(at(100_000), view(&[other(1)]));

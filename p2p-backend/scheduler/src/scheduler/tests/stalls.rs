@@ -21,25 +21,25 @@ fn left(commands: &[Command], outgoing: OutgoingId) -> bool {
 }
 
 #[test]
-fn a_stalled_node_does_not_time_out_its_peers() {
+fn stalled_node_does_not_time_out_peers() {
     let (mut scheduler, outgoing, to, _) = waiting();
     let commands = until(&mut scheduler, at(100_100));
     assert!(!left(&commands, outgoing));
     // All that was due meanwhile is due at once.
     let commands = scheduler.step(at(107_000), Event::Tick);
     assert!(!left(&commands, outgoing) && scheduler.usable(&to), "{commands:?}");
-    // From now on its silence counts, against a timeout that the stall has lengthened.
+    // The peer timeout counts from here, lengthened by the stall.
     let commands = until(&mut scheduler, at(110_000));
     assert!(left(&commands, outgoing) && !scheduler.usable(&to), "{commands:?}");
 }
 
 #[test]
-fn a_stalled_home_looks_for_copies_before_reading_again() {
+fn stalled_home_looks_for_replicas_first() {
     let mut scheduler = new_scheduler(Config { peer_timeout: SILENCE, ..Config::default() });
     scheduler.step(at(10_000), view(&[other(1), other(2), other(3)]));
     until(&mut scheduler, at(100_000));
     let first = |scheduler: &mut Scheduler, now: u64, group: u32| {
-        let request = request(THING, HERE, group, RequestMode::Home, Urgency::Demand);
+        let request = request(OBJECT, ORIGIN, group, RequestMode::Home, Urgency::Demand);
         let commands = scheduler.step(at(now), asked(other(1), u64::from(group), request));
         (
             !reads(&commands).is_empty(),
@@ -47,7 +47,7 @@ fn a_stalled_home_looks_for_copies_before_reading_again() {
         )
     };
     let mut ours = (0..200).filter(|group| {
-        let homes = scheduler.peers.view().homes(&ME, &THING, *group);
+        let homes = scheduler.peers.view().homes(&ME, &OBJECT, *group);
         homes.all.first() == Some(&ME)
     });
     let (before, after) = (ours.next().unwrap(), ours.next().unwrap());
@@ -58,19 +58,24 @@ fn a_stalled_home_looks_for_copies_before_reading_again() {
 }
 
 #[test]
-fn an_unreachable_peer_is_asked_again_after_it_makes_contact() {
+fn contact_revives_unreachable_peer() {
     let (mut scheduler, _, to, question) = waiting();
     until(&mut scheduler, at(101_000));
     assert!(!scheduler.usable(&to));
     scheduler
-        .step(at(101_000), asked(to, 1, request(THING, HERE, question.group, RequestMode::Holder, Urgency::Demand)));
+        .step(at(101_000), asked(to, 1, request(OBJECT, ORIGIN, question.group, RequestMode::Holder, Urgency::Demand)));
     assert!(scheduler.usable(&to));
 }
 
 #[test]
-fn a_cached_only_request_times_out_after_500_ms_despite_a_longer_peer_timeout() {
-    let (patient, newcomer) = (Duration::from_secs(5), Duration::from_secs(1000));
-    let mut scheduler = new_scheduler(Config { peer_timeout: patient, hedge: patient, newcomer, ..Config::default() });
+fn cached_only_request_has_short_deadline() {
+    let (adaptive_timeout, newcomer) = (Duration::from_secs(5), Duration::from_secs(1000));
+    let mut scheduler = new_scheduler(Config {
+        peer_timeout: adaptive_timeout,
+        hedge: adaptive_timeout,
+        newcomer,
+        ..Config::default()
+    });
     scheduler.step(at(100_000), view(&[other(1)]));
     let (_, commands) = begin_asking(&mut scheduler, &mut (1..200), None, RequestMode::CachedOnly);
     let outgoing = asks(&commands)[0].0;

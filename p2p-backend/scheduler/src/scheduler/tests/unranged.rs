@@ -14,12 +14,12 @@ fn taken(commands: &[Command]) -> Vec<(std::ops::Range<u32>, bool)> {
 /// Returns a node among others, and a group of which the first of `homes` is the home while the second keeps the whole.
 fn among(homes: [Peer; 2]) -> (Scheduler, u32) {
     let object = |number: u8| Object(Digest([number; 32]));
-    assert_eq!(object(7), THING);
+    assert_eq!(object(7), OBJECT);
     let others = (1..60).map(other).filter(|peer| homes.contains(peer));
     let mut scheduler = new_scheduler(Config::default());
     let all: Vec<Peer> = others.collect();
     scheduler.step(at(100_000), view(&all));
-    let first = |group| scheduler.peers.view().homes(&ME, &THING, group).all[0];
+    let first = |group| scheduler.peers.view().homes(&ME, &OBJECT, group).all[0];
     let group = (1..24).find(|group| first(*group) == homes[0] && first(0) == homes[1]);
     (scheduler, group.unwrap_or(0))
 }
@@ -34,7 +34,7 @@ fn with(homes: impl Fn(Peer) -> [Peer; 2]) -> (Scheduler, u32, Peer) {
 }
 
 #[test]
-fn a_home_requests_an_unranged_blob_from_the_keeper() {
+fn home_requests_unranged_blob_from_keeper() {
     let (mut scheduler, group, keeper) = with(|peer| [ME, peer]);
     let piece = group * GROUP;
     let commands = scheduler.step(at(100_001), want(1, piece..piece + 1, Urgency::Demand, None));
@@ -63,7 +63,7 @@ fn a_home_requests_an_unranged_blob_from_the_keeper() {
 }
 
 #[test]
-fn the_keeper_reads_what_a_home_asks_it_for_and_does_not_ask_that_home() {
+fn keeper_reads_for_home_without_cycle() {
     let (mut scheduler, group, home) = with(|peer| [peer, ME]);
     let piece = group * GROUP;
     // It wanted the same, and had asked the home.
@@ -72,19 +72,19 @@ fn the_keeper_reads_what_a_home_asks_it_for_and_does_not_ask_that_home() {
     let question = PieceRequest {
         group,
         mask: Mask::of(piece),
-        ..request(THING, HERE, group, RequestMode::Home, Urgency::Demand)
+        ..request(OBJECT, ORIGIN, group, RequestMode::Home, Urgency::Demand)
     };
     let mut commands = scheduler.step(at(100_002), asked(home, 1, question));
     commands.extend(until(&mut scheduler, at(100_900)));
     assert_eq!(taken(&commands), [(piece..piece + 1, true)], "{commands:?}");
     // The whole blob arrives, so the rest is not requested.
-    scheduler.step(at(100_901), Event::RangesIgnored { object: THING });
+    scheduler.step(at(100_901), Event::RangesIgnored { object: OBJECT });
     let commands = scheduler.step(at(100_902), want(2, 0..24, Urgency::Demand, None));
     assert!(asks(&commands).is_empty() && !taken(&commands).is_empty(), "{commands:?}");
 }
 
 #[test]
-fn a_node_without_a_size_waits_as_long_as_the_keeper_reads() {
+fn sizeless_node_waits_while_keeper_reads() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(99_000), view(&[other(1), other(2)]));
     let (number, commands) = begin_elsewhere(&mut scheduler, &mut (20..60), None);
@@ -105,7 +105,7 @@ fn a_node_without_a_size_waits_as_long_as_the_keeper_reads() {
 }
 
 #[test]
-fn a_keeper_that_begins_to_send_has_time_for_its_piece_however_long_it_was_awaited() {
+fn keeper_gets_full_time_once_sending() {
     for begins in (112_000..115_000).step_by(250) {
         let mut scheduler = new_scheduler(Config::default());
         scheduler.step(at(99_000), view(&[other(1), other(2)]));

@@ -13,11 +13,11 @@ fn read(commands: &[Command]) -> Option<ReadRequest> {
 }
 
 #[test]
-fn a_piece_is_attested_only_if_all_its_bytes_are_from_trusted_upstreams() {
+fn attestation_requires_trusted_upstreams() {
     for trusted in [true, false] {
         let mut scheduler = alone(&[trusted]);
         let first = read(&scheduler.step(at(1), want(1, 0..2, Urgency::Demand, None))).unwrap();
-        assert_eq!(scheduler.piece_state(&THING, 0), Some(PieceState::ReadingMirror));
+        assert_eq!(scheduler.piece_state(&OBJECT, 0), Some(PieceState::ReadingMirror));
         let commands = scheduler.step(at(2), Event::ReadBytes { reading: first.reading, piece: 0, got: 9 });
         assert_eq!(grants(&commands).len(), usize::from(trusted));
         let commands = scheduler.step(at(3), Event::ReadEnded { reading: first.reading, end: ReadEnd::Failed });
@@ -27,13 +27,13 @@ fn a_piece_is_attested_only_if_all_its_bytes_are_from_trusted_upstreams() {
             let commands = scheduler.step(at(4), Event::ReadPiece { reading, piece, sum: [1; 32] });
             assert!(commands.iter().any(|command| matches!(command, Command::Keep { .. })));
             assert_eq!(commands.iter().any(|command| matches!(command, Command::Attest { .. })), attested);
-            assert_eq!(scheduler.have_map(THING, &ME).have.has(piece), attested);
+            assert_eq!(scheduler.have_map(OBJECT, &ME).have.has(piece), attested);
         }
     }
 }
 
 #[test]
-fn a_token_is_read_with_until_the_registry_refuses_it() {
+fn token_is_used_until_refused() {
     let mut scheduler = alone(&[]);
     let first = read(&scheduler.step(at(1), want(1, 0..8, Urgency::Demand, Some([1; 32])))).unwrap();
     assert_eq!((first.credential, first.pieces, first.authorizes), (Credential::Caller([1; 32]), 0..8, true));
@@ -48,12 +48,12 @@ fn a_token_is_read_with_until_the_registry_refuses_it() {
 }
 
 #[test]
-fn a_reader_that_was_granted_elsewhere_neither_renews_a_grant_nor_makes_a_blob_public() {
+fn externally_granted_reader_changes_no_grant() {
     let (mut scheduler, mut event) = (alone(&[]), want(1, 0..1, Urgency::Demand, None));
     let Event::Want { reader, .. } = &mut event else { unreachable!() };
     reader.authorized = true;
     let read = read(&scheduler.step(at(1), event)).unwrap();
     scheduler.step(at(2), Event::ReadBytes { reading: read.reading, piece: 0, got: 9 });
     assert_eq!(scheduler.auth_cache().lookup(&read.access(), at(2)), crate::Authorization::Unknown);
-    assert!(!scheduler.seems_public(THING));
+    assert!(!scheduler.seems_public(OBJECT));
 }

@@ -1,30 +1,30 @@
-//! Registries and callers as they are: slow ones, such as send all or nothing, and programs that speak to a proxy.
+//! Quirks of registries and callers: slow responses, missing range support, conditional requests and proxy clients.
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_registry_that_says_no_length_and_knows_no_ranges_sends_a_blob_once() {
+async fn lengthless_unranged_registry_sends_blob_once() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
-    let content = noise(9 * MIB + 5, 81);
+    let content = random_bytes(9 * MIB + 5, 81);
     let path = origin.blob("a", &content);
     origin.only("b", "Bearer b");
     let other = origin.blob("b", &content);
-    origin.set(Mode::Bare);
+    origin.set(Mode::NoLength);
     let node = Node::start(dir.path(), &origin, "").await;
     // The registry answers HEAD with 404 until the blob was read once.
-    let (status, headers, _) = tell(node.request(Method::HEAD, &path)).await;
+    let (status, headers, _) = send(node.request(Method::HEAD, &path)).await;
     assert_eq!((status, headers["content-length"].to_str().unwrap()), (200, content.len().to_string().as_str()));
     assert_eq!(node.part(&path, "bytes=9437180-").await.2, content[9 * MIB - 4..]);
     assert!(node.whole(&path).await == content);
     node.until("nydus_p2p_finished_blobs_total", 1).await;
     let sent = origin.sent.load(std::sync::atomic::Ordering::SeqCst);
     assert_eq!(sent, content.len() as u64);
-    // Who else may have it is still the registry's word, for which it need not send it again.
+    // The registry still authorizes other callers, without sending the blob again.
     assert_eq!(node.part(&other, "bytes=0-9").await.0, 401);
-    let (status, _, bytes) = tell(node.get(&other).header("Authorization", "Bearer b")).await;
+    let (status, _, bytes) = send(node.get(&other).header("Authorization", "Bearer b")).await;
     assert!(
         status == 200 && bytes == content,
         "{status}: {:?}",
@@ -35,17 +35,17 @@ async fn a_registry_that_says_no_length_and_knows_no_ranges_sends_a_blob_once() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_wants_a_whole_blob_waits_for_its_first_byte() {
+async fn whole_blob_request_waits_for_first_byte() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
-    let content = noise(3 * MIB, 82);
+    let content = random_bytes(3 * MIB, 82);
     let path = origin.blob("a", &content);
     origin.set(Mode::Slow);
     let limits = "[timeouts]\nheaders = \"200ms\"\nfirst_byte_registry = \"300ms\"\nstall = \"300ms\"";
     let node = Node::start(dir.path(), &origin, limits).await;
     let other = origin.blob("b", &content[1..]);
     let (whole, open_ended, _) = tokio::join!(node.whole(&path), node.part(&other, "bytes=0-"), async {
-        // Who reads a part has a deadline of its own, and goes elsewhere.
+        // A range reader has its own deadline, and falls back to another source.
         for _ in 0..2 {
             while node.part(&path, "bytes=0-9").await.0 != 503 {}
         }
@@ -56,7 +56,7 @@ async fn who_wants_a_whole_blob_waits_for_its_first_byte() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn conditions_are_obeyed_after_authorization_and_before_any_byte_is_fetched() {
+async fn preconditions_apply_between_authorization_and_fetch() {
     let (dir, origin) = (tempfile::tempdir().unwrap(), Origin::start().await);
     let (blob, manifest) = (origin.blob("a", b"{}"), origin.manifest("a", "latest", "{}"));
     let referrers = origin.referrers("a", &origin::sha256(b"{}"));
@@ -64,7 +64,7 @@ async fn conditions_are_obeyed_after_authorization_and_before_any_byte_is_fetche
     let (same, other) = (format!("\"{}\"", origin::sha256(b"{}")), "\"other\"");
     for path in [&*blob, "/v2/a/manifests/latest", &manifest, &referrers] {
         for method in [Method::HEAD, Method::GET] {
-            let ask = |name: &str, tag: &str| tell(node.request(method.clone(), path).header(name, tag));
+            let ask = |name: &str, tag: &str| send(node.request(method.clone(), path).header(name, tag));
             let (status, headers, body) = ask("If-None-Match", &same).await;
             assert_eq!((status, body.len()), (304, 0), "{method} {path}");
             assert_eq!(headers["docker-content-digest"], same.trim_matches('"'));
@@ -73,22 +73,22 @@ async fn conditions_are_obeyed_after_authorization_and_before_any_byte_is_fetche
             assert_eq!((ask("If-None-Match", other).await.0, ask("If-Match", &same).await.0), (200, 200));
         }
     }
-    assert_eq!(tell(node.get(&blob).header("Range", "bytes=9-").header("If-None-Match", &same)).await.0, 304);
+    assert_eq!(send(node.get(&blob).header("Range", "bytes=9-").header("If-None-Match", &same)).await.0, 304);
     origin.only("b", "Bearer b");
-    assert_eq!(tell(node.get(&origin.blob("b", b"{}")).header("If-None-Match", &same)).await.0, 401);
+    assert_eq!(send(node.get(&origin.blob("b", b"{}")).header("If-None-Match", &same)).await.0, 401);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn referrers_say_which_filters_the_registry_has_applied() {
+async fn referrers_relay_applied_filters() {
     let (dir, origin) = (tempfile::tempdir().unwrap(), Origin::start().await);
     let path = origin.referrers("a", &origin::sha256(b"subject"));
     let node = Node::start(dir.path(), &origin, "").await;
-    let (status, headers, _) = tell(node.get(&format!("{path}?artifactType=x"))).await;
+    let (status, headers, _) = send(node.get(&format!("{path}?artifactType=x"))).await;
     assert_eq!((status, headers["oci-filters-applied"].to_str().unwrap()), (200, "artifactType"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_manifest_that_is_here_is_not_got_again() {
+async fn cached_manifest_is_not_downloaded_again() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     let path = origin.manifest("a", "latest", "{\"one\":1}");
@@ -96,9 +96,9 @@ async fn a_manifest_that_is_here_is_not_got_again() {
     let tag = "/v2/a/manifests/latest";
     let ask = |method: Method, path: &str| {
         let request = node.request(method, path).header("Accept", "application/vnd.oci.image.index.v1+json");
-        tell(request.header("Accept", "application/vnd.oci.image.manifest.v1+json"))
+        send(request.header("Accept", "application/vnd.oci.image.manifest.v1+json"))
     };
-    // Who asks for the digest alone gets it from the registry, which counts no pull.
+    // A HEAD goes to the registry, which counts no pull for it.
     let (status, headers, _) = ask(Method::HEAD, tag).await;
     assert_eq!((status, headers["docker-content-digest"].to_str().unwrap()), (200, path.rsplit('/').next().unwrap()));
     assert_eq!(origin.count(&Method::GET), 0);
@@ -106,7 +106,7 @@ async fn a_manifest_that_is_here_is_not_got_again() {
         assert_eq!(ask(Method::GET, tag).await.2, b"{\"one\":1}");
     }
     assert_eq!(origin.count(&Method::GET), 1);
-    let (status, _, body) = tell(node.get(&path).header("Authorization", "Bearer other")).await;
+    let (status, _, body) = send(node.get(&path).header("Authorization", "Bearer other")).await;
     assert_eq!((status, &body[..], origin.count(&Method::GET)), (200, &b"{\"one\":1}"[..], 1));
     for seen in origin.seen() {
         let accept = seen.accept.unwrap();
@@ -118,20 +118,20 @@ async fn a_manifest_that_is_here_is_not_got_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_registry_is_quoted_and_its_namespace_named() {
+async fn registry_error_and_namespace_are_relayed() {
     let dir = tempfile::tempdir().unwrap();
     let origin = Origin::start().await;
     let node = Node::start(dir.path(), &origin, "").await;
-    let said = r#"{"errors":[{"code":"TOOMANYREQUESTS","message":"log in for more","detail":null}]}"#;
-    origin.set(Mode::Says(429, said));
+    let reply_text = r#"{"errors":[{"code":"TOOMANYREQUESTS","message":"log in for more","detail":null}]}"#;
+    origin.set(Mode::StatusWithBody(429, reply_text));
     let (status, headers, body) =
-        tell(node.client.get(format!("http://{}/v2/a/manifests/x?ns={}", node.at, node.registry))).await;
+        send(node.client.get(format!("http://{}/v2/a/manifests/x?ns={}", node.at, node.registry))).await;
     let body: serde_json::Value = serde_json::from_slice(&body).unwrap();
-    assert_eq!((status, &body), (429, &serde_json::from_str(said).unwrap()));
+    assert_eq!((status, &body), (429, &serde_json::from_str(reply_text).unwrap()));
     assert_eq!(headers["oci-namespace"].to_str().unwrap(), node.registry);
     origin.set(Mode::Plain);
     let code = async |path: &str| {
-        let (status, _, body) = tell(node.get(path)).await;
+        let (status, _, body) = send(node.get(path)).await;
         let body: serde_json::Value = serde_json::from_slice(&body).unwrap();
         (status, body["errors"][0]["code"].as_str().unwrap().to_owned())
     };
@@ -140,7 +140,7 @@ async fn a_registry_is_quoted_and_its_namespace_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn it_is_a_proxy_for_its_registries_and_for_nobody_else() {
+async fn proxy_serves_only_configured_registries() {
     let dir = tempfile::tempdir().unwrap();
     let (origin, stranger) = (Origin::start().await, Origin::start().await);
     let path = origin.blob("a", b"hello");
@@ -148,7 +148,7 @@ async fn it_is_a_proxy_for_its_registries_and_for_nobody_else() {
     let node = Node::start(dir.path(), &origin, &format!("default_registry = \"{}\"", origin.name())).await;
     let proxy = reqwest::Proxy::all(format!("http://{}", node.at)).unwrap();
     let client = reqwest::Client::builder().proxy(proxy).build().unwrap();
-    let get = async |of: &Arc<Origin>| tell(client.get(format!("http://{}{path}", of.name()))).await;
+    let get = async |of: &Arc<Origin>| send(client.get(format!("http://{}{path}", of.name()))).await;
     for _ in 0..2 {
         assert_eq!(get(&origin).await.2, b"hello");
     }
@@ -163,8 +163,8 @@ async fn it_is_a_proxy_for_its_registries_and_for_nobody_else() {
         (String::from_utf8(head).unwrap(), stream)
     };
     assert_eq!(tunnel(stranger.name()).await.0, "HTTP/1.1 502");
-    let (said, mut stream) = tunnel(origin.name()).await;
-    assert_eq!(said, "HTTP/1.1 200");
+    let (reply_text, mut stream) = tunnel(origin.name()).await;
+    assert_eq!(reply_text, "HTTP/1.1 200");
     let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut answer = String::new();

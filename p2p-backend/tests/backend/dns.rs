@@ -1,26 +1,27 @@
-//! Names that cannot be resolved, that change, and that have addresses where nobody answers.
+//! DNS names that do not resolve, change, or have unresponsive addresses.
 //!
-//! Each test runs again in a mount namespace with an `/etc/hosts` of its own, so that the system's resolver is asked.
+//! Each test reruns in a mount namespace with its own `/etc/hosts`, so that the system resolver is used.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use nydus_backend::http::{Reach, Timeouts};
 use nydus_backend::registry::{Client, ClientOptions, RegistryError, Scheme};
+use nydus_test_support::needs;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use crate::child;
-use crate::server::{Reply, Server, digest, patient, sample, skipped};
+use crate::server::{Reply, Server, digest, long_timeouts, sample};
 
 /// Returns whether this is the process whose `/etc/hosts` may be written; else runs the test `name` in one.
-async fn has_own_names(name: &str) -> bool {
+async fn has_private_hosts(name: &str) -> bool {
     if child::is_child() {
         return true;
     }
     let hosts = tempfile::NamedTempFile::new().unwrap();
-    match child::run_with_hosts(&format!("names::{name}"), hosts.path(), &[]).await {
+    match child::run_with_hosts(&format!("dns::{name}"), hosts.path(), &[]).await {
         Some(output) => child::succeeded(&output),
-        None => skipped("a mount namespace cannot be had"),
+        None => needs::skip("a mount namespace"),
     }
     false
 }
@@ -30,7 +31,7 @@ fn name(addresses: &[&str]) {
     std::fs::write("/etc/hosts", format!("127.0.0.1 localhost\n{lines}")).unwrap();
 }
 
-/// A client that would rather wait than fail.
+/// A client with long timeouts.
 fn client(port: u16) -> Client {
     let long = Duration::from_secs(600);
     let timeouts = Timeouts { connect: long, first_byte: long, stall: long };
@@ -46,8 +47,8 @@ async fn good() -> Server {
     Server::start(|seen| Reply::ranged(seen, &sample(100))).await
 }
 
-/// Makes `address` one where connections are neither accepted nor refused, as long as its full queue is held.
-async fn swallow(address: SocketAddr) -> (TcpListener, Vec<TcpStream>) {
+/// Makes `address` drop connection attempts, as long as the returned full accept queue is held.
+async fn blackhole(address: SocketAddr) -> (TcpListener, Vec<TcpStream>) {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }.unwrap();
     socket.bind(address).unwrap();
     let listener = socket.listen(1).unwrap();
@@ -59,32 +60,32 @@ async fn swallow(address: SocketAddr) -> (TcpListener, Vec<TcpStream>) {
 }
 
 #[tokio::test]
-async fn an_address_that_swallows_connections_is_passed_over_within_one_request() {
-    if !has_own_names("an_address_that_swallows_connections_is_passed_over_within_one_request").await {
+async fn unresponsive_address_is_skipped() {
+    if !has_private_hosts("unresponsive_address_is_skipped").await {
         return;
     }
     let server = good().await;
     let port = server.address.port();
-    let _dead = swallow(SocketAddr::from(([127, 0, 0, 2], port))).await;
+    let _dead = blackhole(SocketAddr::from(([127, 0, 0, 2], port))).await;
     name(&["127.0.0.2", "127.0.0.1"]);
-    let timeouts = Timeouts { connect: Duration::from_secs(2), first_byte: Duration::from_secs(4), ..patient() };
+    let timeouts = Timeouts { connect: Duration::from_secs(2), first_byte: Duration::from_secs(4), ..long_timeouts() };
     let options = ClientOptions { scheme: Scheme::Http, timeouts, ..ClientOptions::default() };
     let client = Client::new(&format!("registry.test:{port}"), options).unwrap();
     assert_eq!(read(&client).await.unwrap(), sample(100).slice(10..20));
 }
 
 #[tokio::test]
-async fn the_other_family_is_tried_soon_where_the_first_swallows_connections() {
-    if !has_own_names("the_other_family_is_tried_soon_where_the_first_swallows_connections").await {
+async fn other_family_is_tried_in_parallel() {
+    if !has_private_hosts("other_family_is_tried_in_parallel").await {
         return;
     }
     let server = good().await;
     let port = server.address.port();
     name(&["::1", "127.0.0.1"]);
     if TcpSocket::new_v6().and_then(|socket| socket.bind("[::1]:0".parse().unwrap())).is_err() {
-        return skipped("there is no IPv6 here");
+        return needs::skip("IPv6");
     }
-    let _dead = swallow(format!("[::1]:{port}").parse().unwrap()).await;
+    let _dead = blackhole(format!("[::1]:{port}").parse().unwrap()).await;
     let begin = Instant::now();
     assert_eq!(read(&client(port)).await.unwrap(), sample(100).slice(10..20));
     // Without the second attempt beside the first it takes half of the ten minutes.
@@ -92,8 +93,8 @@ async fn the_other_family_is_tried_soon_where_the_first_swallows_connections() {
 }
 
 #[tokio::test]
-async fn a_name_that_fails_or_changes_is_asked_for_again() {
-    if !has_own_names("a_name_that_fails_or_changes_is_asked_for_again").await {
+async fn failed_or_changed_name_is_resolved_again() {
+    if !has_private_hosts("failed_or_changed_name_is_resolved_again").await {
         return;
     }
     let first = good().await;
@@ -112,14 +113,14 @@ async fn a_name_that_fails_or_changes_is_asked_for_again() {
 }
 
 #[tokio::test]
-async fn a_name_of_the_metadata_service_is_not_asked_on_behalf_of_others() {
-    if !has_own_names("a_name_of_the_metadata_service_is_not_asked_on_behalf_of_others").await {
+async fn name_of_metadata_service_is_blocked() {
+    if !has_private_hosts("name_of_metadata_service_is_blocked").await {
         return;
     }
     let server = good().await;
     let options = ClientOptions {
         scheme: Scheme::Http,
-        timeouts: patient(),
+        timeouts: long_timeouts(),
         reach: Reach::NotLinkLocal,
         ..ClientOptions::default()
     };

@@ -1,4 +1,4 @@
-//! The same verbs against the real docker-registry, where it is installed.
+//! Tests against a real docker-registry.
 
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -8,10 +8,11 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use nydus_backend::registry::{Client, ClientOptions, Mounted, RegistryError, Scheme};
 use nydus_backend::{Config, Credential, Route, RouteOptions, Urgency};
+use nydus_test_support::needs;
 use serde_json::json;
 
 use crate::authority::Authority;
-use crate::server::{Reply, Seen, Server, digest, sample, skipped};
+use crate::server::{Reply, Seen, Server, digest, sample};
 
 struct Registry {
     child: Child,
@@ -26,10 +27,10 @@ impl Drop for Registry {
     }
 }
 
-/// Starts a registry with further lines of configuration, or says why not.
+/// Starts a registry with additional configuration, or skips the test.
 async fn start(tls: &str, more: &str) -> Option<Registry> {
     let data = tempfile::tempdir().unwrap();
-    let host = Server::nobody().await.to_string();
+    let host = Server::unused_address().await.to_string();
     let config = data.path().join("config.yml");
     let text = format!(
         "version: 0.1\nlog: {{level: error, accesslog: {{disabled: true}}}}\nstorage:\n  filesystem: {{rootdirectory: {}}}\nhttp:\n  addr: \"{host}\"\n{tls}{more}",
@@ -41,13 +42,13 @@ async fn start(tls: &str, more: &str) -> Option<Registry> {
     match started {
         Ok(child) => Some(Registry { child, host, _data: data }),
         Err(error) => {
-            skipped(&format!("docker-registry cannot be started: {error}"));
+            needs::skip(format_args!("docker-registry ({error})"));
             None
         }
     }
 }
 
-/// Waits until it answers, be it with a no.
+/// Waits until it responds, with any status.
 async fn up(client: &Client) {
     for _ in 0..100 {
         match client.ping().await {
@@ -59,7 +60,7 @@ async fn up(client: &Client) {
 }
 
 #[tokio::test]
-async fn a_real_registry_takes_and_gives_blobs_and_manifests() {
+async fn blobs_and_manifests_round_trip() {
     let Some(registry) = start("", "").await else { return };
     let options = || ClientOptions { scheme: Scheme::Auto, ..ClientOptions::default() };
     let client = Client::new(&registry.host, options()).unwrap();
@@ -113,7 +114,7 @@ async fn a_real_registry_takes_and_gives_blobs_and_manifests() {
 
 const SERVICE: &str = "shoal-weather";
 
-/// A token service whose tokens the registry believes: signed by the key of a certificate that its authority gave.
+/// Starts a token service that the registry trusts: it signs with the key of the CA's server certificate.
 async fn token_service(authority: &Authority) -> Server {
     let (key, certificate) = (authority.file("server.key"), authority.file("server.pem"));
     Server::start(move |seen: &Seen| {
@@ -152,7 +153,7 @@ async fn token_service(authority: &Authority) -> Server {
 }
 
 #[tokio::test]
-async fn a_real_registry_with_tls_and_tokens_is_read_and_written_by_who_may() {
+async fn tls_and_tokens_admit_only_authorized_users() {
     let Some(authority) = Authority::new() else { return };
     let service = token_service(&authority).await;
     let realm = format!("https://{}/token", authority.wrap(service.address).await);
@@ -175,8 +176,8 @@ async fn a_real_registry_with_tls_and_tokens_is_read_and_written_by_who_may() {
     client.push_blob("to/there", &other_name, other).await.unwrap();
     assert_eq!(client.blob_range("to/there", &name, 5..1_500_000).await.unwrap(), blob.slice(5..1_500_000));
 
-    let stranger = Client::new(&registry.host, options(Credential::Anonymous)).unwrap();
-    let error = stranger.blob_range("to/there", &name, 0..5).await.unwrap_err();
+    let outsider = Client::new(&registry.host, options(Credential::Anonymous)).unwrap();
+    let error = outsider.blob_range("to/there", &name, 0..5).await.unwrap_err();
     assert!(error.status().unwrap() == 401 && error.to_string().contains("who are you?"), "{error}");
 
     let table = json!({"scheme": "https", "host": registry.host, "repo": "to/there", "auth": "bWU6c2VjcmV0",

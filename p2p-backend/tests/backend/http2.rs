@@ -1,4 +1,4 @@
-//! HTTP/2: many requests on one connection, which goes away, resets them, or falls silent.
+//! HTTP/2: many requests on one connection, with GOAWAY, stream resets and stalls.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
@@ -14,26 +14,26 @@ use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 
 use crate::authority::Authority;
-use crate::server::{digest, patient, sample};
+use crate::server::{digest, long_timeouts, sample};
 
 /// For connections that are meant to stay silent.
 fn limits() -> Timeouts {
     let limit = Duration::from_secs(4);
-    Timeouts { first_byte: limit, stall: limit, ..patient() }
+    Timeouts { first_byte: limit, stall: limit, ..long_timeouts() }
 }
 
 type Http2 = Connection<TlsStream<TcpStream>, Bytes>;
 
-/// What a connection does.
+/// The behavior of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Temper {
-    /// Answers.
+enum H2Fault {
+    /// No fault.
     Good,
-    /// Answers one request, says that it goes, and ends.
-    GoesAfterOne,
-    /// Says that it goes as soon as a request comes, without having looked at it.
-    Goes,
-    /// Resets every stream before the head of an answer.
+    /// Answers one request, sends GOAWAY and closes.
+    GoAwayAfterOne,
+    /// Sends GOAWAY at the first request, without processing it.
+    GoAway,
+    /// Resets every stream before the response headers.
     Resets(Reason),
     /// Resets every stream in the middle of a body.
     ResetsBodies,
@@ -41,11 +41,11 @@ enum Temper {
     OnlyPings,
     /// Sends a part of each body, and answers pings.
     StallsBodies,
-    /// Reads nothing and says nothing after the handshake.
+    /// Neither reads nor writes after the handshake.
     Dead,
 }
 
-/// A server whose connections have the given tempers, one after another, and are good after that.
+/// A server whose connections have the given faults in turn, and none after that.
 struct Server {
     host: String,
     connections: Arc<AtomicUsize>,
@@ -53,7 +53,7 @@ struct Server {
 }
 
 impl Server {
-    async fn start(tempers: &'static [Temper]) -> Option<Self> {
+    async fn start(faults: &'static [H2Fault]) -> Option<Self> {
         let authority = Authority::new()?;
         let acceptor = authority.acceptor(&[b"h2"]);
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -62,17 +62,17 @@ impl Server {
         let count = Arc::clone(&connections);
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let temper = tempers.get(count.fetch_add(1, SeqCst)).copied().unwrap_or(Temper::Good);
+                let fault = faults.get(count.fetch_add(1, SeqCst)).copied().unwrap_or(H2Fault::Good);
                 let acceptor = acceptor.clone();
                 tokio::spawn(async move {
                     let Ok(stream) = acceptor.accept(stream).await else { return };
-                    if temper == Temper::Dead {
+                    if fault == H2Fault::Dead {
                         let _stream = stream;
                         std::future::pending::<()>().await;
                         return;
                     }
                     let Ok(connection) = h2::server::handshake(stream).await else { return };
-                    talk(connection, temper).await;
+                    talk(connection, fault).await;
                 });
             }
         });
@@ -80,7 +80,7 @@ impl Server {
     }
 
     fn client(&self) -> Client {
-        self.client_with(patient())
+        self.client_with(long_timeouts())
     }
 
     fn client_with(&self, timeouts: Timeouts) -> Client {
@@ -98,17 +98,17 @@ impl Server {
     }
 }
 
-async fn talk(mut connection: Http2, temper: Temper) {
+async fn talk(mut connection: Http2, fault: H2Fault) {
     let mut held = Vec::new();
     while let Some(Ok((request, mut answer))) = connection.accept().await {
-        match temper {
-            Temper::Good | Temper::GoesAfterOne => drop(send(&request, &mut answer, usize::MAX)),
-            Temper::Goes => {
+        match fault {
+            H2Fault::Good | H2Fault::GoAwayAfterOne => drop(send(&request, &mut answer, usize::MAX)),
+            H2Fault::GoAway => {
                 connection.abrupt_shutdown(Reason::NO_ERROR);
                 continue;
             }
-            Temper::Resets(reason) => answer.send_reset(reason),
-            Temper::ResetsBodies => {
+            H2Fault::Resets(reason) => answer.send_reset(reason),
+            H2Fault::ResetsBodies => {
                 let mut body = send(&request, &mut answer, 5);
                 // After the bytes, not instead of them.
                 tokio::spawn(async move {
@@ -119,23 +119,23 @@ async fn talk(mut connection: Http2, temper: Temper) {
                 });
                 continue;
             }
-            Temper::StallsBodies => {
+            H2Fault::StallsBodies => {
                 held.push((None, send(&request, &mut answer, 5)));
                 continue;
             }
-            Temper::OnlyPings => {
+            H2Fault::OnlyPings => {
                 held.push((Some(answer), None));
                 continue;
             }
-            Temper::Dead => unreachable!("it has no HTTP/2"),
+            H2Fault::Dead => unreachable!("it has no HTTP/2"),
         };
-        if temper == Temper::GoesAfterOne {
+        if fault == H2Fault::GoAwayAfterOne {
             connection.graceful_shutdown();
         }
     }
 }
 
-/// Sends at most `most` bytes of what was asked for; returns the stream if more should follow.
+/// Sends at most `most` bytes of the requested range; returns the stream if it is incomplete.
 fn send(request: &Request<RecvStream>, answer: &mut SendResponse<Bytes>, most: usize) -> Option<h2::SendStream<Bytes>> {
     let range = request.headers()["range"].to_str().unwrap().strip_prefix("bytes=").unwrap();
     let (first, last) = range.split_once('-').unwrap();
@@ -159,7 +159,7 @@ fn expected() -> Bytes {
 }
 
 #[tokio::test]
-async fn many_readers_share_one_connection() {
+async fn readers_share_one_connection() {
     let Some(server) = Server::start(&[]).await else { return };
     let client = server.client();
     read(&client).await.unwrap();
@@ -170,63 +170,66 @@ async fn many_readers_share_one_connection() {
 }
 
 #[tokio::test]
-async fn a_connection_that_goes_away_costs_no_failure() {
-    for tempers in
-        [&[Temper::GoesAfterOne, Temper::GoesAfterOne][..], &[Temper::Goes], &[Temper::Resets(Reason::REFUSED_STREAM)]]
-    {
-        let tempers: &'static [Temper] = tempers;
-        let Some(server) = Server::start(tempers).await else { return };
+async fn goaway_causes_no_failure() {
+    for faults in [
+        &[H2Fault::GoAwayAfterOne, H2Fault::GoAwayAfterOne][..],
+        &[H2Fault::GoAway],
+        &[H2Fault::Resets(Reason::REFUSED_STREAM)],
+    ] {
+        let faults: &'static [H2Fault] = faults;
+        let Some(server) = Server::start(faults).await else { return };
         let client = server.client();
         for _ in 0..4 {
-            assert_eq!(read(&client).await.unwrap(), expected(), "{tempers:?}");
+            assert_eq!(read(&client).await.unwrap(), expected(), "{faults:?}");
         }
-        assert!(server.connections() >= 2, "{tempers:?}");
+        assert!(server.connections() >= 2, "{faults:?}");
     }
 }
 
 #[tokio::test]
-async fn a_stream_that_is_reset_before_its_answer_is_asked_for_again() {
-    let Some(server) = Server::start(&[Temper::Resets(Reason::INTERNAL_ERROR)]).await else { return };
+async fn reset_before_headers_is_retried() {
+    let Some(server) = Server::start(&[H2Fault::Resets(Reason::INTERNAL_ERROR)]).await else { return };
     assert_eq!(read(&server.client()).await.unwrap(), expected());
     assert_eq!(server.connections(), 2);
 }
 
 #[tokio::test]
-async fn a_body_that_is_reset_is_an_error_that_passes() {
-    let Some(server) = Server::start(&[Temper::ResetsBodies]).await else { return };
+async fn reset_body_is_transient_error() {
+    let Some(server) = Server::start(&[H2Fault::ResetsBodies]).await else { return };
     let error = read(&server.client()).await.unwrap_err();
     assert!(error.is_transient() && error.to_string().contains("broke"), "{error}");
 }
 
 #[tokio::test]
-async fn a_silent_connection_is_left_after_one_reader_waited_for_it() {
-    for temper in [&[Temper::OnlyPings][..], &[Temper::StallsBodies], &[Temper::Dead]] {
-        let temper: &'static [Temper] = temper;
-        let Some(server) = Server::start(temper).await else { return };
+async fn silent_connection_is_retired_after_timeout() {
+    for fault in [&[H2Fault::OnlyPings][..], &[H2Fault::StallsBodies], &[H2Fault::Dead]] {
+        let fault: &'static [H2Fault] = fault;
+        let Some(server) = Server::start(fault).await else { return };
         let client = server.client_with(limits());
         let error = read(&client).await.unwrap_err();
         assert!(error.is_transient(), "{error}");
-        assert_eq!(read(&client).await.unwrap(), expected(), "{temper:?}: the next reader gets a new connection");
-        assert_eq!(server.connections(), 2, "{temper:?}");
+        assert_eq!(read(&client).await.unwrap(), expected(), "{fault:?}: the next reader gets a new connection");
+        assert_eq!(server.connections(), 2, "{fault:?}");
     }
 }
 
 #[tokio::test]
-async fn a_silent_connection_is_left_although_its_reader_went_before_the_limit() {
-    let Some(server) = Server::start(&[Temper::OnlyPings]).await else { return };
+async fn silent_connection_is_retired_after_cancel() {
+    let Some(server) = Server::start(&[H2Fault::OnlyPings]).await else { return };
     let client = server.client();
-    // The limit is longer than this reader's patience, as that of a route's deadline may be.
-    let patient = Timeouts { first_byte: Duration::from_secs(60), stall: Duration::from_secs(1), ..limits() };
-    let options = ClientOptions { tls: server.authority.trusted(), timeouts: patient, ..ClientOptions::default() };
+    // The timeout is longer than this reader waits, as may happen under a route's deadline.
+    let long_timeouts = Timeouts { first_byte: Duration::from_secs(60), stall: Duration::from_secs(1), ..limits() };
+    let options =
+        ClientOptions { tls: server.authority.trusted(), timeouts: long_timeouts, ..ClientOptions::default() };
     let other = Client::new(&server.host, options).unwrap();
     drop(client);
-    // The first waits in vain; on a busy machine the silence may be too short yet when the next one comes.
-    let impatient = async || tokio::time::timeout(Duration::from_millis(3200), read(&other)).await;
-    assert!(impatient().await.is_err());
-    let mut next = impatient().await;
+    // The first reader times out; on a busy machine the silence may still be too short when the next one starts.
+    let with_deadline = async || tokio::time::timeout(Duration::from_millis(3200), read(&other)).await;
+    assert!(with_deadline().await.is_err());
+    let mut next = with_deadline().await;
     for _ in 0..5 {
         if next.is_err() {
-            next = impatient().await;
+            next = with_deadline().await;
         }
     }
     assert_eq!(next.expect("a new connection").unwrap(), expected());

@@ -11,24 +11,24 @@ fn leases(commands: &[Command]) -> Vec<Mask> {
 }
 
 fn reader() -> PieceRequest {
-    PieceRequest { can_read: true, mask: Mask::of(1), ..request(THING, HERE, 0, RequestMode::Home, Urgency::Demand) }
+    PieceRequest { can_read: true, mask: Mask::of(1), ..request(OBJECT, ORIGIN, 0, RequestMode::Home, Urgency::Demand) }
 }
 
 /// The registry allows anonymous reads.
 fn free() -> Event {
-    Event::Checked { access: Access { caller: None, object: THING, origin: HERE.into() }, verdict: Verdict::Granted }
+    Event::Checked { access: Access { caller: None, object: OBJECT, origin: ORIGIN.into() }, verdict: Verdict::Granted }
 }
 
 #[test]
-fn a_sole_reader_reads_the_registry_and_later_peers_are_referred_to_it() {
-    let told = |group| {
+fn sole_reader_reads_registry_and_gets_referrals() {
+    let outcome = |group| {
         let mut scheduler = new_scheduler(Config::default());
         scheduler.step(at(100_000), view(&[other(1), other(2)]));
         scheduler.step(at(100_000), free());
         let commands = scheduler.step(at(100_000), asked(other(1), 1, PieceRequest { group, ..reader() }));
         (!leases(&commands).is_empty()).then_some((scheduler, group))
     };
-    let (mut scheduler, group) = (0..100).find_map(told).expect("we are the home of some");
+    let (mut scheduler, group) = (0..100).find_map(outcome).expect("this node is the home of some");
     let commands = scheduler.step(at(100_001), asked(other(2), 2, PieceRequest { group, ..reader() }));
     let sent_on = |command: &Command| match command {
         Command::Answer { frame: Frame::Refer { holders, .. }, .. } => holders[0].peer == other(1),
@@ -39,9 +39,9 @@ fn a_sole_reader_reads_the_registry_and_later_peers_are_referred_to_it() {
 }
 
 #[test]
-fn a_home_reads_for_peers_that_are_not_eligible_sole_readers() {
+fn home_reads_for_ineligible_peers() {
     let elsewhere = Object(Digest([8; 32]));
-    let busy = request(elsewhere, HERE, 0, RequestMode::Home, Urgency::Demand);
+    let busy = request(elsewhere, ORIGIN, 0, RequestMode::Home, Urgency::Demand);
     let known = |from| asked(from, 1, PieceRequest { have: (7..8).into(), ..reader() });
     let copies = PieceRequest { mode: RequestMode::CachedOnly, ..reader() };
     let cases: [(&str, PieceRequest, Option<Event>, bool); 11] = [
@@ -73,7 +73,7 @@ fn a_home_reads_for_peers_that_are_not_eligible_sole_readers() {
 }
 
 #[test]
-fn a_new_home_assumes_no_sole_reader() {
+fn new_home_assumes_no_sole_reader() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(1000), view(&[]));
     scheduler.step(at(1000), free());
@@ -82,7 +82,7 @@ fn a_new_home_assumes_no_sole_reader() {
 }
 
 #[test]
-fn a_sole_reader_reads_public_blobs_at_once_and_asks_again_after_a_registry_failure() {
+fn sole_reader_skips_home_until_registry_fails() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
     let mut numbers = 1..200;
@@ -92,7 +92,7 @@ fn a_sole_reader_reads_public_blobs_at_once_and_asks_again_after_a_registry_fail
     let object = Object(Digest([number; 32]));
     scheduler.step(
         at(100_001),
-        Event::Checked { access: Access { caller: None, object, origin: HERE.into() }, verdict: Verdict::Granted },
+        Event::Checked { access: Access { caller: None, object, origin: ORIGIN.into() }, verdict: Verdict::Granted },
     );
     let (number, commands) = begin_elsewhere(&mut scheduler, &mut numbers, None);
     let (outgoing, _, request) = asks(&commands).remove(0);
@@ -119,7 +119,7 @@ fn read(scheduler: &mut Scheduler, time: u64, commands: &[Command]) {
 }
 
 #[test]
-fn a_long_time_sole_reader_reads_while_asking_until_a_home_reports_another_reader() {
+fn confirmed_sole_reader_reads_while_asking() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
     scheduler.step(at(100_000), free());
@@ -147,31 +147,31 @@ fn a_long_time_sole_reader_reads_while_asking_until_a_home_reports_another_reade
             assert!(time >= first + 500);
             break (time, outgoing, mask, commands);
         }
-        let told = scheduler.step(at(time + 1), Event::Framed { outgoing, frame: Frame::Lease { mask } });
-        assert_eq!(reads(&told).len(), 1, "{told:?}");
-        read(&mut scheduler, time + 30, &told);
+        let outcome = scheduler.step(at(time + 1), Event::Framed { outgoing, frame: Frame::Lease { mask } });
+        assert_eq!(reads(&outcome).len(), 1, "{outcome:?}");
+        read(&mut scheduler, time + 30, &outcome);
     };
     // The lease causes no second read.
-    let told = scheduler.step(at(time + 1), Event::Framed { outgoing, frame: Frame::Lease { mask } });
-    assert!(reads(&told).is_empty() && !stops(&told), "{told:?}");
+    let outcome = scheduler.step(at(time + 1), Event::Framed { outgoing, frame: Frame::Lease { mask } });
+    assert!(reads(&outcome).is_empty() && !stops(&outcome), "{outcome:?}");
     read(&mut scheduler, time + 30, &ahead);
     let (time, outgoing, mask, ahead) = next(&mut scheduler);
     assert_eq!(reads(&ahead).len(), 1);
     let holders = vec![Holder { peer: other(1), have: mask, coming: Mask::NONE, backlog: 0 }];
-    let told = scheduler.step(at(time + 1), Event::Framed { outgoing, frame: Frame::Refer { mask, holders } });
-    assert!(stops(&told) && asks(&told).len() == 1, "{told:?}");
+    let outcome = scheduler.step(at(time + 1), Event::Framed { outgoing, frame: Frame::Refer { mask, holders } });
+    assert!(stops(&outcome) && asks(&outcome).len() == 1, "{outcome:?}");
     assert!(reads(&next(&mut scheduler).3).is_empty());
 }
 
 #[test]
-fn a_lease_from_an_unauthorized_home_does_not_imply_a_sole_reader() {
+fn unauthorized_home_lease_implies_no_sole_reader() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
     let ann = Some([1; 32]);
     scheduler.step(
         at(100_000),
         Event::Checked {
-            access: Access { caller: ann, object: THING, origin: HERE.into() },
+            access: Access { caller: ann, object: OBJECT, origin: ORIGIN.into() },
             verdict: Verdict::Granted,
         },
     );
@@ -183,9 +183,10 @@ fn a_lease_from_an_unauthorized_home_does_not_imply_a_sole_reader() {
             continue;
         };
         assert!(reads(&commands).is_empty(), "piece {piece}: {commands:?}");
-        let told = scheduler.step(at(time + 1), Event::Framed { outgoing, frame: Frame::Lease { mask: request.mask } });
-        assert_eq!(reads(&told).len(), 1, "{told:?}");
-        read(&mut scheduler, time + 30, &told);
+        let outcome =
+            scheduler.step(at(time + 1), Event::Framed { outgoing, frame: Frame::Lease { mask: request.mask } });
+        assert_eq!(reads(&outcome).len(), 1, "{outcome:?}");
+        read(&mut scheduler, time + 30, &outcome);
     }
 }
 

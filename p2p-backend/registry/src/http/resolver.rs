@@ -1,9 +1,8 @@
-//! From a host's name to the addresses that are tried, in order.
+//! DNS resolution and the order in which addresses are tried.
 //!
-//! Names are resolved as the system does it, anew for every connection, so a name that changes is followed. A name may
-//! have several addresses, and the first may be dead: those of one family are tried one after another within the time
-//! for a connection, and begin with another one each time; the other family is tried beside them after 300 ms (the HTTP
-//! library does both).
+//! The system resolver is called for every connection, so DNS changes are followed. The first of several addresses may be dead: the HTTP
+//! library tries those of one family in turn within the connect timeout, and starts the other family in parallel after 300 ms. This module
+//! rotates the addresses, so that each connection starts with another one.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -12,10 +11,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use reqwest::Url;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 
-/// Which addresses may be asked.
+/// The addresses that a client may connect to.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub enum Reach {
-    /// All.
+    /// All addresses.
     #[default]
     Everywhere,
     /// All but link-local addresses, in any notation: cloud metadata services there expose the node's credentials, and
@@ -24,14 +23,13 @@ pub enum Reach {
 }
 
 impl Reach {
-    /// Tells whether `address` may be asked.
+    /// Returns whether `address` is allowed.
     #[doc(hidden)]
     pub fn covers(self, address: IpAddr) -> bool {
         self == Self::Everywhere || !is_link_local(address)
     }
 
-    /// Tells whether the host of `url` may be asked as far as it is a literal address; names are judged when they are
-    /// resolved.
+    /// Returns false if the host of `url` is a blocked IP address; names are checked when they are resolved.
     #[doc(hidden)]
     pub fn covers_url(self, url: &Url) -> bool {
         match url.host() {
@@ -52,20 +50,20 @@ fn is_link_local(address: IpAddr) -> bool {
     }
 }
 
-/// Resolves names as the system does, and gives the addresses of a family in turn.
+/// The system resolver, with round-robin within each address family.
 #[derive(Debug, Default)]
-pub(super) struct Names {
+pub(super) struct Resolver {
     turn: Arc<AtomicUsize>,
     reach: Reach,
 }
 
-impl Names {
+impl Resolver {
     pub(super) fn new(reach: Reach) -> Self {
         Self { turn: Arc::default(), reach }
     }
 }
 
-impl Resolve for Names {
+impl Resolve for Resolver {
     fn resolve(&self, name: Name) -> Resolving {
         let (turn, reach) = (self.turn.fetch_add(1, Ordering::Relaxed), self.reach);
         Box::pin(async move {
@@ -74,14 +72,13 @@ impl Resolve for Names {
             if found.is_empty() && !all.is_empty() {
                 return Err(format!("`{}` has link-local addresses only, which are blocked", name.as_str()).into());
             }
-            Ok(Box::new(turned(found, turn).into_iter()) as Addrs)
+            Ok(Box::new(rotated(found, turn).into_iter()) as Addrs)
         })
     }
 }
 
-/// Turns the addresses of each family. The family that came first stays first: the other one is tried after
-/// 300 ms anyway.
-fn turned(addresses: Vec<SocketAddr>, turn: usize) -> Vec<SocketAddr> {
+/// Rotates the addresses of each family. The first family stays first: the other one is tried after 300 ms anyway.
+fn rotated(addresses: Vec<SocketAddr>, turn: usize) -> Vec<SocketAddr> {
     let first_is_v4 = addresses.first().is_some_and(SocketAddr::is_ipv4);
     let (mut first, mut second): (Vec<_>, Vec<_>) =
         addresses.into_iter().partition(|address| address.is_ipv4() == first_is_v4);
@@ -100,17 +97,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_take_turns_and_families_do_not() {
+    fn addresses_rotate_within_family() {
         let addresses =
             |texts: &[&str]| -> Vec<SocketAddr> { texts.iter().map(|text| text.parse().unwrap()).collect() };
         let found = addresses(&["[::1]:0", "10.0.0.1:0", "[::2]:0", "10.0.0.2:0", "10.0.0.3:0"]);
         let expected = addresses(&["[::2]:0", "[::1]:0", "10.0.0.2:0", "10.0.0.3:0", "10.0.0.1:0"]);
-        assert_eq!(turned(found, 1), expected);
-        assert!(turned(Vec::new(), 7).is_empty());
+        assert_eq!(rotated(found, 1), expected);
+        assert!(rotated(Vec::new(), 7).is_empty());
     }
 
     #[test]
-    fn link_local_addresses_are_known_in_every_spelling() {
+    fn link_local_detected_in_every_notation() {
         for text in ["169.254.169.254", "fe80::1", "::ffff:169.254.169.254", "::169.254.1.1"] {
             assert!(!Reach::NotLinkLocal.covers(text.parse().unwrap()), "{text}");
             assert!(Reach::Everywhere.covers(text.parse().unwrap()), "{text}");
