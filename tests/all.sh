@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# All tests, also those that take minutes, and more seeds, images and faults of the others. Under two hours on two cores.
+# Runs all tests, including the slow ones, with more seeds, images and faults. Takes under two hours on two cores.
 #
-# ALL_LOGS (default: a new folder below /tmp) takes the log and summary.txt.
+# ALL_LOGS (default: a new directory below /tmp) receives the log and summary.txt.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 logs=${ALL_LOGS:-$(mktemp -d /tmp/shoal-all-XXXXXX)}

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Compiles each package by itself, as `cargo install` does: in the whole workspace one package may live on features of a dependency
-# that only another one asks for.
+# Compiles each package separately, as `cargo install` does. In a workspace build, a package can rely on dependency features
+# that only another package enables.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 for package in nydus-rafs nydus-scheduler nydus-registry nydus-backend nydusd nydus-snapshotter nydus-convert; do

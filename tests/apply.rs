@@ -1,9 +1,9 @@
-//! Random layers, unpacked by containerd and converted by us: the same tree, however odd the layers are.
+//! Random layers give the same tree whether containerd unpacks them or `nydusify` converts them.
 //!
-//! `tests/model.rs` knows what ordinary layers mean. Here nobody knows but containerd: entries come twice, in any order and without
-//! their parents, whiteouts remove what is not there, hard links have names that are taken, names lead through symbolic links.
+//! `model.rs` covers well-formed layers. Here containerd is the only reference: entries are duplicated, unordered and without parents,
+//! whiteouts have no target, hard links replace existing names, and paths lead through symbolic links.
 //!
-//! `SHOAL_CASES` is the number of images, 24 unless it is set.
+//! `SHOAL_CASES` is the number of images, 24 by default.
 #![expect(clippy::print_stdout, reason = "how many images there were to compare is for people to read")]
 
 use std::cell::Cell;
@@ -32,7 +32,7 @@ struct Entry {
     kind: Kind,
     mode: u32,
     owner: (u64, u64),
-    /// Beyond the layer's own time, in nanoseconds.
+    /// Nanoseconds added to the layer's time.
     later: u32,
     xattr: Option<u8>,
 }
@@ -42,7 +42,7 @@ enum Kind {
     File(u32),
     Directory,
     Symlink(String),
-    /// To a file that came before in its layer.
+    /// To an earlier file of the same layer.
     HardLink(prop::sample::Index),
     Fifo,
     Device(u32, u32),
@@ -78,17 +78,17 @@ fn images() -> impl Strategy<Value = Vec<Vec<Entry>>> {
     prop::collection::vec(prop::collection::vec(entries(), 1..12), 1..5)
 }
 
-/// What names stand for after the layers so far, as far as it takes to draw images that containerd accepts.
+/// The file type of each path so far, tracked just well enough to generate images that containerd accepts.
 #[derive(Default)]
 struct Names(BTreeMap<String, char>);
 
 impl Names {
-    /// Begins a layer: containerd links to nothing that lies below it.
+    /// Starts a layer: containerd rejects hard links to lower layers.
     fn begin(&mut self) {
         self.0.values_mut().filter(|kind| **kind == 'f').for_each(|kind| *kind = 'o');
     }
 
-    /// Notes an entry; false if its name leads through something that is no directory, or if there is no file to link to.
+    /// Records an entry. Returns false if its path leads through a non-directory, or if a hard link has no target.
     fn take(&mut self, entry: &Entry) -> bool {
         let through = |at: &usize| self.0.get(&entry.path[..*at]).is_some_and(|kind| !matches!(kind, 'd' | 'l'));
         if entry.path.match_indices('/').any(|(at, _)| through(&at)) {
@@ -125,7 +125,7 @@ impl Names {
     }
 }
 
-/// An access control list; an even one says no more than permissions can.
+/// Returns an ACL; for even values it is equivalent to plain permissions.
 fn acl(value: u8) -> Vec<u8> {
     let bits = u16::from(value) % 8;
     let mut entries = vec![(0x01, 7, u32::MAX)];
@@ -241,7 +241,7 @@ fn random_layers_look_as_containerd_unpacks_them() -> Result<()> {
             let source = format!("{}/apply:{tag}", registry.host);
             let root = dir.join("overlay");
             std::fs::create_dir_all(&root)?;
-            // What containerd refuses has no tree to compare with.
+            // An image that containerd rejects has no reference tree.
             let mut pull = containerd.ctr();
             if run(pull.args(["images", "pull", "--plain-http", "--snapshotter", "overlayfs", &source])).is_err() {
                 return Ok(());
@@ -259,7 +259,7 @@ fn random_layers_look_as_containerd_unpacks_them() -> Result<()> {
             let image = runtime.block_on(Converted::pull(&client, "apply", &format!("{tag}-nydus"), &dir))?;
             let mounted = Mounted::localfs(&image.bootstrap, &image.blobs, &dir)?;
             let lines = tree::differences(&tree::read(&mounted.path)?, &want?, |_, got, want| {
-                // containerd gives directories that no layer lists the time of unpacking.
+                // containerd gives implied directories the time of unpacking.
                 if want.kind == 'd' && want.mtime.0 > 1_700_000_000 {
                     got.mtime = want.mtime;
                 }

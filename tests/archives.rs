@@ -1,5 +1,5 @@
-//! Images in archives and OCI layouts, on either side of a conversion: what containerd exports and imports, what old
-//! dockers saved, and directories.
+//! Archives and OCI layouts as source and target of a conversion: containerd exports and imports, legacy `docker save` archives, and
+//! directories.
 #![expect(clippy::print_stdout, reason = "why nothing can be run is for people to read")]
 
 use std::fs::File;
@@ -23,7 +23,7 @@ use serde_json::{Value, json};
 struct Bed {
     registry: Registry,
     client: Client,
-    /// The layers of the image as a registry gets it.
+    /// The layers of the converted image in the registry.
     wanted: Value,
     scratch: Scratch,
 }
@@ -55,7 +55,7 @@ impl Bed {
         Ok(manifest["layers"].clone())
     }
 
-    /// Checks the layers of an OCI layout directory: that they are those of the registry, and that all are there.
+    /// Checks that an OCI layout contains the same layers as the registry.
     fn check_layout(&self, dir: &Path) -> Result<()> {
         let read = |path: PathBuf| -> Result<Value> {
             let bytes = std::fs::read(&path).with_context(|| format!("reading {}", path.display()))?;
@@ -117,7 +117,7 @@ async fn what_containerd_exports_is_converted_and_what_is_made_it_imports() -> R
     let dir = bed.scratch.dir("layout")?;
     bed.convert(&["--source-archive", text(&packed), "--target-archive", text(&dir)])?;
     bed.check_layout(&dir)?;
-    // It is served from where it lies: from the directory, and from what containerd imported.
+    // Mount the blobs in place: from the layout, and from containerd's content store.
     let image = Converted::pull(&bed.client, "app", "nydus", &bed.scratch.dir("pulled")?).await?;
     let imported = containerd.dir.join("root/io.containerd.content.v1.content/blobs/sha256");
     for (name, blobs) in [("from-layout", dir.join("blobs/sha256")), ("from-import", imported)] {
@@ -126,7 +126,7 @@ async fn what_containerd_exports_is_converted_and_what_is_made_it_imports() -> R
         ensure!(sum == nydus_rafs::Algorithm::Sha256.digest(&smoke::random()), "{name}: a file is another one");
         ensure!(tree::read(&fuse.path)?.len() > 200, "{name}: files are missing");
     }
-    // Into the registry again, from a directory.
+    // From a directory to the registry.
     let source = bed.unpacked(&exported)?;
     bed.convert(&["--source-archive", text(&source)])?;
     ensure!(bed.layers_in_registry().await? == bed.wanted, "from a directory something else is made");
@@ -145,7 +145,7 @@ async fn an_imported_image_runs_from_containerds_own_store() -> Result<()> {
     let stack = Stack::of_imports(&bed.scratch.dir("stack")?, binary)?;
     let name = bed.name("nydus");
     drop(bed.registry);
-    // Before the transfer service a client unpacked what it imported, and told the snapshotter nothing of layers.
+    // Without the transfer service, the client unpacks an import and passes no layer annotations to the snapshotter.
     let version = stack.containerd.version();
     if version.trim_start_matches('v').starts_with("1.6.") {
         println!("containerd {version} imports without annotations: nothing to run");
@@ -169,7 +169,7 @@ async fn what_old_dockers_saved_is_converted() -> Result<()> {
     let diff_ids: Vec<_> =
         tars.iter().map(|tar| format!("sha256:{}", nydus_rafs::Algorithm::Sha256.digest(tar))).collect();
     let config = json!({"architecture": "amd64", "os": "linux", "config": {"Cmd": ["/bin/sh"]}, "rootfs": {"type": "layers", "diff_ids": diff_ids}});
-    // Docker writes bare tars; others pack them, whatever they call them.
+    // Docker writes plain tars; other tools compress them under the same names.
     let names: Vec<_> = (0..tars.len()).map(|number| format!("{number}/layer.tar")).collect();
     let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
     gzip.write_all(&tars[1])?;

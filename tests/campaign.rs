@@ -1,4 +1,4 @@
-//! Everything that can go wrong: for minutes, and for a moment what kills nydusd.
+//! Runs the fault campaign: briefly with the faults that kill nydusd, and for minutes with all faults.
 
 use std::process::Command;
 
@@ -8,7 +8,7 @@ use nydus_tests::process::{run, shoal};
 
 #[test]
 fn readers_notice_nothing_when_nydusd_its_holder_and_the_snapshotter_are_killed() -> Result<()> {
-    // The limit only ends a hang; the long campaign holds recovery to its ten seconds.
+    // This limit only detects hangs; the long campaign enforces the recovery time of ten seconds.
     run_campaign(&["--only", "nydusd", "--pace", "20", "--seconds", "15", "--limit", "120"])
 }
 

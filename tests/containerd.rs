@@ -1,4 +1,4 @@
-//! The whole road: containerd, our snapshotter, nydusd and mirror, and real containers that read lazily.
+//! End-to-end tests: containerd, snapshotter, nydusd, mirror, and containers that read lazily.
 #![expect(clippy::print_stdout, reason = "that nerdctl was not tried is for people to read")]
 
 use std::process::Command;
@@ -17,14 +17,14 @@ use nydus_tests::scratch::{Scratch, mounts_below};
 use nydus_tests::{debian, image, smoke};
 use serde_json::json;
 
-/// A registry with the smoke image in both forms, behind a gate.
+/// A registry with the smoke image in both formats, behind a counting proxy.
 struct Bed {
     gate: Gate,
     _registry: Registry,
     scratch: Scratch,
 }
 
-/// Pushes the smoke image and the pods' pause image as they are.
+/// Pushes the unconverted smoke image and the pause image.
 async fn push_oci(registry: &str, scratch: &Scratch) -> Result<()> {
     let client = image::client(registry)?;
     let pause = debian::pause(&scratch.dir("pause")?)?;
@@ -96,7 +96,7 @@ async fn a_converted_image_runs_lazily_through_cri() -> Result<()> {
 
     let before = bed.gate.passed();
     cri.pull(&bed.image("nydus")).await?;
-    // Streaming for the start has begun by now, through the mirror, which counts its bytes a moment after the gate.
+    // Startup prefetch is already running through the mirror, which counts its bytes slightly later than the proxy.
     let begin = std::time::Instant::now();
     let pulled = loop {
         let streamed = node.mirror_metric("nydus_p2p_source_bytes_total", "registry")?;
@@ -115,13 +115,13 @@ async fn a_converted_image_runs_lazily_through_cri() -> Result<()> {
     let read = bed.gate.passed() - before;
     ensure!(read.bytes > pulled.bytes, "nothing was read lazily: {read:?}");
 
-    // Writes go to the container's own layer; the sum of a file of several chunks is right.
+    // Writes go to the container's upper layer, and a file of several chunks has the right checksum.
     let script = "echo new > /data/written && cat /data/written && sha256sum < /data/random | cut -d' ' -f1";
     let ended = cri.run("write", &bed.image("nydus"), &shell(script)).await?;
     let sum = nydus_rafs::Algorithm::Sha256.digest(&smoke::random());
     ensure!(ended.output == format!("new\n{sum}\n"), "{ended:?}");
 
-    // A second run asks the registry for no chunk: only nydusd's cache and the kernel's are read.
+    // A second run is served from nydusd's cache and the page cache.
     node.wait_for_backfill()?;
     let before = bed.gate.passed();
     let ended = cri.run("again", &bed.image("nydus"), &shell(script)).await?;
@@ -163,7 +163,7 @@ async fn a_running_container_outlives_restarts_of_mirror_and_snapshotter() -> Re
     let mut node = bed.node("n")?;
     let cri = cri(&node).await?;
     cri.pull(&bed.image("nydus")).await?;
-    // Reads one more small file every 50 ms, and says how it went.
+    // Reads one small file every 50 ms.
     let script = "for i in $(ls /data/small); do cat /data/small/$i > /tmp/sum || exit 1; sleep 0.05; done; echo read";
     let script = script.replace("$(ls /data/small)", "$(ls /data/small | head -n 100 2>/dev/null || ls /data/small)");
     let container = cri.start("reader", &bed.image("nydus"), &shell(&script)).await?;
@@ -179,7 +179,7 @@ async fn a_running_container_outlives_restarts_of_mirror_and_snapshotter() -> Re
     ensure!(ended.code == 0 && ended.output.ends_with("read\n"), "{ended:?}\n{}", node.nydusd_log());
     cri.remove(container).await?;
 
-    // The snapshotter that came back serves the old image and new containers of it.
+    // The restarted snapshotter starts new containers of the existing image.
     let ended = cri.run("after", &bed.image("nydus"), &shell(smoke::CHECK)).await?;
     ensure!(ended.code == 0, "{ended:?}");
     Ok(())
@@ -212,7 +212,7 @@ async fn a_second_node_takes_its_chunks_from_the_first_nodes_mirror() -> Result<
     let before = bed.gate.passed();
     read(&second).await?;
     let passed = bed.gate.passed() - before;
-    // What containerd pulls (manifest, config, bootstrap layer) still comes from the registry; chunks do not.
+    // containerd still pulls manifest, config and bootstrap layer from the registry; chunks come from the first node.
     ensure!(passed.bytes < 500_000, "the second node took {passed:?} from the registry");
     let from_first = second.mirror_metric("nydus_p2p_source_bytes_total", "mirror")?;
     ensure!(from_first as usize >= smoke::RANDOM_BYTES, "only {from_first} bytes came from the first node");
@@ -224,7 +224,7 @@ async fn nerdctl_runs_both_forms_where_it_is_installed() -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());
     }
-    // Not a need: nerdctl is in no Debian release, and CRI above proves the same road.
+    // Optional: Debian does not package nerdctl, and the CRI tests cover the same path.
     if program("nerdctl").is_none() {
         println!("nerdctl is not on PATH: CRI alone was tried");
         return Ok(());

@@ -1,4 +1,4 @@
-//! What fuzzing started from and what it found, as ordinary tests: no input may panic, hang or exhaust memory.
+//! Replays the fuzz corpora: no input may panic, hang or exhaust memory.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ fn nothing_in_the_corpora_breaks_a_parser() -> Result<()> {
             for end in [bytes.len(), bytes.len() / 2, bytes.len() * 7 / 8] {
                 parser(&bytes[..end]);
             }
-            // Every bit of what is short, some bits of what is long.
+            // Flip a bit in every byte of a short input, and in about 512 bytes of a long one.
             for at in (0..bytes.len()).step_by(1 + bytes.len() / 512) {
                 let mut flipped = bytes.clone();
                 flipped[at] ^= 1 << (at % 8);

@@ -1,4 +1,4 @@
-//! A crowd of real mirrors with default settings, judged by counts. `ONLY=crowds make bench` has larger ones, and times.
+//! Registry egress of real mirrors with default settings. `ONLY=crowds make bench` runs larger clusters and measures time.
 
 use std::sync::atomic::AtomicUsize;
 

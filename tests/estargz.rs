@@ -1,4 +1,4 @@
-//! eStargz images: read lazily by their own tables of contents where these can be believed, else unpacked like any other.
+//! eStargz images are read lazily if their TOC is valid, and unpacked otherwise.
 
 use std::path::Path;
 use std::process::Command;
@@ -19,9 +19,9 @@ use nydus_tests::stack::Stack;
 use nydus_tests::tree::{self, Table};
 use serde_json::json;
 
-/// Into what the files of the layers are cut: the largest has four chunks.
+/// The chunk size; the largest file has four chunks.
 const CUT: usize = 1 << 20;
-/// What the snapshotter says of a layer that it does not serve.
+/// The snapshotter's log message for a layer that it does not serve lazily.
 const UNPACKED: &str = "an eStargz layer is unpacked instead of read lazily";
 
 struct Bed {
@@ -48,7 +48,7 @@ impl Bed {
         Ok(format!("{}/{repository}:1", self.gate.host))
     }
 
-    /// Mounts a snapshot on the uppermost layer of `layers`, and reads all of it.
+    /// Mounts a snapshot of the top layer and reads the whole tree.
     fn read(&self, layers: &[Layer], snapshotter: &str) -> Result<Table> {
         let at = self.scratch.dir(snapshotter)?;
         let target = at.to_string_lossy();
@@ -57,10 +57,10 @@ impl Bed {
         let told = run(prepare.arg(chain_id(layers)))?;
         let words: Vec<&str> = told.split_whitespace().collect();
         run(Command::new(words.first().context("a command")?).args(&words[1..]))?;
-        // Has what nobody holds removed now, not some time while this reads: a view is not held, and would look empty then.
+        // Run garbage collection now instead of during the read: a view has no lease, and would appear empty afterwards.
         run(self.stack.ctr().args(["content", "prune", "references"]))?;
         let found = tree::read_overlay(&at);
-        // Lazily: a process that another test forks just now may hold a copy of what was open here.
+        // Lazy unmount: a process that another test is forking may hold a copy of an open descriptor.
         run(Command::new("umount").arg("--lazy").arg(&at))?;
         found.with_context(|| format!("reading the image on {snapshotter}, mounted by {told}"))
     }
@@ -73,7 +73,7 @@ impl Bed {
     }
 }
 
-/// The name under which containerd keeps the uppermost layer.
+/// Returns the chain ID of the top layer.
 fn chain_id(layers: &[Layer]) -> String {
     let ids = layers.iter().map(|layer| format!("sha256:{}", layer.diff_id));
     let joined =
@@ -81,12 +81,12 @@ fn chain_id(layers: &[Layer]) -> String {
     joined.unwrap_or_default()
 }
 
-/// The tars of the smoke image without the one name that JSON cannot tell.
+/// Returns the tars of the smoke image without its non-UTF-8 name, which JSON cannot represent.
 fn tars() -> Result<Vec<Vec<u8>>> {
     smoke::tars()?.into_iter().map(told_in_json).collect()
 }
 
-/// Takes entries out of a tar whose names are not UTF-8.
+/// Removes the entry whose name is not UTF-8.
 fn told_in_json(mut tar: Vec<u8>) -> Result<Vec<u8>> {
     let mut archive = Archive::new(&tar[..]);
     let mut lost = None;
@@ -115,7 +115,7 @@ async fn an_image_is_read_lazily_and_looks_as_if_it_had_been_unpacked() -> Resul
     let before = bed.gate.passed();
     cri.pull(&image).await?;
     let pulled = (bed.gate.passed() - before).bytes;
-    // The ends of three layers; some of them are smaller than what is asked for at once.
+    // The pull reads the tails of three layers; some layers are smaller than that request.
     ensure!(pulled < size / 4, "a pull took {pulled} of {size} bytes\n{}", bed.stack.log());
     ensure!(!bed.stack.log().contains(UNPACKED), "a layer was unpacked:\n{}", bed.stack.log());
     bed.check(&image, "check")?;
@@ -123,10 +123,10 @@ async fn an_image_is_read_lazily_and_looks_as_if_it_had_been_unpacked() -> Resul
     let lazy = bed.read(&layers, "nydus")?;
     run(bed.stack.ctr().args(["images", "pull", "--plain-http", "--snapshotter", "overlayfs", &image]))?;
     let mut unpacked = bed.read(&layers, "overlayfs")?;
-    // The table's own file is for those who read such layers; it is no file of the image.
+    // The TOC is not part of the image's tree.
     unpacked.remove(Path::new("stargz.index.json"));
     let lines = tree::differences(&lazy, &unpacked, |_, got, want| {
-        // A directory that a layer changes without listing it gets the time of unpacking from containerd.
+        // containerd gives implied directories the time of unpacking.
         if want.kind == 'd' && want.mtime.0 > 1_750_000_000 {
             got.mtime = want.mtime;
         }

@@ -1,4 +1,4 @@
-//! Damage on the way from the blob to the reader.
+//! Corruption in blobs and in nydusd's cache.
 
 use std::fs;
 use std::ops::Range;
@@ -16,9 +16,9 @@ use nydus_tests::scratch::Scratch;
 struct Largest {
     path: PathBuf,
     blob: String,
-    /// Of its first chunk, in the blob as stored.
+    /// The stored range of its first chunk.
     stored: Range<u64>,
-    /// First plain byte of each of its chunks.
+    /// The plain offset of each chunk.
     chunks: Vec<u64>,
 }
 
@@ -54,7 +54,7 @@ fn largest(bootstrap: &Bootstrap<Vec<u8>>) -> Result<Largest> {
     Ok(Largest { path, blob, stored, chunks: chunks.iter().map(|chunk| chunk.plain.start).collect() })
 }
 
-/// Waits until the ready map knows these chunks: readers are answered while they are being written.
+/// Waits until the chunk map lists these chunks: nydusd replies to reads before it has written them.
 fn wait_recorded(map: &Path, chunks: &[u64]) -> Result<()> {
     let begin = Instant::now();
     loop {
@@ -91,11 +91,11 @@ fn a_flipped_byte_is_eio_and_a_log_line_and_good_again_once_the_source_is() -> R
 
     let mounted = Mounted::localfs(&bootstrap, &fixtures.path("out/v6-zstd/blobs"), &scratch.dir("m")?)?;
     ensure!(read(&mounted.path.join(&path)) == Err(Some(nix::libc::EIO)), "the flipped byte was served");
-    // `digest_validate` is false in this configuration, as in the guide: it must not matter.
+    // `digest_validate` is false here, as in the guide; chunks are verified regardless.
     let log = mounted.process.log();
     ensure!(log.lines().any(|line| line.contains(&blob) && line.contains("chunk")), "no line names the blob:\n{log}");
 
-    // Everything that does not need the chunk is readable.
+    // Files that do not use the chunk are readable.
     let mut readable = 0;
     let mut open = vec![mounted.path.clone()];
     while let Some(dir) = open.pop() {
@@ -135,7 +135,7 @@ fn a_killed_nydusd_serves_no_wrong_byte_from_its_cache_when_it_comes_back() -> R
         nix::mount::umount2(&mounted.path, nix::mount::MntFlags::MNT_DETACH)?;
         want
     };
-    // With the source gone, what was read before the kill is still there...
+    // Without the source, chunks cached before the kill are still readable.
     fs::rename(&blobs, scratch.path().join("away"))?;
     fs::create_dir(&blobs)?;
     {
@@ -144,7 +144,7 @@ fn a_killed_nydusd_serves_no_wrong_byte_from_its_cache_when_it_comes_back() -> R
         mounted.process.crash()?;
         nix::mount::umount2(&mounted.path, nix::mount::MntFlags::MNT_DETACH)?;
     }
-    // ... and a map that says more than the data file holds is not believed.
+    // A chunk map that lists chunks missing from the data file is not trusted.
     let data = dir.join("cache").join(format!("{blob}.blob.data"));
     let len = fs::metadata(&data)?.len();
     fs::File::options().write(true).open(&data)?.set_len(0)?;

@@ -1,4 +1,4 @@
-//! Images of the established builder, mounted by our nydusd and checked by our nydus-image.
+//! Golden images of the upstream builder, mounted by nydusd and checked by `nydus-image`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -18,16 +18,16 @@ use nydus_tests::registry::Registry;
 use nydus_tests::scratch::Scratch;
 use nydus_tests::tree::{self, Record};
 
-/// An image, where it is, and what its mount must show.
+/// A golden image and the manifest that its mount must match.
 struct Variant {
     name: &'static str,
     bootstrap: &'static str,
     manifest: &'static str,
     /// Built from a tar: no nanoseconds, and no time before 1970.
     tar: bool,
-    /// The image on which it is built, whose blobs it needs too.
+    /// The parent image, whose blobs it also needs.
     below: &'static str,
-    /// Its blobs are named by digests of their bytes, as a registry wants them.
+    /// Its blobs are named by their content digests, as a registry requires.
     registry: bool,
 }
 
@@ -49,11 +49,11 @@ const VARIANTS: &[Variant] = &[
     Variant { name: "v6-prefetch", ..BASE },
     Variant { name: "v6-prefetch-root", manifest: "out/v6-inline/mount.jsonl", ..BASE },
     Variant { name: "v6-batch", ..BASE },
-    // The established builder leaves the digests out of the name that it gives such a blob.
+    // The upstream builder computes the name of such a blob without the digest section.
     Variant { name: "v6-toc", registry: false, ..BASE },
     Variant { name: "v6-tar", ..TAR },
     Variant { name: "v6-zran", registry: false, ..TAR },
-    // Targets of more than 511 bytes were written over their neighbours, so that only what is next to them is right.
+    // The upstream builder overwrites neighboring data with symlink targets of more than 511 bytes, so these are not compared.
     Variant { name: "v6-tarfs", manifest: "manifest-tarfs.jsonl", ..TAR },
     Variant { name: "v6-meta-only", manifest: "out/v6-meta-only/mount.jsonl", ..BASE },
     Variant { name: "v6-empty", manifest: "out/v6-empty/mount.jsonl", registry: false, ..BASE },
@@ -69,10 +69,10 @@ const VARIANTS: &[Variant] = &[
     Variant { name: "v5-inline", bootstrap: "", manifest: "out/v5-inline/mount.jsonl", ..BASE },
 ];
 
-/// What the fixtures' description names as expected differences.
+/// Removes the differences that the fixtures' README lists as expected.
 fn ignore(variant: &Variant, path: &Path, got: &mut Record, want: &mut Record) {
     if path.starts_with("hard") && want.kind == 'l' {
-        // Names of one symlink were made separate inodes.
+        // The builder stores hard links to a symlink as separate inodes.
         got.nlink = want.nlink;
     }
     if variant.tar {
@@ -88,7 +88,7 @@ fn ignore(variant: &Variant, path: &Path, got: &mut Record, want: &mut Record) {
     }
 }
 
-/// Collects the blobs of a variant, layers' blobs too, in one folder.
+/// Copies the blobs of a variant and of its layers into one directory.
 fn blobs(fixtures: &Fixtures, variant: &str, to: &Path) -> Result<()> {
     fs::create_dir_all(to)?;
     let mut open = vec![fixtures.path(&format!("out/{variant}"))];
@@ -105,11 +105,11 @@ fn blobs(fixtures: &Fixtures, variant: &str, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Brings a variant's blobs into `dir` and returns the file with its bootstrap.
+/// Copies a variant's blobs into `dir` and returns the path of its bootstrap.
 fn lay_out(fixtures: &Fixtures, variant: &Variant, dir: &Path) -> Result<PathBuf> {
     blobs(fixtures, variant.name, dir)?;
     if variant.bootstrap.is_empty() {
-        // The bootstrap lies inside the only blob, which then names itself by its file name.
+        // The bootstrap is inside the only blob, whose ID is its file name.
         return Ok(fs::read_dir(dir)?.next().context("an inline image has a blob")??.path());
     }
     if !variant.below.is_empty() {
@@ -153,7 +153,7 @@ fn an_image_that_was_read_whole_needs_its_blobs_no_more_after_a_restart() -> Res
     }
     let scratch = Scratch::new("restarted")?;
     let fixtures = Fixtures::unpack(&scratch.dir("in")?)?;
-    // Chunks that the bootstrap describes, and chunks that only the blob's own table does.
+    // Covers chunks that the bootstrap describes, and chunks that only the blob's table describes.
     for name in ["v6-zstd", "v6-batch", "v6-zran", "v5-zstd"] {
         let variant = VARIANTS.iter().find(|variant| variant.name == name).context(name)?;
         let dir = scratch.dir(name)?;
@@ -180,7 +180,7 @@ fn a_chunk_table_that_lies_beside_the_bootstrap_is_not_asked_of_the_blob() -> Re
     fs::copy(lay_out(&fixtures, variant, &blob_dir)?, &bootstrap)?;
     let blobs = Bootstrap::open(fs::read(&bootstrap)?)?.blobs().to_vec();
     let place = |info: &BlobInfo| dir.join(BlobTable::file_name(&info.table_object()));
-    // An image may bring anything under that name; whoever opened this would wait for a writer for ever.
+    // An image can put anything at this path; opening a FIFO would block forever.
     blobs.iter().try_for_each(|info| mkfifo(&place(info), Mode::S_IRUSR))?;
     must_show(&Mounted::localfs(&bootstrap, &blob_dir, &scratch.dir("piped")?)?, &fixtures, variant)?;
     for info in &blobs {
@@ -226,7 +226,7 @@ async fn golden_images_are_the_same_over_a_registry() -> Result<()> {
     Ok(())
 }
 
-/// The files of the encrypted golden images, as their description tells.
+/// Returns the files of the encrypted golden images, as listed in the fixtures' README.
 fn encrypted_files() -> Vec<(String, Vec<u8>)> {
     let small =
         (0..10).map(|number| (format!("small/f{number}"), format!("{number}\n").repeat(number + 1).into_bytes()));
@@ -249,7 +249,7 @@ async fn encrypted_golden_images_show_their_files_from_a_folder_and_over_a_regis
     let scratch = Scratch::new("golden-encrypted")?;
     let registry = Registry::start(&scratch.dir("registry")?)?;
     let client = image::client(&registry.host)?;
-    // The established daemon cannot read its own encrypted batches; ours can.
+    // The upstream daemon cannot read encrypted batches; Shoal can.
     for variant in ["plain", "batch"] {
         let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/encrypted").join(variant);
         for entry in fs::read_dir(golden.join("blobs"))? {

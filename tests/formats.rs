@@ -1,5 +1,5 @@
-//! What `nydus-image` writes, in every form: byte for byte what the established builder writes where that can be, and
-//! always what strangers read.
+//! The output of `nydus-image` in every format: byte-identical to the upstream builder where possible, and always readable by the
+//! independent checkers.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -19,7 +19,7 @@ use nydus_tests::tree::{self, Table};
 
 const NEEDS: &[Need] = &[Need::Root, Need::Fuse, Need::Program("python3")];
 
-/// A tree with everything in it: a golden image, mounted.
+/// A mounted golden image, used as a source tree with every file type.
 struct Source {
     mounted: Mounted,
     table: Table,
@@ -35,7 +35,7 @@ impl Source {
     }
 }
 
-/// An image made by our `nydus-image`.
+/// An image built by `nydus-image`.
 struct Made {
     bootstrap: PathBuf,
     blobs: PathBuf,
@@ -53,7 +53,6 @@ fn create(dir: &Path, flags: &[&str], source: &Path, stdin: &str) -> Result<Made
     Ok(made)
 }
 
-/// Reads the files of a folder.
 fn files(dir: &Path) -> Result<BTreeMap<String, Vec<u8>>> {
     let mut files = BTreeMap::new();
     for entry in fs::read_dir(dir)? {
@@ -89,7 +88,7 @@ fn blobs_of_a_golden_tree_are_those_of_the_established_builder() -> Result<()> {
         ensure!(boot == fs::read(&again.bootstrap)?, "{variant}: two bootstraps of one tree");
         let golden = fs::read(fixtures.path(&format!("out/{variant}/bootstrap")))?;
         ensure!(boot.len() == golden.len(), "{variant}: a bootstrap of another length");
-        // Where an inode has several extended attributes, the established builder leaves them in the order of a hash map.
+        // The upstream builder writes the xattrs of an inode in hash map order.
         let differing = boot.iter().zip(&golden).filter(|(ours, theirs)| ours != theirs).count();
         ensure!(differing < 500, "{variant}: {differing} bytes of the bootstrap differ");
         ensure!(differing == 0 || variant != "v6-meta-only", "{variant}: it has no attributes to differ in");
@@ -97,7 +96,7 @@ fn blobs_of_a_golden_tree_are_those_of_the_established_builder() -> Result<()> {
     Ok(())
 }
 
-/// A form, and the patterns on standard input.
+/// Name, flags, and the prefetch patterns on standard input.
 type Form = (&'static str, &'static [&'static str], &'static str);
 
 const FORMS: &[Form] = &[
@@ -135,7 +134,7 @@ fn every_form_of_a_golden_tree_is_read_by_a_stranger_and_by_our_daemon() -> Resu
         ensure!(lines.is_empty(), "{name}: {} differences:\n{}", lines.len(), lines.join("\n"));
         tars.push(unpack(&made, &dir.join("tar"))?);
     }
-    // A tar knows nothing of forms.
+    // The tar must not depend on the image format.
     ensure!(tars.iter().all(|tar| *tar == tars[0]), "two forms of one tree unpack to different tars");
     layers(&scratch, &tars[0], &source.table)
 }
@@ -151,7 +150,7 @@ fn unpack(made: &Made, to: &Path) -> Result<Vec<u8>> {
     Ok(fs::read(to)?)
 }
 
-/// The same tree as a tar, packed and referred to: all of them hold what the tar does.
+/// Builds the tree from a tar, in packed and in reference formats, and compares each image with the tar.
 fn layers(scratch: &Scratch, tar: &[u8], tree: &Table) -> Result<()> {
     let dir = scratch.dir("layers")?;
     let (plain, gzip) = (dir.join("tar"), dir.join("tar.gz"));
@@ -170,27 +169,27 @@ fn layers(scratch: &Scratch, tar: &[u8], tree: &Table) -> Result<()> {
     for (name, source, flags) in forms {
         let dir = scratch.dir(name)?;
         let made = create(&dir, flags, source, "")?;
-        // What refers to a layer finds it under its digest.
+        // A reference image looks up the original layer by its digest.
         fs::copy(source, made.blobs.join(Algorithm::Sha256.digest(&fs::read(source)?).to_string()))?;
         let mounted = Mounted::localfs(&made.bootstrap, &made.blobs, &dir)?;
         let mut want = tree.clone();
         want.retain(|_, record| record.kind != 's');
         let lines = tree::differences(&tree::read(&mounted.path)?, &want, |path, got, want| {
-            // Times before 1970 are those of 1970 when a layer is unpacked, and a tar has no root.
+            // Unpacking a layer clamps times before 1970, and a tar has no root entry.
             if want.mtime.0 < 0 || path.as_os_str().is_empty() {
                 got.mtime = want.mtime;
             }
         });
         ensure!(lines.is_empty(), "{name}: {} differences:\n{}", lines.len(), lines.join("\n"));
         let again = unpack(&made, &dir.join("tar"))?;
-        // The time before 1970 took a header and a record of its own.
+        // The time before 1970 needed a pax header and one record block.
         let wanted = tar.len() - 1024;
         ensure!(again.len() == wanted, "{name}: unpacks to a tar of {} bytes, not {wanted}", again.len());
     }
     Ok(())
 }
 
-/// What the established builder exports with `--verity` of its golden images: image, SHA-256 of the file, root digest.
+/// The upstream builder's `export --verity` of the golden images: image, SHA-256 of the file, root digest.
 const DEVICES: [(&str, &str, &str); 3] = [
     (
         "v6-none",
@@ -256,7 +255,7 @@ fn an_exported_device_is_that_of_the_established_builder_and_the_kernel_mounts_i
     Ok(())
 }
 
-/// Reads all that a mount of the image shows.
+/// Mounts an image and reads its tree.
 fn shown(image: &Made, dir: &Path) -> Result<Table> {
     Ok(tree::read(&Mounted::localfs(&image.bootstrap, &image.blobs, dir)?.path)?)
 }
@@ -269,7 +268,7 @@ fn a_compacted_image_shows_the_same_files_from_fewer_blobs() -> Result<()> {
     let scratch = Scratch::new("compact")?;
     let fixtures = Fixtures::unpack(&scratch.dir("in")?)?;
     let source = Source::mount(&fixtures, &scratch.dir("source")?)?;
-    // A merged image of the established builder, and two of ours.
+    // One merged upstream image, and two built here.
     let golden = Made { bootstrap: scratch.path().join("golden"), blobs: scratch.dir("golden-blobs")? };
     fs::copy(fixtures.path("out/merge6/bootstrap"), &golden.bootstrap)?;
     for layer in ["layer1", "layer2"] {
@@ -287,7 +286,7 @@ fn a_compacted_image_shows_the_same_files_from_fewer_blobs() -> Result<()> {
         create(dir, &[flags, &["--parent-bootstrap", parent]].concat(), upper, "/small\n")
     };
     let five = laid(&scratch.dir("five")?, &["--fs-version", "5", "--compressor", "lz4_block"], &upper)?;
-    // What is left of the lower blob is little, and one of four names of a file is gone.
+    // Leave most of the lower blob unused, and remove one of a file's four hard links.
     fs::write(upper.join(".wh.sizes"), "")?;
     fs::write(upper.join(".wh.hl-in-root"), "")?;
     let hollow = laid(&scratch.dir("hollow")?, &["--prefetch-policy", "fs"], &upper)?;
@@ -326,7 +325,7 @@ fn a_compacted_image_shows_the_same_files_from_fewer_blobs() -> Result<()> {
         compact(&Made { bootstrap: dir.join("done"), blobs: image.blobs.clone() })?;
         ensure!(!made.bootstrap.exists() && !json.exists(), "{name}: what is compact was written again");
     }
-    // A damaged chunk does not get a new name.
+    // A corrupt chunk must not be copied into a new blob.
     for entry in fs::read_dir(&golden.blobs)? {
         let path = entry?.path();
         let mut bytes = fs::read(&path)?;
@@ -350,7 +349,7 @@ fn what_a_start_needs_lies_in_one_small_blob_that_is_fetched_first() -> Result<(
     let fixtures = Fixtures::unpack(&scratch.dir("in")?)?;
     let source = Source::mount(&fixtures, &scratch.dir("source")?)?;
     let list = scratch.path().join("list");
-    // Two names of one file, a file of several pieces of which one is needed, and what is not there.
+    // Two links to one file, one chunk of a larger file, and invalid paths.
     fs::write(
         &list,
         r#"{"version":"v1","files":[{"path":"/hard/a"},{"path":"/hl-in-root"},{"path":"/hard/big1"},
@@ -378,7 +377,7 @@ fn what_a_start_needs_lies_in_one_small_blob_that_is_fetched_first() -> Result<(
         let big = fs::metadata(source.mounted.path.join("hard/big1"))?.len().div_ceil(1 << 20);
         ensure!(table.len() as u64 == 2 + big && last.chunk_count == table.len() as u32, "{name}: chunks of {table:?}");
 
-        // What was asked for is read without the old blob.
+        // The listed files are readable without the old blob.
         let dir = scratch.dir(&format!("{name}-mount"))?;
         {
             let mounted = Mounted::localfs(&made.bootstrap, &made.blobs, &dir)?;
@@ -387,7 +386,7 @@ fn what_a_start_needs_lies_in_one_small_blob_that_is_fetched_first() -> Result<(
                 ensure!(same, "{name}: {path} is another file");
             }
         }
-        // With both, all is as it was, and the new one is fetched before anybody asks.
+        // With both blobs the tree is unchanged, and the new blob is prefetched before any read.
         let old = files(&image.blobs)?.into_keys().next().context("a blob")?;
         fs::rename(made.blobs.join(&hot), image.blobs.join(&hot))?;
         let again = dir.join("again");

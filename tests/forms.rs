@@ -1,4 +1,4 @@
-//! Every form in which `nydusify convert` writes an image shows the same files.
+//! The commands of `nydusify`, against a registry with the smoke image.
 
 use std::path::Path;
 use std::process::Command;
@@ -102,7 +102,7 @@ async fn every_form_shows_the_same_files() -> Result<()> {
         ensure!(stored == compressor, "{name} is compressed with {stored:?}");
         let last = image.manifest["layers"].as_array().and_then(|layers| layers.last()).context("a bootstrap layer")?;
         if name == "ref" {
-            // The original layers come from the registry, their table from another object there.
+            // Read from the registry: the original layers, and their chunk tables from separate blobs.
             let dir = bed.scratch.dir("ref-registry")?;
             let config = json!({
                 "device": {
@@ -196,7 +196,7 @@ async fn an_index_is_converted_whole_in_part_or_beside_the_original() -> Result<
     let kind = "application/vnd.nydus.image.manifest.v1+json";
     ensure!(merged["manifests"][1]["artifactType"] == kind, "the converted one is not told apart: {merged}");
 
-    // Who knows no nydus images still gets the original.
+    // A client without nydus support still gets the original.
     let options = Options::plain(&bed.registry.host);
     let containerd = Containerd::start(&bed.scratch.dir("ctd")?, &options)?;
     let name = format!("{}/merged:nydus", bed.registry.host);
@@ -240,9 +240,9 @@ async fn a_copy_is_the_same_image_with_everything_that_it_needs() -> Result<()> 
     copy(format!("file://{}", archive.display()), format!("{}/far:copied", other.host))?;
     let client = image::client(&other.host)?;
     ensure!(client.manifest("far", "copied").await?.digest == made.digest, "the copy is another image");
-    // With the layers that it refers to.
+    // The copy includes the referenced layers.
     Converted::pull(&client, "far", "copied", &bed.scratch.dir("pulled")?).await?;
-    // Converting what is converted copies it too.
+    // Converting a nydus image copies it.
     let mut convert = Command::new(shoal("nydusify")?);
     convert.args(["convert", "--source", &format!("{}/ref:nydus", bed.registry.host)]);
     convert.args(["--target", &format!("{}/near:passed", other.host)]);
@@ -306,7 +306,7 @@ async fn what_a_chunk_dictionary_holds_is_used_and_brought_along() -> Result<()>
     Ok(())
 }
 
-/// Returns the names of an image's blobs in the order of names.
+/// Returns the sorted blob IDs of an image.
 fn blob_names(image: &Converted) -> Result<Vec<String>> {
     let mut names: Vec<_> = opened(&image.bootstrap)?.blobs().iter().map(|blob| blob.id.to_string()).collect();
     names.sort();
@@ -353,7 +353,7 @@ async fn a_dictionary_of_two_images_names_what_they_share_and_the_next_image_use
         let shared: Vec<_> = names[0].iter().filter(|name| names[1].contains(name)).cloned().collect();
         ensure!(names[0].len() > shared.len() && !shared.is_empty(), "the images are not what they are meant to be");
         ensure!(blob_names(&made)? == shared, "v{version}: the dictionary has other blobs than the images share");
-        // Each of its files is a chunk: what is read is compared with the digest.
+        // Each file is one chunk, so reading it verifies the digest.
         let files = tokio::task::block_in_place(|| bed.mounted(&made, &dictionary))?;
         ensure!(files.len() > 10, "v{version}: the dictionary has {} entries", files.len());
 
@@ -418,7 +418,7 @@ async fn a_check_tells_an_image_from_one_that_is_not_its_source() -> Result<()> 
         "something is left of the mount"
     );
 
-    // A file more, another command, a layer without its mark, a blob that is not there.
+    // An extra file, another command, a layer without its annotation, and a missing blob.
     let mut layers = smoke::layers()?;
     let mut tar = tar::Builder::new(Vec::new());
     let mut header = tar::Header::new_gnu();

@@ -1,12 +1,11 @@
-//! `kill -9` of the snapshotter, nydusd, the mirror and containerd at random moments of a container's life: the next container works, and
-//! nothing is left that the same kill would not leave on containerd's own overlayfs.
+//! Kills the snapshotter, nydusd, the mirror and containerd at random times in a container's life cycle. The next container must work, and
+//! nothing may leak that the same kill would not leak with overlayfs.
 //!
-//! A containerd that dies while a shim makes or buries its container leaves that shim behind, whatever the snapshotter: where
-//! ours leaves something, overlayfs is killed at the same step, and has to leave as much.
+//! A containerd that dies while a shim creates or deletes its container leaks that shim with any snapshotter. After a leak, the test
+//! repeats the kill at the same step with overlayfs, which must leak as much.
 //!
-//! What a kill leaves on either is a matter of chance, and a busy machine shifts the moments: so this is part of `make test-all`.
-//!
-//! The moments come from a seed, which is printed; `SHOAL_SEED` gives one, `SHOAL_ROUNDS` the number of kills of each program.
+//! Leaks depend on chance and on the machine's load, so this runs in `make test-all`. `SHOAL_SEED` sets the seed, which is printed, and
+//! `SHOAL_ROUNDS` the number of kills per program.
 #![expect(clippy::print_stdout, reason = "what was killed when is for people to read")]
 
 use std::collections::BTreeMap;
@@ -34,19 +33,17 @@ enum Victim {
     Containerd,
 }
 
-/// The program that stands by a container.
 const SHIM: &str = "containerd-shim-runc-v2";
 
-/// How far the life of a container has come, by what any snapshotter shows of it.
+/// The step of a container's life cycle, independent of the snapshotter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
-    /// It has no shim, yet or any more.
+    /// The shim has not started yet, or has exited.
     Alone,
-    /// Its shim makes it.
+    /// The shim is creating the container.
     Starting,
-    /// Its process runs.
     Running,
-    /// Its process has ended, its shim has not.
+    /// The process has exited, but the shim has not.
     Ending,
 }
 
@@ -65,17 +62,17 @@ impl Step {
     }
 }
 
-/// When something is killed.
+/// The time of a kill.
 #[derive(Debug, Clone, Copy)]
 enum Moment {
-    /// So long after the beginning of a life.
+    /// This long after the start of the life cycle.
     Life(Duration),
-    /// So long after a step of it has begun.
+    /// This long after the start of a step.
     Step(Step, Duration),
 }
 
 impl Moment {
-    /// Waits for it; returns at which step it was.
+    /// Waits for this time; returns it relative to the step that was reached.
     async fn come(self, stack: &Stack, container: &str) -> Self {
         let begun = Instant::now();
         let (mut step, mut since) = (Step::Alone, begun);
@@ -95,8 +92,8 @@ impl Moment {
         }
     }
 
-    /// Returns moments of the same step in a life that takes `length` times as long. What a kill leaves there is a matter of
-    /// chance, and of when in the step it is: so there are some of them.
+    /// Returns equivalent times in a life cycle that takes `length` times as long. There are several, because a leak depends on chance and
+    /// on the position within the step.
     fn alike(self, length: f64) -> impl Iterator<Item = Self> {
         (0..=CONTROLS).rev().map(move |part| match self {
             Self::Life(after) => Self::Life(after.mul_f64(length)),
@@ -105,21 +102,21 @@ impl Moment {
     }
 }
 
-/// How often a kill is tried on overlayfs at most before it is believed to leave less there.
+/// Limits the attempts to reproduce a leak with overlayfs.
 const CONTROLS: u32 = 11;
 
-/// Pulls, prepares, mounts, reads and removes; what fails because of a kill fails, and is told.
+/// Pulls the image, runs a container and removes both.
 async fn life(stack: &Stack, image: &str, name: &str) -> Result<()> {
     let cri = stack.cri().await?;
     cri.pull(image).await?;
     let mut container = stack.run(image, name, &["/bin/sh", "-c", smoke::CHECK]);
     let output = tokio::task::spawn_blocking(move || run(&mut container)).await??;
-    // `ctr` may lose the output; the script ends at the first thing that is wrong.
+    // `ctr` may lose the output; the script's exit code reports a failed check.
     ensure!(output.is_empty() || output.trim_end().ends_with("checked"), "{output}");
     cri.remove_image(image).await
 }
 
-/// Something that is left of images when nobody wants any.
+/// A resource that remains after all images were removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Left {
     kind: Kind,
@@ -128,7 +125,7 @@ struct Left {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Kind {
-    /// A record, a directory, or a part of our own store of them.
+    /// A snapshot record or directory, or a file of the snapshotter.
     Snapshot,
     Mount,
     Shim,
@@ -143,7 +140,7 @@ fn counts(left: &[Left]) -> BTreeMap<Kind, usize> {
     counts
 }
 
-/// Returns what is left of those kinds of which there is more than allowed.
+/// Returns the leaks of each kind whose count exceeds `allowed`.
 fn excess<'l>(left: &'l [Left], allowed: &BTreeMap<Kind, usize>) -> Vec<&'l Left> {
     let counts = counts(left);
     left.iter().filter(|left| counts[&left.kind] > allowed.get(&left.kind).copied().unwrap_or(0)).collect()
@@ -160,7 +157,7 @@ async fn leftovers(stack: &Stack) -> Result<Vec<Left>> {
         add(Kind::Snapshot, stack.records().await?.into_iter().map(|info| format!("record {}", info.name)).collect());
         for place in ["snap/snapshots", "snap/mnt", "snap/config/shared", "snap/cache"] {
             let found = names(&stack.dir.join(place)).into_iter();
-            // What starts have read is remembered for the next pull.
+            // Profiles are kept for the next pull.
             add(Kind::Snapshot, found.filter(|path| !path.ends_with("/cache/profiles")).collect());
         }
     } else {
@@ -175,7 +172,7 @@ async fn leftovers(stack: &Stack) -> Result<Vec<Left>> {
     Ok(left)
 }
 
-/// Waits until nothing is left, because directories and shims go a moment after the call that removes them.
+/// Returns the leaks after a grace period: directories and shims disappear shortly after the call that removes them.
 async fn settled(stack: &Stack) -> Result<Vec<Left>> {
     let begun = Instant::now();
     loop {
@@ -194,7 +191,7 @@ fn strike(stack: &mut Stack, victim: Victim) -> Result<()> {
             stack.restart_snapshotter()
         }
         Victim::Nydusd => {
-            // Before the first container there is none.
+            // There is none before the first container.
             for pid in stack.processes("nydusd") {
                 kill(pid, Signal::SIGKILL)?;
             }
@@ -211,7 +208,7 @@ fn strike(stack: &mut Stack, victim: Victim) -> Result<()> {
     }
 }
 
-/// One life with a kill in its middle, another that must work, and what is left of both. Returns the step of the kill too.
+/// Runs one life cycle with a kill and one that must succeed. Returns the step of the kill and the leaks.
 async fn round(
     stack: &mut Stack,
     image: &str,
@@ -228,16 +225,16 @@ async fn round(
         tokio::select! {
             ended = &mut living => {
                 ended.context("nothing was killed yet")?;
-                // It was over before.
+                // The life cycle ended before the kill.
                 tokio::time::timeout(Duration::ZERO, coming).await.unwrap_or(moment)
             }
             moment = &mut coming => moment,
         }
-        // The call under way is dropped with its connection, as when its client is killed too.
+        // Dropping the future cancels the call in flight, as if the client were killed too.
     };
     strike(stack, victim).with_context(|| format!("{victim:?} at {moment:?}"))?;
     let next = format!("next-{name}-{}", std::process::id());
-    // An image whose pull was cut is pulled again; containerd itself may need a moment for its shims.
+    // An interrupted pull is repeated; containerd may need some time to recover its shims.
     let limit = Duration::from_secs(60);
     let struck = Instant::now();
     while let Err(error) = life(stack, image, &next).await {
@@ -256,13 +253,13 @@ async fn round(
         if stack.snapshotter.is_some() { "ours" } else { "overlayfs" }
     );
     for shim in left.iter().filter(|left| left.kind == Kind::Shim) {
-        // It would be taken for the next round's.
+        // It would count as a leak of the next round.
         kill(Pid::from_raw(shim.what.parse()?), Signal::SIGKILL)?;
     }
     Ok((moment, left))
 }
 
-/// Removes everything, once the client whose call was cut has ended: it tidies up too, and may be in the way of ours.
+/// Removes everything, after the interrupted `ctr` has exited: its cleanup would race with this one.
 async fn tidy(stack: &Stack) -> Result<()> {
     let begun = Instant::now();
     while !stack.processes("ctr").is_empty() && begun.elapsed() < Duration::from_secs(60) {
@@ -297,7 +294,7 @@ async fn nothing_is_left_after_a_kill_that_overlayfs_would_not_leave() -> Result
     let mut ours = Stack::mirrored(&scratch.path().join("n"), &registry.host)?;
     let mut control = Stack::start(&scratch.path().join("o"), &registry.host, "overlayfs", None)?;
 
-    // How long a life takes when nobody interferes (the first is slower), and that a life alone leaves nothing.
+    // Measure an undisturbed life cycle (the first is slower), and check that it leaks nothing.
     let mut whole = Vec::new();
     for (stack, tag) in [(&ours, "nydus"), (&control, "oci")] {
         let mut took = Duration::ZERO;
@@ -318,7 +315,7 @@ async fn nothing_is_left_after_a_kill_that_overlayfs_would_not_leave() -> Result
     for number in 0..rounds(3)? {
         for victim in [Victim::Snapshotter, Victim::Nydusd, Victim::Mirror, Victim::Containerd] {
             let moment = match (victim, number % 3) {
-                // When containerd has most in its hands.
+                // The steps in which containerd has the most state in flight.
                 (Victim::Containerd, 1) => Moment::Step(Step::Starting, moments.within(whole[0] / 8)),
                 (Victim::Containerd, 2) => Moment::Step(Step::Ending, moments.within(whole[0] / 32)),
                 _ => Moment::Life(moments.within(whole[0])),
@@ -326,7 +323,7 @@ async fn nothing_is_left_after_a_kill_that_overlayfs_would_not_leave() -> Result
             let name = format!("{number}-{victim:?}");
             let (moment, left) = round(&mut ours, &named("nydus"), victim, moment, &name).await?;
             let mut allowed = BTreeMap::new();
-            // overlayfs has no other process to kill; there a kill of ours must leave nothing at all.
+            // The other processes do not exist with overlayfs, so killing them must leak nothing.
             if victim == Victim::Containerd {
                 for (again, moment) in moment.alike(whole[1].div_duration_f64(whole[0])).enumerate() {
                     if excess(&left, &allowed).is_empty() {

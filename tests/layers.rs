@@ -1,6 +1,6 @@
-//! As many layers as containerd takes: their directories do not fit the page that `mount(2)` reads.
+//! Images with containerd's maximum of layers, whose paths exceed the one page of options that `mount(2)` reads.
 //!
-//! `SHOAL_CONTAINERD` names another containerd than the system's.
+//! `SHOAL_CONTAINERD` selects another containerd.
 
 use std::process::Command;
 
@@ -15,7 +15,7 @@ use nydus_tests::smoke;
 use nydus_tests::stack::Stack;
 use serde_json::{Value, json};
 
-/// What overlayfs takes at most in containerd's own snapshotter.
+/// The maximum with containerd's overlayfs snapshotter.
 const LAYERS: usize = 127;
 
 /// A layer with one file, `/many/NUMBER`.
@@ -30,7 +30,7 @@ fn thin(number: usize) -> Result<Layer> {
     Layer::new(&tar.into_inner()?)
 }
 
-/// Puts ordinary layers on top of an image, as a build does that begins with it.
+/// Appends ordinary layers to an image, like a build that uses it as its base.
 async fn put_on_top(client: &Client, repository: &str, tag: &str, layers: &[Layer]) -> Result<()> {
     let manifest = client.manifest(repository, tag).await?;
     let mut manifest: Value = serde_json::from_slice(&manifest.bytes)?;
@@ -78,11 +78,11 @@ async fn images_of_127_layers_run_plain_and_on_top_of_a_nydus_image() -> Result<
     let named = |name: &str| format!("{}/{name}", registry.host);
     convert.args(["convert", "--source", &named("base:oci"), "--target", &named("base:nydus")]);
     run(convert.arg("--work-dir").arg(scratch.path().join("work")))?;
-    // The converted base has a bootstrap besides its blobs.
+    // The converted base has one more layer, the bootstrap.
     let on_top = &plain[base.len() + 1..];
     put_on_top(&client, "base", "nydus", on_top).await?;
 
-    // Deep, as roots are: their names alone would fill the page three times.
+    // With a realistically deep root, the paths would fill the page three times.
     let deep = scratch.path().join("var/lib/containerd");
     let binary = nydus_tests::containerd::named().pop();
     let stack = Stack::start(&deep, &registry.host, "nydus", binary)?;

@@ -1,4 +1,4 @@
-//! The units under a real systemd, on a machine in namespaces that is booted, used and rebooted.
+//! The systemd units on a machine in namespaces, through restarts and a reboot.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -15,17 +15,16 @@ use serde_json::json;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// What a container does that has to save when it is told to end, which takes it four seconds: it reads its image all the while.
+/// A container that saves its state for four seconds after SIGTERM, and reads its image meanwhile.
 const SAVER: &str =
     "save() { for i in 0 1 2 3 4 5 6 7; do sum > /saved.$i; sleep 0.5; done; echo saved > /done; exit 0; }
 sum() { find /data /bin -type f -exec sha256sum {} + | sort; }
 trap save TERM; sum > /before; echo ready > /ready; while :; do sleep 0.1; done";
 
-/// Programs that are installed.
 const INSTALLED: [&str; 4] = ["containerd-nydus-grpc", "nydus-overlayfs", "nydusd", "nydus-p2p"];
 
-/// What is left when systemd has ended everything that it may, and taken the mounts down. In a container it leaves these to whoever runs
-/// that, so they are taken down here.
+/// Returns a shutdown hook that lists the remaining processes. It unmounts first, because systemd leaves that to the host when it runs in a
+/// container.
 fn last_look(into: &Path) -> String {
     format!(
         "#!/bin/bash\nfor try in $(seq 50); do\n  tac /proc/self/mountinfo | cut -d' ' -f5 | while read -r point; do\n    \
@@ -48,7 +47,7 @@ fn install(files: &Path, registry: &str) -> Result<()> {
     }
     let read = |path: &str| std::fs::read_to_string(top.join(path)).with_context(|| path.to_owned());
     std::fs::write(files.join("etc/tmpfiles.d/nydus.conf"), read("systemd/nydus.conf")?)?;
-    // Neither may be raised in a container.
+    // A container may raise neither.
     let allowed = |line: &&str| !line.starts_with("Limit") && !line.starts_with("OOMScoreAdjust");
     let unit = |name: &str, text: &str| {
         std::fs::write(units.join(name), text.lines().filter(allowed).collect::<Vec<_>>().join("\n"))
@@ -64,7 +63,7 @@ fn install(files: &Path, registry: &str) -> Result<()> {
             binary.display()
         ),
     )?;
-    // What `systemctl enable` makes of [Install], and nothing else that this machine has.
+    // Equivalent to `systemctl enable` of these units only.
     unit(
         "machine.target",
         "[Unit]\nRequires=basic.target\nAfter=basic.target containerd.service\nConflicts=shutdown.target\n\
@@ -82,7 +81,7 @@ fn install(files: &Path, registry: &str) -> Result<()> {
         own.join("nydus-p2p.toml"),
         format!("{mirror}\n[[registry]]\nname = \"{registry}\"\nurl = \"http://{registry}\"\n"),
     )?;
-    // Pods as a container can have them.
+    // Settings for pods inside a container.
     let pods = format!(
         "[plugins.\"io.containerd.grpc.v1.cri\"]\n  sandbox_image = \"{registry}/pause:1\"\n  disable_apparmor = true\n  \
          restrict_oom_score_adj = true\n"
@@ -110,7 +109,7 @@ async fn containers_live_through_restarts_and_save_when_the_machine_is_rebooted(
 
     let dir = scratch.dir("m")?;
     install(&dir.join("files"), &registry.host)?;
-    // The machine's own folders are gone when it looks last.
+    // The machine's other file systems are unmounted when the hook runs.
     let left = PathBuf::from(format!("/dev/shoal-left-{}", std::process::id()));
     let hook = dir.join("files/usr/lib/systemd/system-shutdown/look");
     std::fs::create_dir_all(hook.parent().context("a file lies in a folder")?)?;
@@ -148,11 +147,11 @@ async fn containers_live_through_restarts_and_save_when_the_machine_is_rebooted(
     }
     let last = std::fs::read_to_string(&left)?;
     std::fs::remove_file(&left)?;
-    // A zombie has ended; systemd has not collected it yet.
+    // Zombies have exited; systemd has just not reaped them.
     let is_left = |line: &str| line.contains("nydus") && !line.ends_with("<defunct>");
     ensure!(last.contains("systemd-shutdown") && !last.lines().any(is_left), "{last}");
 
-    // Pods come back while nobody has the registry.
+    // Pods start again while the registry is down.
     registry.process.crash()?;
     let machine = Machine::boot(&dir, Network::Host)?;
     let ended = machine.cri().await?.run("again", &image, &["/bin/sha256sum", "/bin/busybox"]).await?;

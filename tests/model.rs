@@ -1,4 +1,4 @@
-//! Random images through the converter and the mount, against a model of what layers mean.
+//! Converts and mounts random images, and compares them with a reference model of layers.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -20,7 +20,7 @@ use proptest::prelude::*;
 use proptest::test_runner::{Config, TestCaseError, TestRunner};
 use serde_json::json;
 
-/// What a layer does to one path. Whether it can (the parent is a directory, …) is decided by the model.
+/// A layer's operation on one path. The model skips it if it is invalid, such as below a file.
 #[derive(Debug, Clone)]
 enum Act {
     File { size: u32, mode: u32, xattr: bool },
@@ -49,7 +49,7 @@ fn acts() -> impl Strategy<Value = Act> {
     ]
 }
 
-/// Paths of up to four parts over few names, so that layers meet.
+/// Paths use few names, so that layers overlap.
 fn layers() -> impl Strategy<Value = Vec<Vec<Step>>> {
     let path = prop::collection::vec(0_u8..4, 1..4);
     prop::collection::vec(prop::collection::vec((path, acts()), 1..30), 1..4)
@@ -60,10 +60,10 @@ fn path_of(parts: &[u8]) -> PathBuf {
     parts.iter().map(|part| names[usize::from(*part)]).collect()
 }
 
-/// The model: what is mounted after the layers so far, and the tar of the layer under way.
+/// The expected tree after the layers so far, and the tar of the current layer.
 struct Model {
     table: Table,
-    /// Names that share an inode; they are left alone from then on, so that every link count stays true.
+    /// Hard-linked paths. They are never changed again, which keeps the link counts valid.
     linked: BTreeSet<PathBuf>,
     touched: BTreeSet<PathBuf>,
     tar: tar::Builder<Vec<u8>>,
@@ -205,7 +205,7 @@ impl Model {
         Ok(())
     }
 
-    /// Writes a directory's own entry once per layer, so that nothing is left to be implied.
+    /// Writes a directory's entry once per layer, so that no directory is implied.
     fn restate(&mut self, dir: &Path) -> Result<()> {
         if self.touched.insert(dir.to_owned()) {
             self.clock += 1;
@@ -282,14 +282,14 @@ fn random_layers_show_through_the_mount_what_the_model_says() -> Result<()> {
             let mounted = Mounted::localfs(&image.bootstrap, &image.blobs, &dir)?;
             let got = tree::read(&mounted.path)?;
             let lines = tree::differences(&got, &model.table, |path, got, want| {
-                // No tar lists its root.
+                // No tar has an entry for the root.
                 if path.as_os_str().is_empty() {
                     got.mtime = want.mtime;
                 }
             });
             ensure!(lines.is_empty(), "{}", lines.join("\n"));
 
-            // Readers that share no code with us agree.
+            // The independent readers must agree.
             let manifest = dir.join("manifest.jsonl");
             oracle::manifest(&mounted.path, &manifest)?;
             oracle::verify(&image.bootstrap, &image.blobs, &manifest, "")?;

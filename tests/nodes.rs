@@ -1,4 +1,4 @@
-//! Nodes of a swarm in network namespaces, with a real registry: what leaves it, whatever happens.
+//! Registry egress of a P2P cluster in network namespaces, with a real registry and with faults.
 #![expect(clippy::print_stdout, reason = "what was measured is for people to read")]
 
 use std::process::Command;
@@ -16,14 +16,14 @@ use nydus_tests::tree::{self, Table};
 use nydus_tests::{image, smoke};
 use serde_json::json;
 
-/// Both only shorten the waits between the test's scenes.
+/// Both keys only shorten the waits between phases.
 const KEYS: &str = "dead = \"2s\"\nsummary = \"1s\"";
 
-/// An image as it was pushed, and as it was converted.
+/// An image in both formats.
 struct Image {
     converted: Converted,
     tree: Table,
-    /// Bytes of the converted image's blobs, and of the pushed one's.
+    /// Blob bytes of the converted image and of the original.
     lazy: u64,
     plain: u64,
 }
@@ -54,10 +54,10 @@ impl Image {
     }
 }
 
-/// Two clusters on two cores keep each other from answering in time.
+/// Two clusters on two cores would cause timeouts in each other.
 static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
-/// Counts what leaves the registry during `work`, which takes `size` different bytes from it: at most `percent` of them.
+/// Runs `work`, which reads `size` distinct bytes, and checks that the egress is at most `percent` of that.
 fn leaves(cluster: &Cluster, what: &str, size: u64, percent: u64, work: impl FnOnce() -> Result<()>) -> Result<()> {
     let (before, begin) = (cluster.passed(), Instant::now());
     work()?;
@@ -84,14 +84,14 @@ fn lazily(cluster: &Cluster, door: Door, image: &Image) -> Result<()> {
     })
 }
 
-/// The plain image, pulled and unpacked by the containerds of all nodes.
+/// Pulls and unpacks the plain image with the containerd of every node.
 fn wholly(cluster: &Cluster, door: Door, image: &Image) -> Result<()> {
     let start = |node: usize| cluster.containerd(node, door, &format!("containerd-{door:?}"));
     let mut containerds = cluster.everybody().into_iter().map(start).collect::<Result<Vec<_>>>()?;
     let pull = |node: usize| {
         let got = cluster.pull(&containerds[node], door, "oci")?;
         let found = tree::differences(&got, &image.tree, |_, got, want| {
-            // A directory that a layer changes without listing it gets the time of unpacking.
+            // containerd gives implied directories the time of unpacking.
             if got.kind == 'd' {
                 got.mtime = want.mtime;
             }
@@ -112,7 +112,7 @@ fn wholly(cluster: &Cluster, door: Door, image: &Image) -> Result<()> {
     Ok(())
 }
 
-/// Nobody without a good token gets a byte of what all nodes hold.
+/// No node serves cached bytes to a client without a valid token.
 fn strangers_get_nothing(cluster: &Cluster, image: &Image) -> Result<()> {
     for blob in std::fs::read_dir(&image.converted.blobs)? {
         let name = blob?.file_name();
@@ -138,7 +138,7 @@ fn the_operator_sees_it(cluster: &Cluster) -> Result<()> {
     let ready = status.contains("Standing:               ready") && status.contains("Members ready:          4");
     ensure!(ready, "{status}");
     ensure!(peers.lines().count() == 5 && peers.contains("(this node)"), "{peers}");
-    // What it has forgotten is gone.
+    // `forget` removes a blob from other nodes too.
     let digest = blobs.lines().find_map(|line| line.split(' ').find(|word| word.starts_with("sha256:")));
     let (digest, socket) = (digest.context("a blob")?, cluster.dir(1).join("data/control.sock"));
     run(Command::new(shoal("nydusctl")?).args(["swarm", "forget", digest, "--socket"]).arg(socket))?;
@@ -151,12 +151,12 @@ fn the_operator_sees_it(cluster: &Cluster) -> Result<()> {
 }
 
 async fn one_dies_while_all_read(cluster: &mut Cluster, door: Door, seed: u64) -> Result<()> {
-    // The groups that were on their way to the one that dies are read again, two or three of 4 MiB, however large it is.
+    // The two or three groups of 4 MiB in flight to the killed node are read again, regardless of the blob size.
     let (path, bytes) = cluster.push(seed, 160 << 20).await?;
     let mut victim = cluster.take(3)?;
     let (size, before) = (bytes.len() as u64, cluster.passed());
     leaves(cluster, &format!("one of four dies, {door:?} door"), size, 110, || {
-        // What becomes of its own readers is their affair; the others' never notice.
+        // Reads on the killed node may fail; the others must not.
         std::thread::scope(|scope| {
             scope.spawn(|| drop(cluster.ask(3, 4001, &path, &cluster.caller(door))));
             cluster.read_while(&[0, 1, 2], door, &path, &bytes, || {
@@ -172,7 +172,7 @@ async fn one_dies_while_all_read(cluster: &mut Cluster, door: Door, seed: u64) -
     cluster.settle()
 }
 
-/// Cut in two, each half takes it once; together again, they are one.
+/// In a partition each side reads the blob once; after healing, the cluster reads it once.
 async fn halves_are_two_swarms_and_then_one(cluster: &Cluster) -> Result<()> {
     for node in [0, 1] {
         cluster.lab.cut(node, [2, 3])?;
@@ -186,13 +186,13 @@ async fn halves_are_two_swarms_and_then_one(cluster: &Cluster) -> Result<()> {
         cluster.lab.heal(node, [2, 3])?;
     }
     cluster.settle()?;
-    // Until then some take others for dead, whom they could not reach: twice as long as `dead`.
+    // Wait twice `dead`, until nodes retry the peers that were unreachable.
     std::thread::sleep(Duration::from_secs(4));
     let (path, bytes) = cluster.push(23, 24 << 20).await?;
     leaves(cluster, "healed", size, 105, || cluster.read_at_once(&cluster.everybody(), Door::Open, &path, &bytes))
 }
 
-/// The registry dies once one has it all, and the others were let in.
+/// The registry dies after one node has the blob and all clients are authorized.
 async fn the_registry_dies_after_the_first_copy(cluster: &mut Cluster) -> Result<()> {
     let (path, bytes) = cluster.push(24, 24 << 20).await?;
     for node in cluster.everybody() {
@@ -240,9 +240,9 @@ async fn members_on_one_link_find_each_other_without_being_told() -> Result<()> 
     let keys = format!("mdns = true\n{KEYS}");
     let manner = Manner { keys: Some(&keys), pace, seeds: Seeds::None, log: TALKATIVE };
     let _alone = ONE_AT_A_TIME.lock().await;
-    // It waits until all know each other.
+    // Returns when all nodes know each other.
     let cluster = Cluster::start_in(3, manner).await?;
-    // Large enough that a member that is slow to answer for once, so that another one reads a piece of 1 MiB for it, is within 5 %.
+    // Large enough that one piece of 1 MiB, read twice because of a slow peer, stays within 5%.
     let (path, bytes) = cluster.push(40, 64 << 20).await?;
     leaves(&cluster, "read by three that nobody told of each other", bytes.len() as u64, 105, || {
         cluster.read_at_once(&cluster.everybody(), Door::Open, &path, &bytes)

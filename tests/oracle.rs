@@ -1,4 +1,4 @@
-//! What our converter makes is what containerd would have unpacked, and others read it as we do.
+//! A converted image matches what containerd unpacks, in nydusd and in the independent readers.
 
 use std::path::Path;
 use std::process::Command;
@@ -16,7 +16,7 @@ use nydus_tests::tree::{self, Record, Table};
 use nydus_tests::{image, oracle, smoke};
 use serde_json::json;
 
-/// Lets containerd's overlayfs unpack an image and returns where it is mounted.
+/// Unpacks an image with containerd's overlayfs and mounts it at `at`.
 fn unpacked(containerd: &Containerd, reference: &str, at: &Path) -> Result<()> {
     std::fs::create_dir_all(at)?;
     run(containerd.ctr().args(["images", "pull", "--plain-http", "--snapshotter", "overlayfs", reference]))?;
@@ -24,7 +24,7 @@ fn unpacked(containerd: &Containerd, reference: &str, at: &Path) -> Result<()> {
     Ok(())
 }
 
-/// A directory that a layer changes without listing it gets the time of unpacking from containerd.
+/// containerd gives implied directories the time of unpacking.
 fn unpacked_now(record: &Record) -> bool {
     record.kind == 'd' && record.mtime.0 > 1_750_000_000
 }
@@ -56,7 +56,7 @@ async fn every_reader_sees_what_containerd_unpacks() -> Result<()> {
     ensure!(want.len() > 230, "containerd unpacked only {} entries", want.len());
     let manifest = scratch.path().join("manifest.jsonl");
     oracle::manifest(&root, &manifest)?;
-    // Overlay tells link counts of its own for directories that several layers share.
+    // overlayfs reports different link counts for merged directories.
     let directories = want.iter().filter(|(_, record)| record.kind == 'd');
     let keys = directories.flat_map(|(path, record)| {
         let keys: &[_] = if unpacked_now(record) { &["nlink", "mtime", "mtime_nsec"] } else { &["nlink"] };
@@ -121,7 +121,7 @@ async fn the_independent_reader_fails_on_a_flipped_bit_a_missing_blob_and_a_wron
     ensure!(oracle::verify(&image.bootstrap, &image.blobs, &manifest, "").is_err(), "a wrong owner went unseen");
     std::fs::write(&manifest, &text)?;
 
-    // The size of the root directory, which says how much room it takes: behind the superblock's word for where inodes begin.
+    // Corrupt the root inode; the superblock holds the first block of the inodes.
     oracle::layout(&image.bootstrap)?;
     let bytes = std::fs::read(&image.bootstrap)?;
     let block = u32::from_le_bytes(bytes[1024 + 40..1024 + 44].try_into()?);

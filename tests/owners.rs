@@ -1,5 +1,4 @@
-//! Who owns the files of an image, and whom that and the lists of POSIX ACLs shut out, in a user namespace too. What containers find on
-//! containerd's own overlayfs is right.
+//! File ownership, permissions and POSIX ACLs, also in a user namespace. containerd's overlayfs is the reference.
 
 use std::process::Command;
 
@@ -14,7 +13,7 @@ use nydus_tests::scratch::Scratch;
 use nydus_tests::stack::Stack;
 use serde_json::json;
 
-/// `u::rw- u:1000:r-- g::--- m::r-- o::---`, as the kernel keeps it: user 1000 may read, the file's own group may not.
+/// Returns `u::rw- u:1000:r-- g::--- m::r-- o::---` in the kernel's format: user 1000 may read, the owning group may not.
 fn list() -> Vec<u8> {
     const NOBODY: u32 = u32::MAX;
     let mut bytes = 2_u32.to_le_bytes().to_vec();
@@ -43,7 +42,7 @@ fn layers() -> Result<Vec<Layer>> {
     Ok(vec![Layer::new(&tar(&system))?, Layer::new(&tar(&files))?])
 }
 
-/// Says who owns what, and what each user can read and write.
+/// Prints the owners, and what each user can read and write.
 const LOOK: &str = r#"cd /app; stat -c '%n %u %g %a' . *
 for user in root listed other; do echo "$user:"; su $user -c '
     for name in root private key; do cat $name 2>/dev/null || echo "may not read $name"; done
@@ -71,7 +70,7 @@ async fn containers_find_the_owners_that_containerds_own_overlayfs_shows() -> Re
     }
 
     let said = |snapshotter: &str, tag: &str, flags: &[&str]| -> Result<String> {
-        // Now and then `ctr` loses what a container says that ends at once: then another one is asked.
+        // Retry, because `ctr` sometimes loses the output of a short-lived container.
         for turn in 0..5 {
             let container = format!("{snapshotter}-{tag}-{}-{turn}-{}", flags.len(), std::process::id());
             let mut command = stack.ctr();
@@ -86,7 +85,7 @@ async fn containers_find_the_owners_that_containerds_own_overlayfs_shows() -> Re
     };
     let right = said("overlayfs", "oci", &[])?;
     ensure!(right.contains("\nlisted:\nroot's\nthe user's\nsecret\n"), "lists have no effect:\n{right}");
-    // Who has a user namespace sees no difference.
+    // A user namespace must make no difference.
     let mapped = ["--remap-labels", "--uidmap", "0:100000:65536", "--gidmap", "0:200000:65536"];
     for flags in [&[][..], &mapped] {
         for tag in ["oci", "nydus"] {

@@ -1,10 +1,9 @@
-//! Every fault once: it passes by containers on real nodes, which read through it and go on without any restart.
+//! Injects each fault once under running containers, which must recover without a restart.
 //!
-//! The campaign draws from faults that come at any moment; here each comes alone, in order, and what has to come of it is
-//! known: the right bytes, or an error and a line in the log that names registry, blob and what to do.
+//! Unlike the campaign, it runs the faults one at a time, each with an expected result: correct bytes, or an error and a log line that
+//! names the registry, the blob and the remedy.
 //!
-//! Whether something waits for what it should not wait for is seen here by how long it takes, on a machine that does nothing else: so
-//! this is part of `make test-all`.
+//! It detects needless waits by their duration, which needs an idle machine, so it runs in `make test-all`.
 #![expect(clippy::print_stdout, reason = "what came of each fault is for people to read")]
 
 mod disks;
@@ -63,7 +62,7 @@ fn names_and_proxies_that_fail_or_change_are_told_or_got_over() -> Result<()> {
         return Ok(());
     }
     let hosts = tempfile::NamedTempFile::new()?;
-    // Before there are other threads: those that this one starts see the same names.
+    // Before other threads exist, so that they inherit the mount namespace.
     names::own(hosts.path())?;
     tokio::runtime::Runtime::new()?.block_on(async {
         let bed = Bed::named("way", &image::layers()?, names::NAME).await?;

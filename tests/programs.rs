@@ -1,4 +1,4 @@
-//! Real programs cannot tell a cold lazy image from an unpacked one: what they print on containerd's overlayfs is right.
+//! Real programs print the same output on a cold lazy image as on containerd's overlayfs.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -55,7 +55,7 @@ fn layer(root: &Path) -> Result<Layer> {
     for name in PROGRAMS {
         let path = program(name).with_context(|| format!("{name} is not installed"))?;
         copy(&path, &root.join("bin").join(name))?;
-        // It fails for a static program.
+        // `ldd` fails for a static program.
         let libraries = String::from_utf8(Command::new("ldd").arg(path).output()?.stdout)?;
         files.extend(libraries.split_whitespace().filter(|word| word.starts_with('/')).map(str::to_owned));
     }
@@ -88,7 +88,7 @@ async fn programs_print_on_a_cold_lazy_image_what_they_print_on_overlayfs() -> R
     let printed = async |snapshotter: &'static str, tag: &str, ways: &[&[&str]]| -> Result<Vec<String>> {
         let stack = Stack::start(&scratch.dir(snapshotter)?, &registry.host, snapshotter, named().pop())?;
         stack.cri().await?.pull(&name(tag)).await?;
-        // Not the container's output, which `ctr` cuts short now and then.
+        // Use a file, because `ctr` sometimes truncates a container's output.
         let report = scratch.dir("report")?.join("printed");
         let bind = |from: &Path, to: &str| format!("type=bind,src={},dst={to},options=rbind:rw", from.display());
         let mut all = Vec::new();

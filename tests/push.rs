@@ -1,5 +1,5 @@
-//! What `nydusify convert` meets on its way to the target: registries that restart, forget, refuse, hurry and lie,
-//! its own sudden death, and proxies. Whatever happens, no tag appears before the image was read back.
+//! The push of `nydusify convert` under registry restarts, rate limits, rejections, corruption, kills and proxies. No tag may appear before
+//! the image has been read back.
 
 mod deaths;
 mod disks;
@@ -29,7 +29,7 @@ use serde_json::json;
 
 const NEEDS: &[Need] = &[Need::Program("docker-registry")];
 
-/// A registry with an image of two layers that do not compress, 12 MB and 3 MB.
+/// A registry with an image of two incompressible layers, 12 MB and 3 MB.
 struct Bed {
     registry: Registry,
     scratch: Scratch,
@@ -40,7 +40,7 @@ impl Bed {
         Self::with_layers(purpose, 2).await
     }
 
-    /// With only the first `count` layers.
+    /// Uses only the first `count` layers.
     async fn with_layers(purpose: &str, count: usize) -> Result<Self> {
         let scratch = Scratch::new(purpose)?;
         let registry = Registry::start(&scratch.dir("registry")?)?;
@@ -57,7 +57,7 @@ impl Bed {
         self.scratch.path().join("work")
     }
 
-    /// A conversion of `source:oci` at one host to `target:nydus` at another.
+    /// Returns a command that converts `source:oci` at one host to `target:nydus` at another.
     fn convert(&self, from: &str, to: &str) -> Result<Command> {
         let mut command = Command::new(shoal("nydusify")?);
         command.args(["convert", "--source", &format!("{from}/source:oci"), "--target", &format!("{to}/target:nydus")]);
@@ -65,7 +65,7 @@ impl Bed {
         Ok(command)
     }
 
-    /// Compares what lies at `host` with what a conversion in fair weather makes.
+    /// Compares the image at `host` with that of a conversion without faults.
     async fn is_right(&self, host: &str) -> Result<()> {
         let fair = Registry::start(&self.scratch.dir("fair")?)?;
         let client = image::client(&fair.host)?;
@@ -94,12 +94,12 @@ async fn has_tag(host: &str) -> Result<bool> {
     Ok(image::client(host)?.has_manifest("target", "nydus").await?.is_some())
 }
 
-/// Counts how often each of some things happened, by name.
+/// Counts events by name.
 #[derive(Debug, Clone, Default)]
 struct Tally(Arc<Mutex<HashMap<&'static str, usize>>>);
 
 impl Tally {
-    /// Counts one more; returns how many there were before.
+    /// Increments a counter and returns its previous value.
     fn add(&self, name: &'static str) -> usize {
         let mut counts = self.0.lock().expect("no holder of this lock panics");
         let count = counts.entry(name).or_default();
@@ -112,7 +112,7 @@ impl Tally {
     }
 }
 
-/// What a request is, by the step of a push.
+/// Classifies a request by its step of a push.
 fn step(asked: &Asked<'_>) -> &'static str {
     let path = asked.uri.path();
     match *asked.method {
@@ -143,13 +143,13 @@ async fn a_registry_may_hurry_decline_a_mount_and_say_where_in_relative_terms() 
                 Mood::Refuse(StatusCode::TOO_MANY_REQUESTS, value.map(|value| ("retry-after", value)))
             };
             match (step, tally.add(step)) {
-                // The three forms of "later": seconds, a date, and nothing.
+                // The three forms of `Retry-After`: seconds, a date, and absent.
                 ("mount", 0) => wait(Some("1".into())),
                 ("send", 0) => wait(Some(httpdate::fmt_http_date(SystemTime::now() + Duration::from_secs(1)))),
                 ("manifest" | "close" | "read", 0) => wait(None),
                 ("ask", 1) => Mood::Refuse(StatusCode::BAD_GATEWAY, None),
                 ("mount", _) => Mood::Forgetful,
-                // So nobody knows that the target is new, and each blob is asked for.
+                // Without the tag list the target is not known to be new, so each blob is checked.
                 ("list", _) => Mood::Refuse(StatusCode::FORBIDDEN, None),
                 _ => Mood::Fair,
             }
@@ -189,7 +189,7 @@ async fn a_registry_that_takes_only_small_requests_gets_the_blobs_in_parts() -> 
 
     let strict = Moody::start(&other.host, up_to(100 << 10, Tally::default())).await?;
     let mut convert = bed.convert(&bed.registry.host, &strict.host)?;
-    // Other chunks, so that nothing is there yet.
+    // Another chunk size gives new blobs.
     let output = ended(convert.args(["--fs-chunk-size", "0x8000"])).await?;
     ensure!(!output.status.success(), "a registry that takes nothing took the image");
     let text = said(&output);
@@ -219,7 +219,7 @@ async fn a_new_target_gets_blobs_while_they_are_made_and_a_known_one_what_it_lac
     let moody = moody.await?;
     let output = ended(&mut bed.convert(&bed.registry.host, &moody.host)?).await?;
     ensure!(output.status.success(), "the conversion failed:\n{}", said(&output));
-    // Two layers and that of the bootstrap; of the configuration the digest is known.
+    // Two data layers and the bootstrap layer; the config's digest is known in advance.
     ensure!(tally.get("without length") == 3 && tally.get("ask") == 1, "they waited: {tally:?}");
     let before = tally.get("send");
     let output = ended(&mut bed.convert(&bed.registry.host, &moody.host)?).await?;

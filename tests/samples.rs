@@ -1,4 +1,4 @@
-//! The samples that users copy are loaded by the programs that they are for.
+//! The programs accept their sample configurations.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -46,7 +46,7 @@ fn nydusd_and_the_snapshotters_template_load_the_samples_and_the_guides_configur
     Ok(())
 }
 
-/// Returns what a containerd makes of a configuration file: all its settings, as the version of its own files has them.
+/// Returns containerd's effective configuration for a file, in that containerd's own schema version.
 fn dumped(containerd: &Path, file: &Path) -> Result<toml::Table> {
     let text = run(Command::new(containerd).arg("-c").arg(file).args(["config", "dump"]))?;
     toml::from_str(&text).with_context(|| format!("{} config dump", containerd.display()))
@@ -59,7 +59,7 @@ fn below<'a>(dump: &'a toml::Table, path: &[&str]) -> Result<&'a toml::Table> {
     })
 }
 
-/// Checks that pods, `ctr` and nerdctl are served by our snapshotter, which is told of every image.
+/// Checks that pods, `ctr` and nerdctl use the nydus snapshotter, with annotations.
 fn is_served(dump: &toml::Table) -> Result<()> {
     let newer = below(dump, &["plugins", "io.containerd.cri.v1.images"]);
     let cri = newer.or_else(|_| below(dump, &["plugins", "io.containerd.grpc.v1.cri", "containerd"]))?;
@@ -93,14 +93,14 @@ fn containerd_serves_pods_with_its_sample_in_files_of_every_version() -> Result<
         let case = || containerd.display().to_string();
         is_served(&dumped(&containerd, &sample)?).with_context(case)?;
 
-        // Merged by hand into a file of the version that this containerd writes.
+        // The sample merged by hand into a file of this containerd's schema version.
         let standard = run(Command::new(&containerd).args(["config", "default"]))?;
         let version = standard.lines().find(|line| line.starts_with("version")).context("no version")?;
         let file = scratch.path().join("config.toml");
         std::fs::write(&file, text.replace("version = 2", version))?;
         is_served(&dumped(&containerd, &file)?).with_context(case)?;
 
-        // Imported into a file of the node's own, from containerd 2.0 on: what that says stays.
+        // From containerd 2.0 on, importing the sample keeps the node's other settings.
         if below(&dumped(&containerd, &file)?, &["plugins", "io.containerd.cri.v1.images"]).is_ok() {
             let own = standard.lines().filter(|line| !line.starts_with("imports")).collect::<Vec<_>>().join("\n");
             ensure!(own.contains("SystemdCgroup = false"), "{own}");
@@ -127,7 +127,7 @@ fn systemd_accepts_the_units() -> Result<()> {
     }
     let output = command.output()?;
     let said = String::from_utf8_lossy(&output.stderr);
-    // The binaries are not installed where tests run; nothing else may be wrong.
+    // The binaries are not installed on the test machine; any other message is an error.
     let wrong: Vec<&str> = said.lines().filter(|line| !line.contains("is not executable")).collect();
     ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
     Ok(())

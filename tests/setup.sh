@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs what building, testing and the demo need on Debian 12, as root. Does nothing where all is there.
+# Installs the missing Debian 12 packages for building, testing and the demo. Needs root only if some are missing.
 set -euo pipefail
 
 packages=(containerd runc docker-registry protobuf-compiler libprotobuf-dev fuse3 mmdebstrap erofs-utils strace faketime e2fsprogs iproute2
@@ -18,10 +18,10 @@ if [ "$(id -u)" -ne 0 ] || ! command -v apt-get >/dev/null; then
 fi
 echo "setup: installing ${missing[*]}"
 export DEBIAN_FRONTEND=noninteractive
-# Another apt may be at work on a machine that has just booted: wait for it.
+# Another apt may hold the lock on a machine that has just booted.
 apt_get() { apt-get -o DPkg::Lock::Timeout=600 -qq "$@"; }
 apt_get update
-# containerd, runc and the registry are used by the tests as plain programs: their services stay off.
+# The tests start containerd and the registry themselves, so their services must not start.
 policy=/usr/sbin/policy-rc.d
 if [ ! -e $policy ]; then
   printf '#!/bin/sh\nexit 101\n' > $policy

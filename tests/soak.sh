@@ -1,10 +1,9 @@
 #!/usr/bin/env bash
-# The long tests, for a machine that has some hours: every fault once on release binaries, a million entries and a full 8 GiB,
-# fuzzing, the fault campaign.
+# Runs the tests that take hours: the fault matrix on release binaries, a million entries and 8 GiB, fuzzing, and the fault campaign.
 #
-# SOAK_LOGS (default: a new folder below /tmp) takes all logs and summary.txt. SOAK_FUZZ_SECONDS (600, for each parser) and
-# SOAK_CAMPAIGN_SECONDS (3600) are the times; SOAK_SEED decides the campaign's faults. SOAK_ONLY runs only the steps whose
-# names it contains: "parade large fuzz campaign". A step that fails does not stop the others.
+# SOAK_LOGS (default: a new directory below /tmp) receives all logs and summary.txt. SOAK_FUZZ_SECONDS (600 per parser) and
+# SOAK_CAMPAIGN_SECONDS (3600) set the durations, and SOAK_SEED the campaign's seed. SOAK_ONLY selects steps from
+# "faults large fuzz campaign". A failed step does not stop the others.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 logs=${SOAK_LOGS:-$(mktemp -d /tmp/shoal-soak-XXXXXX)}
@@ -23,7 +22,7 @@ bin=${CARGO_TARGET_DIR:-target}/release
 } | tee "$summary"
 
 red=0
-# step NAME SECONDS COMMAND...: runs it for at most so long, its output in a log of its own.
+# step NAME SECONDS COMMAND...: runs the command with a timeout, and logs to NAME.log.
 step() {
   local name=$1 limit=$2 begin=$SECONDS outcome
   shift 2

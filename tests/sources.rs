@@ -23,7 +23,7 @@ use nydus_tests::scratch::Scratch;
 use nydus_tests::{estargz, smoke, stack};
 use serde_json::{Value, json};
 
-/// Files in a layer each, so that reading one leaves the others cold.
+/// One layer per file, so that reading one leaves the others cold.
 const FILES: usize = 7;
 const FILE_BYTES: usize = 32 << 10;
 
@@ -65,7 +65,7 @@ impl Bed {
         image::push(&self.client, repository, tag, layers, config).await.map(drop)
     }
 
-    /// Makes the Nydus image `app:1`.
+    /// Creates the fixture with the nydus image `app:1`.
     async fn with_image(purpose: &str) -> Result<Self> {
         let bed = Self::new(purpose)?;
         bed.push("app", "oci", &tars()?.iter().map(|tar| Layer::stored(tar)).collect::<Result<Vec<_>>>()?).await?;
@@ -93,7 +93,7 @@ impl Bed {
         let (_, blobs) = manifest["layers"].as_array().and_then(|layers| layers.split_last()).context("layers")?;
         let digests = blobs.iter().filter_map(|blob| blob["digest"].as_str());
         run(node.containerd.ctr().args(["-n", namespace, "content", "rm"]).args(digests))?;
-        // Their files go with the next garbage collection.
+        // Garbage collection deletes their files.
         ctr(node, &["leases", "rm", "--sync", ctr(node, &["leases", "create"])?.trim()]).map(drop)
     }
 
@@ -188,7 +188,7 @@ async fn a_running_container_reads_from_either_registry_with_that_registrys_secr
         container.read_from(&node, number, healthy).with_context(|| format!("{fault:?}"))?;
     }
 
-    // Name and secret are recorded: they outlive the image record, containerd, the snapshotter and nydusd.
+    // Name and secret are persisted: they outlive the image record, containerd, the snapshotter and nydusd.
     ctr(&node, &["images", "rm", &name(&second, "app:1")])?;
     node.containerd.process.crash()?;
     node.snapshotter.crash()?;
@@ -200,7 +200,7 @@ async fn a_running_container_reads_from_either_registry_with_that_registrys_secr
     node.containerd.restart()?;
     read?;
 
-    // A successor has what its predecessor was told, and needs no snapshotter.
+    // A successor inherits the sources without help from the snapshotter.
     node.snapshotter.crash()?;
     node.nydusd_pids().into_iter().try_for_each(|pid| kill(pid, Signal::SIGKILL))?;
     let read = container.read_from(&node, 6, &second);
@@ -363,7 +363,7 @@ async fn a_loaded_image_runs_from_the_content_store_and_outlives_its_name() -> R
     let bed = Bed::with_image("loaded").await?;
     let registry = bed.guard(None).await?;
     let (mut node, image) = (bed.node(&bed.setup(&registry)?, &registry)?, name(&registry, "app:1"));
-    // With other names for its sockets, only an answer tells which one has the API.
+    // With renamed sockets, only a probe can tell which one serves the API.
     let config = node.containerd.dir.join("config.toml");
     fs::write(&config, fs::read_to_string(&config)?.replace("c.sock.ttrpc", "shims.sock"))?;
     node.containerd.process.crash()?;
@@ -375,7 +375,7 @@ async fn a_loaded_image_runs_from_the_content_store_and_outlives_its_name() -> R
     let container = Container::start(&node, &image, "loaded")?;
     container.read(&node, 0)?;
 
-    // CRI has added a name of its own.
+    // CRI has added a second name.
     for name in ctr(&node, &["images", "ls", "-q"])?.split_whitespace() {
         ctr(&node, &["images", "rm", "--sync", name])?;
     }

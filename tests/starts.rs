@@ -1,4 +1,4 @@
-//! What nydusd fetches for a start before a reader asks, and in which order.
+//! What nydusd prefetches for a container start, and in which order.
 
 use std::os::unix::fs::FileExt as _;
 use std::process::Command;
@@ -29,7 +29,7 @@ struct Bed {
 }
 
 impl Bed {
-    /// Each entry gets a layer of its own, so that none is fetched as the neighbour of another.
+    /// Each entry gets a separate layer, so that none is fetched as the neighbor of another.
     async fn new(scratch: Scratch, entries: Vec<Entry>) -> Result<Self> {
         let registry = Registry::start(&scratch.dir("registry")?)?;
         let layers: Vec<Layer> =
@@ -170,7 +170,7 @@ async fn the_profile_comes_before_the_optimized_blob_the_table_and_whole_blobs()
     let config = json!({"fs_prefetch": {"enable": true, "prefetch_all": true}});
     let (mut mounted, cache) = bed.mount("fast", "next", config).await?;
     mounted.process.wait_until(READY, || {
-        // Looking in this order, what arrives meanwhile cannot seem to have overtaken anything.
+        // In this order, a chunk that arrives during the check cannot appear to be out of order.
         let cached = latest_first.map(|path| cache.has(path));
         assert!(cached.is_sorted(), "of {latest_first:?} are cached: {cached:?}");
         cached[0]

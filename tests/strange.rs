@@ -1,8 +1,7 @@
-//! Strange images: what containerd's overlayfs unpacks of them is what our mount shows, and what it refuses we refuse.
+//! Edge-case images: a converted image must match what containerd's overlayfs unpacks, and both must reject the same images.
 //!
-//! The cases and the verdict on each are data in [`cases`]. One containerd judges all of them; a verdict that is not
-//! containerd's any more fails the test too, so the table stays true. `SHOAL_CONTAINERD` names another containerd than the
-//! installed one.
+//! [`cases`] lists the images and the expected verdicts. containerd runs on every case, so an outdated verdict fails the test too.
+//! `SHOAL_CONTAINERD` selects another containerd.
 
 use std::path::Path;
 use std::process::Command;
@@ -31,7 +30,7 @@ mod made;
 
 use self::cases::{Case, Source, Verdict};
 
-/// What `make test` looks at, some of each kind. With `SHOAL_ALL` or `SHOAL_CASE` set it is all cases, or those named.
+/// The cases of `make test`. `SHOAL_ALL` runs all cases, and `SHOAL_CASE` the named ones.
 const FEW: &[&str] = &[
     "whiteout before what it hides",
     "whiteout that is a directory with entries",
@@ -58,7 +57,7 @@ const FEW: &[&str] = &[
     "config without platform",
 ];
 
-/// Cases under way at once: most of a case is waiting for programs to start.
+/// Concurrent cases; most of their time is spent waiting for programs to start.
 const AT_ONCE: usize = 4;
 
 struct Court {
@@ -66,9 +65,9 @@ struct Court {
     registry: Registry,
     liar: Liar,
     client: Client,
-    /// Seconds since 1970 at which the first image was unpacked.
+    /// The Unix time before the first image was unpacked.
     begun: i64,
-    /// Removed last: the others are ended through what lies in it.
+    /// Dropped last, because stopping the others needs its files.
     scratch: Scratch,
 }
 
@@ -103,7 +102,7 @@ async fn strange_images_are_what_containerd_makes_of_them() -> Result<()> {
     Ok(())
 }
 
-/// Containerd removes the lower layers of an image that it refuses, also from under one that has just found them there.
+/// containerd removes the lower layers of a rejected image, even if a concurrent pull has just found them.
 #[test]
 fn no_image_has_the_lower_layers_of_one_that_is_refused() {
     let pushed = |case: Case| match case.source {
@@ -121,7 +120,7 @@ fn no_image_has_the_lower_layers_of_one_that_is_refused() {
 }
 
 impl Court {
-    /// Starts all that is needed; nothing where the machine lacks it.
+    /// Returns `None` if the machine lacks a requirement.
     async fn open(purpose: &str) -> Result<Option<Self>> {
         if !met(CONTAINERD) || !met(&[Need::ErofsFiles]) {
             return Ok(None);
@@ -179,7 +178,7 @@ impl Court {
         }
     }
 
-    /// Lets containerd unpack the image and reads what a container would see.
+    /// Unpacks the image with containerd and reads the tree that a container would see.
     fn unpacked(&self, reference: &str, layers: usize, dir: &Path) -> Result<Table> {
         let root = dir.join("overlay");
         std::fs::create_dir_all(&root)?;
@@ -206,7 +205,7 @@ impl Court {
         let image = Converted::pull(&self.client, repo, "nydus", dir).await?;
         let (fuse, erofs) = tokio::task::block_in_place(|| {
             let devices = image.devices(&dir.join("devices"))?;
-            // Mount options end after a page, and so does what the kernel can be told of devices.
+            // Mount options are limited to one page, which limits the number of devices.
             let fits = devices.iter().map(|device| device.as_os_str().len() + 8).sum::<usize>() < 4096;
             let erofs = fits.then(|| Erofs::mount(&image.bootstrap, &devices, &dir.join("erofs"))).transpose()?;
             anyhow::Ok((Mounted::localfs(&image.bootstrap, &image.blobs, dir)?, erofs))
@@ -225,7 +224,7 @@ impl Court {
         Ok(())
     }
 
-    /// A directory that a layer changes without listing it has the time of unpacking.
+    /// containerd gives implied directories the time of unpacking.
     fn unpacked_now(&self, record: &Record) -> bool {
         record.kind == 'd' && record.mtime.0 >= self.begun
     }

@@ -1,4 +1,4 @@
-//! The whole system against real kernels, containerd and registries: one program, because most of its code is shared.
+//! System tests against the real kernel, containerd and registries. They are one binary, because they share most of their code.
 
 mod apply;
 mod archives;

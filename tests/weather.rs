@@ -1,7 +1,4 @@
-//! The whole road in bad weather: a private registry with TLS, tokens and redirects, and everything that can go away.
-//!
-//! Only the callers hold credentials: docker's configuration is shown to `nydusify` and to the snapshotter, CRI gets a pull
-//! secret; the mirror has none.
+//! End-to-end tests with a private registry (TLS, tokens, redirects) and outages of every component.
 
 use std::process::Command;
 use std::sync::atomic::Ordering;
@@ -20,14 +17,14 @@ use nydus_tests::process::run;
 use nydus_tests::registry::Registry;
 use nydus_tests::{cache, image, smoke};
 
-/// Files below `/cold`, of one chunk each. Neighbours are fetched together, so tests use every fourth.
+/// Files below `/cold`, of one chunk each. Neighbors are fetched together, so tests use every fourth.
 const FILES: usize = 24;
 const FILE_BYTES: usize = 1 << 20;
 
-/// How long anything may take that a test waits for; far more than it does take.
+/// A generous limit for any wait.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The bytes of `/cold/NUMBER`: not compressible, and different for each.
+/// Returns the content of `/cold/NUMBER`: incompressible and unique.
 fn cold(number: usize) -> Vec<u8> {
     let mut bytes = smoke::random();
     bytes.truncate(FILE_BYTES);
@@ -80,7 +77,7 @@ async fn idle(cri: &Cri, name: &str, bed: &Bed) -> Result<Container> {
     cri.start(name, &bed.image(), &["/bin/sh", "-c", "trap 'exit 0' TERM; while :; do sleep 0.2; done"]).await
 }
 
-/// Asks a node's mirror for the first bytes of a blob; returns the status and the number of bytes that came.
+/// Requests the first bytes of a blob from a node's mirror; returns the headers and status, and the body length.
 fn ask_mirror(node: &Node, registry: &str, path: &str, token: Option<&str>) -> Result<(String, usize)> {
     let body = node.dir.join("asked");
     let mut curl = Command::new("curl");
@@ -106,12 +103,12 @@ async fn a_private_registry_with_tokens_and_redirects_serves_those_who_may_read(
     let container = idle(&cri, "reader", &bed).await?;
     check(&cri, &container, 0, &node).await?;
 
-    // Through the mirror, and only through it.
+    // The bytes came through the mirror.
     let mirrored = node.mirror_metric("nydus_p2p_served_bytes_total", "")?;
     ensure!(mirrored as usize >= FILE_BYTES, "only {mirrored} bytes came through the mirror\n{}", node.nydusd_log());
     ensure!(bed.front.seen.blobs.load(Ordering::Relaxed) > 0, "the store was not used");
 
-    // What the mirror holds by now is not for those whom the registry refuses.
+    // The mirror does not serve cached blobs to clients that the registry rejects.
     for digest in bed.blobs().await? {
         let path = format!("/v2/{REPOSITORY}/blobs/{digest}");
         let (told, bytes) = ask_mirror(&node, &bed.front.host, &path, Some(&bed.front.token(REPOSITORY)))?;
@@ -126,9 +123,9 @@ async fn a_private_registry_with_tokens_and_redirects_serves_those_who_may_read(
         }
     }
 
-    // Tokens, and the addresses of blobs, that end between two reads.
+    // Tokens and store URLs expire between two reads.
     bed.front.set_life(Duration::from_secs(1));
-    // A second node has none of the old ones.
+    // A new node has no long-lived ones.
     let short = Node::start(&bed.scratch.dir("n2")?, &bed.setup())?;
     let short_cri = bed.pull(&short).await?;
     let short_container = idle(&short_cri, "short", &bed).await?;
@@ -154,11 +151,11 @@ async fn reads_live_through_outages_of_mirror_registry_and_both() -> Result<()> 
     let container = idle(&cri, "reader", &bed).await?;
     check(&cri, &container, 0, &node).await?;
 
-    // Without the mirror the registry itself is asked, with the caller's own credential.
+    // Without the mirror, nydusd reads from the registry with its own credential.
     node.mirror.crash()?;
     check(&cri, &container, 4, &node).await?;
 
-    // Without both, what was read is readable, and what was not waits.
+    // Without both, cached data is readable, and cold reads wait.
     bed.front.shut();
     // Before the cold read, whose deadline a slow start would use up.
     let second = idle(&cri, "second", &bed).await?;
@@ -175,7 +172,7 @@ async fn reads_live_through_outages_of_mirror_registry_and_both() -> Result<()> 
     let ended = waiting.await??;
     ensure!(is_right(&ended, 8), "{ended:?}\n{}", node.nydusd_log());
 
-    // The registry's process stops and starts behind a front that stays: 502 meanwhile.
+    // The registry restarts behind the proxy, which responds with 502 meanwhile.
     node.restart_mirror()?;
     let port = bed.registry.host.rsplit_once(':').context("a host has a port")?.1.parse()?;
     bed.registry.process.crash()?;
@@ -190,7 +187,7 @@ async fn reads_live_through_outages_of_mirror_registry_and_both() -> Result<()> 
     let ended = waiting.await??;
     ensure!(is_right(&ended, 12), "{ended:?}\n{}\n{}", node.nydusd_log(), node.mirror.log());
 
-    // An outage longer than the deadline is an error, and is not remembered.
+    // An outage beyond the deadline fails the read, and the failure is not cached.
     bed.front.shut();
     let ended = read(&cri, &container, 16).await?;
     ensure!(ended.code != 0 && ended.output.contains("Input/output error"), "{ended:?}");
@@ -205,8 +202,7 @@ async fn reads_live_through_outages_of_mirror_registry_and_both() -> Result<()> 
         ensure!(begin.elapsed() < PATIENCE, "the failure was remembered:\n{}", node.nydusd_log());
     }
 
-    // nydusd dies under its containers while nobody has bytes for it: they and new ones work with what is there, and their cold
-    // reads wait.
+    // nydusd dies while all sources are down: old and new containers read cached data, and cold reads wait.
     node.mirror.crash()?;
     bed.front.shut();
     let daemons = node.nydusd_pids();
@@ -254,7 +250,7 @@ async fn what_the_mirror_holds_of_a_private_image_is_read_through_an_outage_by_w
         check(&cri, &container, number, &node).await?;
     }
     node.wait_for_backfill()?;
-    // No token is good any more, and there is no other one to be had.
+    // All tokens expire, and none can be renewed.
     bed.front.shut();
     tokio::time::sleep(Duration::from_millis(1200)).await;
     let own = node.dir.join("cache");
@@ -283,7 +279,7 @@ async fn the_whole_road_holds_while_mirror_and_registry_come_and_go_in_the_middl
     let mut node = Node::start(&bed.scratch.dir("n")?, &bed.setup())?;
     let cri = bed.pull(&node).await?;
 
-    // One container reads everything, slowly; meanwhile everything below goes away and comes back.
+    // One container slowly reads all files while each component goes down and comes back.
     let script = format!("for i in $(ls /cold); do sha256sum < /cold/$i || exit 1; sleep 0.2; done; {}", smoke::CHECK);
     let reader = cri.start("reader", &bed.image(), &["/bin/sh", "-c", &script]).await?;
     let some = Duration::from_millis(700);
@@ -309,13 +305,13 @@ async fn the_whole_road_holds_while_mirror_and_registry_come_and_go_in_the_middl
     }
     cri.remove(reader).await?;
 
-    // The image as it was before its conversion goes through the same snapshotter, unpacked.
+    // The same snapshotter unpacks the unconverted image.
     let plain = format!("{}/{REPOSITORY}:oci", bed.front.host);
     cri.pull_as(&plain, USER, PASSWORD).await?;
     let ended = cri.run("plain", &plain, &["/bin/sh", "-c", smoke::CHECK]).await?;
     ensure!(ended.code == 0 && ended.output.ends_with("checked\n"), "{ended:?}");
 
-    // A second node has its chunks from the first one's mirror, with tokens of its own.
+    // A second node reads from the first node's mirror, with its own tokens.
     let setup = Setup { upstream_mirrors: vec![node.mirror_url.clone()], ..bed.setup() };
     let second = Node::start(&bed.scratch.dir("n2")?, &setup)?;
     let second_cri = bed.pull(&second).await?;
@@ -360,20 +356,20 @@ async fn what_kubelet_pulls_with_serves_lazy_reads_and_its_next_pull_those_of_ol
     }
     let bed = bed("kubelet").await?;
     let mut setup = Setup { image_service: true, ..bed.setup() };
-    // Nobody has logged in on this node.
+    // This node has no Docker credentials.
     let nobody = bed.scratch.dir("nobody")?;
     setup.private = setup.private.map(|private| Private { docker_config: nobody, ..private });
     let node = Node::start(&bed.scratch.dir("n")?, &setup)?;
     let containers = Cri::connect(&node.containerd.socket, &node.dir.join("pods")).await?;
     let images = Cri::connect(&node.dir.join("snap.sock"), &node.dir.join("pods")).await?;
-    // Addresses of blobs are signed and need no secret: they must not outlive one here.
+    // Store URLs are signed and need no secret, so they must expire before it does.
     bed.front.set_life(Duration::from_secs(2));
     images.pull_as(&setup.pause, USER, PASSWORD).await?;
     images.pull_as(&bed.image(), USER, PASSWORD).await?;
     let container = idle(&containers, "reader", &bed).await?;
     check(&containers, &container, 0, &node).await?;
 
-    // The secret expires under the running container: an error that says what to do.
+    // The secret expires under a running container; the error names the remedy.
     bed.front.set_password("the next one");
     tokio::time::sleep(Duration::from_millis(3000)).await;
     let begin = Instant::now();
@@ -382,7 +378,7 @@ async fn what_kubelet_pulls_with_serves_lazy_reads_and_its_next_pull_those_of_ol
     ensure!(begin.elapsed() < Duration::from_secs(30), "a refusal took {:?}", begin.elapsed());
     ensure!(node.snapshotter.log().contains("pull the image again"), "{}", node.snapshotter.log());
 
-    // kubelet pulls for another pod, and the old one reads on, with the file that failed too.
+    // kubelet pulls for another pod. The old container can read again, including the file that failed.
     images.pull_as(&bed.image(), USER, "the next one").await?;
     for number in [8, 16] {
         check(&containers, &container, number, &node).await?;

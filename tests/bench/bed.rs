@@ -1,4 +1,4 @@
-//! What all parts of the bench stand on: a registry with the image in both forms, and a link to it.
+//! The fixture of the benchmarks: a registry with the image in both formats, behind a throttled link.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -23,26 +23,25 @@ use serde_json::json;
 /// The link between the nodes and the registry.
 pub(crate) const LINK: Pace = Pace { bits_per_second: 200_000_000, round_trip: Duration::from_millis(20) };
 
-/// A command to its first answer.
+/// A command that is timed until it exits.
 pub(crate) struct Workload {
     pub(crate) name: &'static str,
     pub(crate) command: Vec<String>,
 }
 
-/// The bed; all of it is gone when dropped.
 pub(crate) struct Bed {
     pub(crate) registry: Registry,
-    /// To the registry over [`LINK`].
+    /// Applies [`LINK`].
     pub(crate) gate: Gate,
     pub(crate) rounds: usize,
     pub(crate) workloads: Vec<Workload>,
     interrupted: Arc<AtomicBool>,
-    /// The image as its makers have it, as `host:port/name:tag`.
+    /// The unconverted image, as `host:port/name:tag`.
     source: String,
     scratch: Scratch,
 }
 
-/// Returns how often everything is to be measured.
+/// Returns the number of rounds per measurement.
 pub(crate) fn rounds() -> Result<usize> {
     let rounds = match std::env::var("ROUNDS") {
         Ok(text) => text.parse().with_context(|| format!("`ROUNDS` is `{text}`, and no number"))?,
@@ -109,7 +108,7 @@ impl Bed {
         self.convert(&self.source, "bare", &["--prefetch-dir", "/no/such/directory"])
     }
 
-    /// Makes the image's next tag: all files in one layer, with other times, as a build of the same packages on another day gives them.
+    /// Builds the image's next tag: the same files in one layer with other times, like a rebuild on another day.
     pub(crate) async fn build_again(&self) -> Result<()> {
         println!("==> the image's next build");
         let client = image::client(&self.registry.host)?;
@@ -131,7 +130,7 @@ impl Bed {
         self.convert(&format!("{}/image:next-source", self.registry.host), "next", &[])
     }
 
-    /// Says on what all this was measured.
+    /// Prints the hardware, the kernel and the load.
     pub(crate) fn print_machine(&self) -> Result<()> {
         let cpu = std::fs::read_to_string("/proc/cpuinfo")?;
         let model = cpu.lines().find_map(|line| line.strip_prefix("model name")).unwrap_or("unknown");
@@ -149,7 +148,7 @@ impl Bed {
         Ok(())
     }
 
-    /// Returns the image's name for readers who come over the link.
+    /// Returns the image's name behind the link.
     pub(crate) fn over_the_link(&self, form: Form) -> String {
         match form {
             Form::Source => self.source.replace(&self.registry.host, &self.gate.host),
@@ -173,7 +172,7 @@ impl Bed {
         format!("{}/pause:1", self.gate.host)
     }
 
-    /// Makes a folder that no other measurement uses.
+    /// Creates the directory of one measurement.
     pub(crate) fn dir(&self, name: &str) -> Result<PathBuf> {
         ensure!(!self.interrupted.load(Ordering::Relaxed), "interrupted");
         Ok(self.scratch.dir(name)?)
@@ -188,15 +187,15 @@ impl Bed {
     }
 }
 
-/// The form of the image.
+/// A variant of the image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Form {
-    /// As its makers have it.
+    /// Unconverted.
     Source,
-    /// As we convert it.
+    /// Converted with default options.
     Nydus,
-    /// The same without a prefetch table.
+    /// Converted without a prefetch table.
     Bare,
-    /// The same files, built once more and converted ([`Bed::build_again`]).
+    /// Rebuilt and converted ([`Bed::build_again`]).
     Next,
 }

@@ -1,5 +1,4 @@
-//! A program's first answer from nydusd alone, with an empty cache, over the link: what of a start-up is reading. Another nydusd
-//! (`OTHER_NYDUSD`) takes its turns beside ours.
+//! Cold start of a program on nydusd alone, over the link: the I/O share of a container start. `OTHER_NYDUSD` is measured in alternation.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -16,15 +15,15 @@ use serde_json::json;
 use crate::bed::{Bed, Workload};
 use crate::series::Series;
 
-/// One nydusd to compare.
+/// One nydusd and its results.
 struct Rival {
     name: &'static str,
     program: PathBuf,
     first: Series,
     second: Series,
-    /// Mounted anew with all in the cache.
+    /// Remounted with a full cache.
     cached: Series,
-    /// With an empty cache again, after nydusd has seen one start.
+    /// With an empty cache and the profile of one start.
     learned: Series,
     learned_megabytes: Series,
     megabytes: Series,
@@ -72,7 +71,7 @@ impl Rival {
         Self { name, program, first, second, cached, learned, megabytes, learned_megabytes, requests, cpu }
     }
 
-    /// Mounts with an empty cache and runs the command twice. Returns what readers waited for, if this nydusd tells.
+    /// Mounts with an empty cache and runs the command twice. Returns the wait times of reads, if this nydusd has traces.
     async fn start(
         &mut self,
         bed: &Bed,
@@ -99,7 +98,7 @@ impl Rival {
             std::fs::write(path, trace.to_string())?;
         }
         let waited = trace["otherData"].take();
-        // What is read ahead after the answer belongs to it too.
+        // Include readahead that continues after the command has exited.
         tokio::time::sleep(Duration::from_millis(500)).await;
         let passed = bed.gate.passed() - before;
         self.megabytes.push(passed.bytes as f64 / 1e6);
@@ -133,7 +132,7 @@ impl Rival {
     }
 }
 
-/// Runs the command with the mount below its root, as in a container; returns the seconds to its end.
+/// Runs the command in an overlay of the mount, as a container would; returns its seconds.
 pub(crate) fn answer(root: &Path, workload: &Workload) -> Result<f64> {
     let script = "set -e; lower=$(realpath \"$0\"); mount -t tmpfs none /mnt; cd /mnt; mkdir upper work root
         mount -t overlay -o \"lowerdir=$lower,upperdir=upper,workdir=work\" none root; mkdir -p root/dev root/proc

@@ -1,7 +1,7 @@
-//! Converting an image, and making one of a directory and of a tar: seconds, CPU seconds and peak memory, in turn with
-//! another `nydusify` and another `nydus-image` where they are named.
+//! Wall time, CPU time and peak memory of converting an image, a directory and a tar, optionally in alternation with another `nydusify` and
+//! `nydus-image`.
 //!
-//! Other programs compare nothing with the source, so ours is measured without its verification as well.
+//! Other converters do not verify their output, so `--no-verify` is measured too.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -25,10 +25,10 @@ struct Row {
     peak: Series,
 }
 
-/// Programs that do the same, measured in turn.
+/// The results of several programs for one task.
 struct Table {
     rows: Vec<Row>,
-    /// The row that is compared with all others.
+    /// The baseline row of the ratios.
     against: Option<usize>,
 }
 
@@ -50,7 +50,7 @@ fn whole(bed: &Bed, other: Option<&Path>, builder: Option<&Path>) -> Result<()> 
     let mut table = Table::of(programs.iter().map(|(name, ..)| *name), other.map(|_| 2));
     for round in 0..bed.rounds {
         for (number, (_, program, more)) in programs.iter().enumerate() {
-            // A repository of its own, so that nothing is found there.
+            // A new repository, so that no blob exists yet.
             let target = format!("{}/converted/{number}-{round}:1", bed.registry.host);
             let mut command = Command::new(program);
             command.args(["convert", "--source", bed.source(), "--target", &target, "--work-dir"]);
@@ -127,7 +127,7 @@ impl Table {
 }
 
 impl Row {
-    /// Runs a program to its end.
+    /// Runs a command and records its figures.
     fn add(&mut self, command: &mut Command) -> Result<()> {
         let program = OsString::from(command.get_program());
         let before = children_cpu()?;
@@ -150,7 +150,7 @@ impl Row {
     }
 }
 
-/// Returns the CPU seconds of all processes that were started here and have ended, and of their children.
+/// Returns the CPU seconds of all exited descendants.
 fn children_cpu() -> Result<f64> {
     let usage = getrusage(UsageWho::RUSAGE_CHILDREN)?;
     let micros = usage.user_time().num_microseconds() + usage.system_time().num_microseconds();

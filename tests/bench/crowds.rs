@@ -1,12 +1,12 @@
-//! How often a blob leaves the registry when many real mirrors with default settings read it at once, and how long they take.
+//! Registry egress and read time when many real mirrors with default settings read one blob at the same time.
 //!
 //! | variable | default | meaning |
 //! | --- | --- | --- |
 //! | `CROWDS` | the whole table | rows such as `8x25,32x100+busy`: nodes, Mbit/s of their links, and a [`Kind`] |
 //! | `MIB` | 32 | the size of the blobs |
-//! | `PROGRAMS` | this program's folder | the folder of `nydus-p2p`, `nydusctl` and `nydusd` |
-//! | `OTHER_PROGRAMS` | none | the same for a second cluster, which takes turns with the first; `+mixed` needs it |
-//! | `IMAGE_DIR` | a temporary folder | keeps the converted Python image of `+lazy` for the next run |
+//! | `PROGRAMS` | this program's directory | the directory of `nydus-p2p`, `nydusctl` and `nydusd` |
+//! | `OTHER_PROGRAMS` | none | the same for a second cluster, which alternates with the first; `+mixed` needs it |
+//! | `IMAGE_DIR` | a temporary directory | keeps the converted Python image of `+lazy` for the next run |
 //!
 //! Neighboring rows with the same nodes use one cluster, and each round a new blob.
 

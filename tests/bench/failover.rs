@@ -44,7 +44,7 @@ pub(crate) async fn run(rounds: usize) -> Result<()> {
     Ok(())
 }
 
-/// Kills a nydusd with so many images a few times, while somebody asks it without a pause.
+/// Repeatedly kills a nydusd with `images` images, while sending it requests back to back.
 async fn stall(dir: &Path, images: usize, bootstrap: &Path, blobs: &Path, stalls: &mut Series) -> Result<()> {
     let (mount, socket) = (dir.join("mnt"), dir.join("api.sock"));
     std::fs::create_dir_all(&mount)?;
@@ -66,7 +66,7 @@ async fn stall(dir: &Path, images: usize, bootstrap: &Path, blobs: &Path, stalls
         let old = holder.status()?.pid.context("nydusd runs")?;
         kill(Pid::from_raw(old), Signal::SIGKILL)?;
         let (mut longest, begin) = (Duration::ZERO, Instant::now());
-        // What the kernel never answers by itself.
+        // The kernel never answers statfs from its cache.
         while !holder.status().is_ok_and(|status| status.serving && status.pid != Some(old)) {
             let asked = Instant::now();
             statvfs(&mount)?;

@@ -1,4 +1,4 @@
-//! When the host takes a processor away. A virtual machine stands still then, and what is measured meanwhile is not what it does.
+//! Detects CPU steal. Measurements that overlap it show the hypervisor, not the program.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,12 +10,12 @@ use nix::libc;
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;
 
-/// How often each processor shows that it is there. More often, and an idle one would not rest as it does unwatched.
+/// The probe interval. A shorter one would keep idle CPUs from sleeping as they normally do.
 const STEP: Duration = Duration::from_micros(500);
-/// Who is later than that although it goes before all others was kept from it by the host: nothing in here takes so long.
+/// A real-time thread that wakes up later than this was delayed by the hypervisor.
 const LATE: Duration = Duration::from_micros(500);
 
-/// Sees whether the processors run.
+/// One probe thread per CPU.
 #[derive(Debug)]
 pub(crate) struct Watch {
     over: Arc<AtomicBool>,
@@ -48,7 +48,7 @@ impl Watch {
         Ok(watch)
     }
 
-    /// Whether a processor was away at some time between these two.
+    /// Whether a CPU was stolen during this interval.
     pub(crate) fn missed(&self, [from, to]: [Instant; 2]) -> bool {
         let gone = self.gone.lock().unwrap_or_else(PoisonError::into_inner);
         gone.iter().any(|[begin, end]| *begin < to && from < *end)
@@ -64,12 +64,12 @@ impl Drop for Watch {
     }
 }
 
-/// Has this thread run on one processor, and before all others there.
+/// Pins this thread to one CPU with real-time priority.
 fn go_first(cpu: usize) -> nix::Result<()> {
     let mut only = CpuSet::new();
     only.set(cpu)?;
     sched_setaffinity(Pid::from_raw(0), &only)?;
     let first = libc::sched_param { sched_priority: 1 };
-    // SAFETY: it reads the priority, which outlives the call, and is about this thread alone.
+    // SAFETY: the call only reads the parameter, which outlives it, and affects only this thread.
     nix::errno::Errno::result(unsafe { libc::sched_setscheduler(0, libc::SCHED_FIFO, &raw const first) }).map(drop)
 }

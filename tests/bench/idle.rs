@@ -1,4 +1,4 @@
-//! What a cluster costs while nobody reads: a thousand members in this process, in a network of their own.
+//! The cost of an idle cluster: a thousand members in this process, in a private network.
 
 use std::net::UdpSocket;
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use nydus_tests::memory::{Memory, held};
 
 const MEMBERS: usize = 1000;
 const WATCHED: Duration = Duration::from_secs(20);
-/// It takes some minutes until nothing is said any more because all are new.
+/// The gossip about new members takes minutes to die down.
 const SETTLED_AFTER: Duration = Duration::from_secs(600);
 
 pub(crate) async fn run() -> Result<()> {
@@ -41,7 +41,7 @@ pub(crate) async fn run() -> Result<()> {
     Ok(())
 }
 
-/// Returns how many packets and bytes each member sends in a second.
+/// Returns the packets and bytes per second that each member sends.
 async fn watch(lab: &Lab) -> Result<[f64; 2]> {
     let (begin, before) = (Instant::now(), sent(lab)?);
     tokio::time::sleep(WATCHED).await;
@@ -49,7 +49,7 @@ async fn watch(lab: &Lab) -> Result<[f64; 2]> {
     Ok([0, 1].map(|counter| (after[counter] - before[counter]) as f64 / seconds / MEMBERS as f64))
 }
 
-/// Returns the packets and the bytes, with the headers of IP, that were sent over the loopback of the lab's node.
+/// Returns the packets and bytes, including IP headers, sent over the node's loopback.
 fn sent(lab: &Lab) -> Result<[u64; 2]> {
     let table = lab.inside(0, || Ok(std::fs::read_to_string("/proc/thread-self/net/dev")?))?;
     let line = table.lines().find_map(|line| line.trim().strip_prefix("lo:")).context("a line of the loopback")?;

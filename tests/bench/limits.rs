@@ -1,5 +1,5 @@
-//! The times that SEMANTICS.md names, with a registry that takes requests and never answers: tests do not hold them, since a busy machine
-//! would break them.
+//! Measures the time limits of SEMANTICS.md against a registry that never responds. Tests do not assert them, because a loaded machine
+//! would exceed them.
 
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
@@ -15,7 +15,7 @@ use serde_json::json;
 
 use crate::series::Series;
 
-/// How a reader waits.
+/// The kinds of read, with their `dd` options.
 const WAYS: [(&str, &[&str]); 2] = [("read", &[]), ("direct read", &["iflag=direct"])];
 
 pub(crate) async fn run(rounds: usize) -> Result<()> {
@@ -72,7 +72,7 @@ async fn readers(
     let config = json!({"device": {"backend": backend, "cache": cache}, "mode": "direct"});
     let client = Client::new(&socket);
     client.mount("/1", &MountRequest::rafs(bootstrap.to_string_lossy(), config.to_string())).await?;
-    // Each a file of its own: the kernel asks for a page once, also when the first who wanted it is gone.
+    // One file per reader: the kernel requests a page only once, even if its first reader has died.
     for ((name, options), series) in WAYS.iter().zip(dead) {
         let mut reader = reader(&client, &mount.join("1").join(name), options).await?;
         let begin = Instant::now();
@@ -102,7 +102,7 @@ async fn reader(client: &Client, file: &Path, options: &[&str]) -> Result<Child>
     Ok(reader)
 }
 
-/// Measures how long the mirror takes to say that it has no answer.
+/// Measures how long the mirror takes to respond with an error.
 fn mirror(dir: &Path, registry: &str, rounds: usize) -> Result<Series> {
     let (port, health) = (free_port()?, free_port()?);
     let config = dir.join("p2p.toml");

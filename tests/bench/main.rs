@@ -1,14 +1,16 @@
-//! `make bench`: what a user waits for and pays, as ratios of things measured side by side in one run.
+//! `make bench`: latencies and costs, as ratios within one run. The compared programs alternate, so that load affects all alike.
 //!
-//! Nine parts, each in turn for all that is compared, so that a busy machine is busy for everybody:
-//! [`starts`] over a link of 200 Mbit/s and 20 ms, what of them is reading ([`cold`]), [`warm`] walks and reads beside containerd's overlayfs,
-//! [`conversion`], the [`swarm`] and its [`crowds`], a [`reboot`], the death of nydusd ([`failover`]), and the [`limits`] that are promised. `ROUNDS` says how often (5),
-//! `ONLY=starts,cold,warm,conversion,swarm,crowds,reboot,failover,limits` picks parts, `IMAGE` names an image of a
-//! registry to take the place of our own (with `SHORT` and `LONG`, what its `/bin/sh` runs; an empty one is left out), and `OTHER_NYDUSIFY` and
-//! `OTHER_NYDUS_IMAGE` a second `nydusify` and `nydus-image` to convert with in turn, `OTHER_NYDUSD` a second `nydusd` for `cold` and, with
-//! `OTHER_SNAPSHOTTER`, for `starts`. The last start of `cold` is written to the file `TRACE` for ui.perfetto.dev.
+//! The parts are container [`starts`] over 200 Mbit/s and 20 ms, their I/O share ([`cold`]), [`warm`] reads against overlayfs,
+//! [`conversion`], the P2P mirror ([`swarm`], [`crowds`]), a [`reboot`], [`failover`], and the documented [`limits`].
 //!
-//! Nothing here asserts a time: what it prints is for people and for docs/PERFORMANCE.md.
+//! * `ROUNDS`: repetitions, 5 by default.
+//! * `ONLY=starts,cold,warm,conversion,swarm,crowds,reboot,failover,limits`: the parts to run.
+//! * `IMAGE`: an image to use instead of the built one. Its `/bin/sh` runs `SHORT` and `LONG`; an empty one is skipped.
+//! * `OTHER_NYDUSIFY`, `OTHER_NYDUS_IMAGE`: converters to compare with.
+//! * `OTHER_NYDUSD`: a nydusd to compare with in `cold` and, with `OTHER_SNAPSHOTTER`, in `starts`.
+//! * `TRACE`: the file for the trace of the last start in `cold`, for ui.perfetto.dev.
+//!
+//! Nothing here asserts a time; the output is the source of docs/PERFORMANCE.md.
 #![expect(clippy::print_stdout, reason = "a bench is a program for people")]
 
 mod bed;
@@ -70,7 +72,7 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     if let Some(unknown) = parts.iter().find(|part| !PARTS.contains(part)) {
         bail!("`ONLY` names `{unknown}`; there are {}", PARTS.join(", "));
     }
-    // These need no image, whose making takes a minute.
+    // These do not need the image, which takes a minute to build.
     if parts.contains(&"swarm") {
         swarm::run(bed::rounds()?).await?;
     }

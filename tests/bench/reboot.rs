@@ -1,4 +1,4 @@
-//! How soon a node is back: the snapshotter with many images after a reboot, beside one with none.
+//! Snapshotter startup time after a reboot, with many images and with none.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -36,7 +36,7 @@ pub(crate) async fn run(rounds: usize) -> Result<()> {
             node.start().await?;
             serves.push(begin.elapsed().as_secs_f64());
             if node.images > 0 {
-                // The last one that is mounted if nobody asks.
+                // Without a request, this image would be mounted last.
                 node.client
                     .mounts(MountsRequest { snapshotter: String::new(), key: format!("c{}", IMAGES - 1) })
                     .await?;
@@ -71,7 +71,7 @@ impl Node {
         Ok(Self { dir: dir.to_owned(), client: snapshots(&dir.join("s.sock")), snapshotter: None, images: 0 })
     }
 
-    /// Starts the snapshotter and waits until it answers.
+    /// Starts the snapshotter and waits until it responds.
     async fn start(&mut self) -> Result<()> {
         let socket = self.dir.join("s.sock");
         let mut command = Command::new(shoal("containerd-nydus-grpc")?);
@@ -80,7 +80,7 @@ impl Node {
         self.snapshotter = Some(Process::start("containerd-nydus-grpc", command, &self.dir.join("log"))?);
         let begin = Instant::now();
         loop {
-            // A new client each time: an old one may wait before it connects again.
+            // A new client each time avoids the reconnect backoff.
             self.client = snapshots(&socket);
             if self.client.list(ListSnapshotsRequest::default()).await.is_ok() {
                 return Ok(());
@@ -90,7 +90,7 @@ impl Node {
         }
     }
 
-    /// Ends everything as a power cut does.
+    /// Kills all processes and removes their mounts, like a power failure.
     fn end(&mut self) {
         self.snapshotter = None;
         end_all_below(&self.dir);
@@ -101,7 +101,7 @@ impl Node {
         }
     }
 
-    /// Has the same image under many names, each with a container.
+    /// Prepares the same image under many names, each with a container.
     async fn pull(&mut self, bootstrap: &Path) -> Result<()> {
         let text = String::new;
         for number in 0..IMAGES {

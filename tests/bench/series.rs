@@ -1,4 +1,4 @@
-//! Repeated measurements of one thing.
+//! Statistics of repeated measurements.
 
 use std::fmt;
 
@@ -15,7 +15,7 @@ impl Series {
         self.0.len()
     }
 
-    /// Returns the middle value; 0 without any.
+    /// Returns 0 for an empty series.
     pub(crate) fn median(&self) -> f64 {
         let mut sorted = self.0.clone();
         sorted.sort_by(f64::total_cmp);
@@ -26,7 +26,7 @@ impl Series {
         }
     }
 
-    /// Returns the value below which this part of all values lies; 0 without any.
+    /// Returns 0 for an empty series.
     pub(crate) fn part(&self, part: f64) -> f64 {
         let mut sorted = self.0.clone();
         sorted.sort_by(f64::total_cmp);
@@ -34,7 +34,7 @@ impl Series {
         sorted.get(at.min(sorted.len().saturating_sub(1))).copied().unwrap_or(0.0)
     }
 
-    /// Returns how many times `other`'s median this one's is.
+    /// Returns the ratio of the medians.
     pub(crate) fn ratio(&self, other: &Self) -> f64 {
         self.median() / other.median()
     }
@@ -46,7 +46,7 @@ impl FromIterator<f64> for Series {
     }
 }
 
-/// The median, and from where to where the values went.
+/// Formats as `median (min-max)`.
 impl fmt::Display for Series {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let least = self.0.iter().copied().fold(f64::INFINITY, f64::min);

@@ -1,6 +1,6 @@
-//! Time and bytes to a container's first answer over the link, from the pull on: a plain image on overlayfs, Shoal with and without
-//! the node's mirror and a profile, and another snapshotter with its nydusd (`OTHER_SNAPSHOTTER`, `OTHER_NYDUSD`), in turn.
-//! `STARTS` picks rows by their [keys](CASES). The folder `TRACES` gets the trace of each row's last start.
+//! Time and bytes from the pull until a container's command exits, over the link. It alternates between a plain image on overlayfs, Shoal
+//! with and without mirror and profile, and another snapshotter (`OTHER_SNAPSHOTTER`, `OTHER_NYDUSD`). `STARTS` selects rows by their
+//! [keys](CASES). The directory `TRACES` gets the trace of each row's last start.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -22,7 +22,7 @@ enum Stack {
     Other,
     Direct,
     Mirror,
-    /// A mirror that asks the mirror of a node that has run the image.
+    /// A mirror whose upstream is a node that has run the image.
     SecondNode,
 }
 
@@ -66,13 +66,13 @@ struct Row {
     /// From the registry, headers included.
     megabytes: Series,
     requests: Series,
-    /// Seconds of nydusd, for both runs.
+    /// CPU seconds of nydusd, for both runs.
     cpu: Series,
     /// Resident MB of nydusd, the snapshotter and the mirror.
     memory: [Series; 3],
 }
 
-/// What a start outside of the measurement tells.
+/// The results of an unmeasured first start.
 struct Learned {
     profiles: PathBuf,
     /// Stored bytes of the chunks that it read.
@@ -179,7 +179,7 @@ impl Trial<'_> {
 
     /// Pulls, and runs twice.
     async fn start(&self, runner: &Runner, image: &str, row: &mut Row) -> Result<()> {
-        // What the last row wrote would delay the syncs of this one.
+        // Dirty pages of the previous row would delay the syncs of this one.
         nix::unistd::sync();
         let gate = &self.bed.gate;
         let (begin, before) = (Instant::now(), gate.passed());
@@ -191,7 +191,7 @@ impl Trial<'_> {
         row.run.push(took.answer.as_secs_f64());
         row.first.push((took.create + took.answer).as_secs_f64());
         row.total.push((pull + took.create + took.answer).as_secs_f64());
-        // What is fetched after the answer belongs to it, until the link rests.
+        // Include fetches after the command has exited, until the link is idle.
         let mut passed = before;
         while std::mem::replace(&mut passed, gate.passed()) != passed {
             tokio::time::sleep(Duration::from_millis(250)).await;

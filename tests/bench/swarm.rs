@@ -1,11 +1,9 @@
-//! What the swarm costs and saves: hits, misses, and crowds, each beside the simplest program that could do the same.
+//! Overhead and savings of the P2P mirror, each against the simplest equivalent program.
 //!
-//! * A hit of 1 MiB at the mirror, beside a bare HTTP server of the same file, in turn on one kept connection each.
-//! * A miss: what the mirrors add to the time from the request that reaches the registry to its last byte, and what two threads add that
-//!   copy bytes in their place, in turn. Of a piece of 1 MiB of a blob whose reader was let in before, and of blobs of 64 KiB that nobody
-//!   was ever let in to.
-//! * Four nodes on links of 1 Gbit/s read 64 MiB at once from a registry behind 1 Gbit/s and 20 ms: without a swarm, in a swarm with
-//!   TLS between the nodes, and in one without.
+//! * Hits of 1 MiB, alternating with a bare HTTP file server, on one persistent connection each.
+//! * Misses: the time that the mirrors add to the registry's own, alternating with a TCP relay. Measured for 1 MiB pieces of an authorized
+//!   blob, and for new blobs of 64 KiB.
+//! * Four nodes with 1 Gbit/s read 64 MiB from a registry behind 1 Gbit/s and 20 ms: without P2P, with TLS between peers, and without TLS.
 
 use std::fmt;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -35,13 +33,12 @@ const HIT: usize = 1 << 20;
 const HITS: usize = 200;
 const MISS: usize = 64 << 10;
 const MISSES: usize = 300;
-/// For so long a member asks others for what it is the home of, since it may have been theirs.
+/// For this long after its start, a home node asks its peers for pieces, since one of them may have been the home.
 const SETTLED: Duration = Duration::from_secs(60);
-/// How long nothing is asked before a miss: what the one before has set off, down to the disk, is over by then.
+/// The pause before a miss, in which the previous one finishes its disk writes.
 const QUIET: Duration = Duration::from_millis(20);
-/// What members prove and pass on.
 const PIECE: usize = 1 << 20;
-/// What a home answers for.
+/// The unit that has a home node.
 const GROUP: usize = 4 << 20;
 const CROWD: usize = 64 << 20;
 
@@ -50,7 +47,7 @@ pub(crate) async fn run(rounds: usize) -> Result<()> {
         return Ok(());
     }
     let slow = Pace { bits_per_second: 1_000_000_000, round_trip: Duration::from_millis(20) };
-    // As it is installed: each line of a log has its price.
+    // The packaged log level, since logging costs time.
     let log = "info";
     let swarm = |keys| Manner { keys: Some(keys), pace: slow, seeds: Seeds::Address, log };
     let alone = Cluster::start_in(4, Manner { keys: None, pace: slow, seeds: Seeds::None, log }).await?;
@@ -65,7 +62,7 @@ pub(crate) async fn run(rounds: usize) -> Result<()> {
     crowds(rounds, &clusters).await
 }
 
-/// A kept connection.
+/// A persistent connection.
 struct Kept(BufReader<TcpStream>);
 
 impl Kept {
@@ -75,7 +72,7 @@ impl Kept {
         Ok(Self(BufReader::with_capacity(256 << 10, stream)))
     }
 
-    /// Reads a part and throws it away; returns how long that took.
+    /// Reads and discards a range; returns the duration.
     fn part(&mut self, path: &str, begin: usize, length: usize) -> Result<Duration> {
         let start = Instant::now();
         let end = begin + length - 1;
@@ -107,7 +104,7 @@ impl Kept {
     }
 }
 
-/// Serves parts of one file, and nothing else.
+/// Serves ranges of one file.
 fn file_server(path: PathBuf, listener: std::net::TcpListener) -> Result<()> {
     async fn answer(path: PathBuf, request: Request) -> std::io::Result<Response> {
         let range = request.headers().get(RANGE).and_then(|range| range.to_str().ok()).unwrap_or_default();
@@ -154,7 +151,7 @@ async fn hits(cluster: &Cluster) -> Result<()> {
     let (path, bytes) = cluster.push(31, 32 << 20).await?;
     cluster.read(0, &path, "")?;
     let file = cluster.dir(0).join("data/blobs").join(name(&path)?).with_extension("data");
-    // Both beside their caller, on the node.
+    // Both servers run on the client's node.
     let address = cluster.lab.address(0);
     let listener = cluster.lab.inside(0, || Ok(std::net::TcpListener::bind((address, 0))?))?;
     let bare = listener.local_addr()?.to_string();
@@ -193,11 +190,11 @@ async fn misses(clusters: &[(&str, &Cluster)]) -> Result<()> {
     Ok(())
 }
 
-/// What one way adds to misses, in ms.
+/// The latency that one route adds to misses, in ms.
 #[derive(Default)]
 struct Added {
     all: Series,
-    /// Without those during which the host took a processor away.
+    /// Excluding samples with CPU steal.
     undisturbed: Series,
 }
 
@@ -214,12 +211,11 @@ impl fmt::Display for Added {
     }
 }
 
-/// Reads `size` bytes from each place on through a relay and through the mirror, in turn and with nothing else under way. Returns how many
-/// ms of each the registry had nothing to do with it.
+/// Reads `size` bytes at each of `places`, alternately through a relay and the mirror. Returns the time not spent in the registry.
 fn added(cluster: &Cluster, places: &[(String, usize)], size: usize) -> Result<[Added; 2]> {
     let watch = Watch::start()?;
     cluster.lab.inside(0, || {
-        // What this adds is the machine's: two threads that copy bytes.
+        // The baseline: two threads that copy bytes.
         let relay = Gate::open_at(&format!("{}:0", cluster.lab.address(0)), cluster.host(Door::Open), Pace::default())?;
         let mut ways = [Kept::open(&relay.host)?, Kept::open(&format!("{}:4001", cluster.lab.address(0)))?];
         let mut took = [Vec::new(), Vec::new()];
@@ -229,7 +225,7 @@ fn added(cluster: &Cluster, places: &[(String, usize)], size: usize) -> Result<[
                 cluster.busy();
                 let begin = Instant::now();
                 let all = way.part(path, *at, size)?;
-                // The first ones open connections.
+                // The first rounds open connections.
                 if round >= 20 {
                     took.push(([begin, Instant::now()], all.saturating_sub(cluster.busy()).as_secs_f64() * 1e3));
                 }

@@ -1,4 +1,4 @@
-//! Everything read and in memory: walks and reads of our mount beside containerd's overlayfs, in turn.
+//! Directory walks and reads with warm caches, alternating between nydusd and containerd's overlayfs.
 
 use std::collections::HashMap;
 use std::fs;
@@ -17,9 +17,9 @@ use nydus_tests::process::run as run_command;
 use crate::bed::{Bed, Form};
 use crate::series::Series;
 
-/// Rounds of one measurement for one of `ROUNDS`: each takes a fraction of a second.
+/// Repetitions per round; each takes a fraction of a second.
 const TURNS: usize = 5;
-/// Larger files are read for the figure of reading in order, smaller ones for small files.
+/// Files of at least this size are used for sequential and random reads.
 const LARGE: u64 = 1 << 20;
 
 type Measure = fn(&Files) -> Result<f64>;
@@ -31,7 +31,7 @@ const MEASURES: [(&str, Measure); 5] = [
     ("open, read 4 KiB, close: each file", open_each),
 ];
 
-/// What a mount holds.
+/// The files of a mount.
 struct Files {
     root: PathBuf,
     small: Vec<PathBuf>,
@@ -66,7 +66,7 @@ pub(crate) async fn run(bed: &Bed) -> Result<()> {
     Ok(())
 }
 
-/// What containerd would give a new container of an image as its root; unmounted when dropped.
+/// The root file system of a new container; unmounted when dropped.
 struct Mount(PathBuf);
 
 impl Mount {
@@ -165,7 +165,7 @@ fn read_whole(path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The same places each time, from a small generator of our own.
+/// Reads at deterministic random offsets.
 fn read_random(files: &Files) -> Result<f64> {
     let mut open = Vec::new();
     for path in &files.large {

@@ -1,6 +1,6 @@
-//! Numbers that look random and are the same for the same seed.
+//! A seeded random number generator.
 
-/// A sequence of numbers (SplitMix64).
+/// SplitMix64.
 #[derive(Debug, Clone)]
 pub(crate) struct Dice(u64);
 
@@ -9,7 +9,6 @@ impl Dice {
         Self(seed)
     }
 
-    /// Returns the next number.
     pub(crate) fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -23,7 +22,7 @@ impl Dice {
         self.next() % end
     }
 
-    /// Returns one of a slice that is not empty.
+    /// Returns an element of a non-empty slice.
     pub(crate) fn pick<'a, T>(&mut self, from: &'a [T]) -> &'a T {
         &from[usize::try_from(self.below(from.len() as u64)).expect("it is below a usize")]
     }

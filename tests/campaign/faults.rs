@@ -1,4 +1,4 @@
-//! The faults, one kind each: how it is brought about, how one sees that a read met it, how it ends.
+//! Injects each kind of fault, detects that a read has hit it, and clears it.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -20,16 +20,14 @@ use crate::schedule::Fault;
 use crate::site::{ADDRESS_LIFE, Site, TOKEN_LIFE};
 use crate::thief::Trade;
 
-/// A fault that has begun.
 #[derive(Debug)]
 pub(crate) struct Raging {
     fault: Fault,
-    /// What was counted when it began.
+    /// The value of [`Self::count`] at the start.
     before: u64,
 }
 
 impl Raging {
-    /// Brings the fault about.
     pub(crate) async fn begin(fault: Fault, site: &mut Site) -> Result<Self> {
         let mut dice = Dice::new(fault.salt);
         let mut raging = Self { fault, before: 0 };
@@ -40,7 +38,7 @@ impl Raging {
             let sky: &Sky = if half { front.registry_sky() } else { front.store_sky() };
             sky.set(weather);
         };
-        // Before it begins, so that nothing that meets it is missed; what is counted late counts all the same.
+        // Count before injecting, so that no hit is missed.
         raging.before = raging.count(site);
         match raging.fault.kind {
             Kind::RegistryGone => front.shut(),
@@ -71,7 +69,7 @@ impl Raging {
                 let start = site.start_beside();
                 for _ in 0..=dice.below(9) {
                     tokio::time::sleep(Duration::from_millis(dice.below(250))).await;
-                    // Also one that is about to take over.
+                    // This may hit a successor that is taking over.
                     site.kill_nydusd().await?;
                 }
                 site.expect_nothing_of(start);
@@ -150,7 +148,7 @@ impl Raging {
             Kind::CacheCut => site.thief.take_all(),
             Kind::CacheHoles => {
                 site.thief.turn(Trade::Rests);
-                // Until most of it is there again.
+                // Let the cache fill again.
                 tokio::time::sleep(Duration::from_secs(2)).await;
                 raging.before = raging.count(site);
                 for path in cache::data_files(&site.cache()) {
@@ -158,7 +156,7 @@ impl Raging {
                 }
             }
             Kind::CacheDamaged => {
-                // Nobody must start the next daemon before the damage is done.
+                // No successor may start before the damage is done.
                 kill(site.node.snapshotter.pid(), Signal::SIGSTOP)?;
                 site.thief.turn(Trade::Rests);
                 let holders = site.node.holder_pids();
@@ -173,7 +171,7 @@ impl Raging {
         Ok(raging)
     }
 
-    /// Returns whether a read met it.
+    /// Returns whether a read has hit the fault.
     pub(crate) fn is_met(&self, site: &Site, ledger: &Ledger) -> bool {
         let (errors, right) = ledger.in_window();
         let counted = self.count(site) > self.before;
@@ -196,7 +194,7 @@ impl Raging {
         }
     }
 
-    /// What grows when a read meets the fault.
+    /// Returns a counter that increases when a read hits the fault.
     fn count(&self, site: &Site) -> u64 {
         let front = &site.bed.front;
         let seen = &front.seen;
@@ -213,7 +211,7 @@ impl Raging {
             | Kind::WrongLengths
             | Kind::WrongBytes
             | Kind::WrongBytesFromMirror => front.registry_sky().met() + front.store_sky().met(),
-            // Cold reads: without a mirror they are nydusd's own.
+            // Count cold reads; without a mirror, they come from nydusd directly.
             Kind::RegistryWedged
             | Kind::MirrorKilled
             | Kind::MirrorWedged
@@ -236,7 +234,7 @@ impl Raging {
         }
     }
 
-    /// Takes the fault away.
+    /// Clears the fault.
     pub(crate) fn end(&self, site: &mut Site) -> Result<()> {
         let front = &site.bed.front;
         match self.fault.kind {
@@ -281,13 +279,13 @@ impl Raging {
         Ok(())
     }
 
-    /// Does what users do afterwards: those whose containers may be dead start others.
+    /// Starts a new container if the fault may have broken the old one, as a user would.
     pub(crate) async fn recover(&self, site: &mut Site, deadline: Instant) -> Result<()> {
         if self.fault.kind.wants_container() { site.move_readers(deadline).await } else { Ok(()) }
     }
 }
 
-/// Takes the blocks of a part of a file away: it reads as zeros.
+/// Punches a hole from a random offset to the end of the file.
 fn punch(path: &std::path::Path, dice: &mut Dice) -> Result<()> {
     let file = std::fs::File::options().write(true).open(path)?;
     let len = i64::try_from(file.metadata()?.len())?;
@@ -299,7 +297,7 @@ fn punch(path: &std::path::Path, dice: &mut Dice) -> Result<()> {
     Ok(())
 }
 
-/// Damages every blob's files, each in a way of its own.
+/// Damages each data file and chunk map in a random way.
 fn damage(site: &Site, dice: &mut Dice) -> Result<()> {
     let files = cache::data_files(&site.cache());
     for path in &files {

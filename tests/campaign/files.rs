@@ -1,4 +1,4 @@
-//! The image under test: files whose sums are known, in layers of their own, and programs that sum themselves.
+//! The test image: files with known checksums in separate layers, and programs that checksum themselves.
 
 use std::path::Path;
 use std::process::Command;
@@ -13,25 +13,24 @@ use crate::dice::Dice;
 
 /// Layers with files, each of which becomes a blob.
 const LAYERS: usize = 12;
-/// Files of one layer. Together the layers have more bytes than the mirror keeps.
+/// Files per layer. In total they exceed the mirror's quota.
 const FILES: usize = 5;
 /// Bytes of a file, which is one chunk.
 const BYTES: usize = 512 << 10;
-/// Bytes that a program sums.
+/// Bytes that a program checksums.
 const TABLE: usize = 256 << 10;
 
-/// A file of the image.
 #[derive(Debug, Clone)]
 pub(crate) struct File {
-    /// Its path, relative to the root.
+    /// Relative to the root.
     pub(crate) path: String,
     /// SHA-256 of its bytes.
     pub(crate) sum: String,
-    /// What it prints when it is run, if it is a program.
+    /// Its output, if it is a program.
     pub(crate) prints: Option<String>,
 }
 
-/// Makes the layers; programs are compiled below `work`.
+/// Builds the layers; programs are compiled in `work`.
 pub(crate) fn layers(work: &Path) -> Result<(Vec<Layer>, Vec<File>)> {
     let mut layers = smoke::layers()?;
     let mut files = Vec::new();
@@ -67,7 +66,7 @@ fn append(
     Ok(())
 }
 
-/// Bytes that nothing compresses, different for each number.
+/// Returns incompressible bytes that depend only on `number`.
 fn noise(number: usize, len: usize) -> Vec<u8> {
     let mut dice = Dice::new(number as u64);
     let mut bytes: Vec<u8> = std::iter::repeat_with(|| dice.next().to_le_bytes()).take(len / 8).flatten().collect();
@@ -75,7 +74,7 @@ fn noise(number: usize, len: usize) -> Vec<u8> {
     bytes
 }
 
-/// Compiles a program that prints a sum of a table in itself: every page of it is read by running it.
+/// Compiles a program that prints the checksum of an embedded table, so that running it reads every page.
 fn program(work: &Path, number: usize) -> Result<(Vec<u8>, String)> {
     let table = noise(1000 + number, TABLE);
     let (data, source, binary) = (work.join("table"), work.join("program.c"), work.join("program"));

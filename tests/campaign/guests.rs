@@ -13,7 +13,7 @@ use crate::dice::Dice;
 use crate::ledger::LIMIT;
 use crate::site::Site;
 
-/// Mounts the image under other names and unmounts it again, and kills nydusd at some moment of each call.
+/// Mounts and unmounts the image under other names, and kills nydusd at a random time during each call.
 pub(crate) async fn come_and_go(site: &Site, dice: &mut Dice) -> Result<()> {
     let socket = site.node.nydusd_sockets().into_iter().next().context("nydusd has no socket")?;
     let client = Client::new(socket);
@@ -42,7 +42,7 @@ pub(crate) async fn come_and_go(site: &Site, dice: &mut Dice) -> Result<()> {
     Ok(())
 }
 
-/// Mounts or unmounts an image, as often as it takes: an answer may be lost.
+/// Mounts or unmounts an image, with retries, because a response may be lost.
 async fn reach(client: &Client, name: &str, request: &MountRequest, wanted: bool) -> Result<()> {
     let (begin, path) = (Instant::now(), format!("/{name}"));
     loop {

@@ -1,8 +1,7 @@
-//! The kinds of faults, and what the schedule and the ledger need to know of each.
+//! The kinds of faults and their properties.
 
 use std::time::Duration;
 
-/// A kind of fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Kind {
     RegistryGone,
@@ -109,12 +108,12 @@ impl Kind {
         }
     }
 
-    /// How long it lasts, at least and at most.
+    /// Returns the minimum and maximum duration.
     pub(crate) fn lasts(self) -> (Duration, Duration) {
         let (shortest, longest) = match self {
-            // Over half of nydusd's deadline: what a page-cached read has.
+            // More than half of nydusd's deadline, which is the limit of a read through the page cache.
             Self::AllSourcesGone => (11_000, 12_000),
-            // Over the time that a mirror may be silent.
+            // More than nydusd's timeout for a silent mirror.
             Self::MirrorWedged => (6_000, 7_000),
             Self::NydusdKilled
             | Self::HolderKilled
@@ -132,7 +131,7 @@ impl Kind {
         (Duration::from_millis(shortest), Duration::from_millis(longest))
     }
 
-    /// Whether reads may fail in its window. Where they may not, another source, or none at all, is enough.
+    /// Whether reads may fail during the fault. The other faults leave a working source, or need none.
     pub(crate) fn forgives(self) -> bool {
         !matches!(
             self,
@@ -158,7 +157,7 @@ impl Kind {
         )
     }
 
-    /// Whether nydusd dies of it while its sources are well.
+    /// Whether it kills nydusd while the sources are healthy.
     pub(crate) fn kills_nydusd(self) -> bool {
         matches!(
             self,
@@ -173,7 +172,7 @@ impl Kind {
         )
     }
 
-    /// Whether containers have to be started to see that all is well again.
+    /// Whether checking the recovery needs a new container.
     pub(crate) fn wants_container(self) -> bool {
         matches!(
             self,

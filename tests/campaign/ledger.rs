@@ -1,12 +1,12 @@
-//! What happened, and whether it may.
+//! Records reads and faults, and checks the campaign's invariants.
 //!
-//! A fault has a *window*: from its beginning until all is well again after its end. All is well when every reader has read a
-//! file rightly since the end, and every file that failed meanwhile too. The ledger turns red, for good, at
+//! The *window* of a fault lasts from its injection until recovery: every reader has completed a correct read since the fault ended, and
+//! every file that failed has been read correctly. The campaign fails on
 //!
-//! * a wrong byte, whenever;
-//! * an error outside a window, or within one of a fault that readers must not notice;
-//! * a reader that hangs: longer than [`LIMIT`] in calm weather or after a fault, longer than any deadline during one;
-//! * a fault after which not all is well within [`LIMIT`].
+//! * a wrong byte at any time;
+//! * an error outside a window, or during a fault that must be invisible to readers;
+//! * a read that takes longer than [`LIMIT`], plus nydusd's deadline while a fault is active;
+//! * a recovery that takes longer than [`LIMIT`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -21,21 +21,18 @@ use anyhow::{Context, Result};
 use crate::kinds::Kind;
 use crate::readers::{Flight, Readers, Way};
 
-/// How long recovery may take, and a read in calm weather, unless `--limit` says otherwise.
+/// The default of `--limit`: the time for a recovery, and for a read without a fault.
 pub(crate) const LIMIT: Duration = Duration::from_secs(10);
-/// While a fault lasts, a read may take nydusd's deadline longer.
+/// The additional time for a read during a fault.
 const DEADLINE: Duration = Duration::from_secs(crate::site::READ_DEADLINE);
 
-/// How a read ended.
+/// The result of a read.
 #[derive(Debug)]
 pub(crate) enum Ended {
-    /// With the right bytes.
     Right,
-    /// With others.
     Wrong(String),
-    /// With an error.
     Failed(String),
-    /// Not at all: its reader was killed.
+    /// The reader was killed.
     Killed,
 }
 
@@ -45,10 +42,10 @@ pub(crate) enum Victim {
     Nydusd,
     Holder,
     Snapshotter,
-    /// nydusd, which is counted by itself as well, and the snapshotter.
+    /// nydusd and the snapshotter together; also counted as `Nydusd`.
     Both,
     Reader,
-    /// A nydusd that another one took over from.
+    /// A nydusd that was replaced by an upgrade.
     Replaced,
 }
 
@@ -65,7 +62,6 @@ impl Victim {
     }
 }
 
-/// What happened so far.
 #[derive(Debug)]
 pub(crate) struct Ledger {
     pub(crate) limit: Duration,
@@ -83,7 +79,7 @@ struct State {
     wrong: u64,
     hung: u64,
     killed: BTreeMap<Victim, u64>,
-    /// The longest read that was right although nydusd died.
+    /// The longest correct read during a fault that kills nydusd.
     stall: Duration,
     reasons: Vec<String>,
 }
@@ -103,13 +99,13 @@ struct Window {
 struct Cleared {
     /// When the fault ended.
     at: Instant,
-    /// Reads that begin from here on count.
+    /// Only reads that start after this count toward recovery.
     from: Instant,
-    /// Readers that have not read rightly since.
+    /// Readers without a correct read since then.
     missing: BTreeSet<usize>,
 }
 
-/// One kind of fault.
+/// Statistics of one kind of fault.
 #[derive(Debug, Default)]
 struct Tally {
     injected: u64,
@@ -120,7 +116,7 @@ struct Tally {
 }
 
 impl Ledger {
-    /// Opens a ledger that writes what happens to a file below `logs`.
+    /// Creates a checker that logs to `events.log` in `logs`.
     pub(crate) fn open(logs: &Path, limit: Duration) -> Result<Self> {
         let path = logs.join("events.log");
         let events = File::create(&path).with_context(|| format!("making {}", path.display()))?;
@@ -131,25 +127,25 @@ impl Ledger {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the time since the beginning.
+    /// Returns the time since the campaign started.
     pub(crate) fn age(&self) -> Duration {
         self.birth.elapsed()
     }
 
-    /// Writes down what happened.
+    /// Appends a line to the event log.
     pub(crate) fn note(&self, text: &str) {
         let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
-        // A full disk under the log must not end the campaign.
+        // A failed log write must not end the campaign.
         drop(writeln!(events, "{:9.3} {text}", self.age().as_secs_f64()));
     }
 
-    /// Turns red.
+    /// Records a violation.
     pub(crate) fn redden(&self, why: String) {
         self.note(&format!("RED {why}"));
         self.state().reasons.push(why);
     }
 
-    /// Returns why it is red.
+    /// Returns the violations.
     pub(crate) fn reasons(&self) -> Vec<String> {
         self.state().reasons.clone()
     }
@@ -226,7 +222,6 @@ impl Ledger {
         cleared.map(|window| window.broken.iter().copied().collect()).unwrap_or_default()
     }
 
-    /// A fault begins.
     pub(crate) fn open_window(&self, kind: Kind) {
         let mut state = self.state();
         state.tallies.entry(kind).or_default().injected += 1;
@@ -234,26 +229,25 @@ impl Ledger {
             Some(Window { kind, began: Instant::now(), cleared: None, errors: 0, right: 0, broken: BTreeSet::new() });
     }
 
-    /// Returns how many reads failed in the window, and how many that began in it were right.
+    /// Returns the failed reads of the window, and the correct reads that started in it.
     pub(crate) fn in_window(&self) -> (u64, u64) {
         self.state().window.as_ref().map_or((0, 0), |window| (window.errors, window.right))
     }
 
-    /// The fault ended at `at`; reads that begin from now on tell whether all is well.
+    /// Records that the fault ended at `at`.
     pub(crate) fn clear(&self, at: Instant) {
         if let Some(window) = &mut self.state().window {
             window.cleared = Some(Cleared { at, from: Instant::now(), missing: (0..Readers::COUNT).collect() });
         }
     }
 
-    /// Returns whether all is well again.
     pub(crate) fn is_well(&self) -> bool {
         let state = self.state();
         let Some(window) = &state.window else { return true };
         window.broken.is_empty() && window.cleared.as_ref().is_some_and(|cleared| cleared.missing.is_empty())
     }
 
-    /// The window ends, with all well or without.
+    /// Closes the window and records whether the system recovered.
     pub(crate) fn close_window(&self, met: bool) {
         let well = self.is_well();
         let mut state = self.state();
@@ -281,7 +275,7 @@ impl Ledger {
         }
     }
 
-    /// Looks for readers that hang and for recoveries that take too long.
+    /// Checks for hanging reads and overdue recoveries.
     pub(crate) fn look(&self) {
         let mut state = self.state();
         let State { flights, window, .. } = &*state;
@@ -322,7 +316,7 @@ impl Ledger {
         }
     }
 
-    /// Turns red if one of `kinds` was never met.
+    /// Records a violation if no read has hit one of `kinds`.
     pub(crate) fn expect_met(&self, kinds: &[Kind]) {
         let missing: Vec<&str> = {
             let state = self.state();
@@ -334,7 +328,7 @@ impl Ledger {
         }
     }
 
-    /// Returns the table.
+    /// Formats the statistics.
     pub(crate) fn table(&self) -> String {
         let state = self.state();
         let mut text = format!(
@@ -373,7 +367,7 @@ impl Ledger {
 mod tests {
     use super::*;
 
-    /// A kill whose readers all read rightly, as long after it was over as said.
+    /// Simulates a kill whose recovery completes `ago` after the fault ended.
     fn survived(ago: Duration) -> (Ledger, tempfile::TempDir) {
         let dir = tempfile::tempdir().expect("a directory");
         let ledger = Ledger::open(dir.path(), LIMIT).expect("a ledger");

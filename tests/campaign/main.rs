@@ -1,8 +1,7 @@
-//! `shoal-campaign`: everything that can go wrong, over and over, while readers read.
+//! `shoal-campaign`: injects faults in a seeded random order while readers verify files.
 //!
-//! Parallel readers compare files with what they must be, through `read`, `mmap` and `exec` on overlayfs above our mount and
-//! with `O_DIRECT` on the mount itself. A thief takes the cache away, so that they always need a source. A schedule that
-//! a seed decides brings one fault after another; the ledger says what each did, and what it must not have done.
+//! The readers use `read`, `mmap` and `exec` on an overlay of the image, and `O_DIRECT` on the nydusd mount itself. An evictor keeps
+//! truncating the cache, so that they always need a source. The checker records the effect of each fault and reports violations.
 #![forbid(unsafe_code)]
 #![expect(clippy::print_stdout, reason = "the campaign is a program for people")]
 
@@ -34,34 +33,33 @@ use crate::schedule::{Fault, Schedule};
 use crate::site::Site;
 use crate::thief::Trade;
 
-/// How much longer a fault may last when no read has met it yet.
+/// How much longer a fault may last if no read has hit it yet.
 const UNTIL_MET: Duration = Duration::from_secs(30);
 
-/// Time between two looks at the readers.
 const GLANCE: Duration = Duration::from_millis(50);
 
-/// Readers, faults, and a table of what came of it.
+/// Injects faults while readers verify files, and prints statistics.
 #[derive(Debug, Parser)]
 struct Cli {
-    /// For how many seconds; every fault comes once at least, however long that takes
+    /// Duration in seconds; every fault is injected at least once, however long that takes
     #[arg(long, env = "SHOAL_CAMPAIGN_SECONDS", default_value_t = 180)]
     seconds: u64,
-    /// Decides order, times and details of the faults [default: the time of day]
+    /// Seed for the order, timing and details of the faults [default: the current time]
     #[arg(long, env = "SHOAL_CAMPAIGN_SEED")]
     seed: Option<u64>,
-    /// Where the logs go [default: a new folder below /tmp]
+    /// Directory for the logs [default: a new directory below /tmp]
     #[arg(long, env = "SHOAL_CAMPAIGN_LOGS")]
     logs: Option<PathBuf>,
-    /// Only faults whose names contain this text, or one of several with commas between them
+    /// Inject only faults whose names contain one of these comma-separated texts
     #[arg(long, env = "SHOAL_CAMPAIGN_ONLY", value_delimiter = ',', default_value = "")]
     only: Vec<String>,
-    /// One nydusd for each image
+    /// Use one nydusd per image
     #[arg(long)]
     dedicated: bool,
-    /// Times between faults, and those that faults last, in percent of what they are otherwise
+    /// Scale the durations of faults and of the pauses between them, in percent
     #[arg(long, env = "SHOAL_CAMPAIGN_PACE", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100))]
     pace: u32,
-    /// Seconds that a recovery may take, and a read without a fault
+    /// Seconds allowed for a recovery, and for a read without a fault
     #[arg(long, default_value_t = LIMIT.as_secs())]
     limit: u64,
 }
@@ -97,7 +95,7 @@ async fn campaign(cli: &Cli, seed: u64, logs: &Path) -> Result<()> {
         "this machine lacks something"
     );
     let named = |kind: &Kind| only.iter().any(|part| kind.name().contains(part));
-    // A nydusd of one image takes no guests.
+    // A dedicated nydusd cannot mount further images.
     let possible = |kind: &Kind| !(*dedicated && *kind == Kind::NydusdKilledAmongGuests);
     let kinds: Vec<Kind> = Kind::ALL.iter().copied().filter(|kind| named(kind) && possible(kind)).collect();
     ensure!(!kinds.is_empty(), "no fault's name contains any of {only:?}");
@@ -140,7 +138,7 @@ async fn campaign(cli: &Cli, seed: u64, logs: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Ends the campaign as any red ends it, with everything taken down, when the user has had enough.
+/// On SIGINT or SIGTERM, fails the campaign, which then cleans up as usual.
 async fn stop_when_asked(ledger: Arc<Ledger>) {
     use tokio::signal::unix::{SignalKind, signal};
     let (Ok(mut int), Ok(mut term)) = (signal(SignalKind::interrupt()), signal(SignalKind::terminate())) else {
@@ -150,7 +148,7 @@ async fn stop_when_asked(ledger: Arc<Ledger>) {
     ledger.redden("it was interrupted".to_owned());
 }
 
-/// One fault, from the calm before it until all is well again.
+/// Runs one fault, from the pause before it until recovery.
 async fn endure(fault: Fault, site: &mut Site, ledger: &Ledger) -> Result<()> {
     wait(ledger, fault.calm, || false).await;
     let (kind, lasts) = (fault.kind, fault.lasts);
@@ -171,20 +169,20 @@ async fn endure(fault: Fault, site: &mut Site, ledger: &Ledger) -> Result<()> {
     Ok(())
 }
 
-/// Looks at the readers until `work` is done.
+/// Runs `work` while checking for timeouts.
 async fn watched<T>(ledger: &Ledger, work: impl Future<Output = T>) -> T {
     let mut work = std::pin::pin!(work);
     loop {
         match tokio::time::timeout(GLANCE, work.as_mut()).await {
             Ok(done) => return done,
-            // Red is red: the reasons are not counted again at each glance.
+            // Do not record the same violations again on every poll.
             Err(_) if ledger.is_red() => {}
             Err(_) => ledger.look(),
         }
     }
 }
 
-/// Waits until `done`, until the campaign is red, or for `limit`.
+/// Waits until `done`, a violation, or `limit`.
 async fn wait(ledger: &Ledger, limit: Duration, done: impl Fn() -> bool) {
     let begin = Instant::now();
     while begin.elapsed() < limit && !done() && !ledger.is_red() {

@@ -1,7 +1,7 @@
 """Reads files for the campaign: a line `WAY PATH` on stdin is answered by `= SUM` or `! ERROR` on stdout.
 
-Each reader is a process of its own, so that one that hangs can be seen to hang, and one that a mapped page kills
-(SIGBUS) dies alone. Before each read the kernel is asked to drop the file's pages, so that reads reach the filesystem.
+Each reader is a separate process, so that a hang is observable and a SIGBUS from a mapped page kills only that reader.
+It drops the file from the page cache before each read, so that reads reach the filesystem.
 """
 
 import ctypes
@@ -46,7 +46,7 @@ def direct(path):
     fd = opened(path, os.O_DIRECT)
     try:
         found = hashlib.sha256()
-        # Direct reads want memory at page boundaries.
+        # Direct reads need page-aligned memory.
         with mmap.mmap(-1, 1 << 20) as buffer:
             # Not `os.preadv`, which hides EINTR.
             while count := LIBC.read(fd, ctypes.byref(ctypes.c_char.from_buffer(buffer)), len(buffer)):

@@ -1,4 +1,4 @@
-//! Readers that never stop: each a process of its own, driven by a thread that compares what comes back.
+//! Continuous readers. Each is a process, driven by a thread that verifies its results.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -21,20 +21,20 @@ use crate::ledger::{Ended, LIMIT, Ledger};
 /// How a file is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Way {
-    /// `read(2)` on overlayfs above our mount.
+    /// `read(2)` on the overlay.
     Read,
-    /// `mmap(2)` there.
+    /// `mmap(2)` on the overlay.
     Map,
-    /// Run from there.
+    /// `execve(2)` on the overlay.
     Exec,
-    /// `O_DIRECT` on our mount itself.
+    /// `O_DIRECT` on the nydusd mount.
     Direct,
 }
 
-/// Readers of the same way have files in common often enough that they wait for each other's chunks.
+/// Some modes appear twice, so that readers often wait for each other's chunks.
 const WAYS: [Way; 6] = [Way::Read, Way::Read, Way::Map, Way::Exec, Way::Direct, Way::Direct];
 
-/// Between two reads of one reader: the machine has other things to do.
+/// The pause between two reads of one reader, which leaves CPU time for the rest.
 const PAUSE: Duration = Duration::from_millis(15);
 
 impl Way {
@@ -48,16 +48,16 @@ impl Way {
     }
 }
 
-/// Where readers find the image; it moves when the mount below dies.
+/// The current paths of the image; they change with each new container.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Place {
-    /// The root file system of a container: overlayfs.
+    /// The container's root file system.
     pub(crate) overlay: PathBuf,
-    /// Our mount of its image.
+    /// The nydusd mount of its image.
     pub(crate) rafs: PathBuf,
 }
 
-/// What all readers know.
+/// The state shared by all readers.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) files: Vec<File>,
@@ -73,7 +73,7 @@ pub(crate) struct Workers(Mutex<BTreeMap<usize, (Pid, Fate)>>);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fate {
     Lives,
-    /// What it was reading is nobody's any more.
+    /// The result of its current read is ignored.
     Killed,
 }
 
@@ -82,12 +82,12 @@ impl Workers {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sends each a signal that it handles, or ignores until it can; returns how many there were.
+    /// Sends SIGURG, which is ignored until the handler is installed, to every reader; returns their number.
     pub(crate) fn signal_all(&self) -> usize {
         self.all().values().filter(|(pid, _)| kill(*pid, Signal::SIGURG).is_ok()).count()
     }
 
-    /// Kills that of a reader, which gets another one; false if there is none now.
+    /// Kills a reader's process, which is then restarted. Returns false if it has none.
     pub(crate) fn kill(&self, reader: usize) -> bool {
         self.all().get_mut(&reader).is_some_and(|(pid, fate)| {
             *fate = Fate::Killed;
@@ -96,7 +96,7 @@ impl Workers {
     }
 }
 
-/// Running readers; they end when dropped.
+/// The running readers. They stop when dropped.
 #[derive(Debug)]
 pub(crate) struct Readers {
     stop: Arc<AtomicBool>,
@@ -105,10 +105,9 @@ pub(crate) struct Readers {
 }
 
 impl Readers {
-    /// How many there are.
     pub(crate) const COUNT: usize = WAYS.len();
 
-    /// Starts them. `dir` holds their program.
+    /// Starts the readers, with their script in `dir`.
     pub(crate) fn start(shared: &Arc<Shared>, dir: &Path, seed: u64) -> Result<Self> {
         let script = dir.join("reader.py");
         std::fs::write(&script, include_str!("reader.py"))?;
@@ -134,11 +133,11 @@ impl Drop for Readers {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         std::thread::sleep(Duration::from_millis(500));
-        // Also those that hang.
+        // Includes readers that hang.
         for reader in 0..Self::COUNT {
             self.shared.workers.kill(reader);
         }
-        // One that hangs for good goes with this process.
+        // A thread that hangs permanently ends with this process.
         let begin = Instant::now();
         while begin.elapsed() < LIMIT && !self.threads.iter().all(JoinHandle::is_finished) {
             std::thread::sleep(Duration::from_millis(10));
@@ -184,7 +183,7 @@ impl Reader {
         }
     }
 
-    /// Picks a file: one that failed and was not read again since, else often one that others read now.
+    /// Picks a file: one that failed and was not read since, or else with even odds the one that other readers pick now.
     fn choose(&mut self) -> usize {
         let files = &self.shared.files;
         let fits = |at: &usize| self.way != Way::Exec || files[*at].prints.is_some();
@@ -216,9 +215,9 @@ impl Reader {
         };
         let answer = worker.ask(self.way, &path);
         let Ok(answer) = answer else {
-            // SIGBUS is how a mapped page says that it cannot be read.
+            // A failed read of a mapped page kills the reader with SIGBUS.
             drop(worker.child.kill());
-            // One that was killed goes when its read is answered.
+            // A killed reader exits only when its read has been answered.
             let status = worker.child.wait()?;
             let fate = self.shared.workers.all().remove(&self.number);
             return Ok(match fate {
@@ -251,7 +250,7 @@ impl Worker {
         Pid::from_raw(i32::try_from(self.child.id()).expect("process ids fit an i32"))
     }
 
-    /// Returns the answer; an error if the reader is dead.
+    /// Returns the reader's response; fails if it has died.
     fn ask(&mut self, way: Way, path: &Path) -> Result<String> {
         writeln!(self.asks, "{} {}", way.word(), path.display())?;
         let mut answer = String::new();
@@ -261,7 +260,7 @@ impl Worker {
     }
 }
 
-/// When a read began, by whom, of what.
+/// A read in flight.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Flight {
     pub(crate) way: Way,

@@ -1,27 +1,23 @@
-//! Which fault comes when: the same for the same seed.
-//!
-//! Rounds: in each, every kind comes once, in an order and with numbers of its own.
+//! The seeded order of faults. Each round has every kind once, in a new order and with new parameters.
 
 use std::time::Duration;
 
 use crate::dice::Dice;
 use crate::kinds::Kind;
 
-/// One fault to come.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Fault {
     pub(crate) kind: Kind,
-    /// Calm weather before it.
+    /// The pause before it.
     pub(crate) calm: Duration,
-    /// How long it lasts at least.
+    /// Its minimum duration.
     pub(crate) lasts: Duration,
-    /// What else is to be decided about it.
+    /// The seed of its further parameters.
     pub(crate) salt: u64,
-    /// It is the last of its round.
     pub(crate) ends_round: bool,
 }
 
-/// All faults to come; it never ends.
+/// An endless sequence of faults.
 #[derive(Debug)]
 pub(crate) struct Schedule {
     dice: Dice,
@@ -30,7 +26,6 @@ pub(crate) struct Schedule {
 }
 
 impl Schedule {
-    /// The faults of `kinds` that belong to `seed`.
     pub(crate) fn new(seed: u64, kinds: &[Kind]) -> Self {
         Self { dice: Dice::new(seed), kinds: kinds.to_vec(), round: Vec::new() }
     }

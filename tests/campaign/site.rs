@@ -1,4 +1,4 @@
-//! What the campaign is fought over: a private registry, a node with real containerd, and containers on it.
+//! The system under test: a private registry, and a node with containerd and containers.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -21,18 +21,17 @@ use crate::ledger::{Ledger, Victim};
 use crate::readers::{Place, Shared};
 use crate::thief::Thief;
 
-/// nydusd's `read_deadline`, in seconds. A page-cached read has half of it.
+/// nydusd's `read_deadline` in seconds. A read through the page cache gets half of it.
 pub(crate) const READ_DEADLINE: u64 = 20;
-/// Bytes that the mirror keeps: fewer than the image has, so that the registry is always asked for some.
+/// Smaller than the image, so that some reads always reach the registry.
 const MIRROR_QUOTA: u64 = 16 << 20;
-/// How long a token is good for.
 pub(crate) const TOKEN_LIFE: Duration = Duration::from_secs(60);
-/// How long an address of the store is good for: the registry is asked all the time.
+/// Short, so that clients keep returning to the registry for new store URLs.
 pub(crate) const ADDRESS_LIFE: Duration = Duration::from_secs(2);
-/// What one call to containerd may take.
+/// The limit for one call to containerd.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// All of it. Dropped in this order.
+/// The fields are dropped in this order.
 #[derive(Debug)]
 pub(crate) struct Site {
     pub(crate) thief: Thief,
@@ -49,14 +48,14 @@ pub(crate) struct Site {
 }
 
 impl Site {
-    /// Makes the image and starts everything.
+    /// Builds the image and starts all components.
     pub(crate) async fn new(ledger: Arc<Ledger>, seed: u64, dedicated: bool) -> Result<Self> {
         let work = tempfile::tempdir().context("making a folder for programs")?;
         let (layers, files) = files::layers(work.path())?;
         let bed = Bed::new("campaign", &layers).await?;
         let dir = bed.scratch.dir("n")?;
         let cache = bed.scratch.dir("n/cache")?;
-        // A disk of its own, which can be full without harm to anybody.
+        // A separate file system, which can be filled safely.
         mount(Some("campaign"), &cache, Some("tmpfs"), MsFlags::empty(), Some("size=128m"))
             .context("mounting a disk for the cache")?;
         let setup =
@@ -79,17 +78,16 @@ impl Site {
         Ok(site)
     }
 
-    /// Returns nydusd's cache directory.
     pub(crate) fn cache(&self) -> PathBuf {
         self.node.dir.join("cache")
     }
 
-    /// Kills every nydusd, once there is one.
+    /// Kills every nydusd, waiting until at least one runs.
     pub(crate) async fn kill_nydusd(&self) -> Result<()> {
         let begin = Instant::now();
         loop {
             let mut pids = self.node.nydusd_pids();
-            // One that dies at this moment is gone, or has no command line any more.
+            // A process that is exiting may be gone already.
             pids.retain(|pid| kill(*pid, Signal::SIGKILL).is_ok());
             if !pids.is_empty() {
                 *self.killed.lock().unwrap_or_else(PoisonError::into_inner) = pids;
@@ -105,10 +103,10 @@ impl Site {
         self.node.nydusd_sockets().iter().map(|socket| HolderClient::of(socket)).collect()
     }
 
-    /// Waits until nydusd lives and has a holder that answers.
+    /// Waits until nydusd serves and its holder responds.
     pub(crate) async fn wait_for_holder(&self) -> Result<()> {
         let begin = Instant::now();
-        // A holder that has not noticed yet that nydusd is dead says that it serves.
+        // A holder reports `serving` until it notices that nydusd has died.
         let killed = self.killed.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let lives = |status: HolderStatus| status.serving && !killed.iter().any(|pid| status.pid == Some(pid.as_raw()));
         while !self.holders().iter().any(|holder| holder.status().is_ok_and(lives)) {
@@ -118,7 +116,7 @@ impl Site {
         Ok(())
     }
 
-    /// Has a program take over from nydusd.
+    /// Replaces nydusd, as an upgrade does.
     pub(crate) async fn replace_nydusd(&self) -> Result<()> {
         self.wait_for_holder().await?;
         let program = shoal("nydusd")?;
@@ -127,7 +125,7 @@ impl Site {
         Ok(())
     }
 
-    /// Sends SIGTERM to nydusd, and perhaps to its holder, as `systemctl kill` does; waits for the successor.
+    /// Sends SIGTERM to nydusd and optionally to its holder, as `systemctl kill` does; waits for the successor.
     pub(crate) async fn terminate_nydusd(&self, with_holder: bool) -> Result<()> {
         self.wait_for_holder().await?;
         let serving: Vec<Pid> =
@@ -139,7 +137,7 @@ impl Site {
         self.wait_for_holder().await
     }
 
-    /// Has a successor take over while logs, configurations and the CA file are gone.
+    /// Fails over while the logs, the configurations and the CA file are missing.
     pub(crate) async fn fail_over_without_files(&self, by_upgrade: bool) -> Result<()> {
         self.wait_for_holder().await?;
         let dir = &self.node.dir;
@@ -162,18 +160,16 @@ impl Site {
         ensure!(!holders.is_empty(), "nydusd has no holder");
         holders.into_iter().try_for_each(|pid| kill(pid, Signal::SIGKILL))?;
         self.shared.ledger.died(Victim::Holder);
-        // Only if both die at once is there no successor.
+        // Failover is impossible only if both die at the same time.
         self.wait_for_holder().await
     }
 
-    /// Kills nydusd and the snapshotter.
     pub(crate) async fn kill_both(&mut self) -> Result<()> {
         self.kill_nydusd().await?;
         self.shared.ledger.died(Victim::Both);
         Ok(self.node.snapshotter.crash()?)
     }
 
-    /// Kills the snapshotter.
     pub(crate) fn kill_snapshotter(&mut self) -> Result<()> {
         self.shared.ledger.died(Victim::Snapshotter);
         Ok(self.node.snapshotter.crash()?)
@@ -188,12 +184,12 @@ impl Site {
         }
     }
 
-    /// Begins to start a container that is in the way of what happens next.
+    /// Starts a container in the background, so that the next fault hits the start.
     pub(crate) fn start_beside(&mut self) -> JoinHandle<Result<Container>> {
         tokio::spawn(self.start())
     }
 
-    /// Removes what came of it, if anything did.
+    /// Removes that container if it has started; a failure is allowed.
     pub(crate) fn expect_nothing_of(&mut self, start: JoinHandle<Result<Container>>) {
         let cri = self.cri.clone();
         self.leaving.push(tokio::spawn(async move {
@@ -203,7 +199,7 @@ impl Site {
         }));
     }
 
-    /// Starts a container and lets the readers read in it. Tries until it works, or the deadline passes.
+    /// Starts a container and moves the readers into it. Retries until `deadline`.
     pub(crate) async fn move_readers(&mut self, deadline: Instant) -> Result<()> {
         let container = loop {
             let error = match self.start().await {
@@ -227,7 +223,7 @@ impl Site {
         Ok(())
     }
 
-    /// Removes all containers. What a killed containerd had half made may take several tries.
+    /// Removes all containers. Those that a killed containerd left half-created may need several attempts.
     pub(crate) async fn clean_up(&mut self) -> Result<()> {
         if let Some(container) = self.container.take() {
             remove(&self.cri, container).await;
@@ -261,7 +257,7 @@ impl Site {
     }
 }
 
-/// Removes a container; what cannot be removed now is removed with the node.
+/// Removes a container. Errors are ignored, because dropping the node removes it too.
 async fn remove(cri: &Cri, container: Container) {
     drop(tokio::time::timeout(PATIENCE, cri.remove(container)).await);
 }

@@ -1,4 +1,4 @@
-//! Who takes nydusd's cache away, a little all the time, so that readers go cold again and meet the weather.
+//! Keeps evicting nydusd's cache, so that readers must fetch again and hit the faults.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -11,23 +11,20 @@ use nydus_tests::cache::{cut, data_files};
 
 use crate::dice::Dice;
 
-/// Between two thefts.
+/// The pause between two evictions.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// What the thief does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Trade {
-    /// Cuts one blob's file after another to nothing.
+    /// Truncates one random data file after another.
     Steals,
-    /// Fills the disk, and keeps it full.
+    /// Keeps the disk full.
     Hoards,
-    /// Nothing.
     Rests,
-    /// It is over.
     Ends,
 }
 
-/// A thief at work; ends when dropped.
+/// The evictor thread. It stops when dropped.
 #[derive(Debug)]
 pub(crate) struct Thief {
     dir: PathBuf,
@@ -36,7 +33,7 @@ pub(crate) struct Thief {
 }
 
 impl Thief {
-    /// Lets one loose in a cache directory; it rests at first.
+    /// Starts an idle evictor for a cache directory.
     pub(crate) fn start(dir: &Path, seed: u64) -> Self {
         let trade = Arc::new(Mutex::new(Trade::Rests));
         let (shared, own) = (Arc::clone(&trade), dir.to_owned());
@@ -44,16 +41,16 @@ impl Thief {
         Self { dir: dir.to_owned(), trade, thread: Some(thread) }
     }
 
-    /// Changes the trade. When it returns the old one is not being done any more.
+    /// Changes the mode. The old mode has stopped when this returns.
     pub(crate) fn turn(&self, trade: Trade) {
         *self.trade.lock().unwrap_or_else(PoisonError::into_inner) = trade;
         if trade != Trade::Hoards {
-            // It is there only after hoarding.
+            // The file exists only after filling.
             drop(std::fs::remove_file(hoard(&self.dir)));
         }
     }
 
-    /// Takes everything at once.
+    /// Truncates all data files.
     pub(crate) fn take_all(&self) {
         data_files(&self.dir).iter().for_each(|path| cut(path));
     }
@@ -71,7 +68,7 @@ impl Drop for Thief {
 fn work(dir: &Path, trade: &Mutex<Trade>, mut dice: Dice) {
     loop {
         {
-            // Held while at work: whoever changes the trade waits for the end of what is being done.
+            // Held during the work, so that a mode change waits for it.
             let trade = trade.lock().unwrap_or_else(PoisonError::into_inner);
             match *trade {
                 Trade::Ends => return,
@@ -97,7 +94,7 @@ fn hoard(dir: &Path) -> PathBuf {
 fn fill(dir: &Path) {
     let Ok(mut file) = File::options().create(true).append(true).open(hoard(dir)) else { return };
     let bytes = vec![0xa5; 64 << 10];
-    // Until the disk is full: first in large steps, then in the smallest that there are.
+    // Large writes first, then single blocks.
     while file.write_all(&bytes).is_ok() {}
     while file.write_all(&bytes[..4096]).is_ok() {}
 }

@@ -1,8 +1,7 @@
-//! `make demo`: a real image, converted and run lazily, on two nodes and by a swarm of three, with a table of what came from where.
+//! `make demo`: converts a real image and runs it lazily on two nodes and on a P2P cluster of three, then prints where the bytes came from.
 //!
-//! Everything lives in one folder below /tmp and on free ports of 127.0.0.1, and is taken down at the end,
-//! after a failure and after Ctrl-C too. The registry lies behind a link of 200 Mbit/s and 20 ms, because
-//! on loopback nobody would need to be lazy; `LINK=none` takes the link away.
+//! Everything runs in one directory below /tmp and on free ports of 127.0.0.1, and is removed at the end, also after a failure or Ctrl-C.
+//! The registry is behind a link of 200 Mbit/s and 20 ms, because lazy loading gains nothing on loopback; `LINK=none` removes the limit.
 #![expect(clippy::print_stdout, reason = "the demo is a program for people")]
 
 mod table;
@@ -27,7 +26,7 @@ use serde_json::json;
 use crate::table::{Row, Table};
 use crate::together::Swarm;
 
-/// What the demo runs: a short command, and one that needs more of the image.
+/// A short command, and one that reads more of the image.
 struct Commands {
     short: (&'static str, Vec<String>),
     long: (&'static str, Vec<String>),
@@ -79,7 +78,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Says what happens now, and stops where the user has asked for it.
+/// Prints the next step; fails if the user has interrupted.
 fn step(interrupted: &AtomicBool, text: &str) -> Result<()> {
     ensure!(!interrupted.load(Ordering::Relaxed), "interrupted");
     println!("==> {text}");
@@ -131,7 +130,7 @@ async fn demo(interrupted: &Arc<AtomicBool>) -> Result<()> {
     runner::run_visibly(convert, interrupted)?;
     println!("    converted and verified in {:.1} s", begin.elapsed().as_secs_f64());
 
-    // From here on everybody reads through the link.
+    // From here on, all reads use the link.
     let source = format!("{}/python:oci", gate.host);
     let target = format!("{}/python:nydus", gate.host);
     let setup = Setup::new(&gate.host, format!("{}/pause:1", gate.host));

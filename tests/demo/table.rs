@@ -1,4 +1,4 @@
-//! What was measured, for people.
+//! The demo's result table.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ use nydus_tests::node::Node;
 use nydus_tests::process::profile;
 use nydus_tests::runner::Runner;
 
-/// Bytes that reached a node, by the reason for which and the place from which they came.
+/// Bytes that a node fetched, by cause and source.
 #[derive(Debug, Clone, Copy, Default)]
 struct Lazy {
     demand: u64,
@@ -29,7 +29,7 @@ pub(crate) struct Row {
 }
 
 impl Row {
-    /// Pulls (if asked), runs, and reads all counters before and after.
+    /// Optionally pulls, then runs, and records the change of all counters.
     pub(crate) async fn measure(
         what: &str,
         (label, command): &(&'static str, Vec<String>),
@@ -70,8 +70,7 @@ impl Row {
 }
 
 impl Row {
-    /// Pulls and runs on one member of a swarm; what it took from the registry is what its mirror counted, for others read
-    /// at the same time.
+    /// Pulls and runs on one cluster member. Its registry bytes come from its mirror's counters, because other nodes share the link.
     pub(crate) async fn of_member(
         name: String,
         command: &[String],
@@ -97,14 +96,14 @@ impl Row {
         })
     }
 
-    /// What passed the gate while all members ran.
+    /// Returns a row for the traffic of all members.
     pub(crate) fn of_all(name: String, answer: Duration, before: Passed, after: Passed) -> Self {
         let passed = after - before;
         Self { name, pull: None, pull_bytes: 0, answer, bytes: passed.bytes, requests: passed.requests, lazy: None }
     }
 }
 
-/// Reads what nydusd and the mirror of a node have counted.
+/// Reads the counters of a node's nydusd and mirror.
 fn lazy(node: &Node) -> Result<Lazy> {
     let from = |source: &str| node.mirror_metric("nydus_p2p_source_bytes_total", source);
     let mut counted = Lazy { from_mirrors: from("mirror")? + from("peer")?, ..Lazy::default() };
@@ -122,7 +121,6 @@ fn lazy(node: &Node) -> Result<Lazy> {
     Ok(counted)
 }
 
-/// All runs.
 #[derive(Debug, Default)]
 pub(crate) struct Table {
     rows: Vec<Row>,

@@ -1,4 +1,4 @@
-//! Nodes of one swarm that start the same image in the same moment.
+//! A P2P cluster whose nodes start the same image at the same time.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,10 +14,8 @@ use nydus_tests::scratch::Scratch;
 
 use crate::table::Row;
 
-/// How many.
 pub(crate) const NODES: usize = 3;
 
-/// The nodes of a swarm, and who runs images on each.
 pub(crate) struct Swarm {
     nodes: Vec<(Node, Runner)>,
 }
@@ -56,7 +54,7 @@ impl Swarm {
         Ok(Self { nodes })
     }
 
-    /// Pulls and runs on all nodes at once; a row for each, and one for what left the registry in all.
+    /// Pulls and runs on all nodes in parallel; returns a row per node, and one for the total registry egress.
     pub(crate) fn run(
         &self,
         (label, command): &(&'static str, Vec<String>),

@@ -1,6 +1,6 @@
-//! A certificate authority of one's own, as companies have one.
+//! A private certificate authority.
 //!
-//! The `openssl` program makes the certificates, because making some is not worth a dependency.
+//! It runs `openssl`, to avoid a dependency for generating certificates.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -14,20 +14,20 @@ use tokio_rustls::rustls::{ServerConfig, crypto};
 
 use crate::process::run;
 
-/// An authority, with a certificate that it gave to `127.0.0.1`, `localhost`, and the names `registry.shoal.test` and
-/// `registry.example.com`, which no resolver knows.
+/// A CA with a server certificate for `127.0.0.1`, `localhost`, and the unresolvable names `registry.shoal.test` and
+/// `registry.example.com`.
 #[derive(Debug, Clone)]
 pub struct Authority {
     dir: PathBuf,
 }
 
 impl Authority {
-    /// Makes an authority that keeps its files in `dir`.
+    /// Generates the keys and certificates in `dir`.
     pub fn make(dir: &Path) -> Result<Self> {
         Self::make_for(dir, Ipv4Addr::LOCALHOST)
     }
 
-    /// The same, with a certificate for `address` instead of `127.0.0.1`.
+    /// Generates them with `address` instead of `127.0.0.1`.
     pub fn make_for(dir: &Path, address: Ipv4Addr) -> Result<Self> {
         std::fs::create_dir_all(dir)?;
         let names = format!(
@@ -44,12 +44,12 @@ impl Authority {
         Ok(Self { dir: dir.to_owned() })
     }
 
-    /// Returns the file with the authority's own certificate, which clients are given.
+    /// Returns the path of the CA certificate.
     pub fn ca(&self) -> PathBuf {
         self.dir.join("ca.pem")
     }
 
-    /// Returns what a server needs to prove itself.
+    /// Returns the TLS configuration of a server.
     pub fn server(&self) -> Result<Arc<ServerConfig>> {
         let chain = CertificateDer::pem_file_iter(self.dir.join("server.pem"))?.collect::<Result<_, _>>()?;
         let key = PrivateKeyDer::from_pem_file(self.dir.join("server.key"))?;

@@ -1,7 +1,7 @@
-//! A private registry with an image in Nydus form, converted through all of it.
+//! A private registry with an image that was converted through its TLS endpoint.
 //!
-//! Only the callers hold credentials: docker's configuration is shown to `nydusify` and to the snapshotter, CRI gets a pull
-//! secret; the mirror has none.
+//! Only the clients hold credentials: `nydusify` and the snapshotter get a Docker configuration, and CRI gets a pull secret. The mirror has
+//! none.
 
 use std::path::Path;
 use std::process::Command;
@@ -22,26 +22,26 @@ use crate::scratch::Scratch;
 /// The image's repository.
 pub const REPOSITORY: &str = "team/cold";
 
-/// The registry and what belongs to it; nodes are started on it.
+/// The registry, its proxy and its CA.
 #[derive(Debug)]
 pub struct Bed {
-    /// The front, which is what everybody talks to.
+    /// The endpoint that clients use.
     pub front: Front,
-    /// Whom to believe.
+    /// The CA of the proxy's certificate.
     pub authority: Authority,
-    /// The registry behind.
+    /// The registry behind the proxy.
     pub registry: Registry,
-    /// Its folder.
+    /// The working directory.
     pub scratch: Scratch,
 }
 
 impl Bed {
-    /// Pushes an image of `layers` and converts it; without credentials that is refused.
+    /// Pushes an image of `layers` and converts it. Also checks that a conversion without credentials fails.
     pub async fn new(purpose: &str, layers: &[Layer]) -> Result<Self> {
         Self::named(purpose, layers, "127.0.0.1").await
     }
 
-    /// The same for a registry that is known by a `name`, which has to lead to this machine.
+    /// Like [`Self::new`], with a host `name` that must resolve to this machine.
     pub async fn named(purpose: &str, layers: &[Layer], name: &str) -> Result<Self> {
         let scratch = Scratch::new(purpose)?;
         let registry = Registry::start(&scratch.dir("registry")?)?;
@@ -68,12 +68,12 @@ impl Bed {
         Ok(bed)
     }
 
-    /// Returns a command that converts the image as somebody whose docker configuration is in the folder `docker`.
+    /// Returns a command that converts the image with the Docker configuration in the directory `docker`.
     pub fn convert(&self, docker: &str, work: &Path) -> Result<Command> {
         self.convert_to("nydus", docker, work)
     }
 
-    /// The same under another `tag`.
+    /// Like [`Self::convert`], with another target `tag`.
     pub fn convert_to(&self, tag: &str, docker: &str, work: &Path) -> Result<Command> {
         let target = format!("{}/{REPOSITORY}:{tag}", self.front.host);
         let mut convert = Command::new(shoal("nydusify")?);
@@ -88,7 +88,7 @@ impl Bed {
         format!("{}/{REPOSITORY}:nydus", self.front.host)
     }
 
-    /// Returns how a node for it is set up.
+    /// Returns the setup of a node that uses this registry.
     pub fn setup(&self) -> Setup {
         Setup {
             private: Some(Private {

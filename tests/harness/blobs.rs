@@ -1,4 +1,4 @@
-//! The blob routes of a registry, served from memory: cheap in processor time, and with a record of which bytes went to which client.
+//! The blob endpoints of a registry, served from memory. It uses little CPU and records which bytes each client received.
 
 use std::collections::HashMap;
 use std::io::{self, BufRead as _, BufReader, Write as _};
@@ -30,7 +30,7 @@ struct Shared {
     closed: AtomicBool,
 }
 
-/// The server; it stops listening when dropped.
+/// The server. It stops listening when dropped.
 #[derive(Debug)]
 pub struct BlobServer {
     /// `host:port` that clients use.
@@ -42,14 +42,14 @@ impl BlobServer {
     /// Listens on a free port of `address`.
     pub fn start(address: Ipv4Addr) -> io::Result<Self> {
         let listener = TcpListener::bind((address, 0))?;
-        // A crowd connects at once.
+        // Many clients connect at the same time.
         socket2::SockRef::from(&listener).listen(1024)?;
         let server = Self { host: listener.local_addr()?.to_string(), shared: Arc::default() };
         let shared = Arc::clone(&server.shared);
         std::thread::spawn(move || {
             for client in listener.incoming().flatten().take_while(|_| !shared.closed.load(Ordering::Relaxed)) {
                 let shared = Arc::clone(&shared);
-                // Clients cancel reads, and are killed.
+                // Errors are expected: clients cancel reads or are killed.
                 std::thread::spawn(move || drop(shared.serve(&client)));
             }
         });
@@ -77,7 +77,7 @@ impl BlobServer {
 impl Drop for BlobServer {
     fn drop(&mut self) {
         self.shared.closed.store(true, Ordering::Relaxed);
-        // Wakes the thread that accepts.
+        // Wakes the accept thread.
         drop(TcpStream::connect(&self.host));
     }
 }

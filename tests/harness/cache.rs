@@ -1,21 +1,21 @@
-//! nydusd's cache directory, as somebody sees it who takes it away.
+//! Inspects and damages nydusd's cache directory.
 
 use std::fs::OpenOptions;
 use std::path::{Path, PathBuf};
 
-/// Lists the files that hold blobs' bytes.
+/// Lists the data files of the blobs.
 pub fn data_files(dir: &Path) -> Vec<PathBuf> {
     with_ending(dir, ".blob.data")
 }
 
-/// Lists the files that say what is in them.
+/// Lists the chunk maps.
 pub fn maps(dir: &Path) -> Vec<PathBuf> {
     with_ending(dir, ".chunk_map")
 }
 
-/// Cuts a file to nothing, so that its readers go cold again.
+/// Truncates a file, so that its chunks must be fetched again.
 pub fn cut(path: &Path) {
-    // A file that is gone has nothing to be taken.
+    // The file may have been removed already.
     drop(OpenOptions::new().write(true).open(path).and_then(|file| file.set_len(0)));
 }
 
@@ -27,7 +27,7 @@ fn with_ending(dir: &Path, ending: &str) -> Vec<PathBuf> {
     paths
 }
 
-/// Returns whether nydusd has finished writing a profile into this folder.
+/// Returns whether nydusd has finished writing a profile into this directory.
 pub fn has_profile(profiles: &Path) -> bool {
     let mut files = std::fs::read_dir(profiles).into_iter().flatten().flatten();
     files.any(|file| !file.file_name().as_encoded_bytes().starts_with(b"."))

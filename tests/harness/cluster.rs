@@ -1,12 +1,11 @@
-//! Nodes of one swarm in network namespaces, and what they read: a registry that everybody may read, and the same one as
-//! only callers with a token may.
+//! A P2P cluster in network namespaces, and a registry with a public and a private endpoint.
 //!
 //! ```text
-//!     docker-registry ── gate (20 ms)  ── bridge ── node 0: nydus-p2p, nydusd
-//!                    └── front (TLS, tokens) ─┘  └─ node 1: …
+//!     docker-registry ── public (20 ms) ───────── bridge ── node 0: nydus-p2p, nydusd
+//!                     └─ private (TLS, tokens) ─┘        └─ node 1: …
 //! ```
 //!
-//! What passes gate and front is all that leaves the registry, requests for tokens included.
+//! The two endpoints count all registry egress, including token requests.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -34,72 +33,71 @@ use crate::registry::Registry;
 use crate::scratch::Scratch;
 use crate::tree::{self, Table};
 
-/// Where what is read lies.
+/// The repository of all test blobs and images.
 pub const REPOSITORY: &str = "team/model";
 
-/// Through which door the registry is read.
+/// An endpoint of the registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Door {
-    /// Plain HTTP, for everybody.
+    /// Plain HTTP without authentication.
     Open,
-    /// TLS, for those who show a token.
+    /// TLS with bearer tokens.
     Private,
 }
 
-/// How a cluster is.
+/// The configuration of a cluster.
 #[derive(Debug, Clone, Copy)]
 pub struct Manner<'k> {
-    /// Keys of `[swarm]` in the nodes' configurations; none where every node is by itself.
+    /// Additional keys of `[swarm]`; `None` disables P2P.
     pub keys: Option<&'k str>,
-    /// The link before the registry.
+    /// The link to the registry.
     pub pace: Pace,
-    /// How nodes are told where others are.
+    /// How nodes discover each other.
     pub seeds: Seeds,
-    /// What they log, as `log_level` takes it.
+    /// The nodes' `log_level`.
     pub log: &'k str,
 }
 
-/// How nodes are told where others are.
+/// The kind of seeds that nodes are configured with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Seeds {
-    /// Not at all.
+    /// No seeds.
     None,
-    /// By another one's address.
+    /// Another node's address.
     Address,
-    /// By names: some by that of a host, some by that of a service.
+    /// DNS names: an A record for odd nodes, an SRV record for even ones.
     Names,
 }
 
-/// All that a test may look for in their logs.
+/// A log level that includes every line that tests look for.
 pub const TALKATIVE: &str = "info,nydus_backend=debug";
 
-/// A swarm in a lab, and its registry.
+/// The nodes, their network and their registry.
 #[derive(Debug)]
 pub struct Cluster {
     nodes: Vec<Option<Process>>,
     front: Front,
     gate: Gate,
     authority: Authority,
-    /// The registry behind both doors.
+    /// The registry behind both endpoints.
     pub registry: Registry,
     /// The network.
     pub lab: Lab,
-    /// Everybody's folders.
+    /// The working directory.
     pub scratch: Scratch,
-    /// As in [`Manner`].
     keys: Option<String>,
     seeds: Seeds,
     log: String,
 }
 
 impl Cluster {
-    /// Starts so many nodes that know each other; `keys` are further ones of `[swarm]`.
+    /// Starts a cluster; `keys` are additional keys of `[swarm]`.
     pub async fn start(nodes: usize, keys: &str) -> Result<Self> {
         let pace = Pace { bits_per_second: 0, round_trip: Duration::from_millis(20) };
         Self::start_in(nodes, Manner { keys: Some(keys), pace, seeds: Seeds::Address, log: TALKATIVE }).await
     }
 
-    /// Starts so many nodes in a manner of one's own.
+    /// Starts a cluster with the given options.
     pub async fn start_in(nodes: usize, manner: Manner<'_>) -> Result<Self> {
         let Manner { keys, pace, seeds, log } = manner;
         let scratch = Scratch::new("swarm")?;
@@ -134,7 +132,7 @@ impl Cluster {
         if self.keys.is_some() { self.settle() } else { Ok(()) }
     }
 
-    /// Starts all nodes anew, with nothing in their caches.
+    /// Restarts all nodes with empty caches.
     pub fn empty(&mut self) -> Result<()> {
         for node in self.everybody() {
             if let Some(mut process) = self.nodes[node].take() {
@@ -145,12 +143,12 @@ impl Cluster {
         self.start_all()
     }
 
-    /// Returns the folder of a node.
+    /// Returns the directory of a node.
     pub fn dir(&self, node: usize) -> PathBuf {
         self.scratch.path().join(format!("node{node}"))
     }
 
-    /// Starts a node, again if it ran before.
+    /// Starts or restarts a node.
     pub fn start_node(&mut self, node: usize) -> Result<()> {
         let (dir, address, open, private) = (self.dir(node), self.lab.address(node), &self.gate.host, &self.front.host);
         std::fs::create_dir_all(&dir)?;
@@ -185,7 +183,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns the same command with the cluster's own names.
+    /// Wraps a command so that it uses the cluster's DNS server.
     fn with_names(&self, command: &Command) -> Command {
         let mut own = Command::new("unshare");
         own.args(["--mount", "sh", "-c", "mount --bind \"$0\" /etc/resolv.conf && exec \"$@\""]);
@@ -193,17 +191,17 @@ impl Cluster {
         own
     }
 
-    /// Takes a node's process out, to be killed.
+    /// Takes a node's process, for the caller to kill.
     pub fn take(&mut self, node: usize) -> Result<Process> {
         self.nodes[node].take().context("a node that runs")
     }
 
-    /// Waits until all nodes know each other, and have for a while: after a cut, what half of them believed comes around once more.
+    /// Waits until every node has listed all members for a while: after a partition, stale membership gossip circulates once more.
     pub fn settle(&self) -> Result<()> {
         self.settle_at(self.nodes.len())
     }
 
-    /// Waits until each node has counted so many members for a while.
+    /// Waits until every node has counted `members` members for two seconds.
     pub fn settle_at(&self, members: usize) -> Result<()> {
         let (begin, all) = (Instant::now(), members as u64);
         let mut since = begin;
@@ -220,14 +218,14 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns a metric without labels of a node.
+    /// Returns an unlabeled metric of a node.
     pub fn metric(&self, node: usize, name: &str) -> Result<u64> {
         let text = String::from_utf8(self.ask(node, 4002, "/metrics", "")?.1)?;
         let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         Ok(value.context("a metric of that name")?.parse()?)
     }
 
-    /// Returns what the nodes decided, for people to read.
+    /// Returns the nodes' scheduler and source counters, for failure messages.
     pub fn decisions(&self) -> String {
         let told = |node: usize| {
             let text = self.ask(node, 4002, "/metrics", "").unwrap_or_default().1;
@@ -240,7 +238,7 @@ impl Cluster {
         self.everybody().into_iter().map(told).collect::<Vec<_>>().join("\n")
     }
 
-    /// Returns `host:port` of the registry's door.
+    /// Returns `host:port` of an endpoint.
     pub fn host(&self, door: Door) -> &str {
         match door {
             Door::Open => &self.gate.host,
@@ -248,18 +246,18 @@ impl Cluster {
         }
     }
 
-    /// Returns what has left the registry so far.
+    /// Returns the registry's egress so far.
     pub fn passed(&self) -> Passed {
         let (open, private) = (self.gate.passed(), self.front.passed());
         Passed { requests: open.requests + private.requests, bytes: open.bytes + private.bytes }
     }
 
-    /// Returns for how long the registry was busy behind the open door since this was asked before, the way there and back included.
+    /// Returns how long the public endpoint was busy since the last call, including the round trip.
     pub fn busy(&self) -> Duration {
         self.gate.busy()
     }
 
-    /// Pushes `size` bytes of noise; returns the path of the blob and its bytes.
+    /// Pushes `size` random bytes; returns the blob's URL path and content.
     pub async fn push(&self, seed: u64, size: usize) -> Result<(String, Vec<u8>)> {
         let bytes = noise(seed, size);
         let digest = format!("sha256:{}", Algorithm::Sha256.digest(&bytes));
@@ -267,7 +265,7 @@ impl Cluster {
         Ok((format!("/v2/{REPOSITORY}/blobs/{digest}"), bytes))
     }
 
-    /// Returns the headers of somebody who may read through `door`.
+    /// Returns the headers of an authorized client of `door`.
     pub fn caller(&self, door: Door) -> String {
         match door {
             Door::Open => String::new(),
@@ -279,12 +277,12 @@ impl Cluster {
         }
     }
 
-    /// Returns the headers of somebody who may not read through the private door.
+    /// Returns headers with a token that the private endpoint rejects.
     pub fn stranger(&self) -> String {
         format!("X-Dragonfly-Registry: https://{}\r\nAuthorization: Bearer token-of-nobody\r\n", self.front.host)
     }
 
-    /// Asks a node; returns the status and the body.
+    /// Sends a GET request to a node; returns the status and the body.
     pub fn ask(&self, node: usize, port: u16, path: &str, headers: &str) -> Result<(u16, Vec<u8>)> {
         let mut stream = TcpStream::connect((self.lab.address(node), port))?;
         write!(stream, "GET {path} HTTP/1.1\r\nHost: x\r\n{headers}Connection: close\r\n\r\n")?;
@@ -295,14 +293,14 @@ impl Cluster {
         Ok((status, answer.split_off(head + 4)))
     }
 
-    /// Reads something through a node.
+    /// Reads `path` through a node's mirror, and expects status 200.
     pub fn read(&self, node: usize, path: &str, headers: &str) -> Result<Vec<u8>> {
         let (status, body) = self.ask(node, 4001, path, headers)?;
         ensure!(status == 200, "node {node} answers {status} to {path}: {}", String::from_utf8_lossy(&body));
         Ok(body)
     }
 
-    /// Has `work` done for each of these nodes at once, and something `meanwhile`; all of it must succeed.
+    /// Runs `work` for all `nodes` in parallel, and `meanwhile` on this thread. Fails if any of them fails.
     pub fn at_once(
         nodes: &[usize],
         work: impl Fn(usize) -> Result<()> + Sync,
@@ -317,12 +315,12 @@ impl Cluster {
         })
     }
 
-    /// Reads a blob through all of these nodes at once; each must get all of it, and right.
+    /// Reads a blob through all `nodes` in parallel, and compares it with `bytes`.
     pub fn read_at_once(&self, nodes: &[usize], door: Door, path: &str, bytes: &[u8]) -> Result<()> {
         self.read_while(nodes, door, path, bytes, || Ok(()))
     }
 
-    /// The same, with something happening meanwhile.
+    /// Like [`Self::read_at_once`], while running `meanwhile`.
     pub fn read_while(
         &self,
         nodes: &[usize],
@@ -339,7 +337,7 @@ impl Cluster {
         Self::at_once(nodes, read, meanwhile)
     }
 
-    /// Mounts a converted image on a node, its blobs through the node's mirror; `round` tells mounts of one node apart.
+    /// Mounts a converted image on a node, through its mirror. `round` distinguishes several mounts of one node.
     pub fn mount(&self, node: usize, door: Door, bootstrap: &Path, round: &str) -> Result<Mounted> {
         let dir = self.dir(node).join(round);
         std::fs::create_dir_all(&dir)?;
@@ -370,7 +368,7 @@ impl Cluster {
         Mounted::launch(self.lab.command(node, shoal("nydusd")?), bootstrap, &config, &dir)
     }
 
-    /// Starts a containerd on a node that asks the node's mirror first; `round` tells those of one node apart.
+    /// Starts a containerd that pulls through the node's mirror. `round` distinguishes several instances on one node.
     pub fn containerd(&self, node: usize, door: Door, round: &str) -> Result<Containerd> {
         let mut options = Options::plain(self.host(door));
         if door == Door::Private {
@@ -381,7 +379,7 @@ impl Cluster {
         Containerd::start(&self.dir(node).join(round), &options)
     }
 
-    /// Has a node's containerd pull and unpack an image; returns what is in it.
+    /// Pulls and unpacks an image with a node's containerd; returns its file tree.
     pub fn pull(&self, containerd: &Containerd, door: Door, tag: &str) -> Result<Table> {
         let image = format!("{}/{REPOSITORY}:{tag}", self.host(door));
         let mut pull = containerd.ctr();
@@ -399,7 +397,7 @@ impl Cluster {
     }
 }
 
-/// Returns bytes that cannot be compressed, the same ones for the same `seed`.
+/// Returns incompressible bytes that depend only on `seed`.
 pub fn noise(seed: u64, size: usize) -> Vec<u8> {
     let mut state = seed;
     let mut bytes = Vec::with_capacity(size + 8);

@@ -1,4 +1,4 @@
-//! A containerd of one's own: root, state and socket in a given folder.
+//! A private containerd, with root, state and socket in one directory.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -9,14 +9,14 @@ use anyhow::{Context, Result};
 use crate::needs::program;
 use crate::process::{Process, READY, run};
 
-/// Returns the containerds that `SHOAL_CONTAINERD` names, one or more separated by colons: to be tried beside the installed one,
-/// or, where a test starts a single one, in its place.
+/// Returns the binaries in the colon-separated `SHOAL_CONTAINERD`. Tests run them in addition to the installed containerd, or instead of it
+/// if they start only one.
 pub fn named() -> Vec<PathBuf> {
     let all = std::env::var_os("SHOAL_CONTAINERD").unwrap_or_default();
     std::env::split_paths(&all).filter(|path| !path.as_os_str().is_empty()).collect()
 }
 
-/// What a containerd is started with.
+/// The configuration of a containerd.
 #[derive(Debug, Clone)]
 pub struct Options {
     /// The snapshotter that CRI uses: `nydus` or `overlayfs`.
@@ -25,20 +25,20 @@ pub struct Options {
     pub snapshotter: Option<PathBuf>,
     /// Image of the pod's pause process.
     pub pause: String,
-    /// Registries (`host:port`) to be spoken to over plain HTTP.
+    /// Registries (`host:port`) that use plain HTTP.
     pub plain_http: Vec<String>,
-    /// Registries (`host:port`) with TLS, each with the file of the authority to believe.
+    /// Registries (`host:port`) that use TLS, each with its CA file.
     pub private: Vec<(String, PathBuf)>,
-    /// URL of a mirror that is asked before the registries.
+    /// URL of a mirror that is tried before the registries.
     pub mirror: Option<String>,
-    /// The binary; `None` looks on `PATH`.
+    /// The binary; `None` searches `PATH`.
     pub binary: Option<PathBuf>,
-    /// The network namespace in which it and its `ctr` run, if not this process's.
+    /// The network namespace of containerd and `ctr`; `None` is that of this process.
     pub network: Option<PathBuf>,
 }
 
 impl Options {
-    /// The system's containerd as it comes, with its own overlayfs; images come from `registry`, over plain HTTP.
+    /// Returns options for the installed containerd with overlayfs, and a plain HTTP `registry`.
     pub fn plain(registry: impl Into<String>) -> Self {
         Self {
             cri_snapshotter: "overlayfs",
@@ -53,17 +53,17 @@ impl Options {
     }
 }
 
-/// A running containerd; ended, with all its containers, when dropped.
+/// A running containerd. Dropping it stops the process and all containers.
 #[derive(Debug)]
 pub struct Containerd {
     /// The process.
     pub process: Process,
     /// Its socket.
     pub socket: PathBuf,
-    /// Its folder.
+    /// Its directory.
     pub dir: PathBuf,
     binary: PathBuf,
-    /// The folder of a containerd that is not the system's.
+    /// The directory of a custom binary.
     own: Option<PathBuf>,
     network: Option<PathBuf>,
 }
@@ -82,7 +82,7 @@ impl Containerd {
         for (host, scheme, ca) in plain.chain(private) {
             let certs = dir.join("certs.d").join(host);
             std::fs::create_dir_all(&certs)?;
-            // The mirror hands on whom to ask for tokens: that one's authority is looked for in the mirror's section.
+            // The mirror forwards the token realm, so containerd looks for the token service's CA in the mirror's section.
             let mirror =
                 options.mirror.as_ref().map(|url| format!("[host.\"{url}\"]\n  capabilities = [\"pull\"]\n{ca}"));
             let text = format!(
@@ -99,7 +99,7 @@ impl Containerd {
         Ok(Self { process, socket, dir: dir.to_owned(), binary, own, network })
     }
 
-    /// Starts it again after it was stopped or killed; its containers have gone on meanwhile.
+    /// Restarts it after a stop or kill. Its containers keep running.
     pub fn restart(&mut self) -> Result<()> {
         self.process = launch(&self.dir, &self.binary, &self.socket, self.own.as_deref(), self.network.as_deref())?;
         Ok(())
@@ -112,15 +112,15 @@ impl Containerd {
         command
     }
 
-    /// Returns the version that containerd tells.
+    /// Returns the output of `containerd --version`, reduced to the version.
     pub fn version(&self) -> String {
         let line = run(Command::new(&self.binary).arg("--version")).unwrap_or_default();
         line.split_whitespace().nth(2).unwrap_or("unknown").to_owned()
     }
 
-    /// Ends and removes all containers; one that cannot be ended does not keep the others.
+    /// Kills and removes all containers. A failure for one does not skip the others.
     pub fn end_containers(&self) -> Result<()> {
-        // What ends by itself in the moment in which it is to be ended is told as an error; at the next look it is gone.
+        // Removing a task fails if it exits at the same moment; the next listing no longer has it.
         for _ in 0..3 {
             if self.end_listed().is_ok() {
                 return Ok(());
@@ -135,7 +135,7 @@ impl Containerd {
         for namespace in run(self.ctr().args(["namespaces", "ls", "-q"]))?.split_whitespace() {
             for (kind, end) in [("tasks", &["rm", "-f"][..]), ("containers", &["rm"])] {
                 for name in run(self.ctr().args(["-n", namespace, kind, "ls", "-q"]))?.split_whitespace() {
-                    // A client waits for ever for a process whose end was told while it did not listen yet.
+                    // `ctr` hangs if it misses the exit event of the process.
                     let mut command = Command::new("timeout");
                     command.arg("20").arg(self.binary.with_file_name("ctr")).arg("-a").arg(&self.socket);
                     let ended = run(command.args(["-n", namespace, kind]).args(end).arg(name));
@@ -158,7 +158,7 @@ impl Drop for Containerd {
     }
 }
 
-/// Returns a command in a network namespace, or in this process's.
+/// Returns a command that runs in the given network namespace.
 fn within(network: Option<&Path>, program: &Path) -> Command {
     let Some(network) = network else { return Command::new(program) };
     let mut command = Command::new("nsenter");
@@ -169,7 +169,7 @@ fn within(network: Option<&Path>, program: &Path) -> Command {
 fn launch(dir: &Path, binary: &Path, socket: &Path, own: Option<&Path>, network: Option<&Path>) -> Result<Process> {
     let mut command = within(network, binary);
     command.arg("-c").arg(dir.join("config.toml"));
-    // The shim and runc are looked for beside containerd first, so that versions match.
+    // Prefer the shim and runc next to a custom containerd, so that the versions match.
     let mut path = std::env::var_os("PATH").unwrap_or_default();
     path.push(":/usr/sbin:/usr/bin:/sbin:/bin");
     if let Some(own) = own {
@@ -179,7 +179,7 @@ fn launch(dir: &Path, binary: &Path, socket: &Path, own: Option<&Path>, network:
         path = first;
     }
     command.env("PATH", path);
-    // What it makes of a damaged layer shall not depend on which gunzip the machine has.
+    // The result for a corrupt layer must not depend on the installed gunzip.
     command.env("CONTAINERD_DISABLE_PIGZ", "1");
     let mut process = Process::start("containerd", command, &dir.join("containerd.log"))?;
     let ctr = binary.with_file_name("ctr");

@@ -1,4 +1,4 @@
-//! A converted image, taken out of the registry into plain files.
+//! A converted image, downloaded into plain files.
 
 use std::fs;
 use std::io::Read;
@@ -17,7 +17,7 @@ pub struct Converted {
     pub manifest: Value,
     /// The merged bootstrap.
     pub bootstrap: PathBuf,
-    /// A folder with the data blobs, named by their digests.
+    /// A directory with the data blobs, named by their digests.
     pub blobs: PathBuf,
 }
 
@@ -32,7 +32,7 @@ impl Converted {
         for layer in data {
             let (digest, bytes) = fetch(client, repo, layer).await?;
             fs::write(blobs.join(digest), bytes)?;
-            // What only refers to an original layer is nothing without it.
+            // A reference blob is useless without its original layer.
             if let Some(original) = layer["annotations"]["containerd.io/snapshot/nydus-ref"].as_str() {
                 let size = client.blob_size(repo, original).await?;
                 let (digest, bytes) = fetch(client, repo, &json!({"digest": original, "size": size})).await?;
@@ -76,7 +76,7 @@ impl Converted {
     }
 }
 
-/// Fetches what a descriptor names; returns the digest's hexadecimal digits and the bytes.
+/// Fetches the blob of a descriptor; returns its hex digest and content.
 async fn fetch(client: &Client, repo: &str, descriptor: &Value) -> Result<(String, Vec<u8>)> {
     let digest = descriptor["digest"].as_str().context("a descriptor has a digest")?;
     let size = descriptor["size"].as_u64().context("a descriptor has a size")?;

@@ -1,6 +1,6 @@
-//! A small client of containerd's CRI service: pull, run to the end, remove.
+//! A minimal client of containerd's CRI service.
 //!
-//! The messages hold the fields that are used, with the numbers of the published CRI; protobuf skips the rest.
+//! The messages declare only the fields in use, with the tags of the published CRI; protobuf skips the rest.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -154,11 +154,11 @@ mod message {
     pub(super) struct Nothing {}
 }
 
-/// The state number of a container that has ended.
+/// `ContainerState::CONTAINER_EXITED`.
 const EXITED: i32 = 2;
-/// The network mode of a pod that lives in the node's own network.
+/// `NamespaceMode::NODE`: the pod uses the host's network.
 const NODE: i32 = 2;
-/// The mode of a container that sees its own processes only.
+/// `NamespaceMode::CONTAINER`: the container has a private PID namespace.
 const CONTAINER: i32 = 1;
 
 /// A connection to the CRI service of a containerd.
@@ -168,7 +168,7 @@ pub struct Cri {
     logs: PathBuf,
 }
 
-/// A container that was started.
+/// A container and its pod.
 #[derive(Debug, Clone)]
 pub struct Container {
     id: String,
@@ -177,13 +177,13 @@ pub struct Container {
 }
 
 impl Container {
-    /// Returns containerd's name for it.
+    /// Returns the container ID.
     pub fn id(&self) -> &str {
         &self.id
     }
 }
 
-/// How a container ended, and what it wrote.
+/// The result of a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ended {
     /// Exit code.
@@ -216,7 +216,7 @@ impl Cri {
             let path = format!("/runtime.v1.{service}/{verb}").parse().expect("service and verb make a path");
             let codec = tonic::codec::ProstCodec::default();
             match client.unary(tonic::Request::new(request.clone()), path, codec).await {
-                // It answers before it has begun.
+                // containerd accepts calls before CRI is initialized.
                 Err(status) if status.message().contains("not initialized yet") && begin.elapsed() < READY => {
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
@@ -230,7 +230,7 @@ impl Cri {
         self.pull_with(image, None).await
     }
 
-    /// Pulls an image as a user of its registry, as kubelet does with a pull secret.
+    /// Pulls an image with credentials, as kubelet does with a pull secret.
     pub async fn pull_as(&self, image: &str, user: &str, password: &str) -> Result<()> {
         self.pull_with(image, Some(message::Auth { username: user.to_owned(), password: password.to_owned() })).await
     }
@@ -242,16 +242,16 @@ impl Cri {
         Ok(())
     }
 
-    /// Starts `command` in a container of `image`, in a pod of its own.
+    /// Starts `command` in a container of `image`, in a new pod.
     pub async fn start(&self, name: &str, image: &str, command: &[&str]) -> Result<Container> {
         let container = self.create(name, image, command).await?;
         self.launch(&container).await?;
         Ok(container)
     }
 
-    /// Makes a container for `command`, in a pod of its own.
+    /// Creates a container for `command`, in a new pod.
     pub async fn create(&self, name: &str, image: &str, command: &[&str]) -> Result<Container> {
-        // As kubelet does: processes of a pod do not see each other, and do not end with the first.
+        // Like kubelet's default: containers of a pod do not share a PID namespace, and do not exit with the pause process.
         let namespaces = message::NamespaceOptions { network: NODE, pid: CONTAINER };
         let pod = message::SandboxConfig {
             metadata: Some(message::Metadata { name: name.into(), uid: name.into(), namespace: "shoal".into() }),
@@ -278,14 +278,14 @@ impl Cri {
         Ok(Container { id: container.id, sandbox: sandbox.id, log: self.logs.join(log) })
     }
 
-    /// Starts the command of a container that was created.
+    /// Starts a created container.
     pub async fn launch(&self, container: &Container) -> Result<()> {
         let request = message::Id { id: container.id.clone() };
         let _: message::Nothing = self.call("RuntimeService", "StartContainer", request).await?;
         Ok(())
     }
 
-    /// Runs `command` in a running container to its end, which containerd forces after `limit`.
+    /// Runs `command` in a running container. containerd kills it after `limit`.
     pub async fn exec(&self, container: &Container, command: &[&str], limit: Duration) -> Result<Ended> {
         let request = message::Exec {
             container: container.id.clone(),
@@ -297,7 +297,7 @@ impl Cri {
         Ok(Ended { code: answer.code, output: String::from_utf8_lossy(&output).into_owned() })
     }
 
-    /// Waits for a container's end.
+    /// Waits for a container to exit.
     pub async fn wait(&self, container: &Container, limit: Duration) -> Result<Ended> {
         let begin = Instant::now();
         loop {
@@ -314,10 +314,10 @@ impl Cri {
         }
     }
 
-    /// Returns what a container has written so far.
+    /// Returns a container's output so far.
     pub fn output(&self, container: &Container) -> Result<String> {
         let text = std::fs::read_to_string(&container.log)?;
-        // Each line is `time stream tag text`, tag `P` for a line cut in pieces.
+        // Each line is `time stream tag text`; the tag `P` marks a partial line.
         let mut output = String::new();
         for line in text.lines() {
             let mut words = line.splitn(4, ' ').skip(2);
@@ -350,7 +350,7 @@ impl Cri {
         Ok(())
     }
 
-    /// Starts, waits, removes.
+    /// Starts a container, waits for it to exit, and removes it.
     pub async fn run(&self, name: &str, image: &str, command: &[&str]) -> Result<Ended> {
         let container = self.start(name, image, command).await?;
         let ended = self.wait(&container, Duration::from_secs(120)).await;

@@ -1,6 +1,6 @@
-//! Many mirrors with default settings in a [`Lab`], before a [`BlobServer`].
+//! Many mirrors with default settings in a [`Lab`], with a [`BlobServer`] as their registry.
 //!
-//! Readers connect over their node's loopback and only compare bytes, so the processors are left to the mirrors.
+//! Readers connect over their node's loopback and only compare bytes, which leaves the CPU to the mirrors.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -22,15 +22,15 @@ use crate::scratch::Scratch;
 
 /// The size of a piece.
 pub const PIECE: usize = 1 << 20;
-/// With up to so many members, each can be a home node at once; with more, after [`ELIGIBLE`].
+/// In clusters up to this size every member can be a home node immediately; in larger ones, after [`ELIGIBLE`].
 const HOMES: usize = 8;
 /// The scheduler's 5 s, and one more for all views to agree.
 const ELIGIBLE: Duration = Duration::from_secs(6);
 
-/// What distinguishes a node.
+/// The settings of one node.
 #[derive(Debug, Clone)]
 pub struct Member {
-    /// The folder of its programs.
+    /// The directory of its binaries.
     pub programs: PathBuf,
     /// Its `zone`.
     pub zone: &'static str,
@@ -45,7 +45,7 @@ pub struct Blob {
     pub bytes: Bytes,
 }
 
-/// How long a read took.
+/// The duration of a read.
 #[derive(Debug, Clone, Copy)]
 pub struct Timing {
     /// From the request to the last byte.
@@ -86,7 +86,7 @@ impl Crowd {
         (0..self.members.len()).collect()
     }
 
-    /// Returns the folder of a node.
+    /// Returns the directory of a node.
     pub fn dir(&self, node: usize) -> PathBuf {
         self.scratch.path().join(format!("node{node}"))
     }
@@ -96,12 +96,12 @@ impl Crowd {
         self.nodes().into_iter().try_for_each(|node| self.lab.shape(node, &format!("{megabits}mbit")))
     }
 
-    /// Takes a node's process out, to be killed.
+    /// Takes a node's process, for the caller to kill.
     pub fn take(&mut self, node: usize) -> Result<Process> {
         self.mirrors[node].take().context("a node that runs")
     }
 
-    /// Starts the nodes that do not run, and waits until all know each other and can be home nodes.
+    /// Starts all stopped nodes, and waits until they know each other and can be home nodes.
     pub fn revive(&mut self) -> Result<()> {
         for node in self.nodes() {
             if self.mirrors[node].is_none() {
@@ -123,7 +123,7 @@ impl Crowd {
         Ok(())
     }
 
-    /// Starts all nodes anew, with empty folders.
+    /// Restarts all nodes with empty directories.
     pub fn empty(&mut self) -> Result<()> {
         for node in self.nodes() {
             self.take(node)?.crash()?;
@@ -147,7 +147,7 @@ impl Crowd {
         Process::start("nydus-p2p", command, &dir.join("log"))
     }
 
-    /// Puts `size` bytes of noise into the registry.
+    /// Adds a blob of `size` random bytes to the registry.
     pub fn publish(&self, seed: u64, size: usize) -> Blob {
         let bytes = Bytes::from(noise(seed, size));
         Blob { digest: self.registry.put(bytes.clone()), bytes }
@@ -221,7 +221,7 @@ impl Crowd {
 
 impl Drop for Crowd {
     fn drop(&mut self) {
-        // Orderly stops, one after the other, would take longer than a measurement.
+        // Stopping the mirrors gracefully, one by one, would take longer than a measurement.
         for mirror in self.mirrors.iter_mut().flatten() {
             if let Err(error) = mirror.crash() {
                 println!("could not kill a mirror: {error}");
@@ -230,7 +230,7 @@ impl Drop for Crowd {
     }
 }
 
-/// Runs `work` for each of `nodes` at once.
+/// Runs `work` for all `nodes` in parallel.
 pub fn at_once<T: Send>(nodes: &[usize], work: impl Fn(usize) -> Result<T> + Sync) -> Result<Vec<T>> {
     std::thread::scope(|scope| {
         let work = &work;

@@ -13,13 +13,12 @@ use anyhow::{Context, Result};
 use crate::image::Layer;
 use crate::process::run;
 
-/// Prints what a start-up of a real program does: imports, a computation, and a line at the end.
+/// A typical Python startup: imports, a computation and one line of output.
 pub const SCRIPT: &str = "import json, ssl, decimal, asyncio, numpy\n\
 a = numpy.arange(1_000_000, dtype=float).reshape(1000, 1000)\n\
 print('answer', json.dumps({'sum': float((a @ a.T).trace())}))\n";
 
-/// Makes the layers: the minimal system, Python with numpy, and an application that also deletes the manuals.
-/// `work` needs about 1 GB.
+/// Builds the layers: the minimal system, Python with numpy, and an application that also deletes the man pages. `work` needs about 1 GB.
 pub fn python(work: &Path) -> Result<Vec<Layer>> {
     fs::create_dir_all(work)?;
     let tar = work.join("system.tar");
@@ -47,7 +46,7 @@ pub fn python(work: &Path) -> Result<Vec<Layer>> {
     Ok(vec![Layer::new(&base.into_inner()?)?, Layer::new(&python.into_inner()?)?, Layer::new(&application()?)?])
 }
 
-/// Copies an entry with its extended headers: path and link are set anew, the rest is as it was.
+/// Copies an entry under a new path.
 fn append(to: &mut tar::Builder<Vec<u8>>, entry: &mut tar::Entry<'_, fs::File>, path: &Path) -> Result<()> {
     if path.as_os_str().is_empty() {
         return Ok(());
@@ -106,7 +105,7 @@ fn application() -> Result<Vec<u8>> {
     Ok(tar.into_inner()?)
 }
 
-/// Returns the mirror that this machine's own apt uses.
+/// Returns the Debian mirror that this machine's apt uses.
 fn mirror() -> Option<String> {
     let mut files = vec![PathBuf::from("/etc/apt/sources.list")];
     files.extend(fs::read_dir("/etc/apt/sources.list.d").into_iter().flatten().flatten().map(|entry| entry.path()));

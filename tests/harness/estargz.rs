@@ -1,5 +1,5 @@
-//! eStargz layers, made of tars as the format has them: each chunk of a file begins a gzip member, and the layer ends in a
-//! table of contents and a footer that names its place.
+//! Builds eStargz layers from tars: each chunk of a file starts a gzip member, and the layer ends with a table of contents (TOC) and a
+//! footer that holds the TOC's offset.
 
 use std::io::Write as _;
 
@@ -14,10 +14,9 @@ use serde_json::{Map, Value, json};
 
 use crate::image::Layer;
 
-/// The annotation of a layer that names the digest of its table of contents.
+/// The layer annotation that holds the digest of the TOC.
 pub const TOC_DIGEST: &str = "containerd.io/snapshot/stargz/toc.digest";
 
-/// A layer that is being written.
 struct Writer {
     stored: Vec<u8>,
     plain: Vec<u8>,
@@ -34,7 +33,7 @@ impl Writer {
         Ok(self.member.write_all(bytes)?)
     }
 
-    /// Begins a new member and returns its position.
+    /// Starts a new gzip member and returns its offset.
     fn begin(&mut self) -> Result<usize> {
         let ended = std::mem::replace(&mut self.member, member()).finish()?;
         self.stored.extend(ended);
@@ -46,12 +45,12 @@ fn member() -> GzEncoder<Vec<u8>> {
     GzEncoder::new(Vec::new(), Compression::new(6))
 }
 
-/// Makes a layer of a tar, its files cut into chunks of `cut` bytes, with the annotation that its table is found by.
+/// Builds an annotated layer from a tar, with chunks of `cut` bytes.
 pub fn layer(tar: &[u8], cut: usize) -> Result<Layer> {
     layer_with(tar, cut, |_| {})
 }
 
-/// As [`layer`], with a table of contents that was changed before it was written.
+/// Like [`layer`], but lets `change` edit the TOC entries.
 pub fn layer_with(tar: &[u8], cut: usize, change: impl FnOnce(&mut Vec<Value>)) -> Result<Layer> {
     let mut writer = Writer::new();
     let mut entries = Vec::new();
@@ -60,7 +59,7 @@ pub fn layer_with(tar: &[u8], cut: usize, change: impl FnOnce(&mut Vec<Value>)) 
     while let Some(entry) = archive.next_entry()? {
         let body_at = usize::try_from(archive.position())?;
         let body = &tar[body_at..body_at + usize::try_from(entry.size)?];
-        // Headers go into the member of whatever was before them.
+        // A tar header goes into the preceding member.
         writer.write(&tar[at..body_at])?;
         let mut told = told(&entry);
         for (number, chunk) in body.chunks(cut).enumerate() {
@@ -85,7 +84,7 @@ pub fn layer_with(tar: &[u8], cut: usize, change: impl FnOnce(&mut Vec<Value>)) 
     finish(writer, &json!({"version": 1, "entries": entries}))
 }
 
-/// Writes the table of contents, and the footer.
+/// Writes the TOC and the footer.
 fn finish(mut writer: Writer, toc: &Value) -> Result<Layer> {
     let toc = serde_json::to_vec_pretty(toc)?;
     let position = writer.begin()?;
@@ -104,7 +103,7 @@ fn finish(mut writer: Writer, toc: &Value) -> Result<Layer> {
     Ok(Layer { diff_id: Algorithm::Sha256.digest(&writer.plain), gzip: writer.stored, annotations })
 }
 
-/// What a table tells of an entry; names that are not UTF-8 are changed, as by every JSON writer.
+/// Returns the TOC entry of a tar entry. Names that are not UTF-8 are converted lossily, as by any JSON writer.
 fn told(entry: &Entry) -> Value {
     let kind = match entry.kind {
         EntryKind::Directory => "dir",
@@ -122,17 +121,16 @@ fn told(entry: &Entry) -> Value {
         "linkName": String::from_utf8_lossy(&entry.link), "devMajor": entry.device.0, "devMinor": entry.device.1,
         "xattrs": xattrs.collect::<Map<_, _>>(),
     });
-    // Numbers and texts that say nothing are left out.
+    // Zero and empty values are omitted.
     if let Value::Object(told) = &mut told {
         told.retain(|_, value| !matches!(value.as_str(), Some("")) && *value != json!(0) && *value != json!({}));
     }
     told
 }
 
-/// A time as tables have it.
 fn rfc_3339(seconds: u64) -> String {
     let (days, second) = (seconds / 86_400, seconds % 86_400);
-    // Years begin in March: the leap day is the last of one.
+    // Years start in March, so that the leap day is the last day.
     let shifted = days + 719_468;
     let (era, day) = (shifted / 146_097, shifted % 146_097);
     let year = (day - day / 1460 + day / 36_524 - day / 146_096) / 365;

@@ -1,4 +1,4 @@
-//! Images made by the established builder, unpacked into a folder.
+//! Golden images built by the upstream `nydus-image`.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -18,7 +18,7 @@ impl Fixtures {
     pub fn unpack(dir: &Path) -> Result<Self> {
         let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/upstream.tar.zst");
         let mut zstd = zstd::Decoder::new(File::open(archive)?)?;
-        // The images share most of their chunks, which only a window of this size makes use of.
+        // The archive uses a window of this size to deduplicate the chunks that the images share.
         zstd.window_log_max(27)?;
         tar::Archive::new(zstd).unpack(dir).context("unpacking the fixtures")?;
         Ok(Self { dir: dir.to_owned() })

@@ -1,9 +1,8 @@
-//! A front that makes a plain registry private: TLS, tokens from a service elsewhere, blobs from a store elsewhere.
+//! A proxy that makes a plain registry private: TLS, a separate token service and a separate blob store.
 //!
-//! Three listeners with TLS, each behind a gate: the registry at `127.0.0.1`, the token service and the store of blobs
-//! at `localhost`. The registry wants a bearer token for the repository and verb, and redirects readers of blobs to the
-//! store with an address that expires. The store counts who shows it an `Authorization`, which is nobody's right.
-//! Readers of blobs have a sky above each of the two, which a test can cloud.
+//! It has three TLS listeners, each behind a [`Gate`]: the registry at `127.0.0.1`, and the token service and the blob store at
+//! `localhost`. The registry requires a bearer token for the repository and action, and redirects blob reads to expiring URLs of the store.
+//! The store counts `Authorization` headers, which no client may send there. Registry and store each have a [`Sky`] for blob responses.
 
 use std::collections::HashMap;
 use std::io;
@@ -32,31 +31,31 @@ use crate::oddity::Oddity;
 use crate::sky::{Sky, Weather, is_mirror};
 use crate::tls::Tls;
 
-/// The user that the token service knows.
+/// The only user of the token service.
 pub const USER: &str = "puller";
 /// The user's password.
 pub const PASSWORD: &str = "s3cret:with colon";
 
-/// What the three listeners have seen.
+/// Request counters of the three listeners.
 #[derive(Debug, Default)]
 pub struct Seen {
-    /// Tokens given out.
+    /// Tokens issued.
     pub tokens: AtomicU64,
-    /// Requests for tokens without the right password.
+    /// Token requests with a wrong or missing password.
     pub strangers: AtomicU64,
-    /// Requests at the registry that its tokens did not allow.
+    /// Registry requests without a sufficient token.
     pub refused: AtomicU64,
-    /// Blobs read, or parts of them, at the store.
+    /// Blob requests at the store.
     pub blobs: AtomicU64,
-    /// Requests at the store whose address had expired.
+    /// Store requests with an expired URL.
     pub expired: AtomicU64,
-    /// Requests at the store that showed an `Authorization`.
+    /// Store requests with an `Authorization` header.
     pub leaked: AtomicU64,
-    /// Answers in another manner than the usual.
+    /// Responses that a quirk has changed.
     pub odd: AtomicU64,
-    /// Of these, those for mirrors.
+    /// The part of `odd` that went to mirrors.
     pub odd_for_mirrors: AtomicU64,
-    /// Requests for which the registry behind could not be reached.
+    /// Requests for which the backing registry was unreachable.
     pub unreachable: AtomicU64,
 }
 
@@ -67,13 +66,13 @@ struct Shared {
     store: String,
     multiplexed: OnceLock<String>,
     manner: Mutex<Manner>,
-    /// Requests that a store with HTTP/2 still meets in bad temper.
+    /// Requests that the HTTP/2 store will still fail.
     spell: AtomicU64,
-    /// Addresses given out until then, in milliseconds, get this answer.
+    /// URLs issued up to this time, in milliseconds, get this status.
     void: Mutex<(u128, StatusCode)>,
-    /// Milliseconds that tokens are good for.
+    /// Lifetime of tokens in milliseconds.
     life: AtomicU64,
-    /// Milliseconds that addresses are good for.
+    /// Lifetime of store URLs in milliseconds.
     address_life: AtomicU64,
     begin: Instant,
     tokens: Mutex<HashMap<String, Token>>,
@@ -89,12 +88,12 @@ struct Token {
     scopes: Vec<String>,
 }
 
-/// The front; it ends with the runtime that it was started on.
+/// The proxy. It stops with its runtime.
 #[derive(Debug)]
 pub struct Front {
-    /// `host:port` of the registry, as images are named.
+    /// `host:port` of the registry, as used in image names.
     pub host: String,
-    /// What was seen.
+    /// The request counters.
     pub seen: Arc<Seen>,
     gates: [Gate; 3],
     shared: Arc<Shared>,
@@ -111,14 +110,14 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Front {
-    /// Puts a front before the registry at `upstream` (`host:port`, plain HTTP).
+    /// Starts a proxy for the registry at `upstream` (`host:port`, plain HTTP).
     pub async fn start(upstream: &str, authority: &Authority) -> Result<Self> {
         Self::start_at(Ipv4Addr::LOCALHOST, upstream, authority, Pace::default()).await
     }
 
-    /// The same with all three listeners at `address`, each behind a link of its own.
+    /// Like [`Self::start`], with all three listeners at `address`, each behind a separate link.
     pub async fn start_at(address: Ipv4Addr, upstream: &str, authority: &Authority, pace: Pace) -> Result<Self> {
-        // Somebody else in this process may have done so.
+        // Another test in this process may have installed it.
         drop(crypto::ring::default_provider().install_default());
         let acceptor = TlsAcceptor::from(authority.server()?);
         let (registry, tokens, store) =
@@ -161,72 +160,68 @@ impl Front {
         Ok(Self { host: gates[0].host.clone(), seen, gates, shared })
     }
 
-    /// Sets how long tokens and the store's addresses are good for, from now on.
+    /// Sets the lifetime of new tokens and store URLs.
     pub fn set_life(&self, life: Duration) {
         self.set_lives(life, life);
     }
 
-    /// The same, with a life of its own for each.
+    /// Sets the two lifetimes separately.
     pub fn set_lives(&self, tokens: Duration, addresses: Duration) {
         let millis = |life: Duration| u64::try_from(life.as_millis()).unwrap_or(u64::MAX);
         self.shared.life.store(millis(tokens), Ordering::Relaxed);
         self.shared.address_life.store(millis(addresses), Ordering::Relaxed);
     }
 
-    /// Returns what is above the registry, where blobs are read.
+    /// Returns the fault injector of the registry's blob endpoint.
     pub fn registry_sky(&self) -> &Sky {
         &self.shared.registry_sky
     }
 
-    /// Returns what is above the store.
+    /// Returns the fault injector of the store.
     pub fn store_sky(&self) -> &Sky {
         &self.shared.store_sky
     }
 
-    /// Does one thing in another way from now on, and all others as usual.
+    /// Replaces the current quirk.
     pub fn behave(&self, manner: Manner) {
         let bad = matches!(manner, Manner::Multiplexed(temper) if temper != Temper::Good);
-        // Each of two nodes shall meet it, and neither until its deadline.
+        // Enough for each of two nodes to hit the fault, and few enough that neither reaches its deadline.
         self.shared.spell.store(if bad { 4 } else { 0 }, Ordering::Relaxed);
         *lock(&self.shared.manner) = manner;
     }
 
-    /// Has the store answer `status` at every address that was given out so far.
+    /// Makes the store respond with `status` to all URLs issued so far.
     pub fn void_addresses(&self, status: StatusCode) {
         *lock(&self.shared.void) = (self.shared.begin.elapsed().as_millis(), status);
     }
 
-    /// Loses all connections to registry, token service and store that are open.
-    ///
-    /// # Errors
-    ///
-    /// As [`Gate::cut`].
+    /// Breaks all open connections to the registry, the token service and the store.
     pub fn cut_connections(&self, loss: Loss) -> io::Result<()> {
         self.gates.iter().try_for_each(|gate| gate.cut(loss))
     }
 
-    /// Makes every token that was given out worthless.
+    /// Revokes all tokens.
     pub fn revoke(&self) {
         lock(&self.shared.tokens).clear();
     }
 
-    /// Has only this password good from now on, and no token that another one got.
+    /// Changes the password and revokes all tokens.
     pub fn set_password(&self, password: &str) {
         *lock(&self.shared.password) = password.to_owned();
         self.revoke();
     }
 
-    /// Takes registry, token service and store away, until [`Front::reopen`].
+    /// Makes all three listeners unreachable until [`Front::reopen`].
     pub fn shut(&self) {
         self.gates.iter().for_each(Gate::shut);
     }
 
-    /// Brings them back.
+    /// Makes them reachable again.
     pub fn reopen(&self) {
         self.gates.iter().for_each(Gate::reopen);
     }
 
-    /// Returns what has passed through all three so far, handshakes and headers included.
+    /// Returns the traffic of all three listeners, including handshakes and headers.
     pub fn passed(&self) -> Passed {
         self.gates.iter().map(Gate::passed).fold(Passed::default(), |all, gate| Passed {
             requests: all.requests + gate.requests,
@@ -234,17 +229,17 @@ impl Front {
         })
     }
 
-    /// Returns how many connections were refused while they were away.
+    /// Returns how many connections were refused while blocked.
     pub fn turned_away(&self) -> u64 {
         self.gates.iter().map(Gate::turned_away).sum()
     }
 
-    /// Returns a token that is good for pulling from `repository`.
+    /// Issues a pull token for `repository`.
     pub fn token(&self, repository: &str) -> String {
         self.shared.new_token(vec![format!("repository:{repository}:pull")], life(&self.shared.life, &HeaderMap::new()))
     }
 
-    /// Returns docker's configuration of somebody who has logged in here.
+    /// Returns a Docker configuration with valid credentials.
     pub fn docker_config(&self) -> String {
         let header = self.shared.credential().basic_header().unwrap_or_default();
         let auth = header.trim_start_matches("Basic ");
@@ -252,7 +247,7 @@ impl Front {
     }
 }
 
-/// Returns how long a token or address is good for. Short lives are for our own programs: containerd fails a pull whose token ends.
+/// Returns the lifetime of a token or URL. containerd always gets a long one, because it fails a pull whose token expires.
 fn life(millis: &AtomicU64, asked: &HeaderMap) -> Duration {
     let is_containerd = asked.get("user-agent").is_some_and(|agent| agent.as_bytes().starts_with(b"containerd"));
     Duration::from_millis(if is_containerd { 300_000 } else { millis.load(Ordering::Relaxed) })
@@ -297,7 +292,7 @@ impl Shared {
         self.seen.odd_for_mirrors.fetch_add(u64::from(is_mirror(asked)), Ordering::Relaxed);
     }
 
-    /// Sends a reader of a blob to where it is now.
+    /// Redirects a blob request to the store.
     fn redirect(&self, request: &Request) -> Response {
         let path = request.uri().path();
         let now = self.begin.elapsed().as_millis();
@@ -321,7 +316,7 @@ impl Shared {
         (status, [(LOCATION, place)]).into_response()
     }
 
-    /// Hands the request to the plain registry behind.
+    /// Forwards the request to the backing registry.
     async fn pass_on(&self, request: Request) -> Response {
         let (head, body) = request.into_parts();
         let url = format!("http://{}{}", self.upstream, head.uri.path_and_query().map_or("", |path| path.as_str()));
@@ -364,14 +359,14 @@ impl multiplex::Host for Shared {
     }
 }
 
-/// Takes one of what is left, if there is one.
+/// Decrements the counter; returns false if it was zero.
 fn take_one(left: &AtomicU64) -> bool {
     left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
 }
 
-/// The repository that tokens have to be good for besides, under [`Manner::SeveralScopes`].
+/// The second repository that tokens must cover under [`Manner::SeveralScopes`].
 const SIBLING: &str = "team/base";
-/// Where the registry has blobs for those whom it redirects to itself.
+/// The path prefix of relative redirects.
 const ELSEWHERE: &str = "/elsewhere";
 
 async fn registry_answer(State(shared): State<Arc<Shared>>, request: Request) -> Response {
@@ -414,7 +409,7 @@ async fn registry_answer(State(shared): State<Arc<Shared>>, request: Request) ->
         return shared.pass_on(request).await;
     }
     let (method, asked) = (request.method().clone(), request.headers().clone());
-    // An answer without a length that is a redirect would be nothing odd.
+    // A redirect has no blob length anyway, so this quirk needs the real response.
     if method == Method::HEAD && shared.registry_sky.now() == Weather::Odd(Oddity::NoLength) {
         return shared.registry_sky.through(&method, &asked, shared.pass_on(request)).await;
     }
@@ -450,7 +445,7 @@ async fn store_answer(State(shared): State<Arc<Shared>>, mut request: Request) -
     shared.store_sky.through(&method, &asked, shared.pass_on(request)).await
 }
 
-/// Answers GET with a query and POST with a form alike, to those who show the password.
+/// Issues a token for a GET with a query or a POST with a form, if the password is right.
 async fn token_answer(State(shared): State<Arc<Shared>>, request: Request) -> Response {
     let (head, body) = request.into_parts();
     let manner = shared.manner();

@@ -1,4 +1,4 @@
-//! One nydusd on one mount point, as `nydusd fuse` is started by hand.
+//! A standalone `nydusd fuse` with one mount point.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -38,7 +38,7 @@ impl Mounted {
         Self::launch(Command::new(shoal("nydusd")?), bootstrap, config, dir)
     }
 
-    /// The same with a command that runs nydusd somewhere.
+    /// Like [`Self::start`], with a custom nydusd command.
     pub fn launch(mut command: Command, bootstrap: &Path, config: &serde_json::Value, dir: &Path) -> Result<Self> {
         let path = dir.join("mnt");
         std::fs::create_dir_all(&path)?;

@@ -1,7 +1,6 @@
-//! A gate in front of a registry: it counts what passes, slows it to a link's pace, and breaks it on demand.
+//! A TCP proxy that counts traffic, limits it to the speed of a link, and breaks connections on demand.
 //!
-//! One thread accepts, one more per connection copies bytes both ways. Requests are counted by the lines
-//! that begin them, so the gate needs no HTTP server of its own and changes nothing on the way.
+//! It recognizes requests by their first line, so it needs no HTTP server and forwards all bytes unchanged.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -12,16 +11,16 @@ use std::time::{Duration, Instant};
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{SockFilter, SockRef};
 
-/// The pace of a link.
+/// Bandwidth and latency of a link.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Pace {
     /// Bits per second in each direction, shared by all connections; 0 is unlimited.
     pub bits_per_second: u64,
-    /// Time that passes before the first byte of an answer.
+    /// The delay before the first byte of a response.
     pub round_trip: Duration,
 }
 
-/// What passed the gate.
+/// Traffic counters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Passed {
     /// Requests.
@@ -38,17 +37,17 @@ impl std::ops::Sub for Passed {
     }
 }
 
-/// How much later than it should a thread may wake without the link being slower for it.
+/// How late a thread may wake up without reducing the link's throughput.
 const LATE: Duration = Duration::from_millis(2);
 
-/// How open connections are lost.
+/// How open connections are broken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Loss {
-    /// With an orderly end.
+    /// With a FIN.
     Ended,
-    /// With a reset.
+    /// With an RST.
     Reset,
-    /// Without a word: what is sent into them arrives nowhere, as when something in between has forgotten them.
+    /// By dropping all packets, like a middlebox that has lost their state.
     Silent,
 }
 
@@ -63,20 +62,20 @@ struct Inner {
     /// Clients stall while `uploaded` exceeds this.
     upload_limit: AtomicU64,
     turned_away: AtomicU64,
-    /// When a request came, and when the last bytes of an answer went.
+    /// The times of the first request and of the last response bytes.
     busy: Mutex<Option<(Instant, Instant)>>,
     shut: AtomicBool,
-    /// How often connections were cut.
+    /// Incremented to break all open connections.
     cuts: AtomicU64,
-    /// Whether that is told by a reset.
+    /// Whether they are broken with an RST.
     resets: AtomicBool,
     closed: AtomicBool,
     clients: Mutex<Vec<Weak<TcpStream>>>,
-    /// When the link up and the link down are free again.
+    /// When the uplink and the downlink become idle.
     free_at: [Mutex<Instant>; 2],
 }
 
-/// A listening gate; it ends when dropped.
+/// The proxy. It stops when dropped.
 #[derive(Debug)]
 pub struct Gate {
     /// `host:port` that clients use.
@@ -85,12 +84,12 @@ pub struct Gate {
 }
 
 impl Gate {
-    /// Opens a gate to `target` (`host:port`).
+    /// Starts a proxy to `target` (`host:port`).
     pub fn open(target: &str, pace: Pace) -> io::Result<Self> {
         Self::open_at("127.0.0.1:0", target, pace)
     }
 
-    /// Opens a gate at a given address.
+    /// Starts a proxy that listens on `address`.
     pub fn open_at(address: &str, target: &str, pace: Pace) -> io::Result<Self> {
         let listener = TcpListener::bind(address)?;
         let host = listener.local_addr()?.to_string();
@@ -115,7 +114,7 @@ impl Gate {
         Ok(Self { host, inner })
     }
 
-    /// Returns what has passed so far.
+    /// Returns the traffic so far.
     pub fn passed(&self) -> Passed {
         Passed {
             requests: self.inner.requests.load(Ordering::Relaxed),
@@ -123,12 +122,12 @@ impl Gate {
         }
     }
 
-    /// Returns how long it was from the first request to the last bytes of an answer, since this was asked before; 0 without any.
+    /// Returns the time from the first request to the last response bytes since the previous call; zero without requests.
     pub fn busy(&self) -> Duration {
         lock(&self.inner.busy).take().map_or(Duration::ZERO, |(begin, end)| end - begin)
     }
 
-    /// Returns how many connections were refused while it was shut.
+    /// Returns how many connections were refused while blocked.
     pub fn turned_away(&self) -> u64 {
         self.inner.turned_away.load(Ordering::Relaxed)
     }
@@ -143,19 +142,15 @@ impl Gate {
         self.inner.is_stalled()
     }
 
-    /// Refuses connections, and cuts those that are open, until [`Gate::reopen`].
+    /// Refuses new connections and breaks open ones, until [`Gate::reopen`].
     pub fn shut(&self) {
         self.inner.shut.store(true, Ordering::Relaxed);
     }
 
-    /// Loses the connections that are open, and lets new ones through.
-    ///
-    /// # Errors
-    ///
-    /// From the system, for [`Loss::Silent`].
+    /// Breaks the open connections; new ones still work.
     pub fn cut(&self, loss: Loss) -> io::Result<()> {
         if loss == Loss::Silent {
-            // BPF_RET | BPF_K: of every packet nothing is taken in, so none is acknowledged either.
+            // BPF_RET | BPF_K with length 0 drops every packet, so none is acknowledged.
             const NOTHING: &[SockFilter] = &[SockFilter::new(0x06, 0, 0, 0)];
             let open: Vec<_> = lock(&self.inner.clients).drain(..).filter_map(|client| client.upgrade()).collect();
             return open.iter().try_for_each(|client| SockRef::from(&**client).attach_filter(NOTHING));
@@ -165,7 +160,7 @@ impl Gate {
         Ok(())
     }
 
-    /// Lets connections through again.
+    /// Accepts connections again.
     pub fn reopen(&self) {
         self.inner.shut.store(false, Ordering::Relaxed);
     }
@@ -175,7 +170,7 @@ impl Drop for Gate {
     fn drop(&mut self) {
         self.inner.closed.store(true, Ordering::Relaxed);
         self.inner.shut.store(true, Ordering::Relaxed);
-        // Wakes the thread that accepts; that nobody listens any more is just as well.
+        // Wakes the accept thread, if it still runs.
         drop(TcpStream::connect(&self.host));
     }
 }
@@ -195,7 +190,7 @@ fn accept(listener: &TcpListener, inner: &Arc<Inner>) {
         }
         let inner = Arc::clone(inner);
         std::thread::spawn(move || {
-            // A connection that ends early is what a gate sees all day.
+            // Broken connections are expected.
             drop(relay(&Arc::new(client), &inner));
         });
     }
@@ -212,7 +207,7 @@ fn relay(client: &Arc<TcpStream>, inner: &Arc<Inner>) -> io::Result<()> {
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(Duration::from_millis(200)))?;
     }
-    // Set by a request, taken by the first byte of its answer.
+    // Set by a request, and cleared by the first byte of its response.
     let asked = Arc::new(AtomicBool::new(false));
     let upward = {
         let (client, server, inner, asked) =
@@ -258,7 +253,7 @@ fn copy(mut from: &TcpStream, mut to: &TcpStream, inner: &Inner, mut on_bytes: i
                 for stream in [from, to] {
                     setsockopt(stream, sockopt::Linger, &at_once)?;
                 }
-                // Both directions see it and let go of the streams, whose last end resets them.
+                // Both directions drop their handles; closing the last one sends the RST.
                 return Ok(());
             }
             break Err(io::ErrorKind::ConnectionAborted.into());
@@ -291,7 +286,7 @@ impl Inner {
         self.uploaded.load(Ordering::Relaxed) > self.upload_limit.load(Ordering::Relaxed)
     }
 
-    /// Waits until `bytes` have gone over the link.
+    /// Sleeps until `bytes` have crossed the link.
     fn take_turn(&self, free_at: &Mutex<Instant>, bytes: usize) {
         if self.pace.bits_per_second == 0 {
             return;
@@ -299,7 +294,7 @@ impl Inner {
         let time = Duration::from_secs_f64(bytes as f64 * 8.0 / self.pace.bits_per_second as f64);
         let done = {
             let mut free_at = lock(free_at);
-            // What waited here while this thread was woken late would have been under way on a real link.
+            // A real link would have kept sending while this thread overslept.
             *free_at = (*free_at).max(Instant::now() - LATE) + time;
             *free_at
         };
@@ -307,7 +302,7 @@ impl Inner {
     }
 }
 
-/// Counts the request lines in what a client sent. A request's head is one write of every client here.
+/// Counts the request lines in one read. All clients in these tests send a request head in one write.
 fn requests_in(bytes: &[u8]) -> u64 {
     let verbs: [&[u8]; 6] = [b"GET /", b"HEAD /", b"POST /", b"PUT /", b"PATCH /", b"DELETE /"];
     u64::from(verbs.iter().any(|verb| bytes.starts_with(verb)))
@@ -360,7 +355,7 @@ mod tests {
         SockRef::from(&old).set_tcp_user_timeout(Some(Duration::from_millis(300))).unwrap();
         echo(&old).unwrap();
         gate.cut(Loss::Silent).unwrap();
-        // Only its own system ends it, which waits for an acknowledgement in vain.
+        // Only the client's own TCP timeout ends the connection.
         assert_eq!(echo(&old).unwrap_err().kind(), io::ErrorKind::TimedOut);
         echo(&TcpStream::connect(&gate.host).unwrap()).unwrap();
     }

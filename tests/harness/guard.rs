@@ -1,5 +1,5 @@
-//! A plain HTTP front that makes one registry look like another: it has a password of its own, notes the credentials that it is
-//! shown, and fails reads of blobs on demand.
+//! A plain HTTP proxy that presents a registry under another name and password. It records foreign credentials and fails blob reads on
+//! demand.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,21 +17,21 @@ use tokio::net::TcpListener;
 use crate::gate::{Gate, Pace};
 use crate::moody::{Mood, pass_on};
 
-/// The user of every guard.
+/// The user name of every proxy.
 pub const USER: &str = "puller";
 
-/// How reads of blobs fail.
+/// How blob reads fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
     /// With this status.
     Status(u16),
-    /// They get no answer.
+    /// They get no response.
     Silent,
     /// Connections are closed.
     Down,
 }
 
-/// The front; it ends with the runtime that it was started on.
+/// The proxy. It stops with its runtime.
 #[derive(Debug)]
 pub struct Guard {
     /// `host:port`.
@@ -57,7 +57,7 @@ struct Seen {
 }
 
 impl Guard {
-    /// Puts a front before the registry at `upstream` (`host:port`, plain HTTP).
+    /// Starts a proxy for the registry at `upstream` (`host:port`, plain HTTP).
     pub async fn start(upstream: &str, password: Option<&str>) -> Result<Self> {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await?;
         let gate = Gate::open(&listener.local_addr()?.to_string(), Pace::default())?;
@@ -71,12 +71,12 @@ impl Guard {
         Ok(Self { host: gate.host.clone(), gate, inner })
     }
 
-    /// Returns its credential as configurations write it.
+    /// Returns its credential in the format of a Docker configuration.
     pub fn auth(&self) -> Option<&str> {
         self.inner.auth.as_deref()
     }
 
-    /// Sets or ends the fault.
+    /// Sets or clears the fault.
     pub fn fail(&self, fault: Option<Fault>) {
         self.inner.seen().fault = fault;
         if fault == Some(Fault::Down) { self.gate.shut() } else { self.gate.reopen() }
@@ -87,12 +87,12 @@ impl Guard {
         self.gate.passed().requests
     }
 
-    /// Returns the number of requests for blobs that it has served.
+    /// Returns the number of blob requests served.
     pub fn blobs(&self) -> u64 {
         self.inner.seen().blobs
     }
 
-    /// Returns the credentials that it was shown besides its own.
+    /// Returns the credentials that it has received and rejected.
     pub fn foreign(&self) -> BTreeSet<String> {
         self.inner.seen().foreign.clone()
     }

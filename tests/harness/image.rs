@@ -1,4 +1,4 @@
-//! OCI images made from layers in memory, pushed as any client pushes them.
+//! Builds OCI images from layers in memory and pushes them.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -21,12 +21,12 @@ pub struct Layer {
 }
 
 impl Layer {
-    /// Compresses a tar, the same bytes for the same input.
+    /// Compresses a tar deterministically.
     pub fn new(tar: &[u8]) -> Result<Self> {
         Self::compressed(tar, Compression::fast())
     }
 
-    /// The same without making it smaller, which for noise would be in vain.
+    /// Wraps a tar in gzip without compressing it, for incompressible content.
     pub fn stored(tar: &[u8]) -> Result<Self> {
         Self::compressed(tar, Compression::none())
     }
@@ -38,13 +38,12 @@ impl Layer {
     }
 }
 
-/// Returns a client for a registry that speaks plain HTTP and wants no credentials.
+/// Returns a client for a plain HTTP registry without authentication.
 pub fn client(host: &str) -> Result<Client> {
     Client::new(host, ClientOptions { scheme: Scheme::Http, ..ClientOptions::default() }).context("making a client")
 }
 
-/// Pushes an image of `layers` with the command and environment of `config`; returns its size in bytes,
-/// compressed.
+/// Pushes an image of `layers` with the command and environment of `config`; returns its compressed size.
 pub async fn push(client: &Client, repo: &str, tag: &str, layers: &[Layer], config: serde_json::Value) -> Result<u64> {
     let diff_ids: Vec<String> = layers.iter().map(|layer| format!("sha256:{}", layer.diff_id)).collect();
     let history: Vec<_> = layers.iter().map(|_| json!({"created_by": "layer"})).collect();

@@ -1,7 +1,7 @@
-//! A registry that keeps what came of an upload before its connection broke: a front to one that does not.
+//! A proxy that adds resumable uploads to a registry.
 //!
-//! Uploads are sessions of the front's own, which GET tells the length of and PATCH goes on with; a whole blob goes to
-//! the registry behind. Everything else is passed on.
+//! It keeps the upload sessions itself: GET reports the received length, and PATCH appends. Complete blobs and all other requests go to the
+//! backing registry.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,7 +19,7 @@ use tokio::net::TcpListener;
 
 use crate::moody::{Mood, pass_on};
 
-/// The front; it ends with the runtime that it was started on.
+/// The proxy. It stops with its runtime.
 #[derive(Debug)]
 pub struct Keeper {
     /// `host:port`, plain HTTP.
@@ -37,11 +37,7 @@ struct Inner {
 }
 
 impl Keeper {
-    /// Puts a front before the registry at `upstream` (`host:port`, plain HTTP).
-    ///
-    /// # Errors
-    ///
-    /// From the system.
+    /// Starts a proxy for the registry at `upstream` (`host:port`, plain HTTP).
     pub async fn start(upstream: &str) -> Result<Self> {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await?;
         let host = listener.local_addr()?.to_string();
@@ -57,12 +53,12 @@ impl Keeper {
         Ok(Self { host, inner })
     }
 
-    /// Returns how many bytes of blobs came so far.
+    /// Returns the blob bytes received so far.
     pub fn came(&self) -> u64 {
         self.inner.came.load(Ordering::Relaxed)
     }
 
-    /// Returns how many uploads were begun.
+    /// Returns how many uploads were started.
     pub fn opened(&self) -> u64 {
         self.inner.opened.load(Ordering::Relaxed)
     }
@@ -119,7 +115,7 @@ impl Inner {
         }
     }
 
-    /// Brings a whole blob to the registry behind.
+    /// Uploads a complete blob to the backing registry.
     async fn close(&self, path: &str, query: &str) -> Result<Response> {
         let bytes = self.open().remove(path).unwrap_or_default();
         let uploads = &path[..path.rfind('/').context("a path")? + 1];

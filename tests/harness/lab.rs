@@ -1,12 +1,11 @@
-//! A small network of its own: a bridge, and nodes in network namespaces behind it.
+//! A private network: a bridge, and one network namespace per node.
 //!
 //! ```text
 //!     this process and the registry       10.N.0.1   on the bridge
 //!     node 1, 2, …                        10.N.0.11, 10.N.0.12, …
 //! ```
 //!
-//! Links can be shaped, and a node can be cut off from others by routes that lead nowhere. N is reserved, so that tests do
-//! not meet. Everything goes when the lab is dropped.
+//! Links can be rate-limited and partitioned. N is reserved, so that concurrent tests do not collide. Dropping removes everything.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -21,7 +20,7 @@ use nix::sched::{CloneFlags, setns};
 use crate::needs::{Need, program};
 use crate::process::{reserve, run};
 
-/// What a lab needs of the machine.
+/// The requirements of a virtual network.
 pub const LAB: &[Need] = &[Need::Root, Need::Program("ip"), Need::Program("tc"), Need::Program("nsenter")];
 
 /// The network.
@@ -34,13 +33,13 @@ pub struct Lab {
 }
 
 impl Lab {
-    /// Builds a network of so many nodes.
+    /// Creates a network of `nodes` nodes.
     pub fn new(nodes: usize) -> Result<Self> {
         let (subnet, _reservation) = (64..192)
             .find_map(|subnet| Some((subnet, reserve(&format!("subnet-{subnet}"))?)))
             .context("other tests have reserved all subnets")?;
         let lab = Self { name: format!("sl{subnet}"), subnet, nodes, _reservation };
-        // What a killed run left.
+        // A killed run may have left interfaces behind.
         lab.remove();
         let bridge = lab.bridge();
         ip(&["link", "add", &bridge, "type", "bridge"])?;
@@ -59,7 +58,7 @@ impl Lab {
         Ok(lab)
     }
 
-    /// Returns the address of this process and of what runs beside it.
+    /// Returns the host's address on the bridge.
     pub fn gateway(&self) -> Ipv4Addr {
         Ipv4Addr::new(10, self.subnet, 0, 1)
     }
@@ -93,7 +92,7 @@ impl Lab {
         command
     }
 
-    /// Has `work` done on a node, by a thread of this process: sockets that it opens are the node's.
+    /// Runs `work` on a thread in a node's network namespace, where its sockets stay.
     pub fn inside<T: Send>(&self, node: usize, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
         let path = self.network(node);
         let network = File::open(&path).with_context(|| format!("opening {}", path.display()))?;
@@ -106,16 +105,16 @@ impl Lab {
         })
     }
 
-    /// Limits a node's link in both directions to a rate as `tc` writes it, such as `1gbit`.
+    /// Limits a node's link in both directions to a rate in `tc` syntax, such as `1gbit`.
     pub fn shape(&self, node: usize, rate: &str) -> Result<()> {
-        // At least one segment train of 64 KB, or all trains would be dropped.
+        // The burst must hold one 64 KB GSO packet, or all of them would be dropped.
         let limit = ["root", "tbf", "rate", rate, "burst", "256kb", "latency", "50ms"];
         run(Command::new("tc").args(["qdisc", "replace", "dev", &self.host_end(node)]).args(limit))?;
         run(self.command(node, "tc").args(["qdisc", "replace", "dev", "eth0"]).args(limit)).map(drop)
     }
 
-    /// Makes the nodes' entries for each other permanent. All namespaces share one neighbor table, which by default has room for
-    /// 1,024 others: those of 32 nodes.
+    /// Makes the nodes' ARP entries permanent. All namespaces share one neighbor table, whose default limit of 1,024 dynamic entries
+    /// suffices for 32 nodes.
     pub fn pin_neighbors(&self) -> Result<()> {
         let mac = |node: usize| format!("02:00:00:00:{:02x}:{node:02x}", self.subnet);
         (0..self.nodes).try_for_each(|node| {
@@ -129,7 +128,7 @@ impl Lab {
         })
     }
 
-    /// Takes nodes off the bridge at once: their peers get neither an answer nor a reset.
+    /// Detaches nodes from the bridge at the same time: their peers get neither a response nor a reset.
     pub fn unplug(&self, nodes: &[usize]) -> Result<()> {
         self.set_links(nodes, "nomaster")
     }
@@ -166,7 +165,7 @@ impl Lab {
         batch(&[], nodes.iter().map(|node| format!("link set {} {setting}", self.host_end(*node))))
     }
 
-    /// Cuts a node off from others: what either sends the other goes nowhere.
+    /// Partitions a node from `others` with blackhole routes in both directions.
     pub fn cut(&self, node: usize, others: impl IntoIterator<Item = usize>) -> Result<()> {
         self.routes("add", node, others)
     }
@@ -187,9 +186,9 @@ impl Lab {
     }
 
     fn remove(&self) {
-        // What is not there is not removed, which is as well.
+        // Errors are ignored: the interfaces may not exist.
         for node in 0..self.nodes {
-            // The links of a deleted namespace linger, and the next lab may reuse their names at once.
+            // The links of a deleted namespace linger, and the next network may reuse their names immediately.
             let _ = ip(&["link", "del", &self.host_end(node)]);
             let _ = ip(&["netns", "del", &self.namespace(node)]);
         }

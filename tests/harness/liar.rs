@@ -1,6 +1,6 @@
-//! A registry that says what it is told: documents that contradict each other, and blobs that are not there.
+//! A registry that serves a fixed table without validation, for inconsistent manifests and missing blobs.
 //!
-//! A real registry checks what is pushed to it, so it cannot be made to lie. This one only reads from a table.
+//! A real registry would reject such images when they are pushed.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -15,10 +15,10 @@ use nydus_rafs::Algorithm;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
-/// By path: the content type and the bytes.
+/// Content type and body, by path.
 type Answers = Arc<Mutex<HashMap<String, (String, Vec<u8>)>>>;
 
-/// The registry; it ends with the runtime that it was started on.
+/// The registry. It stops with its runtime.
 #[derive(Debug)]
 pub struct Liar {
     /// `host:port`, plain HTTP.
@@ -27,7 +27,7 @@ pub struct Liar {
 }
 
 impl Liar {
-    /// Starts to listen.
+    /// Starts an empty registry.
     pub async fn start() -> Result<Self> {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await?;
         let host = listener.local_addr()?.to_string();
@@ -37,13 +37,13 @@ impl Liar {
         Ok(Self { host, answers })
     }
 
-    /// Returns the repository `name`, to which more can be told.
+    /// Returns a handle for adding content to the repository `name`.
     pub fn repository(&self, name: &str) -> Tale {
         Tale { name: name.to_owned(), answers: Arc::clone(&self.answers) }
     }
 }
 
-/// What the registry says of one repository.
+/// One repository of a [`Liar`].
 #[derive(Debug)]
 pub struct Tale {
     name: String,
@@ -62,19 +62,19 @@ impl Tale {
         answers.insert(path, (media_type.to_owned(), bytes.to_vec()));
     }
 
-    /// Holds a blob; returns its descriptor.
+    /// Adds a blob; returns its descriptor.
     pub fn blob(&self, media_type: &str, bytes: &[u8]) -> Value {
         let descriptor = descriptor(media_type, bytes);
         self.say(&format!("blobs/{}", text(&descriptor["digest"])), "application/octet-stream", bytes);
         descriptor
     }
 
-    /// Answers for the digest of `descriptor` with other bytes.
+    /// Serves `bytes` under the digest of `descriptor`.
     pub fn blob_as(&self, descriptor: &Value, bytes: &[u8]) {
         self.say(&format!("blobs/{}", text(&descriptor["digest"])), "application/octet-stream", bytes);
     }
 
-    /// Holds a manifest or index; returns its descriptor.
+    /// Adds a manifest or index; returns its descriptor.
     pub fn document(&self, media_type: &str, document: &Value) -> Value {
         let bytes = document.to_string();
         let descriptor = descriptor(media_type, bytes.as_bytes());
@@ -82,7 +82,7 @@ impl Tale {
         descriptor
     }
 
-    /// Answers for a tag or digest with a document, whatever digest it has.
+    /// Serves a document under a tag or an arbitrary digest.
     pub fn document_as(&self, target: &str, media_type: &str, document: &Value) {
         self.document(media_type, document);
         self.say(&format!("manifests/{target}"), media_type, document.to_string().as_bytes());
@@ -93,7 +93,7 @@ fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-/// Returns a true descriptor of `bytes`.
+/// Returns the correct descriptor of `bytes`.
 pub fn descriptor(media_type: &str, bytes: &[u8]) -> Value {
     let digest = format!("sha256:{}", Algorithm::Sha256.digest(bytes));
     json!({"mediaType": media_type, "digest": digest, "size": bytes.len()})

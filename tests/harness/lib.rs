@@ -1,8 +1,7 @@
-//! What the tests of the whole system share, and the demo with them.
+//! The harness of the system tests, the benchmarks, the fault campaign and the demo.
 //!
-//! Everything here starts the programs that users start (the binaries of this workspace, containerd, a
-//! registry) in folders and on ports of its own, and takes them down again when the value that stands for
-//! them is dropped: processes by pid, mounts below their own folder only.
+//! It runs the real programs (this workspace's binaries, containerd, a registry) in private directories and on private ports. Dropping a
+//! handle kills its processes by PID, and unmounts only below its directory.
 #![forbid(unsafe_code)]
 #![expect(clippy::print_stdout, reason = "what is skipped and what could not be cleaned up is for people to read")]
 

@@ -23,7 +23,7 @@ pub enum Network {
     Private,
 }
 
-/// A machine; it is off when dropped.
+/// A machine. Dropping it powers it off.
 #[derive(Debug)]
 pub struct Machine {
     dir: PathBuf,
@@ -55,12 +55,12 @@ impl Machine {
         }
     }
 
-    /// The host's process ID of the machine's systemd.
+    /// Returns the host PID of the machine's systemd.
     pub fn pid(&self) -> Pid {
         self.init
     }
 
-    /// Where the host sees an absolute path of the machine.
+    /// Returns the host path of an absolute path in the machine.
     pub fn path(&self, inside: &str) -> PathBuf {
         format!("/proc/{}/root{inside}", self.init).into()
     }
@@ -93,7 +93,7 @@ impl Machine {
 
     /// Shuts down as for a reboot.
     pub fn reboot(mut self) -> Result<()> {
-        // It may be gone before it has answered.
+        // The machine may be down before the command returns.
         drop(self.run(&["systemctl", "reboot"]));
         let begin = Instant::now();
         while self.boot.try_wait()?.is_none() {
@@ -106,7 +106,7 @@ impl Machine {
 
 impl Drop for Machine {
     fn drop(&mut self) {
-        // With its first process all others end.
+        // Killing PID 1 kills the whole namespace.
         let _ = kill(self.init, Signal::SIGKILL);
         drop(self.boot.wait());
         for group in std::fs::read_to_string(self.dir.join("groups")).unwrap_or_default().lines() {
@@ -115,7 +115,7 @@ impl Drop for Machine {
     }
 }
 
-/// Returns a command that runs in the machine of this first process.
+/// Returns a command that runs in the namespaces of `init`.
 fn within(init: Pid, words: &[&str]) -> Command {
     let mut command = Command::new("nsenter");
     command.args(["-t", &init.to_string(), "-m", "-p", "-u", "-i", "-n", "-C"]);

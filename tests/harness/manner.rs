@@ -1,64 +1,64 @@
-//! What a front does in another way than usual, within what registries do.
+//! Unusual behavior of real registries in redirects, challenges and tokens.
 
 use axum::http::StatusCode;
 
-/// A way to redirect, to challenge, or to give tokens.
+/// A deviation of the [`Front`](crate::front::Front) from its default behavior.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Manner {
-    /// 307 to the store; a challenge with a quoted realm, service and scope; tokens with the seconds of their life.
+    /// A 307 to the store; a challenge with quoted realm, service and scope; tokens with `expires_in`.
     #[default]
     Usual,
     /// This status instead of 307.
     Redirects(StatusCode),
-    /// First to another path of the registry, and only from there to the store.
+    /// A relative redirect within the registry, and from there to the store.
     Relative,
-    /// So many times from the store to itself.
+    /// This many additional redirects within the store.
     Hops(u32),
     /// 401 with no challenge.
     NoChallenge,
-    /// A challenge of another kind before the usual one.
+    /// A challenge of another scheme before the bearer challenge.
     SeveralChallenges,
     /// A challenge without quotes.
     Unquoted,
-    /// A challenge that asks for user and password, which are all that opens it.
+    /// Basic authentication instead of tokens.
     Basic,
-    /// A challenge for this repository and another one, and only a token for both opens it.
+    /// A challenge for two repositories; the token must cover both.
     SeveralScopes,
-    /// The token service takes no POST.
+    /// The token service rejects POST.
     NoPosts,
-    /// Tokens do not say how long they live.
+    /// Tokens have no `expires_in`.
     NoExpiry,
-    /// Tokens say that they were given out years ago.
+    /// Tokens have an `issued_at` that is years old.
     IssuedLongAgo,
-    /// The token service answers 429 and asks for a pause until a date.
+    /// The token service responds with 429 and a date in `Retry-After`.
     TokensLimited,
-    /// To a store that speaks HTTP/2.
+    /// A redirect to an HTTP/2 store.
     Multiplexed(Temper),
 }
 
 impl Manner {
-    /// Whether it is met by who is refused for want of a proof.
+    /// Whether it affects 401 responses.
     pub(crate) fn is_of_challenges(self) -> bool {
         matches!(self, Self::NoChallenge | Self::SeveralChallenges | Self::Unquoted | Self::Basic | Self::SeveralScopes)
     }
 
-    /// Whether it is met by who asks for a token.
+    /// Whether it affects the token service.
     pub(crate) fn is_of_tokens(self) -> bool {
         matches!(self, Self::NoPosts | Self::NoExpiry | Self::IssuedLongAgo | Self::TokensLimited)
     }
 }
 
-/// What a store with HTTP/2 does to the first requests.
+/// How the HTTP/2 store fails the first requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Temper {
-    /// Answers them.
+    /// It serves them.
     Good,
-    /// Says that it goes, without having looked at them.
+    /// It sends GOAWAY without processing them.
     Goes,
-    /// Resets their streams before the head of an answer.
+    /// It resets their streams before the response head.
     Resets,
-    /// Resets their streams in the middle of a body.
+    /// It resets their streams in the middle of the body.
     ResetsBodies,
-    /// Answers pings, and not them.
+    /// It answers pings, but not requests.
     Silent,
 }

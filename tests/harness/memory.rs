@@ -1,20 +1,20 @@
-//! How much memory a program holds, as the kernel tells while it runs.
+//! Memory usage of running processes, from `/proc`.
 
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 
-/// Which memory.
+/// A memory statistic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Memory {
-    /// The most that was ever resident, the pages of the program's file among it.
+    /// Peak resident memory, including the pages of the binary.
     Peak,
-    /// What is resident now and is no file's: heap and stacks.
+    /// Current anonymous memory: heap and stacks.
     Own,
 }
 
-/// Returns how many bytes the process holds; none once it has ended.
+/// Returns a statistic in bytes; `None` if the process has exited.
 pub fn held(pid: u32, which: Memory) -> Option<u64> {
     let name = match which {
         Memory::Peak => "VmHWM:",
@@ -25,7 +25,7 @@ pub fn held(pid: u32, which: Memory) -> Option<u64> {
     Some(kilobytes.trim().parse::<u64>().ok()? * 1024)
 }
 
-/// Runs a program to its end; returns the most of its own memory that was seen, in bytes, a hundred looks a second.
+/// Runs a command and returns its peak anonymous memory in bytes, sampled every 10 ms.
 pub fn most_held(command: &mut Command) -> Result<u64> {
     let quiet = command.stdin(Stdio::null()).stdout(Stdio::null());
     let mut child = quiet.spawn().with_context(|| format!("starting {}", quiet.get_program().display()))?;

@@ -1,6 +1,6 @@
-//! A registry with moods: a front that lets a request through, refuses it, or changes what comes back.
+//! A registry proxy that forwards, rejects or modifies each request as a callback of the test decides.
 //!
-//! The test decides for each request by a function, which is asked in the order in which requests come.
+//! The callback sees the requests in order of arrival.
 
 use std::sync::Arc;
 
@@ -13,37 +13,37 @@ use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse as _, Response};
 use tokio::net::TcpListener;
 
-/// What is done with a request.
+/// What the proxy does with a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Mood {
-    /// It is passed on.
+    /// Forwards it.
     Fair,
-    /// It is answered with this status and header, and its body is not read.
+    /// Responds with this status and header, without reading the body.
     Refuse(StatusCode, Option<(&'static str, String)>),
-    /// It is passed on without its query, so that a mount becomes an upload.
+    /// Forwards it without its query, which turns a blob mount into an upload.
     Forgetful,
-    /// It is passed on, and one bit of the answer's body is turned.
+    /// Forwards it, and flips one bit of the response body.
     Damaging,
-    /// It is passed on, and a 200 of more than 1 MiB breaks off after half of its body.
+    /// Forwards it, and aborts a 200 response of more than 1 MiB halfway.
     Truncating,
-    /// It is passed on, and the answer gets this header.
+    /// Forwards it, and adds this header to the response.
     Adding(&'static str, &'static str),
 }
 
-/// A request as the test sees it.
+/// A request as the callback sees it.
 #[derive(Debug)]
 pub struct Asked<'r> {
-    /// The verb.
+    /// The method.
     pub method: &'r Method,
-    /// Where it goes, with its query.
+    /// The path and query.
     pub uri: &'r Uri,
-    /// Bytes of its body; `u64::MAX` if it has one and does not tell.
+    /// The body length; `u64::MAX` for a chunked body.
     pub length: u64,
 }
 
 type Decide = dyn Fn(&Asked<'_>) -> Mood + Send + Sync;
 
-/// The front; it ends with the runtime that it was started on.
+/// The proxy. It stops with its runtime.
 #[derive(Debug)]
 pub struct Moody {
     /// `host:port`, plain HTTP.
@@ -57,8 +57,7 @@ struct Inner {
 }
 
 impl Moody {
-    /// Puts a front before the registry at `upstream` (`host:port`, plain HTTP). It says where uploads go in relative
-    /// terms, as some registries do.
+    /// Starts a proxy for the registry at `upstream` (`host:port`, plain HTTP). It makes upload locations relative, as some registries do.
     pub async fn start(upstream: &str, decide: impl Fn(&Asked<'_>) -> Mood + Send + Sync + 'static) -> Result<Self> {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await?;
         let host = listener.local_addr()?.to_string();
@@ -91,7 +90,7 @@ async fn answer(State(inner): State<Arc<Inner>>, request: Request) -> Response {
     }
 }
 
-/// Passes a request on to `upstream`, and its answer back.
+/// Forwards a request to `upstream` and returns the response.
 pub(crate) async fn pass_on(http: &reqwest::Client, upstream: &str, request: Request, mood: &Mood) -> Result<Response> {
     let (head, body) = request.into_parts();
     let path = match mood {

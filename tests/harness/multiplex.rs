@@ -1,4 +1,4 @@
-//! A store that speaks HTTP/2 over TLS, in good temper or in a bad one.
+//! An HTTP/2 server over TLS, with fault injection.
 
 use std::io;
 use std::net::SocketAddr;
@@ -16,15 +16,14 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::manner::Temper;
 
-/// Decides about one request.
+/// The application behind the server.
 pub(crate) trait Host: Send + Sync + 'static {
-    /// Returns how it is met.
+    /// Returns the fault for the next request.
     fn temper(&self) -> Temper;
-    /// Answers it, if it is answered at all.
     fn answer(self: Arc<Self>, request: Request) -> impl Future<Output = Response<Body>> + Send;
 }
 
-/// Listens, until the runtime ends.
+/// Listens until the runtime stops.
 pub(crate) async fn listen<H: Host>(acceptor: TlsAcceptor, host: Arc<H>) -> io::Result<SocketAddr> {
     let listener = TcpListener::bind(("127.0.0.1", 0)).await?;
     let address = listener.local_addr()?;
@@ -55,7 +54,7 @@ async fn send<H: Host>(
     mut to: SendResponse<Bytes>,
     temper: Temper,
 ) {
-    // Readers of blobs send no body.
+    // Blob requests have no body.
     let (head, mut body) = host.answer(request.map(|_| Body::empty())).await.map(Body::into_data_stream).into_parts();
     let Ok(mut stream) = to.send_response(Response::from_parts(head, ()), false) else { return };
     while let Some(Ok(mut piece)) = body.next().await {
@@ -67,12 +66,12 @@ async fn send<H: Host>(
             }
         }
         if temper == Temper::ResetsBodies {
-            // After the bytes, not instead of them.
+            // Let the data arrive before the reset.
             tokio::time::sleep(Duration::from_millis(50)).await;
             stream.send_reset(Reason::INTERNAL_ERROR);
             return;
         }
     }
-    // It fails where the reader is gone.
+    // Fails if the client has disconnected.
     drop(stream.send_data(Bytes::new(), true));
 }

@@ -1,4 +1,4 @@
-//! A node: its mirror, its snapshotter with nydusd below it, and its containerd.
+//! A node: mirror, snapshotter with nydusd, and containerd.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,54 +11,54 @@ use serde_json::{Value, json};
 use crate::containerd::{Containerd, Options};
 use crate::process::{Process, READY, end_all_below, free_port, run, shoal};
 
-/// How a node is set up.
+/// The configuration of a node.
 #[derive(Debug, Clone)]
 pub struct Setup {
     /// The registry (`host:port`, plain HTTP unless it is private).
     pub registry: String,
-    /// Present if the registry has TLS and wants credentials.
+    /// Set if the registry uses TLS and requires credentials.
     pub private: Option<Private>,
     /// nydusd's `read_deadline`, if not the default.
     pub read_deadline: Option<u64>,
     /// The pod's pause image.
     pub pause: String,
-    /// URLs of other nodes' mirrors, asked before the registry.
+    /// URLs of other nodes' mirrors, tried before the registry.
     pub upstream_mirrors: Vec<String>,
-    /// Present if the node is one of a swarm; its containerd asks the mirror first then.
+    /// Set if the node joins a P2P cluster. Its containerd then pulls through the mirror.
     pub member: Option<Member>,
     /// The snapshotter that CRI uses.
     pub cri_snapshotter: &'static str,
     /// containerd's binary, if not the one on `PATH`.
     pub containerd: Option<PathBuf>,
-    /// Whether nydusd fetches whole images in the background, not only what their lists name and earlier starts have read.
+    /// Whether nydusd prefetches whole images, in addition to prefetch tables and profiles.
     pub prefetch: bool,
-    /// Whether each image has a nydusd of its own.
+    /// Whether each image has a dedicated nydusd.
     pub dedicated: bool,
     /// Whether the snapshotter serves kubelet's image service, on its own socket.
     pub image_service: bool,
-    /// Bytes that the mirror keeps, if not the default.
+    /// The mirror's quota in bytes, if not the default.
     pub mirror_quota: Option<u64>,
-    /// Variables for the mirror and the snapshotter, which hands them on to nydusd.
+    /// Environment of the mirror and the snapshotter; nydusd inherits it.
     pub environment: Vec<(String, String)>,
-    /// Whether nydusd asks the registry and not the node's mirror.
+    /// Whether nydusd bypasses the node's mirror.
     pub direct: bool,
-    /// Of the snapshotter and nydusd.
+    /// Log level of the snapshotter and nydusd.
     pub log_level: &'static str,
-    /// Programs that take the place of ours.
+    /// Binaries that replace those of this workspace.
     pub rival: Option<Rival>,
 }
 
-/// Another snapshotter with its nydusd, which understand the same configuration.
+/// Another snapshotter and nydusd that accept the same configuration.
 #[derive(Debug, Clone)]
 pub struct Rival {
-    /// The program in the place of `containerd-nydus-grpc`.
+    /// Replaces `containerd-nydus-grpc`.
     pub snapshotter: PathBuf,
-    /// The program in the place of `nydusd`.
+    /// Replaces `nydusd`.
     pub nydusd: PathBuf,
 }
 
 impl Setup {
-    /// The usual node: containerd with our snapshotter, for a plain registry, with a given pause image.
+    /// Returns the default setup for a plain HTTP registry and a pause image.
     pub fn new(registry: impl Into<String>, pause: impl Into<String>) -> Self {
         Self {
             registry: registry.into(),
@@ -80,7 +80,7 @@ impl Setup {
         }
     }
 
-    /// Starts a containerd alone, for plain images on its own overlayfs.
+    /// Starts only a containerd with overlayfs, for plain images.
     pub fn plain_containerd(&self, dir: &Path) -> Result<Containerd> {
         let options =
             Options { pause: self.pause.clone(), binary: self.containerd.clone(), ..Options::plain(&self.registry) };
@@ -88,40 +88,40 @@ impl Setup {
     }
 }
 
-/// A node's place in a swarm.
+/// A node's `[swarm]` settings.
 #[derive(Debug, Clone)]
 pub struct Member {
-    /// The file with the cluster's key.
+    /// The cluster key file.
     pub key: PathBuf,
-    /// Where it listens for members.
+    /// The address for peer requests.
     pub listen: String,
-    /// Where it listens for gossip.
+    /// The address for gossip.
     pub gossip: String,
-    /// Where other members listen.
+    /// The addresses of other members.
     pub seeds: Vec<String>,
 }
 
-/// What a node is told about a private registry.
+/// A node's settings for a private registry.
 #[derive(Debug, Clone)]
 pub struct Private {
-    /// The authority that containerd believes.
+    /// The CA that containerd trusts.
     pub ca: PathBuf,
-    /// The authority that mirror and nydusd believe.
+    /// The CA that the mirror and nydusd trust.
     pub lazy_ca: PathBuf,
-    /// The folder of docker's configuration, which only the snapshotter is shown.
+    /// The snapshotter's `DOCKER_CONFIG`.
     pub docker_config: PathBuf,
 }
 
-/// A running node; everything ends when it is dropped.
+/// A running node. Dropping it stops all its processes.
 #[derive(Debug)]
 pub struct Node {
-    /// containerd; first, so that containers end before what they read from.
+    /// containerd. It is dropped first, so that containers stop before their file systems.
     pub containerd: Containerd,
     /// The snapshotter.
     pub snapshotter: Process,
     /// The mirror.
     pub mirror: Process,
-    /// The node's folder.
+    /// The node's directory.
     pub dir: PathBuf,
     /// URL of the node's mirror.
     pub mirror_url: String,
@@ -221,13 +221,13 @@ impl Node {
         })
     }
 
-    /// Starts the mirror again after it was stopped or killed.
+    /// Restarts the mirror after a stop or kill.
     pub fn restart_mirror(&mut self) -> Result<()> {
         self.mirror = start_mirror(&self.dir, &self.mirror_config, self.health, &self.environment)?;
         Ok(())
     }
 
-    /// Starts the snapshotter again after it was stopped or killed.
+    /// Restarts the snapshotter after a stop or kill.
     pub fn restart_snapshotter(&mut self) -> Result<()> {
         self.snapshotter = start_snapshotter(
             &self.program,
@@ -245,7 +245,7 @@ impl Node {
         dirs.flatten().filter_map(|dir| std::fs::read_to_string(dir.path().join("nydusd.log")).ok()).collect()
     }
 
-    /// Asks every nydusd of the node for `path` of its API and returns the answers.
+    /// Requests `path` from the API of every nydusd, and returns the responses.
     pub fn nydusd(&self, path: &str) -> Result<Vec<Value>> {
         let mut answers = Vec::new();
         for socket in self.nydusd_sockets() {
@@ -267,7 +267,7 @@ impl Node {
         crate::process::running_below("nydusd", &self.dir)
     }
 
-    /// Returns the processes that would start another nydusd if one died.
+    /// Returns the process ids of the failover holders.
     pub fn holder_pids(&self) -> Vec<Pid> {
         let mine = format!("{}/", self.dir.display());
         let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
@@ -299,7 +299,7 @@ impl Node {
 }
 
 impl Drop for Node {
-    /// A stopped snapshotter leaves nydusd alive, as it must; a test has to end it.
+    /// nydusd outlives the snapshotter by design, so it is killed separately.
     fn drop(&mut self) {
         if let Err(error) = self.containerd.end_containers() {
             println!("could not end the containers of {}: {error:#}", self.dir.display());
@@ -313,7 +313,7 @@ impl Drop for Node {
     }
 }
 
-/// Starts a mirror that answers on the port `health` once it is ready.
+/// Starts a mirror and waits until the port `health` accepts connections.
 pub fn start_mirror(dir: &Path, config: &Path, health: u16, environment: &[(String, String)]) -> Result<Process> {
     let mut command = Command::new(shoal("nydus-p2p")?);
     command.arg("--config").arg(config).envs(environment.iter().cloned());
@@ -340,7 +340,7 @@ fn start_snapshotter(
     Ok(snapshotter)
 }
 
-/// The template that users write, as the guide shows it.
+/// Returns the nydusd template of the Dragonfly guide, adapted to `setup`.
 fn nydusd_config(dir: &Path, mirror: &str, health: u16, setup: &Setup) -> Value {
     let mut config = json!({
         "device": {

@@ -1,4 +1,4 @@
-//! Odd forms of an answer with a blob's bytes, of which some are right and some are not.
+//! Unusual blob responses, both valid and invalid.
 
 use axum::body::{Body, Bytes};
 use axum::http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE};
@@ -6,40 +6,39 @@ use axum::http::{HeaderValue, StatusCode, Version};
 use axum::response::{IntoResponse as _, Response};
 use futures::stream;
 
-/// What is odd.
+/// A modification of a blob response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Oddity {
-    /// A page for people, with 200.
+    /// An HTML page with status 200.
     Html,
-    /// It says that its body is compressed.
+    /// `Content-Encoding: gzip` on an unchanged body.
     Encoded,
-    /// It does not say which part of the blob it is.
+    /// No `Content-Range`.
     NoContentRange,
-    /// It says that it is another part.
+    /// A `Content-Range` of other bytes.
     OtherContentRange,
-    /// Its body comes in chunks, without a length before it.
+    /// A chunked body without `Content-Length`.
     Chunked,
-    /// Its body has no length and ends with the connection.
+    /// A body without a length that ends when the connection closes.
     UntilClose,
-    /// Its body never ends.
+    /// A body that never ends.
     Endless,
-    /// It is the whole blob, whatever was asked for. The front sees to that.
+    /// The whole blob, ignoring `Range`. The proxy implements this one.
     Whole,
-    /// It names another digest than the blob's.
+    /// A wrong `Docker-Content-Digest`.
     OtherDigest,
-    /// It names no digest.
+    /// No `Docker-Content-Digest`.
     NoDigest,
-    /// To HEAD it says that this is not allowed; all else is well.
+    /// Status 405 for HEAD.
     NoHead,
-    /// To HEAD it tells no length; all else is well.
+    /// No `Content-Length` for HEAD.
     NoLength,
 }
 
-/// What registries tell of what they give.
 const DIGEST: &str = "docker-content-digest";
 
 impl Oddity {
-    /// Makes a good answer odd.
+    /// Applies the quirk to a correct response.
     pub(crate) fn of(self, mut answer: Response) -> Response {
         match self {
             Self::Html => return ([(CONTENT_TYPE, "text/html")], "<html>please log in</html>").into_response(),
@@ -52,7 +51,7 @@ impl Oddity {
             Self::Chunked => drop(answer.headers_mut().remove(CONTENT_LENGTH)),
             Self::UntilClose => {
                 answer.headers_mut().remove(CONTENT_LENGTH);
-                // An answer of that version has no chunks.
+                // HTTP/1.0 has no chunked encoding.
                 *answer.version_mut() = Version::HTTP_10;
             }
             Self::Endless => {
@@ -75,7 +74,7 @@ impl Oddity {
         answer
     }
 
-    /// Whether only HEAD meets it.
+    /// Whether it affects only HEAD requests.
     pub(crate) fn is_of_heads(self) -> bool {
         matches!(self, Self::NoHead | Self::NoLength)
     }

@@ -1,5 +1,4 @@
-//! Readers that share no code with us: python written from the format's description, fsck.erofs, and the
-//! kernel's own EROFS.
+//! Independent readers: Python scripts written from the format description, fsck.erofs, and the kernel's EROFS.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -13,13 +12,13 @@ fn script(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("oracle").join(name)
 }
 
-/// Returns a python with the modules `blake3` and `cryptography`, in a virtual environment beside the build's own files.
+/// Returns a Python with `blake3` and `cryptography`, from a virtual environment in the target directory.
 fn python() -> Result<PathBuf> {
     let target = std::env::current_exe()?;
     let target = target.ancestors().nth(3).context("tests lie three folders below the target folder")?;
     let python = target.join("oracle/bin/python3");
     let ready = || run(Command::new(&python).args(["-c", "import blake3, cryptography"])).is_ok();
-    // Two tests may come here at once; the second waits for the first.
+    // Serializes the installation between concurrent tests.
     let lock = std::fs::File::create(target.join("oracle.lock"))?;
     lock.lock()?;
     if !ready() {
@@ -38,14 +37,13 @@ fn python() -> Result<PathBuf> {
     Ok(python)
 }
 
-/// Lists a tree the way `verify` wants to have it; the image's own file if `to` is given.
+/// Writes the manifest of a tree to `to`, in the format that [`verify`] reads.
 pub fn manifest(root: &Path, to: &Path) -> Result<()> {
     std::fs::write(to, run(Command::new(python()?).arg(script("manifest.py")).arg(root))?)?;
     Ok(())
 }
 
-/// Reads an image independently: every digest, attribute and byte against a manifest. `known` names the
-/// differences that are expected, as `key` or `key:/path`.
+/// Checks every digest, attribute and byte of an image against a manifest. `known` lists the expected differences, as `key` or `key:/path`.
 pub fn verify(bootstrap: &Path, blobs: &Path, manifest: &Path, known: &str) -> Result<String> {
     run(Command::new(python()?).arg(script("verify.py")).arg(bootstrap).arg(blobs).arg(manifest).arg(known))
 }
@@ -55,7 +53,7 @@ pub fn sections(blob: &Path) -> Result<String> {
     run(Command::new(python()?).arg(script("extract.py")).arg(blob))
 }
 
-/// Recomputes every inode's place.
+/// Recomputes the position of every inode and compares it with the bootstrap.
 pub fn layout(bootstrap: &Path) -> Result<String> {
     run(Command::new(python()?).arg(script("layout_check.py")).arg(bootstrap))
 }

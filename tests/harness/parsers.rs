@@ -1,5 +1,6 @@
-//! Everything that reads strangers' bytes, each as a function of bytes: what fuzzing calls, and what its corpora are
-//! replayed through. None of them may panic, hang or take memory without bound, whatever it is given.
+//! Fuzz targets for all parsers of untrusted bytes. The corpus tests replay their inputs through the same functions.
+//!
+//! No input may cause a panic, a hang or unbounded memory use.
 
 use std::io::Cursor;
 use std::path::Path;
@@ -28,10 +29,10 @@ use nydusd::api::server;
 use nydusd::api::types::MountRequest;
 use nydusd::config::template::Template;
 
-/// A parser.
+/// A fuzz target.
 pub type Parser = fn(&[u8]);
 
-/// All of them, by name.
+/// All targets, by name.
 pub const ALL: &[(&str, Parser)] = &[
     ("bootstrap", bootstrap),
     ("blob-table", blob_table),
@@ -49,12 +50,12 @@ pub const ALL: &[(&str, Parser)] = &[
     ("request", nydus_backend::mirror::read_head),
 ];
 
-/// Returns the parser of a name.
+/// Returns the target with this name.
 pub fn named(name: &str) -> Option<Parser> {
     ALL.iter().find(|(known, _)| *known == name).map(|(_, parser)| *parser)
 }
 
-/// Any bytes as a bootstrap: all of it is read, and what can be read can be written.
+/// Reads all of a bootstrap, and writes it back in both versions.
 fn bootstrap(bytes: &[u8]) {
     let Ok(bootstrap) = Bootstrap::open(bytes) else { return };
     let blobs = 0..u16::try_from(bootstrap.blobs().len()).unwrap_or(u16::MAX);
@@ -81,7 +82,7 @@ fn bootstrap(bytes: &[u8]) {
     }
 }
 
-/// Eight bytes as what an image says of a blob; half of the others as its chunk table, half as the stored bytes of chunks.
+/// Input: eight bytes of blob metadata, then one half chunk table and one half stored chunks.
 fn blob_table(bytes: &[u8]) {
     let Some((words, rest)) = bytes.split_first_chunk::<8>() else { return };
     let (table, stored) = rest.split_at(rest.len() / 2);
@@ -91,7 +92,7 @@ fn blob_table(bytes: &[u8]) {
     info.chunk_count = u32::from(words[3]);
     let plain_size = u64::from(u32::from_le_bytes([words[4], words[5], words[6], words[7]]));
     info.table = Some(TableLocation { stored: 0..table.len() as u64, plain_size, compressor });
-    // The header must name the same numbers: a fuzzer would not guess them.
+    // The header must repeat these values, which a fuzzer would not guess.
     let mut header = vec![0; usize::try_from(TABLE_HEADER_SIZE).expect("it is a page")];
     header[..4].copy_from_slice(&0xb10b_b10b_u32.to_le_bytes());
     header[4092..].copy_from_slice(&0xb10b_b10b_u32.to_le_bytes());
@@ -113,7 +114,7 @@ fn blob_table(bytes: &[u8]) {
     }
 }
 
-/// Any bytes as a table of contents, and as a blob that ends in one.
+/// Parses the input as a TOC, and as a blob that ends in one.
 fn toc(bytes: &[u8]) {
     let _ = Toc::parse(bytes);
     let mut blob = Cursor::new(bytes);
@@ -121,7 +122,7 @@ fn toc(bytes: &[u8]) {
     let _ = section::read_bootstrap(&mut blob);
 }
 
-/// Any bytes as a layer's tar, unpacked by each set of rules.
+/// Unpacks the input as a layer tar under each set of rules.
 fn tar(bytes: &[u8]) {
     for rules in [Rules::Lowest, Rules::Upper, Rules::Alone] {
         let mut archive = Archive::new(bytes);
@@ -133,7 +134,7 @@ fn tar(bytes: &[u8]) {
             if builder.add(entry, body).is_err() {
                 break;
             }
-            // A sparse file may have more zeros than there is time: some are enough.
+            // A sparse file may be too large to read in time.
             let mut buffer = [0; 4096];
             for _ in 0..16 {
                 if !matches!(archive.read_body(&mut buffer), Ok(read) if read > 0) {
@@ -145,7 +146,7 @@ fn tar(bytes: &[u8]) {
     }
 }
 
-/// Any bytes as an original layer, gzip or plain, whose files stay where they are: what is found in it is found again.
+/// Indexes the input as a gzip or plain layer, and checks that the chunks decode at their recorded positions.
 fn layer(bytes: &[u8]) {
     let Ok(referred) = reference::read(bytes, Rules::Upper, 4096) else { return };
     let chunks = reference::with_points(&referred.reference.chunks, &referred.reference.points);
@@ -156,8 +157,7 @@ fn layer(bytes: &[u8]) {
     }
 }
 
-/// Any bytes as the end of an eStargz layer, as the gzip member of its table of contents, and as the table itself, of which an
-/// image is made.
+/// Parses the input as the end of an eStargz layer, as the gzip member of a TOC, and as a TOC, from which it builds an image.
 fn estargz(bytes: &[u8]) {
     let size = bytes.len() as u64;
     let footer = &bytes[bytes.len().saturating_sub(usize::try_from(ends::FOOTER_SIZE).expect("51"))..];
@@ -181,7 +181,7 @@ fn estargz(bytes: &[u8]) {
     }
 }
 
-/// Six bytes as what is known of a point in a gzip stream, the others as its dictionary and as the stream from there on.
+/// Input: six bytes of access point metadata, then the dictionary and the gzip stream from that point.
 fn zran(bytes: &[u8]) {
     let Some((words, rest)) = bytes.split_first_chunk::<6>() else { return };
     let (dictionary, stored) = rest.split_at(rest.len().min(usize::from(u16::from_le_bytes([words[2], words[3]]))));
@@ -198,7 +198,7 @@ fn zran(bytes: &[u8]) {
     let _ = Verified::trusting(&part(codec, Container::Point(point), plain_size, stored), stored);
 }
 
-/// Four bytes as what is known of a batch, the others as its stored bytes.
+/// Input: four bytes of batch metadata, then the stored bytes.
 fn batch(bytes: &[u8]) {
     let Some((words, stored)) = bytes.split_first_chunk::<4>() else { return };
     let batch = Batch {
@@ -212,7 +212,7 @@ fn batch(bytes: &[u8]) {
     let _ = Verified::trusting(&part(codec, container, u32::from(words[3]) + 1, stored), stored);
 }
 
-/// A chunk that is a part of something larger.
+/// Returns a chunk inside `container`.
 fn part(codec: Codec, container: Container, plain_size: u32, stored: &[u8]) -> Chunk {
     Chunk {
         index: ChunkIndex(0),
@@ -227,7 +227,7 @@ fn part(codec: Codec, container: Container, plain_size: u32, stored: &[u8]) -> C
     }
 }
 
-/// Lines of `key=value` as a snapshot's labels. A key of one digit is one of those that mean something.
+/// Parses `key=value` lines as snapshot labels. A digit as key selects a known label.
 fn labels(bytes: &[u8]) {
     let known = [
         labels::TARGET,
@@ -250,7 +250,7 @@ fn labels(bytes: &[u8]) {
     let _ = labels::data_blob(&all);
 }
 
-/// Any text as each configuration file: nydusd's, the snapshotter's template and own, the mirror's.
+/// Parses the input as nydusd's configuration, as a template, and as the configurations of snapshotter and mirror.
 fn config(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     let path = Path::new("/etc/nydus/config");
@@ -270,7 +270,7 @@ fn config(bytes: &[u8]) {
     let _ = nydus_backend::mirror::config::Config::parse(text, path).and_then(|config| config.checked());
 }
 
-/// The first line as `METHOD TARGET`, the rest as the body of a request to nydusd; the configuration in a mount is read too.
+/// Input: a line `METHOD TARGET`, then the body of a nydusd API request. The configuration of a mount request is parsed too.
 fn api(bytes: &[u8]) {
     let line = bytes.iter().position(|&byte| byte == b'\n').unwrap_or(bytes.len());
     let (head, body) = (&bytes[..line], bytes.get(line + 1..).unwrap_or_default());
@@ -284,7 +284,7 @@ fn api(bytes: &[u8]) {
     }
 }
 
-/// What comes in at a node's ports; the first byte says through which.
+/// Parses the input as a cluster protocol message; the first byte selects the protocol.
 fn node(bytes: &[u8]) {
     let Some((port, bytes)) = bytes.split_first() else { return };
     match port % 5 {
@@ -296,7 +296,7 @@ fn node(bytes: &[u8]) {
     }
 }
 
-/// Any bytes as each message between members of a swarm: what can be read is written the same again.
+/// Decodes the input as each peer message, and checks the round trip.
 fn swarm(bytes: &[u8]) {
     fn read<M: Message + PartialEq + std::fmt::Debug>(bytes: &[u8]) {
         if let Ok(message) = M::decode(bytes) {

@@ -1,4 +1,4 @@
-//! Programs that run beside a test, and what they wrote.
+//! Child processes of tests, and their logs.
 
 use std::fs::{self, File};
 use std::io;
@@ -16,10 +16,10 @@ use anyhow::{Context, Result, bail};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-/// How long a program may take until it is ready: on a machine that is busy with something else, too.
+/// How long a program may take to become ready, even on a loaded machine.
 pub const READY: Duration = Duration::from_secs(120);
 
-/// A running program; ended when dropped.
+/// A running program. Dropping it stops the process.
 #[derive(Debug)]
 pub struct Process {
     name: String,
@@ -39,7 +39,7 @@ impl Process {
             .stdin(Stdio::null())
             .stdout(out.try_clone()?)
             .stderr(out)
-            // Ctrl-C is for the one that started it: it takes this down in the right order.
+            // Only the parent gets Ctrl-C, so that it can stop its children in order.
             .process_group(0)
             .spawn()
             .with_context(|| format!("starting {name} ({:?})", command.get_program()))?;
@@ -51,17 +51,17 @@ impl Process {
         Pid::from_raw(i32::try_from(self.child.id()).expect("process ids fit an i32"))
     }
 
-    /// Returns whether it has not ended.
+    /// Returns whether it is still running.
     pub fn is_running(&mut self) -> bool {
         matches!(self.child.try_wait(), Ok(None))
     }
 
-    /// Returns what it wrote.
+    /// Returns its output so far.
     pub fn log(&self) -> String {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    /// Waits until `ready` says yes. Fails when the program ends first or `limit` passes, with the end of its log.
+    /// Waits until `ready` returns true. Fails with the tail of the log if the program exits or `limit` passes.
     pub fn wait_until(&mut self, limit: Duration, mut ready: impl FnMut() -> bool) -> Result<()> {
         let begin = Instant::now();
         loop {
@@ -78,13 +78,13 @@ impl Process {
         }
     }
 
-    /// Kills it as a crash would.
+    /// Kills it with SIGKILL.
     pub fn crash(&mut self) -> io::Result<()> {
         self.child.kill()?;
         self.child.wait().map(drop)
     }
 
-    /// Asks it to stop and waits; kills it after `limit`. Returns whether it stopped by itself.
+    /// Sends SIGTERM, and SIGKILL after `limit`. Returns whether SIGTERM was enough.
     pub fn stop(&mut self, limit: Duration) -> io::Result<bool> {
         if self.child.try_wait()?.is_some() {
             return Ok(true);
@@ -116,12 +116,12 @@ impl Drop for Process {
     }
 }
 
-/// Returns the processor time that a process has used.
+/// Returns the CPU time that a process has used.
 pub fn cpu_seconds(pid: Pid) -> Result<f64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
     let fields = stat.rsplit(") ").next().unwrap_or_default();
     let ticks: Vec<f64> = fields.split(' ').skip(11).take(2).filter_map(|field| field.parse().ok()).collect();
-    // The kernel tells times to programs in hundredths of a second, whatever it counts in itself.
+    // `USER_HZ` is 100 regardless of the kernel's tick rate.
     Ok(ticks.iter().sum::<f64>() / 100.0)
 }
 
@@ -134,8 +134,8 @@ pub(crate) fn running_below(program: &str, dir: &Path) -> Vec<Pid> {
     found.into_iter().map(Pid::from_raw).collect()
 }
 
-/// Ends the processes that the programs of a test started: those whose command line names something below `dir`, holders of nydusd, and those
-/// whose root file system is made of something below it, which are the containers.
+/// Kills the processes that belong to `dir`: those with a path below it on their command line, their failover holders, and containers whose
+/// root file system is built from it.
 pub fn end_all_below(dir: &Path) {
     let dir = format!("{}/", dir.display());
     let me = std::process::id().to_string();
@@ -159,38 +159,38 @@ pub fn end_all_below(dir: &Path) {
     }
 }
 
-/// Returns whether a process would start another nydusd in the place of one that was started for something below `dir`.
+/// Returns whether a process is the failover holder of a nydusd below `dir`.
 fn is_holder_below(process: &Path, dir: &str) -> bool {
     let read = |name| fs::read(process.join(name)).unwrap_or_default();
     read("comm") == b"nydus-holder\n" && String::from_utf8_lossy(&read("environ")).contains(dir)
 }
 
-/// Returns whether what a process has mounted at `/` names `dir`, as the overlay of a container does.
+/// Returns whether a process's root mount refers to `dir`, as the overlay of a container does.
 fn has_root_below(process: &Path, dir: &str) -> bool {
     let table = fs::read_to_string(process.join("mountinfo")).unwrap_or_default();
     table.lines().any(|line| line.split(' ').nth(4) == Some("/") && line.contains(dir))
 }
 
-/// Returns a binary of this workspace, built beside the running one.
+/// Returns the path of a workspace binary, next to the running executable.
 pub fn shoal(name: &str) -> Result<PathBuf> {
     let me = std::env::current_exe()?;
     let found = me.ancestors().skip(1).take(2).map(|dir| dir.join(name)).find(|file| file.is_file());
     found.with_context(|| format!("`{name}` is not built; run `cargo build --workspace --bins` first"))
 }
 
-/// Returns the folder of this workspace's binaries.
+/// Returns the directory of the workspace's binaries.
 pub fn programs() -> Result<PathBuf> {
     Ok(shoal("nydus-p2p")?.parent().context("a program lies in a folder")?.to_owned())
 }
 
-/// Returns the name of cargo's folder for the profile that the binaries were built with: `debug`, `release`, `demo`.
+/// Returns the directory name of the binaries' cargo profile: `debug`, `release` or `demo`.
 pub fn profile() -> Result<String> {
     let program = shoal("nydusd")?;
     let folder = program.parent().and_then(Path::file_name).context("a program lies in a folder")?;
     Ok(folder.to_string_lossy().into_owned())
 }
 
-/// Runs a command to its end and returns what it printed.
+/// Runs a command and returns its standard output. Fails unless it succeeds.
 pub fn run(command: &mut Command) -> Result<String> {
     let output =
         command.stdin(Stdio::null()).output().with_context(|| format!("starting {:?}", command.get_program()))?;
@@ -206,15 +206,15 @@ pub(crate) fn reserve(name: &str) -> Option<UnixListener> {
     UnixListener::bind_addr(&SocketAddr::from_abstract_name(format!("shoal-{name}")).ok()?).ok()
 }
 
-/// Returns a port that stays free for its program, also across restarts: it lies below those that the kernel hands out, in a block that
-/// this process has reserved against other tests.
+/// Returns a port that stays free even while its program restarts: it is below the ephemeral range, in a block that this process has
+/// reserved.
 pub fn free_port() -> io::Result<u16> {
     const BLOCK: u16 = 64;
     static RESERVED: Mutex<(Vec<UnixListener>, Range<u16>)> = Mutex::new((Vec::new(), 0..0));
     let (locks, ports) = &mut *RESERVED.lock().unwrap_or_else(PoisonError::into_inner);
     let mut blocks = (12_000..32_000).step_by(BLOCK.into());
     loop {
-        // Not by listening: a child that another thread forks just then would hold the port for a moment.
+        // Probe by connecting: a listener could leak into a child that another thread is forking, and block the port briefly.
         if let Some(port) = ports.find(|port| TcpStream::connect(("127.0.0.1", *port)).is_err()) {
             return Ok(port);
         }

@@ -1,10 +1,10 @@
-//! An HTTP proxy as companies have one: it is asked to connect somewhere, and notes where.
+//! An HTTP CONNECT proxy that records the requested hosts.
 
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// A proxy that leads every tunnel to one place, whatever name was asked for; it ends with the process.
+/// A proxy that connects every tunnel to one target. It runs until the process exits.
 #[derive(Debug)]
 pub struct Proxy {
     /// `host:port`.
@@ -13,20 +13,20 @@ pub struct Proxy {
     state: Arc<Mutex<State>>,
 }
 
-/// What it does with those who come.
+/// How the proxy treats new connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum State {
-    /// Lets them through.
+    /// Opens the tunnel.
     #[default]
     Works,
-    /// Answers that it does not.
+    /// Responds with 403.
     Refuses,
-    /// Ends the connection without a word.
+    /// Closes the connection without a response.
     Dead,
 }
 
 impl Proxy {
-    /// Starts to listen; all tunnels lead to `target` (`host:port`).
+    /// Starts a proxy whose tunnels lead to `target` (`host:port`).
     pub fn start(target: &str) -> io::Result<Self> {
         let listener = TcpListener::bind(("127.0.0.1", 0))?;
         let host = listener.local_addr()?.to_string();
@@ -43,12 +43,12 @@ impl Proxy {
         Ok(Self { host, asked, state })
     }
 
-    /// Changes what it does with those who come from now on.
+    /// Sets the state for new connections.
     pub fn set(&self, state: State) {
         *self.state.lock().unwrap_or_else(PoisonError::into_inner) = state;
     }
 
-    /// Returns the hosts that were asked for, in order.
+    /// Returns the requested hosts, in order.
     pub fn asked(&self) -> Vec<String> {
         self.asked.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -69,7 +69,7 @@ fn tunnel(mut client: TcpStream, target: &str, asked: &Mutex<Vec<String>>, state
         State::Refuses => return client.write_all(b"HTTP/1.1 403 Forbidden\r\nContent-Length: 0\r\n\r\n"),
         State::Dead => return client.shutdown(Shutdown::Both),
     }
-    // A client that wants a tunnel sends nothing before it has one, so nothing is left in the buffer.
+    // A client sends nothing before the tunnel is established, so the buffer is empty.
     client.write_all(b"HTTP/1.1 200 Connection established\r\n\r\n")?;
     let server = TcpStream::connect(target)?;
     let (mut up_from, mut up_to) = (client.try_clone()?, server.try_clone()?);

@@ -1,4 +1,4 @@
-//! Tars written block by block, so that they can hold what no sane archiver writes.
+//! Writes tars block by block, including malformed ones.
 
 /// One entry: its header, the extension headers before it and the bytes after it.
 #[derive(Debug, Clone)]
@@ -17,7 +17,6 @@ pub struct Entry {
     patches: Vec<(usize, Vec<u8>)>,
 }
 
-/// The time of entries that are given none.
 const TIME: u64 = 1_500_000_000;
 
 impl Entry {
@@ -63,13 +62,13 @@ impl Entry {
         self
     }
 
-    /// Sets what the header says of the size, whatever follows.
+    /// Sets the size field, regardless of the body.
     pub fn size(mut self, size: u64) -> Self {
         self.size = Some(size);
         self
     }
 
-    /// Sets the bytes that follow.
+    /// Sets the body.
     pub fn body(mut self, body: impl AsRef<[u8]>) -> Self {
         self.body = body.as_ref().to_vec();
         self
@@ -81,13 +80,13 @@ impl Entry {
         self
     }
 
-    /// Writes the header as before POSIX: without magic and device numbers.
+    /// Uses the V7 format, without magic and device numbers.
     pub fn v7(mut self) -> Self {
         (self.magic, self.device) = ([0; 8], None);
         self
     }
 
-    /// Writes the header as GNU does.
+    /// Uses the GNU magic.
     pub fn gnu(mut self) -> Self {
         self.magic = *b"ustar  \0";
         self
@@ -99,7 +98,7 @@ impl Entry {
         self
     }
 
-    /// Overwrites bytes of the header; the checksum is made to fit.
+    /// Overwrites bytes of the header before the checksum is computed.
     pub fn patch(mut self, at: usize, bytes: impl AsRef<[u8]>) -> Self {
         self.patches.push((at, bytes.as_ref().to_vec()));
         self
@@ -173,12 +172,12 @@ pub fn hardlink(name: impl AsRef<[u8]>, target: impl AsRef<[u8]>) -> Entry {
     Entry::new(b'1', name).to(target)
 }
 
-/// An empty file, as whiteouts are.
+/// An empty file, for use as a whiteout.
 pub fn gone(name: impl AsRef<[u8]>) -> Entry {
     file(name, "")
 }
 
-/// Writes a tar of `entries` without the blocks that end it.
+/// Writes a tar of `entries` without the end-of-archive blocks.
 pub fn unended(entries: &[Entry]) -> Vec<u8> {
     let mut out = Vec::new();
     entries.iter().for_each(|entry| entry.write(&mut out));

@@ -1,4 +1,4 @@
-//! A real registry: `docker-registry` on a port of its own.
+//! Registries and the proxies that inject faults in front of them. This file runs the real `docker-registry`.
 
 use std::path::Path;
 use std::process::Command;
@@ -23,7 +23,7 @@ impl Registry {
         Self::start_at(dir, free_port()?)
     }
 
-    /// Starts a registry on a given port, as a restart does.
+    /// Starts a registry on a given port, for restarts.
     pub fn start_at(dir: &Path, port: u16) -> Result<Self> {
         std::fs::create_dir_all(dir)?;
         let host = format!("127.0.0.1:{port}");

@@ -1,4 +1,4 @@
-//! Pulling and running, with nerdctl where it is installed and through CRI where it is not.
+//! Pulls and runs images with nerdctl if it is installed, and through CRI otherwise.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -27,7 +27,7 @@ enum Client {
 }
 
 impl Runner {
-    /// Connects to a containerd. What runs is killed when `interrupted` becomes true.
+    /// Connects to a containerd. Running commands are killed when `interrupted` becomes true.
     pub async fn new(
         containerd: &Containerd,
         snapshotter: &'static str,
@@ -41,7 +41,7 @@ impl Runner {
         Ok(Self { client, snapshotter, interrupted: Arc::clone(interrupted) })
     }
 
-    /// Names the client, for people.
+    /// Returns the client's display name.
     pub fn name(&self) -> &'static str {
         match self.client {
             Client::Nerdctl(_) => "nerdctl",
@@ -49,7 +49,7 @@ impl Runner {
         }
     }
 
-    /// Pulls the pod's pause image, so that no run is charged for it.
+    /// Pulls the pause image, so that no measurement includes it.
     pub async fn warm_up(&self, pause: &str) -> Result<()> {
         match &self.client {
             Client::Nerdctl(_) => Ok(()),
@@ -68,7 +68,7 @@ impl Runner {
         }
     }
 
-    /// Runs a command to its end, in two steps, and returns how long each of them took.
+    /// Creates and runs a container, and returns the duration of both steps.
     pub async fn time(&self, image: &str, command: &[String]) -> Result<Took> {
         let command: Vec<&str> = command.iter().map(String::as_str).collect();
         let name = format!("time-{}", std::time::UNIX_EPOCH.elapsed().context("the clock is before 1970")?.as_nanos());
@@ -99,7 +99,7 @@ impl Runner {
         }
     }
 
-    /// Runs a command to its end and returns what it printed.
+    /// Runs a command in a container and returns its output.
     pub async fn run(&self, image: &str, command: &[String]) -> Result<String> {
         let command: Vec<&str> = command.iter().map(String::as_str).collect();
         match &self.client {
@@ -119,16 +119,16 @@ impl Runner {
     }
 }
 
-/// How long a container took.
+/// The durations of a container run.
 #[derive(Debug, Clone, Copy)]
 pub struct Took {
-    /// To be made.
+    /// Creating the container.
     pub create: Duration,
-    /// From its start to the end of its command.
+    /// From its start until its command exits.
     pub answer: Duration,
 }
 
-/// Runs a command whose output the user sees.
+/// Runs a command with inherited output.
 pub fn run_visibly(mut command: Command, interrupted: &AtomicBool) -> Result<()> {
     command.stdin(Stdio::null());
     wait(command, interrupted).map(drop)

@@ -1,4 +1,4 @@
-//! A folder of one's own, with everything that was mounted below it taken down at the end.
+//! Temporary directories that unmount everything below them when dropped.
 
 use std::fs;
 use std::io;
@@ -6,25 +6,25 @@ use std::path::{Path, PathBuf};
 
 use nix::mount::{MntFlags, umount2};
 
-/// A temporary folder. Paths are short, because unix sockets lie in it.
+/// A temporary directory. Its path is short, because it holds Unix sockets.
 #[derive(Debug)]
 pub struct Scratch {
     path: PathBuf,
 }
 
 impl Scratch {
-    /// Makes a folder below `/tmp`.
+    /// Creates a directory below `/tmp`.
     pub fn new(purpose: &str) -> io::Result<Self> {
         let dir = tempfile::Builder::new().prefix(&format!("shoal-{purpose}-")).tempdir_in("/tmp")?;
         Ok(Self { path: dir.keep() })
     }
 
-    /// Returns the folder.
+    /// Returns its path.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Makes a folder in it and returns its path.
+    /// Creates a subdirectory and returns its path.
     pub fn dir(&self, name: &str) -> io::Result<PathBuf> {
         let path = self.path.join(name);
         fs::create_dir_all(&path)?;

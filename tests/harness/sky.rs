@@ -1,7 +1,7 @@
-//! The weather over a server of blobs: what an answer goes through before it reaches its reader.
+//! Fault injection for blob responses.
 //!
-//! The weather changes while answers are under way: a slow or a silent one goes on at full speed once it clears, as with a
-//! server that was overloaded or stopped.
+//! A change also affects responses in flight: a slow or hanging one continues at full speed when the fault is cleared, as with a server
+//! that was overloaded or stopped.
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,50 +16,50 @@ use tokio::sync::watch;
 
 use crate::oddity::Oddity;
 
-/// What every answer suffers.
+/// A fault that is applied to every response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Weather {
-    /// Nothing.
+    /// No fault.
     #[default]
     Clear,
-    /// It is this status instead.
+    /// This status instead of the response.
     Status(StatusCode),
-    /// It is 429, and asks for a pause of so many seconds.
+    /// 429 with this many seconds in `Retry-After`.
     TooMany(u64),
-    /// It ends after so many bytes of its body, with an error.
+    /// The body fails after this many bytes.
     Cut(usize),
-    /// Its body comes with so many bytes a second.
+    /// The body is limited to this many bytes per second.
     Slow(u64),
-    /// It does not come.
+    /// No response.
     Silent,
-    /// It is whole, well formed and a byte too short.
+    /// A well-formed response that is one byte too short.
     Short,
-    /// Some of its bytes are others.
+    /// Flipped bits in the body.
     Flipped(To),
-    /// It is 429, and asks for a pause until a date.
+    /// 429 with a date in `Retry-After`.
     TooManyUntilDate,
-    /// It is answered in an odd form.
+    /// A response with a quirk.
     Odd(Oddity),
 }
 
 impl Weather {
-    /// A 429 that asks for a pause of two seconds by naming their end.
+    /// Returns a 429 whose `Retry-After` is the date two seconds from now.
     pub(crate) fn too_many_until_date() -> Response {
         let date = httpdate::fmt_http_date(SystemTime::now() + Duration::from_secs(2));
         (StatusCode::TOO_MANY_REQUESTS, [(RETRY_AFTER, date)]).into_response()
     }
 }
 
-/// Whom the weather hits.
+/// The clients that a fault affects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum To {
-    /// Everybody.
+    /// All clients.
     All,
-    /// Mirrors only: those who ask them are given what they were given.
+    /// Only mirrors, which pass the bytes on to their clients.
     Mirrors,
 }
 
-/// The sky over one server.
+/// The fault injector of one server.
 #[derive(Debug, Default)]
 pub struct Sky {
     now: watch::Sender<Weather>,
@@ -68,27 +68,27 @@ pub struct Sky {
 }
 
 impl Sky {
-    /// Changes the weather.
+    /// Sets the fault.
     pub fn set(&self, weather: Weather) {
         self.now.send_replace(weather);
     }
 
-    /// Returns what it is now.
+    /// Returns the current fault.
     pub fn now(&self) -> Weather {
         *self.now.borrow()
     }
 
-    /// Returns how many answers for mirrors have met other weather than clear.
+    /// Returns how many responses to mirrors had a fault.
     pub fn met_by_mirrors(&self) -> u64 {
         self.met_by_mirrors.load(Ordering::Relaxed)
     }
 
-    /// Returns how many answers have met other weather than clear.
+    /// Returns how many responses had a fault.
     pub fn met(&self) -> u64 {
         self.met.load(Ordering::Relaxed)
     }
 
-    /// Sends an answer through it. `asked` are the headers of the request.
+    /// Applies the current fault to a response. `asked` are those of the request.
     pub async fn through(
         &self,
         method: &Method,
@@ -112,7 +112,7 @@ impl Sky {
             Weather::TooMany(seconds) => (StatusCode::TOO_MANY_REQUESTS, [(RETRY_AFTER, seconds)]).into_response(),
             Weather::Silent => {
                 let mut now = self.now.subscribe();
-                // It fails when the sky is gone, and nobody waits for an answer then.
+                // Fails only if the injector was dropped, and then no client is waiting.
                 drop(now.wait_for(|now| *now != Weather::Silent).await);
                 answer.await
             }
@@ -130,7 +130,7 @@ impl Sky {
     }
 }
 
-/// Whether a mirror asks, and no nydusd.
+/// Whether the request comes from a mirror.
 pub(crate) fn is_mirror(asked: &HeaderMap) -> bool {
     asked.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"nydus-p2p/"))
 }
@@ -185,7 +185,7 @@ fn slow(
     })
 }
 
-/// A length that agrees with the body, and with nothing else that the answer says.
+/// Removes the last byte and adjusts only `Content-Length`.
 async fn shorten(answer: Response) -> Response {
     let (mut head, body) = answer.into_parts();
     let Ok(bytes) = axum::body::to_bytes(body, 256 << 20).await else { return StatusCode::BAD_GATEWAY.into_response() };

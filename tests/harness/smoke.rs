@@ -1,5 +1,4 @@
-//! A small image with a little of everything: hard links, whiteouts, an opaque directory, a FIFO, set-uid,
-//! xattrs, long and non-UTF-8 names, and a shell to look at them with.
+//! A small image with hard links, whiteouts, an opaque directory, a FIFO, set-uid, xattrs, long and non-UTF-8 names, and a shell.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -13,13 +12,13 @@ use crate::needs::program;
 /// Size of `/data/random`, which spans several chunks of 1 MiB.
 pub const RANDOM_BYTES: usize = (3 << 20) + 1234;
 
-/// Checks what the layers must have made of the tree, and prints a line that ends in `checked`.
+/// A script that checks the merged tree, and prints a line that ends in `checked`.
 pub const CHECK: &str = "set -e; test ! -e /etc/deleted; test ! -e /opaque/old; test \"$(cat /opaque/new)\" = new; \
 test \"$(cat /etc/replaced)\" = third; test -p /data/fifo; test -u /bin/suid; \
 test \"$(cat /data/link)\" = \"$(cat /data/text)\"; test -d /replaced-by-dir; \
 n=$(find /data/small -type f | wc -l); test $n = 200; cat /data/small/* >/dev/null; echo \"$n files checked\"";
 
-/// The bytes of `/data/random`: not compressible, the same every time.
+/// Returns the content of `/data/random`: incompressible and deterministic.
 pub fn random() -> Vec<u8> {
     let mut state = 0x9E37_79B9_7F4A_7C15_u64;
     let mut bytes = Vec::with_capacity(RANDOM_BYTES + 8);
@@ -33,7 +32,7 @@ pub fn random() -> Vec<u8> {
     bytes
 }
 
-/// Makes the three layers as uncompressed tars.
+/// Builds the three layers as uncompressed tars.
 pub fn tars() -> Result<Vec<Vec<u8>>> {
     let busybox = std::fs::read(program("busybox").context("busybox-static is not installed")?)?;
 
@@ -82,17 +81,17 @@ pub fn tars() -> Result<Vec<Vec<u8>>> {
     three.file("opaque/new", 0o644, b"new\n")?;
     three.dir("replaced-by-dir", 0o755)?;
     three.file("replaced-by-dir/inner", 0o644, b"inner\n")?;
-    // No entries for the directories above: containerd makes or keeps them.
+    // The parent directories have no entries: containerd creates or keeps them.
     three.file("var/lib/implied/file", 0o644, b"implied\n")?;
     [one, two, three].into_iter().map(Tar::finish).collect()
 }
 
-/// Makes the three layers.
+/// Builds the three layers.
 pub fn layers() -> Result<Vec<Layer>> {
     tars()?.iter().map(|tar| Layer::new(tar)).collect()
 }
 
-/// Makes a layer of files below `/noise` that cannot be compressed.
+/// Builds a layer that splits `bytes` into files of `file` bytes below `/noise`.
 pub fn noise(name: &str, bytes: &[u8], file: usize) -> Result<Layer> {
     let mut tar = Tar::default();
     tar.dir("noise", 0o755)?;
@@ -144,7 +143,7 @@ impl Tar {
     }
 
     fn hard_link(&mut self, path: &str, target: &str) -> Result<()> {
-        // A hard link's header carries the attributes of the file; containerd gives them to the inode again.
+        // containerd applies the attributes in a hard link's header to the shared inode.
         let mut header = self.header(tar::EntryType::Link, 0o755, 0);
         if target == "data/text" {
             header.set_mode(0o644);

@@ -1,4 +1,4 @@
-//! The least that runs an image: containerd with our snapshotter, or with its own overlayfs for comparison.
+//! A minimal runtime: containerd with the nydus snapshotter, or with overlayfs as the control.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -19,45 +19,44 @@ use crate::process::{Process, READY, end_all_below, free_port, run, shoal};
 /// The namespace that CRI keeps its images in.
 const NAMESPACE: &str = "k8s.io";
 
-/// A running stack; everything ends when it is dropped.
+/// A running stack. Dropping it stops all its processes.
 #[derive(Debug)]
 pub struct Stack {
     /// containerd.
     pub containerd: Containerd,
-    /// Our snapshotter, unless this is the control.
+    /// The nydus snapshotter; `None` for the control.
     pub snapshotter: Option<Process>,
-    /// The mirror that containerd and nydusd ask first, if there is one.
+    /// The mirror of containerd and nydusd, if any.
     pub mirror: Option<Process>,
-    /// The port on which it says that it is well.
+    /// The mirror's health port.
     health: u16,
-    /// The folder of both.
+    /// The working directory.
     pub dir: PathBuf,
     name: &'static str,
 }
 
 impl Stack {
-    /// Starts containerd below `dir`, with our snapshotter unless `name` is `overlayfs`; images come from `registry`, over plain
-    /// HTTP. `binary` is a containerd that is not the system's.
+    /// Starts containerd in `dir` with the snapshotter `name` (`nydus` or `overlayfs`) and a plain HTTP `registry`. `binary` replaces the
+    /// installed containerd.
     pub fn start(dir: &Path, registry: &str, name: &'static str, binary: Option<PathBuf>) -> Result<Self> {
         let backend = json!({"type": "registry", "config": {"scheme": "http"}});
         Self::build(dir, registry, name, binary, backend, None)
     }
 
-    /// Starts containerd with our snapshotter, whose daemons find blobs in containerd's own store: only images that were
-    /// imported can run.
+    /// Starts a stack whose nydusd reads blobs from containerd's content store, so only imported images can run.
     pub fn of_imports(dir: &Path, binary: Option<PathBuf>) -> Result<Self> {
         let store = dir.join("ctd/root/io.containerd.content.v1.content/blobs/sha256");
         let backend = json!({"type": "localfs", "config": {"dir": store}});
         Self::build(dir, "registry.invalid", "nydus", binary, backend, None)
     }
 
-    /// Starts the system's containerd with our snapshotter and a mirror before the registry.
+    /// Starts a stack with a mirror.
     pub fn mirrored(dir: &Path, registry: &str) -> Result<Self> {
         let backend = json!({"type": "registry", "config": {"scheme": "http"}});
         Self::build(dir, registry, "nydus", None, backend, Some((free_port()?, free_port()?)))
     }
 
-    /// `mirror` are the ports of one: for requests and for its health.
+    /// `mirror` holds the request port and the health port.
     fn build(
         dir: &Path,
         registry: &str,
@@ -97,24 +96,24 @@ impl Stack {
         Ok(Self { containerd, snapshotter, mirror: process, health, dir: dir.to_owned(), name })
     }
 
-    /// Starts the mirror again after it was killed.
+    /// Restarts the mirror after a kill.
     pub fn restart_mirror(&mut self) -> Result<()> {
         self.mirror = Some(start_mirror(&self.dir, &mirror_config(&self.dir), self.health, &[])?);
         Ok(())
     }
 
-    /// Starts the snapshotter again after it was killed.
+    /// Restarts the snapshotter after a kill.
     pub fn restart_snapshotter(&mut self) -> Result<()> {
         self.snapshotter = Some(start_snapshotter(&self.dir)?);
         Ok(())
     }
 
-    /// Connects to CRI, which passes on what a lazy pull needs.
+    /// Connects to CRI, which passes the annotations that a lazy pull needs.
     pub async fn cri(&self) -> Result<Cri> {
         Cri::connect(&self.containerd.socket, &self.dir.join("pods")).await
     }
 
-    /// Returns a `ctr` command in CRI's namespace, ended after a minute.
+    /// Returns a `ctr` command in CRI's namespace, with a timeout of one minute.
     pub fn ctr(&self) -> Command {
         let ctr = self.containerd.ctr();
         let mut command = Command::new("timeout");
@@ -131,8 +130,8 @@ impl Stack {
         command
     }
 
-    /// Runs `words` in a container and returns what they print. Now and then `ctr` loses what a container says that ends at once:
-    /// where nothing came, another one is asked.
+    /// Runs `words` in a container and returns the output. Retries on empty output, because `ctr` sometimes loses that of a short-lived
+    /// container.
     pub fn said(&self, image: &str, container: &str, words: &[&str]) -> Result<String> {
         for turn in 0..5 {
             let said = run(&mut self.run(image, &format!("{container}-{turn}"), words))?;
@@ -153,12 +152,12 @@ impl Stack {
         for lease in list("leases")?.split_whitespace() {
             run(self.ctr().args(["leases", "rm", lease]))?;
         }
-        // Only a removal that waits for the collector makes sure that there was a round after all the others.
+        // A synchronous removal ensures that garbage collection has run after all the others.
         let last = run(self.ctr().args(["leases", "create"]))?;
         run(self.ctr().args(["leases", "rm", "--sync", last.trim()])).map(drop)
     }
 
-    /// Returns every record of our snapshotter, whatever containerd knows of it.
+    /// Lists the snapshots directly from the snapshotter, bypassing containerd.
     pub async fn records(&self) -> Result<Vec<Info>> {
         let answer = snapshots(&self.dir.join("snap.sock")).list(ListSnapshotsRequest::default()).await;
         let mut stream = answer.context("asking the snapshotter")?.into_inner();
@@ -169,12 +168,12 @@ impl Stack {
         Ok(all)
     }
 
-    /// Returns the processes of `program` whose command line names something of this stack.
+    /// Returns the processes of `program` that belong to this stack.
     pub fn processes(&self, program: &str) -> Vec<Pid> {
         crate::process::running_below(program, &self.dir)
     }
 
-    /// Returns what the snapshotter and all its daemons logged.
+    /// Returns the logs of the snapshotter and its daemons.
     pub fn log(&self) -> String {
         let own = self.snapshotter.as_ref().map(Process::log).unwrap_or_default();
         let daemon = std::fs::read_to_string(self.dir.join("snap/logs/shared/nydusd.log")).unwrap_or_default();
@@ -198,7 +197,7 @@ impl Drop for Stack {
     }
 }
 
-/// Returns a client of the snapshotter on this socket; it connects when it is first used.
+/// Returns a lazily connecting client of the snapshotter at `socket`.
 pub fn snapshots(socket: &Path) -> SnapshotsClient<Channel> {
     let socket = socket.to_owned();
     let connector = tower_04::service_fn(move |_: Uri| tokio::net::UnixStream::connect(socket.clone()));

@@ -1,4 +1,4 @@
-//! A listener whose clients have agreed on TLS before it sees them.
+//! A TLS listener for axum.
 
 use std::io;
 use std::net::SocketAddr;
@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-/// Connections with TLS that is already agreed on.
+/// Yields connections whose handshake is complete.
 #[derive(Debug)]
 pub(crate) struct Tls {
     pub(crate) address: SocketAddr,
@@ -24,7 +24,7 @@ impl Tls {
         tokio::spawn(async move {
             while let Ok((stream, from)) = listener.accept().await {
                 let (acceptor, sender) = (acceptor.clone(), sender.clone());
-                // Each by itself: a client that does not believe us must not keep the others waiting.
+                // One task per handshake, so that a client that rejects the certificate does not block others.
                 tokio::spawn(async move {
                     if let Ok(stream) = acceptor.accept(stream).await {
                         drop(sender.send((stream, from)).await);

@@ -1,7 +1,7 @@
-//! A file tree as a table that can be compared: path to everything `stat` and `read` tell.
+//! File trees as comparable tables: attributes and content by path.
 //!
-//! Left out on purpose: atime, ctime, inode numbers, blocks, and the size and nlink of directories, which
-//! differ between file systems without anybody being wrong.
+//! The table omits what legitimately differs between file systems: atime, ctime, inode numbers, blocks, and the size and nlink of
+//! directories.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -16,7 +16,7 @@ use nydus_rafs::Digest;
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
-/// What one path is.
+/// The attributes and content of one path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
     /// Type letter as `find -printf %y` gives it.
@@ -29,7 +29,7 @@ pub struct Record {
     pub gid: u32,
     /// Modification time: seconds and nanoseconds.
     pub mtime: (i64, i64),
-    /// Number of names, of anything but directories.
+    /// Link count, except for directories.
     pub nlink: Option<u64>,
     /// Size, of regular files and symbolic links.
     pub size: Option<u64>,
@@ -51,7 +51,7 @@ pub fn read(root: &Path) -> io::Result<Table> {
     walk(root, false)
 }
 
-/// Reads an overlay mount. It lists whiteouts in directories that only one layer has, though they are not there.
+/// Reads an overlay mount. overlayfs lists whiteouts in directories that only one layer has; these are skipped.
 pub fn read_overlay(root: &Path) -> io::Result<Table> {
     walk(root, true)
 }
@@ -168,7 +168,7 @@ fn from_line(line: &str) -> Result<(PathBuf, Record)> {
     Ok((path, record))
 }
 
-/// Returns one line for every difference between two tables, `ignore` deciding what is left out.
+/// Returns one line per difference between two tables. `ignore` may edit the records before they are compared.
 pub fn differences(got: &Table, want: &Table, mut ignore: impl FnMut(&Path, &mut Record, &mut Record)) -> Vec<String> {
     let mut lines = Vec::new();
     for path in got.keys().filter(|path| !want.contains_key(*path)) {

@@ -1,19 +1,18 @@
 #!/usr/bin/env bash
-# Boots systemd as process 1 of a machine in namespaces, and returns when that machine is off.
+# Boots systemd as PID 1 of a machine in namespaces, and returns when that machine powers off.
 #
-# boot.sh DIR [--net]: the machine's disk is this machine's, read-only, with the files of DIR/files over it; what containerd and its
-# snapshotter keep is in DIR/disk, and outlives a reboot. DIR is seen under the same path. The network is this machine's,
-# or with --net a new namespace.
+# boot.sh DIR [--net]: the root is the host's, read-only, overlaid with DIR/files. The state of containerd and its snapshotter is
+# in DIR/disk and survives a reboot. DIR is visible under the same path. The network is the host's, or with --net a new namespace.
 set -euo pipefail
 dir=$1
 
 if [ "${2:-}" != inside ]; then
-  # Control groups of its own: systemd takes all that it sees.
+  # Private cgroups, because systemd takes over all that it can see.
   name=shoal-machine-$$
   if [ "$(stat -fc %T /sys/fs/cgroup)" = cgroup2fs ]; then groups=(/sys/fs/cgroup/); else groups=(/sys/fs/cgroup/*/); fi
   for group in "${groups[@]}"; do
     mkdir "$group$name"
-    # The first version of control groups starts these empty, and takes no process then.
+    # In cgroup v1 these start empty, and the group then rejects processes.
     case $group in */cpuset/) for file in cpuset.cpus cpuset.mems; do cat "$group$file" >"$group$name/$file"; done ;; esac
     echo $$ >"$group$name/cgroup.procs"
   done
@@ -26,7 +25,7 @@ mkdir -p "$dir"/{changes,root,disk/containerd}
 mount -t tmpfs changes "$dir/changes"
 mkdir "$dir"/changes/{upper,work}
 mount -t overlay -o "lowerdir=/,upperdir=$dir/changes/upper,workdir=$dir/changes/work" machine "$root"
-# Services of this machine are not started again there.
+# Do not start the host's services.
 rm -rf "$root/etc/systemd/system"
 cp -a "$dir/files/." "$root/"
 mount -t proc proc "$root/proc"

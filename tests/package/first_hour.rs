@@ -1,4 +1,4 @@
-//! A snapshot of the messages that a new user meets. After rewording one, run this test with `INSTA_UPDATE=always`.
+//! A snapshot of the messages that a new user sees. After rewording one, run this test with `INSTA_UPDATE=always`.
 
 use std::time::Instant;
 

@@ -84,7 +84,7 @@ async fn conversion(node: &Machine) -> Result<()> {
     node.sh("mkdir rootfs; echo content > rootfs/file")?;
     node.sh(&script("Local files: nydus-image", 0)?)?;
     ensure!(node.sh("test -s image.disk; tar -xOf rootfs.tar")? == "content\n");
-    // Debian 12 has containerd 1.6, which cannot.
+    // That needs a newer containerd than Debian 12's 1.6.
     page.ensure_used_except(&["Run an archive"])
 }
 

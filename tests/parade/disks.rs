@@ -1,4 +1,4 @@
-//! What disks and clocks do under the programs of a node.
+//! Disk and clock faults on a node.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -15,12 +15,11 @@ use nydus_tests::process::{Process, run};
 
 use crate::parade::post::{Post, expect_right};
 
-/// Tells a program another time than it is.
 pub(crate) const LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
-/// Of each disk, in MiB.
+/// The size of each disk in MiB.
 const SIZE: u64 = 96;
 
-/// A node whose cache and whose snapshotter have a disk each, and whose clock can be set.
+/// A node with separate disks for cache and snapshotter, and a fake clock.
 #[derive(Debug)]
 pub(crate) struct Frail {
     pub(crate) post: Post,
@@ -35,7 +34,7 @@ impl Frail {
         let (cache, root) = (Disk::mount(&dir.join("cache"), SIZE)?, Disk::mount(&dir.join("snap"), SIZE)?);
         let clock = dir.join("clock");
         std::fs::write(&clock, "+0")?;
-        // A clock that is set moves neither the monotonic one nor the times of files.
+        // Setting the clock changes neither the monotonic clock nor file times.
         let environment = [
             ("LD_PRELOAD", LIBRARY),
             ("FAKETIME_TIMESTAMP_FILE", clock.to_str().context("a path is text")?),
@@ -48,7 +47,7 @@ impl Frail {
         Ok(Self { post, cache, root, clock })
     }
 
-    /// Reads three files that the node does not have.
+    /// Reads three uncached files.
     async fn read_cold(&mut self, fault: &str) -> Result<()> {
         for _ in 0..3 {
             let file = self.post.next();
@@ -66,14 +65,14 @@ impl Frail {
         Ok(())
     }
 
-    /// The cache's disk is full, and has room again.
+    /// Fills the cache disk, and frees it again.
     pub(crate) async fn full_cache(&mut self) -> Result<()> {
         self.post.turn_page();
         cache::data_files(&self.post.cache()).iter().for_each(|path| cache::cut(path));
         let filler = self.cache.fill()?;
         for _ in 0..3 {
             let file = self.post.next();
-            // What is cut makes room.
+            // Not `read_cold`: truncating cache files would free space.
             let read = self.post.read(file).await?;
             expect_right(read, &self.post)?;
             self.cache.fill()?;
@@ -84,7 +83,7 @@ impl Frail {
         self.read_cold("cache disk with room again").await
     }
 
-    /// System calls of the running nydusd fail.
+    /// Fails system calls of the running nydusd.
     pub(crate) async fn failing_calls(&mut self) -> Result<()> {
         for call in ["pwrite64", "fdatasync"] {
             let daemons = self.post.node.nydusd_pids();
@@ -93,7 +92,7 @@ impl Frail {
             self.read_cold(&format!("{call} of nydusd fails")).await?;
             let ends = call == "fdatasync";
             if ends {
-                // It syncs when it ends.
+                // nydusd syncs on exit.
                 kill(daemons[0], Signal::SIGTERM)?;
             }
             failing.met().await?;
@@ -106,7 +105,7 @@ impl Frail {
         Ok(())
     }
 
-    /// A new container is refused, and told why; those that run read on.
+    /// Checks that starting a container fails with one of `words`.
     async fn refused(&mut self, fault: &str, words: &[&str]) -> Result<()> {
         let name = fault.replace([' ', '\''], "-");
         let started = tokio::time::timeout(Duration::from_secs(40), self.post.start_container(&name)).await?;
@@ -117,9 +116,9 @@ impl Frail {
         Ok(())
     }
 
-    /// The snapshotter's disk is full, or takes no writes or syncs, and is well again; nothing is restarted.
+    /// Fills the snapshotter's disk, then fails its writes and syncs. It must recover without a restart.
     pub(crate) async fn refusing_root(&mut self) -> Result<()> {
-        // What was removed before is free only when the journal says so.
+        // Space of deleted files is free only after a journal commit.
         self.sync_root()?;
         let filler = self.root.fill()?;
         self.refused("snapshotter's disk full", &["No space left on device"]).await?;
@@ -137,7 +136,7 @@ impl Frail {
         self.read_cold("snapshotter's disk well").await
     }
 
-    /// The clock jumps by a day, forth and back.
+    /// Moves the clock a day forward and a day back.
     pub(crate) async fn clock(&mut self) -> Result<()> {
         for jump in ["+1d", "-1d", "+0"] {
             self.post.turn_page();
@@ -145,7 +144,7 @@ impl Frail {
             self.read_cold(&format!("clock at {jump}")).await?;
             self.post.start_container(&format!("clock{jump}")).await.with_context(|| format!("at {jump}"))?;
         }
-        // The programs have really believed it.
+        // Check that the fake clock was in effect.
         let log = self.post.node.nydusd_log();
         let days: std::collections::BTreeSet<&str> =
             log.lines().filter(|line| line.starts_with('[')).filter_map(|line| line.get(1..11)).collect();
@@ -153,7 +152,7 @@ impl Frail {
         Ok(())
     }
 
-    /// The cache's disk turns read-only, then cannot be read, then is gone, and is replaced.
+    /// Makes the cache disk read-only, then unreadable, then shuts it down and replaces it.
     pub(crate) async fn dying_cache(&mut self) -> Result<()> {
         let warm = self.post.next();
         self.post.recovers(warm).await?;
@@ -178,7 +177,7 @@ impl Frail {
         self.read_cold("cache disk replaced").await
     }
 
-    /// The snapshotter's disk turns read-only, cannot be read, or loses its power, and comes back with the machine.
+    /// Makes the snapshotter's disk read-only, unreadable and powerless, with a simulated reboot after each.
     pub(crate) async fn dying_root(&mut self) -> Result<()> {
         self.sync_root()?;
         self.root.find_error()?;
@@ -206,15 +205,15 @@ impl Frail {
         self.start_machine_again("powerless").await
     }
 
-    /// What containerd unpacked and did not sync is on the disk when the kernel likes: here, by now.
+    /// Flushes what containerd has unpacked without syncing.
     fn sync_root(&self) -> Result<()> {
         run(Command::new("sync").arg("-f").arg(self.post.node.dir.join("snap"))).map(drop)
     }
 
-    /// All that holds the snapshotter's disk ends, and starts again once the disk is back.
+    /// Stops all users of the snapshotter's disk, remounts it and restarts them.
     async fn start_machine_again(&mut self, name: &str) -> Result<()> {
         let begin = Instant::now();
-        // A process may end in the moment in which it is to be ended, which is told as an error.
+        // Removing a task fails if it exits at the same moment.
         while let Err(error) = self.post.node.containerd.end_containers() {
             ensure!(begin.elapsed() < Duration::from_secs(20), "{error:#}");
             tokio::time::sleep(Duration::from_millis(500)).await;
@@ -239,7 +238,7 @@ impl Frail {
         Ok(())
     }
 
-    /// Starts a container as soon as one can be started.
+    /// Starts a container, with retries.
     async fn new_container(&mut self, name: &str) -> Result<()> {
         let mut last = Ok(());
         for number in 0..40 {
@@ -253,7 +252,7 @@ impl Frail {
     }
 }
 
-/// System calls of a program fail until this is ended.
+/// Fails a system call of a process with EIO, through strace.
 struct Failing {
     strace: Process,
     call: &'static str,
@@ -273,7 +272,7 @@ impl Failing {
         Ok(Self { strace, call, log })
     }
 
-    /// Waits until one has failed.
+    /// Waits until a call has failed.
     async fn met(&self) -> Result<()> {
         let begin = Instant::now();
         while !std::fs::read_to_string(&self.log).is_ok_and(|text| text.contains("INJECTED")) {
@@ -283,7 +282,7 @@ impl Failing {
         Ok(())
     }
 
-    /// A signal ends it as it would have ended anything else; what matters is that it lets go.
+    /// Detaches strace; its exit status does not matter.
     fn end(&mut self) -> Result<()> {
         self.strace.stop(Duration::from_secs(5))?;
         Ok(())
@@ -295,7 +294,7 @@ fn drop_pages(path: &Path) -> Result<()> {
     Ok(posix_fadvise(&std::fs::File::open(path)?, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?)
 }
 
-/// Converts in a work directory that is full, and then with room in it.
+/// Converts in a full work directory, and again after freeing space.
 pub(crate) fn full_work(bed: &Bed) -> Result<()> {
     let work = bed.scratch.dir("small")?;
     let disk = Disk::mount(&work, SIZE)?;

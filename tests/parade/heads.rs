@@ -1,5 +1,4 @@
-//! Hosts that do not answer HEAD, or tell no length when they do: mirrors ask so for the right to what they hold, and
-//! `nydusify` for what is there already.
+//! Hosts that reject HEAD or omit the length. Mirrors use HEAD to authorize cached blobs, and `nydusify` to skip existing ones.
 
 use anyhow::{Context, Result, ensure};
 use nydus_tests::bed::Bed;
@@ -11,12 +10,12 @@ use crate::parade::post::{Post, expect_right};
 
 const ODDITIES: [Oddity; 2] = [Oddity::NoHead, Oddity::NoLength];
 
-/// What a mirror holds is given to those who may read it, though it knows of nobody's right.
+/// A mirror serves cached blobs to authorized clients after its authorizations have expired.
 pub(crate) async fn mirror(bed: &Bed, post: &mut Post) -> Result<()> {
     for oddity in ODDITIES {
         let held = post.next();
         post.recovers(held).await?;
-        // A new process has no fresh rights, and the old one's blobs.
+        // A restarted mirror keeps its blobs, but has no fresh authorizations.
         post.node.mirror.crash()?;
         post.node.restart_mirror()?;
         post.turn_page();
@@ -33,7 +32,7 @@ pub(crate) async fn mirror(bed: &Bed, post: &mut Post) -> Result<()> {
     Ok(())
 }
 
-/// Blobs are found where they are, and sent where they are not.
+/// `nydusify` finds existing blobs and uploads missing ones.
 pub(crate) fn converter(bed: &Bed) -> Result<()> {
     let work = bed.scratch.path().join("work");
     for (host, sky) in [("registry", bed.front.registry_sky()), ("store", bed.front.store_sky())] {
@@ -41,7 +40,7 @@ pub(crate) fn converter(bed: &Bed) -> Result<()> {
             let sky: &Sky = sky;
             let before = sky.met();
             sky.set(Weather::Odd(oddity));
-            // Other chunks are other blobs, which are not there the first time.
+            // Another chunk size gives new blobs.
             let mut convert = bed.convert_to(&format!("{host}-{chunk}"), "docker", &work)?;
             let outcome = run(convert.args(["--fs-chunk-size", chunk]));
             sky.set(Weather::Clear);

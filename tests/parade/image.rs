@@ -1,16 +1,16 @@
-//! The image under test: layers of one file each, together more bytes than a mirror keeps.
+//! The test image: one file per layer, and larger than the mirror's quota.
 
 use anyhow::Result;
 use nydus_rafs::Algorithm;
 use nydus_tests::image::Layer;
 use nydus_tests::smoke;
 
-/// How many layers, each of which becomes a blob. A mirror keeps half of them.
+/// The number of layers and thus of blobs. The mirror's quota holds half of them.
 pub(crate) const FILES: usize = 14;
-/// Bytes of a file: some chunks.
+/// The size of a file: several chunks.
 const BYTES: usize = 2_400_000;
 
-/// Makes the layers, a shell below them.
+/// Builds the layers on top of the smoke image.
 pub(crate) fn layers() -> Result<Vec<Layer>> {
     let mut layers = smoke::layers()?;
     for number in 0..FILES {
@@ -30,7 +30,7 @@ pub(crate) fn name(number: usize) -> String {
     format!("cold/{number}")
 }
 
-/// Returns what is in it, which nothing compresses.
+/// Returns a file's incompressible content.
 fn bytes(number: usize) -> Vec<u8> {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64.wrapping_mul(number as u64 + 1);
     let words = std::iter::repeat_with(|| {
@@ -42,7 +42,6 @@ fn bytes(number: usize) -> Vec<u8> {
     words.take(BYTES / 8).flatten().collect()
 }
 
-/// Returns whether these are a file's bytes.
 pub(crate) fn is_right(number: usize, found: &[u8]) -> bool {
     Algorithm::Sha256.digest(found) == Algorithm::Sha256.digest(&bytes(number))
 }

@@ -1,4 +1,4 @@
-//! The registry's name and the way to it: DNS and proxies, for mirror and nydusd alike.
+//! DNS and proxy faults, for both the mirror and nydusd.
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};
@@ -17,10 +17,10 @@ use nydus_tests::proxy::{Proxy, State};
 
 use crate::parade::post::{Post, Read, expect_right};
 
-/// The registry's name, which stands in its certificate and in no resolver.
+/// The registry's host name. It is in the certificate, but no resolver knows it.
 pub(crate) const NAME: &str = "registry.shoal.test";
 
-/// Gives this thread, and all that it starts, names of its own in the file `hosts`.
+/// Gives this thread and its children a private `/etc/hosts`, backed by `hosts`.
 pub(crate) fn own(hosts: &Path) -> Result<()> {
     File::create(hosts)?;
     unshare(CloneFlags::CLONE_NEWNS).context("making a mount namespace")?;
@@ -29,7 +29,7 @@ pub(crate) fn own(hosts: &Path) -> Result<()> {
     name(&["127.0.0.1"])
 }
 
-/// Has the registry's name lead to these addresses.
+/// Makes the registry's name resolve to these addresses.
 fn name(addresses: &[&str]) -> Result<()> {
     let lines: String = addresses.iter().map(|address| format!("{address} {NAME}\n")).collect();
     std::fs::write("/etc/hosts", format!("127.0.0.1 localhost\n{lines}")).context("writing /etc/hosts")
@@ -45,7 +45,7 @@ struct Swallow {
 impl Swallow {
     fn at(address: SocketAddr) -> Result<Self> {
         let listener = TcpListener::bind(address)?;
-        // The shortest queue that there is, and it is full.
+        // Fill the smallest possible backlog.
         nix::sys::socket::listen(&listener, nix::sys::socket::Backlog::new(0)?)?;
         let limit = Duration::from_millis(300);
         let queue = std::iter::from_fn(|| TcpStream::connect_timeout(&address, limit).ok()).take(64).collect();
@@ -53,7 +53,7 @@ impl Swallow {
     }
 }
 
-/// A server that knows no TLS: it answers whatever comes in plain HTTP, and remembers what came.
+/// A server without TLS that responds in plain HTTP and records what it receives.
 #[derive(Debug)]
 struct Plain {
     heard: Arc<Mutex<Vec<u8>>>,
@@ -64,13 +64,13 @@ impl Plain {
         let listener = TcpListener::bind(address)?;
         let heard = Arc::new(Mutex::new(Vec::new()));
         let hearing = Arc::clone(&heard);
-        // It ends with the process, as does the test that it is for.
+        // The thread runs until the process exits.
         std::thread::spawn(move || {
             for mut stream in listener.incoming().flatten() {
                 let mut piece = [0; 4096];
                 let count = stream.read(&mut piece).unwrap_or(0);
                 hearing.lock().unwrap_or_else(PoisonError::into_inner).extend_from_slice(&piece[..count]);
-                // Whoever does not listen is no worse off.
+                // The client may have disconnected.
                 drop(stream.write_all(b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"));
             }
         });
@@ -82,15 +82,14 @@ impl Plain {
     }
 }
 
-/// Takes the mirrors away.
 fn without_mirror(posts: &mut [Post]) -> Result<()> {
     posts.iter_mut().try_for_each(|post| Ok(post.node.mirror.crash()?))
 }
 
-/// How often a read may find what was on its way, or a connection still open, when the fault began.
+/// How often a read may still succeed through a request or connection from before the fault.
 const TRIES: usize = 3;
 
-/// The bed and those who read by way of its name.
+/// A registry that nodes reach by its host name.
 #[derive(Debug)]
 pub(crate) struct Way<'b> {
     pub(crate) bed: &'b Bed,
@@ -98,13 +97,13 @@ pub(crate) struct Way<'b> {
 }
 
 impl Way<'_> {
-    /// All have to ask the registry itself again, on new connections.
+    /// Forces all clients to contact the registry again, on new connections.
     fn start_over(&self) -> Result<()> {
         self.bed.front.void_addresses(StatusCode::FORBIDDEN);
         Ok(self.bed.front.cut_connections(Loss::Ended)?)
     }
 
-    /// Every post reads a file that it does not have, and gets it.
+    /// Checks that every node can read an uncached file.
     async fn right(&self, what: &str, posts: &mut [Post]) -> Result<()> {
         self.start_over()?;
         let files: Vec<usize> = posts.iter_mut().map(Post::next).collect();
@@ -116,10 +115,10 @@ impl Way<'_> {
         Ok(())
     }
 
-    /// Every post reads a file that nobody can give, and is told; nothing is remembered of it.
+    /// Checks that a read of an uncached file fails with a warning on every node, and succeeds after `end`.
     async fn told(&self, what: &str, word: &str, posts: &mut [Post], end: impl Fn() -> Result<()>) -> Result<()> {
         let mut tries = TRIES;
-        // Once: who is told in a try that another one's kept connection spoils is not told again so soon.
+        // Only once: a warning from an attempt that has to be repeated is not logged again so soon.
         posts.iter_mut().for_each(Post::turn_page);
         let files = loop {
             self.start_over()?;
@@ -142,7 +141,6 @@ impl Way<'_> {
         Ok(())
     }
 
-    /// What DNS does.
     pub(crate) async fn names(&self, posts: &mut [Post]) -> Result<()> {
         let port = self.bed.front.host.rsplit_once(':').context("a host has a port")?.1.parse::<u16>()?;
         self.right("name known", posts).await?;
@@ -162,7 +160,7 @@ impl Way<'_> {
         name(&["127.0.0.2", "127.0.0.1"])?;
         self.right("first address dead", posts).await?;
 
-        // The system puts the address of the newer kind first.
+        // The resolver sorts IPv6 addresses first.
         name(&["::1", "127.0.0.1"])?;
         self.right("AAAA refused", posts).await?;
         let _unreachable = Swallow::at(format!("[::1]:{port}").parse()?)?;
@@ -176,7 +174,7 @@ impl Way<'_> {
         Ok(())
     }
 
-    /// Every connection loses the 300 ms after which the other kind of address is tried, and no more.
+    /// Checks that a connection loses only the 300 ms after which the other address family is tried.
     async fn unreachable(&self, what: &str, posts: &mut [Post]) -> Result<()> {
         let (mut shortest, mut longest) = (Duration::MAX, Duration::ZERO);
         for _ in 0..TRIES {
@@ -185,14 +183,13 @@ impl Way<'_> {
             shortest = shortest.min(begin.elapsed());
             longest = longest.max(begin.elapsed());
         }
-        // A try may find a connection that was kept. Twice 300 ms at most, because nydusd asks the mirror at most once in vain; an
-        // address that is waited for costs 1.5 s and more.
+        // An attempt may reuse a pooled connection. Otherwise it takes at most twice 300 ms, because nydusd tries the mirror at most once;
+        // waiting for the address would cost 1.5 s or more.
         ensure!(longest > Duration::from_millis(300), "nobody tried it first: {longest:?}");
         ensure!(shortest < Duration::from_millis(1400), "it was waited for: {shortest:?}");
         Ok(())
     }
 
-    /// What a proxy does, between this post and the registry.
     pub(crate) async fn proxies(&self, proxy: &Proxy, posts: &mut [Post]) -> Result<()> {
         let before = proxy.asked().len();
         self.right("proxy", posts).await?;

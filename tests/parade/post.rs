@@ -1,4 +1,4 @@
-//! A post on the way: a node whose container stays, while fault after fault passes by.
+//! A node with a long-running container that reads files during each fault.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -13,25 +13,21 @@ use nydus_tests::node::{Node, Setup};
 
 use crate::parade::image;
 
-/// nydusd's `read_deadline`, in seconds. A page-cached read has half of it, twice.
+/// nydusd's `read_deadline` in seconds. A read through the page cache gets half of it, twice.
 pub(crate) const READ_DEADLINE: u64 = 16;
-/// What a read may take at most: its deadline, and what a busy machine adds.
+/// The deadline plus a margin for a loaded machine.
 const LIMIT: Duration = Duration::from_secs(READ_DEADLINE + 6);
-/// Within this all is well after the end of a fault.
+/// How soon reads must succeed after a fault.
 const RECOVERY: Duration = Duration::from_secs(10);
-/// Bytes that the mirror keeps: fewer than the image has.
+/// Smaller than the image.
 const MIRROR_QUOTA: u64 = 16 << 20;
 
-/// How a read ended.
 #[derive(Debug)]
 pub(crate) enum Read {
-    /// With the right bytes.
     Right,
-    /// With an error.
     Failed(std::io::Error),
 }
 
-/// A node with one container.
 #[derive(Debug)]
 pub(crate) struct Post {
     pub(crate) name: &'static str,
@@ -44,12 +40,11 @@ pub(crate) struct Post {
 }
 
 impl Post {
-    /// How a node of the parade is set up.
     pub(crate) fn setup(bed: &Bed) -> Setup {
         Setup { read_deadline: Some(READ_DEADLINE), mirror_quota: Some(MIRROR_QUOTA), ..bed.setup() }
     }
 
-    /// Starts the node in the folder `name` and a container on it.
+    /// Starts the node in the directory `name`, and a container on it.
     pub(crate) async fn start(bed: &Bed, name: &'static str, setup: &Setup) -> Result<Self> {
         let node = Node::start(&bed.scratch.dir(name)?, setup)?;
         let cri = bed.pull(&node).await?;
@@ -58,7 +53,7 @@ impl Post {
         Ok(post)
     }
 
-    /// Starts a container, from which files are read from now on.
+    /// Starts a container, in which all further reads run.
     pub(crate) async fn start_container(&mut self, name: &str) -> Result<()> {
         let container = self.cri.start(name, &self.image, &["/bin/sleep", "1000000"]).await?;
         let tasks = self.node.containerd.dir.join("state/io.containerd.runtime.v2.task/k8s.io");
@@ -66,13 +61,12 @@ impl Post {
         Ok(())
     }
 
-    /// Returns the next file's number: the one that was not read for longest.
+    /// Returns the number of the least recently read file.
     pub(crate) fn next(&mut self) -> usize {
         self.next = (self.next + 1) % image::FILES;
         self.next
     }
 
-    /// Returns nydusd's cache directory.
     pub(crate) fn cache(&self) -> PathBuf {
         self.node.dir.join("cache")
     }
@@ -95,13 +89,13 @@ impl Post {
         }
     }
 
-    /// Reads a file whose bytes the node does not have.
+    /// Truncates nydusd's cache and reads a file.
     pub(crate) async fn read_cold(&self, number: usize) -> Result<Read> {
         cache::data_files(&self.cache()).iter().for_each(|path| cache::cut(path));
         self.read(number).await
     }
 
-    /// Reads a file until that goes well, which it does soon.
+    /// Retries a cold read until it succeeds, for at most [`RECOVERY`].
     pub(crate) async fn recovers(&self, number: usize) -> Result<Duration> {
         let begin = Instant::now();
         while let Read::Failed(error) = self.read_cold(number).await? {
@@ -111,17 +105,17 @@ impl Post {
         Ok(begin.elapsed())
     }
 
-    /// Begins a new page of the log.
+    /// Marks the current end of nydusd's log.
     pub(crate) fn turn_page(&mut self) {
         self.log = self.node.nydusd_log().len();
     }
 
-    /// Returns what nydusd logged on this page.
+    /// Returns nydusd's log since the mark.
     pub(crate) fn page(&self) -> String {
         self.node.nydusd_log().get(self.log..).unwrap_or_default().to_owned()
     }
 
-    /// Fails unless one warning or error of this page has all of `words`, and the digest of one of `blobs`.
+    /// Checks that one warning or error since the mark contains all `words` and the digest of one of `blobs`.
     pub(crate) fn told(&self, words: &[&str], blobs: &[String]) -> Result<()> {
         let page = self.page();
         let told = page.lines().any(|line| {
@@ -135,13 +129,13 @@ impl Post {
     }
 }
 
-/// Reads a file, not from the kernel's memory.
+/// Reads a file after dropping it from the page cache.
 fn fresh(path: &Path) -> std::io::Result<Vec<u8>> {
     posix_fadvise(&File::open(path)?, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?;
     std::fs::read(path)
 }
 
-/// Says which file could not be read where that is not expected.
+/// Turns a failed read into an error that includes the log.
 pub(crate) fn expect_right(read: Read, post: &Post) -> Result<()> {
     match read {
         Read::Right => Ok(()),

@@ -1,4 +1,4 @@
-//! What registries, token services and stores of blobs do, one after another.
+//! Faults of registries, token services and blob stores.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -14,36 +14,35 @@ use nydus_tests::sky::Weather;
 use crate::parade::image;
 use crate::parade::post::{Post, Read, expect_right};
 
-/// A connection on which nothing is acknowledged is given up after 3.3 s; waiting for an answer on it takes 10 s.
+/// A connection without acknowledgements is abandoned after 3.3 s; waiting for a response would take 10 s.
 const SOON: Duration = Duration::from_secs(8);
 
-/// How a fault is brought about.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Fault {
-    /// Above the store of blobs.
+    /// In the responses of the blob store.
     Store(Weather),
-    /// Above the registry, where blobs are asked for.
+    /// In the registry's responses to blob requests.
     Registry(Weather),
-    /// In the front's manner.
+    /// In redirects, challenges or tokens.
     Front(Manner),
-    /// Addresses that were given out are refused.
+    /// The store rejects the URLs issued so far.
     Void(StatusCode),
-    /// Connections are lost while they are idle.
+    /// Idle connections break.
     Cut(Loss),
 }
 
-/// What a reader sees of it.
+/// The expected effect on a read.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Expect {
-    /// Nothing.
+    /// It succeeds.
     Right,
-    /// An error, and a warning with this word.
+    /// It fails, with a warning that contains this text.
     Refused(&'static str),
-    /// Nothing, and soon: nobody is thought ill for it.
+    /// It succeeds quickly, and no source is marked unreachable.
     Soon,
-    /// A wait for its end.
+    /// It waits until the fault ends.
     Waits,
-    /// An error at worst, and nothing at the next try.
+    /// It may fail, but the retry succeeds.
     Stumbles,
 }
 
@@ -61,10 +60,8 @@ const fn odd(oddity: Oddity) -> Fault {
     Store(Weather::Odd(oddity))
 }
 
-/// A fault's name, itself, and what comes of it.
 pub(crate) type Case = (&'static str, Fault, Expect);
 
-/// All of them.
 pub(crate) const PARADE: &[Case] = &[
     ("redirect by 301", Way(Manner::Redirects(status(301))), Right),
     ("redirect by 302", Way(Manner::Redirects(status(302))), Right),
@@ -84,7 +81,7 @@ pub(crate) const PARADE: &[Case] = &[
     ("registry answers 403", Registry(Weather::Status(status(403))), Refused("403")),
     ("HTML with 200", odd(Oddity::Html), Refused("login page")),
     ("Content-Encoding", odd(Oddity::Encoded), Refused("ncod")),
-    // Who gets no part as a part takes the whole.
+    // Without a usable range response, the client reads the whole blob.
     ("no Content-Range", odd(Oddity::NoContentRange), Right),
     ("wrong Content-Range", odd(Oddity::OtherContentRange), Refused("were asked for")),
     ("chunked body", odd(Oddity::Chunked), Right),
@@ -130,7 +127,7 @@ impl Fault {
             Cut(loss) => front.cut_connections(loss)?,
         }
         match self {
-            // Who holds an address does not ask the registry.
+            // A client with a valid store URL would bypass the registry.
             Registry(_) | Way(Manner::Redirects(_) | Manner::Relative | Manner::Hops(_) | Manner::Multiplexed(_)) => {
                 front.void_addresses(StatusCode::FORBIDDEN);
             }
@@ -152,7 +149,7 @@ impl Fault {
         }
     }
 
-    /// Whether it is counted for mirrors by themselves: tokens are the business of nydusd alone.
+    /// Whether hits by mirrors are counted separately. Only nydusd handles tokens.
     fn is_for_mirrors(self) -> bool {
         matches!(
             self,
@@ -160,7 +157,7 @@ impl Fault {
         )
     }
 
-    /// How often it was met, by all and by mirrors.
+    /// Returns the number of hits: in total, and by mirrors.
     fn met(self, front: &Front) -> (u64, u64) {
         let seen = &front.seen;
         match self {
@@ -172,9 +169,9 @@ impl Fault {
     }
 }
 
-/// Lets one fault pass by the posts; each reads through it.
+/// Runs one case, with reads on every node.
 pub(crate) async fn pass(case: Case, front: &Front, posts: &mut [Post], blobs: &[String]) -> Result<()> {
-    // What a client knows is known, and connections are open.
+    // Warm up tokens, redirects and connections.
     let mut files = Vec::new();
     for post in posts.iter_mut() {
         let warm = post.next();
@@ -183,7 +180,7 @@ pub(crate) async fn pass(case: Case, front: &Front, posts: &mut [Post], blobs: &
         post.turn_page();
     }
     let mut outcome = meet(case, front, posts, &files, blobs).await;
-    // What a mirror holds by chance it gives whatever happens elsewhere: then the fault was not met.
+    // If the mirror had the file cached, it never hit the fault: retry with another file.
     for _ in 0..image::FILES {
         if !matches!(outcome, Ok(None)) {
             break;
@@ -201,7 +198,7 @@ pub(crate) async fn pass(case: Case, front: &Front, posts: &mut [Post], blobs: &
     Ok(())
 }
 
-/// Brings it about, and has the files read.
+/// Injects the fault and reads the files. Returns `None` if the mirror did not hit it.
 async fn meet(
     (_, fault, expect): Case,
     front: &Front,

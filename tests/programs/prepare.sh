@@ -1,4 +1,4 @@
-# Runs in the root of the image, on this machine: makes what the programs of use.sh work on.
+# Runs in the root of the image, on the host: creates the input files of use.sh.
 cc -O1 -static -pthread timer.c -o bin/timer
 ln -s bash bin/sh
 ln -s git bin/git-upload-pack

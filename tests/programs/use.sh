@@ -3,7 +3,7 @@ set -eo pipefail
 export HOME=/out LC_ALL=C
 cd /app
 
-# The kernel forgets inodes that are not in use. A user namespace may not ask for that.
+# Drop unused inodes from the kernel's cache. This is not permitted in a user namespace.
 forget() { { echo 2 > /drop_caches; } 2>/dev/null || true; }
 identity() { stat -c '%d:%i' "$@"; }
 same() { if [ "$2" = "$3" ]; then echo "$1: same"; else echo "$1: differs"; fi; }

@@ -1,6 +1,6 @@
-//! The sudden death of the converter: at every step of a push, and at any moment of all it does.
+//! Kills the converter at every step of a push, and at random times.
 //!
-//! The moments come from a seed, which is printed; `SHOAL_SEED` gives one, `SHOAL_ROUNDS` the number of kills.
+//! `SHOAL_SEED` sets the seed, which is printed, and `SHOAL_ROUNDS` the number of kills.
 #![expect(clippy::print_stdout, reason = "what was killed when is for people to read")]
 
 use std::path::{Path, PathBuf};
@@ -36,7 +36,7 @@ async fn a_killed_conversion_leaves_nothing_half_done_and_the_next_one_goes_on()
     let bed = Bed::new("kill").await?;
     std::fs::create_dir(bed.work())?;
     for (at, number) in DEATHS {
-        // Nothing is there: blobs are sent while they are made.
+        // The target is empty, so blobs are uploaded while they are built.
         let other = Registry::start(&bed.scratch.dir(&format!("{at}-{number}"))?)?;
         let tally = Tally::default();
         let victim = Arc::new(Mutex::new(None));
@@ -72,7 +72,7 @@ async fn a_killed_conversion_leaves_nothing_half_done_and_the_next_one_goes_on()
         ensure!(status.code().is_none(), "it was not killed at {at} {number}: {status}, {tally:?}");
         ensure!(!has_tag(&other.host).await?, "killed at {at} {number}, it left a tag");
         let left: Vec<_> = std::fs::read_dir(bed.work())?.flatten().map(|entry| entry.file_name()).collect();
-        // That blobs may be there although nothing has a name.
+        // The marker records that the target may have blobs but no tag.
         let [note] = &left[..] else {
             bail!("killed at {at} {number}, it left {left:?} in the work directory");
         };
@@ -86,7 +86,7 @@ async fn a_killed_conversion_leaves_nothing_half_done_and_the_next_one_goes_on()
         let left = std::fs::read_dir(bed.work())?.count();
         ensure!(left == 0, "the conversion after {at} {number} left {left} files in the work directory");
         if at == "manifest" {
-            // Everything else was there.
+            // All blobs had been uploaded.
             ensure!(["send", "close"].map(|step| tally.get(step)) == before, "it was sent again: {tally:?}");
             bed.is_right(&other.host).await?;
         }
@@ -94,7 +94,6 @@ async fn a_killed_conversion_leaves_nothing_half_done_and_the_next_one_goes_on()
     Ok(())
 }
 
-/// The repository of a round of random kills, or the archive.
 #[derive(Debug)]
 enum Target<'t> {
     Repository { host: &'t str, name: String },
@@ -102,7 +101,7 @@ enum Target<'t> {
 }
 
 impl Target<'_> {
-    /// Returns the layers of the image that is there under its final name, all of whose bytes are there too.
+    /// Returns the layers of the image under its final name, if it exists, after verifying them.
     async fn layers(&self, scratch: &Path) -> Result<Option<Value>> {
         let manifest = match self {
             Self::Repository { host, name } => {
@@ -140,7 +139,7 @@ impl Target<'_> {
 }
 
 impl Bed {
-    /// A conversion of the image at `source` to a target of one's own.
+    /// Returns a command that converts the image at `source` to `target`.
     fn convert_into(&self, source: &str, target: &Target<'_>) -> Result<Command> {
         let mut command = Command::new(shoal("nydusify")?);
         command.args(["convert", "--source", &format!("{source}/source:oci")]);
@@ -156,7 +155,7 @@ impl Bed {
     }
 }
 
-/// Runs it for so long, unless it ends by itself.
+/// Runs a command and kills it after `moment`, unless it has exited.
 async fn killed_after(moment: Duration, mut command: Command) -> Result<ExitStatus> {
     let mut child = command.stderr(Stdio::null()).spawn()?;
     let begun = Instant::now();
@@ -174,7 +173,7 @@ async fn a_conversion_killed_at_any_moment_leaves_nothing_under_a_final_name_and
     }
     let bed = Bed::new("moments").await?;
     let other = Registry::start(&bed.scratch.dir("other")?)?;
-    // Pulling and pushing shall take about as long as what lies between.
+    // Make pulling and pushing take about as long as converting.
     let pace = Pace { bits_per_second: 150_000_000, round_trip: Duration::from_millis(5) };
     let (from, to) = (Gate::open(&bed.registry.host, pace)?, Gate::open(&other.host, pace)?);
     let archives = bed.scratch.dir("archives")?;
@@ -206,10 +205,10 @@ async fn a_conversion_killed_at_any_moment_leaves_nothing_under_a_final_name_and
         let status = killed_after(moment, command).await?;
         deaths += usize::from(status.code().is_none());
         println!("killed after {moment:.2?} of {:.2?} on the way to {target:?}: {status}", whole[number % 3]);
-        // At the very end it may be there, and then all of it is.
+        // After a late kill the image may exist, and must then be complete.
         let found = target.layers(bed.scratch.path()).await.with_context(|| format!("killed after {moment:?}"))?;
         ensure!(found.is_none() || found == wanted, "killed after {moment:?}, it left {found:?}");
-        // Who is killed early has not made it yet.
+        // After an early kill the work directory does not exist.
         if bed.work().exists() {
             let names = std::fs::read_dir(bed.work())?.flatten().map(|entry| entry.file_name());
             let left: Vec<_> = names.filter(|name| !name.to_string_lossy().starts_with("unfinished-")).collect();

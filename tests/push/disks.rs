@@ -47,7 +47,7 @@ async fn a_disk_that_dies_under_the_work_directory_ends_the_conversion() -> Resu
     let bed = Bed::new("eio").await?;
     let other = Registry::start(&bed.scratch.dir("other")?)?;
     let disk = Disk::mount(&bed.work(), 64)?;
-    // It dies when the first upload begins: the large layer's blob is read from it then.
+    // Cut the power when the first upload starts, which reads the large blob from this disk.
     let shut = Arc::new(AtomicBool::new(false));
     let moods = {
         let shut = Arc::clone(&shut);

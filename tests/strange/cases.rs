@@ -1,4 +1,4 @@
-//! The strange images, and what containerd makes of each.
+//! The edge-case images and their verdicts.
 
 mod covers;
 mod entries;
@@ -10,36 +10,32 @@ use nydus_tests::rawtar::Entry;
 
 use super::made::{Image, Layer};
 
-/// What containerd makes of an image, and what we do.
+/// The expected behavior of containerd and `nydusify`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// Both take it and show the same.
+    /// Both accept the image and give the same tree.
     Same,
-    /// Both refuse it; the text is part of what nydusify says.
+    /// Both reject it; the text is part of `nydusify`'s error.
     Refused(&'static str),
-    /// containerd refuses it, and nydusify finds out what was meant.
+    /// containerd rejects it, and `nydusify` accepts it.
     Understood,
 }
 
-/// One image.
 #[derive(Debug, Clone)]
 pub(crate) struct Case {
-    /// Unique; lower case letters, digits and blanks.
+    /// Unique; lowercase letters, digits and spaces.
     pub(crate) name: &'static str,
-    /// What is made of it.
     pub(crate) verdict: Verdict,
-    /// Where the image comes from.
     pub(crate) source: Source,
     /// More arguments for `nydusify convert`.
     pub(crate) arguments: &'static [&'static str],
 }
 
-/// Where an image comes from.
 #[derive(Debug, Clone)]
 pub(crate) enum Source {
-    /// It is pushed to a real registry.
+    /// Pushed to a real registry.
     Pushed(Image),
-    /// It is told by a registry that lies.
+    /// Served without validation.
     Told(fn(&Tale)),
 }
 
@@ -52,7 +48,6 @@ fn case(name: &'static str, verdict: Verdict, layers: &[&[Entry]]) -> Case {
     of(name, verdict, Image::new(layers.iter().map(|entries| Layer::of(entries)).collect()))
 }
 
-/// All cases.
 pub(crate) fn all() -> Vec<Case> {
     [
         places::paths(),

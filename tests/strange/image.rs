@@ -1,4 +1,4 @@
-//! An image described as data, so that every part of it can be made to lie.
+//! An image builder that can make every part of an image invalid.
 
 use std::io::Write;
 use std::path::Path;
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 const OCI: &str = "application/vnd.oci.image";
 
-/// A layer as stored, and what the image says of it.
+/// A stored layer and its descriptor.
 #[derive(Debug, Clone)]
 pub(crate) struct Layer {
     media_type: String,
@@ -37,18 +37,16 @@ impl Layer {
         Self::stored("layer.v1.tar+gzip", gzip(tar), tar)
     }
 
-    /// A layer of these entries.
     pub(crate) fn of(entries: &[Entry]) -> Self {
         Self::tar(&rawtar::tar(entries))
     }
 
-    /// A layer of given stored bytes.
     pub(crate) fn stored(media_type: &str, stored: Vec<u8>, tar: &[u8]) -> Self {
         let media_type = format!("{OCI}.{media_type}");
         Self { media_type, stored, diff_id: digest(tar), size_off_by: 0, corrupt: false }
     }
 
-    /// A gzip layer whose tar is known by its digest alone.
+    /// A gzip layer with a precomputed diff ID.
     pub(crate) fn streamed(stored: Vec<u8>, diff_id: &Digest) -> Self {
         let media_type = format!("{OCI}.layer.v1.tar+gzip");
         Self { media_type, stored, diff_id: format!("sha256:{diff_id}"), size_off_by: 0, corrupt: false }
@@ -64,7 +62,6 @@ impl Layer {
         Self::stored("layer.v1.tar+gzip", stored, tar)
     }
 
-    /// A zstd layer.
     pub(crate) fn zstd(tar: &[u8]) -> Self {
         Self::stored("layer.v1.tar+zstd", zstd::encode_all(tar, 3).expect("memory can be read"), tar)
     }
@@ -79,42 +76,38 @@ impl Layer {
         Self::stored("layer.v1.tar+zstd", stored, tar)
     }
 
-    /// A layer that is not compressed.
     pub(crate) fn plain(tar: &[u8]) -> Self {
         Self::stored("layer.v1.tar", tar.to_vec(), tar)
     }
 
-    /// Returns the stored bytes.
     pub(crate) fn into_stored(self) -> Vec<u8> {
         self.stored
     }
 
-    /// Changes the stored bytes; the digests follow, that of the tar does not.
+    /// Changes the stored bytes. The blob digest follows; the diff ID does not.
     pub(crate) fn edit(mut self, edit: impl FnOnce(&mut Vec<u8>)) -> Self {
         edit(&mut self.stored);
         self
     }
 
-    /// Makes the configuration name another digest of the tar.
     pub(crate) fn wrong_diff_id(mut self) -> Self {
         self.diff_id = digest(b"something else");
         self
     }
 
-    /// Makes the manifest tell a wrong size.
+    /// Makes the size in the manifest wrong by `by` bytes.
     pub(crate) fn wrong_size(mut self, by: i64) -> Self {
         self.size_off_by = by;
         self
     }
 
-    /// Damages the registry's copy.
+    /// Corrupts the registry's copy after the push.
     pub(crate) fn corrupt(mut self) -> Self {
         self.corrupt = true;
         self
     }
 }
 
-/// An image.
 #[derive(Debug, Clone)]
 pub(crate) struct Image {
     layers: Vec<Layer>,
@@ -123,12 +116,11 @@ pub(crate) struct Image {
 }
 
 impl Image {
-    /// An image that tells the truth.
     pub(crate) fn new(layers: Vec<Layer>) -> Self {
         Self { layers, docker: false, config: |_| () }
     }
 
-    /// Uses docker's media types.
+    /// Uses Docker's media types.
     pub(crate) fn docker(mut self) -> Self {
         self.docker = true;
         self
@@ -140,12 +132,11 @@ impl Image {
         self
     }
 
-    /// Returns how many layers there are.
     pub(crate) fn len(&self) -> usize {
         self.layers.len()
     }
 
-    /// Returns the digest of the tar that is its lowest layer.
+    /// Returns the diff ID of the lowest layer.
     pub(crate) fn lowest(&self) -> Option<&str> {
         self.layers.first().map(|layer| layer.diff_id.as_str())
     }

@@ -1,6 +1,6 @@
-//! Large images: many entries, and files beyond what a tar header's size field holds.
+//! Large images: many entries, and files too large for a tar header's size field.
 //!
-//! `SHOAL_SOAK=1` makes them ten times larger: a million entries, and 8 GiB of bytes that are all there.
+//! `SHOAL_SOAK=1` uses a million entries instead of 100,000, and adds a non-sparse file of 8 GiB.
 
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::process::Command;
@@ -30,7 +30,7 @@ fn soak() -> bool {
     std::env::var_os("SHOAL_SOAK").is_some()
 }
 
-/// Half of the entries lie in one directory, the rest in directories of a thousand.
+/// Half of the entries are in one directory, the rest in directories of a thousand.
 fn many(entries: usize) -> Image {
     let mut lower = vec![dir("flat").mode(0o711)];
     lower.extend((0..entries / 2).map(|i| file(format!("flat/{i:07}"), i.to_string())));
@@ -62,7 +62,7 @@ async fn an_image_of_many_entries_is_what_containerd_makes_of_it() -> Result<()>
     court.judge(&Case { name: "many entries", verdict: Verdict::Same, source, arguments: &[] }).await
 }
 
-/// The promise is 100 MB with the pages of the program's own file, of which the unoptimised one has more.
+/// The documented limit is 100 MB including the binary's pages, of which a debug build has more.
 const MOST_HELD: u64 = 88_000_000;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -72,7 +72,7 @@ async fn converting_many_entries_takes_no_more_than_100_mb() -> Result<()> {
     }
     let scratch = Scratch::new("memory")?;
     let registry = Registry::start(&scratch.dir("registry")?)?;
-    // The promise is for 200,000.
+    // The documented limit is for 200,000 entries.
     let number = if std::env::var_os("SHOAL_ALL").is_some() { 200_000 } else { 50_000 };
     let mut entries: Vec<Entry> = (0..200).map(|folder| dir(format!("d{folder:03}"))).collect();
     entries.extend((0..number - 200).map(|i| file(format!("d{:03}/file-{i:06}", i % 200), i.to_string())));
@@ -87,7 +87,7 @@ async fn converting_many_entries_takes_no_more_than_100_mb() -> Result<()> {
     Ok(())
 }
 
-/// A sparse file with bytes at both sides of where 32 bits and eleven octal digits end.
+/// The data of a sparse file, on both sides of the limits of 32 bits and of eleven octal digits.
 const PIECES: [(u64, &[u8]); 4] =
     [(0, b"head"), (4 * GIB - 2, b"four"), (8 * GIB - 3, b"eight!"), (8 * GIB + 70_000, b"tail")];
 
@@ -123,7 +123,7 @@ async fn a_sparse_file_of_8_gib_has_its_bytes_where_they_belong() -> Result<()> 
             let mut opened = std::fs::File::open(root.join("s"))?;
             ensure!(opened.metadata()?.len() == 8 * GIB + 70_004, "the size is {}", opened.metadata()?.len());
             for (offset, bytes) in PIECES {
-                // A byte of the hole at each side, but where there is none.
+                // Include the preceding byte of the hole, if there is one.
                 let from = offset.saturating_sub(1);
                 let mut want = if offset == 0 { Vec::new() } else { vec![0] };
                 want.extend(bytes);
@@ -138,12 +138,12 @@ async fn a_sparse_file_of_8_gib_has_its_bytes_where_they_belong() -> Result<()> 
     })
 }
 
-/// A file of 8 GiB and a bit, each GiB of other bytes, as members that each hold 16 MiB of it.
+/// Returns a layer with a file of almost 8 GiB, in gzip members of 16 MiB. Each GiB has different content.
 fn full() -> Layer {
     let mut hash = Sha256::new();
     let mut stored = Vec::new();
     let header = unended(&[file("full", "").size(8 * GIB - 1), Entry::new(b'0', "end")]);
-    // The body ends a byte before the block, and the next header follows it.
+    // The body ends one byte before a block boundary, where the next header follows.
     let (before, after) = header.split_at(512);
     hash.update(before);
     stored.extend(gzip(before));
@@ -171,7 +171,7 @@ fn full() -> Layer {
 #[ignore = "takes minutes: make test-all"]
 async fn a_full_file_of_8_gib_is_what_containerd_makes_of_it() -> Result<()> {
     if !soak() {
-        // The sparse file above is as large; its holes are all that is not read here.
+        // The sparse file above covers the same size.
         return Ok(());
     }
     let Some(court) = Court::open("full").await? else { return Ok(()) };

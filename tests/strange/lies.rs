@@ -1,4 +1,4 @@
-//! Images whose documents contradict each other, and what containerd makes of each.
+//! Images with inconsistent indexes, manifests and configs.
 
 use nydus_tests::liar::Tale;
 use nydus_tests::rawtar::{file, tar};
@@ -16,7 +16,7 @@ const LAYER: &str = "application/vnd.oci.image.layer.v1.tar+gzip";
 const DOCKER_MANIFEST: &str = "application/vnd.docker.distribution.manifest.v2+json";
 const DOCKER_LIST: &str = "application/vnd.docker.distribution.manifest.list.v2+json";
 
-/// The platform of this machine, and one that it is not.
+/// This machine's architecture, and a different one.
 const HOST: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
 const OTHER: &str = "s390x";
 
@@ -24,7 +24,7 @@ fn lie(name: &'static str, verdict: Verdict, tell: fn(&Tale)) -> Case {
     Case { name, verdict, source: Source::Told(tell), arguments: &[] }
 }
 
-/// The parts of an image of one layer, for a platform.
+/// Adds the config and the only layer of an image; returns their descriptors.
 fn parts(tale: &Tale, architecture: &str) -> (Value, Value) {
     let tar = tar(&[file("f", format!("{} for {architecture}", tale.name()))]);
     let layer = tale.blob(LAYER, &Layer::tar(&tar).into_stored());
@@ -45,21 +45,20 @@ fn index(entries: &[Value]) -> Value {
     json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": entries})
 }
 
-/// An entry of an index: the image for `architecture`, said to be for `said`.
+/// Returns an index entry for the image of `architecture` that claims the platform `said`.
 fn entry(tale: &Tale, architecture: &str, said: &str) -> Value {
     let mut entry = tale.document(MANIFEST, &manifest(tale, architecture));
     entry["platform"] = json!({"architecture": said, "os": "linux"});
     entry
 }
 
-/// A manifest of the host's image, changed before it is told.
+/// Serves this platform's manifest after `change` has edited it.
 fn changed(tale: &Tale, change: impl FnOnce(&mut Value)) {
     let mut manifest = manifest(tale, HOST);
     change(&mut manifest);
     tale.document_as("oci", MANIFEST, &manifest);
 }
 
-/// All of them.
 pub(crate) fn all() -> Vec<Case> {
     [indexes(), manifests()].concat()
 }

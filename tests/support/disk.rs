@@ -14,17 +14,17 @@ use nix::mount::{MntFlags, umount2};
 /// How long a killed program may keep the disk busy.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// An ext4 in a file, mounted at a place until dropped. It turns read-only where it finds an error in itself.
+/// An ext4 in a file, mounted until dropped. It becomes read-only on file system errors.
 #[derive(Debug)]
 pub struct Disk {
     at: PathBuf,
     image: tempfile::NamedTempFile,
-    /// All of the device as it was before a part of it was lost.
+    /// A copy of the device from before it was truncated.
     lost: Option<tempfile::NamedTempFile>,
 }
 
 impl Disk {
-    /// Of `mib` MiB.
+    /// Creates a disk of `mib` MiB and mounts it at `at`.
     pub fn mount(at: &Path, mib: u64) -> Result<Self> {
         std::fs::create_dir_all(at)?;
         let image = tempfile::NamedTempFile::new()?;
@@ -51,11 +51,11 @@ impl Disk {
         run(Command::new("mount").args(["-o", "remount,errors=continue"]).arg(&self.at)).map(drop)
     }
 
-    /// Fills it to the last block; returns the file that does.
+    /// Fills the disk completely; returns the path of the filler file.
     pub fn fill(&self) -> Result<PathBuf> {
         let path = self.at.join("filler");
         let mut file = File::options().create(true).append(true).open(&path)?;
-        // First in large steps, then in the smallest that there are; and again, for what is written needs less room than was kept for it.
+        // Large writes first, then single blocks. Repeated, because a sync releases space that was reserved but not needed.
         for step in [1 << 20, 4096, 4096, 4096] {
             while file.write_all(&vec![0xa5; step]).is_ok() {}
             file.sync_all()?;
@@ -63,7 +63,7 @@ impl Disk {
         Ok(path)
     }
 
-    /// The file system finds an error in itself and is read-only from now on.
+    /// Triggers a file system error, which makes the disk read-only.
     pub fn find_error(&self) -> Result<()> {
         let source = run(Command::new("findmnt").args(["-n", "-o", "SOURCE", "-M"]).arg(&self.at))?;
         let device = source.trim().rsplit('/').next().context("a device has a name")?;
@@ -71,13 +71,13 @@ impl Disk {
         Ok(())
     }
 
-    /// Everything behind the first `mib` MiB of the device is gone, and what of it is not in memory cannot be read.
+    /// Truncates the device to `mib` MiB, so that uncached data beyond that cannot be read.
     pub fn lose_all_behind(&self, mib: u64) -> Result<()> {
         Ok(self.image.as_file().set_len(mib << 20)?)
     }
 
-    /// The same until [`Disk::start_again`], which brings back all of the device as it is now: the file system goes on writing to the
-    /// part that is left, which would contradict the old end.
+    /// Truncates the device until [`Disk::start_again`], which restores all of its current state: later writes to the remaining part would
+    /// be inconsistent with the old end.
     pub fn hide_all_behind(&mut self, mib: u64) -> Result<()> {
         let before = tempfile::NamedTempFile::new()?;
         run(Command::new("fsfreeze").arg("--freeze").arg(&self.at))?;
@@ -88,7 +88,7 @@ impl Disk {
         self.lose_all_behind(mib)
     }
 
-    /// The power goes: what is not on the disk by now never will be.
+    /// Simulates a power failure: unwritten data is lost.
     pub fn cut_power(&self) -> Result<()> {
         // EXT4_IOC_SHUTDOWN with EXT4_GOING_FLAGS_NOLOGFLUSH.
         let script = "import fcntl, os, struct, sys\n\
@@ -96,11 +96,11 @@ impl Disk {
         run(Command::new("python3").args(["-c", script]).arg(&self.at)).map(drop)
     }
 
-    /// Comes back with all that is on it, as after a start of the machine.
+    /// Remounts the disk as after a reboot.
     pub fn start_again(&mut self) -> Result<()> {
         self.detach()?;
-        // Always another file: a mount namespace that some process made meanwhile keeps the dead file system alive, and `mount` would
-        // reuse its loop device.
+        // Always use a new file: a mount namespace created in the meantime keeps the dead file system alive, and `mount` would reuse its
+        // loop device.
         self.image = match self.lost.take() {
             Some(before) => before,
             None => {
@@ -112,7 +112,7 @@ impl Disk {
         self.attach()
     }
 
-    /// Is replaced by a new one of `mib` MiB.
+    /// Replaces the disk with an empty one of `mib` MiB.
     pub fn replace(&mut self, mib: u64) -> Result<()> {
         self.detach()?;
         (self.lost, self.image) = (None, tempfile::NamedTempFile::new()?);
@@ -123,7 +123,7 @@ impl Disk {
     fn detach(&self) -> Result<()> {
         let begin = Instant::now();
         while let Err(error) = umount2(&self.at, MntFlags::empty()) {
-            // Something of a killed program is still on its way out.
+            // A killed program may still be exiting.
             if begin.elapsed() > UNMOUNT_TIMEOUT {
                 bail!("{} cannot be unmounted: {error}", self.at.display());
             }
@@ -135,7 +135,7 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // It is gone where its user has unmounted all below a folder.
+        // Fails if the owner has already unmounted the whole directory tree.
         let _ = umount2(&self.at, MntFlags::MNT_DETACH);
     }
 }

@@ -3,7 +3,7 @@
 use crate::liar::Lie;
 use crate::{Outcome, Scenario};
 
-/// The most that a run may cost.
+/// The cost limits of a run.
 #[derive(Debug, Clone, Copy)]
 pub struct Bar {
     /// Registry egress as a multiple of the requested bytes, excluding re-reads of bytes that no reachable node held.
@@ -14,7 +14,7 @@ pub struct Bar {
     pub messages: f64,
     /// Seconds that a reader waits for its next piece.
     pub stall: f64,
-    /// Seconds until the slowest has what it waits for, where other things are only prefetched.
+    /// Seconds until the slowest node has its demand reads, if other objects are prefetched.
     pub urgent: f64,
     /// Bytes between zones as a multiple of the requested bytes.
     pub crossings: f64,
@@ -28,7 +28,7 @@ pub const CROWD: Bar =
 const LONGEST_PAUSE: f64 = 15.0;
 
 impl Bar {
-    /// Returns what a scenario may cost.
+    /// Returns the limits of a scenario.
     pub fn of(scenario: &Scenario) -> Self {
         let few = scenario.nodes < 100;
         match scenario.name.as_str() {
@@ -48,7 +48,7 @@ impl Bar {
             "kill" | "kill homes" | "kill homes early" => Self { egress: 1.10, seconds: 3.5, stall: 1.5, ..CROWD },
             // A stall lasts a second; some nodes stall twice.
             "naps" => Self { egress: 1.10, seconds: 3.0, stall: 2.0, ..CROWD },
-            // Each node finds out by itself which of its sources are on the other side.
+            // Each node has to discover which of its sources are on the other side.
             "partition" => {
                 Self { egress: 1.10, seconds: if few { 3.5 } else { 6.0 }, messages: 4.0, stall: 3.0, ..CROWD }
             }
@@ -69,10 +69,10 @@ impl Bar {
             // The outage lasts two seconds, and bytes in flight are lost.
             "registry down" => Self { egress: 1.15, seconds: 6.0, messages: 5.0, stall: 4.0, ..CROWD },
             "tokens" | "strangers" => Self { egress: 1.05, seconds: 3.0, ..CROWD },
-            // A fifth of the nodes dies, of ten half.
+            // A fifth of the nodes dies; half in a cluster of ten.
             "tokens, kill" => Self { egress: 1.10, seconds: 5.0, messages: 6.0, stall: 2.0, ..CROWD },
             "a thousand objects" => Self { seconds: 12.0, messages: 6.0, stall: 12.0, ..CROWD },
-            // Each lease of the liar has to expire, and it may get the next one.
+            // Each lease of the attacker has to expire, and it may get the next one.
             "unused leases" => Self { egress: 1.10, seconds: 7.0, messages: 14.0, stall: 5.0, ..CROWD },
             "split views" => Self { egress: 1.25, ..CROWD },
             "full disks" => Self { egress: 1.10, ..CROWD },
@@ -90,7 +90,7 @@ impl Bar {
                 urgent: if few { 2.2 } else { 4.0 },
                 ..CROWD
             },
-            // A third of the nodes dies, of ten nearly all, and each takes 2 s for what it reads.
+            // A third of the nodes dies, nearly all in a cluster of ten, and each needs 2 s for its reads.
             "weak links" => Self {
                 egress: 1.10,
                 seconds: if few { 7.0 } else { 13.0 },
@@ -100,12 +100,12 @@ impl Bar {
             },
             _ => match scenario.lie {
                 Some(Lie::WrongBytes) => Self { egress: 1.3, messages: 4.0, ..CROWD },
-                // Every reader has to find out for itself that the signer lied: a few pieces each.
+                // Every reader has to detect the false signer, which costs each a few pieces.
                 Some(Lie::FalseAttestation) => Self { egress: (2.0 + 0.02 * scenario.nodes as f64).min(6.5), ..CROWD },
-                // Each invented peer costs one unanswered request, until the liar's referrals are ignored.
+                // Each invented peer costs one unanswered request, until the attacker's referrals are ignored.
                 Some(Lie::MadeUp) => Self { egress: 1.15, seconds: 3.5, stall: 2.0, ..CROWD },
                 Some(Lie::Stalls) => Self { egress: 1.15, seconds: 2.6, stall: 1.5, ..CROWD },
-                // A reader can meet the liar in two windows, one after the other.
+                // A reader can hit the attacker in two consecutive windows.
                 Some(Lie::Promises) => Self { egress: 1.15, seconds: 13.0, messages: 6.5, stall: 6.6, ..CROWD },
                 Some(Lie::Drips) => Self { egress: 1.15, seconds: 9.0, messages: 5.0, stall: 6.0, ..CROWD },
                 Some(Lie::Busy) => Self { egress: 1.3, seconds: 9.0, messages: 8.0, stall: 6.0, ..CROWD },
@@ -116,7 +116,7 @@ impl Bar {
         }
     }
 
-    /// Egress has the limits of the real benchmark. Times are limited in multiples of what links or processors need at least.
+    /// Egress has the limits of the real benchmark. Times are multiples of the minimum that links or CPUs allow.
     fn of_bench(scenario: &Scenario) -> Self {
         let busy = scenario.host.map_or(0, |host| host.busy);
         let egress = match (busy, scenario.faults.is_empty() && scenario.nodes <= 32) {

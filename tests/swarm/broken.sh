@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Disables the scheduler's rules one at a time (p2p-backend/scheduler/src/rules.rs) and checks that a simulated cluster fails:
-# a rule that can be disabled without a red seed is not proved by anything.
+# a rule that can be disabled without a failing seed is untested.
 #
 #   tests/swarm/broken.sh            all rules
 #   tests/swarm/broken.sh lease      this one

@@ -4,7 +4,7 @@ use nydus_scheduler::grid::Mask;
 use nydus_scheduler::port::OutgoingId;
 use nydus_scheduler::protocol::PieceRequest;
 
-/// A request that is open.
+/// An open request.
 #[derive(Debug)]
 pub struct Call {
     /// The requesting node.
@@ -17,11 +17,11 @@ pub struct Call {
     pub object: u32,
     /// The group.
     pub group: u32,
-    /// Pieces that were promised and have not come.
+    /// Pieces that were promised and have not arrived.
     pub promised: Mask,
     /// The request, until it has arrived.
     pub request: Option<Box<PieceRequest>>,
-    /// The requester has stopped listening.
+    /// The requester has cancelled it.
     pub left: bool,
     /// The serving node has written, or queued, the end of the response.
     pub closed: bool,

@@ -79,7 +79,7 @@ impl World<'_> {
     pub(crate) fn flight_arrives(&mut self, id: u64, left: u8) {
         let Some(&Call { from, to, .. }) = self.calls.get(&id) else { return };
         if !self.reaches(from, to) {
-            // A dead process refuses; a dead host, or one behind a cut, is silent.
+            // A dead process refuses connections; a dead or partitioned host is silent.
             let refuses = self.nodes[to].side == self.nodes[from].side && !self.nodes[to].silent;
             if refuses || left > 0 {
                 let (after, end) =
@@ -216,7 +216,7 @@ impl World<'_> {
         self.end_call(id, End::Broken);
     }
 
-    /// The requester learns that a call has ended.
+    /// Notifies the requester that a call has ended.
     pub(crate) fn closed(&mut self, id: u64, end: End) {
         self.streams.remove(&id);
         let Some(Call { from, to, outgoing, left: false, .. }) = self.calls.remove(&id) else { return };
@@ -278,7 +278,7 @@ impl World<'_> {
     }
 }
 
-/// A message after its way over the wire.
+/// Encodes and decodes a message.
 pub(crate) fn recode<M: Message>(message: &M) -> M {
     M::decode(&message.encode()).expect("what a node says can be read")
 }

@@ -14,7 +14,7 @@ impl World<'_> {
     pub(crate) fn blamed(&mut self, by: usize, peer: Peer, misbehavior: Misbehavior, object: Object, piece: u32) {
         let culprit = number(&peer);
         let guilty = matches!(self.nodes[culprit].lie, Some(Lie::WrongBytes | Lie::FalseAttestation));
-        // Accusations by nodes that lie about their own reads prove nothing.
+        // Accusations by nodes that sign false attestations prove nothing.
         if !guilty && self.nodes[by].lie != Some(Lie::FalseAttestation) {
             let what = format!(
                 "node {by} put honest node {culprit} in quarantine for {misbehavior:?}, {object:?} piece {piece}"
@@ -23,11 +23,11 @@ impl World<'_> {
         }
     }
 
-    /// Whether a node waits on a request for a piece that the serving peer lacks too.
+    /// Returns the serving peer if a call waits for a piece that this peer lacks too.
     fn waits(&self, id: u64, object: u32, piece: u32) -> Option<usize> {
         let call = self.calls.get(&id)?;
         let open = !call.left && !call.closed && call.promised.has(piece) && self.reaches(call.from, call.to);
-        // A node may give up one piece of a request without a word to its peer.
+        // A node may abandon one piece of a request without notifying its peer.
         let open = open && self.nodes[call.from].scheduler.expects(call.outgoing, piece);
         let asked = &self.nodes[call.to];
         let has = asked.disk.contains_key(&(object, piece)) || asked.coming.contains_key(&(object, piece));

@@ -1,7 +1,6 @@
-//! The scheduler's guarantees, tested on simulated crowds. A seed that ever failed is named in a test of its own.
+//! The scheduler's guarantees, tested on simulated clusters. Seeds that have failed are kept as regression tests.
 //!
-//! With `SHOAL_ALL` set each scenario runs with more seeds; the tests of a hundred and a thousand nodes that take minutes are
-//! left to `make test-all`.
+//! `SHOAL_ALL` runs each scenario with more seeds. The slow tests of a hundred and a thousand nodes run in `make test-all`.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;

@@ -9,9 +9,9 @@ use nydus_scheduler::protocol::Frame;
 pub(crate) enum Happening {
     /// A node's timer expires.
     Alarm(usize),
-    /// A node gets something to do.
+    /// A job is queued for a node.
     Work(usize, Job),
-    /// A process has a core, at most until then.
+    /// A process runs on a core, at most until `until`.
     Run {
         process: usize,
         until: u64,
@@ -23,21 +23,21 @@ pub(crate) enum Happening {
     },
     /// The registry begins the stream with this ID.
     Open(u64),
-    /// It is at the receiver's line.
+    /// A segment reaches the receiver's link.
     Reached(Segment),
-    /// It is in the receiver's socket.
+    /// A segment reaches the receiver's socket.
     Landed(Segment),
-    /// The sender knows that.
+    /// The sender receives the acknowledgement.
     Acknowledged(Segment),
     Fault(usize),
 }
 
-/// What a node's process does.
+/// A unit of work of a node's process.
 #[derive(Debug)]
 pub(crate) enum Job {
     Event(Box<Event>),
     Begin,
-    /// The reader of this object goes on.
+    /// The reader of this object continues.
     Advance(u32),
     Flight {
         call: u64,
@@ -50,11 +50,11 @@ pub(crate) enum Job {
         call: u64,
         end: End,
     },
-    /// The serving node gives a call up: it was reset, or a write timed out.
+    /// The serving node abandons a call after a reset or a write timeout.
     Hung {
         call: u64,
     },
-    /// A liar's frame and bytes, which need no stream.
+    /// An attacker's frames and bytes, which need no stream.
     Frame {
         call: u64,
         frame: Box<Frame>,
@@ -66,14 +66,14 @@ pub(crate) enum Job {
     },
 }
 
-/// A packet on its way.
+/// A packet in flight.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Segment {
     pub(crate) stream: u64,
     pub(crate) to: usize,
     pub(crate) sequence: u64,
     pub(crate) length: u64,
-    /// It met a full queue.
+    /// It passed a full queue.
     pub(crate) congested: bool,
 }
 

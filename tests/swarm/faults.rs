@@ -52,7 +52,7 @@ impl World<'_> {
         }
     }
 
-    /// Returns how much of each piece there is at one of these nodes that live.
+    /// Returns, per piece, the most bytes that one of these live nodes holds.
     fn there(&self, of: impl Fn(usize) -> bool) -> Vec<u64> {
         let nodes =
             || self.nodes.iter().enumerate().filter(|(number, node)| node.alive && of(*number)).map(|(_, node)| node);
@@ -72,7 +72,7 @@ impl World<'_> {
         self.outcome.again += before.iter().zip(&after).map(|(before, after)| before - after).sum::<u64>();
     }
 
-    /// Returns the bytes that one side of a cut has to read although the other has them, or has to read them as well.
+    /// Returns the additional bytes that the two sides of a partition must read because they cannot share.
     fn on_one_side_only(&self) -> u64 {
         let lacks = |there: Vec<u64>| there.into_iter().map(|there| PIECE - there).sum::<u64>();
         let sides = [0, 1].map(|side| lacks(self.there(|number| self.nodes[number].side == side)));
@@ -85,7 +85,7 @@ impl World<'_> {
         }
     }
 
-    /// Kills some nodes, half of them homes of what is being read.
+    /// Kills `count` nodes; with `homes`, half of them are home nodes of the object.
     pub(crate) fn kill(&mut self, count: usize, homes: bool) {
         let mut doomed = BTreeSet::new();
         if homes {

@@ -1,4 +1,4 @@
-//! Processes that wait for a processor: the nodes of a [`Host`] take turns on its cores with each other and with busy processes.
+//! CPU scheduling: the nodes of a [`Host`] share its cores with each other and with busy processes.
 
 use std::collections::VecDeque;
 
@@ -22,13 +22,13 @@ pub struct Host {
 pub(crate) enum Cost {
     /// An event of the scheduler, with its share of system calls and wake-ups.
     Step,
-    /// One side's part in one flight of a handshake.
+    /// One side's work for one flight of a handshake.
     Handshake,
     /// Signing an attestation, or checking one.
     Signature,
-    /// Reading, encrypting and sending so many bytes.
+    /// Reading, encrypting and sending this many bytes.
     Send(u64),
-    /// Decrypting, hashing twice, storing and serving so many bytes, and the reader's look at them.
+    /// Decrypting, hashing twice, storing and serving this many bytes, and the reader's comparison.
     Receive(u64),
 }
 
@@ -64,7 +64,7 @@ impl Cores {
 }
 
 impl World<'_> {
-    /// Has a node do a job as soon as it runs: at once, if it has a machine of its own and is not stopped.
+    /// Queues a job for a node. It runs immediately if the node has a dedicated machine and is not paused.
     pub(crate) fn work(&mut self, node: usize, job: Job) {
         if !self.nodes[node].alive {
             return;
@@ -96,7 +96,7 @@ impl World<'_> {
         }
     }
 
-    /// A process that has a core does its next job, or gives the core up.
+    /// Runs the next job of a process that has a core, or releases the core.
     pub(crate) fn run_process(&mut self, process: usize, until: u64) {
         let Some(cores) = &mut self.cores else { return };
         let has_time = self.now < until;

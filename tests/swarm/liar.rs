@@ -9,14 +9,14 @@ use crate::event::{Happening, Job};
 use crate::node::peer;
 use crate::world::{ORIGIN, World, object};
 
-/// How a member lies.
+/// The behavior of a malicious member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Lie {
     /// It changes the bytes that it sends.
     WrongBytes,
     /// It signs hashes of wrong bytes when it has read the registry, and sends those.
     FalseAttestation,
-    /// It claims to have everything, and has nothing when it is asked.
+    /// It advertises every piece, and serves none.
     FalseMaps,
     /// It refers every request to other peers, forever.
     Referrals,
@@ -36,7 +36,7 @@ pub enum Lie {
     Busy,
 }
 
-/// All of them.
+/// All attacks.
 pub const ALL: [Lie; 11] = [
     Lie::WrongBytes,
     Lie::FalseAttestation,
@@ -52,7 +52,7 @@ pub const ALL: [Lie; 11] = [
 ];
 
 impl World<'_> {
-    /// A liar's response to a piece request, which may be honest.
+    /// Responds to a piece request as an attacker. Returns false if the scheduler should handle it instead.
     pub(crate) fn lies(&mut self, lie: Lie, id: u64, liar: usize, request: &PieceRequest) -> bool {
         let Some((asker, outgoing)) = self.calls.get(&id).map(|call| (call.from, call.outgoing)) else { return true };
         let mask = request.mask;
@@ -151,7 +151,7 @@ fn made_up(rng: &mut fastrand::Rng) -> Peer {
     Peer(name)
 }
 
-/// Whether a liar answers nothing by the rules.
+/// Whether the attacker bypasses its scheduler entirely.
 pub(crate) fn silent(lie: Lie) -> bool {
     !matches!(lie, Lie::WrongBytes | Lie::FalseAttestation)
 }

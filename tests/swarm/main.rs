@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use clap::Parser;
 use nydus_swarm::{Bar, Outcome, Scenario};
 
-/// Simulates crowds of nodes.
+/// Simulates a P2P cluster.
 #[derive(Debug, Parser)]
 struct Options {
     /// Nodes.
@@ -28,13 +28,13 @@ struct Options {
     /// Runs every scenario whose name contains this.
     #[arg(long)]
     scenario: Option<String>,
-    /// Instead: draws how a crowd's time grows from ten nodes to `--nodes`, into this file, and prints the table.
+    /// Plots the time of a crowd from ten nodes to `--nodes` into this file and prints the table, instead of running scenarios.
     #[arg(long)]
     plot: Option<PathBuf>,
-    /// Bytes per second of a card.
+    /// Bytes per second of each node's link.
     #[arg(long)]
     rate: Option<u64>,
-    /// Bytes of a segment: of what a card sends at once.
+    /// Bytes of a segment, the unit of transmission.
     #[arg(long)]
     segment: Option<u64>,
 }
@@ -48,7 +48,7 @@ fn main() -> ExitCode {
     if let Some(name) = &options.scenario {
         scenarios = Scenario::all(options.nodes)
             .into_iter()
-            // That is much work for many nodes, and has to be asked for.
+            // This is slow for many nodes, so it must be selected by name.
             .chain((!name.is_empty() || options.nodes <= 10).then(|| Scenario::many_objects(options.nodes)))
             .chain(Scenario::benches(options.nodes).into_iter().filter(|_| !name.is_empty()))
             .filter(|scenario| scenario.name.contains(name.as_str()))
@@ -100,7 +100,7 @@ fn main() -> ExitCode {
     if bad > 0 { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
-/// Runs crowds of ten, a hundred and so on, and draws the worst of their seeds.
+/// Runs crowds of ten, a hundred and so on, and plots the worst seed of each.
 fn plot(path: &Path, largest: usize, seeds: u64) -> ExitCode {
     let mut points = Vec::new();
     println!("| nodes | registry egress | requests | slowest node | last node | messages per piece | busiest node |");

@@ -7,7 +7,7 @@ pub const GIGABIT: u64 = 1000 * MEGABIT;
 
 /// Bytes that an idle link passes at once.
 const BURST: u64 = 256 << 10;
-/// A queue is full when it holds a burst and so many microseconds of bytes. Both are those of the benchmark's links.
+/// A queue is full when it holds a burst plus this many microseconds of bytes. Both values match the benchmark's links.
 const LATENCY: u64 = 50_000;
 
 /// One direction of a link.
@@ -15,14 +15,14 @@ const LATENCY: u64 = 50_000;
 pub struct Line {
     /// Bytes per second.
     pub rate: u64,
-    /// When the queue is empty; earlier than now by the time in which tokens have been collected.
+    /// When the queue is empty. A time in the past represents accumulated tokens.
     free: u64,
-    /// Bytes that went through it.
+    /// Total bytes transmitted.
     pub carried: u64,
 }
 
 impl Line {
-    /// Returns an idle line.
+    /// Returns an idle link.
     pub fn new(rate: u64) -> Self {
         Self { rate, free: 0, carried: 0 }
     }
@@ -31,7 +31,7 @@ impl Line {
         (bytes * 1_000_000).div_ceil(self.rate)
     }
 
-    /// Puts bytes on the line at `now`; returns when the last of them is through, in microseconds.
+    /// Queues bytes at `now`; returns when the last one is transmitted, in microseconds.
     pub fn carry(&mut self, now: u64, bytes: u64) -> u64 {
         self.carried += bytes;
         self.free = self.free.max(now.saturating_sub(self.time_for(BURST))) + self.time_for(bytes);

@@ -33,7 +33,7 @@ pub fn number(peer: &Peer) -> usize {
     u32::from_le_bytes([a, b, c, d]) as usize
 }
 
-/// A piece as it lies on a disk.
+/// A piece on disk.
 #[derive(Debug, Clone, Copy)]
 pub struct Stored {
     /// Its corruption.
@@ -49,41 +49,41 @@ pub struct Node {
     pub scheduler: Scheduler,
     /// What is on its disk, by object and piece.
     pub disk: BTreeMap<(u32, u32), Stored>,
-    /// Pieces that are coming from the registry, and how much of each is there.
+    /// The bytes received so far of pieces in flight from the registry.
     pub coming: BTreeMap<(u32, u32), u64>,
-    /// Streams that wait for bytes that are coming.
+    /// Streams that wait for a piece in flight.
     pub blocked: BTreeMap<(u32, u32), BTreeSet<u64>>,
-    /// What arrived and was neither kept nor rejected yet, by request and piece.
+    /// Received pieces that are not yet kept or rejected, by request and piece.
     pub arrived: BTreeMap<(u64, u32), Stored>,
     /// Streams from the registry, by request.
     pub readings: BTreeMap<u64, u64>,
-    /// Whether it lives.
+    /// Whether it is running.
     pub alive: bool,
     /// A dead host is silent, a dead process refuses.
     pub silent: bool,
-    /// Until then it does not run.
+    /// It is paused until this time.
     pub asleep: u64,
     /// Its side of a partition.
     pub side: u8,
-    /// It lies.
+    /// Its attack, if it is malicious.
     pub lie: Option<Lie>,
-    /// Its disk keeps nothing.
+    /// Whether its disk is full.
     pub full: bool,
-    /// When its view was made.
+    /// When its view was created.
     pub viewed: u64,
     /// Peers known from outside its view.
     pub met: BTreeSet<usize>,
-    /// When its reader began; none before.
+    /// When its reader started.
     pub began: Option<u64>,
-    /// When its reader had everything.
+    /// When its reader finished.
     pub done: Option<u64>,
-    /// When its reader last got something.
+    /// When its reader last made progress.
     pub progress: u64,
     /// Its unfinished readers, by object.
     pub readers: BTreeMap<u32, BlobReader>,
     /// Whether the registry accepts its reader's token.
     pub right: bool,
-    /// When a tick is planned.
+    /// The time of its next tick.
     pub tick: u64,
     /// Piece requests received.
     pub asked: u64,
@@ -94,7 +94,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Returns a node that has nothing.
+    /// Returns a node with an empty disk.
     pub fn new(scheduler: Scheduler) -> Self {
         Self {
             scheduler,

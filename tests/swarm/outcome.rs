@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use nydus_scheduler::ReadCause;
 use nydus_scheduler::port::Incident;
 
-/// The figures of a run, and what was wrong with it.
+/// The statistics and violations of a run.
 #[derive(Debug, Default, Clone)]
 pub struct Outcome {
-    /// Nodes that read something, and pieces that each of them wanted.
+    /// Honest nodes that finished reading.
     pub nodes: usize,
     /// Distinct bytes requested.
     pub wanted: u64,
@@ -20,7 +20,7 @@ pub struct Outcome {
     pub requests: u64,
     /// Requests that the registry rejected.
     pub refused: u64,
-    /// Microseconds from each node's start to its last piece: the last node's, and the median.
+    /// Microseconds from the slowest node's start to its last piece.
     pub slowest: u64,
     /// The median of the same.
     pub median: u64,
@@ -30,7 +30,7 @@ pub struct Outcome {
     pub messages: u64,
     /// The same by kind.
     pub kinds: BTreeMap<&'static str, u64>,
-    /// Pieces that nodes got, in all.
+    /// Pieces received by all nodes.
     pub pieces: u64,
     /// Piece requests received by the busiest node.
     pub busiest: u64,
@@ -40,34 +40,34 @@ pub struct Outcome {
     pub between_zones: u64,
     /// Pieces that the registry began to send, by cause.
     pub causes: BTreeMap<ReadCause, u64>,
-    /// What the nodes counted.
+    /// The schedulers' incidents.
     pub events: BTreeMap<Incident, u64>,
-    /// Microseconds between the bytes of a reader that a fault added at most: the longest time without any progress.
+    /// The longest time in microseconds that a reader made no progress.
     pub longest_stall: u64,
-    /// Microseconds from each node's start until it had what it waited for, where the rest was only prefetched: the last one's.
+    /// Microseconds from the slowest node's start until it had its demand reads, if other objects are prefetched.
     pub urgent: u64,
     /// Invariant violations. Empty in a good run.
     pub wrongs: Vec<String>,
     /// A hash of all events; equal for equal seeds.
     pub fingerprint: u64,
-    /// The schedulers' events and commands, if the scenario asks for them.
+    /// The schedulers' events and commands, if the scenario enables tracing.
     pub trace: Vec<String>,
     /// Events that were simulated.
     pub steps: u64,
 }
 
 impl Outcome {
-    /// Registry bytes in multiples of what was wanted.
+    /// Returns the registry egress as a multiple of the requested bytes.
     pub fn egress_ratio(&self) -> f64 {
         self.egress as f64 / self.wanted.max(1) as f64
     }
 
-    /// The least that was possible of [`Self::egress_ratio`].
+    /// Returns the lowest possible [`Self::egress_ratio`].
     pub fn least_egress(&self) -> f64 {
         (self.wanted + self.again) as f64 / self.wanted.max(1) as f64
     }
 
-    /// Bytes between zones in multiples of what was wanted.
+    /// Returns the bytes between zones as a multiple of the requested bytes.
     pub fn crossings(&self) -> f64 {
         self.between_zones as f64 / self.wanted.max(1) as f64
     }

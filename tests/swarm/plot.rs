@@ -1,11 +1,11 @@
-//! A drawing of how a crowd's time grows with its size.
+//! Plots a crowd's time against its size.
 
 use std::fmt::Write as _;
 
 /// A crowd: nodes, seconds of the median node and of the slowest.
 pub type Point = (usize, f64, f64);
 
-/// What a line shows of a point.
+/// Selects the value of a curve.
 type Pick = fn(&Point) -> f64;
 
 const WIDTH: f64 = 560.0;
@@ -15,7 +15,7 @@ const BOTTOM: f64 = 40.0;
 /// Seconds at the top.
 const MOST: f64 = 2.4;
 
-/// Returns the drawing as SVG: nodes on a logarithmic axis, seconds upwards, and the bar that the slowest has to stay under.
+/// Returns the plot as SVG: nodes on a logarithmic axis, seconds upwards, and the limit for the slowest node.
 pub fn growth(points: &[Point], least: f64, bar: f64) -> String {
     let largest = points.iter().map(|(nodes, ..)| *nodes).max().unwrap_or(10) as f64;
     let x =

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-/// Piece requests at once; further ones wait.
+/// Concurrent piece requests; further ones wait.
 const PER_PEER: usize = 8;
 /// Microseconds after which an idle connection is not used again.
 const IDLE_TIMEOUT: u64 = 8_000_000;
@@ -10,7 +10,7 @@ const IDLE_TIMEOUT: u64 = 8_000_000;
 /// The connections.
 #[derive(Debug, Default)]
 pub struct Pool {
-    /// From when on each is idle.
+    /// The time at which each connection becomes idle.
     idle: Vec<u64>,
     requests: usize,
     waiting: VecDeque<u64>,

@@ -13,7 +13,7 @@ use crate::liar::{Lie, silent};
 use crate::node::sum;
 use crate::world::{ORIGIN, World, object, object_number};
 
-/// Pieces that are wanted at once; the next ones are wanted when half of them are left.
+/// Pieces that are subscribed at a time; the next ones follow when half are left.
 const WINDOW: u32 = LONGEST_READ;
 /// Pieces that are fetched into the cache ahead of the next, a group at a time.
 const READ_AHEAD: u32 = 32;
@@ -27,7 +27,7 @@ pub struct BlobReader {
     granted: bool,
     /// Its readers in the scheduler.
     wants: Vec<(ReaderId, Range<u32>)>,
-    /// Those for the cache, each with the end of its pieces; and the first piece that they do not cover yet.
+    /// Its readahead subscriptions, each with its end; and the first piece that they do not cover.
     ahead: Vec<(ReaderId, u32)>,
     ahead_end: u32,
     /// Pieces that it has read, or holds in memory.
@@ -47,7 +47,7 @@ impl World<'_> {
         self.nodes[number].began = Some(now);
         self.nodes[number].progress = now;
         if number >= scenario.settled {
-            // A joiner has pulled the list of members; the others hear of it in a while.
+            // A joining node has pulled the member list; the others learn of it later.
             let view = self.view.clone();
             self.nodes[number].viewed = self.viewed;
             self.step(number, Event::View(view));
@@ -154,7 +154,7 @@ impl World<'_> {
     fn receive(&mut self, number: usize, name: u32, piece: u32) {
         let node = &mut self.nodes[number];
         let Some((stored, reader)) = node.disk.get(&(name, piece)).zip(node.readers.get_mut(&name)) else { return };
-        // The reader rejects it on a digest mismatch; a liar's reader accepts its own node's corruption.
+        // The reader rejects it on a digest mismatch; an attacker's reader accepts its own node's corruption.
         if stored.taint > 0 && self.scenario.verify && node.lie.is_none() {
             self.tell(
                 self.now,
@@ -166,7 +166,7 @@ impl World<'_> {
         }
     }
 
-    /// A reader takes the pieces that are next, and wants further ones.
+    /// Consumes the next pieces and subscribes to further ones.
     pub(crate) fn advance(&mut self, number: usize, name: u32) {
         let (now, scenario) = (self.now, self.scenario);
         loop {
@@ -182,7 +182,7 @@ impl World<'_> {
                 reader.wants.extract_if(.., |(_, wanted)| wanted.clone().all(|p| received.has(p))).collect();
             let is_new = |piece: &u32| !reader.received.has(*piece) && !reader.wants(*piece);
             let start = (next..scenario.pieces.min(next + WINDOW / 2 + 1)).find(is_new);
-            // A run ends before the next piece that is there already.
+            // A run ends before the next cached piece.
             let run = start.map(|start| {
                 let is_absent = |piece: &u32| is_new(piece) && !node.disk.contains_key(&(name, *piece));
                 start..start + (start..scenario.pieces.min(start + WINDOW)).take_while(is_absent).count() as u32
@@ -197,7 +197,7 @@ impl World<'_> {
         }
     }
 
-    /// A piece came before the reader wanted it; if it is corrupt, the reader wants it anew.
+    /// Consumes a piece that arrived before its subscription, or subscribes to it if it is corrupt.
     fn take_cached(&mut self, number: usize, name: u32, piece: u32) {
         if self.nodes[number].disk[&(name, piece)].taint > 0 {
             self.want(number, name, piece..piece + 1);
@@ -218,7 +218,7 @@ impl World<'_> {
         ahead.for_each(|(want, _)| self.step(number, Event::Unwant { want }));
     }
 
-    /// All pieces are there: the disk compares them with the digest.
+    /// Verifies a complete blob against its digest.
     pub(crate) fn whole(&mut self, number: usize, object: Object) {
         let name = object_number(&object);
         let bad = self.nodes[number].disk.range((name, 0)..(name + 1, 0)).any(|(_, stored)| stored.taint > 0);

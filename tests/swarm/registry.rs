@@ -5,9 +5,9 @@ use crate::net::Line;
 /// The registry's behaviour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mood {
-    /// It answers.
+    /// It serves all requests.
     Well,
-    /// It answers requests beyond so many per second with 429 and a Retry-After of a second.
+    /// It responds to requests beyond this many per second with 429 and a Retry-After of one second.
     Sparing(u64),
     /// It requires a token.
     Strict,
@@ -50,7 +50,7 @@ impl Registry {
         }
     }
 
-    /// Whether a request at `now` is one too many.
+    /// Counts a request, and returns whether it exceeds the rate limit.
     pub fn too_many(&mut self, now: u64) -> bool {
         let Mood::Sparing(most) = self.mood else { return false };
         if self.second.0 != now / 1_000_000 {

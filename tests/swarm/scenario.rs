@@ -13,16 +13,16 @@ use crate::world::World;
 /// An injected fault.
 #[derive(Debug, Clone)]
 pub enum Fault {
-    /// So many nodes die at once; with `homes`, half of them homes.
+    /// Nodes die at the same time.
     Kill {
-        /// How many.
+        /// Their number.
         nodes: usize,
         /// Whether half of them are homes.
         homes: bool,
     },
-    /// So many nodes do not run for a while, as on a host that has too much to do.
+    /// Nodes are paused, as on an overloaded host.
     Nap {
-        /// How many.
+        /// Their number.
         nodes: usize,
         /// For how long, in microseconds.
         length: u64,
@@ -34,7 +34,7 @@ pub enum Fault {
     },
     /// The partition heals.
     Heal,
-    /// The membership protocol has noticed what happened.
+    /// The membership protocol updates all views.
     Notice,
     /// The registry changes its behaviour.
     Registry(Mood),
@@ -43,21 +43,21 @@ pub enum Fault {
         /// The node's number.
         node: usize,
     },
-    /// Of the nodes that have everything, a share deletes it.
+    /// A share of the finished nodes deletes everything.
     EvictDone {
         /// The share.
         share: f64,
     },
 }
 
-/// A run.
+/// The parameters of a run.
 #[derive(Debug, Clone)]
 pub struct Scenario {
-    /// What it is called.
+    /// The name that `--scenario` matches.
     pub name: String,
-    /// Nodes in the end.
+    /// The final number of nodes.
     pub nodes: usize,
-    /// Of them, those that were members long before.
+    /// The nodes that joined long before the run.
     pub settled: usize,
     /// Microseconds within which the others join, evenly.
     pub storm: u64,
@@ -65,21 +65,21 @@ pub struct Scenario {
     pub spread: u64,
     /// Objects.
     pub objects: u32,
-    /// Pieces of each.
+    /// Pieces per object.
     pub pieces: u32,
-    /// How soon they are wanted.
+    /// The urgency of the reads.
     pub urgency: Urgency,
-    /// Of the objects, so many, the last ones, are waited for in any case.
+    /// The last objects, this many, are demand reads regardless of `urgency`.
     pub urgent: u32,
     /// The machine that all nodes share; without one, processing takes no time.
     pub host: Option<Host>,
-    /// Bytes per second of each card.
+    /// Bytes per second of each node's link.
     pub rate: u64,
-    /// Nodes that are not like the others, in the ways that follow.
+    /// The number of nodes to which the next four fields apply.
     pub odd: usize,
-    /// Bytes per second of their cards.
+    /// Bytes per second of their links.
     pub slow: Option<u64>,
-    /// How they lie.
+    /// Their attack.
     pub lie: Option<Lie>,
     /// Their disk is full.
     pub full: bool,
@@ -95,13 +95,13 @@ pub struct Scenario {
     pub mood: Mood,
     /// Readers have tokens.
     pub tokens: bool,
-    /// Readers compare what they get with digests.
+    /// Readers verify digests.
     pub verify: bool,
-    /// How many different views there are; one is all agree.
+    /// The number of different membership views; 1 means that all nodes agree.
     pub views: usize,
     /// Zones, evenly filled.
     pub zones: u32,
-    /// What happens when, in microseconds from the first start.
+    /// The faults, with their times in microseconds from the first start.
     pub faults: Vec<(u64, Fault)>,
     /// Bytes of a segment.
     pub segment: u64,
@@ -111,7 +111,7 @@ pub struct Scenario {
     pub encode: bool,
     /// Events and commands of the schedulers are recorded.
     pub trace: bool,
-    /// When the clock starts: members that are settled were there at zero.
+    /// The time of the first start; settled members joined at zero.
     pub epoch: u64,
     /// The time at which unfinished nodes count as stranded.
     pub limit: u64,
@@ -123,7 +123,7 @@ pub struct Scenario {
 pub const SECOND: u64 = 1_000_000;
 
 impl Scenario {
-    /// Returns a crowd that starts within a second: 100 MiB, cards of 1 Gbit/s, a registry of 10 Gbit/s that answers after 30 ms.
+    /// Returns a crowd that starts within a second: 100 MiB, links of 1 Gbit/s, and a registry of 10 Gbit/s with 30 ms latency.
     pub fn crowd(nodes: usize) -> Self {
         let epoch = 100 * SECOND;
         Self {
@@ -181,7 +181,7 @@ impl Scenario {
         }
     }
 
-    /// Returns the benchmark's rows for so many nodes.
+    /// Returns the benchmark's rows for `nodes` nodes.
     pub fn benches(nodes: usize) -> Vec<Self> {
         let rows = |busy| [25, 100, 1000].map(|megabits| Self::bench(nodes, megabits, busy));
         let variant = |name: &str| Self { name: format!("bench 100 Mbit/s, {name}"), ..Self::bench(nodes, 100, 0) };
@@ -191,7 +191,7 @@ impl Scenario {
         [0, 4].into_iter().flat_map(rows).chain(variants).collect()
     }
 
-    /// Returns every scenario for so many nodes, the plain crowd first.
+    /// Returns every scenario for `nodes` nodes, the plain crowd first.
     pub fn all(nodes: usize) -> Vec<Self> {
         let crowd = |name: &str| Self { name: name.to_owned(), ..Self::crowd(nodes) };
         let some = |share: usize| (nodes / share).max(1);
@@ -226,7 +226,7 @@ impl Scenario {
                 faults: vec![(SECOND / 2, Fault::Cut { share: 0.3 }), (5 * SECOND, Fault::Heal)],
                 ..crowd("partition")
             },
-            // All were started just before, and look for copies of what they are the home of.
+            // All nodes have just started, so home nodes first look for copies on their peers.
             Self { epoch: 10 * SECOND, ..crowd("new cluster") },
             // The same with a third of a second for each round trip.
             Self { epoch: 10 * SECOND, half: 150_000, pieces: 32, spread: SECOND / 5, ..crowd("long distances") },
@@ -253,7 +253,7 @@ impl Scenario {
             Self { views: 3, ..crowd("split views") },
             Self { full: true, odd: some(5), ..crowd("full disks") },
             Self { faults: vec![(SECOND / 2, Fault::Evict { node: 1 })], ..crowd("eviction") },
-            // Half of the first ones let it go after eight seconds and delete it ten seconds later; the last ones come then.
+            // Half of the early nodes evict the blob after eight seconds and delete it ten seconds later, when the last nodes start.
             Self {
                 spread: 24 * SECOND,
                 faults: vec![(8 * SECOND, Fault::EvictDone { share: 0.5 })],

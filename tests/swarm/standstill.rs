@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 pub struct Standstill {
     at: u64,
     events: u64,
-    /// The last of them, by what they are.
+    /// Counts of the sampled events, by description.
     seen: BTreeMap<String, u64>,
 }
 

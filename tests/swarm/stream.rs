@@ -21,10 +21,10 @@ const INITIAL_WINDOW: u64 = 16 << 10;
 /// About what BBR keeps in flight on a local network.
 const LARGEST_WINDOW: u64 = 256 << 10;
 
-/// What a stream answers.
+/// The sender of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Source {
-    /// A call to this node, which has the stream's ID.
+    /// This node; the stream has the ID of the call.
     Peer(usize),
     /// This read of the registry.
     Registry(u64),
@@ -37,7 +37,6 @@ pub(crate) enum Part {
     Piece { piece: u32, offset: u64 },
 }
 
-/// What travels.
 #[derive(Debug)]
 pub(crate) enum Packet {
     Frame(Box<Frame>),

@@ -14,12 +14,12 @@ use crate::world::World;
 
 /// Bytes that a task reads or writes before the process turns to the next.
 const BATCH: u64 = 256 << 10;
-/// The driver reports progress after so many bytes, and of a peer also after so many microseconds.
+/// The driver reports progress after this many bytes, and for peers also after this many microseconds.
 const PROGRESS: u64 = 64 << 10;
 const PROGRESS_TIME: u64 = 50_000;
 
 impl World<'_> {
-    /// Returns how long a small packet takes at the moment; none stands for the registry.
+    /// Returns the current latency of a small packet; `None` stands for the registry.
     pub(crate) fn delay(&self, from: Option<usize>, to: Option<usize>) -> u64 {
         let up = from.map_or(0, |from| self.up[from].delay(self.now));
         up + self.scenario.half + to.map_or(0, |to| self.down[to].delay(self.now))
@@ -117,7 +117,7 @@ impl World<'_> {
         }
     }
 
-    /// Puts what the window allows on the sender's line.
+    /// Transmits as many packets as the window allows.
     fn transmit(&mut self, id: u64) {
         while let Some(stream) = self.streams.get_mut(&id)
             && let Some((sequence, length)) = stream.transmit()
@@ -147,7 +147,7 @@ impl World<'_> {
         }
     }
 
-    /// Queues a segment on the receiver's line, even if its connection was closed meanwhile.
+    /// Queues a segment on the receiver's link, even if its connection was closed meanwhile.
     pub(crate) fn reached(&mut self, mut segment: Segment) {
         let line = &mut self.down[segment.to];
         segment.congested |= line.is_full(self.now);

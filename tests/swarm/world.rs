@@ -1,4 +1,4 @@
-//! The simulation loop: events, network cards, connections and the schedulers' commands.
+//! The simulation loop: events, links, connections and the schedulers' commands.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -36,17 +36,17 @@ pub struct World<'s> {
     pub(crate) up: Vec<Line>,
     pub(crate) down: Vec<Line>,
     pub(crate) registry: Registry,
-    /// None if each node has a machine of its own.
+    /// `None` if each node has a dedicated machine.
     pub(crate) cores: Option<Cores>,
     pub(crate) streams: BTreeMap<u64, Box<Stream>>,
     pub(crate) calls: BTreeMap<u64, Call>,
-    /// The requests on which a node is promised a piece of an object; some of them are over.
+    /// The calls that have promised a piece, by object, piece and receiver. Some may have ended.
     pub(crate) promises: BTreeMap<(u32, u32, usize), Vec<u64>>,
     pub(crate) by_exchange: BTreeMap<(usize, u64), u64>,
     pub(crate) next: u64,
     pub(crate) rng: fastrand::Rng,
     pub(crate) view: Arc<View>,
-    /// When it was made.
+    /// When `view` was created.
     pub(crate) viewed: u64,
     pub(crate) outcome: Outcome,
     pub(crate) unfinished: usize,
@@ -130,7 +130,7 @@ impl<'s> World<'s> {
             unfinished: 0,
         };
         world.registry.mood = scenario.mood;
-        // Other nodes in every seed, so that their duties differ.
+        // Each seed picks other nodes, so that their roles differ.
         let mut odd: Vec<usize> = (0..scenario.nodes).collect();
         world.rng.shuffle(&mut odd);
         if let Some(lie) = scenario.lie {
@@ -175,7 +175,7 @@ impl<'s> World<'s> {
         self.events.push(Reverse(Planned(at.max(self.now), self.turn, event)));
     }
 
-    /// Plans an event for a node's scheduler.
+    /// Schedules an event for a node's scheduler.
     pub(crate) fn tell(&mut self, at: u64, node: usize, event: Event) {
         self.plan(at, Happening::Work(node, Job::Event(Box::new(event))));
     }
@@ -220,7 +220,7 @@ impl<'s> World<'s> {
         }
     }
 
-    /// Whether a node knows where another one is: its view has it, it was asked by it, or it was introduced.
+    /// Whether a node has another one's address: from its view, a request or an introduction.
     pub(crate) fn knows(&self, number: usize, other: usize) -> bool {
         let node = &self.nodes[number];
         let joined = self.scenario.epoch + self.joins(other);
@@ -231,7 +231,7 @@ impl<'s> World<'s> {
         self.nodes[from].alive && self.nodes[to].alive && self.nodes[from].side == self.nodes[to].side
     }
 
-    /// Feeds a node's scheduler; only its jobs do.
+    /// Passes an event to a node's scheduler. Only that node's jobs may call this.
     pub(crate) fn step(&mut self, number: usize, event: Event) {
         self.charge(Cost::Step);
         if !matches!(event, Event::View(_)) {
@@ -348,7 +348,7 @@ impl<'s> World<'s> {
         let print = &mut self.outcome.fingerprint;
         *print = (*print ^ self.now).wrapping_mul(0x0000_0100_0000_01b3).rotate_left(7);
         match event {
-            // An earlier one may have taken its place since it was planned.
+            // An earlier timer may have replaced this one.
             Happening::Alarm(number) if self.nodes[number].tick == self.now => {
                 self.nodes[number].tick = u64::MAX;
                 self.work(number, Job::Event(Box::new(Event::Tick)));

@@ -15,15 +15,14 @@ use super::row::Kind;
 use crate::bed::Workload;
 use crate::cold;
 
-/// Reads that outlast their readers belong to the round: it ends when the registry has sent nothing for this long.
+/// A round ends when the registry has sent nothing for this long, to include fetches that outlast their readers.
 const QUIET: Duration = Duration::from_millis(500);
 
-/// The result of a round.
 #[derive(Debug, Default)]
 pub(super) struct Round {
-    /// As a multiple of what is needed, without what was lost with killed nodes.
+    /// As a multiple of the needed bytes, excluding bytes lost with killed nodes.
     pub(super) egress: f64,
-    /// Of each reader.
+    /// Per reader.
     pub(super) seconds: Vec<f64>,
     /// Further figures of the row's kind.
     pub(super) figures: Vec<(&'static str, f64)>,
@@ -130,7 +129,7 @@ fn read(crowd: &Crowd, readers: &[usize], blob: &Blob) -> Result<(Round, Vec<Sen
     Ok((Round { egress, figures: vec![longest_pause(&timings)], ..round }, sent))
 }
 
-/// Kills `victims` when `readers` have a quarter of the blob on average, and starts them again afterwards.
+/// Kills `victims` when `readers` have a quarter of the blob on average, and restarts them afterwards.
 fn read_and_kill(crowd: &mut Crowd, readers: &[usize], victims: &[usize], unplug: bool, blob: &Blob) -> Result<Round> {
     let mut mirrors = victims.iter().map(|node| crowd.take(*node)).collect::<Result<Vec<_>>>()?;
     let survivors: Vec<usize> = crowd.nodes().into_iter().filter(|node| !victims.contains(node)).collect();
@@ -150,7 +149,7 @@ fn read_and_kill(crowd: &mut Crowd, readers: &[usize], victims: &[usize], unplug
             if unplug {
                 shared.lab.unplug(victims)?;
             }
-            // All at the same moment: `crash` waits for each.
+            // Signal all first, because `crash` waits for each.
             for mirror in &mirrors {
                 nix::sys::signal::kill(mirror.pid(), nix::sys::signal::SIGKILL)?;
             }
@@ -160,7 +159,7 @@ fn read_and_kill(crowd: &mut Crowd, readers: &[usize], victims: &[usize], unplug
             Ok(seconds(&timings))
         })
     })?;
-    // Of a piece that no survivor had, what victims got from the registry is lost, if it was indeed read again.
+    // Bytes count as lost if victims fetched them, no survivor had the piece, and it was read again.
     let to_victims = sent_to(crowd, victims, &sent);
     let lost = |piece: usize| {
         let within = |sent: &&Sent| sent.offset / PIECE == piece;
@@ -190,7 +189,7 @@ fn start(crowd: &Crowd, nodes: &[usize], bootstrap: &Path, workload: &Workload) 
         cold::answer(&mounted.path, workload).with_context(|| format!("on node {node}"))?;
         Ok((begin.elapsed().as_secs_f64(), mounted))
     };
-    // They stay until their prefetch is over.
+    // Keep them mounted until prefetch has finished.
     let mut mounts = Vec::new();
     let (round, sent) = Round::counting(crowd, &crowd.nodes(), || {
         let seconds;
@@ -200,13 +199,13 @@ fn start(crowd: &Crowd, nodes: &[usize], bootstrap: &Path, workload: &Workload) 
     Ok((round, total(&sent)))
 }
 
-/// Runs `work` beside four threads that never sleep.
+/// Runs `work` while four threads spin.
 fn beside_load<T>(work: impl FnOnce() -> T) -> T {
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         for _ in 0..4 {
             scope.spawn(|| {
-                // No `spin_loop`: a hypervisor takes the processor from a guest that pauses.
+                // No `spin_loop`: a hypervisor deschedules a guest that executes PAUSE.
                 while !std::hint::black_box(&done).load(Ordering::Relaxed) {}
             });
         }

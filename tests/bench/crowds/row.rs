@@ -10,18 +10,18 @@ pub(super) const ALL: &str = "8x25,8x100,8x1000,8x25+busy,8x100+busy,8x1000+busy
     32x25,32x100,32x1000,32x25+busy,32x100+busy,32x1000+busy,32x100+kill,32x100+vanish,\
     64x100,24x100+zones,16x100+mixed,16x1000+lazy,8x1000+lazy";
 
-/// What happens in a row.
+/// The scenario of a row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     /// All nodes read one blob at once.
     Plain,
-    /// The same beside four threads that never sleep.
+    /// The same while four threads spin.
     Busy,
     /// A third of the nodes is killed when a quarter is read.
     Kill,
     /// The same without a reset: their links are unplugged first.
     Vanish,
-    /// One node reads a blob that one other has read, which vanishes after a quarter.
+    /// One node reads a blob whose only holder vanishes after a quarter.
     Stall,
     /// The nodes are in two zones.
     Zones,
@@ -51,7 +51,7 @@ pub(super) struct Row {
 }
 
 impl Row {
-    /// Returns the most egress that meets the target, above what is lost with killed nodes.
+    /// Returns the egress target, excluding bytes lost with killed nodes.
     pub(super) fn limit(self) -> Option<f64> {
         match self.kind {
             Kind::Plain if self.nodes <= 32 => Some(1.05),

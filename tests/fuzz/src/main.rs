@@ -1,4 +1,4 @@
-//! libFuzzer on one of the parsers of `nydus_tests::parsers`: the one that `PARSER` names.
+//! Runs libFuzzer on the target of `nydus_tests::parsers` that `PARSER` names.
 #![no_main]
 
 use std::sync::LazyLock;

@@ -1,4 +1,4 @@
-//! What layers hide and replace of those below them.
+//! Whiteouts and replacements of lower entries.
 
 use super::Verdict::{Refused, Same};
 use crate::strange::made::{Image, Layer};
@@ -11,7 +11,7 @@ pub(super) fn whiteouts() -> Vec<Case> {
         [dir("d").mode(0o751), file("d/a", "1"), file("d/b", "2"), dir("d/e"), file("d/e/f", "3"), file("top", top)]
     };
     let base: &[Entry] = &layer("4");
-    // Containerd removes what it has unpacked of an image that it refuses.
+    // containerd removes the unpacked layers of a rejected image, so these cases need a separate base.
     let doomed: &[Entry] = &layer("not for long");
     vec![
         case("whiteout", Same, &[base, &[gone("d/.wh.a"), gone(".wh.top")]]),

@@ -1,4 +1,4 @@
-//! What single entries are.
+//! Attributes, types and sizes of single entries.
 
 use super::Verdict::{Refused, Same};
 use nydus_tests::rawtar::{Entry, dir, file, hardlink, record, symlink};

@@ -1,4 +1,4 @@
-//! Where entries lie, and what links lead to.
+//! Paths, symbolic links and hard links.
 
 use super::Verdict::{Refused, Same};
 use nydus_tests::rawtar::{Entry, dir, file, gone, hardlink, symlink};

@@ -1,4 +1,4 @@
-//! How layers are packed, and what their manifests say.
+//! Layer compression, tar framing, and layer descriptors.
 
 use super::Verdict::{Refused, Same};
 use crate::strange::made::{Image, Layer};
