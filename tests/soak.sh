@@ -3,14 +3,14 @@
 #
 # SOAK_LOGS (default: a new directory below /tmp) receives all logs and summary.txt. SOAK_FUZZ_SECONDS (600 per parser) and
 # SOAK_CAMPAIGN_SECONDS (3600) set the durations, and SOAK_SEED the campaign's seed. SOAK_ONLY selects steps from
-# "faults large fuzz campaign". A failed step does not stop the others.
+# "fault_matrix large fuzz campaign". A failed step does not stop the others.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 logs=${SOAK_LOGS:-$(mktemp -d /tmp/shoal-soak-XXXXXX)}
 fuzz=${SOAK_FUZZ_SECONDS:-600}
 campaign=${SOAK_CAMPAIGN_SECONDS:-3600}
 seed=${SOAK_SEED:-$(date +%s)}
-only=${SOAK_ONLY:-parade large fuzz campaign}
+only=${SOAK_ONLY:-fault_matrix large fuzz campaign}
 mkdir -p "$logs"
 summary=$logs/summary.txt
 bin=${CARGO_TARGET_DIR:-target}/release
@@ -33,8 +33,8 @@ step() {
 }
 
 cargo build --release --workspace --bins --locked
-step parade 1800 cargo test --release --locked -p nydus-tests --test system -- --include-ignored --nocapture parade:: weather::
-step large 10800 env SHOAL_SOAK=1 cargo test --release --locked -p nydus-tests --test system -- --include-ignored strange::large
+step fault_matrix 1800 cargo test --release --locked -p nydus-tests --test system -- --include-ignored --nocapture fault_matrix:: outages::
+step large 10800 env SHOAL_SOAK=1 cargo test --release --locked -p nydus-tests --test system -- --include-ignored edge_images::large
 step fuzz $(($(ls tests/corpora | wc -l) * (fuzz + 60) + 3600)) env FUZZ_SECONDS="$fuzz" FUZZ_LOGS="$logs/fuzz" tests/fuzz.sh
 step campaign $((campaign + 1800)) "$bin/shoal-campaign" --seconds "$campaign" --seed "$seed" --logs "$logs/campaign"
 

@@ -5,14 +5,14 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use nydus_tests::converted::Converted;
-use nydus_tests::fuse::Mounted;
-use nydus_tests::process::{run as run_command, shoal};
-use nydus_tests::{image, process};
+use nydus_tests::image;
+use nydus_tests::image::converted::Converted;
+use nydus_tests::node::fuse::Mounted;
+use nydus_tests::process::{self, run as run_command, shoal};
 use nydusd::api::Client;
 use serde_json::json;
 
-use crate::bed::{Bed, Workload};
+use crate::fixture::{Bed, Workload};
 use crate::series::Series;
 
 /// One nydusd and its results.
@@ -107,7 +107,7 @@ impl Rival {
         self.second.push(answer(&mounted.path, workload)?);
         if records {
             let (profiles, again) = (dir.join("cache/profiles"), dir.join("learned"));
-            let learned = || nydus_tests::cache::has_profile(&profiles);
+            let learned = || nydus_tests::node::cache::has_profile(&profiles);
             mounted.process.wait_until(process::READY, learned)?;
             drop(mounted);
             config["device"]["cache"]["config"]["work_dir"] = json!(again.join("cache"));

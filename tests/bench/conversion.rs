@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike;
-use nydus_tests::memory::{Memory, held};
+use nydus_tests::process::memory::{Memory, held};
 use nydus_tests::process::{run as run_quietly, shoal};
 
-use crate::bed::Bed;
+use crate::fixture::Bed;
 use crate::series::Series;
 
 #[derive(Default)]

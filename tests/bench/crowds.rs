@@ -19,17 +19,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context as _, Result, ensure};
-use nydus_tests::converted::Converted;
-use nydus_tests::crowd::{Crowd, Member};
+use nydus_tests::cluster::crowd::{Crowd, Member};
+use nydus_tests::cluster::network::LAB;
 use nydus_tests::image;
-use nydus_tests::lab::LAB;
+use nydus_tests::image::converted::Converted;
 use nydus_tests::needs::met;
 use nydus_tests::process::programs;
 use nydus_tests::scratch::Scratch;
 
 use self::round::Round;
 use self::row::{Kind, Row};
-use crate::bed::{Bed, Workload};
+use crate::fixture::{Bed, Workload};
 use crate::series::Series;
 
 pub(crate) async fn run(rounds: usize, interrupted: &Arc<AtomicBool>) -> Result<()> {

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use nydus_backend::cluster::crowd::Crowd;
-use nydus_tests::lab::Lab;
-use nydus_tests::memory::{Memory, held};
+use nydus_tests::cluster::network::Lab;
+use nydus_tests::process::memory::{Memory, held};
 
 const MEMBERS: usize = 1000;
 const WATCHED: Duration = Duration::from_secs(20);

@@ -13,12 +13,12 @@
 //! Nothing here asserts a time; the output is the source of docs/PERFORMANCE.md.
 #![expect(clippy::print_stdout, reason = "a bench is a program for people")]
 
-mod bed;
 mod cold;
 mod conversion;
+mod cpu_steal;
 mod crowds;
 mod failover;
-mod host;
+mod fixture;
 mod idle;
 mod limits;
 mod reboot;
@@ -34,7 +34,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::{Result, bail};
 use nydus_tests::needs::{CONTAINERD, Need, met};
 
-use crate::bed::Bed;
+use crate::fixture::Bed;
 
 fn main() -> ExitCode {
     let interrupted = Arc::new(AtomicBool::new(false));
@@ -74,19 +74,19 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     }
     // These do not need the image, which takes a minute to build.
     if parts.contains(&"swarm") {
-        swarm::run(bed::rounds()?).await?;
+        swarm::run(fixture::rounds()?).await?;
     }
     if parts.contains(&"crowds") {
-        crowds::run(bed::rounds()?, &interrupted).await?;
+        crowds::run(fixture::rounds()?, &interrupted).await?;
     }
     if parts.contains(&"reboot") {
-        reboot::run(bed::rounds()?).await?;
+        reboot::run(fixture::rounds()?).await?;
     }
     if parts.contains(&"failover") {
-        failover::run(bed::rounds()?).await?;
+        failover::run(fixture::rounds()?).await?;
     }
     if parts.contains(&"limits") {
-        limits::run(bed::rounds()?).await?;
+        limits::run(fixture::rounds()?).await?;
     }
     let parts: Vec<&str> =
         parts.into_iter().filter(|part| !["swarm", "crowds", "reboot", "failover", "limits"].contains(part)).collect();

@@ -10,10 +10,10 @@ use containerd_snapshots::api::snapshots::v1::snapshots_client::SnapshotsClient;
 use containerd_snapshots::api::snapshots::v1::{
     CommitSnapshotRequest, ListSnapshotsRequest, MountsRequest, PrepareSnapshotRequest,
 };
-use nydus_tests::fixture::Fixtures;
+use nydus_tests::image::upstream::Fixtures;
+use nydus_tests::node::stack::snapshots;
 use nydus_tests::process::{Process, READY, end_all_below, shoal};
 use nydus_tests::scratch::{Scratch, mounts_below};
-use nydus_tests::stack::snapshots;
 use serde_json::json;
 use tonic::transport::Channel;
 

@@ -7,12 +7,12 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use nydus_tests::node::runner::Runner;
 use nydus_tests::node::{Node, Rival, Setup};
 use nydus_tests::process::{self, run as run_command};
-use nydus_tests::runner::Runner;
 use nydusd::api::Client;
 
-use crate::bed::{Bed, Form, LINK, Workload};
+use crate::fixture::{Bed, Form, LINK, Workload};
 use crate::series::Series;
 
 /// What serves the image.
@@ -117,7 +117,7 @@ async fn learn(bed: &Bed, workload: &Workload, dir: &Path) -> Result<Learned> {
     runner.time(&image, &workload.command).await?;
     let read = api(&mut node)?.prefetch_metrics(None).await?;
     let profiles = dir.join("cache/profiles");
-    node.snapshotter.wait_until(process::READY, || nydus_tests::cache::has_profile(&profiles))?;
+    node.snapshotter.wait_until(process::READY, || nydus_tests::node::cache::has_profile(&profiles))?;
     Ok(Learned { profiles, touched: read.hit_bytes + read.missed_bytes, pieces: read.read_pieces })
 }
 

@@ -20,12 +20,12 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use axum::serve::ListenerExt as _;
 use futures::stream;
+use nydus_tests::cluster::network::LAB;
 use nydus_tests::cluster::{Cluster, Door, Manner, REPOSITORY, Seeds};
-use nydus_tests::gate::{Gate, Pace};
-use nydus_tests::lab::LAB;
 use nydus_tests::needs::{Need, met};
+use nydus_tests::registry::throttling_proxy::{Gate, Pace};
 
-use crate::host::Watch;
+use crate::cpu_steal::Watch;
 use crate::idle;
 use crate::series::Series;
 

@@ -10,11 +10,11 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, bail, ensure};
 use nix::mount::{MntFlags, umount2};
-use nydus_tests::containerd::Containerd;
 use nydus_tests::node::Node;
+use nydus_tests::node::containerd::Containerd;
 use nydus_tests::process::run as run_command;
 
-use crate::bed::{Bed, Form};
+use crate::fixture::{Bed, Form};
 use crate::series::Series;
 
 /// Repetitions per round; each takes a fraction of a second.

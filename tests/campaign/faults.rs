@@ -7,18 +7,18 @@ use anyhow::{Context, Result};
 use axum::http::StatusCode;
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::signal::{Signal, kill};
-use nydus_tests::cache;
+use nydus_tests::node::cache;
 use nydus_tests::registry::Registry;
-use nydus_tests::sky::{Sky, To, Weather};
+use nydus_tests::registry::fault_injector::{Sky, To, Weather};
 
-use crate::dice::Dice;
-use crate::guests;
+use crate::cache_evictor::Trade;
+use crate::checker::{Ledger, Victim};
 use crate::kinds::Kind;
-use crate::ledger::{Ledger, Victim};
+use crate::mount_churn;
 use crate::readers::Readers;
+use crate::rng::Dice;
 use crate::schedule::Fault;
-use crate::site::{ADDRESS_LIFE, Site, TOKEN_LIFE};
-use crate::thief::Trade;
+use crate::testbed::{ADDRESS_LIFE, Site, TOKEN_LIFE};
 
 #[derive(Debug)]
 pub(crate) struct Raging {
@@ -111,7 +111,7 @@ impl Raging {
                     }
                 }
             }
-            Kind::NydusdKilledAmongGuests => guests::come_and_go(site, &mut dice).await?,
+            Kind::NydusdKilledAmongGuests => mount_churn::come_and_go(site, &mut dice).await?,
             Kind::NydusdTerminated => {
                 for _ in 0..=dice.below(3) {
                     site.terminate_nydusd(dice.below(2) == 0).await?;

@@ -5,11 +5,10 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 use nydus_rafs::Algorithm;
-use nydus_tests::image::Layer;
+use nydus_tests::image::{Layer, smoke};
 use nydus_tests::process::run;
-use nydus_tests::smoke;
 
-use crate::dice::Dice;
+use crate::rng::Dice;
 
 /// Layers with files, each of which becomes a blob.
 const LAYERS: usize = 12;

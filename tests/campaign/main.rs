@@ -5,16 +5,16 @@
 #![forbid(unsafe_code)]
 #![expect(clippy::print_stdout, reason = "the campaign is a program for people")]
 
-mod dice;
+mod cache_evictor;
+mod checker;
 mod faults;
 mod files;
-mod guests;
 mod kinds;
-mod ledger;
+mod mount_churn;
 mod readers;
+mod rng;
 mod schedule;
-mod site;
-mod thief;
+mod testbed;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -25,13 +25,13 @@ use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use nydus_tests::needs::{CONTAINERD, Need, met};
 
+use crate::cache_evictor::Trade;
+use crate::checker::{LIMIT, Ledger};
 use crate::faults::Raging;
 use crate::kinds::Kind;
-use crate::ledger::{LIMIT, Ledger};
 use crate::readers::Readers;
 use crate::schedule::{Fault, Schedule};
-use crate::site::Site;
-use crate::thief::Trade;
+use crate::testbed::Site;
 
 /// How much longer a fault may last if no read has hit it yet.
 const UNTIL_MET: Duration = Duration::from_secs(30);

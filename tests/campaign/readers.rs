@@ -14,9 +14,9 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nydus_tests::needs::program;
 
-use crate::dice::Dice;
+use crate::checker::{Ended, LIMIT, Ledger};
 use crate::files::File;
-use crate::ledger::{Ended, LIMIT, Ledger};
+use crate::rng::Dice;
 
 /// How a file is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

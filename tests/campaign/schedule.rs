@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::dice::Dice;
 use crate::kinds::Kind;
+use crate::rng::Dice;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Fault {

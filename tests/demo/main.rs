@@ -4,8 +4,8 @@
 //! The registry is behind a link of 200 Mbit/s and 20 ms, because lazy loading gains nothing on loopback; `LINK=none` removes the limit.
 #![expect(clippy::print_stdout, reason = "the demo is a program for people")]
 
+mod cluster;
 mod table;
-mod together;
 
 use std::process::{Command, ExitCode};
 use std::sync::Arc;
@@ -13,18 +13,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
-use nydus_tests::gate::{Gate, Pace};
+use nydus_tests::image::{self, debian};
 use nydus_tests::needs::{CONTAINERD, Need, met};
+use nydus_tests::node::runner::{self, Runner};
 use nydus_tests::node::{Node, Setup};
 use nydus_tests::process::shoal;
 use nydus_tests::registry::Registry;
-use nydus_tests::runner::{self, Runner};
+use nydus_tests::registry::throttling_proxy::{Gate, Pace};
 use nydus_tests::scratch::Scratch;
-use nydus_tests::{debian, image};
 use serde_json::json;
 
+use crate::cluster::Swarm;
 use crate::table::{Row, Table};
-use crate::together::Swarm;
 
 /// A short command, and one that reads more of the image.
 struct Commands {

@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use nydus_tests::gate::{Gate, Pace, Passed};
 use nydus_tests::node::Node;
+use nydus_tests::node::runner::Runner;
 use nydus_tests::process::profile;
-use nydus_tests::runner::Runner;
+use nydus_tests::registry::throttling_proxy::{Gate, Pace, Passed};
 
 /// Bytes that a node fetched, by cause and source.
 #[derive(Debug, Clone, Copy, Default)]

@@ -7,6 +7,10 @@
 //!
 //! The two endpoints count all registry egress, including token requests.
 
+pub mod crowd;
+mod dns;
+pub mod network;
+
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
@@ -20,18 +24,17 @@ use base64::engine::general_purpose::STANDARD;
 use nydus_rafs::Algorithm;
 use serde_json::json;
 
-use crate::authority::Authority;
-use crate::containerd::{Containerd, Options};
-use crate::front::{Front, PASSWORD, USER};
-use crate::fuse::Mounted;
-use crate::gate::{Gate, Pace, Passed};
+use crate::cluster::network::Lab;
 use crate::image;
-use crate::lab::Lab;
-use crate::names;
+use crate::image::tree::{self, Table};
+use crate::node::containerd::{Containerd, Options};
+use crate::node::fuse::Mounted;
 use crate::process::{Process, READY, run, shoal};
 use crate::registry::Registry;
+use crate::registry::auth_proxy::{Front, PASSWORD, USER};
+use crate::registry::authority::Authority;
+use crate::registry::throttling_proxy::{Gate, Pace, Passed};
 use crate::scratch::Scratch;
-use crate::tree::{self, Table};
 
 /// The repository of all test blobs and images.
 pub const REPOSITORY: &str = "team/model";
@@ -111,7 +114,7 @@ impl Cluster {
         std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o600))?;
         if seeds == Seeds::Names {
             std::fs::write(scratch.path().join("resolv.conf"), format!("nameserver {}\n", lab.gateway()))?;
-            names::serve(lab.gateway(), lab.address(0), lab.address(1), 4011).context("serving names")?;
+            dns::serve(lab.gateway(), lab.address(0), lab.address(1), 4011).context("serving names")?;
         }
         let nodes = std::iter::repeat_with(|| None).take(nodes).collect();
         let keys = keys.map(str::to_owned);
@@ -167,7 +170,7 @@ impl Cluster {
             let seed = match self.seeds {
                 Seeds::None => String::new(),
                 Seeds::Address => format!("\"{}\"", self.lab.address(usize::from(node == 0))),
-                Seeds::Names => format!("\"{}\"", if node.is_multiple_of(2) { names::SERVICE } else { names::HOST }),
+                Seeds::Names => format!("\"{}\"", if node.is_multiple_of(2) { dns::SERVICE } else { dns::HOST }),
             };
             format!("[swarm]\ncluster_key_file = \"{scratch}/cluster.key\"\nseeds = [{seed}]\n{keys}\n")
         });

@@ -1,5 +1,14 @@
 //! Builds OCI images from layers in memory and pushes them.
 
+pub mod converted;
+pub mod debian;
+pub mod estargz;
+pub mod oracle;
+pub mod rawtar;
+pub mod smoke;
+pub mod tree;
+pub mod upstream;
+
 use std::collections::BTreeMap;
 use std::io::Write;
 

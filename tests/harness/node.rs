@@ -1,5 +1,14 @@
 //! A node: mirror, snapshotter with nydusd, and containerd.
 
+pub mod cache;
+pub mod containerd;
+pub mod cri;
+pub mod fuse;
+pub mod machine;
+pub mod nerdctl;
+pub mod runner;
+pub mod stack;
+
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -8,7 +17,7 @@ use anyhow::{Context, Result};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 
-use crate::containerd::{Containerd, Options};
+use crate::node::containerd::{Containerd, Options};
 use crate::process::{Process, READY, end_all_below, free_port, run, shoal};
 
 /// The configuration of a node.

@@ -1,5 +1,8 @@
 //! Child processes of tests, and their logs.
 
+pub mod kill_times;
+pub mod memory;
+
 use std::fs::{self, File};
 use std::io;
 use std::net::TcpStream;

@@ -1,5 +1,21 @@
 //! Registries and the proxies that inject faults in front of them. This file runs the real `docker-registry`.
 
+pub mod auth_proxy;
+pub mod auth_quirk;
+pub mod authority;
+pub mod basic_auth;
+pub mod blob_server;
+pub mod connect_proxy;
+pub mod fault_injector;
+pub mod fixture;
+mod h2_server;
+pub mod response_quirk;
+pub mod resumable;
+pub mod scripted;
+pub mod static_content;
+pub mod throttling_proxy;
+mod tls;
+
 use std::path::Path;
 use std::process::Command;
 

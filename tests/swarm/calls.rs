@@ -6,10 +6,10 @@ use nydus_scheduler::protocol::{Frame, Holder, PieceRequest, Report, RequestMode
 use nydus_scheduler::wire::Message;
 use nydus_scheduler::{Event, Peer};
 
+use crate::attack::{Lie, silent};
 use crate::call::Call;
 use crate::event::{Happening, Job};
 use crate::host::Cost;
-use crate::liar::{Lie, silent};
 use crate::node::peer;
 use crate::stream::{Packet, Part, Source, Stream};
 use crate::world::{World, number_of, object_number};

@@ -6,7 +6,7 @@ use nydus_scheduler::grid::group_of;
 use nydus_scheduler::port::Misbehavior;
 use nydus_scheduler::{Object, Peer};
 
-use crate::liar::Lie;
+use crate::attack::Lie;
 use crate::node::number;
 use crate::world::World;
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use nydus_swarm::bar::CROWD;
+use nydus_swarm::limits::CROWD;
 use nydus_swarm::{Bar, Outcome, Scenario, Standstill, circle};
 
 /// Runs seeds on all cores; returns their outcomes.

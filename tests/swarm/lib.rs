@@ -7,14 +7,15 @@
 //! messages are really encoded and decoded. A [`scenario`] sets start times and faults; the same seed gives the
 //! same run, event for event, so that a seed that fails is a test.
 
-pub mod bar;
+pub mod attack;
 pub mod call;
 mod calls;
 mod check;
 mod event;
 mod faults;
 pub mod host;
-pub mod liar;
+pub mod limits;
+mod livelock;
 pub mod net;
 pub mod node;
 pub mod outcome;
@@ -24,13 +25,12 @@ pub mod reader;
 mod reads;
 pub mod registry;
 pub mod scenario;
-mod standstill;
 mod stream;
 mod streams;
 pub mod world;
 
-pub use bar::Bar;
 pub use check::circle;
+pub use limits::Bar;
+pub use livelock::Standstill;
 pub use outcome::Outcome;
 pub use scenario::{Fault, Scenario};
-pub use standstill::Standstill;

@@ -124,7 +124,7 @@ fn plot(path: &Path, largest: usize, seeds: u64) -> ExitCode {
     }
     let scenario = Scenario::crowd(10);
     let least = f64::from(scenario.pieces) * f64::from(1 << 20) / scenario.rate as f64;
-    match std::fs::write(path, nydus_swarm::plot::growth(&points, least, nydus_swarm::bar::CROWD.seconds)) {
+    match std::fs::write(path, nydus_swarm::plot::growth(&points, least, nydus_swarm::limits::CROWD.seconds)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             println!("could not write {}: {error}", path.display());

@@ -6,7 +6,7 @@ use nydus_scheduler::grid::PIECE;
 use nydus_scheduler::protocol::{PieceAttestation, Sum};
 use nydus_scheduler::{Peer, Scheduler};
 
-use crate::liar::Lie;
+use crate::attack::Lie;
 use crate::pool::Pool;
 use crate::reader::BlobReader;
 

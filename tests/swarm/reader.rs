@@ -8,8 +8,8 @@ use nydus_scheduler::port::{Caller, Order, OutgoingId, Reader, ReaderId};
 use nydus_scheduler::protocol::Urgency;
 use nydus_scheduler::{Event, LONGEST_READ, Object};
 
+use crate::attack::{Lie, silent};
 use crate::event::{Happening, Job};
-use crate::liar::{Lie, silent};
 use crate::node::sum;
 use crate::world::{ORIGIN, World, object, object_number};
 

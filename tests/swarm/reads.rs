@@ -7,9 +7,9 @@ use nydus_scheduler::grid::PIECE;
 use nydus_scheduler::port::{Credential, End, ReadEnd, ReadRequest, RegistryReadId};
 use nydus_scheduler::protocol::PieceAttestation;
 
+use crate::attack::Lie;
 use crate::event::Happening;
 use crate::host::Cost;
-use crate::liar::Lie;
 use crate::node::{Stored, peer, sum};
 use crate::registry::Mood;
 use crate::stream::{Packet, Part, Source, Stream};

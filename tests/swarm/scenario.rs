@@ -4,8 +4,8 @@ use nydus_scheduler::protocol::Urgency;
 use nydus_scheduler::{Config, Zone};
 
 use crate::Outcome;
+use crate::attack::Lie;
 use crate::host::Host;
-use crate::liar::Lie;
 use crate::net::{GIGABIT, MEGABIT};
 use crate::registry::Mood;
 use crate::world::World;
@@ -284,7 +284,7 @@ impl Scenario {
                 ..crowd("weak links")
             },
         ];
-        all.extend(crate::liar::ALL.map(liar));
+        all.extend(crate::attack::ALL.map(liar));
         all.push(Self {
             name: "unused leases".to_owned(),
             mood: Mood::Strict,

@@ -5,9 +5,9 @@ use nydus_scheduler::grid::{Mask, PIECE};
 use nydus_scheduler::port::IncomingId;
 use nydus_scheduler::protocol::{Frame, PieceAttestation};
 
+use crate::attack::Lie;
 use crate::event::{Happening, Job, Segment};
 use crate::host::Cost;
-use crate::liar::Lie;
 use crate::node::{Stored, peer, sum};
 use crate::stream::{Packet, Part, Source, Stream};
 use crate::world::World;

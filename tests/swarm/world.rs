@@ -14,12 +14,12 @@ use crate::call::Call;
 use crate::calls::recode;
 use crate::event::{Happening, Job, Planned};
 use crate::host::{Cores, Cost};
+use crate::livelock::Standstill;
 use crate::net::Line;
 use crate::node::{Node, number, peer};
 use crate::outcome::Outcome;
 use crate::registry::{Mood, Registry};
 use crate::scenario::Scenario;
-use crate::standstill::Standstill;
 use crate::stream::Stream;
 
 /// The origin of all objects.

@@ -6,14 +6,14 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use nydus_tests::blobs::Sent;
-use nydus_tests::crowd::{Blob, Crowd, PIECE, Timing, at_once};
-use nydus_tests::fuse::Mounted;
+use nydus_tests::cluster::crowd::{Blob, Crowd, PIECE, Timing, at_once};
+use nydus_tests::node::fuse::Mounted;
+use nydus_tests::registry::blob_server::Sent;
 use serde_json::{Value, json};
 
 use super::row::Kind;
-use crate::bed::Workload;
 use crate::cold;
+use crate::fixture::Workload;
 
 /// A round ends when the registry has sent nothing for this long, to include fetches that outlast their readers.
 const QUIET: Duration = Duration::from_millis(500);

@@ -4,7 +4,7 @@
 use std::sync::LazyLock;
 
 use libfuzzer_sys::fuzz_target;
-use nydus_tests::parsers::{self, Parser};
+use nydus_tests::parsers::{Parser, self};
 
 static PARSER: LazyLock<Parser> = LazyLock::new(|| {
     let name = std::env::var("PARSER").unwrap_or_default();

@@ -1,0 +1,391 @@
+//! Records reads and faults, and checks the campaign's invariants.
+//!
+//! The *window* of a fault lasts from its injection until recovery: every reader has completed a correct read since the fault ended, and
+//! every file that failed has been read correctly. The campaign fails on
+//!
+//! * a wrong byte at any time;
+//! * an error outside a window, or during a fault that must be invisible to readers;
+//! * a read that takes longer than [`LIMIT`], plus nydusd's deadline while a fault is active;
+//! * a recovery that takes longer than [`LIMIT`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+use std::fs::File;
+use std::io::Write as _;
+use std::path::Path;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+
+use crate::kinds::Kind;
+use crate::readers::{Flight, Readers, Way};
+
+/// The default of `--limit`: the time for a recovery, and for a read without a fault.
+pub(crate) const LIMIT: Duration = Duration::from_secs(10);
+/// The additional time for a read during a fault.
+const DEADLINE: Duration = Duration::from_secs(crate::testbed::READ_DEADLINE);
+
+/// The result of a read.
+#[derive(Debug)]
+pub(crate) enum Ended {
+    Right,
+    Wrong(String),
+    Failed(String),
+    /// The reader was killed.
+    Killed,
+}
+
+/// A process that was killed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Victim {
+    Nydusd,
+    Holder,
+    Snapshotter,
+    /// nydusd and the snapshotter together; also counted as `Nydusd`.
+    Both,
+    Reader,
+    /// A nydusd that was replaced by an upgrade.
+    Replaced,
+}
+
+impl Victim {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Nydusd => "nydusd",
+            Self::Holder => "its holder",
+            Self::Snapshotter => "the snapshotter",
+            Self::Both => "the snapshotter together with nydusd",
+            Self::Reader => "readers",
+            Self::Replaced => "nydusd for another one",
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Ledger {
+    pub(crate) limit: Duration,
+    birth: Instant,
+    state: Mutex<State>,
+    events: Mutex<File>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    flights: BTreeMap<usize, Flight>,
+    window: Option<Window>,
+    tallies: BTreeMap<Kind, Tally>,
+    reads: u64,
+    wrong: u64,
+    hung: u64,
+    killed: BTreeMap<Victim, u64>,
+    /// The longest correct read during a fault that kills nydusd.
+    stall: Duration,
+    reasons: Vec<String>,
+}
+
+#[derive(Debug)]
+struct Window {
+    kind: Kind,
+    began: Instant,
+    cleared: Option<Cleared>,
+    errors: u64,
+    right: u64,
+    /// Files that failed and were not read since.
+    broken: BTreeSet<usize>,
+}
+
+#[derive(Debug)]
+struct Cleared {
+    /// When the fault ended.
+    at: Instant,
+    /// Only reads that start after this count toward recovery.
+    from: Instant,
+    /// Readers without a correct read since then.
+    missing: BTreeSet<usize>,
+}
+
+/// Statistics of one kind of fault.
+#[derive(Debug, Default)]
+struct Tally {
+    injected: u64,
+    met: u64,
+    recovered: u64,
+    errors: u64,
+    longest: Duration,
+}
+
+impl Ledger {
+    /// Creates a checker that logs to `events.log` in `logs`.
+    pub(crate) fn open(logs: &Path, limit: Duration) -> Result<Self> {
+        let path = logs.join("events.log");
+        let events = File::create(&path).with_context(|| format!("making {}", path.display()))?;
+        Ok(Self { limit, birth: Instant::now(), state: Mutex::default(), events: Mutex::new(events) })
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the time since the campaign started.
+    pub(crate) fn age(&self) -> Duration {
+        self.birth.elapsed()
+    }
+
+    /// Appends a line to the event log.
+    pub(crate) fn note(&self, text: &str) {
+        let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
+        // A failed log write must not end the campaign.
+        drop(writeln!(events, "{:9.3} {text}", self.age().as_secs_f64()));
+    }
+
+    /// Records a violation.
+    pub(crate) fn redden(&self, why: String) {
+        self.note(&format!("RED {why}"));
+        self.state().reasons.push(why);
+    }
+
+    /// Returns the violations.
+    pub(crate) fn reasons(&self) -> Vec<String> {
+        self.state().reasons.clone()
+    }
+
+    pub(crate) fn is_red(&self) -> bool {
+        !self.state().reasons.is_empty()
+    }
+
+    /// Counts a killed process.
+    pub(crate) fn died(&self, victim: Victim) {
+        *self.state().killed.entry(victim).or_default() += 1;
+    }
+
+    pub(crate) fn begin_read(&self, reader: usize, way: Way, file: usize) {
+        self.state().flights.insert(reader, Flight { way, file, began: Instant::now() });
+    }
+
+    pub(crate) fn end_read(&self, reader: usize, ended: Ended) {
+        let mut state = self.state();
+        let Some(flight) = state.flights.remove(&reader) else { return };
+        state.reads += 1;
+        let took = flight.began.elapsed().as_secs_f64();
+        if state.window.as_ref().is_some_and(|window| window.kind.kills_nydusd()) && matches!(ended, Ended::Right) {
+            state.stall = state.stall.max(flight.began.elapsed());
+        }
+        let text = match (ended, &mut state.window) {
+            (Ended::Killed, _) | (Ended::Right, None) => return,
+            (Ended::Right, Some(window)) => {
+                if flight.began >= window.began {
+                    window.right += 1;
+                }
+                if let Some(cleared) = window.cleared.as_mut().filter(|cleared| flight.began >= cleared.from) {
+                    cleared.missing.remove(&reader);
+                    window.broken.remove(&flight.file);
+                }
+                return;
+            }
+            (Ended::Wrong(what), _) => {
+                state.wrong += 1;
+                let why = format!("wrong bytes: {what} ({:?}, after {took:.1} s)", flight.way);
+                state.reasons.push(why.clone());
+                format!("RED {why}")
+            }
+            (Ended::Failed(what), Some(window)) => {
+                window.errors += 1;
+                window.broken.insert(flight.file);
+                let text =
+                    format!("reader {reader} {:?} file {} failed after {took:.1} s: {what}", flight.way, flight.file);
+                if window.kind.forgives() {
+                    text
+                } else {
+                    let why = format!("readers must not notice \"{}\": {text}", window.kind.name());
+                    state.reasons.push(why.clone());
+                    format!("RED {why}")
+                }
+            }
+            (Ended::Failed(what), None) => {
+                let why = format!(
+                    "an error outside of any fault's window: reader {reader} {:?} file {} failed after {took:.1} s: {what}",
+                    flight.way, flight.file
+                );
+                state.reasons.push(why.clone());
+                format!("RED {why}")
+            }
+        };
+        drop(state);
+        self.note(&text);
+    }
+
+    /// Returns the files that failed within this window and were not read since.
+    pub(crate) fn broken(&self) -> Vec<usize> {
+        let state = self.state();
+        let cleared = state.window.as_ref().filter(|window| window.cleared.is_some());
+        cleared.map(|window| window.broken.iter().copied().collect()).unwrap_or_default()
+    }
+
+    pub(crate) fn open_window(&self, kind: Kind) {
+        let mut state = self.state();
+        state.tallies.entry(kind).or_default().injected += 1;
+        state.window =
+            Some(Window { kind, began: Instant::now(), cleared: None, errors: 0, right: 0, broken: BTreeSet::new() });
+    }
+
+    /// Returns the failed reads of the window, and the correct reads that started in it.
+    pub(crate) fn in_window(&self) -> (u64, u64) {
+        self.state().window.as_ref().map_or((0, 0), |window| (window.errors, window.right))
+    }
+
+    /// Records that the fault ended at `at`.
+    pub(crate) fn clear(&self, at: Instant) {
+        if let Some(window) = &mut self.state().window {
+            window.cleared = Some(Cleared { at, from: Instant::now(), missing: (0..Readers::COUNT).collect() });
+        }
+    }
+
+    pub(crate) fn is_well(&self) -> bool {
+        let state = self.state();
+        let Some(window) = &state.window else { return true };
+        window.broken.is_empty() && window.cleared.as_ref().is_some_and(|cleared| cleared.missing.is_empty())
+    }
+
+    /// Closes the window and records whether the system recovered.
+    pub(crate) fn close_window(&self, met: bool) {
+        let well = self.is_well();
+        let mut state = self.state();
+        let Some(window) = state.window.take() else { return };
+        let took = window.cleared.as_ref().map_or(Duration::ZERO, |cleared| cleared.at.elapsed());
+        let tally = state.tallies.entry(window.kind).or_default();
+        tally.met += u64::from(met);
+        tally.errors += window.errors;
+        if well {
+            tally.recovered += 1;
+            tally.longest = tally.longest.max(took);
+        }
+        let text = format!(
+            "{} {} after {:.1} s; {} reads failed, {} were right",
+            window.kind.name(),
+            if well { "recovered" } else { "did not recover" },
+            took.as_secs_f64(),
+            window.errors,
+            window.right
+        );
+        drop(state);
+        self.note(&text);
+        if took > self.limit {
+            self.redden(format!("{text}: the limit is {} s", self.limit.as_secs()));
+        }
+    }
+
+    /// Checks for hanging reads and overdue recoveries.
+    pub(crate) fn look(&self) {
+        let mut state = self.state();
+        let State { flights, window, .. } = &*state;
+        let cleared = window.as_ref().map(|window| window.cleared.as_ref());
+        let mut found = Vec::new();
+        let mut hung = 0;
+        for (reader, flight) in flights {
+            let (since, limit) = match cleared {
+                None => (flight.began, self.limit),
+                Some(None) => (flight.began, DEADLINE + self.limit),
+                Some(Some(cleared)) => (flight.began.max(cleared.at), self.limit),
+            };
+            if since.elapsed() > limit {
+                hung += 1;
+                found.push(format!(
+                    "reader {reader} hangs: {:?} of file {} for {:.1} s",
+                    flight.way,
+                    flight.file,
+                    flight.began.elapsed().as_secs_f64()
+                ));
+            }
+        }
+        if let (Some(window), Some(Some(cleared))) = (window, cleared)
+            && cleared.at.elapsed() > self.limit
+        {
+            found.push(format!(
+                "no recovery from \"{}\" within {} s: readers {:?} have read nothing since, files {:?} failed and still do",
+                window.kind.name(),
+                self.limit.as_secs(),
+                cleared.missing,
+                window.broken
+            ));
+        }
+        state.hung += hung;
+        drop(state);
+        for why in found {
+            self.redden(why);
+        }
+    }
+
+    /// Records a violation if no read has hit one of `kinds`.
+    pub(crate) fn expect_met(&self, kinds: &[Kind]) {
+        let missing: Vec<&str> = {
+            let state = self.state();
+            let met = |kind: &&Kind| state.tallies.get(*kind).is_some_and(|tally| tally.met > 0);
+            kinds.iter().filter(|kind| !met(kind)).map(|kind| kind.name()).collect()
+        };
+        if !missing.is_empty() {
+            self.redden(format!("no read met {missing:?}"));
+        }
+    }
+
+    /// Formats the statistics.
+    pub(crate) fn table(&self) -> String {
+        let state = self.state();
+        let mut text = format!(
+            "{:<40} {:>8} {:>5} {:>9} {:>7} {:>16}\n",
+            "fault", "injected", "met", "recovered", "errors", "longest recovery"
+        );
+        for (kind, tally) in &state.tallies {
+            let Tally { injected, met, recovered, errors, longest } = tally;
+            let longest = longest.as_secs_f64();
+            // Writing to a string does not fail.
+            let _ = writeln!(
+                text,
+                "{:<40} {injected:>8} {met:>5} {recovered:>9} {errors:>7} {longest:>14.1} s",
+                kind.name()
+            );
+        }
+        let _ = write!(
+            text,
+            "{} reads in {:.0} s; wrong {}, hung {}",
+            state.reads,
+            self.age().as_secs_f64(),
+            state.wrong,
+            state.hung,
+        );
+        if !state.killed.is_empty() {
+            let killed: Vec<String> =
+                state.killed.iter().map(|(victim, times)| format!("{} {times}", victim.name())).collect();
+            let stall = state.stall.as_secs_f64();
+            let _ = write!(text, "\nkilled: {}; the longest read meanwhile took {stall:.2} s", killed.join(", "));
+        }
+        text
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Simulates a kill whose recovery completes `ago` after the fault ended.
+    fn survived(ago: Duration) -> (Ledger, tempfile::TempDir) {
+        let dir = tempfile::tempdir().expect("a directory");
+        let ledger = Ledger::open(dir.path(), LIMIT).expect("a ledger");
+        ledger.open_window(Kind::SnapshotterKilled);
+        ledger.clear(Instant::now().checked_sub(ago).expect("the machine runs for longer"));
+        for reader in 0..Readers::COUNT {
+            ledger.begin_read(reader, Way::Read, 0);
+            ledger.end_read(reader, Ended::Right);
+        }
+        ledger.close_window(true);
+        (ledger, dir)
+    }
+
+    #[test]
+    fn a_recovery_over_the_limit_is_red_even_if_nobody_looked_meanwhile() {
+        let (quick, _dir) = survived(LIMIT / 2);
+        assert_eq!(quick.reasons(), [""; 0]);
+        let (slow, _dir) = survived(LIMIT + Duration::from_secs(1));
+        assert_eq!(slow.reasons().len(), 1, "{:?}", slow.reasons());
+    }
+}

@@ -1,0 +1,67 @@
+//! Images that are mounted and unmounted while nydusd is killed.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use nydus_rafs::Algorithm;
+use nydus_snapshotter::bootstrap;
+use nydus_snapshotter::layout::Layout;
+use nydusd::api::{Client, MountRequest};
+
+use crate::checker::LIMIT;
+use crate::rng::Dice;
+use crate::testbed::Site;
+
+/// Mounts and unmounts the image under other names, and kills nydusd at a random time during each call.
+pub(crate) async fn come_and_go(site: &Site, dice: &mut Dice) -> Result<()> {
+    let socket = site.node.nydusd_sockets().into_iter().next().context("nydusd has no socket")?;
+    let client = Client::new(socket);
+    let rafs = site.shared.place.read().expect("no reader panics").rafs.clone();
+    let id = rafs.file_name().and_then(|name| name.to_str()?.parse().ok()).context("an image has no number")?;
+    let layout = Layout::new(site.node.dir.join("snap"));
+    let config = std::fs::read_to_string(layout.image_config("shared", id))?;
+    let source = layout.upper(id).join(bootstrap::PLACE);
+    let request = MountRequest::rafs(source.to_str().context("a path is text")?, config);
+    for _ in 0..=dice.below(2) {
+        let name = format!("guest-{:x}", dice.next());
+        for wanted in [true, false] {
+            let kill = async {
+                tokio::time::sleep(Duration::from_millis(dice.below(30))).await;
+                site.kill_nydusd().await
+            };
+            let (reached, killed) = tokio::join!(reach(&client, &name, &request, wanted), kill);
+            reached.with_context(|| format!("{name}: mounted: {wanted}"))?;
+            killed?;
+            if wanted {
+                let file = dice.pick(&site.shared.files);
+                read(&layout.mounts().join(&name).join(&file.path), &file.sum).await?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Mounts or unmounts an image, with retries, because a response may be lost.
+async fn reach(client: &Client, name: &str, request: &MountRequest, wanted: bool) -> Result<()> {
+    let (begin, path) = (Instant::now(), format!("/{name}"));
+    loop {
+        let answer = if wanted { client.mount(&path, request).await } else { client.umount(&path).await };
+        let info = client.info().await;
+        let mounted = info.as_ref().ok().and_then(|info| Some(info.backend_collection.as_ref()?.contains_key(&path)));
+        if mounted == Some(wanted) {
+            return Ok(());
+        }
+        ensure!(begin.elapsed() < LIMIT, "nydusd said {answer:?}, and then {info:?}");
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}
+
+async fn read(path: &Path, sum: &str) -> Result<()> {
+    let own = path.to_owned();
+    let reading = tokio::task::spawn_blocking(move || std::fs::read(own));
+    let bytes = tokio::time::timeout(LIMIT, reading).await.with_context(|| format!("{} hangs", path.display()))??;
+    let found = Algorithm::Sha256.digest(&bytes.with_context(|| path.display().to_string())?).to_string();
+    ensure!(found == sum, "{} gave {found}, not {sum}", path.display());
+    Ok(())
+}

@@ -1,0 +1,270 @@
+//! The system under test: a private registry, and a node with containerd and containers.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use nix::mount::{MsFlags, mount};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use nydus_tests::node::cri::{Container, Cri};
+use nydus_tests::node::{Node, Setup};
+use nydus_tests::process::shoal;
+use nydus_tests::registry::fixture::Bed;
+use nydus_tests::scratch::mounts_below;
+use nydusd::failover::{HolderClient, HolderStatus};
+use tokio::task::JoinHandle;
+
+use crate::cache_evictor::Thief;
+use crate::checker::{Ledger, Victim};
+use crate::files;
+use crate::readers::{Place, Shared};
+
+/// nydusd's `read_deadline` in seconds. A read through the page cache gets half of it.
+pub(crate) const READ_DEADLINE: u64 = 20;
+/// Smaller than the image, so that some reads always reach the registry.
+const MIRROR_QUOTA: u64 = 16 << 20;
+pub(crate) const TOKEN_LIFE: Duration = Duration::from_secs(60);
+/// Short, so that clients keep returning to the registry for new store URLs.
+pub(crate) const ADDRESS_LIFE: Duration = Duration::from_secs(2);
+/// The limit for one call to containerd.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// The fields are dropped in this order.
+#[derive(Debug)]
+pub(crate) struct Site {
+    pub(crate) thief: Thief,
+    pub(crate) shared: Arc<Shared>,
+    cri: Cri,
+    container: Option<Container>,
+    started: u64,
+    /// The nydusd processes that were killed last.
+    killed: Mutex<Vec<Pid>>,
+    /// Removals of containers that are not used any more.
+    leaving: Vec<JoinHandle<()>>,
+    pub(crate) node: Node,
+    pub(crate) bed: Bed,
+}
+
+impl Site {
+    /// Builds the image and starts all components.
+    pub(crate) async fn new(ledger: Arc<Ledger>, seed: u64, dedicated: bool) -> Result<Self> {
+        let work = tempfile::tempdir().context("making a folder for programs")?;
+        let (layers, files) = files::layers(work.path())?;
+        let bed = Bed::new("campaign", &layers).await?;
+        let dir = bed.scratch.dir("n")?;
+        let cache = bed.scratch.dir("n/cache")?;
+        // A separate file system, which can be filled safely.
+        mount(Some("campaign"), &cache, Some("tmpfs"), MsFlags::empty(), Some("size=128m"))
+            .context("mounting a disk for the cache")?;
+        let setup =
+            Setup { read_deadline: Some(READ_DEADLINE), mirror_quota: Some(MIRROR_QUOTA), dedicated, ..bed.setup() };
+        let node = Node::start(&dir, &setup)?;
+        let cri = bed.pull(&node).await?;
+        let mut site = Self {
+            thief: Thief::start(&cache, seed),
+            shared: Arc::new(Shared { files, place: Default::default(), ledger, workers: Default::default() }),
+            cri,
+            container: None,
+            started: 0,
+            killed: Mutex::default(),
+            leaving: Vec::new(),
+            node,
+            bed,
+        };
+        site.bed.front.set_lives(TOKEN_LIFE, ADDRESS_LIFE);
+        site.move_readers(Instant::now() + PATIENCE).await?;
+        Ok(site)
+    }
+
+    pub(crate) fn cache(&self) -> PathBuf {
+        self.node.dir.join("cache")
+    }
+
+    /// Kills every nydusd, waiting until at least one runs.
+    pub(crate) async fn kill_nydusd(&self) -> Result<()> {
+        let begin = Instant::now();
+        loop {
+            let mut pids = self.node.nydusd_pids();
+            // A process that is exiting may be gone already.
+            pids.retain(|pid| kill(*pid, Signal::SIGKILL).is_ok());
+            if !pids.is_empty() {
+                *self.killed.lock().unwrap_or_else(PoisonError::into_inner) = pids;
+                self.shared.ledger.died(Victim::Nydusd);
+                return Ok(());
+            }
+            ensure!(begin.elapsed() < PATIENCE, "no nydusd runs");
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    }
+
+    fn holders(&self) -> Vec<HolderClient> {
+        self.node.nydusd_sockets().iter().map(|socket| HolderClient::of(socket)).collect()
+    }
+
+    /// Waits until nydusd serves and its holder responds.
+    pub(crate) async fn wait_for_holder(&self) -> Result<()> {
+        let begin = Instant::now();
+        // A holder reports `serving` until it notices that nydusd has died.
+        let killed = self.killed.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let lives = |status: HolderStatus| status.serving && !killed.iter().any(|pid| status.pid == Some(pid.as_raw()));
+        while !self.holders().iter().any(|holder| holder.status().is_ok_and(lives)) {
+            ensure!(begin.elapsed() < PATIENCE, "nydusd got no other holder");
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        Ok(())
+    }
+
+    /// Replaces nydusd, as an upgrade does.
+    pub(crate) async fn replace_nydusd(&self) -> Result<()> {
+        self.wait_for_holder().await?;
+        let program = shoal("nydusd")?;
+        self.holders().iter().try_for_each(|holder| holder.replace(&program).map(drop))?;
+        self.shared.ledger.died(Victim::Replaced);
+        Ok(())
+    }
+
+    /// Sends SIGTERM to nydusd and optionally to its holder, as `systemctl kill` does; waits for the successor.
+    pub(crate) async fn terminate_nydusd(&self, with_holder: bool) -> Result<()> {
+        self.wait_for_holder().await?;
+        let serving: Vec<Pid> =
+            self.holders().iter().filter_map(|holder| Some(Pid::from_raw(holder.status().ok()?.pid?))).collect();
+        let holders = if with_holder { self.node.holder_pids() } else { Vec::new() };
+        serving.iter().chain(&holders).try_for_each(|pid| kill(*pid, Signal::SIGTERM))?;
+        *self.killed.lock().unwrap_or_else(PoisonError::into_inner) = serving;
+        self.shared.ledger.died(Victim::Nydusd);
+        self.wait_for_holder().await
+    }
+
+    /// Fails over while the logs, the configurations and the CA file are missing.
+    pub(crate) async fn fail_over_without_files(&self, by_upgrade: bool) -> Result<()> {
+        self.wait_for_holder().await?;
+        let dir = &self.node.dir;
+        let files = [self.bed.authority.ca(), dir.join("nydusd-config.json"), dir.join("snap/config")];
+        let aside = |file: &PathBuf| file.with_extension("aside");
+        files.iter().try_for_each(|file| std::fs::rename(file, aside(file)))?;
+        std::fs::rename(dir.join("snap/logs"), tempfile::tempdir_in(dir)?.path()).context("removing the logs")?;
+        if by_upgrade {
+            self.replace_nydusd().await?;
+        } else {
+            self.kill_nydusd().await?;
+        }
+        self.wait_for_holder().await?;
+        Ok(files.iter().try_for_each(|file| std::fs::rename(aside(file), file))?)
+    }
+
+    /// Kills every holder, and waits for the next one.
+    pub(crate) async fn kill_holder(&self) -> Result<()> {
+        let holders = self.node.holder_pids();
+        ensure!(!holders.is_empty(), "nydusd has no holder");
+        holders.into_iter().try_for_each(|pid| kill(pid, Signal::SIGKILL))?;
+        self.shared.ledger.died(Victim::Holder);
+        // Failover is impossible only if both die at the same time.
+        self.wait_for_holder().await
+    }
+
+    pub(crate) async fn kill_both(&mut self) -> Result<()> {
+        self.kill_nydusd().await?;
+        self.shared.ledger.died(Victim::Both);
+        Ok(self.node.snapshotter.crash()?)
+    }
+
+    pub(crate) fn kill_snapshotter(&mut self) -> Result<()> {
+        self.shared.ledger.died(Victim::Snapshotter);
+        Ok(self.node.snapshotter.crash()?)
+    }
+
+    fn start(&mut self) -> impl Future<Output = Result<Container>> + Send + 'static {
+        self.started += 1;
+        let (cri, image, name) = (self.cri.clone(), self.bed.image(), format!("reader-{}", self.started));
+        async move {
+            let start = cri.start(&name, &image, &["/bin/sleep", "1000000"]);
+            tokio::time::timeout(PATIENCE, start).await.context("containerd does not answer")?
+        }
+    }
+
+    /// Starts a container in the background, so that the next fault hits the start.
+    pub(crate) fn start_beside(&mut self) -> JoinHandle<Result<Container>> {
+        tokio::spawn(self.start())
+    }
+
+    /// Removes that container if it has started; a failure is allowed.
+    pub(crate) fn expect_nothing_of(&mut self, start: JoinHandle<Result<Container>>) {
+        let cri = self.cri.clone();
+        self.leaving.push(tokio::spawn(async move {
+            if let Ok(Ok(container)) = start.await {
+                remove(&cri, container).await;
+            }
+        }));
+    }
+
+    /// Starts a container and moves the readers into it. Retries until `deadline`.
+    pub(crate) async fn move_readers(&mut self, deadline: Instant) -> Result<()> {
+        let container = loop {
+            let error = match self.start().await {
+                Ok(container) => break container,
+                Err(error) => error,
+            };
+            self.shared.ledger.note(&format!("no container yet: {error:#}"));
+            if Instant::now() > deadline {
+                return Err(error.context("no new container works"));
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        };
+        let task = self.node.containerd.dir.join("state/io.containerd.runtime.v2.task/k8s.io").join(container.id());
+        let place = Place { overlay: task.join("rootfs"), rafs: image_below(&self.node.dir.join("snap/mnt"))? };
+        ensure!(mounts_below(&place.overlay).len() == 1, "{} is not mounted", place.overlay.display());
+        *self.shared.place.write().expect("no reader panics") = place;
+        if let Some(old) = self.container.replace(container) {
+            let cri = self.cri.clone();
+            self.leaving.push(tokio::spawn(async move { remove(&cri, old).await }));
+        }
+        Ok(())
+    }
+
+    /// Removes all containers. Those that a killed containerd left half-created may need several attempts.
+    pub(crate) async fn clean_up(&mut self) -> Result<()> {
+        if let Some(container) = self.container.take() {
+            remove(&self.cri, container).await;
+        }
+        for task in self.leaving.drain(..) {
+            task.await?;
+        }
+        let begin = Instant::now();
+        loop {
+            match self.node.containerd.end_containers() {
+                Ok(()) => return Ok(()),
+                Err(error) if begin.elapsed() > PATIENCE => return Err(error),
+                Err(_) => tokio::time::sleep(Duration::from_secs(1)).await,
+            }
+        }
+    }
+
+    /// Copies every log to `logs`.
+    pub(crate) fn keep_logs(&self, logs: &Path) {
+        let dir = &self.node.dir;
+        let files = [
+            (dir.join("p2p.log"), "nydus-p2p.log"),
+            (dir.join("snapshotter.log"), "snapshotter.log"),
+            (dir.join("ctd/containerd.log"), "containerd.log"),
+            (self.bed.scratch.path().join("registry/registry.log"), "registry.log"),
+        ];
+        for (from, to) in files {
+            drop(std::fs::copy(from, logs.join(to)));
+        }
+        drop(std::fs::write(logs.join("nydusd.log"), self.node.nydusd_log()));
+    }
+}
+
+/// Removes a container. Errors are ignored, because dropping the node removes it too.
+async fn remove(cri: &Cri, container: Container) {
+    drop(tokio::time::timeout(PATIENCE, cri.remove(container)).await);
+}
+
+/// Finds the image's directory among those that nydusd serves.
+fn image_below(mounts: &Path) -> Result<PathBuf> {
+    let entries = std::fs::read_dir(mounts).with_context(|| format!("listing {}", mounts.display()))?;
+    let found = entries.flatten().map(|entry| entry.path()).find(|path| path.join("cold").is_dir());
+    found.with_context(|| format!("no image is mounted below {}", mounts.display()))
+}

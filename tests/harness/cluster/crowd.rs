@@ -1,0 +1,240 @@
+//! Many mirrors with default settings in a [`Lab`], with a [`BlobServer`] as their registry.
+//!
+//! Readers connect over their node's loopback and only compare bytes, which leaves the CPU to the mirrors.
+
+use std::collections::BTreeMap;
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::TcpStream;
+use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use bytes::Bytes;
+
+use crate::cluster::network::Lab;
+use crate::cluster::noise;
+use crate::process::{Process, READY, run};
+use crate::registry::blob_server::BlobServer;
+use crate::scratch::Scratch;
+
+/// The size of a piece.
+pub const PIECE: usize = 1 << 20;
+/// In clusters up to this size every member can be a home node immediately; in larger ones, after [`ELIGIBLE`].
+const HOMES: usize = 8;
+/// The scheduler's 5 s, and one more for all views to agree.
+const ELIGIBLE: Duration = Duration::from_secs(6);
+
+/// The settings of one node.
+#[derive(Debug, Clone)]
+pub struct Member {
+    /// The directory of its binaries.
+    pub programs: PathBuf,
+    /// Its `zone`.
+    pub zone: &'static str,
+}
+
+/// A blob in the registry.
+#[derive(Debug)]
+pub struct Blob {
+    /// `sha256:…`.
+    pub digest: String,
+    /// Its content.
+    pub bytes: Bytes,
+}
+
+/// The duration of a read.
+#[derive(Debug, Clone, Copy)]
+pub struct Timing {
+    /// From the request to the last byte.
+    pub total: Duration,
+    /// The longest wait for a byte.
+    pub longest_pause: Duration,
+}
+
+/// The nodes, their network and their registry.
+#[derive(Debug)]
+pub struct Crowd {
+    mirrors: Vec<Option<Process>>,
+    /// The nodes, by their number.
+    pub members: Vec<Member>,
+    /// The registry.
+    pub registry: BlobServer,
+    /// The network.
+    pub lab: Lab,
+    scratch: Scratch,
+}
+
+impl Crowd {
+    /// Starts the nodes, and waits until they form a cluster.
+    pub fn start(members: Vec<Member>) -> Result<Self> {
+        let (scratch, lab) = (Scratch::new("crowd")?, Lab::new(members.len())?);
+        lab.pin_neighbors()?;
+        let key = scratch.path().join("cluster.key");
+        std::fs::write(&key, "5f".repeat(32))?;
+        std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o600))?;
+        let mirrors = members.iter().map(|_| None).collect();
+        let mut crowd = Self { mirrors, members, registry: BlobServer::start(lab.gateway())?, lab, scratch };
+        crowd.revive()?;
+        Ok(crowd)
+    }
+
+    /// Returns the numbers of all nodes.
+    pub fn nodes(&self) -> Vec<usize> {
+        (0..self.members.len()).collect()
+    }
+
+    /// Returns the directory of a node.
+    pub fn dir(&self, node: usize) -> PathBuf {
+        self.scratch.path().join(format!("node{node}"))
+    }
+
+    /// Sets the rate of all links, in Mbit/s.
+    pub fn shape(&self, megabits: u32) -> Result<()> {
+        self.nodes().into_iter().try_for_each(|node| self.lab.shape(node, &format!("{megabits}mbit")))
+    }
+
+    /// Takes a node's process, for the caller to kill.
+    pub fn take(&mut self, node: usize) -> Result<Process> {
+        self.mirrors[node].take().context("a node that runs")
+    }
+
+    /// Starts all stopped nodes, and waits until they know each other and can be home nodes.
+    pub fn revive(&mut self) -> Result<()> {
+        for node in self.nodes() {
+            if self.mirrors[node].is_none() {
+                self.mirrors[node] = Some(self.launch(node)?);
+            }
+        }
+        let all = self.members.len();
+        for node in self.nodes() {
+            let mut mirror = self.take(node)?;
+            let line = format!("nydus_p2p_swarm_members {all}");
+            mirror
+                .wait_until(READY, || self.metrics(node).is_ok_and(|text| text.lines().any(|found| found == line)))
+                .with_context(|| format!("waiting for node {node} to count {all} members"))?;
+            self.mirrors[node] = Some(mirror);
+        }
+        if all > HOMES {
+            std::thread::sleep(ELIGIBLE);
+        }
+        Ok(())
+    }
+
+    /// Restarts all nodes with empty directories.
+    pub fn empty(&mut self) -> Result<()> {
+        for node in self.nodes() {
+            self.take(node)?.crash()?;
+            std::fs::remove_dir_all(self.dir(node))?;
+        }
+        self.revive()
+    }
+
+    fn launch(&self, node: usize) -> Result<Process> {
+        let (dir, Member { programs, zone }, host) = (self.dir(node), &self.members[node], &self.registry.host);
+        let (data, key) = (dir.join("data"), self.scratch.path().join("cluster.key"));
+        let seeds = [0, 1].map(|seed| self.lab.address(seed).to_string());
+        let config = format!(
+            "data_dir = {data:?}\ndefault_registry = {host:?}\n[[registry]]\nname = {host:?}\nurl = \"http://{host}\"\n\
+             [swarm]\ncluster_key_file = {key:?}\nseeds = {seeds:?}\nzone = {zone:?}\n"
+        );
+        std::fs::create_dir_all(&dir)?;
+        std::fs::write(dir.join("p2p.toml"), config)?;
+        let mut command = self.lab.command(node, programs.join("nydus-p2p"));
+        command.arg("--config").arg(dir.join("p2p.toml"));
+        Process::start("nydus-p2p", command, &dir.join("log"))
+    }
+
+    /// Adds a blob of `size` random bytes to the registry.
+    pub fn publish(&self, seed: u64, size: usize) -> Blob {
+        let bytes = Bytes::from(noise(seed, size));
+        Blob { digest: self.registry.put(bytes.clone()), bytes }
+    }
+
+    /// Deletes a blob from the registry and, within half a minute, from all disks.
+    pub fn forget(&self, blob: &Blob) -> Result<()> {
+        self.registry.remove(&blob.digest);
+        let mut forget = Command::new(self.members[0].programs.join("nydusctl"));
+        run(forget.args(["swarm", "forget", &blob.digest, "--socket"]).arg(self.dir(0).join("data/control.sock")))
+            .map(drop)
+    }
+
+    /// Reads a blob through a node and checks every byte; adds the bytes to `progress` as they arrive.
+    pub fn read(&self, node: usize, blob: &Blob, progress: &AtomicUsize) -> Result<Timing> {
+        let begin = Instant::now();
+        let mut body = self.get(node, 4001, &format!("/v2/app/blobs/{}", blob.digest))?;
+        let (mut offset, mut last, mut longest_pause) = (0, begin, Duration::ZERO);
+        while offset < blob.bytes.len() {
+            let part = body.fill_buf().with_context(|| format!("reading from node {node} at byte {offset}"))?;
+            let length = part.len();
+            ensure!(length > 0, "the response of node {node} ends at byte {offset}");
+            ensure!(blob.bytes[offset..].starts_with(part), "node {node} sent wrong bytes after byte {offset}");
+            body.consume(length);
+            offset += length;
+            progress.fetch_add(length, Ordering::Relaxed);
+            longest_pause = longest_pause.max(std::mem::replace(&mut last, Instant::now()).elapsed());
+        }
+        Ok(Timing { total: begin.elapsed(), longest_pause })
+    }
+
+    /// Returns whether a piece is on a node's disk.
+    pub fn has_stored(&self, node: usize, blob: &Blob, piece: usize) -> bool {
+        let name = blob.digest.trim_start_matches("sha256:");
+        let (end, mut tail) = (((piece + 1) * PIECE).min(blob.bytes.len()), [0; 16]);
+        let start = end.saturating_sub(tail.len()) as u64;
+        std::fs::File::open(self.dir(node).join(format!("data/blobs/{name}.data")))
+            .and_then(|file| file.read_exact_at(&mut tail, start))
+            .is_ok_and(|()| blob.bytes[..end].ends_with(&tail))
+    }
+
+    /// Returns the sums over `nodes` of a counter with one label, by the label's value.
+    pub fn counters(&self, nodes: &[usize], name: &str) -> Result<BTreeMap<String, u64>> {
+        let mut sums = BTreeMap::new();
+        for node in nodes {
+            for line in self.metrics(*node)?.lines().filter(|line| line.starts_with(name)) {
+                let (label, count) = line.split('"').nth(1).zip(line.rsplit(' ').next()).context("a label")?;
+                *sums.entry(label.to_owned()).or_default() += count.parse::<u64>()?;
+            }
+        }
+        Ok(sums)
+    }
+
+    fn metrics(&self, node: usize) -> Result<String> {
+        let mut text = String::new();
+        self.get(node, 4002, "/metrics")?.read_to_string(&mut text)?;
+        Ok(text)
+    }
+
+    /// Sends a request to a port on a node's loopback; returns the body of a response with status 200.
+    fn get(&self, node: usize, port: u16, path: &str) -> Result<BufReader<TcpStream>> {
+        let mut stream = self.lab.inside(node, || Ok(TcpStream::connect(("127.0.0.1", port))?))?;
+        stream.set_read_timeout(Some(READY))?;
+        stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").as_bytes())?;
+        let (mut response, mut head) = (BufReader::with_capacity(256 << 10, stream), String::new());
+        while response.read_line(&mut head)? > "\r\n".len() {}
+        ensure!(head.starts_with("HTTP/1.1 200"), "node {node} answers {path} with {head:?}");
+        Ok(response)
+    }
+}
+
+impl Drop for Crowd {
+    fn drop(&mut self) {
+        // Stopping the mirrors gracefully, one by one, would take longer than a measurement.
+        for mirror in self.mirrors.iter_mut().flatten() {
+            if let Err(error) = mirror.crash() {
+                println!("could not kill a mirror: {error}");
+            }
+        }
+    }
+}
+
+/// Runs `work` for all `nodes` in parallel.
+pub fn at_once<T: Send>(nodes: &[usize], work: impl Fn(usize) -> Result<T> + Sync) -> Result<Vec<T>> {
+    std::thread::scope(|scope| {
+        let work = &work;
+        let threads: Vec<_> = nodes.iter().map(|node| scope.spawn(move || work(*node))).collect();
+        threads.into_iter().map(|thread| thread.join().expect("a worker does not panic")).collect()
+    })
+}

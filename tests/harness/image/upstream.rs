@@ -1,0 +1,36 @@
+//! Golden images built by the upstream `nydus-image`.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+
+use crate::image::tree::{self, Table};
+
+/// The unpacked archive.
+#[derive(Debug)]
+pub struct Fixtures {
+    dir: PathBuf,
+}
+
+impl Fixtures {
+    /// Unpacks the archive below `dir`.
+    pub fn unpack(dir: &Path) -> Result<Self> {
+        let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/upstream.tar.zst");
+        let mut zstd = zstd::Decoder::new(File::open(archive)?)?;
+        // The archive uses a window of this size to deduplicate the chunks that the images share.
+        zstd.window_log_max(27)?;
+        tar::Archive::new(zstd).unpack(dir).context("unpacking the fixtures")?;
+        Ok(Self { dir: dir.to_owned() })
+    }
+
+    /// Returns the path of a file in the archive.
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.dir.join(name)
+    }
+
+    /// Reads a manifest.
+    pub fn manifest(&self, name: &str) -> Result<Table> {
+        tree::from_manifest(&std::fs::read_to_string(self.path(name))?).with_context(|| name.to_owned())
+    }
+}

@@ -1,0 +1,220 @@
+//! A minimal runtime: containerd with the nydus snapshotter, or with overlayfs as the control.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use containerd_snapshots::api::snapshots::v1::snapshots_client::SnapshotsClient;
+use containerd_snapshots::api::snapshots::v1::{Info, ListSnapshotsRequest};
+use nix::unistd::Pid;
+use serde_json::{Value, json};
+use tonic::transport::{Channel, Endpoint, Uri};
+
+use crate::node::containerd::{Containerd, Options};
+use crate::node::cri::Cri;
+use crate::node::start_mirror;
+use crate::process::{Process, READY, end_all_below, free_port, run, shoal};
+
+/// The namespace that CRI keeps its images in.
+const NAMESPACE: &str = "k8s.io";
+
+/// A running stack. Dropping it stops all its processes.
+#[derive(Debug)]
+pub struct Stack {
+    /// containerd.
+    pub containerd: Containerd,
+    /// The nydus snapshotter; `None` for the control.
+    pub snapshotter: Option<Process>,
+    /// The mirror of containerd and nydusd, if any.
+    pub mirror: Option<Process>,
+    /// The mirror's health port.
+    health: u16,
+    /// The working directory.
+    pub dir: PathBuf,
+    name: &'static str,
+}
+
+impl Stack {
+    /// Starts containerd in `dir` with the snapshotter `name` (`nydus` or `overlayfs`) and a plain HTTP `registry`. `binary` replaces the
+    /// installed containerd.
+    pub fn start(dir: &Path, registry: &str, name: &'static str, binary: Option<PathBuf>) -> Result<Self> {
+        let backend = json!({"type": "registry", "config": {"scheme": "http"}});
+        Self::build(dir, registry, name, binary, backend, None)
+    }
+
+    /// Starts a stack whose nydusd reads blobs from containerd's content store, so only imported images can run.
+    pub fn of_imports(dir: &Path, binary: Option<PathBuf>) -> Result<Self> {
+        let store = dir.join("ctd/root/io.containerd.content.v1.content/blobs/sha256");
+        let backend = json!({"type": "localfs", "config": {"dir": store}});
+        Self::build(dir, "registry.invalid", "nydus", binary, backend, None)
+    }
+
+    /// Starts a stack with a mirror.
+    pub fn mirrored(dir: &Path, registry: &str) -> Result<Self> {
+        let backend = json!({"type": "registry", "config": {"scheme": "http"}});
+        Self::build(dir, registry, "nydus", None, backend, Some((free_port()?, free_port()?)))
+    }
+
+    /// `mirror` holds the request port and the health port.
+    fn build(
+        dir: &Path,
+        registry: &str,
+        name: &'static str,
+        binary: Option<PathBuf>,
+        mut backend: Value,
+        mirror: Option<(u16, u16)>,
+    ) -> Result<Self> {
+        std::fs::create_dir_all(dir)?;
+        let ours = name != "overlayfs";
+        let mut options = Options {
+            cri_snapshotter: name,
+            snapshotter: ours.then(|| dir.join("snap.sock")),
+            binary,
+            ..Options::plain(registry)
+        };
+        let (mut process, mut health) = (None, 0);
+        if let Some((port, healthy)) = mirror {
+            let (host, ping) = (format!("http://127.0.0.1:{port}"), format!("http://127.0.0.1:{healthy}/healthy"));
+            let config = format!(
+                "listen = \"127.0.0.1:{port}\"\nhealth_listen = \"127.0.0.1:{healthy}\"\nmetrics_listen = \"127.0.0.1:0\"\n\
+                 data_dir = \"{}/p2p\"\n[[registry]]\nname = \"{registry}\"\nurl = \"http://{registry}\"\n",
+                dir.display()
+            );
+            std::fs::write(mirror_config(dir), config)?;
+            (process, health) = (Some(start_mirror(dir, &mirror_config(dir), healthy, &[])?), healthy);
+            backend["config"]["mirrors"] = json!([{"host": host, "ping_url": ping}]);
+            options.mirror = Some(host);
+        }
+        let template = json!({
+            "device": {"backend": backend, "cache": {"type": "blobcache", "config": {}}},
+            "mode": "direct", "digest_validate": false, "enable_xattr": true,
+        });
+        std::fs::write(dir.join("template.json"), template.to_string())?;
+        let snapshotter = ours.then(|| start_snapshotter(dir)).transpose()?;
+        let containerd = Containerd::start(&dir.join("ctd"), &options)?;
+        Ok(Self { containerd, snapshotter, mirror: process, health, dir: dir.to_owned(), name })
+    }
+
+    /// Restarts the mirror after a kill.
+    pub fn restart_mirror(&mut self) -> Result<()> {
+        self.mirror = Some(start_mirror(&self.dir, &mirror_config(&self.dir), self.health, &[])?);
+        Ok(())
+    }
+
+    /// Restarts the snapshotter after a kill.
+    pub fn restart_snapshotter(&mut self) -> Result<()> {
+        self.snapshotter = Some(start_snapshotter(&self.dir)?);
+        Ok(())
+    }
+
+    /// Connects to CRI, which passes the annotations that a lazy pull needs.
+    pub async fn cri(&self) -> Result<Cri> {
+        Cri::connect(&self.containerd.socket, &self.dir.join("pods")).await
+    }
+
+    /// Returns a `ctr` command in CRI's namespace, with a timeout of one minute.
+    pub fn ctr(&self) -> Command {
+        let ctr = self.containerd.ctr();
+        let mut command = Command::new("timeout");
+        command.args(["-k", "1", "60"]).arg(ctr.get_program()).args(ctr.get_args()).args(["-n", NAMESPACE]);
+        command
+    }
+
+    /// Returns a command that runs `words` in a container of a pulled image, and removes it.
+    pub fn run(&self, image: &str, container: &str, words: &[&str]) -> Command {
+        let mut command = self.ctr();
+        // runc's state is shared by every containerd of the machine.
+        let container = format!("{container}-{}", std::process::id());
+        command.args(["run", "--rm", "--snapshotter", self.name, image, &container]).args(words);
+        command
+    }
+
+    /// Runs `words` in a container and returns the output. Retries on empty output, because `ctr` sometimes loses that of a short-lived
+    /// container.
+    pub fn said(&self, image: &str, container: &str, words: &[&str]) -> Result<String> {
+        for turn in 0..5 {
+            let said = run(&mut self.run(image, &format!("{container}-{turn}"), words))?;
+            if !said.is_empty() {
+                return Ok(said);
+            }
+        }
+        Ok(String::new())
+    }
+
+    /// Removes all containers, images and leases, and waits for one round of garbage collection.
+    pub fn remove_everything(&self) -> Result<()> {
+        self.containerd.end_containers()?;
+        let list = |what: &str| run(self.ctr().args([what, "ls", "-q"]));
+        for image in list("images")?.split_whitespace() {
+            run(self.ctr().args(["images", "rm", image]))?;
+        }
+        for lease in list("leases")?.split_whitespace() {
+            run(self.ctr().args(["leases", "rm", lease]))?;
+        }
+        // A synchronous removal ensures that garbage collection has run after all the others.
+        let last = run(self.ctr().args(["leases", "create"]))?;
+        run(self.ctr().args(["leases", "rm", "--sync", last.trim()])).map(drop)
+    }
+
+    /// Lists the snapshots directly from the snapshotter, bypassing containerd.
+    pub async fn records(&self) -> Result<Vec<Info>> {
+        let answer = snapshots(&self.dir.join("snap.sock")).list(ListSnapshotsRequest::default()).await;
+        let mut stream = answer.context("asking the snapshotter")?.into_inner();
+        let mut all = Vec::new();
+        while let Some(part) = stream.message().await? {
+            all.extend(part.info);
+        }
+        Ok(all)
+    }
+
+    /// Returns the processes of `program` that belong to this stack.
+    pub fn processes(&self, program: &str) -> Vec<Pid> {
+        crate::process::running_below(program, &self.dir)
+    }
+
+    /// Returns the logs of the snapshotter and its daemons.
+    pub fn log(&self) -> String {
+        let own = self.snapshotter.as_ref().map(Process::log).unwrap_or_default();
+        let daemon = std::fs::read_to_string(self.dir.join("snap/logs/shared/nydusd.log")).unwrap_or_default();
+        format!("{own}\n{daemon}")
+    }
+}
+
+impl Drop for Stack {
+    fn drop(&mut self) {
+        if let Err(error) = self.containerd.end_containers() {
+            println!("could not end the containers of {}: {error:#}", self.dir.display());
+        }
+        for process in
+            [Some(&mut self.containerd.process), self.snapshotter.as_mut(), self.mirror.as_mut()].into_iter().flatten()
+        {
+            if let Err(error) = process.stop(Duration::from_secs(10)) {
+                println!("could not stop a process of {}: {error}", self.dir.display());
+            }
+        }
+        end_all_below(&self.dir);
+    }
+}
+
+/// Returns a lazily connecting client of the snapshotter at `socket`.
+pub fn snapshots(socket: &Path) -> SnapshotsClient<Channel> {
+    let socket = socket.to_owned();
+    let connector = tower_04::service_fn(move |_: Uri| tokio::net::UnixStream::connect(socket.clone()));
+    SnapshotsClient::new(Endpoint::from_static("http://snapshotter.invalid").connect_with_connector_lazy(connector))
+}
+
+fn mirror_config(dir: &Path) -> PathBuf {
+    dir.join("p2p.toml")
+}
+
+fn start_snapshotter(dir: &Path) -> Result<Process> {
+    let mut command = Command::new(shoal("containerd-nydus-grpc")?);
+    command.arg("--root").arg(dir.join("snap")).arg("--address").arg(dir.join("snap.sock"));
+    command.arg("--nydusd").arg(shoal("nydusd")?).arg("--nydusd-config").arg(dir.join("template.json"));
+    command.args(["--log-to-stdout", "--log-level", "debug"]).env("DOCKER_CONFIG", dir.join("docker"));
+    let mut snapshotter = Process::start("containerd-nydus-grpc", command, &dir.join("snapshotter.log"))?;
+    let socket = dir.join("snap.sock");
+    snapshotter.wait_until(READY, || std::os::unix::net::UnixStream::connect(&socket).is_ok())?;
+    Ok(snapshotter)
+}

@@ -1,0 +1,124 @@
+//! A plain HTTP proxy that presents a registry under another name and password. It records foreign credentials and fails blob reads on
+//! demand.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use anyhow::Result;
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::http::StatusCode;
+use axum::http::header::{AUTHORIZATION, WWW_AUTHENTICATE};
+use axum::response::{IntoResponse as _, Response};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use tokio::net::TcpListener;
+
+use crate::registry::scripted::{Mood, pass_on};
+use crate::registry::throttling_proxy::{Gate, Pace};
+
+/// The user name of every proxy.
+pub const USER: &str = "puller";
+
+/// How blob reads fail.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fault {
+    /// With this status.
+    Status(u16),
+    /// They get no response.
+    Silent,
+    /// Connections are closed.
+    Down,
+}
+
+/// The proxy. It stops with its runtime.
+#[derive(Debug)]
+pub struct Guard {
+    /// `host:port`.
+    pub host: String,
+    gate: Gate,
+    inner: Arc<Inner>,
+}
+
+#[derive(Debug)]
+struct Inner {
+    upstream: String,
+    http: reqwest::Client,
+    /// Base64 of `user:password`; none if it is public.
+    auth: Option<String>,
+    state: Mutex<Seen>,
+}
+
+#[derive(Debug, Default)]
+struct Seen {
+    fault: Option<Fault>,
+    foreign: BTreeSet<String>,
+    blobs: u64,
+}
+
+impl Guard {
+    /// Starts a proxy for the registry at `upstream` (`host:port`, plain HTTP).
+    pub async fn start(upstream: &str, password: Option<&str>) -> Result<Self> {
+        let listener = TcpListener::bind(("127.0.0.1", 0)).await?;
+        let gate = Gate::open(&listener.local_addr()?.to_string(), Pace::default())?;
+        let inner = Arc::new(Inner {
+            upstream: upstream.to_owned(),
+            http: reqwest::Client::builder().no_proxy().build()?,
+            auth: password.map(|password| STANDARD.encode(format!("{USER}:{password}"))),
+            state: Mutex::default(),
+        });
+        tokio::spawn(axum::serve(listener, Router::new().fallback(answer).with_state(inner.clone())).into_future());
+        Ok(Self { host: gate.host.clone(), gate, inner })
+    }
+
+    /// Returns its credential in the format of a Docker configuration.
+    pub fn auth(&self) -> Option<&str> {
+        self.inner.auth.as_deref()
+    }
+
+    /// Sets or clears the fault.
+    pub fn fail(&self, fault: Option<Fault>) {
+        self.inner.seen().fault = fault;
+        if fault == Some(Fault::Down) { self.gate.shut() } else { self.gate.reopen() }
+    }
+
+    /// Returns the number of requests.
+    pub fn requests(&self) -> u64 {
+        self.gate.passed().requests
+    }
+
+    /// Returns the number of blob requests served.
+    pub fn blobs(&self) -> u64 {
+        self.inner.seen().blobs
+    }
+
+    /// Returns the credentials that it has received and rejected.
+    pub fn foreign(&self) -> BTreeSet<String> {
+        self.inner.seen().foreign.clone()
+    }
+}
+
+impl Inner {
+    fn seen(&self) -> MutexGuard<'_, Seen> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+async fn answer(State(inner): State<Arc<Inner>>, mut request: Request) -> Response {
+    let shown = request.headers_mut().remove(AUTHORIZATION);
+    let shown = shown.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
+    if shown != inner.auth.as_ref().map(|auth| format!("Basic {auth}")) {
+        inner.seen().foreign.extend(shown);
+        return (StatusCode::UNAUTHORIZED, [(WWW_AUTHENTICATE, "Basic realm=\"guard\"")]).into_response();
+    }
+    if request.uri().path().contains("/blobs/") {
+        let fault = inner.seen().fault;
+        match fault {
+            Some(Fault::Status(status)) => return StatusCode::from_u16(status).expect("a status").into_response(),
+            Some(Fault::Silent | Fault::Down) => std::future::pending().await,
+            None => inner.seen().blobs += 1,
+        }
+    }
+    let passed = pass_on(&inner.http, &inner.upstream, request, &Mood::Fair).await;
+    passed.unwrap_or_else(|error| (StatusCode::BAD_GATEWAY, error.to_string()).into_response())
+}

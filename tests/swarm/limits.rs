@@ -1,0 +1,149 @@
+//! Cost limits per scenario: those of the fault-free crowd, raised where a fault costs more.
+
+use crate::attack::Lie;
+use crate::{Outcome, Scenario};
+
+/// The cost limits of a run.
+#[derive(Debug, Clone, Copy)]
+pub struct Bar {
+    /// Registry egress as a multiple of the requested bytes, excluding re-reads of bytes that no reachable node held.
+    pub egress: f64,
+    /// Seconds of the slowest node, from its own start.
+    pub seconds: f64,
+    /// Control messages per piece and node.
+    pub messages: f64,
+    /// Seconds that a reader waits for its next piece.
+    pub stall: f64,
+    /// Seconds until the slowest node has its demand reads, if other objects are prefetched.
+    pub urgent: f64,
+    /// Bytes between zones as a multiple of the requested bytes.
+    pub crossings: f64,
+}
+
+/// The limits without faults.
+pub const CROWD: Bar =
+    Bar { egress: 1.01, seconds: 2.2, messages: 3.0, stall: 1.0, urgent: f64::MAX, crossings: f64::MAX };
+
+/// Seconds without a byte on the slowest links, where later pieces overtake the next one.
+const LONGEST_PAUSE: f64 = 15.0;
+
+impl Bar {
+    /// Returns the limits of a scenario.
+    pub fn of(scenario: &Scenario) -> Self {
+        let few = scenario.nodes < 100;
+        match scenario.name.as_str() {
+            // Zones under eight nodes are pooled, and each part of one over 256 fetches for itself.
+            "zones" if scenario.nodes >= 24 => {
+                Self { crossings: 1.25 * 2.0 * (scenario.nodes / 3).div_ceil(256) as f64, ..CROWD }
+            }
+            name if name.starts_with("bench") => Self::of_bench(scenario),
+            // Larger clusters need more steps until every node has a source.
+            _ if scenario.nodes > 1000 && scenario.name.starts_with("crowd") => Self { seconds: 3.0, ..CROWD },
+            "same instant" => Self { seconds: if few { 2.2 } else { 3.0 }, messages: 4.0, stall: 1.5, ..CROWD },
+            // A chain of waiting peers can have several dead ones, which time out one after the other.
+            "kill homes" | "kill homes early" if scenario.nodes >= 1000 => {
+                Self { egress: 1.10, seconds: 9.0, messages: 8.0, stall: 3.5, ..CROWD }
+            }
+            // A silent node costs each reader half a second, and the next home node half of that.
+            "kill" | "kill homes" | "kill homes early" => Self { egress: 1.10, seconds: 3.5, stall: 1.5, ..CROWD },
+            // A stall lasts a second; some nodes stall twice.
+            "naps" => Self { egress: 1.10, seconds: 3.0, stall: 2.0, ..CROWD },
+            // Each node has to discover which of its sources are on the other side.
+            "partition" => {
+                Self { egress: 1.10, seconds: if few { 3.5 } else { 6.0 }, messages: 4.0, stall: 3.0, ..CROWD }
+            }
+            // For the first five seconds only the settled nodes are homes.
+            "join storm" => Self { egress: 1.01, seconds: if few { 2.6 } else { 3.0 }, ..CROWD },
+            // The slow node itself needs 17 s for 100 MiB, and is the home of some of it.
+            "slow nodes" => Self { egress: 1.10, seconds: 20.0, messages: 5.0, stall: 6.0, ..CROWD },
+            // A third of a second for each round trip.
+            "long distances" => Self {
+                egress: 1.05,
+                seconds: if few { 25.0 } else { 35.0 },
+                messages: 12.0,
+                stall: LONGEST_PAUSE,
+                ..CROWD
+            },
+            "slow registry" => Self { seconds: 5.0, messages: 4.0, stall: 1.5, ..CROWD },
+            "429" => Self { egress: 1.02, seconds: 5.5, messages: 4.0, stall: 3.5, ..CROWD },
+            // The outage lasts two seconds, and bytes in flight are lost.
+            "registry down" => Self { egress: 1.15, seconds: 6.0, messages: 5.0, stall: 4.0, ..CROWD },
+            "tokens" | "strangers" => Self { egress: 1.05, seconds: 3.0, ..CROWD },
+            // A fifth of the nodes dies; half in a cluster of ten.
+            "tokens, kill" => Self { egress: 1.10, seconds: 5.0, messages: 6.0, stall: 2.0, ..CROWD },
+            "a thousand objects" => Self { seconds: 12.0, messages: 6.0, stall: 12.0, ..CROWD },
+            // Each lease of the attacker has to expire, and it may get the next one.
+            "unused leases" => Self { egress: 1.10, seconds: 7.0, messages: 14.0, stall: 5.0, ..CROWD },
+            "split views" => Self { egress: 1.25, ..CROWD },
+            "full disks" => Self { egress: 1.10, ..CROWD },
+            "eviction" => Self { egress: 1.15, ..CROWD },
+            "late eviction" => Self { egress: 1.10, ..CROWD },
+            "busy homes" => Self { egress: 1.02, seconds: 4.0, messages: 12.0, stall: 2.0, ..CROWD },
+            // Homes take turns, and no reader waits.
+            "prefetch" => Self { seconds: 4.0, messages: 4.5, stall: 1.5, ..CROWD },
+            // All of it needs 3.2 s, the demand reads a third of that.
+            "demand beside prefetch" => Self {
+                egress: 1.10,
+                seconds: 8.0,
+                messages: 8.0,
+                stall: 2.0,
+                urgent: if few { 2.2 } else { 4.0 },
+                ..CROWD
+            },
+            // A third of the nodes dies, nearly all in a cluster of ten, and each needs 2 s for its reads.
+            "weak links" => Self {
+                egress: 1.10,
+                seconds: if few { 7.0 } else { 13.0 },
+                messages: 22.0,
+                stall: if few { 5.0 } else { 9.0 },
+                ..CROWD
+            },
+            _ => match scenario.lie {
+                Some(Lie::WrongBytes) => Self { egress: 1.3, messages: 4.0, ..CROWD },
+                // Every reader has to detect the false signer, which costs each a few pieces.
+                Some(Lie::FalseAttestation) => Self { egress: (2.0 + 0.02 * scenario.nodes as f64).min(6.5), ..CROWD },
+                // Each invented peer costs one unanswered request, until the attacker's referrals are ignored.
+                Some(Lie::MadeUp) => Self { egress: 1.15, seconds: 3.5, stall: 2.0, ..CROWD },
+                Some(Lie::Stalls) => Self { egress: 1.15, seconds: 2.6, stall: 1.5, ..CROWD },
+                // A reader can hit the attacker in two consecutive windows.
+                Some(Lie::Promises) => Self { egress: 1.15, seconds: 13.0, messages: 6.5, stall: 6.6, ..CROWD },
+                Some(Lie::Drips) => Self { egress: 1.15, seconds: 9.0, messages: 5.0, stall: 6.0, ..CROWD },
+                Some(Lie::Busy) => Self { egress: 1.3, seconds: 9.0, messages: 8.0, stall: 6.0, ..CROWD },
+                Some(Lie::Floods) => Self { egress: 1.15, seconds: 5.0, messages: 5.0, stall: 1.5, ..CROWD },
+                Some(_) => Self { egress: 1.3, messages: 4.0, ..CROWD },
+                None => CROWD,
+            },
+        }
+    }
+
+    /// Egress has the limits of the real benchmark. Times are multiples of the minimum that links or CPUs allow.
+    fn of_bench(scenario: &Scenario) -> Self {
+        let busy = scenario.host.map_or(0, |host| host.busy);
+        let egress = match (busy, scenario.faults.is_empty() && scenario.nodes <= 32) {
+            (0, true) => 1.05,
+            (0, false) => 1.10,
+            _ => 1.15,
+        };
+        let link = f64::from(scenario.pieces << 20) / scenario.rate as f64;
+        let seconds =
+            (if scenario.faults.is_empty() { 2.5 } else { 4.0 } * link).max(0.2 * (scenario.nodes + 2 * busy) as f64);
+        let crossings = if scenario.nodes >= 16 { 1.25 } else { f64::MAX };
+        Self { egress, seconds, messages: 15.0, stall: LONGEST_PAUSE, crossings, ..CROWD }
+    }
+
+    /// Describes the limits that a run exceeded.
+    pub fn over(&self, outcome: &Outcome) -> Vec<String> {
+        [
+            ("times the bytes from the registry", 1.0 + outcome.egress_ratio() - outcome.least_egress(), self.egress),
+            ("s until the slowest was done", outcome.slowest_seconds(), self.seconds),
+            ("messages per piece", outcome.messages_per_piece(), self.messages),
+            ("s without a byte", outcome.longest_stall as f64 / 1e6, self.stall),
+            ("s until the slowest had what it waited for", outcome.urgent as f64 / 1e6, self.urgent),
+            ("times the bytes between zones", outcome.crossings(), self.crossings),
+        ]
+        .into_iter()
+        .filter(|(_, was, most)| was > most)
+        .map(|(what, was, most)| format!("{was:.3} {what}, at most {most}"))
+        .collect()
+    }
+}

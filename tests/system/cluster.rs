@@ -1,0 +1,4 @@
+//! P2P clusters of real mirrors in network namespaces.
+
+mod crowd;
+mod egress;

@@ -1,0 +1,229 @@
+//! Edge-case images: a converted image must match what containerd's overlayfs unpacks, and both must reject the same images.
+//!
+//! [`cases`] lists the images and the expected verdicts. containerd runs on every case, so an outdated verdict fails the test too.
+//! `SHOAL_CONTAINERD` selects another containerd.
+
+use std::path::Path;
+use std::process::Command;
+use std::sync::Arc;
+
+use anyhow::{Context, Result, bail, ensure};
+use futures::StreamExt;
+use nydus_backend::registry::Client;
+use nydus_tests::image;
+use nydus_tests::image::converted::Converted;
+use nydus_tests::image::oracle::Erofs;
+use nydus_tests::image::tree::{self, Record, Table};
+use nydus_tests::needs::{CONTAINERD, Need, met};
+use nydus_tests::node::containerd::{Containerd, Options};
+use nydus_tests::node::fuse::Mounted;
+use nydus_tests::process::{run, shoal};
+use nydus_tests::registry::Registry;
+use nydus_tests::registry::static_content::Liar;
+use nydus_tests::scratch::Scratch;
+
+mod builder;
+mod cases;
+mod large;
+
+use self::cases::{Case, Source, Verdict};
+
+/// The cases of `make test`. `SHOAL_ALL` runs all cases, and `SHOAL_CASE` the named ones.
+const FEW: &[&str] = &[
+    "whiteout before what it hides",
+    "whiteout that is a directory with entries",
+    "opaque through a link",
+    "opaque and whiteout together",
+    "directory by link in a layer",
+    "implied over a special directory",
+    "pax global header",
+    "times at the edges",
+    "capabilities",
+    "acls",
+    "devices",
+    "size beyond 64 bits",
+    "sparse pax 1 0",
+    "dot dot inside",
+    "names that are not text",
+    "through a link out of the root",
+    "hard link across layers",
+    "names lost in their own layer",
+    "gzip cut",
+    "zstd frames",
+    "wrong digest",
+    "wrong diff id",
+    "config without platform",
+];
+
+/// Concurrent cases; most of their time is spent waiting for programs to start.
+const AT_ONCE: usize = 4;
+
+struct Court {
+    containerd: Containerd,
+    registry: Registry,
+    liar: Liar,
+    client: Client,
+    /// The Unix time before the first image was unpacked.
+    begun: i64,
+    /// Dropped last, because stopping the others needs its files.
+    scratch: Scratch,
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn strange_images_are_what_containerd_makes_of_them() -> Result<()> {
+    let Some(court) = Court::open("strange").await? else { return Ok(()) };
+    let court = Arc::new(court);
+    let only = std::env::var("SHOAL_CASE").ok();
+    let all = std::env::var_os("SHOAL_ALL").is_some();
+    let is_asked_for = |case: &Case| match &only {
+        Some(only) => only.split(',').any(|part| case.name.contains(part)),
+        None => all || FEW.contains(&case.name),
+    };
+    let cases: Vec<Case> = cases::all().into_iter().filter(is_asked_for).collect();
+    ensure!(only.is_some() || cases.len() >= FEW.len(), "a name in FEW is of no case");
+    let judged = futures::stream::iter(cases)
+        .map(|case| {
+            let court = Arc::clone(&court);
+            tokio::spawn(async move { court.judge(&case).await.with_context(|| format!("case `{}`", case.name)) })
+        })
+        .buffered(AT_ONCE)
+        .collect::<Vec<_>>()
+        .await;
+    let total = judged.len();
+    let mut wrong = Vec::new();
+    for result in judged {
+        if let Err(error) = result? {
+            wrong.push(format!("{error:#}"));
+        }
+    }
+    ensure!(wrong.is_empty(), "{} of {total} cases went wrong:\n{}", wrong.len(), wrong.join("\n"));
+    Ok(())
+}
+
+/// containerd removes the lower layers of a rejected image, even if a concurrent pull has just found them.
+#[test]
+fn no_image_has_the_lower_layers_of_one_that_is_refused() {
+    let pushed = |case: Case| match case.source {
+        Source::Pushed(image) => Some((case.name, case.verdict, image)),
+        Source::Told(_) => None,
+    };
+    let (taken, refused): (Vec<_>, Vec<_>) =
+        cases::all().into_iter().filter_map(pushed).partition(|(_, verdict, _)| *verdict == Verdict::Same);
+    let mut clashes = Vec::new();
+    for (name, _, image) in refused.iter().filter(|(.., image)| image.len() > 1) {
+        let alike = taken.iter().filter(|(.., other)| other.lowest() == image.lowest());
+        clashes.extend(alike.map(|(other, ..)| (name, other)));
+    }
+    assert!(clashes.is_empty(), "one that is refused, and one that begins with the same layer: {clashes:?}");
+}
+
+impl Court {
+    /// Returns `None` if the machine lacks a requirement.
+    async fn open(purpose: &str) -> Result<Option<Self>> {
+        if !met(CONTAINERD) || !met(&[Need::ErofsFiles]) {
+            return Ok(None);
+        }
+        let scratch = Scratch::new(purpose)?;
+        let registry = Registry::start(&scratch.dir("registry")?)?;
+        let liar = Liar::start().await?;
+        let options = Options {
+            plain_http: vec![registry.host.clone(), liar.host.clone()],
+            binary: nydus_tests::node::containerd::named().pop(),
+            ..Options::plain(&registry.host)
+        };
+        let containerd = Containerd::start(&scratch.dir("ctd")?, &options)?;
+        let client = image::client(&registry.host)?;
+        let begun = i64::try_from(std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?.as_secs())?;
+        Ok(Some(Self { scratch, registry, liar, containerd, client, begun }))
+    }
+
+    async fn judge(&self, case: &Case) -> Result<()> {
+        let repo = case.name.replace(' ', "-");
+        let dir = self.scratch.dir(&repo)?;
+        let (host, layers) = match &case.source {
+            Source::Pushed(image) => {
+                let data = self.scratch.path().join("registry/data");
+                image.push(&self.client, &repo, &data).await?;
+                (&self.registry.host, image.len())
+            }
+            Source::Told(tell) => {
+                tell(&self.liar.repository(&repo));
+                (&self.liar.host, 1)
+            }
+        };
+        let source = format!("{host}/{repo}:oci");
+        let oracle = tokio::task::block_in_place(|| self.unpacked(&source, layers, &dir));
+        let converted = tokio::task::block_in_place(|| self.convert(case, &source, &repo, &dir));
+        let tagged = self.client.manifest(&repo, "nydus").await.is_ok();
+        match (case.verdict, oracle, converted) {
+            (Verdict::Same, Ok(want), Ok(())) => self.compare(&repo, &dir, &want).await,
+            (Verdict::Refused(why), Err(_), Err(error)) => {
+                let said = format!("{error:#}");
+                ensure!(said.contains(why), "nydusify should say `{why}` and says: {said}");
+                ensure!(!tagged, "the target has its tag though the conversion failed");
+                Ok(())
+            }
+            (Verdict::Understood, Err(_), Ok(())) => {
+                ensure!(tagged, "the conversion ended well, and the target has no tag");
+                Ok(())
+            }
+            (_, Ok(_), Err(ours)) => Err(ours).context("containerd takes it, nydusify refuses it"),
+            (_, Err(oracle), Ok(())) => Err(oracle).context("nydusify takes it, containerd refuses it"),
+            (Verdict::Same | Verdict::Understood, Err(oracle), Err(ours)) => {
+                bail!("both refuse it: {oracle:#}\n{ours:#}")
+            }
+            (Verdict::Refused(_) | Verdict::Understood, Ok(_), Ok(())) => bail!("both take it"),
+        }
+    }
+
+    /// Unpacks the image with containerd and reads the tree that a container would see.
+    fn unpacked(&self, reference: &str, layers: usize, dir: &Path) -> Result<Table> {
+        let root = dir.join("overlay");
+        std::fs::create_dir_all(&root)?;
+        let ctr = || self.containerd.ctr();
+        run(ctr().args(["images", "pull", "--plain-http", "--snapshotter", "overlayfs", reference]))?;
+        let mut mount = ctr();
+        mount.args(["images", "mount", "--snapshotter", "overlayfs"]);
+        // A view of one layer is the layer itself; a container has an overlay above it.
+        if layers < 2 {
+            mount.arg("--rw");
+        }
+        run(mount.arg(reference).arg(&root))?;
+        tree::read_overlay(&root).context("reading what containerd unpacked")
+    }
+
+    fn convert(&self, case: &Case, source: &str, repo: &str, dir: &Path) -> Result<()> {
+        let mut convert = Command::new(shoal("nydusify")?);
+        convert.args(["--log-level", "warn", "convert", "--source", source]);
+        convert.arg("--target").arg(format!("{}/{repo}:nydus", self.registry.host));
+        run(convert.arg("--work-dir").arg(dir.join("work")).args(case.arguments)).map(drop)
+    }
+
+    async fn compare(&self, repo: &str, dir: &Path, want: &Table) -> Result<()> {
+        let image = Converted::pull(&self.client, repo, "nydus", dir).await?;
+        let (fuse, erofs) = tokio::task::block_in_place(|| {
+            let devices = image.devices(&dir.join("devices"))?;
+            // Mount options are limited to one page, which limits the number of devices.
+            let fits = devices.iter().map(|device| device.as_os_str().len() + 8).sum::<usize>() < 4096;
+            let erofs = fits.then(|| Erofs::mount(&image.bootstrap, &devices, &dir.join("erofs"))).transpose()?;
+            anyhow::Ok((Mounted::localfs(&image.bootstrap, &image.blobs, dir)?, erofs))
+        })?;
+        let mounts = [("nydusd", Some(&fuse.path)), ("the kernel's EROFS", erofs.as_ref().map(|erofs| &erofs.path))];
+        for (who, root) in mounts {
+            let Some(root) = root else { continue };
+            let got = tree::read(root).with_context(|| format!("reading the mount of {who}"))?;
+            let lines = tree::differences(&got, want, |_, got, want| {
+                if self.unpacked_now(want) {
+                    got.mtime = want.mtime;
+                }
+            });
+            ensure!(lines.is_empty(), "{who} differs from containerd:\n  {}", lines.join("\n  "));
+        }
+        Ok(())
+    }
+
+    /// containerd gives implied directories the time of unpacking.
+    fn unpacked_now(&self, record: &Record) -> bool {
+        record.kind == 'd' && record.mtime.0 >= self.begun
+    }
+}

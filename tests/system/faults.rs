@@ -1,0 +1,8 @@
+//! Corruption, outages, kills and fuzz inputs.
+
+mod campaign;
+mod corpora;
+mod corruption;
+mod fault_matrix;
+mod kills;
+mod outages;

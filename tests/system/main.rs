@@ -1,0 +1,7 @@
+//! System tests against the real kernel, containerd and registries. They are one binary, because they share most of their code.
+
+mod cluster;
+mod convert;
+mod faults;
+mod package;
+mod runtime;

@@ -1,0 +1,10 @@
+//! The packages, units, samples and manual, mostly on machines in namespaces with systemd as PID 1.
+
+mod artifacts;
+mod first_hour;
+mod lifecycle;
+mod manual;
+mod page;
+mod reboot;
+mod samples;
+mod testbed;

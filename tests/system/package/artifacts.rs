@@ -1,0 +1,63 @@
+//! Packs the programs of this build, or those in the directory `SHOAL_PROGRAMS`.
+
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+use nydus_tests::node::machine::Machine;
+use nydus_tests::process::{run, shoal};
+
+pub(super) const PROGRAMS: [&str; 7] =
+    ["containerd-nydus-grpc", "nydus-image", "nydus-overlayfs", "nydus-p2p", "nydusctl", "nydusd", "nydusify"];
+
+/// The start of the commit that the nydusd of [`Release::Next`] reports.
+pub(super) const NEXT_COMMIT: &str = "feedfacefeedface";
+
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Format {
+    Deb,
+    Tarball,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Release {
+    Current = 1,
+    /// The same code with a higher package revision and another commit.
+    Next = 2,
+}
+
+/// Builds a package and makes it the only one in each node's `/srv`.
+pub(super) fn deliver(format: Format, release: Release, nodes: &[Machine]) -> Result<()> {
+    let (programs, output) = (tempfile::tempdir()?, tempfile::tempdir()?);
+    for name in PROGRAMS {
+        let built =
+            std::env::var_os("SHOAL_PROGRAMS").map_or_else(|| shoal(name), |dir| Ok(Path::new(&dir).join(name)))?;
+        run(Command::new("strip").arg(built).arg("-o").arg(programs.path().join(name)))?;
+    }
+    if release == Release::Next {
+        change_commit(&programs.path().join("nydusd"))?;
+    }
+    let revision = format!("--deb-revision={}", release as u8);
+    let (script, flags) = match format {
+        Format::Deb => ("deb.sh", vec!["--fast", "--compress-type=gz", &revision]),
+        Format::Tarball => ("tarball.sh", vec![]),
+    };
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../systemd/package").join(script);
+    run(Command::new(script).args([programs.path(), output.path()]).args(flags))?;
+    for node in nodes {
+        node.sh("rm -rf shoal_*.deb shoal-*-linux-*")?;
+        for file in std::fs::read_dir(output.path())? {
+            let file = file?;
+            std::fs::copy(file.path(), node.path("/srv").join(file.file_name()))?;
+        }
+    }
+    Ok(())
+}
+
+fn change_commit(nydusd: &Path) -> Result<()> {
+    let version = run(Command::new(nydusd).arg("--version"))?;
+    let commit = version.lines().find_map(|line| line.strip_prefix("Git Commit:")).unwrap_or_default().trim();
+    ensure!(commit.len() >= NEXT_COMMIT.len(), "nydusd was not built in a Git checkout: {version}");
+    let replace = format!("s/{}/{NEXT_COMMIT}/g", &commit[..NEXT_COMMIT.len()]);
+    run(Command::new("sed").env("LC_ALL", "C").args(["-i", &replace]).arg(nydusd)).map(drop)
+}

@@ -1,0 +1,122 @@
+//! Installation, upgrade, removal and purge of both kinds of package.
+
+use anyhow::{Result, ensure};
+use nydus_tests::node::machine::Machine;
+
+use super::artifacts::{Format, NEXT_COMMIT, PROGRAMS, Release, deliver};
+use super::page::Page;
+use super::testbed::{App, ROOT, Site, convert};
+
+const UNITS: &str = "nydus-p2p.service nydus-snapshotter.socket nydus-snapshotter.service";
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "builds packages and boots a machine: make test-all"]
+async fn the_debian_package_upgrades_under_containers_and_leaves_nothing_behind() -> Result<()> {
+    lifecycle(Format::Deb).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "builds packages and boots a machine: make test-all"]
+async fn the_tarball_upgrades_under_containers_and_leaves_nothing_behind() -> Result<()> {
+    lifecycle(Format::Tarball).await
+}
+
+async fn lifecycle(format: Format) -> Result<()> {
+    let Some(site) = Site::boot(1).await? else { return Ok(()) };
+    let (node, page) = (&site.nodes[0], Page::read("INSTALL.md")?);
+    let (prefix, install, remove, purge) = match format {
+        Format::Deb => {
+            ("/usr", page.block("Install the Debian package", 0)?, "apt-get remove -y shoal", page.block("Remove", 2)?)
+        }
+        Format::Tarball => {
+            ("/usr/local", page.block("Install the tarball", 0)?, "shoal-*/install.sh remove", page.block("Remove", 3)?)
+        }
+    };
+    let traces = r"find /etc /usr/{,local/}{bin,lib,share} /var/lib /run -maxdepth 5 \( -name '*nydus*' -o -name '*shoal*' \) | sort";
+    let before = node.sh(traces)?;
+
+    deliver(format, Release::Current, &site.nodes)?;
+    let printed = node.sh(install)?;
+    ensure_installed(node, prefix)?;
+    let step: Vec<_> = printed.lines().filter_map(|line| line.strip_prefix("    ")).map(str::trim_end).collect();
+    ensure!(!step.is_empty(), "the containerd step is not printed: {printed}");
+    node.sh(&step.join("\n"))?;
+    convert(node, 1)?;
+    let app = App::start(node, 1).await?;
+    // The warning about `cgroup.*` keys names this unit.
+    node.sh("grep nydus-snapshotter.service /proc/$(pgrep -x nydusd)/cgroup")?;
+
+    // A configuration error stops the upgrade before it restarts anything.
+    deliver(format, Release::Next, &site.nodes)?;
+    let invocations = || node.sh(&format!("systemctl show --value -p InvocationID {UNITS}"));
+    let old = invocations()?;
+    node.sh("echo 'misspelt = 1' >> /etc/nydus/nydus-p2p.toml")?;
+    ensure_fails(node, install, "misspelt")?;
+    ensure!(invocations()? == old);
+    node.sh(
+        "sed -i /^misspelt/d /etc/nydus/nydus-p2p.toml; echo | tee -a /etc/nydus/*; sha256sum /etc/nydus/* > edited",
+    )?;
+
+    ensure!(!node.sh(install)?.contains("One step is left"));
+    node.until(&format!("nydusctl -S {ROOT}/socket/shared/api.sock info | grep {NEXT_COMMIT}"))?;
+    let restarted: Vec<_> = invocations()?.split_whitespace().map(|id| !old.contains(id)).collect();
+    ensure!(restarted == [true, false, true], "{UNITS}: {restarted:?}");
+    node.sh("sha256sum -c edited")?;
+
+    ensure_fails(node, remove, "containers still use")?;
+    ensure_installed(node, prefix)?;
+    app.read_cold().await?;
+    app.remove().await?;
+
+    // Configuration and images survive a removal.
+    ensure!(node.sh(remove)?.contains("still names the nydus snapshotter"));
+    ensure_stopped(node)?;
+    node.sh(&format!("test ! -e {prefix}/bin/nydusd"))?;
+    node.sh(install)?;
+    ensure_installed(node, prefix)?;
+    node.sh("sha256sum -c edited")?;
+    // containerd reconnects with a backoff.
+    node.until("ctr -n k8s.io snapshots --snapshotter nydus ls | grep Committed")?;
+    let app = App::start(node, 1).await?;
+    app.read_cold().await?;
+    app.remove().await?;
+
+    node.sh(page.block("Remove", 1)?)?;
+    node.sh(purge)?;
+    ensure_stopped(node)?;
+    let after = node.sh(traces)?;
+    ensure!(after == before, "left behind: {after}");
+    Ok(())
+}
+
+fn ensure_installed(node: &Machine, prefix: &str) -> Result<()> {
+    node.sh(&format!(
+        "for unit in {UNITS}; do
+           systemctl is-enabled $unit; systemctl is-active $unit
+           ls $(systemctl cat $unit | grep -oP 'file:\\K/\\S+' || echo missing)
+         done
+         test $(stat -c %a /etc/nydus/config.json) = 600
+         zgrep -F 'target\\-suffix' {prefix}/share/man/man1/nydusify-convert.1.gz"
+    ))?;
+    for name in PROGRAMS {
+        node.sh(&format!("cd {prefix}; test -x bin/{name}; zgrep SYNOPSIS share/man/man1/{name}.1.gz"))?;
+        if name != "nydus-overlayfs" {
+            node.sh(&format!(
+                "cd {prefix}/share; ls zsh/*/_{name} fish/vendor_completions.d/{name}.fish
+                 . bash-completion/completions/{name}.bash; complete -p {name}"
+            ))?;
+        }
+    }
+    node.until("curl -fsS 127.0.0.1:4003/healthy").map(drop)
+}
+
+fn ensure_stopped(node: &Machine) -> Result<()> {
+    node.sh("! grep nydus /proc/mounts")?;
+    node.until("! pgrep -a nydu").map(drop)
+}
+
+fn ensure_fails(node: &Machine, script: &str, message: &str) -> Result<()> {
+    let outcome = node.sh(script);
+    ensure!(outcome.as_ref().is_err_and(|error| error.to_string().contains(message)), "{outcome:?}");
+    Ok(())
+}

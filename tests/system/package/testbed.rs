@@ -1,0 +1,120 @@
+//! Machines on a private network with the names that the manual uses: 10.0.0.1 and up, and `registry.example.com` on the first.
+
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+use nydus_rafs::Algorithm;
+use nydus_tests::image::{self, debian, smoke};
+use nydus_tests::needs::{CONTAINERD, Need, met};
+use nydus_tests::node::cri::Container;
+use nydus_tests::node::machine::{Machine, Network, PATIENCE};
+use nydus_tests::process::run;
+use nydus_tests::registry::Registry;
+use nydus_tests::registry::authority::Authority;
+use nydus_tests::scratch::Scratch;
+use serde_json::json;
+
+/// Has the plain images `:1` to `:4`. Each has its own data in `/noise`, which a start does not read.
+pub(super) const APP: &str = "registry.example.com/app";
+pub(super) const ROOT: &str = "/var/lib/containerd/io.containerd.snapshotter.v1.nydus";
+
+pub(super) struct Site {
+    pub(super) nodes: Vec<Machine>,
+    _scratch: Scratch,
+}
+
+impl Site {
+    /// Returns `None` if this machine cannot run the test.
+    pub(super) async fn boot(count: usize) -> Result<Option<Self>> {
+        if !met(CONTAINERD) || !met(&["systemctl", "nsenter", "pgrep", "ip", "apt-get", "strip"].map(Need::Program)) {
+            return Ok(None);
+        }
+        let scratch = Scratch::new("package")?;
+        let (certificates, storage) = (scratch.dir("ca")?, scratch.dir("1/registry")?);
+        Authority::make(&certificates)?;
+        push_images(&Registry::start(&storage)?, &scratch).await?;
+
+        let mut nodes: Vec<Machine> = Vec::new();
+        for number in 1..=count {
+            let units = scratch.dir(&format!("{number}/files/etc/systemd/system"))?;
+            std::fs::write(
+                units.join("machine.target"),
+                "[Unit]\nRequires=basic.target\nAfter=basic.target\nWants=dbus.socket\n",
+            )?;
+            let dir = scratch.dir(&number.to_string())?;
+            run(Command::new("cp").arg("-r").arg(&certificates).arg(dir.join("files/etc/registry")))?;
+            let node = Machine::boot(&dir, Network::Private)?;
+            if let Some(first) = nodes.first() {
+                let cable =
+                    format!("link add to{number} netns {} type veth peer name lan netns {}", first.pid(), node.pid());
+                run(Command::new("ip").args(cable.split(' ')))?;
+                first.sh(&format!("ip link set to{number} master lan up"))?;
+            } else {
+                node.sh("ip link add lan address 02:00:00:00:00:01 type bridge")?;
+                node.sh(&format!("DATA={}/data\n{}", storage.display(), include_str!("registry.sh")))?;
+            }
+            node.sh(&format!("ip address add 10.0.0.{number}/24 dev lan; ip link set lan up"))?;
+            node.sh(include_str!("node.sh"))?;
+            node.until("curl -fsS https://registry.example.com/v2/")?;
+            nodes.push(node);
+        }
+        Ok(Some(Self { nodes, _scratch: scratch }))
+    }
+}
+
+async fn push_images(registry: &Registry, scratch: &Scratch) -> Result<()> {
+    let client = image::client(&registry.host)?;
+    image::push(&client, "pause", "1", &[debian::pause(&scratch.dir("pause")?)?], json!({"Entrypoint": ["/pause"]}))
+        .await?;
+    let base = smoke::layers()?;
+    for tag in 1..=4 {
+        let data = cold_data(tag);
+        let layers = [base.clone(), vec![smoke::noise("cold", &data, data.len())?]].concat();
+        image::push(&client, "app", &tag.to_string(), &layers, json!({"Env": ["PATH=/bin"], "Cmd": ["/bin/sh"]}))
+            .await?;
+    }
+    Ok(())
+}
+
+fn cold_data(tag: u8) -> Vec<u8> {
+    smoke::random().into_iter().map(|byte| byte ^ tag).collect()
+}
+
+/// Converts `APP:tag` to `APP:tag-nydus`, and returns the output.
+pub(super) fn convert(node: &Machine, tag: u8) -> Result<String> {
+    node.sh(&format!("nydusify convert --source {APP}:{tag} --target-suffix=-nydus"))
+}
+
+/// Waits until the mirror of each node counts exactly these nodes.
+pub(super) fn await_cluster(nodes: &[Machine]) -> Result<()> {
+    let count = format!("curl -fsS 127.0.0.1:4002/metrics | grep -x 'nydus_p2p_swarm_members {}'", nodes.len());
+    nodes.iter().try_for_each(|node| node.until(&count).map(drop))
+}
+
+/// A running container of `APP:tag-nydus`.
+pub(super) struct App<'n> {
+    node: &'n Machine,
+    container: Container,
+    tag: u8,
+}
+
+impl<'n> App<'n> {
+    pub(super) async fn start(node: &'n Machine, tag: u8) -> Result<Self> {
+        let (cri, image) = (node.cri().await?, format!("{APP}:{tag}-nydus"));
+        cri.pull(&image).await?;
+        let container = cri.start(&format!("app{tag}"), &image, &["/bin/sleep", "86400"]).await?;
+        Ok(Self { node, container, tag })
+    }
+
+    /// Reads `/noise` in the container and compares it with the source.
+    pub(super) async fn read_cold(&self) -> Result<()> {
+        let read = ["/bin/sh", "-c", "cat /noise/* | sha256sum"];
+        let ended = self.node.cri().await?.exec(&self.container, &read, PATIENCE).await?;
+        ensure!(ended.output.contains(&Algorithm::Sha256.digest(&cold_data(self.tag)).to_string()), "{ended:?}");
+        Ok(())
+    }
+
+    pub(super) async fn remove(self) -> Result<()> {
+        self.node.cri().await?.remove(self.container).await
+    }
+}

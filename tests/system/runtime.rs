@@ -1,0 +1,10 @@
+//! Running images with containerd, the snapshotter and nydusd.
+
+mod containerd;
+mod estargz;
+mod golden;
+mod many_layers;
+mod ownership;
+mod programs;
+mod sources;
+mod startup_prefetch;

@@ -1,0 +1,97 @@
+//! File ownership, permissions and POSIX ACLs, also in a user namespace. containerd's overlayfs is the reference.
+
+use std::process::Command;
+
+use anyhow::{Context, Result, bail, ensure};
+use nydus_tests::image::rawtar::{dir, file, symlink, tar};
+use nydus_tests::image::{self, Layer};
+use nydus_tests::needs::{CONTAINERD, met, program};
+use nydus_tests::node::containerd::named;
+use nydus_tests::node::stack::Stack;
+use nydus_tests::process::{run, shoal};
+use nydus_tests::registry::Registry;
+use nydus_tests::scratch::Scratch;
+use serde_json::json;
+
+/// Returns `u::rw- u:1000:r-- g::--- m::r-- o::---` in the kernel's format: user 1000 may read, the owning group may not.
+fn list() -> Vec<u8> {
+    const NOBODY: u32 = u32::MAX;
+    let mut bytes = 2_u32.to_le_bytes().to_vec();
+    for (tag, rights, id) in [(1_u16, 6_u16, NOBODY), (2, 4, 1000), (4, 0, NOBODY), (16, 4, NOBODY), (32, 0, NOBODY)] {
+        bytes.extend(tag.to_le_bytes());
+        bytes.extend(rights.to_le_bytes());
+        bytes.extend(id.to_le_bytes());
+    }
+    bytes
+}
+
+fn layers() -> Result<Vec<Layer>> {
+    let busybox = std::fs::read(program("busybox").context("busybox is not installed")?)?;
+    let mut system = vec![dir("bin"), file("bin/busybox", busybox).mode(0o755), dir("proc"), dir("etc"), dir("app")];
+    system.extend(["sh", "cat", "stat", "su", "chown"].map(|applet| symlink(format!("bin/{applet}"), "busybox")));
+    system
+        .push(file("etc/passwd", "root:x:0:0::/:/bin/sh\nlisted:x:1000:1000::/:/bin/sh\nother:x:1001:50::/:/bin/sh\n"));
+    system.push(file("etc/group", "root:x:0:\nstaff:x:50:\nlisted:x:1000:\n"));
+    let files = [
+        file("app/root", "root's\n"),
+        file("app/private", "the user's\n").owner(1000, 50).mode(0o600),
+        file("app/last", "the last one's\n").owner(65535, 65535),
+        file("app/key", "secret\n").owner(0, 50).mode(0o640).pax("SCHILY.xattr.system.posix_acl_access", list()),
+        dir("app/home").owner(1000, 1000),
+    ];
+    Ok(vec![Layer::new(&tar(&system))?, Layer::new(&tar(&files))?])
+}
+
+/// Prints the owners, and what each user can read and write.
+const LOOK: &str = r#"cd /app; stat -c '%n %u %g %a' . *
+for user in root listed other; do echo "$user:"; su $user -c '
+    for name in root private key; do cat $name 2>/dev/null || echo "may not read $name"; done
+    for name in . home; do { echo x > $name/new; } 2>/dev/null && stat -c "%n %u %g" $name/new || echo "may not write to $name"; done
+    chown 7:8 root 2>/dev/null && stat -c "%u %g" root || echo "may not chown"'
+done; echo over"#;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn containers_find_the_owners_that_containerds_own_overlayfs_shows() -> Result<()> {
+    if !met(CONTAINERD) {
+        return Ok(());
+    }
+    let scratch = Scratch::new("owners")?;
+    let registry = Registry::start(&scratch.dir("registry")?)?;
+    let client = image::client(&registry.host)?;
+    image::push(&client, "owners", "oci", &layers()?, json!({"Env": ["PATH=/bin"]})).await?;
+    let name = |tag: &str| format!("{}/owners:{tag}", registry.host);
+    let mut convert = Command::new(shoal("nydusify")?);
+    convert.args(["convert", "--source", &name("oci"), "--target", &name("nydus"), "--work-dir"]);
+    run(convert.arg(scratch.path().join("work")))?;
+    let stack = Stack::start(&scratch.dir("stack")?, &registry.host, "nydus", named().pop())?;
+    let cri = stack.cri().await?;
+    for tag in ["oci", "nydus"] {
+        cri.pull(&name(tag)).await?;
+    }
+
+    let said = |snapshotter: &str, tag: &str, flags: &[&str]| -> Result<String> {
+        // Retry, because `ctr` sometimes loses the output of a short-lived container.
+        for turn in 0..5 {
+            let container = format!("{snapshotter}-{tag}-{}-{turn}-{}", flags.len(), std::process::id());
+            let mut command = stack.ctr();
+            command.args(["run", "--rm", "--snapshotter", snapshotter]).args(flags);
+            command.args([&name(tag), &container, "/bin/sh", "-c", LOOK]);
+            let said = run(&mut command).with_context(|| stack.log())?;
+            if said.ends_with("over\n") {
+                return Ok(said);
+            }
+        }
+        bail!("nothing came from the container")
+    };
+    let right = said("overlayfs", "oci", &[])?;
+    ensure!(right.contains("\nlisted:\nroot's\nthe user's\nsecret\n"), "lists have no effect:\n{right}");
+    // A user namespace must make no difference.
+    let mapped = ["--remap-labels", "--uidmap", "0:100000:65536", "--gidmap", "0:200000:65536"];
+    for flags in [&[][..], &mapped] {
+        for tag in ["oci", "nydus"] {
+            let shown = said("nydus", tag, flags)?;
+            ensure!(shown == right, "{tag}, {flags:?}:\n{shown}\nand on overlayfs:\n{right}");
+        }
+    }
+    Ok(())
+}
