@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike;
-use nydus_tests::process::memory::{Memory, held};
-use nydus_tests::process::{run as run_quietly, shoal};
+use nydus_tests::process::memory::{Memory, memory_usage};
+use nydus_tests::process::{bin, run as run_quietly};
 
-use crate::fixture::Bed;
+use crate::fixture::Fixture;
 use crate::series::Series;
 
 #[derive(Default)]
@@ -32,29 +32,31 @@ struct Table {
     against: Option<usize>,
 }
 
-pub(crate) fn run(bed: &Bed) -> Result<()> {
+pub(crate) fn run(fixture: &Fixture) -> Result<()> {
     let other = |variable: &str| std::env::var_os(variable).map(PathBuf::from);
     let (nydusify, nydus_image) = (other("OTHER_NYDUSIFY"), other("OTHER_NYDUS_IMAGE"));
-    whole(bed, nydusify.as_deref(), nydus_image.as_deref())?;
-    create(bed, nydus_image.as_deref())
+    whole(fixture, nydusify.as_deref(), nydus_image.as_deref())?;
+    create(fixture, nydus_image.as_deref())
 }
 
 /// `nydusify convert` from and to the registry.
-fn whole(bed: &Bed, other: Option<&Path>, builder: Option<&Path>) -> Result<()> {
-    let own = shoal("nydusify")?;
+fn whole(fixture: &Fixture, other: Option<&Path>, builder: Option<&Path>) -> Result<()> {
+    let own = bin("nydusify")?;
     let mut programs = vec![("ours", own.as_path(), vec![]), ("ours, --no-verify", &own, vec!["--no-verify".into()])];
     if let Some(other) = other {
         let builder: Option<Vec<OsString>> = builder.map(|path| vec!["--nydus-image".into(), path.into()]);
         programs.push(("OTHER_NYDUSIFY", other, builder.unwrap_or_default()));
     }
     let mut table = Table::of(programs.iter().map(|(name, ..)| *name), other.map(|_| 2));
-    for round in 0..bed.rounds {
+    for round in 0..fixture.rounds {
         for (number, (_, program, more)) in programs.iter().enumerate() {
             // A new repository, so that no blob exists yet.
-            let target = format!("{}/converted/{number}-{round}:1", bed.registry.host);
+            let target = format!("{}/converted/{number}-{round}:1", fixture.registry.host);
             let mut command = Command::new(program);
-            command.args(["convert", "--source", bed.source(), "--target", &target, "--work-dir"]);
-            command.arg(bed.dir(&format!("work-{number}-{round}"))?).args(["--source-insecure", "--target-insecure"]);
+            command.args(["convert", "--source", fixture.source(), "--target", &target, "--work-dir"]);
+            command
+                .arg(fixture.dir(&format!("work-{number}-{round}"))?)
+                .args(["--source-insecure", "--target-insecure"]);
             table.rows[number].add(command.args(more))?;
         }
     }
@@ -63,18 +65,18 @@ fn whole(bed: &Bed, other: Option<&Path>, builder: Option<&Path>) -> Result<()> 
 }
 
 /// `nydus-image create` of the image's largest layer.
-fn create(bed: &Bed, other: Option<&Path>) -> Result<()> {
-    let own = shoal("nydus-image")?;
-    let (directory, tar) = largest_layer(bed)?;
+fn create(fixture: &Fixture, other: Option<&Path>) -> Result<()> {
+    let own = bin("nydus-image")?;
+    let (directory, tar) = largest_layer(fixture)?;
     let programs: Vec<_> =
         [Some(("ours", own.as_path())), other.map(|path| ("OTHER_NYDUS_IMAGE", path))].into_iter().flatten().collect();
     for (kind, compressor, source) in
         [("directory", "zstd", &directory), ("directory", "lz4_block", &directory), ("tar-rafs", "zstd", &tar)]
     {
         let mut table = Table::of(programs.iter().map(|(name, _)| *name), other.map(|_| 1));
-        for round in 0..bed.rounds {
+        for round in 0..fixture.rounds {
             for ((_, program), row) in programs.iter().zip(&mut table.rows) {
-                let out = bed.dir(&format!("create-{kind}-{compressor}-{round}-{}", row.name))?;
+                let out = fixture.dir(&format!("create-{kind}-{compressor}-{round}-{}", row.name))?;
                 let mut command = Command::new(program);
                 command.args(["create", "--type", kind, "--fs-version", "6", "--compressor", compressor]);
                 command.arg("--blob-dir").arg(&out).arg("--bootstrap").arg(out.join("bootstrap")).arg(source);
@@ -88,16 +90,16 @@ fn create(bed: &Bed, other: Option<&Path>) -> Result<()> {
 }
 
 /// Unpacks the image's largest layer; returns the directory, and a tar of it.
-fn largest_layer(bed: &Bed) -> Result<(PathBuf, PathBuf)> {
-    let layout = bed.dir("layout")?;
-    let mut copy = Command::new(shoal("nydusify")?);
-    copy.args(["copy", "--source", bed.source(), "--source-insecure", "--target"]);
-    copy.arg(format!("file://{}", layout.display())).arg("--work-dir").arg(bed.dir("copying")?);
+fn largest_layer(fixture: &Fixture) -> Result<(PathBuf, PathBuf)> {
+    let layout = fixture.dir("layout")?;
+    let mut copy = Command::new(bin("nydusify")?);
+    copy.args(["copy", "--source", fixture.source(), "--source-insecure", "--target"]);
+    copy.arg(format!("file://{}", layout.display())).arg("--work-dir").arg(fixture.dir("copying")?);
     run_quietly(&mut copy)?;
     let mut blobs: Vec<_> = std::fs::read_dir(layout.join("blobs/sha256"))?.collect::<std::io::Result<_>>()?;
     blobs.sort_by_key(|blob| blob.metadata().map(|metadata| metadata.len()).unwrap_or_default());
     let largest = blobs.pop().context("an image without layers")?.path();
-    let (directory, tar) = (bed.dir("layer")?, bed.dir("tar")?.join("layer.tar"));
+    let (directory, tar) = (fixture.dir("layer")?, fixture.dir("tar")?.join("layer.tar"));
     run_quietly(Command::new("tar").arg("-xf").arg(largest).arg("-C").arg(&directory))?;
     run_quietly(Command::new("tar").arg("-cf").arg(&tar).arg("-C").arg(&directory).arg("."))?;
     Ok((directory, tar))
@@ -136,7 +138,7 @@ impl Row {
         let mut child = command.spawn().with_context(|| format!("starting {}", program.display()))?;
         let mut peak = 0.0_f64;
         let status = loop {
-            peak = peak.max(held(child.id(), Memory::Peak).unwrap_or(0) as f64 / 1e6);
+            peak = peak.max(memory_usage(child.id(), Memory::Peak).unwrap_or(0) as f64 / 1e6);
             if let Some(status) = child.try_wait()? {
                 break status;
             }

@@ -11,53 +11,53 @@ use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;
 
 /// The probe interval. A shorter one would keep idle CPUs from sleeping as they normally do.
-const STEP: Duration = Duration::from_micros(500);
+const INTERVAL: Duration = Duration::from_micros(500);
 /// A real-time thread that wakes up later than this was delayed by the hypervisor.
-const LATE: Duration = Duration::from_micros(500);
+const STEAL_THRESHOLD: Duration = Duration::from_micros(500);
 
 /// One probe thread per CPU.
 #[derive(Debug)]
-pub(crate) struct Watch {
-    over: Arc<AtomicBool>,
-    gone: Arc<Mutex<Vec<[Instant; 2]>>>,
+pub(crate) struct StealMonitor {
+    stop: Arc<AtomicBool>,
+    stolen: Arc<Mutex<Vec<[Instant; 2]>>>,
     threads: Vec<JoinHandle<()>>,
 }
 
-impl Watch {
+impl StealMonitor {
     pub(crate) fn start() -> Result<Self> {
         let all = sched_getaffinity(Pid::from_raw(0))?;
-        let mut watch = Self { over: Arc::default(), gone: Arc::default(), threads: Vec::new() };
+        let mut monitor = Self { stop: Arc::default(), stolen: Arc::default(), threads: Vec::new() };
         for cpu in (0..CpuSet::count()).filter(|cpu| all.is_set(*cpu).unwrap_or(false)) {
-            let (over, gone) = (watch.over.clone(), watch.gone.clone());
-            let (tell, told) = std::sync::mpsc::channel();
-            watch.threads.push(std::thread::spawn(move || {
-                let ready = go_first(cpu);
-                let goes = ready.is_ok();
-                let _ = tell.send(ready);
-                while goes && !over.load(Ordering::Relaxed) {
+            let (stop, stolen) = (monitor.stop.clone(), monitor.stolen.clone());
+            let (sender, receiver) = std::sync::mpsc::channel();
+            monitor.threads.push(std::thread::spawn(move || {
+                let ready = pin_realtime(cpu);
+                let is_pinned = ready.is_ok();
+                let _ = sender.send(ready);
+                while is_pinned && !stop.load(Ordering::Relaxed) {
                     let begin = Instant::now();
-                    std::thread::sleep(STEP);
+                    std::thread::sleep(INTERVAL);
                     let end = Instant::now();
-                    if end - begin > STEP + LATE {
-                        gone.lock().unwrap_or_else(PoisonError::into_inner).push([begin, end]);
+                    if end - begin > INTERVAL + STEAL_THRESHOLD {
+                        stolen.lock().unwrap_or_else(PoisonError::into_inner).push([begin, end]);
                     }
                 }
             }));
-            told.recv()?.with_context(|| format!("could not watch processor {cpu}: this needs CAP_SYS_NICE"))?;
+            receiver.recv()?.with_context(|| format!("could not watch processor {cpu}: this needs CAP_SYS_NICE"))?;
         }
-        Ok(watch)
+        Ok(monitor)
     }
 
     /// Whether a CPU was stolen during this interval.
-    pub(crate) fn missed(&self, [from, to]: [Instant; 2]) -> bool {
-        let gone = self.gone.lock().unwrap_or_else(PoisonError::into_inner);
-        gone.iter().any(|[begin, end]| *begin < to && from < *end)
+    pub(crate) fn overlaps(&self, [from, to]: [Instant; 2]) -> bool {
+        let stolen = self.stolen.lock().unwrap_or_else(PoisonError::into_inner);
+        stolen.iter().any(|[begin, end]| *begin < to && from < *end)
     }
 }
 
-impl Drop for Watch {
+impl Drop for StealMonitor {
     fn drop(&mut self) {
-        self.over.store(true, Ordering::Relaxed);
+        self.stop.store(true, Ordering::Relaxed);
         for thread in self.threads.drain(..) {
             let _ = thread.join();
         }
@@ -65,7 +65,7 @@ impl Drop for Watch {
 }
 
 /// Pins this thread to one CPU with real-time priority.
-fn go_first(cpu: usize) -> nix::Result<()> {
+fn pin_realtime(cpu: usize) -> nix::Result<()> {
     let mut only = CpuSet::new();
     only.set(cpu)?;
     sched_setaffinity(Pid::from_raw(0), &only)?;

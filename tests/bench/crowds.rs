@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context as _, Result, ensure};
 use nydus_tests::cluster::crowd::{Crowd, Member};
-use nydus_tests::cluster::network::LAB;
+use nydus_tests::cluster::network::NETNS;
 use nydus_tests::image;
 use nydus_tests::image::converted::Converted;
 use nydus_tests::needs::met;
@@ -29,15 +29,15 @@ use nydus_tests::scratch::Scratch;
 
 use self::round::Round;
 use self::row::{Kind, Row};
-use crate::fixture::{Bed, Workload};
+use crate::fixture::{Fixture, Workload};
 use crate::series::Series;
 
 pub(crate) async fn run(rounds: usize, interrupted: &Arc<AtomicBool>) -> Result<()> {
-    if !met(LAB) {
+    if !met(NETNS) {
         return Ok(());
     }
-    let ours = folder("PROGRAMS")?.map_or_else(programs, Ok)?;
-    let other = folder("OTHER_PROGRAMS")?;
+    let ours = env_dir("PROGRAMS")?.map_or_else(programs, Ok)?;
+    let other = env_dir("OTHER_PROGRAMS")?;
     let names = std::env::var("CROWDS").unwrap_or_else(|_| row::ALL.to_owned());
     let mut rows = names.split(',').map(str::parse).collect::<Result<Vec<Row>>>()?;
     if other.is_none() && rows.extract_if(.., |row| row.kind == Kind::Mixed).count() > 0 {
@@ -46,11 +46,11 @@ pub(crate) async fn run(rounds: usize, interrupted: &Arc<AtomicBool>) -> Result<
     let mebibytes = std::env::var("MIB").map_or(Some(32), |text| text.parse().ok());
     let mebibytes: usize = mebibytes.filter(|size| (1..=4096).contains(size)).context("`MIB` must be 1 to 4096")?;
     let scratch = Scratch::new("crowds")?;
-    let image = folder("IMAGE_DIR")?.unwrap_or_else(|| scratch.path().to_owned());
+    let image = env_dir("IMAGE_DIR")?.unwrap_or_else(|| scratch.path().to_owned());
     let bootstrap = image.join("bootstrap");
     if rows.iter().any(|row| row.kind == Kind::Lazy) && !bootstrap.exists() {
-        let bed = Bed::new(Arc::clone(interrupted)).await?;
-        Converted::pull(&image::client(&bed.registry.host)?, "image", "nydus", &image).await?;
+        let fixture = Fixture::new(Arc::clone(interrupted)).await?;
+        Converted::pull(&image::client(&fixture.registry.host)?, "image", "nydus", &image).await?;
     }
     let workload = Workload { name: "import numpy", command: vec!["python3".to_owned(), "/app/main.py".to_owned()] };
 
@@ -92,7 +92,7 @@ pub(crate) async fn run(rounds: usize, interrupted: &Arc<AtomicBool>) -> Result<
     Ok(())
 }
 
-fn folder(variable: &str) -> Result<Option<PathBuf>> {
+fn env_dir(variable: &str) -> Result<Option<PathBuf>> {
     std::env::var_os(variable).map(std::path::absolute).transpose().with_context(|| format!("reading `{variable}`"))
 }
 
@@ -113,7 +113,7 @@ fn start(row: Row, programs: [&Path; 2]) -> Result<Crowd> {
     };
     let crowd = Crowd::start((0..row.nodes).map(member).collect())?;
     if row.kind == Kind::Zones {
-        crowd.lab.move_behind_trunk(&far)?;
+        crowd.net.move_behind_trunk(&far)?;
     }
     Ok(crowd)
 }
@@ -122,7 +122,7 @@ fn print(name: &str, limit: Option<f64>, rounds: &[Round], other: Option<&[Round
     let part = |rounds: &[Round], of: fn(&Series) -> f64| -> Series {
         rounds.iter().map(|round| of(&round.seconds.iter().copied().collect())).collect()
     };
-    let slowest = |rounds| part(rounds, |seconds| seconds.part(1.0));
+    let slowest = |rounds| part(rounds, |seconds| seconds.quantile(1.0));
     let egress: Series = rounds.iter().map(|round| round.egress).collect();
     let limit = limit.map_or_else(String::new, |limit| {
         format!("{limit:.2}{}", if egress.median() > limit { " **missed**" } else { "" })

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::statvfs::statvfs;
 use nix::unistd::Pid;
-use nydus_tests::process::{Process, READY, end_all_below, run as run_command, shoal};
+use nydus_tests::process::{Process, READY_TIMEOUT, bin, kill_all_below, run as run_command};
 use nydus_tests::scratch::Scratch;
 use nydusd::api::{Client, MountRequest};
 use nydusd::failover::{HolderClient, ON, VARIABLE};
@@ -30,7 +30,7 @@ pub(crate) async fn run(rounds: usize) -> Result<()> {
     }
     let blobs = scratch.dir("blobs")?;
     let bootstrap = scratch.path().join("bootstrap");
-    let mut create = Command::new(shoal("nydus-image")?);
+    let mut create = Command::new(bin("nydus-image")?);
     create.args(["create", "--fs-version", "6", "--bootstrap"]).arg(&bootstrap).arg("--blob-dir").arg(&blobs);
     run_command(create.arg(&source))?;
     println!("\nthe longest request when nydusd is killed, seconds");
@@ -48,10 +48,10 @@ pub(crate) async fn run(rounds: usize) -> Result<()> {
 async fn stall(dir: &Path, images: usize, bootstrap: &Path, blobs: &Path, stalls: &mut Series) -> Result<()> {
     let (mount, socket) = (dir.join("mnt"), dir.join("api.sock"));
     std::fs::create_dir_all(&mount)?;
-    let mut command = Command::new(shoal("nydusd")?);
+    let mut command = Command::new(bin("nydusd")?);
     command.arg("fuse").arg("--mountpoint").arg(&mount).arg("--apisock").arg(&socket).env(VARIABLE, ON);
     let mut nydusd = Process::start("nydusd", command, &dir.join("log"))?;
-    nydusd.wait_until(READY, || std::os::unix::net::UnixStream::connect(&socket).is_ok())?;
+    nydusd.wait_until(READY_TIMEOUT, || std::os::unix::net::UnixStream::connect(&socket).is_ok())?;
     let config = json!({
         "device": {"backend": {"type": "localfs", "config": {"dir": blobs}}, "cache": {"type": "blobcache", "config": {"work_dir": dir}}},
         "mode": "direct",
@@ -71,7 +71,7 @@ async fn stall(dir: &Path, images: usize, bootstrap: &Path, blobs: &Path, stalls
             let asked = Instant::now();
             statvfs(&mount)?;
             longest = longest.max(asked.elapsed());
-            ensure!(begin.elapsed() < READY, "nobody takes over; the log is in {}", dir.display());
+            ensure!(begin.elapsed() < READY_TIMEOUT, "nobody takes over; the log is in {}", dir.display());
         }
         stalls.push(longest.as_secs_f64());
     }
@@ -80,6 +80,6 @@ async fn stall(dir: &Path, images: usize, bootstrap: &Path, blobs: &Path, stalls
     while holder.status().is_ok() || socket.exists() {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    end_all_below(dir);
+    kill_all_below(dir);
     Ok(())
 }

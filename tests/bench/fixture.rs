@@ -14,14 +14,14 @@ use nydus_tests::node::Setup;
 use nydus_tests::node::containerd::Containerd;
 use nydus_tests::node::fuse::Mounted;
 use nydus_tests::node::runner::{Runner, run_visibly};
-use nydus_tests::process::{run, shoal};
+use nydus_tests::process::{bin, run};
 use nydus_tests::registry::Registry;
-use nydus_tests::registry::throttling_proxy::{Gate, Pace};
+use nydus_tests::registry::throttling_proxy::{LinkSpeed, ThrottlingProxy};
 use nydus_tests::scratch::Scratch;
 use serde_json::json;
 
 /// The link between the nodes and the registry.
-pub(crate) const LINK: Pace = Pace { bits_per_second: 200_000_000, round_trip: Duration::from_millis(20) };
+pub(crate) const LINK: LinkSpeed = LinkSpeed { bits_per_second: 200_000_000, round_trip: Duration::from_millis(20) };
 
 /// A command that is timed until it exits.
 pub(crate) struct Workload {
@@ -29,10 +29,10 @@ pub(crate) struct Workload {
     pub(crate) command: Vec<String>,
 }
 
-pub(crate) struct Bed {
+pub(crate) struct Fixture {
     pub(crate) registry: Registry,
     /// Applies [`LINK`].
-    pub(crate) gate: Gate,
+    pub(crate) throttle: ThrottlingProxy,
     pub(crate) rounds: usize,
     pub(crate) workloads: Vec<Workload>,
     interrupted: Arc<AtomicBool>,
@@ -51,7 +51,7 @@ pub(crate) fn rounds() -> Result<usize> {
     Ok(rounds)
 }
 
-impl Bed {
+impl Fixture {
     pub(crate) async fn new(interrupted: Arc<AtomicBool>) -> Result<Self> {
         let rounds = rounds()?;
         let scratch = Scratch::new("bench")?;
@@ -66,7 +66,7 @@ impl Bed {
         let source = format!("{}/image:source", registry.host);
         let workloads = match std::env::var("IMAGE") {
             Ok(image) => {
-                let mut copy = Command::new(shoal("nydusify")?);
+                let mut copy = Command::new(bin("nydusify")?);
                 copy.args(["copy", "--source", &image, "--target", &source, "--work-dir"]).arg(scratch.dir("copy")?);
                 run_visibly(copy, &interrupted)?;
                 let mut workloads = vec![
@@ -89,15 +89,15 @@ impl Bed {
                 ]
             }
         };
-        let gate = Gate::open(&registry.host, LINK)?;
-        let bed = Self { registry, gate, rounds, workloads, interrupted, source, scratch };
+        let throttle = ThrottlingProxy::open(&registry.host, LINK)?;
+        let fixture = Self { registry, throttle, rounds, workloads, interrupted, source, scratch };
         println!("==> nydusify convert");
-        bed.convert(&bed.source, "nydus", &[])?;
-        Ok(bed)
+        fixture.convert(&fixture.source, "nydus", &[])?;
+        Ok(fixture)
     }
 
     fn convert(&self, source: &str, tag: &str, flags: &[&str]) -> Result<()> {
-        let mut convert = Command::new(shoal("nydusify")?);
+        let mut convert = Command::new(bin("nydusify")?);
         convert.args(["convert", "--source", source, "--target", &format!("{}/image:{tag}", self.registry.host)]);
         convert.args(flags).arg("--work-dir").arg(self.scratch.path().join("work"));
         run_visibly(convert, &self.interrupted)
@@ -109,7 +109,7 @@ impl Bed {
     }
 
     /// Builds the image's next tag: the same files in one layer with other times, like a rebuild on another day.
-    pub(crate) async fn build_again(&self) -> Result<()> {
+    pub(crate) async fn rebuild(&self) -> Result<()> {
         println!("==> the image's next build");
         let client = image::client(&self.registry.host)?;
         let dir = self.dir("next")?;
@@ -149,12 +149,12 @@ impl Bed {
     }
 
     /// Returns the image's name behind the link.
-    pub(crate) fn over_the_link(&self, form: Form) -> String {
-        match form {
-            Form::Source => self.source.replace(&self.registry.host, &self.gate.host),
-            Form::Nydus => format!("{}/image:nydus", self.gate.host),
-            Form::Bare => format!("{}/image:bare", self.gate.host),
-            Form::Next => format!("{}/image:next", self.gate.host),
+    pub(crate) fn throttled_name(&self, variant: Variant) -> String {
+        match variant {
+            Variant::Source => self.source.replace(&self.registry.host, &self.throttle.host),
+            Variant::Nydus => format!("{}/image:nydus", self.throttle.host),
+            Variant::Bare => format!("{}/image:bare", self.throttle.host),
+            Variant::Next => format!("{}/image:next", self.throttle.host),
         }
     }
 
@@ -165,11 +165,11 @@ impl Bed {
 
     /// Returns the setup of a node behind the link.
     pub(crate) fn setup(&self) -> Setup {
-        Setup { log_level: "info", ..Setup::new(&self.gate.host, self.pause()) }
+        Setup { log_level: "info", ..Setup::new(&self.throttle.host, self.pause()) }
     }
 
     fn pause(&self) -> String {
-        format!("{}/pause:1", self.gate.host)
+        format!("{}/pause:1", self.throttle.host)
     }
 
     /// Creates the directory of one measurement.
@@ -189,13 +189,13 @@ impl Bed {
 
 /// A variant of the image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Form {
+pub(crate) enum Variant {
     /// Unconverted.
     Source,
     /// Converted with default options.
     Nydus,
     /// Converted without a prefetch table.
     Bare,
-    /// Rebuilt and converted ([`Bed::build_again`]).
+    /// Rebuilt and converted ([`Fixture::rebuild`]).
     Next,
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use nydus_tests::node::start_mirror;
-use nydus_tests::process::{Process, READY, free_port, run as run_command, shoal};
+use nydus_tests::process::{Process, READY_TIMEOUT, bin, free_port, run as run_command};
 use nydus_tests::scratch::Scratch;
 use nydusd::api::{Client, MountRequest};
 use serde_json::json;
@@ -16,7 +16,7 @@ use serde_json::json;
 use crate::series::Series;
 
 /// The kinds of read, with their `dd` options.
-const WAYS: [(&str, &[&str]); 2] = [("read", &[]), ("direct read", &["iflag=direct"])];
+const READ_MODES: [(&str, &[&str]); 2] = [("read", &[]), ("direct read", &["iflag=direct"])];
 
 pub(crate) async fn run(rounds: usize) -> Result<()> {
     let scratch = Scratch::new("limits")?;
@@ -25,7 +25,7 @@ pub(crate) async fn run(rounds: usize) -> Result<()> {
         std::fs::write(source.join(name), name.repeat(1 << 16))?;
     }
     let bootstrap = scratch.path().join("bootstrap");
-    let mut create = Command::new(shoal("nydus-image")?);
+    let mut create = Command::new(bin("nydus-image")?);
     create.args(["create", "--fs-version", "6", "--bootstrap"]).arg(&bootstrap);
     run_command(create.arg("--blob-dir").arg(scratch.dir("blobs")?).arg(&source))?;
     let silent = silent_registry()?;
@@ -36,7 +36,7 @@ pub(crate) async fn run(rounds: usize) -> Result<()> {
     for round in 0..rounds {
         readers(&scratch.dir(&format!("n{round}"))?, &silent, &bootstrap, &mut dead, &mut ended).await?;
     }
-    for ((name, _), series) in WAYS.iter().zip(&dead) {
+    for ((name, _), series) in READ_MODES.iter().zip(&dead) {
         println!("| a killed reader is gone ({name}) | 1 | {series} |");
     }
     println!("| nydusd ends with reads under way | 5 | {ended} |");
@@ -63,17 +63,17 @@ async fn readers(
 ) -> Result<()> {
     let (mount, socket) = (dir.join("mnt"), dir.join("api.sock"));
     std::fs::create_dir_all(&mount)?;
-    let mut command = Command::new(shoal("nydusd")?);
+    let mut command = Command::new(bin("nydusd")?);
     command.arg("fuse").arg("--mountpoint").arg(&mount).arg("--apisock").arg(&socket);
     let mut nydusd = Process::start("nydusd", command, &dir.join("log"))?;
-    nydusd.wait_until(READY, || std::os::unix::net::UnixStream::connect(&socket).is_ok())?;
+    nydusd.wait_until(READY_TIMEOUT, || std::os::unix::net::UnixStream::connect(&socket).is_ok())?;
     let backend = json!({"type": "registry", "config": {"scheme": "http", "host": registry, "repo": "silent"}});
     let cache = json!({"type": "blobcache", "config": {"work_dir": dir}});
     let config = json!({"device": {"backend": backend, "cache": cache}, "mode": "direct"});
     let client = Client::new(&socket);
     client.mount("/1", &MountRequest::rafs(bootstrap.to_string_lossy(), config.to_string())).await?;
     // One file per reader: the kernel requests a page only once, even if its first reader has died.
-    for ((name, options), series) in WAYS.iter().zip(dead) {
+    for ((name, options), series) in READ_MODES.iter().zip(dead) {
         let mut reader = reader(&client, &mount.join("1").join(name), options).await?;
         let begin = Instant::now();
         reader.kill()?;
@@ -82,7 +82,7 @@ async fn readers(
     }
     let mut reader = reader(&client, &mount.join("1/last"), &[]).await?;
     let begin = Instant::now();
-    ensure!(nydusd.stop(READY)?, "nydusd does not end");
+    ensure!(nydusd.stop(READY_TIMEOUT)?, "nydusd does not end");
     ended.push(begin.elapsed().as_secs_f64());
     reader.wait()?;
     Ok(())
@@ -96,7 +96,7 @@ async fn reader(client: &Client, file: &Path, options: &[&str]) -> Result<Child>
     let reader = command.stdin(Stdio::null()).stderr(Stdio::null()).spawn().context("starting dd")?;
     let begin = Instant::now();
     while client.inflight().await?.len() <= before {
-        ensure!(begin.elapsed() < READY, "nobody asks nydusd");
+        ensure!(begin.elapsed() < READY_TIMEOUT, "nobody asks nydusd");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     Ok(reader)

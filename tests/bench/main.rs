@@ -34,7 +34,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::{Result, bail};
 use nydus_tests::needs::{CONTAINERD, Need, met};
 
-use crate::fixture::Bed;
+use crate::fixture::Fixture;
 
 fn main() -> ExitCode {
     let interrupted = Arc::new(AtomicBool::new(false));
@@ -93,14 +93,14 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     if parts.is_empty() {
         return Ok(());
     }
-    let bed = Bed::new(interrupted).await?;
-    bed.print_machine()?;
+    let fixture = Fixture::new(interrupted).await?;
+    fixture.print_machine()?;
     for part in parts {
         match part {
-            "starts" => starts::run(&bed).await?,
-            "cold" => cold::run(&bed).await?,
-            "warm" => warm::run(&bed).await?,
-            _ => conversion::run(&bed)?,
+            "starts" => starts::run(&fixture).await?,
+            "cold" => cold::run(&fixture).await?,
+            "warm" => warm::run(&fixture).await?,
+            _ => conversion::run(&fixture)?,
         }
     }
     Ok(())

@@ -10,9 +10,9 @@ use containerd_snapshots::api::snapshots::v1::snapshots_client::SnapshotsClient;
 use containerd_snapshots::api::snapshots::v1::{
     CommitSnapshotRequest, ListSnapshotsRequest, MountsRequest, PrepareSnapshotRequest,
 };
-use nydus_tests::image::upstream::Fixtures;
+use nydus_tests::image::upstream::UpstreamImages;
 use nydus_tests::node::stack::snapshots;
-use nydus_tests::process::{Process, READY, end_all_below, shoal};
+use nydus_tests::process::{Process, READY_TIMEOUT, bin, kill_all_below};
 use nydus_tests::scratch::{Scratch, mounts_below};
 use serde_json::json;
 use tonic::transport::Channel;
@@ -23,15 +23,15 @@ const IMAGES: usize = 200;
 
 pub(crate) async fn run(rounds: usize) -> Result<()> {
     let scratch = Scratch::new("reboot")?;
-    let fixtures = Fixtures::unpack(&scratch.dir("images")?)?;
+    let upstream = UpstreamImages::unpack(&scratch.dir("images")?)?;
     let mut nodes = [Node::new(&scratch.dir("many")?)?, Node::new(&scratch.dir("none")?)?];
     nodes[0].start().await?;
-    nodes[0].pull(&fixtures.path("out/merge6/bootstrap")).await?;
+    nodes[0].pull(&upstream.path("out/merge6/bootstrap")).await?;
     let mut serves = [Series::default(), Series::default()];
     let (mut first, mut all) = (Series::default(), Series::default());
     for _ in 0..rounds {
         for (node, serves) in nodes.iter_mut().zip(&mut serves) {
-            node.end();
+            node.power_off();
             let begin = Instant::now();
             node.start().await?;
             serves.push(begin.elapsed().as_secs_f64());
@@ -74,9 +74,9 @@ impl Node {
     /// Starts the snapshotter and waits until it responds.
     async fn start(&mut self) -> Result<()> {
         let socket = self.dir.join("s.sock");
-        let mut command = Command::new(shoal("containerd-nydus-grpc")?);
+        let mut command = Command::new(bin("containerd-nydus-grpc")?);
         command.arg("--root").arg(self.dir.join("r")).arg("--address").arg(&socket).arg("--log-to-stdout");
-        command.arg("--nydusd-config").arg(self.dir.join("template.json")).arg("--nydusd").arg(shoal("nydusd")?);
+        command.arg("--nydusd-config").arg(self.dir.join("template.json")).arg("--nydusd").arg(bin("nydusd")?);
         self.snapshotter = Some(Process::start("containerd-nydus-grpc", command, &self.dir.join("log"))?);
         let begin = Instant::now();
         loop {
@@ -85,15 +85,19 @@ impl Node {
             if self.client.list(ListSnapshotsRequest::default()).await.is_ok() {
                 return Ok(());
             }
-            ensure!(begin.elapsed() < READY, "the snapshotter does not serve; its log is in {}", self.dir.display());
+            ensure!(
+                begin.elapsed() < READY_TIMEOUT,
+                "the snapshotter does not serve; its log is in {}",
+                self.dir.display()
+            );
             tokio::time::sleep(std::time::Duration::from_millis(1)).await;
         }
     }
 
     /// Kills all processes and removes their mounts, like a power failure.
-    fn end(&mut self) {
+    fn power_off(&mut self) {
         self.snapshotter = None;
-        end_all_below(&self.dir);
+        kill_all_below(&self.dir);
         for mount in mounts_below(&self.dir) {
             if let Err(error) = nix::mount::umount2(&mount, nix::mount::MntFlags::MNT_DETACH) {
                 println!("could not unmount {}: {error}", mount.display());
@@ -133,12 +137,12 @@ impl Node {
     fn wait_for_all(&mut self) -> Result<()> {
         let mounts = self.dir.join("r/mnt");
         let snapshotter = self.snapshotter.as_mut().context("the snapshotter runs")?;
-        snapshotter.wait_until(READY, || std::fs::read_dir(&mounts).is_ok_and(|found| found.count() >= IMAGES))
+        snapshotter.wait_until(READY_TIMEOUT, || std::fs::read_dir(&mounts).is_ok_and(|found| found.count() >= IMAGES))
     }
 }
 
 impl Drop for Node {
     fn drop(&mut self) {
-        self.end();
+        self.power_off();
     }
 }

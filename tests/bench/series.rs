@@ -27,10 +27,10 @@ impl Series {
     }
 
     /// Returns 0 for an empty series.
-    pub(crate) fn part(&self, part: f64) -> f64 {
+    pub(crate) fn quantile(&self, quantile: f64) -> f64 {
         let mut sorted = self.0.clone();
         sorted.sort_by(f64::total_cmp);
-        let at = (sorted.len() as f64 * part) as usize;
+        let at = (sorted.len() as f64 * quantile) as usize;
         sorted.get(at.min(sorted.len().saturating_sub(1))).copied().unwrap_or(0.0)
     }
 
@@ -49,9 +49,9 @@ impl FromIterator<f64> for Series {
 /// Formats as `median (min-max)`.
 impl fmt::Display for Series {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let least = self.0.iter().copied().fold(f64::INFINITY, f64::min);
-        let most = self.0.iter().copied().fold(0.0, f64::max);
-        f.pad(&format!("{:.2} ({least:.2}-{most:.2})", self.median()))
+        let min = self.0.iter().copied().fold(f64::INFINITY, f64::min);
+        let max = self.0.iter().copied().fold(0.0, f64::max);
+        f.pad(&format!("{:.2} ({min:.2}-{max:.2})", self.median()))
     }
 }
 
@@ -60,12 +60,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_median_is_the_middle_value_or_the_mean_of_the_two() {
+    fn median_quantile_and_ratio() {
         let of = |values: &[f64]| Series(values.to_vec());
         assert_eq!(of(&[9.0, 1.0, 2.0]).median(), 2.0);
         assert_eq!(of(&[4.0, 1.0, 2.0, 9.0]).median(), 3.0);
         assert_eq!(of(&[]).median(), 0.0);
-        assert_eq!([of(&[1.0, 3.0, 2.0]).part(0.99), of(&[]).part(0.5)], [3.0, 0.0]);
+        assert_eq!([of(&[1.0, 3.0, 2.0]).quantile(0.99), of(&[]).quantile(0.5)], [3.0, 0.0]);
         assert_eq!(of(&[1.0]).ratio(&of(&[4.0])), 0.25);
         assert_eq!(of(&[3.0, 1.0, 2.0]).to_string(), "2.00 (1.00-3.00)");
     }

@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use nydus_tests::node::runner::Runner;
-use nydus_tests::node::{Node, Rival, Setup};
+use nydus_tests::node::{Alternative, Node, Setup};
 use nydus_tests::process::{self, run as run_command};
 use nydusd::api::Client;
 
-use crate::fixture::{Bed, Form, LINK, Workload};
+use crate::fixture::{Fixture, LINK, Variant, Workload};
 use crate::series::Series;
 
 /// What serves the image.
@@ -31,25 +31,25 @@ struct Case {
     key: &'static str,
     name: &'static str,
     stack: Stack,
-    form: Form,
+    variant: Variant,
     profile: bool,
 }
 
-const fn case(key: &'static str, name: &'static str, stack: Stack, form: Form, profile: bool) -> Case {
-    Case { key, name, stack, form, profile }
+const fn case(key: &'static str, name: &'static str, stack: Stack, variant: Variant, profile: bool) -> Case {
+    Case { key, name, stack, variant, profile }
 }
 
 const CASES: [Case; 10] = [
-    case("oci", "OCI image on overlayfs", Stack::Overlayfs, Form::Source, false),
-    case("other-bare", "OTHER_SNAPSHOTTER, no prefetch table", Stack::Other, Form::Bare, false),
-    case("other", "OTHER_SNAPSHOTTER", Stack::Other, Form::Nydus, false),
-    case("bare", "Shoal, no prefetch table", Stack::Direct, Form::Bare, false),
-    case("direct", "Shoal", Stack::Direct, Form::Nydus, false),
-    case("profile", "Shoal, profile", Stack::Direct, Form::Nydus, true),
-    case("next", "Shoal, profile of the previous tag", Stack::Direct, Form::Next, true),
-    case("mirror", "Shoal, mirror", Stack::Mirror, Form::Nydus, false),
-    case("mirror-profile", "Shoal, mirror and profile", Stack::Mirror, Form::Nydus, true),
-    case("second", "Shoal, second node", Stack::SecondNode, Form::Nydus, false),
+    case("oci", "OCI image on overlayfs", Stack::Overlayfs, Variant::Source, false),
+    case("other-bare", "OTHER_SNAPSHOTTER, no prefetch table", Stack::Other, Variant::Bare, false),
+    case("other", "OTHER_SNAPSHOTTER", Stack::Other, Variant::Nydus, false),
+    case("bare", "Shoal, no prefetch table", Stack::Direct, Variant::Bare, false),
+    case("direct", "Shoal", Stack::Direct, Variant::Nydus, false),
+    case("profile", "Shoal, profile", Stack::Direct, Variant::Nydus, true),
+    case("next", "Shoal, profile of the previous tag", Stack::Direct, Variant::Next, true),
+    case("mirror", "Shoal, mirror", Stack::Mirror, Variant::Nydus, false),
+    case("mirror-profile", "Shoal, mirror and profile", Stack::Mirror, Variant::Nydus, true),
+    case("second", "Shoal, second node", Stack::SecondNode, Variant::Nydus, false),
 ];
 
 #[derive(Default)]
@@ -80,28 +80,29 @@ struct Learned {
     pieces: u64,
 }
 
-pub(crate) async fn run(bed: &Bed) -> Result<()> {
+pub(crate) async fn run(fixture: &Fixture) -> Result<()> {
     let other = std::env::var_os("OTHER_SNAPSHOTTER").zip(std::env::var_os("OTHER_NYDUSD"));
-    let other = other.map(|(snapshotter, nydusd)| Rival { snapshotter: snapshotter.into(), nydusd: nydusd.into() });
+    let other =
+        other.map(|(snapshotter, nydusd)| Alternative { snapshotter: snapshotter.into(), nydusd: nydusd.into() });
     let all = CASES.map(|case| case.key);
     let keys = std::env::var("STARTS").unwrap_or_else(|_| all.join(","));
     let keys: Vec<&str> = keys.split(',').collect();
     ensure!(keys.iter().all(|key| all.contains(key)), "`STARTS` is {keys:?}; there are {}", all.join(", "));
     let is_picked = |case: &&Case| keys.contains(&case.key) && (case.stack != Stack::Other || other.is_some());
     let cases: Vec<&Case> = CASES.iter().filter(is_picked).collect();
-    if cases.iter().any(|case| case.form == Form::Next) {
-        bed.build_again().await?;
+    if cases.iter().any(|case| case.variant == Variant::Next) {
+        fixture.rebuild().await?;
     }
-    if cases.iter().any(|case| case.form == Form::Bare) {
-        bed.convert_bare()?;
+    if cases.iter().any(|case| case.variant == Variant::Bare) {
+        fixture.convert_bare()?;
     }
-    for (number, workload) in bed.workloads.iter().enumerate() {
-        let learned = learn(bed, workload, &bed.dir(&format!("learn-{number}"))?).await?;
-        let trial = Trial { bed, workload, learned: &learned, other: other.as_ref() };
+    for (number, workload) in fixture.workloads.iter().enumerate() {
+        let learned = learn(fixture, workload, &fixture.dir(&format!("learn-{number}"))?).await?;
+        let trial = Trial { fixture, workload, learned: &learned, other: other.as_ref() };
         let mut rows: Vec<Row> = cases.iter().map(|_| Row::default()).collect();
-        for round in 0..bed.rounds {
+        for round in 0..fixture.rounds {
             for (case, row) in cases.iter().zip(&mut rows) {
-                let dir = bed.dir(&format!("{}-{number}-{round}", case.key))?;
+                let dir = fixture.dir(&format!("{}-{number}-{round}", case.key))?;
                 trial.measure(case, row, &dir).await.with_context(|| format!("{}: `{}`", case.name, workload.name))?;
             }
         }
@@ -110,44 +111,44 @@ pub(crate) async fn run(bed: &Bed) -> Result<()> {
     Ok(())
 }
 
-async fn learn(bed: &Bed, workload: &Workload, dir: &Path) -> Result<Learned> {
-    let mut node = Node::start(dir, &Setup { direct: true, ..bed.setup() })?;
-    let (runner, image) = (bed.runner(&node.containerd, "nydus").await?, bed.over_the_link(Form::Nydus));
+async fn learn(fixture: &Fixture, workload: &Workload, dir: &Path) -> Result<Learned> {
+    let mut node = Node::start(dir, &Setup { direct: true, ..fixture.setup() })?;
+    let (runner, image) = (fixture.runner(&node.containerd, "nydus").await?, fixture.throttled_name(Variant::Nydus));
     runner.pull(&image).await?;
     runner.time(&image, &workload.command).await?;
     let read = api(&mut node)?.prefetch_metrics(None).await?;
     let profiles = dir.join("cache/profiles");
-    node.snapshotter.wait_until(process::READY, || nydus_tests::node::cache::has_profile(&profiles))?;
+    node.snapshotter.wait_until(process::READY_TIMEOUT, || nydus_tests::node::cache::has_profile(&profiles))?;
     Ok(Learned { profiles, touched: read.hit_bytes + read.missed_bytes, pieces: read.read_pieces })
 }
 
 fn api(node: &mut Node) -> Result<Client> {
     let socket = node.dir.join("snap/socket/shared/api.sock");
-    node.snapshotter.wait_until(process::READY, || std::os::unix::net::UnixStream::connect(&socket).is_ok())?;
+    node.snapshotter.wait_until(process::READY_TIMEOUT, || std::os::unix::net::UnixStream::connect(&socket).is_ok())?;
     Ok(Client::new(&socket))
 }
 
 struct Trial<'t> {
-    bed: &'t Bed,
+    fixture: &'t Fixture,
     workload: &'t Workload,
     learned: &'t Learned,
-    other: Option<&'t Rival>,
+    other: Option<&'t Alternative>,
 }
 
 impl Trial<'_> {
     async fn measure(&self, case: &Case, row: &mut Row, dir: &Path) -> Result<()> {
-        let (bed, image) = (self.bed, self.bed.over_the_link(case.form));
-        let mut setup = Setup { direct: matches!(case.stack, Stack::Other | Stack::Direct), ..bed.setup() };
-        let mut neighbour = None;
+        let (fixture, image) = (self.fixture, self.fixture.throttled_name(case.variant));
+        let mut setup = Setup { direct: matches!(case.stack, Stack::Other | Stack::Direct), ..fixture.setup() };
+        let mut neighbor = None;
         match case.stack {
             Stack::Overlayfs => {
                 let containerd = setup.plain_containerd(dir)?;
-                return self.start(&bed.runner(&containerd, "overlayfs").await?, &image, row).await;
+                return self.start(&fixture.runner(&containerd, "overlayfs").await?, &image, row).await;
             }
-            Stack::Other => setup.rival = self.other.cloned(),
+            Stack::Other => setup.alternative = self.other.cloned(),
             Stack::SecondNode => {
-                let first = neighbour.insert(Node::start(&dir.join("1"), &setup)?);
-                self.start(&bed.runner(&first.containerd, "nydus").await?, &image, &mut Row::default()).await?;
+                let first = neighbor.insert(Node::start(&dir.join("1"), &setup)?);
+                self.start(&fixture.runner(&first.containerd, "nydus").await?, &image, &mut Row::default()).await?;
                 setup.upstream_mirrors = vec![first.mirror_url.clone()];
             }
             Stack::Direct | Stack::Mirror => {}
@@ -158,7 +159,7 @@ impl Trial<'_> {
             run_command(Command::new("cp").arg("-r").arg(&self.learned.profiles).arg(dir.join("cache")))?;
         }
         let mut node = Node::start(&dir, &setup)?;
-        let runner = bed.runner(&node.containerd, "nydus").await?;
+        let runner = fixture.runner(&node.containerd, "nydus").await?;
         let traces = std::env::var_os("TRACES").filter(|_| case.stack != Stack::Other);
         if traces.is_some() {
             api(&mut node)?.record_trace(true).await?;
@@ -181,25 +182,25 @@ impl Trial<'_> {
     async fn start(&self, runner: &Runner, image: &str, row: &mut Row) -> Result<()> {
         // Dirty pages of the previous row would delay the syncs of this one.
         nix::unistd::sync();
-        let gate = &self.bed.gate;
-        let (begin, before) = (Instant::now(), gate.passed());
+        let throttle = &self.fixture.throttle;
+        let (begin, before) = (Instant::now(), throttle.traffic());
         runner.pull(image).await.with_context(|| format!("pulling {image}"))?;
         let pull = begin.elapsed();
         let took = runner.time(image, &self.workload.command).await?;
         row.pull.push(pull.as_secs_f64());
         row.create.push(took.create.as_secs_f64());
-        row.run.push(took.answer.as_secs_f64());
-        row.first.push((took.create + took.answer).as_secs_f64());
-        row.total.push((pull + took.create + took.answer).as_secs_f64());
+        row.run.push(took.run_time.as_secs_f64());
+        row.first.push((took.create + took.run_time).as_secs_f64());
+        row.total.push((pull + took.create + took.run_time).as_secs_f64());
         // Include fetches after the command has exited, until the link is idle.
-        let mut passed = before;
-        while std::mem::replace(&mut passed, gate.passed()) != passed {
+        let mut traffic = before;
+        while std::mem::replace(&mut traffic, throttle.traffic()) != traffic {
             tokio::time::sleep(Duration::from_millis(250)).await;
         }
-        row.megabytes.push((passed - before).bytes as f64 / 1e6);
-        row.requests.push((passed - before).requests as f64);
+        row.megabytes.push((traffic - before).bytes as f64 / 1e6);
+        row.requests.push((traffic - before).requests as f64);
         let took = runner.time(image, &self.workload.command).await?;
-        row.second.push((took.create + took.answer).as_secs_f64());
+        row.second.push((took.create + took.run_time).as_secs_f64());
         Ok(())
     }
 }

@@ -20,12 +20,12 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use axum::serve::ListenerExt as _;
 use futures::stream;
-use nydus_tests::cluster::network::LAB;
-use nydus_tests::cluster::{Cluster, Door, Manner, REPOSITORY, Seeds};
+use nydus_tests::cluster::network::NETNS;
+use nydus_tests::cluster::{Cluster, ClusterOptions, Endpoint, REPOSITORY, Seeds};
 use nydus_tests::needs::{Need, met};
-use nydus_tests::registry::throttling_proxy::{Gate, Pace};
+use nydus_tests::registry::throttling_proxy::{LinkSpeed, ThrottlingProxy};
 
-use crate::cpu_steal::Watch;
+use crate::cpu_steal::StealMonitor;
 use crate::idle;
 use crate::series::Series;
 
@@ -34,7 +34,7 @@ const HITS: usize = 200;
 const MISS: usize = 64 << 10;
 const MISSES: usize = 300;
 /// For this long after its start, a home node asks its peers for pieces, since one of them may have been the home.
-const SETTLED: Duration = Duration::from_secs(60);
+const HANDOVER_TIME: Duration = Duration::from_secs(60);
 /// The pause before a miss, in which the previous one finishes its disk writes.
 const QUIET: Duration = Duration::from_millis(20);
 const PIECE: usize = 1 << 20;
@@ -43,29 +43,29 @@ const GROUP: usize = 4 << 20;
 const CROWD: usize = 64 << 20;
 
 pub(crate) async fn run(rounds: usize) -> Result<()> {
-    if !met(&[LAB, &[Need::Program("docker-registry"), Need::Program("openssl")]].concat()) {
+    if !met(&[NETNS, &[Need::Program("docker-registry"), Need::Program("openssl")]].concat()) {
         return Ok(());
     }
-    let slow = Pace { bits_per_second: 1_000_000_000, round_trip: Duration::from_millis(20) };
+    let slow = LinkSpeed { bits_per_second: 1_000_000_000, round_trip: Duration::from_millis(20) };
     // The packaged log level, since logging costs time.
     let log = "info";
-    let swarm = |keys| Manner { keys: Some(keys), pace: slow, seeds: Seeds::Address, log };
-    let alone = Cluster::start_in(4, Manner { keys: None, pace: slow, seeds: Seeds::None, log }).await?;
-    let sealed = Cluster::start_in(4, swarm("")).await?;
-    let plain = Cluster::start_in(4, swarm("tls = false")).await?;
+    let swarm = |keys| ClusterOptions { keys: Some(keys), speed: slow, seeds: Seeds::Address, log };
+    let alone = Cluster::start_with(4, ClusterOptions { keys: None, speed: slow, seeds: Seeds::None, log }).await?;
+    let tls = Cluster::start_with(4, swarm("")).await?;
+    let plain = Cluster::start_with(4, swarm("tls = false")).await?;
     let begin = Instant::now();
     idle::run().await?;
-    hits(&sealed).await?;
-    tokio::time::sleep(SETTLED.saturating_sub(begin.elapsed())).await;
-    let clusters = [("no swarm", &alone), ("swarm", &sealed), ("swarm without TLS", &plain)];
+    hits(&tls).await?;
+    tokio::time::sleep(HANDOVER_TIME.saturating_sub(begin.elapsed())).await;
+    let clusters = [("no swarm", &alone), ("swarm", &tls), ("swarm without TLS", &plain)];
     misses(&clusters).await?;
     crowds(rounds, &clusters).await
 }
 
 /// A persistent connection.
-struct Kept(BufReader<TcpStream>);
+struct Connection(BufReader<TcpStream>);
 
-impl Kept {
+impl Connection {
     fn open(address: &str) -> Result<Self> {
         let stream = TcpStream::connect(address)?;
         stream.set_nodelay(true)?;
@@ -78,7 +78,7 @@ impl Kept {
         let end = begin + length - 1;
         let head = format!("GET {path} HTTP/1.1\r\nHost: x\r\nRange: bytes={begin}-{end}\r\n\r\n");
         self.0.get_mut().write_all(head.as_bytes())?;
-        let (mut line, mut left, mut status) = (String::new(), 0, String::new());
+        let (mut line, mut remaining, mut status) = (String::new(), 0, String::new());
         loop {
             line.clear();
             self.0.read_line(&mut line)?;
@@ -86,19 +86,19 @@ impl Kept {
                 status = line.trim().to_owned();
             }
             if let Some(value) = line.to_ascii_lowercase().strip_prefix("content-length:") {
-                left = value.trim().parse()?;
+                remaining = value.trim().parse()?;
             }
             if line == "\r\n" {
                 break;
             }
         }
-        ensure!(status.contains(" 206") && left == length, "{status}, {left} bytes");
+        ensure!(status.contains(" 206") && remaining == length, "{status}, {remaining} bytes");
         let mut rest = vec![0; 256 << 10];
-        while left > 0 {
-            let most = rest.len().min(left);
+        while remaining > 0 {
+            let most = rest.len().min(remaining);
             let got = self.0.read(&mut rest[..most])?;
             ensure!(got > 0, "the answer broke off");
-            left -= got;
+            remaining -= got;
         }
         Ok(start.elapsed())
     }
@@ -106,7 +106,7 @@ impl Kept {
 
 /// Serves ranges of one file.
 fn file_server(path: PathBuf, listener: std::net::TcpListener) -> Result<()> {
-    async fn answer(path: PathBuf, request: Request) -> std::io::Result<Response> {
+    async fn serve(path: PathBuf, request: Request) -> std::io::Result<Response> {
         let range = request.headers().get(RANGE).and_then(|range| range.to_str().ok()).unwrap_or_default();
         let (begin, end) = range.trim_start_matches("bytes=").split_once('-').unwrap_or_default();
         let (begin, end) = (begin.parse().unwrap_or(0), end.parse::<u64>().unwrap_or(0) + 1);
@@ -128,12 +128,14 @@ fn file_server(path: PathBuf, listener: std::net::TcpListener) -> Result<()> {
                 Ok(Some((read.await.map_err(std::io::Error::other)??, at + length)))
             }
         });
-        let mut answer = Body::from_stream(parts).into_response();
-        *answer.status_mut() = StatusCode::PARTIAL_CONTENT;
-        answer.headers_mut().insert(CONTENT_LENGTH, (end - begin).into());
-        let told = format!("bytes {begin}-{}/{size}", end - 1);
-        answer.headers_mut().insert(CONTENT_RANGE, HeaderValue::try_from(told).map_err(std::io::Error::other)?);
-        Ok(answer)
+        let mut response = Body::from_stream(parts).into_response();
+        *response.status_mut() = StatusCode::PARTIAL_CONTENT;
+        response.headers_mut().insert(CONTENT_LENGTH, (end - begin).into());
+        let content_range = format!("bytes {begin}-{}/{size}", end - 1);
+        response
+            .headers_mut()
+            .insert(CONTENT_RANGE, HeaderValue::try_from(content_range).map_err(std::io::Error::other)?);
+        Ok(response)
     }
     listener.set_nonblocking(true)?;
     let listener = tokio::net::TcpListener::from_std(listener)?.tap_io(|stream| {
@@ -141,7 +143,7 @@ fn file_server(path: PathBuf, listener: std::net::TcpListener) -> Result<()> {
     });
     let router = Router::new().fallback(move |request: Request| {
         let path = path.clone();
-        async move { answer(path, request).await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR) }
+        async move { serve(path, request).await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR) }
     });
     tokio::spawn(async move { axum::serve(listener, router).await });
     Ok(())
@@ -152,21 +154,24 @@ async fn hits(cluster: &Cluster) -> Result<()> {
     cluster.read(0, &path, "")?;
     let file = cluster.dir(0).join("data/blobs").join(name(&path)?).with_extension("data");
     // Both servers run on the client's node.
-    let address = cluster.lab.address(0);
-    let listener = cluster.lab.inside(0, || Ok(std::net::TcpListener::bind((address, 0))?))?;
+    let address = cluster.net.address(0);
+    let listener = cluster.net.inside(0, || Ok(std::net::TcpListener::bind((address, 0))?))?;
     let bare = listener.local_addr()?.to_string();
     file_server(file, listener)?;
-    let (ours, theirs) = cluster.lab.inside(0, || {
-        let (mut bare, mut mirror) = (Kept::open(&bare)?, Kept::open(&format!("{address}:4001"))?);
-        let (mut ours, mut theirs) = (Series::default(), Series::default());
+    let (mirror_ms, bare_ms) = cluster.net.inside(0, || {
+        let (mut bare, mut mirror) = (Connection::open(&bare)?, Connection::open(&format!("{address}:4001"))?);
+        let (mut mirror_ms, mut bare_ms) = (Series::default(), Series::default());
         for round in 0..HITS {
             let at = round * HIT % (bytes.len() - HIT);
-            theirs.push(bare.part("/", at, HIT)?.as_secs_f64() * 1e3);
-            ours.push(mirror.part(&path, at, HIT)?.as_secs_f64() * 1e3);
+            bare_ms.push(bare.part("/", at, HIT)?.as_secs_f64() * 1e3);
+            mirror_ms.push(mirror.part(&path, at, HIT)?.as_secs_f64() * 1e3);
         }
-        Ok((ours, theirs))
+        Ok((mirror_ms, bare_ms))
     })?;
-    println!("\nA hit of 1 MiB, ms: mirror {ours}, bare server {theirs}: {:.2}x of its speed", theirs.ratio(&ours));
+    println!(
+        "\nA hit of 1 MiB, ms: mirror {mirror_ms}, bare server {bare_ms}: {:.2}x of its speed",
+        bare_ms.ratio(&mirror_ms)
+    );
     Ok(())
 }
 
@@ -182,8 +187,8 @@ async fn misses(clusters: &[(&str, &Cluster)]) -> Result<()> {
         for seed in 0..MISSES as u64 {
             new.push((cluster.push(1000 + seed, MISS).await?.0, 0));
         }
-        for (kind, places, size) in [("1 MiB of a known blob", known, PIECE), ("new blobs of 64 KiB", new, MISS)] {
-            let [relay, mirrors] = added(cluster, &places, size)?;
+        for (kind, ranges, size) in [("1 MiB of a known blob", known, PIECE), ("new blobs of 64 KiB", new, MISS)] {
+            let [relay, mirrors] = added(cluster, &ranges, size)?;
             println!("  {what:<20} {kind:<22} {relay}   {mirrors}");
         }
     }
@@ -200,7 +205,7 @@ struct Added {
 
 impl fmt::Display for Added {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [all, undisturbed] = [&self.all, &self.undisturbed].map(|series| series.part(0.99));
+        let [all, undisturbed] = [&self.all, &self.undisturbed].map(|series| series.quantile(0.99));
         write!(
             f,
             "{:>5.2} {all:>5.2} {undisturbed:>5.2} ({} of {})",
@@ -211,23 +216,31 @@ impl fmt::Display for Added {
     }
 }
 
-/// Reads `size` bytes at each of `places`, alternately through a relay and the mirror. Returns the time not spent in the registry.
-fn added(cluster: &Cluster, places: &[(String, usize)], size: usize) -> Result<[Added; 2]> {
-    let watch = Watch::start()?;
-    cluster.lab.inside(0, || {
+/// Reads `size` bytes at each of `ranges`, alternately through a relay and the mirror. Returns the time not spent in the registry.
+fn added(cluster: &Cluster, ranges: &[(String, usize)], size: usize) -> Result<[Added; 2]> {
+    let monitor = StealMonitor::start()?;
+    cluster.net.inside(0, || {
         // The baseline: two threads that copy bytes.
-        let relay = Gate::open_at(&format!("{}:0", cluster.lab.address(0)), cluster.host(Door::Open), Pace::default())?;
-        let mut ways = [Kept::open(&relay.host)?, Kept::open(&format!("{}:4001", cluster.lab.address(0)))?];
+        let relay = ThrottlingProxy::open_at(
+            &format!("{}:0", cluster.net.address(0)),
+            cluster.host(Endpoint::Public),
+            LinkSpeed::default(),
+        )?;
+        let mut routes =
+            [Connection::open(&relay.host)?, Connection::open(&format!("{}:4001", cluster.net.address(0)))?];
         let mut took = [Vec::new(), Vec::new()];
-        for (round, (path, at)) in places.iter().enumerate() {
-            for (way, took) in ways.iter_mut().zip(&mut took) {
+        for (round, (path, at)) in ranges.iter().enumerate() {
+            for (route, took) in routes.iter_mut().zip(&mut took) {
                 std::thread::sleep(QUIET);
-                cluster.busy();
+                cluster.take_busy_time();
                 let begin = Instant::now();
-                let all = way.part(path, *at, size)?;
+                let all = route.part(path, *at, size)?;
                 // The first rounds open connections.
                 if round >= 20 {
-                    took.push(([begin, Instant::now()], all.saturating_sub(cluster.busy()).as_secs_f64() * 1e3));
+                    took.push((
+                        [begin, Instant::now()],
+                        all.saturating_sub(cluster.take_busy_time()).as_secs_f64() * 1e3,
+                    ));
                 }
             }
         }
@@ -235,7 +248,7 @@ fn added(cluster: &Cluster, places: &[(String, usize)], size: usize) -> Result<[
             let mut added = Added::default();
             for (when, ms) in took {
                 added.all.push(ms);
-                if !watch.missed(when) {
+                if !monitor.overlaps(when) {
                     added.undisturbed.push(ms);
                 }
             }
@@ -247,24 +260,24 @@ fn added(cluster: &Cluster, places: &[(String, usize)], size: usize) -> Result<[
 async fn crowds(rounds: usize, clusters: &[(&str, &Cluster)]) -> Result<()> {
     let mut times = vec![(Series::default(), Series::default()); clusters.len()];
     for (_, cluster) in clusters {
-        for node in cluster.everybody() {
-            cluster.lab.shape(node, "1gbit")?;
+        for node in cluster.all_nodes() {
+            cluster.net.shape(node, "1gbit")?;
         }
     }
     for round in 0..rounds as u64 {
-        for ((_, cluster), (time, left)) in clusters.iter().zip(&mut times) {
+        for ((_, cluster), (time, egress)) in clusters.iter().zip(&mut times) {
             let (path, bytes) = cluster.push(500 + round, CROWD).await?;
-            let (before, begin) = (cluster.passed(), Instant::now());
-            cluster.read_at_once(&cluster.everybody(), Door::Open, &path, &bytes)?;
+            let (before, begin) = (cluster.traffic(), Instant::now());
+            cluster.read_in_parallel(&cluster.all_nodes(), Endpoint::Public, &path, &bytes)?;
             time.push(begin.elapsed().as_secs_f64());
-            left.push((cluster.passed() - before).bytes as f64 / bytes.len() as f64);
+            egress.push((cluster.traffic() - before).bytes as f64 / bytes.len() as f64);
         }
     }
     println!(
         "\nFour nodes read 64 MiB at once (/v2/{REPOSITORY}): until the last has it, s; what left the registry, times the blob:"
     );
-    for ((what, _), (time, left)) in clusters.iter().zip(&times) {
-        println!("  {what:<20} {time:<24} {left:<24} {:.2}x of the time without a swarm", time.ratio(&times[0].0));
+    for ((what, _), (time, egress)) in clusters.iter().zip(&times) {
+        println!("  {what:<20} {time:<24} {egress:<24} {:.2}x of the time without a swarm", time.ratio(&times[0].0));
     }
     Ok(())
 }

@@ -14,11 +14,11 @@ use nydus_tests::node::Node;
 use nydus_tests::node::containerd::Containerd;
 use nydus_tests::process::run as run_command;
 
-use crate::fixture::{Bed, Form};
+use crate::fixture::{Fixture, Variant};
 use crate::series::Series;
 
 /// Repetitions per round; each takes a fraction of a second.
-const TURNS: usize = 5;
+const REPEATS: usize = 5;
 /// Files of at least this size are used for sequential and random reads.
 const LARGE: u64 = 1 << 20;
 
@@ -38,28 +38,28 @@ struct Files {
     large: Vec<PathBuf>,
 }
 
-pub(crate) async fn run(bed: &Bed) -> Result<()> {
-    let setup = bed.setup();
-    let plain = setup.plain_containerd(&bed.dir("warm-plain")?)?;
-    bed.runner(&plain, "overlayfs").await?.pull(&bed.over_the_link(Form::Source)).await?;
-    let node = Node::start(&bed.dir("warm-node")?, &setup)?;
-    bed.runner(&node.containerd, "nydus").await?.pull(&bed.over_the_link(Form::Nydus)).await?;
+pub(crate) async fn run(fixture: &Fixture) -> Result<()> {
+    let setup = fixture.setup();
+    let plain = setup.plain_containerd(&fixture.dir("warm-plain")?)?;
+    fixture.runner(&plain, "overlayfs").await?.pull(&fixture.throttled_name(Variant::Source)).await?;
+    let node = Node::start(&fixture.dir("warm-node")?, &setup)?;
+    fixture.runner(&node.containerd, "nydus").await?.pull(&fixture.throttled_name(Variant::Nydus)).await?;
 
-    let theirs = Mount::new(&plain, "overlayfs", &bed.dir("warm-overlay")?)?;
-    let ours = Mount::new(&node.containerd, "nydus", &bed.dir("warm-nydus")?)?;
-    let (theirs, ours) = (Files::of(&theirs.0)?, Files::of(&ours.0)?);
-    ensure!(theirs.small.len() == ours.small.len(), "the two mounts hold different files");
+    let overlay = Mount::new(&plain, "overlayfs", &fixture.dir("warm-overlay")?)?;
+    let nydus = Mount::new(&node.containerd, "nydus", &fixture.dir("warm-nydus")?)?;
+    let (overlay, nydus) = (Files::of(&overlay.0)?, Files::of(&nydus.0)?);
+    ensure!(overlay.small.len() == nydus.small.len(), "the two mounts hold different files");
     for (_, measure) in MEASURES {
-        measure(&theirs)?;
-        measure(&ours)?;
+        measure(&overlay)?;
+        measure(&nydus)?;
     }
     println!("\n## Warm, milliseconds: containerd's overlayfs and ours\n");
     println!("| | overlayfs | ours | ratio |\n| --- | ---: | ---: | ---: |");
     for (name, measure) in MEASURES {
         let (mut a, mut b) = (Series::default(), Series::default());
-        for _ in 0..bed.rounds * TURNS {
-            a.push(measure(&theirs)?);
-            b.push(measure(&ours)?);
+        for _ in 0..fixture.rounds * REPEATS {
+            a.push(measure(&overlay)?);
+            b.push(measure(&nydus)?);
         }
         println!("| {name} | {a} | {b} | {:.2} |", b.ratio(&a));
     }

@@ -7,92 +7,92 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use nydus_tests::node::cache::{cut, data_files};
+use nydus_tests::node::cache::{data_files, truncate};
 
-use crate::rng::Dice;
+use crate::rng::Rng;
 
 /// The pause between two evictions.
 const PAUSE: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Trade {
+pub(crate) enum Mode {
     /// Truncates one random data file after another.
-    Steals,
+    Evict,
     /// Keeps the disk full.
-    Hoards,
-    Rests,
-    Ends,
+    FillDisk,
+    Idle,
+    Stop,
 }
 
 /// The evictor thread. It stops when dropped.
 #[derive(Debug)]
-pub(crate) struct Thief {
+pub(crate) struct CacheEvictor {
     dir: PathBuf,
-    trade: Arc<Mutex<Trade>>,
+    mode: Arc<Mutex<Mode>>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Thief {
+impl CacheEvictor {
     /// Starts an idle evictor for a cache directory.
     pub(crate) fn start(dir: &Path, seed: u64) -> Self {
-        let trade = Arc::new(Mutex::new(Trade::Rests));
-        let (shared, own) = (Arc::clone(&trade), dir.to_owned());
-        let thread = std::thread::spawn(move || work(&own, &shared, Dice::new(seed)));
-        Self { dir: dir.to_owned(), trade, thread: Some(thread) }
+        let mode = Arc::new(Mutex::new(Mode::Idle));
+        let (shared, own) = (Arc::clone(&mode), dir.to_owned());
+        let thread = std::thread::spawn(move || work(&own, &shared, Rng::new(seed)));
+        Self { dir: dir.to_owned(), mode, thread: Some(thread) }
     }
 
     /// Changes the mode. The old mode has stopped when this returns.
-    pub(crate) fn turn(&self, trade: Trade) {
-        *self.trade.lock().unwrap_or_else(PoisonError::into_inner) = trade;
-        if trade != Trade::Hoards {
+    pub(crate) fn set_mode(&self, mode: Mode) {
+        *self.mode.lock().unwrap_or_else(PoisonError::into_inner) = mode;
+        if mode != Mode::FillDisk {
             // The file exists only after filling.
-            drop(std::fs::remove_file(hoard(&self.dir)));
+            drop(std::fs::remove_file(filler_path(&self.dir)));
         }
     }
 
     /// Truncates all data files.
-    pub(crate) fn take_all(&self) {
-        data_files(&self.dir).iter().for_each(|path| cut(path));
+    pub(crate) fn evict_all(&self) {
+        data_files(&self.dir).iter().for_each(|path| truncate(path));
     }
 }
 
-impl Drop for Thief {
+impl Drop for CacheEvictor {
     fn drop(&mut self) {
-        self.turn(Trade::Ends);
+        self.set_mode(Mode::Stop);
         if let Some(thread) = self.thread.take() {
             drop(thread.join());
         }
     }
 }
 
-fn work(dir: &Path, trade: &Mutex<Trade>, mut dice: Dice) {
+fn work(dir: &Path, mode: &Mutex<Mode>, mut rng: Rng) {
     loop {
         {
             // Held during the work, so that a mode change waits for it.
-            let trade = trade.lock().unwrap_or_else(PoisonError::into_inner);
-            match *trade {
-                Trade::Ends => return,
-                Trade::Rests => {}
-                Trade::Steals => {
+            let mode = mode.lock().unwrap_or_else(PoisonError::into_inner);
+            match *mode {
+                Mode::Stop => return,
+                Mode::Idle => {}
+                Mode::Evict => {
                     let files = data_files(dir);
                     if !files.is_empty() {
-                        let path: &PathBuf = dice.pick(&files);
-                        cut(path);
+                        let path: &PathBuf = rng.pick(&files);
+                        truncate(path);
                     }
                 }
-                Trade::Hoards => fill(dir),
+                Mode::FillDisk => fill(dir),
             }
         }
         std::thread::sleep(PAUSE);
     }
 }
 
-fn hoard(dir: &Path) -> PathBuf {
+fn filler_path(dir: &Path) -> PathBuf {
     dir.join("hoard")
 }
 
 fn fill(dir: &Path) {
-    let Ok(mut file) = File::options().create(true).append(true).open(hoard(dir)) else { return };
+    let Ok(mut file) = File::options().create(true).append(true).open(filler_path(dir)) else { return };
     let bytes = vec![0xa5; 64 << 10];
     // Large writes first, then single blocks.
     while file.write_all(&bytes).is_ok() {}

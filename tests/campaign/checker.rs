@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 
 use crate::kinds::Kind;
-use crate::readers::{Flight, Readers, Way};
+use crate::readers::{InflightRead, ReadMode, Readers};
 
 /// The default of `--limit`: the time for a recovery, and for a read without a fault.
 pub(crate) const LIMIT: Duration = Duration::from_secs(10);
@@ -28,8 +28,8 @@ const DEADLINE: Duration = Duration::from_secs(crate::testbed::READ_DEADLINE);
 
 /// The result of a read.
 #[derive(Debug)]
-pub(crate) enum Ended {
-    Right,
+pub(crate) enum Outcome {
+    Correct,
     Wrong(String),
     Failed(String),
     /// The reader was killed.
@@ -63,25 +63,25 @@ impl Victim {
 }
 
 #[derive(Debug)]
-pub(crate) struct Ledger {
+pub(crate) struct Checker {
     pub(crate) limit: Duration,
-    birth: Instant,
+    started: Instant,
     state: Mutex<State>,
     events: Mutex<File>,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    flights: BTreeMap<usize, Flight>,
+    inflight: BTreeMap<usize, InflightRead>,
     window: Option<Window>,
-    tallies: BTreeMap<Kind, Tally>,
+    stats_by_kind: BTreeMap<Kind, Stats>,
     reads: u64,
     wrong: u64,
     hung: u64,
     killed: BTreeMap<Victim, u64>,
     /// The longest correct read during a fault that kills nydusd.
     stall: Duration,
-    reasons: Vec<String>,
+    violations: Vec<String>,
 }
 
 #[derive(Debug)]
@@ -90,7 +90,7 @@ struct Window {
     began: Instant,
     cleared: Option<Cleared>,
     errors: u64,
-    right: u64,
+    correct: u64,
     /// Files that failed and were not read since.
     broken: BTreeSet<usize>,
 }
@@ -107,20 +107,20 @@ struct Cleared {
 
 /// Statistics of one kind of fault.
 #[derive(Debug, Default)]
-struct Tally {
+struct Stats {
     injected: u64,
-    met: u64,
+    hit: u64,
     recovered: u64,
     errors: u64,
     longest: Duration,
 }
 
-impl Ledger {
+impl Checker {
     /// Creates a checker that logs to `events.log` in `logs`.
     pub(crate) fn open(logs: &Path, limit: Duration) -> Result<Self> {
         let path = logs.join("events.log");
         let events = File::create(&path).with_context(|| format!("making {}", path.display()))?;
-        Ok(Self { limit, birth: Instant::now(), state: Mutex::default(), events: Mutex::new(events) })
+        Ok(Self { limit, started: Instant::now(), state: Mutex::default(), events: Mutex::new(events) })
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -129,90 +129,90 @@ impl Ledger {
 
     /// Returns the time since the campaign started.
     pub(crate) fn age(&self) -> Duration {
-        self.birth.elapsed()
+        self.started.elapsed()
     }
 
     /// Appends a line to the event log.
-    pub(crate) fn note(&self, text: &str) {
+    pub(crate) fn log(&self, text: &str) {
         let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
         // A failed log write must not end the campaign.
         drop(writeln!(events, "{:9.3} {text}", self.age().as_secs_f64()));
     }
 
     /// Records a violation.
-    pub(crate) fn redden(&self, why: String) {
-        self.note(&format!("RED {why}"));
-        self.state().reasons.push(why);
+    pub(crate) fn fail(&self, why: String) {
+        self.log(&format!("RED {why}"));
+        self.state().violations.push(why);
     }
 
     /// Returns the violations.
-    pub(crate) fn reasons(&self) -> Vec<String> {
-        self.state().reasons.clone()
+    pub(crate) fn violations(&self) -> Vec<String> {
+        self.state().violations.clone()
     }
 
-    pub(crate) fn is_red(&self) -> bool {
-        !self.state().reasons.is_empty()
+    pub(crate) fn has_failed(&self) -> bool {
+        !self.state().violations.is_empty()
     }
 
     /// Counts a killed process.
-    pub(crate) fn died(&self, victim: Victim) {
+    pub(crate) fn count_kill(&self, victim: Victim) {
         *self.state().killed.entry(victim).or_default() += 1;
     }
 
-    pub(crate) fn begin_read(&self, reader: usize, way: Way, file: usize) {
-        self.state().flights.insert(reader, Flight { way, file, began: Instant::now() });
+    pub(crate) fn begin_read(&self, reader: usize, read_mode: ReadMode, file: usize) {
+        self.state().inflight.insert(reader, InflightRead { read_mode, file, began: Instant::now() });
     }
 
-    pub(crate) fn end_read(&self, reader: usize, ended: Ended) {
+    pub(crate) fn end_read(&self, reader: usize, ended: Outcome) {
         let mut state = self.state();
-        let Some(flight) = state.flights.remove(&reader) else { return };
+        let Some(read) = state.inflight.remove(&reader) else { return };
         state.reads += 1;
-        let took = flight.began.elapsed().as_secs_f64();
-        if state.window.as_ref().is_some_and(|window| window.kind.kills_nydusd()) && matches!(ended, Ended::Right) {
-            state.stall = state.stall.max(flight.began.elapsed());
+        let took = read.began.elapsed().as_secs_f64();
+        if state.window.as_ref().is_some_and(|window| window.kind.kills_nydusd()) && matches!(ended, Outcome::Correct) {
+            state.stall = state.stall.max(read.began.elapsed());
         }
         let text = match (ended, &mut state.window) {
-            (Ended::Killed, _) | (Ended::Right, None) => return,
-            (Ended::Right, Some(window)) => {
-                if flight.began >= window.began {
-                    window.right += 1;
+            (Outcome::Killed, _) | (Outcome::Correct, None) => return,
+            (Outcome::Correct, Some(window)) => {
+                if read.began >= window.began {
+                    window.correct += 1;
                 }
-                if let Some(cleared) = window.cleared.as_mut().filter(|cleared| flight.began >= cleared.from) {
+                if let Some(cleared) = window.cleared.as_mut().filter(|cleared| read.began >= cleared.from) {
                     cleared.missing.remove(&reader);
-                    window.broken.remove(&flight.file);
+                    window.broken.remove(&read.file);
                 }
                 return;
             }
-            (Ended::Wrong(what), _) => {
+            (Outcome::Wrong(what), _) => {
                 state.wrong += 1;
-                let why = format!("wrong bytes: {what} ({:?}, after {took:.1} s)", flight.way);
-                state.reasons.push(why.clone());
+                let why = format!("wrong bytes: {what} ({:?}, after {took:.1} s)", read.read_mode);
+                state.violations.push(why.clone());
                 format!("RED {why}")
             }
-            (Ended::Failed(what), Some(window)) => {
+            (Outcome::Failed(what), Some(window)) => {
                 window.errors += 1;
-                window.broken.insert(flight.file);
+                window.broken.insert(read.file);
                 let text =
-                    format!("reader {reader} {:?} file {} failed after {took:.1} s: {what}", flight.way, flight.file);
-                if window.kind.forgives() {
+                    format!("reader {reader} {:?} file {} failed after {took:.1} s: {what}", read.read_mode, read.file);
+                if window.kind.allows_errors() {
                     text
                 } else {
                     let why = format!("readers must not notice \"{}\": {text}", window.kind.name());
-                    state.reasons.push(why.clone());
+                    state.violations.push(why.clone());
                     format!("RED {why}")
                 }
             }
-            (Ended::Failed(what), None) => {
+            (Outcome::Failed(what), None) => {
                 let why = format!(
                     "an error outside of any fault's window: reader {reader} {:?} file {} failed after {took:.1} s: {what}",
-                    flight.way, flight.file
+                    read.read_mode, read.file
                 );
-                state.reasons.push(why.clone());
+                state.violations.push(why.clone());
                 format!("RED {why}")
             }
         };
         drop(state);
-        self.note(&text);
+        self.log(&text);
     }
 
     /// Returns the files that failed within this window and were not read since.
@@ -224,14 +224,14 @@ impl Ledger {
 
     pub(crate) fn open_window(&self, kind: Kind) {
         let mut state = self.state();
-        state.tallies.entry(kind).or_default().injected += 1;
+        state.stats_by_kind.entry(kind).or_default().injected += 1;
         state.window =
-            Some(Window { kind, began: Instant::now(), cleared: None, errors: 0, right: 0, broken: BTreeSet::new() });
+            Some(Window { kind, began: Instant::now(), cleared: None, errors: 0, correct: 0, broken: BTreeSet::new() });
     }
 
     /// Returns the failed reads of the window, and the correct reads that started in it.
     pub(crate) fn in_window(&self) -> (u64, u64) {
-        self.state().window.as_ref().map_or((0, 0), |window| (window.errors, window.right))
+        self.state().window.as_ref().map_or((0, 0), |window| (window.errors, window.correct))
     }
 
     /// Records that the fault ended at `at`.
@@ -241,60 +241,60 @@ impl Ledger {
         }
     }
 
-    pub(crate) fn is_well(&self) -> bool {
+    pub(crate) fn has_recovered(&self) -> bool {
         let state = self.state();
         let Some(window) = &state.window else { return true };
         window.broken.is_empty() && window.cleared.as_ref().is_some_and(|cleared| cleared.missing.is_empty())
     }
 
     /// Closes the window and records whether the system recovered.
-    pub(crate) fn close_window(&self, met: bool) {
-        let well = self.is_well();
+    pub(crate) fn close_window(&self, hit: bool) {
+        let recovered = self.has_recovered();
         let mut state = self.state();
         let Some(window) = state.window.take() else { return };
         let took = window.cleared.as_ref().map_or(Duration::ZERO, |cleared| cleared.at.elapsed());
-        let tally = state.tallies.entry(window.kind).or_default();
-        tally.met += u64::from(met);
-        tally.errors += window.errors;
-        if well {
-            tally.recovered += 1;
-            tally.longest = tally.longest.max(took);
+        let stats = state.stats_by_kind.entry(window.kind).or_default();
+        stats.hit += u64::from(hit);
+        stats.errors += window.errors;
+        if recovered {
+            stats.recovered += 1;
+            stats.longest = stats.longest.max(took);
         }
         let text = format!(
             "{} {} after {:.1} s; {} reads failed, {} were right",
             window.kind.name(),
-            if well { "recovered" } else { "did not recover" },
+            if recovered { "recovered" } else { "did not recover" },
             took.as_secs_f64(),
             window.errors,
-            window.right
+            window.correct
         );
         drop(state);
-        self.note(&text);
+        self.log(&text);
         if took > self.limit {
-            self.redden(format!("{text}: the limit is {} s", self.limit.as_secs()));
+            self.fail(format!("{text}: the limit is {} s", self.limit.as_secs()));
         }
     }
 
     /// Checks for hanging reads and overdue recoveries.
-    pub(crate) fn look(&self) {
+    pub(crate) fn check_timeouts(&self) {
         let mut state = self.state();
-        let State { flights, window, .. } = &*state;
+        let State { inflight, window, .. } = &*state;
         let cleared = window.as_ref().map(|window| window.cleared.as_ref());
         let mut found = Vec::new();
         let mut hung = 0;
-        for (reader, flight) in flights {
+        for (reader, read) in inflight {
             let (since, limit) = match cleared {
-                None => (flight.began, self.limit),
-                Some(None) => (flight.began, DEADLINE + self.limit),
-                Some(Some(cleared)) => (flight.began.max(cleared.at), self.limit),
+                None => (read.began, self.limit),
+                Some(None) => (read.began, DEADLINE + self.limit),
+                Some(Some(cleared)) => (read.began.max(cleared.at), self.limit),
             };
             if since.elapsed() > limit {
                 hung += 1;
                 found.push(format!(
                     "reader {reader} hangs: {:?} of file {} for {:.1} s",
-                    flight.way,
-                    flight.file,
-                    flight.began.elapsed().as_secs_f64()
+                    read.read_mode,
+                    read.file,
+                    read.began.elapsed().as_secs_f64()
                 ));
             }
         }
@@ -312,19 +312,19 @@ impl Ledger {
         state.hung += hung;
         drop(state);
         for why in found {
-            self.redden(why);
+            self.fail(why);
         }
     }
 
     /// Records a violation if no read has hit one of `kinds`.
-    pub(crate) fn expect_met(&self, kinds: &[Kind]) {
+    pub(crate) fn expect_hits(&self, kinds: &[Kind]) {
         let missing: Vec<&str> = {
             let state = self.state();
-            let met = |kind: &&Kind| state.tallies.get(*kind).is_some_and(|tally| tally.met > 0);
-            kinds.iter().filter(|kind| !met(kind)).map(|kind| kind.name()).collect()
+            let hit = |kind: &&Kind| state.stats_by_kind.get(*kind).is_some_and(|stats| stats.hit > 0);
+            kinds.iter().filter(|kind| !hit(kind)).map(|kind| kind.name()).collect()
         };
         if !missing.is_empty() {
-            self.redden(format!("no read met {missing:?}"));
+            self.fail(format!("no read met {missing:?}"));
         }
     }
 
@@ -335,13 +335,13 @@ impl Ledger {
             "{:<40} {:>8} {:>5} {:>9} {:>7} {:>16}\n",
             "fault", "injected", "met", "recovered", "errors", "longest recovery"
         );
-        for (kind, tally) in &state.tallies {
-            let Tally { injected, met, recovered, errors, longest } = tally;
+        for (kind, stats) in &state.stats_by_kind {
+            let Stats { injected, hit, recovered, errors, longest } = stats;
             let longest = longest.as_secs_f64();
             // Writing to a string does not fail.
             let _ = writeln!(
                 text,
-                "{:<40} {injected:>8} {met:>5} {recovered:>9} {errors:>7} {longest:>14.1} s",
+                "{:<40} {injected:>8} {hit:>5} {recovered:>9} {errors:>7} {longest:>14.1} s",
                 kind.name()
             );
         }
@@ -368,24 +368,24 @@ mod tests {
     use super::*;
 
     /// Simulates a kill whose recovery completes `ago` after the fault ended.
-    fn survived(ago: Duration) -> (Ledger, tempfile::TempDir) {
+    fn survived(ago: Duration) -> (Checker, tempfile::TempDir) {
         let dir = tempfile::tempdir().expect("a directory");
-        let ledger = Ledger::open(dir.path(), LIMIT).expect("a ledger");
-        ledger.open_window(Kind::SnapshotterKilled);
-        ledger.clear(Instant::now().checked_sub(ago).expect("the machine runs for longer"));
+        let checker = Checker::open(dir.path(), LIMIT).expect("a ledger");
+        checker.open_window(Kind::SnapshotterKilled);
+        checker.clear(Instant::now().checked_sub(ago).expect("the machine runs for longer"));
         for reader in 0..Readers::COUNT {
-            ledger.begin_read(reader, Way::Read, 0);
-            ledger.end_read(reader, Ended::Right);
+            checker.begin_read(reader, ReadMode::Read, 0);
+            checker.end_read(reader, Outcome::Correct);
         }
-        ledger.close_window(true);
-        (ledger, dir)
+        checker.close_window(true);
+        (checker, dir)
     }
 
     #[test]
-    fn a_recovery_over_the_limit_is_red_even_if_nobody_looked_meanwhile() {
+    fn slow_recovery_fails_without_polling() {
         let (quick, _dir) = survived(LIMIT / 2);
-        assert_eq!(quick.reasons(), [""; 0]);
+        assert_eq!(quick.violations(), [""; 0]);
         let (slow, _dir) = survived(LIMIT + Duration::from_secs(1));
-        assert_eq!(slow.reasons().len(), 1, "{:?}", slow.reasons());
+        assert_eq!(slow.violations().len(), 1, "{:?}", slow.violations());
     }
 }

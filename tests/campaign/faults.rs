@@ -9,172 +9,174 @@ use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::signal::{Signal, kill};
 use nydus_tests::node::cache;
 use nydus_tests::registry::Registry;
-use nydus_tests::registry::fault_injector::{Sky, To, Weather};
+use nydus_tests::registry::fault_injector::{Audience, FaultInjector, ResponseFault};
 
-use crate::cache_evictor::Trade;
-use crate::checker::{Ledger, Victim};
+use crate::cache_evictor::Mode;
+use crate::checker::{Checker, Victim};
 use crate::kinds::Kind;
 use crate::mount_churn;
 use crate::readers::Readers;
-use crate::rng::Dice;
+use crate::rng::Rng;
 use crate::schedule::Fault;
-use crate::testbed::{ADDRESS_LIFE, Site, TOKEN_LIFE};
+use crate::testbed::{TOKEN_LIFETIME, Testbed, URL_LIFETIME};
 
 #[derive(Debug)]
-pub(crate) struct Raging {
+pub(crate) struct ActiveFault {
     fault: Fault,
     /// The value of [`Self::count`] at the start.
     before: u64,
 }
 
-impl Raging {
-    pub(crate) async fn begin(fault: Fault, site: &mut Site) -> Result<Self> {
-        let mut dice = Dice::new(fault.salt);
-        let mut raging = Self { fault, before: 0 };
-        let half = dice.below(2) == 0;
-        let pause = Duration::from_millis(dice.below(400));
-        let front = &site.bed.front;
-        let sky = |weather: Weather| {
-            let sky: &Sky = if half { front.registry_sky() } else { front.store_sky() };
-            sky.set(weather);
+impl ActiveFault {
+    pub(crate) async fn begin(fault: Fault, testbed: &mut Testbed) -> Result<Self> {
+        let mut rng = Rng::new(fault.salt);
+        let mut active = Self { fault, before: 0 };
+        let half = rng.below(2) == 0;
+        let pause = Duration::from_millis(rng.below(400));
+        let proxy = &testbed.fixture.proxy;
+        let injector = |response_fault: ResponseFault| {
+            let injector: &FaultInjector = if half { proxy.registry_faults() } else { proxy.store_faults() };
+            injector.set(response_fault);
         };
         // Count before injecting, so that no hit is missed.
-        raging.before = raging.count(site);
-        match raging.fault.kind {
-            Kind::RegistryGone => front.shut(),
-            Kind::RegistryKilled => site.bed.registry.process.crash()?,
-            Kind::RegistryWedged => kill(site.bed.registry.process.pid(), Signal::SIGSTOP)?,
-            Kind::StoreSilent => front.store_sky().set(Weather::Silent),
-            Kind::ServerErrors => sky(Weather::Status(StatusCode::from_u16(*dice.pick(&[500, 502, 503, 504]))?)),
-            Kind::TooManyRequests => sky(Weather::TooMany(1 + dice.below(2))),
+        active.before = active.count(testbed);
+        match active.fault.kind {
+            Kind::RegistryGone => proxy.block(),
+            Kind::RegistryKilled => testbed.fixture.registry.process.crash()?,
+            Kind::RegistryWedged => kill(testbed.fixture.registry.process.pid(), Signal::SIGSTOP)?,
+            Kind::StoreSilent => proxy.store_faults().set(ResponseFault::Hang),
+            Kind::ServerErrors => {
+                injector(ResponseFault::Status(StatusCode::from_u16(*rng.pick(&[500, 502, 503, 504]))?));
+            }
+            Kind::TooManyRequests => injector(ResponseFault::RetryAfter(1 + rng.below(2))),
             Kind::CutBodies => {
-                front.store_sky().set(Weather::Cut(usize::try_from(dice.below(64 << 10))?));
+                proxy.store_faults().set(ResponseFault::Truncated(usize::try_from(rng.below(64 << 10))?));
             }
-            Kind::SlowBodies => front.store_sky().set(Weather::Slow((16 << 10) + dice.below(128 << 10))),
-            Kind::WrongLengths => front.store_sky().set(Weather::Short),
-            Kind::WrongBytes => front.store_sky().set(Weather::Flipped(To::All)),
-            Kind::WrongBytesFromMirror => front.store_sky().set(Weather::Flipped(To::Mirrors)),
-            Kind::TokensRevoked => front.revoke(),
+            Kind::SlowBodies => proxy.store_faults().set(ResponseFault::Slow((16 << 10) + rng.below(128 << 10))),
+            Kind::WrongLengths => proxy.store_faults().set(ResponseFault::Short),
+            Kind::WrongBytes => proxy.store_faults().set(ResponseFault::Flipped(Audience::All)),
+            Kind::WrongBytesFromMirror => proxy.store_faults().set(ResponseFault::Flipped(Audience::Mirrors)),
+            Kind::TokensRevoked => proxy.revoke(),
             Kind::TokensShort => {
-                front.set_lives(Duration::from_secs(1), ADDRESS_LIFE);
-                front.revoke();
+                proxy.set_lifetimes(Duration::from_secs(1), URL_LIFETIME);
+                proxy.revoke();
             }
-            Kind::MirrorKilled => site.node.mirror.crash()?,
-            Kind::MirrorWedged => kill(site.node.mirror.pid(), Signal::SIGSTOP)?,
+            Kind::MirrorKilled => testbed.node.mirror.crash()?,
+            Kind::MirrorWedged => kill(testbed.node.mirror.pid(), Signal::SIGSTOP)?,
             Kind::AllSourcesGone => {
-                site.node.mirror.crash()?;
-                site.bed.front.shut();
+                testbed.node.mirror.crash()?;
+                testbed.fixture.proxy.block();
             }
             Kind::NydusdKilled => {
-                let start = site.start_beside();
-                for _ in 0..=dice.below(9) {
-                    tokio::time::sleep(Duration::from_millis(dice.below(250))).await;
+                let start = testbed.start_in_background();
+                for _ in 0..=rng.below(9) {
+                    tokio::time::sleep(Duration::from_millis(rng.below(250))).await;
                     // This may hit a successor that is taking over.
-                    site.kill_nydusd().await?;
+                    testbed.kill_nydusd().await?;
                 }
-                site.expect_nothing_of(start);
+                testbed.discard(start);
             }
             Kind::HolderKilled => {
-                for _ in 0..=dice.below(6) {
-                    site.kill_holder().await?;
-                    site.kill_nydusd().await?;
-                    site.wait_for_holder().await?;
+                for _ in 0..=rng.below(6) {
+                    testbed.kill_holder().await?;
+                    testbed.kill_nydusd().await?;
+                    testbed.wait_for_holder().await?;
                 }
             }
             Kind::NydusdAndSnapshotterKilled => {
-                let start = site.start_beside();
-                for _ in 0..dice.below(4) {
+                let start = testbed.start_in_background();
+                for _ in 0..rng.below(4) {
                     tokio::time::sleep(pause).await;
-                    site.kill_both().await?;
-                    site.node.restart_snapshotter()?;
+                    testbed.kill_both().await?;
+                    testbed.node.restart_snapshotter()?;
                 }
-                site.kill_both().await?;
-                site.expect_nothing_of(start);
+                testbed.kill_both().await?;
+                testbed.discard(start);
             }
             Kind::NydusdReplaced => {
-                for _ in 0..=dice.below(3) {
-                    site.replace_nydusd().await?;
+                for _ in 0..=rng.below(3) {
+                    testbed.replace_nydusd().await?;
                 }
             }
             Kind::NydusdAndReadersKilled => {
-                for _ in 0..=dice.below(3) {
-                    let reader = usize::try_from(dice.below(Readers::COUNT as u64))?;
-                    let first = dice.below(2) == 0;
+                for _ in 0..=rng.below(3) {
+                    let reader = usize::try_from(rng.below(Readers::COUNT as u64))?;
+                    let first = rng.below(2) == 0;
                     if !first {
-                        site.kill_nydusd().await?;
+                        testbed.kill_nydusd().await?;
                     }
-                    if site.shared.workers.kill(reader) {
-                        site.shared.ledger.died(Victim::Reader);
+                    if testbed.shared.workers.kill(reader) {
+                        testbed.shared.checker.count_kill(Victim::Reader);
                     }
                     if first {
-                        site.kill_nydusd().await?;
+                        testbed.kill_nydusd().await?;
                     }
                 }
             }
-            Kind::NydusdKilledAmongGuests => mount_churn::come_and_go(site, &mut dice).await?,
+            Kind::NydusdKilledDuringMounts => mount_churn::mount_and_unmount(testbed, &mut rng).await?,
             Kind::NydusdTerminated => {
-                for _ in 0..=dice.below(3) {
-                    site.terminate_nydusd(dice.below(2) == 0).await?;
+                for _ in 0..=rng.below(3) {
+                    testbed.terminate_nydusd(rng.below(2) == 0).await?;
                 }
             }
-            Kind::NydusdFilesRemoved => site.fail_over_without_files(half).await?,
+            Kind::NydusdFilesRemoved => testbed.fail_over_without_files(half).await?,
             Kind::ReadersSignalled => {
                 let mut sent = 0;
                 while sent < 2000 {
-                    sent += site.shared.workers.signal_all();
-                    tokio::time::sleep(Duration::from_millis(dice.below(6))).await;
+                    sent += testbed.shared.workers.signal_all();
+                    tokio::time::sleep(Duration::from_millis(rng.below(6))).await;
                 }
             }
             Kind::SnapshotterKilled => {
-                let start = site.start_beside();
-                for _ in 0..dice.below(4) {
+                let start = testbed.start_in_background();
+                for _ in 0..rng.below(4) {
                     tokio::time::sleep(pause).await;
-                    site.kill_snapshotter()?;
-                    site.node.restart_snapshotter()?;
+                    testbed.kill_snapshotter()?;
+                    testbed.node.restart_snapshotter()?;
                 }
-                site.kill_snapshotter()?;
-                site.expect_nothing_of(start);
+                testbed.kill_snapshotter()?;
+                testbed.discard(start);
             }
             Kind::ContainerdKilled => {
-                let start = site.start_beside();
+                let start = testbed.start_in_background();
                 tokio::time::sleep(pause).await;
-                site.node.containerd.process.crash()?;
-                site.expect_nothing_of(start);
+                testbed.node.containerd.process.crash()?;
+                testbed.discard(start);
             }
             Kind::CacheFull => {
-                site.thief.take_all();
-                site.thief.turn(Trade::Hoards);
+                testbed.evictor.evict_all();
+                testbed.evictor.set_mode(Mode::FillDisk);
             }
-            Kind::CacheCut => site.thief.take_all(),
+            Kind::CacheCut => testbed.evictor.evict_all(),
             Kind::CacheHoles => {
-                site.thief.turn(Trade::Rests);
+                testbed.evictor.set_mode(Mode::Idle);
                 // Let the cache fill again.
                 tokio::time::sleep(Duration::from_secs(2)).await;
-                raging.before = raging.count(site);
-                for path in cache::data_files(&site.cache()) {
-                    punch(&path, &mut dice)?;
+                active.before = active.count(testbed);
+                for path in cache::data_files(&testbed.cache()) {
+                    punch(&path, &mut rng)?;
                 }
             }
             Kind::CacheDamaged => {
                 // No successor may start before the damage is done.
-                kill(site.node.snapshotter.pid(), Signal::SIGSTOP)?;
-                site.thief.turn(Trade::Rests);
-                let holders = site.node.holder_pids();
+                kill(testbed.node.snapshotter.pid(), Signal::SIGSTOP)?;
+                testbed.evictor.set_mode(Mode::Idle);
+                let holders = testbed.node.holder_pids();
                 holders.iter().try_for_each(|pid| kill(*pid, Signal::SIGSTOP))?;
-                let killed = site.kill_nydusd().await;
-                let damaged = killed.and_then(|()| damage(site, &mut dice));
+                let killed = testbed.kill_nydusd().await;
+                let damaged = killed.and_then(|()| damage(testbed, &mut rng));
                 holders.iter().try_for_each(|pid| kill(*pid, Signal::SIGCONT))?;
-                kill(site.node.snapshotter.pid(), Signal::SIGCONT)?;
+                kill(testbed.node.snapshotter.pid(), Signal::SIGCONT)?;
                 damaged?;
             }
         }
-        Ok(raging)
+        Ok(active)
     }
 
     /// Returns whether a read has hit the fault.
-    pub(crate) fn is_met(&self, site: &Site, ledger: &Ledger) -> bool {
-        let (errors, right) = ledger.in_window();
-        let counted = self.count(site) > self.before;
+    pub(crate) fn is_hit(&self, testbed: &Testbed, checker: &Checker) -> bool {
+        let (errors, correct) = checker.in_window();
+        let counted = self.count(testbed) > self.before;
         match self.fault.kind {
             Kind::AllSourcesGone => errors > 0,
             Kind::NydusdKilled
@@ -182,27 +184,27 @@ impl Raging {
             | Kind::NydusdAndSnapshotterKilled
             | Kind::NydusdReplaced
             | Kind::NydusdAndReadersKilled
-            | Kind::NydusdKilledAmongGuests
+            | Kind::NydusdKilledDuringMounts
             | Kind::NydusdTerminated
             | Kind::NydusdFilesRemoved
             | Kind::ReadersSignalled
-            | Kind::CacheDamaged => right > 0,
+            | Kind::CacheDamaged => correct > 0,
             Kind::SnapshotterKilled | Kind::ContainerdKilled | Kind::CacheFull | Kind::CacheCut | Kind::CacheHoles => {
-                counted && right > 0
+                counted && correct > 0
             }
             _ => counted,
         }
     }
 
     /// Returns a counter that increases when a read hits the fault.
-    fn count(&self, site: &Site) -> u64 {
-        let front = &site.bed.front;
-        let seen = &front.seen;
+    fn count(&self, testbed: &Testbed) -> u64 {
+        let proxy = &testbed.fixture.proxy;
+        let counters = &proxy.counters;
         match self.fault.kind {
-            Kind::RegistryGone => front.turned_away(),
-            Kind::RegistryKilled => seen.unreachable.load(Ordering::Relaxed),
-            Kind::TokensRevoked => seen.refused.load(Ordering::Relaxed),
-            Kind::TokensShort => seen.tokens.load(Ordering::Relaxed),
+            Kind::RegistryGone => proxy.refused_connections(),
+            Kind::RegistryKilled => counters.unreachable.load(Ordering::Relaxed),
+            Kind::TokensRevoked => counters.refused.load(Ordering::Relaxed),
+            Kind::TokensShort => counters.tokens.load(Ordering::Relaxed),
             Kind::StoreSilent
             | Kind::ServerErrors
             | Kind::TooManyRequests
@@ -210,7 +212,7 @@ impl Raging {
             | Kind::SlowBodies
             | Kind::WrongLengths
             | Kind::WrongBytes
-            | Kind::WrongBytesFromMirror => front.registry_sky().met() + front.store_sky().met(),
+            | Kind::WrongBytesFromMirror => proxy.registry_faults().hits() + proxy.store_faults().hits(),
             // Count cold reads; without a mirror, they come from nydusd directly.
             Kind::RegistryWedged
             | Kind::MirrorKilled
@@ -221,7 +223,7 @@ impl Raging {
             | Kind::NydusdAndSnapshotterKilled
             | Kind::NydusdReplaced
             | Kind::NydusdAndReadersKilled
-            | Kind::NydusdKilledAmongGuests
+            | Kind::NydusdKilledDuringMounts
             | Kind::NydusdTerminated
             | Kind::NydusdFilesRemoved
             | Kind::ReadersSignalled
@@ -230,20 +232,20 @@ impl Raging {
             | Kind::CacheFull
             | Kind::CacheCut
             | Kind::CacheHoles
-            | Kind::CacheDamaged => seen.blobs.load(Ordering::Relaxed),
+            | Kind::CacheDamaged => counters.blobs.load(Ordering::Relaxed),
         }
     }
 
     /// Clears the fault.
-    pub(crate) fn end(&self, site: &mut Site) -> Result<()> {
-        let front = &site.bed.front;
+    pub(crate) fn end(&self, testbed: &mut Testbed) -> Result<()> {
+        let proxy = &testbed.fixture.proxy;
         match self.fault.kind {
-            Kind::RegistryGone => front.reopen(),
+            Kind::RegistryGone => proxy.unblock(),
             Kind::RegistryKilled => {
-                let port = site.bed.registry.host.rsplit_once(':').context("a host has a port")?.1.parse()?;
-                site.bed.registry = Registry::start_at(&site.bed.scratch.dir("registry")?, port)?;
+                let port = testbed.fixture.registry.host.rsplit_once(':').context("a host has a port")?.1.parse()?;
+                testbed.fixture.registry = Registry::start_at(&testbed.fixture.scratch.dir("registry")?, port)?;
             }
-            Kind::RegistryWedged => kill(site.bed.registry.process.pid(), Signal::SIGCONT)?,
+            Kind::RegistryWedged => kill(testbed.fixture.registry.process.pid(), Signal::SIGCONT)?,
             Kind::StoreSilent
             | Kind::ServerErrors
             | Kind::TooManyRequests
@@ -252,25 +254,25 @@ impl Raging {
             | Kind::WrongLengths
             | Kind::WrongBytes
             | Kind::WrongBytesFromMirror => {
-                front.registry_sky().set(Weather::Clear);
-                front.store_sky().set(Weather::Clear);
+                proxy.registry_faults().set(ResponseFault::None);
+                proxy.store_faults().set(ResponseFault::None);
             }
-            Kind::TokensShort => front.set_lives(TOKEN_LIFE, ADDRESS_LIFE),
-            Kind::MirrorKilled => site.node.restart_mirror()?,
-            Kind::MirrorWedged => kill(site.node.mirror.pid(), Signal::SIGCONT)?,
+            Kind::TokensShort => proxy.set_lifetimes(TOKEN_LIFETIME, URL_LIFETIME),
+            Kind::MirrorKilled => testbed.node.restart_mirror()?,
+            Kind::MirrorWedged => kill(testbed.node.mirror.pid(), Signal::SIGCONT)?,
             Kind::AllSourcesGone => {
-                front.reopen();
-                site.node.restart_mirror()?;
+                proxy.unblock();
+                testbed.node.restart_mirror()?;
             }
-            Kind::SnapshotterKilled | Kind::NydusdAndSnapshotterKilled => site.node.restart_snapshotter()?,
-            Kind::ContainerdKilled => site.node.containerd.restart()?,
-            Kind::CacheFull | Kind::CacheHoles | Kind::CacheDamaged => site.thief.turn(Trade::Steals),
+            Kind::SnapshotterKilled | Kind::NydusdAndSnapshotterKilled => testbed.node.restart_snapshotter()?,
+            Kind::ContainerdKilled => testbed.node.containerd.restart()?,
+            Kind::CacheFull | Kind::CacheHoles | Kind::CacheDamaged => testbed.evictor.set_mode(Mode::Evict),
             Kind::TokensRevoked
             | Kind::NydusdKilled
             | Kind::HolderKilled
             | Kind::NydusdReplaced
             | Kind::NydusdAndReadersKilled
-            | Kind::NydusdKilledAmongGuests
+            | Kind::NydusdKilledDuringMounts
             | Kind::NydusdTerminated
             | Kind::NydusdFilesRemoved
             | Kind::ReadersSignalled
@@ -280,17 +282,17 @@ impl Raging {
     }
 
     /// Starts a new container if the fault may have broken the old one, as a user would.
-    pub(crate) async fn recover(&self, site: &mut Site, deadline: Instant) -> Result<()> {
-        if self.fault.kind.wants_container() { site.move_readers(deadline).await } else { Ok(()) }
+    pub(crate) async fn recover(&self, testbed: &mut Testbed, deadline: Instant) -> Result<()> {
+        if self.fault.kind.needs_container() { testbed.move_readers(deadline).await } else { Ok(()) }
     }
 }
 
 /// Punches a hole from a random offset to the end of the file.
-fn punch(path: &std::path::Path, dice: &mut Dice) -> Result<()> {
+fn punch(path: &std::path::Path, rng: &mut Rng) -> Result<()> {
     let file = std::fs::File::options().write(true).open(path)?;
     let len = i64::try_from(file.metadata()?.len())?;
     if len > 8192 {
-        let from = i64::try_from(dice.below(u64::try_from(len / 8192)?))? * 4096;
+        let from = i64::try_from(rng.below(u64::try_from(len / 8192)?))? * 4096;
         let hole = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
         fallocate(&file, hole, from, len - from)?;
     }
@@ -298,25 +300,25 @@ fn punch(path: &std::path::Path, dice: &mut Dice) -> Result<()> {
 }
 
 /// Damages each data file and chunk map in a random way.
-fn damage(site: &Site, dice: &mut Dice) -> Result<()> {
-    let files = cache::data_files(&site.cache());
+fn damage(testbed: &Testbed, rng: &mut Rng) -> Result<()> {
+    let files = cache::data_files(&testbed.cache());
     for path in &files {
-        match dice.below(4) {
-            0 => punch(path, dice)?,
-            1 => std::fs::File::options().write(true).open(path)?.set_len(dice.below(1 << 20))?,
-            2 => drop(std::fs::copy(dice.pick(&files), path)?),
+        match rng.below(4) {
+            0 => punch(path, rng)?,
+            1 => std::fs::File::options().write(true).open(path)?.set_len(rng.below(1 << 20))?,
+            2 => drop(std::fs::copy(rng.pick(&files), path)?),
             _ => {}
         }
     }
-    for path in cache::maps(&site.cache()) {
+    for path in cache::chunk_maps(&testbed.cache()) {
         let mut bytes = std::fs::read(&path)?;
-        match dice.below(3) {
-            0 => bytes.truncate(usize::try_from(dice.below(bytes.len() as u64 + 1))?),
+        match rng.below(3) {
+            0 => bytes.truncate(usize::try_from(rng.below(bytes.len() as u64 + 1))?),
             1 => {
                 for _ in 0..8 {
-                    let at = usize::try_from(dice.below(bytes.len().max(1) as u64))?;
+                    let at = usize::try_from(rng.below(bytes.len().max(1) as u64))?;
                     if let Some(byte) = bytes.get_mut(at) {
-                        *byte ^= 1 << dice.below(8);
+                        *byte ^= 1 << rng.below(8);
                     }
                 }
             }

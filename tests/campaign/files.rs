@@ -8,7 +8,7 @@ use nydus_rafs::Algorithm;
 use nydus_tests::image::{Layer, smoke};
 use nydus_tests::process::run;
 
-use crate::rng::Dice;
+use crate::rng::Rng;
 
 /// Layers with files, each of which becomes a blob.
 const LAYERS: usize = 12;
@@ -26,7 +26,7 @@ pub(crate) struct File {
     /// SHA-256 of its bytes.
     pub(crate) sum: String,
     /// Its output, if it is a program.
-    pub(crate) prints: Option<String>,
+    pub(crate) output: Option<String>,
 }
 
 /// Builds the layers; programs are compiled in `work`.
@@ -40,8 +40,8 @@ pub(crate) fn layers(work: &Path) -> Result<(Vec<Layer>, Vec<File>)> {
             append(&mut tar, &mut files, format!("cold/{number}-{at}"), 0o644, &bytes, None)?;
         }
         if number % 2 == 0 {
-            let (binary, prints) = program(work, number)?;
-            append(&mut tar, &mut files, format!("cold/run-{number}"), 0o755, &binary, Some(prints))?;
+            let (binary, output) = program(work, number)?;
+            append(&mut tar, &mut files, format!("cold/run-{number}"), 0o755, &binary, Some(output))?;
         }
         layers.push(Layer::new(&tar.into_inner()?)?);
     }
@@ -54,21 +54,21 @@ fn append(
     path: String,
     mode: u32,
     bytes: &[u8],
-    prints: Option<String>,
+    output: Option<String>,
 ) -> Result<()> {
     let mut header = tar::Header::new_gnu();
     header.set_mode(mode);
     header.set_size(bytes.len() as u64);
     header.set_mtime(1_700_000_000);
     tar.append_data(&mut header, &path, bytes)?;
-    files.push(File { path, sum: Algorithm::Sha256.digest(bytes).to_string(), prints });
+    files.push(File { path, sum: Algorithm::Sha256.digest(bytes).to_string(), output });
     Ok(())
 }
 
 /// Returns incompressible bytes that depend only on `number`.
 fn noise(number: usize, len: usize) -> Vec<u8> {
-    let mut dice = Dice::new(number as u64);
-    let mut bytes: Vec<u8> = std::iter::repeat_with(|| dice.next().to_le_bytes()).take(len / 8).flatten().collect();
+    let mut rng = Rng::new(number as u64);
+    let mut bytes: Vec<u8> = std::iter::repeat_with(|| rng.next().to_le_bytes()).take(len / 8).flatten().collect();
     bytes.truncate(len);
     bytes
 }

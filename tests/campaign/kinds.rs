@@ -25,7 +25,7 @@ pub(crate) enum Kind {
     NydusdAndSnapshotterKilled,
     NydusdReplaced,
     NydusdAndReadersKilled,
-    NydusdKilledAmongGuests,
+    NydusdKilledDuringMounts,
     NydusdTerminated,
     NydusdFilesRemoved,
     ReadersSignalled,
@@ -60,7 +60,7 @@ impl Kind {
         Self::NydusdAndSnapshotterKilled,
         Self::NydusdReplaced,
         Self::NydusdAndReadersKilled,
-        Self::NydusdKilledAmongGuests,
+        Self::NydusdKilledDuringMounts,
         Self::NydusdTerminated,
         Self::NydusdFilesRemoved,
         Self::ReadersSignalled,
@@ -95,7 +95,7 @@ impl Kind {
             Self::NydusdAndSnapshotterKilled => "nydusd and snapshotter killed",
             Self::NydusdReplaced => "nydusd replaced",
             Self::NydusdAndReadersKilled => "nydusd and readers killed",
-            Self::NydusdKilledAmongGuests => "nydusd killed while images come and go",
+            Self::NydusdKilledDuringMounts => "nydusd killed while images come and go",
             Self::NydusdTerminated => "SIGTERM to nydusd and holder",
             Self::NydusdFilesRemoved => "files of nydusd removed",
             Self::ReadersSignalled => "readers of nydusd signalled",
@@ -109,7 +109,7 @@ impl Kind {
     }
 
     /// Returns the minimum and maximum duration.
-    pub(crate) fn lasts(self) -> (Duration, Duration) {
+    pub(crate) fn duration(self) -> (Duration, Duration) {
         let (shortest, longest) = match self {
             // More than half of nydusd's deadline, which is the limit of a read through the page cache.
             Self::AllSourcesGone => (11_000, 12_000),
@@ -120,7 +120,7 @@ impl Kind {
             | Self::NydusdAndSnapshotterKilled
             | Self::NydusdReplaced
             | Self::NydusdAndReadersKilled
-            | Self::NydusdKilledAmongGuests
+            | Self::NydusdKilledDuringMounts
             | Self::NydusdTerminated
             | Self::NydusdFilesRemoved
             | Self::ReadersSignalled
@@ -132,7 +132,7 @@ impl Kind {
     }
 
     /// Whether reads may fail during the fault. The other faults leave a working source, or need none.
-    pub(crate) fn forgives(self) -> bool {
+    pub(crate) fn allows_errors(self) -> bool {
         !matches!(
             self,
             Self::WrongBytesFromMirror
@@ -145,7 +145,7 @@ impl Kind {
                 | Self::NydusdAndSnapshotterKilled
                 | Self::NydusdReplaced
                 | Self::NydusdAndReadersKilled
-                | Self::NydusdKilledAmongGuests
+                | Self::NydusdKilledDuringMounts
                 | Self::NydusdTerminated
                 | Self::NydusdFilesRemoved
                 | Self::ReadersSignalled
@@ -166,14 +166,14 @@ impl Kind {
                 | Self::NydusdAndSnapshotterKilled
                 | Self::NydusdReplaced
                 | Self::NydusdAndReadersKilled
-                | Self::NydusdKilledAmongGuests
+                | Self::NydusdKilledDuringMounts
                 | Self::NydusdTerminated
                 | Self::NydusdFilesRemoved
         )
     }
 
     /// Whether checking the recovery needs a new container.
-    pub(crate) fn wants_container(self) -> bool {
+    pub(crate) fn needs_container(self) -> bool {
         matches!(
             self,
             Self::NydusdAndSnapshotterKilled | Self::SnapshotterKilled | Self::ContainerdKilled | Self::CacheDamaged

@@ -1,4 +1,4 @@
-//! `shoal-campaign`: injects faults in a seeded random order while readers verify files.
+//! `bin-campaign`: injects faults in a seeded random order while readers verify files.
 //!
 //! The readers use `read`, `mmap` and `exec` on an overlay of the image, and `O_DIRECT` on the nydusd mount itself. An evictor keeps
 //! truncating the cache, so that they always need a source. The checker records the effect of each fault and reports violations.
@@ -25,18 +25,18 @@ use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use nydus_tests::needs::{CONTAINERD, Need, met};
 
-use crate::cache_evictor::Trade;
-use crate::checker::{LIMIT, Ledger};
-use crate::faults::Raging;
+use crate::cache_evictor::Mode;
+use crate::checker::{Checker, LIMIT};
+use crate::faults::ActiveFault;
 use crate::kinds::Kind;
 use crate::readers::Readers;
 use crate::schedule::{Fault, Schedule};
-use crate::testbed::Site;
+use crate::testbed::Testbed;
 
 /// How much longer a fault may last if no read has hit it yet.
-const UNTIL_MET: Duration = Duration::from_secs(30);
+const HIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-const GLANCE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Injects faults while readers verify files, and prints statistics.
 #[derive(Debug, Parser)]
@@ -96,97 +96,98 @@ async fn campaign(cli: &Cli, seed: u64, logs: &Path) -> Result<()> {
     );
     let named = |kind: &Kind| only.iter().any(|part| kind.name().contains(part));
     // A dedicated nydusd cannot mount further images.
-    let possible = |kind: &Kind| !(*dedicated && *kind == Kind::NydusdKilledAmongGuests);
+    let possible = |kind: &Kind| !(*dedicated && *kind == Kind::NydusdKilledDuringMounts);
     let kinds: Vec<Kind> = Kind::ALL.iter().copied().filter(|kind| named(kind) && possible(kind)).collect();
     ensure!(!kinds.is_empty(), "no fault's name contains any of {only:?}");
     std::fs::create_dir_all(logs).with_context(|| format!("making {}", logs.display()))?;
-    let ledger = Arc::new(Ledger::open(logs, Duration::from_secs(cli.limit))?);
-    tokio::spawn(stop_when_asked(Arc::clone(&ledger)));
-    let mut site = Site::new(Arc::clone(&ledger), seed, *dedicated).await?;
-    let readers = Readers::start(&site.shared, logs, seed)?;
-    site.thief.turn(Trade::Steals);
+    let checker = Arc::new(Checker::open(logs, Duration::from_secs(cli.limit))?);
+    tokio::spawn(stop_on_signal(Arc::clone(&checker)));
+    let mut testbed = Testbed::new(Arc::clone(&checker), seed, *dedicated).await?;
+    let readers = Readers::start(&testbed.shared, logs, seed)?;
+    testbed.evictor.set_mode(Mode::Evict);
 
     let begin = Instant::now();
     let (mut rounds, mut outcome) = (0, Ok(()));
     for mut fault in Schedule::new(seed, &kinds) {
-        (fault.calm, fault.lasts) = (fault.calm * *pace / 100, fault.lasts * *pace / 100);
+        (fault.pause, fault.duration) = (fault.pause * *pace / 100, fault.duration * *pace / 100);
         let ends_round = fault.ends_round;
-        outcome = endure(fault, &mut site, &ledger).await;
+        outcome = run_fault(fault, &mut testbed, &checker).await;
         rounds += usize::from(ends_round);
-        if outcome.is_err() || ledger.is_red() || (begin.elapsed() >= time && rounds > 0) {
+        if outcome.is_err() || checker.has_failed() || (begin.elapsed() >= time && rounds > 0) {
             break;
         }
     }
     drop(readers);
-    site.thief.turn(Trade::Rests);
-    if outcome.is_ok() && !ledger.is_red() {
-        ledger.expect_met(&kinds);
-        outcome = site.clean_up().await.context("removing the containers");
+    testbed.evictor.set_mode(Mode::Idle);
+    if outcome.is_ok() && !checker.has_failed() {
+        checker.expect_hits(&kinds);
+        outcome = testbed.clean_up().await.context("removing the containers");
     }
-    site.keep_logs(logs);
-    let table = ledger.table();
+    testbed.keep_logs(logs);
+    let table = checker.table();
     println!("{table}");
     std::fs::write(logs.join("table.txt"), format!("seed {seed}\n{table}\n"))?;
     outcome?;
-    let reasons = ledger.reasons();
+    let violations = checker.violations();
     ensure!(
-        reasons.is_empty(),
+        violations.is_empty(),
         "{} reasons, the first: {}",
-        reasons.len(),
-        reasons[..reasons.len().min(10)].join("\n  ")
+        violations.len(),
+        violations[..violations.len().min(10)].join("\n  ")
     );
     Ok(())
 }
 
 /// On SIGINT or SIGTERM, fails the campaign, which then cleans up as usual.
-async fn stop_when_asked(ledger: Arc<Ledger>) {
+async fn stop_on_signal(checker: Arc<Checker>) {
     use tokio::signal::unix::{SignalKind, signal};
     let (Ok(mut int), Ok(mut term)) = (signal(SignalKind::interrupt()), signal(SignalKind::terminate())) else {
         return;
     };
     tokio::select! { _ = int.recv() => {}, _ = term.recv() => {} }
-    ledger.redden("it was interrupted".to_owned());
+    checker.fail("it was interrupted".to_owned());
 }
 
 /// Runs one fault, from the pause before it until recovery.
-async fn endure(fault: Fault, site: &mut Site, ledger: &Ledger) -> Result<()> {
-    wait(ledger, fault.calm, || false).await;
-    let (kind, lasts) = (fault.kind, fault.lasts);
-    ledger.note(&format!("{} for {:.1} s, salt {:#x}", kind.name(), lasts.as_secs_f64(), fault.salt));
-    ledger.open_window(kind);
-    let raging = Raging::begin(fault, site).await.with_context(|| format!("bringing about \"{}\"", kind.name()))?;
-    wait(ledger, lasts, || false).await;
-    wait(ledger, UNTIL_MET, || raging.is_met(site, ledger)).await;
-    let met = raging.is_met(site, ledger);
+async fn run_fault(fault: Fault, testbed: &mut Testbed, checker: &Checker) -> Result<()> {
+    wait(checker, fault.pause, || false).await;
+    let (kind, duration) = (fault.kind, fault.duration);
+    checker.log(&format!("{} for {:.1} s, salt {:#x}", kind.name(), duration.as_secs_f64(), fault.salt));
+    checker.open_window(kind);
+    let active =
+        ActiveFault::begin(fault, testbed).await.with_context(|| format!("bringing about \"{}\"", kind.name()))?;
+    wait(checker, duration, || false).await;
+    wait(checker, HIT_TIMEOUT, || active.is_hit(testbed, checker)).await;
+    let met = active.is_hit(testbed, checker);
     let cleared = Instant::now();
-    raging.end(site).with_context(|| format!("ending \"{}\"", kind.name()))?;
-    ledger.clear(cleared);
-    if let Err(error) = watched(ledger, raging.recover(site, cleared + ledger.limit)).await {
-        ledger.redden(format!("after \"{}\": {error:#}", kind.name()));
+    active.end(testbed).with_context(|| format!("ending \"{}\"", kind.name()))?;
+    checker.clear(cleared);
+    if let Err(error) = with_timeout_checks(checker, active.recover(testbed, cleared + checker.limit)).await {
+        checker.fail(format!("after \"{}\": {error:#}", kind.name()));
     }
-    wait(ledger, 2 * ledger.limit, || ledger.is_well()).await;
-    ledger.close_window(met);
+    wait(checker, 2 * checker.limit, || checker.has_recovered()).await;
+    checker.close_window(met);
     Ok(())
 }
 
 /// Runs `work` while checking for timeouts.
-async fn watched<T>(ledger: &Ledger, work: impl Future<Output = T>) -> T {
+async fn with_timeout_checks<T>(checker: &Checker, work: impl Future<Output = T>) -> T {
     let mut work = std::pin::pin!(work);
     loop {
-        match tokio::time::timeout(GLANCE, work.as_mut()).await {
+        match tokio::time::timeout(POLL_INTERVAL, work.as_mut()).await {
             Ok(done) => return done,
             // Do not record the same violations again on every poll.
-            Err(_) if ledger.is_red() => {}
-            Err(_) => ledger.look(),
+            Err(_) if checker.has_failed() => {}
+            Err(_) => checker.check_timeouts(),
         }
     }
 }
 
 /// Waits until `done`, a violation, or `limit`.
-async fn wait(ledger: &Ledger, limit: Duration, done: impl Fn() -> bool) {
+async fn wait(checker: &Checker, limit: Duration, done: impl Fn() -> bool) {
     let begin = Instant::now();
-    while begin.elapsed() < limit && !done() && !ledger.is_red() {
-        tokio::time::sleep(GLANCE).await;
-        ledger.look();
+    while begin.elapsed() < limit && !done() && !checker.has_failed() {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        checker.check_timeouts();
     }
 }

@@ -10,31 +10,31 @@ use nydus_snapshotter::layout::Layout;
 use nydusd::api::{Client, MountRequest};
 
 use crate::checker::LIMIT;
-use crate::rng::Dice;
-use crate::testbed::Site;
+use crate::rng::Rng;
+use crate::testbed::Testbed;
 
 /// Mounts and unmounts the image under other names, and kills nydusd at a random time during each call.
-pub(crate) async fn come_and_go(site: &Site, dice: &mut Dice) -> Result<()> {
-    let socket = site.node.nydusd_sockets().into_iter().next().context("nydusd has no socket")?;
+pub(crate) async fn mount_and_unmount(testbed: &Testbed, rng: &mut Rng) -> Result<()> {
+    let socket = testbed.node.nydusd_sockets().into_iter().next().context("nydusd has no socket")?;
     let client = Client::new(socket);
-    let rafs = site.shared.place.read().expect("no reader panics").rafs.clone();
+    let rafs = testbed.shared.paths.read().expect("no reader panics").rafs.clone();
     let id = rafs.file_name().and_then(|name| name.to_str()?.parse().ok()).context("an image has no number")?;
-    let layout = Layout::new(site.node.dir.join("snap"));
+    let layout = Layout::new(testbed.node.dir.join("snap"));
     let config = std::fs::read_to_string(layout.image_config("shared", id))?;
     let source = layout.upper(id).join(bootstrap::PLACE);
     let request = MountRequest::rafs(source.to_str().context("a path is text")?, config);
-    for _ in 0..=dice.below(2) {
-        let name = format!("guest-{:x}", dice.next());
+    for _ in 0..=rng.below(2) {
+        let name = format!("guest-{:x}", rng.next());
         for wanted in [true, false] {
             let kill = async {
-                tokio::time::sleep(Duration::from_millis(dice.below(30))).await;
-                site.kill_nydusd().await
+                tokio::time::sleep(Duration::from_millis(rng.below(30))).await;
+                testbed.kill_nydusd().await
             };
-            let (reached, killed) = tokio::join!(reach(&client, &name, &request, wanted), kill);
+            let (reached, killed) = tokio::join!(set_mounted(&client, &name, &request, wanted), kill);
             reached.with_context(|| format!("{name}: mounted: {wanted}"))?;
             killed?;
             if wanted {
-                let file = dice.pick(&site.shared.files);
+                let file = rng.pick(&testbed.shared.files);
                 read(&layout.mounts().join(&name).join(&file.path), &file.sum).await?;
             }
         }
@@ -43,7 +43,7 @@ pub(crate) async fn come_and_go(site: &Site, dice: &mut Dice) -> Result<()> {
 }
 
 /// Mounts or unmounts an image, with retries, because a response may be lost.
-async fn reach(client: &Client, name: &str, request: &MountRequest, wanted: bool) -> Result<()> {
+async fn set_mounted(client: &Client, name: &str, request: &MountRequest, wanted: bool) -> Result<()> {
     let (begin, path) = (Instant::now(), format!("/{name}"));
     loop {
         let answer = if wanted { client.mount(&path, request).await } else { client.umount(&path).await };

@@ -14,13 +14,13 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nydus_tests::needs::program;
 
-use crate::checker::{Ended, LIMIT, Ledger};
+use crate::checker::{Checker, LIMIT, Outcome};
 use crate::files::File;
-use crate::rng::Dice;
+use crate::rng::Rng;
 
 /// How a file is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Way {
+pub(crate) enum ReadMode {
     /// `read(2)` on the overlay.
     Read,
     /// `mmap(2)` on the overlay.
@@ -32,12 +32,13 @@ pub(crate) enum Way {
 }
 
 /// Some modes appear twice, so that readers often wait for each other's chunks.
-const WAYS: [Way; 6] = [Way::Read, Way::Read, Way::Map, Way::Exec, Way::Direct, Way::Direct];
+const READ_MODES: [ReadMode; 6] =
+    [ReadMode::Read, ReadMode::Read, ReadMode::Map, ReadMode::Exec, ReadMode::Direct, ReadMode::Direct];
 
 /// The pause between two reads of one reader, which leaves CPU time for the rest.
 const PAUSE: Duration = Duration::from_millis(15);
 
-impl Way {
+impl ReadMode {
     fn word(self) -> &'static str {
         match self {
             Self::Read => "read",
@@ -50,7 +51,7 @@ impl Way {
 
 /// The current paths of the image; they change with each new container.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Place {
+pub(crate) struct Paths {
     /// The container's root file system.
     pub(crate) overlay: PathBuf,
     /// The nydusd mount of its image.
@@ -61,24 +62,24 @@ pub(crate) struct Place {
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) files: Vec<File>,
-    pub(crate) place: RwLock<Place>,
-    pub(crate) ledger: Arc<Ledger>,
+    pub(crate) paths: RwLock<Paths>,
+    pub(crate) checker: Arc<Checker>,
     pub(crate) workers: Workers,
 }
 
 /// The processes of the readers.
 #[derive(Debug, Default)]
-pub(crate) struct Workers(Mutex<BTreeMap<usize, (Pid, Fate)>>);
+pub(crate) struct Workers(Mutex<BTreeMap<usize, (Pid, Status)>>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fate {
-    Lives,
+enum Status {
+    Running,
     /// The result of its current read is ignored.
     Killed,
 }
 
 impl Workers {
-    fn all(&self) -> MutexGuard<'_, BTreeMap<usize, (Pid, Fate)>> {
+    fn all(&self) -> MutexGuard<'_, BTreeMap<usize, (Pid, Status)>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -90,7 +91,7 @@ impl Workers {
     /// Kills a reader's process, which is then restarted. Returns false if it has none.
     pub(crate) fn kill(&self, reader: usize) -> bool {
         self.all().get_mut(&reader).is_some_and(|(pid, fate)| {
-            *fate = Fate::Killed;
+            *fate = Status::Killed;
             kill(*pid, Signal::SIGKILL).is_ok()
         })
     }
@@ -105,7 +106,7 @@ pub(crate) struct Readers {
 }
 
 impl Readers {
-    pub(crate) const COUNT: usize = WAYS.len();
+    pub(crate) const COUNT: usize = READ_MODES.len();
 
     /// Starts the readers, with their script in `dir`.
     pub(crate) fn start(shared: &Arc<Shared>, dir: &Path, seed: u64) -> Result<Self> {
@@ -113,17 +114,17 @@ impl Readers {
         std::fs::write(&script, include_str!("reader.py"))?;
         let stop = Arc::new(AtomicBool::new(false));
         let mut readers = Self { stop: Arc::clone(&stop), shared: Arc::clone(shared), threads: Vec::new() };
-        for (number, way) in WAYS.into_iter().enumerate() {
+        for (number, read_mode) in READ_MODES.into_iter().enumerate() {
             let reader = Reader {
                 number,
-                way,
+                read_mode,
                 shared: Arc::clone(shared),
-                dice: Dice::new(seed ^ (number as u64 + 1)),
+                rng: Rng::new(seed ^ (number as u64 + 1)),
                 script: script.clone(),
                 worker: None,
             };
             let stop = Arc::clone(&stop);
-            readers.threads.push(std::thread::spawn(move || reader.read_on(&stop)));
+            readers.threads.push(std::thread::spawn(move || reader.run_loop(&stop)));
         }
         Ok(readers)
     }
@@ -150,30 +151,30 @@ impl Drop for Readers {
 
 struct Reader {
     number: usize,
-    way: Way,
+    read_mode: ReadMode,
     shared: Arc<Shared>,
-    dice: Dice,
+    rng: Rng,
     script: PathBuf,
     worker: Option<Worker>,
 }
 
 struct Worker {
     child: Child,
-    asks: ChildStdin,
-    answers: BufReader<ChildStdout>,
+    stdin: ChildStdin,
+    stdout: BufReader<ChildStdout>,
 }
 
 impl Reader {
-    fn read_on(mut self, stop: &AtomicBool) {
+    fn run_loop(mut self, stop: &AtomicBool) {
         while !stop.load(Ordering::Relaxed) {
             let at = self.choose();
-            self.shared.ledger.begin_read(self.number, self.way, at);
+            self.shared.checker.begin_read(self.number, self.read_mode, at);
             let ended = match self.read(at) {
                 Ok(ended) => ended,
-                Err(error) => Ended::Failed(format!("{error:#}")),
+                Err(error) => Outcome::Failed(format!("{error:#}")),
             };
             if !stop.load(Ordering::Relaxed) {
-                self.shared.ledger.end_read(self.number, ended);
+                self.shared.checker.end_read(self.number, ended);
             }
             std::thread::sleep(PAUSE);
         }
@@ -186,34 +187,34 @@ impl Reader {
     /// Picks a file: one that failed and was not read since, or else with even odds the one that other readers pick now.
     fn choose(&mut self) -> usize {
         let files = &self.shared.files;
-        let fits = |at: &usize| self.way != Way::Exec || files[*at].prints.is_some();
-        let broken: Vec<usize> = self.shared.ledger.broken().into_iter().filter(fits).collect();
+        let fits = |at: &usize| self.read_mode != ReadMode::Exec || files[*at].output.is_some();
+        let broken: Vec<usize> = self.shared.checker.broken().into_iter().filter(fits).collect();
         if !broken.is_empty() {
-            return *self.dice.pick(&broken);
+            return *self.rng.pick(&broken);
         }
         let all: Vec<usize> = (0..files.len()).filter(fits).collect();
-        if self.dice.below(2) == 0 {
-            let tick = self.shared.ledger.age().as_millis() / 150;
-            return all[usize::try_from(Dice::new(tick as u64).below(all.len() as u64)).unwrap_or(0)];
+        if self.rng.below(2) == 0 {
+            let tick = self.shared.checker.age().as_millis() / 150;
+            return all[usize::try_from(Rng::new(tick as u64).below(all.len() as u64)).unwrap_or(0)];
         }
-        *self.dice.pick(&all)
+        *self.rng.pick(&all)
     }
 
-    fn read(&mut self, at: usize) -> Result<Ended> {
+    fn read(&mut self, at: usize) -> Result<Outcome> {
         let file = &self.shared.files[at];
         let path = {
-            let place = self.shared.place.read().expect("no writer panics");
-            if self.way == Way::Direct { &place.rafs } else { &place.overlay }.join(&file.path)
+            let paths = self.shared.paths.read().expect("no writer panics");
+            if self.read_mode == ReadMode::Direct { &paths.rafs } else { &paths.overlay }.join(&file.path)
         };
         let mut worker = match self.worker.take() {
             Some(worker) => worker,
             None => {
                 let worker = Worker::start(&self.script)?;
-                self.shared.workers.all().insert(self.number, (worker.pid(), Fate::Lives));
+                self.shared.workers.all().insert(self.number, (worker.pid(), Status::Running));
                 worker
             }
         };
-        let answer = worker.ask(self.way, &path);
+        let answer = worker.request(self.read_mode, &path);
         let Ok(answer) = answer else {
             // A failed read of a mapped page kills the reader with SIGBUS.
             drop(worker.child.kill());
@@ -221,17 +222,18 @@ impl Reader {
             let status = worker.child.wait()?;
             let fate = self.shared.workers.all().remove(&self.number);
             return Ok(match fate {
-                Some((_, Fate::Killed)) => Ended::Killed,
-                _ => Ended::Failed(format!("the reader ended with {status}")),
+                Some((_, Status::Killed)) => Outcome::Killed,
+                _ => Outcome::Failed(format!("the reader ended with {status}")),
             });
         };
         self.worker = Some(worker);
-        let wanted = if self.way == Way::Exec { file.prints.as_deref().unwrap_or_default() } else { &file.sum };
+        let wanted =
+            if self.read_mode == ReadMode::Exec { file.output.as_deref().unwrap_or_default() } else { &file.sum };
         Ok(match answer.split_at_checked(2) {
-            Some(("= ", sum)) if sum == wanted => Ended::Right,
-            Some(("= ", sum)) => Ended::Wrong(format!("{} gave {sum:?}, not {wanted:?}", path.display())),
-            Some(("! ", error)) => Ended::Failed(error.to_owned()),
-            _ => Ended::Failed(format!("the reader said {answer:?}")),
+            Some(("= ", sum)) if sum == wanted => Outcome::Correct,
+            Some(("= ", sum)) => Outcome::Wrong(format!("{} gave {sum:?}, not {wanted:?}", path.display())),
+            Some(("! ", error)) => Outcome::Failed(error.to_owned()),
+            _ => Outcome::Failed(format!("the reader said {answer:?}")),
         })
     }
 }
@@ -241,9 +243,9 @@ impl Worker {
         let mut command = Command::new(program("python3").context("python3 is not installed")?);
         command.arg("-I").arg(script).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut child = command.spawn().context("starting a reader")?;
-        let asks = child.stdin.take().context("a reader has an input")?;
-        let answers = BufReader::new(child.stdout.take().context("a reader has an output")?);
-        Ok(Self { child, asks, answers })
+        let stdin = child.stdin.take().context("a reader has an input")?;
+        let stdout = BufReader::new(child.stdout.take().context("a reader has an output")?);
+        Ok(Self { child, stdin, stdout })
     }
 
     fn pid(&self) -> Pid {
@@ -251,10 +253,10 @@ impl Worker {
     }
 
     /// Returns the reader's response; fails if it has died.
-    fn ask(&mut self, way: Way, path: &Path) -> Result<String> {
-        writeln!(self.asks, "{} {}", way.word(), path.display())?;
+    fn request(&mut self, read_mode: ReadMode, path: &Path) -> Result<String> {
+        writeln!(self.stdin, "{} {}", read_mode.word(), path.display())?;
         let mut answer = String::new();
-        self.answers.read_line(&mut answer)?;
+        self.stdout.read_line(&mut answer)?;
         anyhow::ensure!(answer.ends_with('\n'), "it ended");
         Ok(answer.trim_end().to_owned())
     }
@@ -262,8 +264,8 @@ impl Worker {
 
 /// A read in flight.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Flight {
-    pub(crate) way: Way,
+pub(crate) struct InflightRead {
+    pub(crate) read_mode: ReadMode,
     pub(crate) file: usize,
     pub(crate) began: Instant,
 }

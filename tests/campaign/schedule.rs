@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use crate::kinds::Kind;
-use crate::rng::Dice;
+use crate::rng::Rng;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Fault {
     pub(crate) kind: Kind,
     /// The pause before it.
-    pub(crate) calm: Duration,
+    pub(crate) pause: Duration,
     /// Its minimum duration.
-    pub(crate) lasts: Duration,
+    pub(crate) duration: Duration,
     /// The seed of its further parameters.
     pub(crate) salt: u64,
     pub(crate) ends_round: bool,
@@ -20,14 +20,14 @@ pub(crate) struct Fault {
 /// An endless sequence of faults.
 #[derive(Debug)]
 pub(crate) struct Schedule {
-    dice: Dice,
+    rng: Rng,
     kinds: Vec<Kind>,
     round: Vec<Kind>,
 }
 
 impl Schedule {
     pub(crate) fn new(seed: u64, kinds: &[Kind]) -> Self {
-        Self { dice: Dice::new(seed), kinds: kinds.to_vec(), round: Vec::new() }
+        Self { rng: Rng::new(seed), kinds: kinds.to_vec(), round: Vec::new() }
     }
 }
 
@@ -38,15 +38,15 @@ impl Iterator for Schedule {
         if self.round.is_empty() {
             self.round.clone_from(&self.kinds);
         }
-        let at = usize::try_from(self.dice.below(self.round.len() as u64)).expect("it is below a usize");
+        let at = usize::try_from(self.rng.below(self.round.len() as u64)).expect("it is below a usize");
         let kind = self.round.swap_remove(at);
-        let (shortest, longest) = kind.lasts();
+        let (shortest, longest) = kind.duration();
         let spread = u64::try_from((longest - shortest).as_millis()).unwrap_or(0);
         Some(Fault {
             kind,
-            calm: Duration::from_millis(500 + self.dice.below(700)),
-            lasts: shortest + Duration::from_millis(self.dice.below(spread + 1)),
-            salt: self.dice.next(),
+            pause: Duration::from_millis(500 + self.rng.below(700)),
+            duration: shortest + Duration::from_millis(self.rng.below(spread + 1)),
+            salt: self.rng.next(),
             ends_round: self.round.is_empty(),
         })
     }
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_is_a_schedule_and_each_round_has_every_kind_once() {
+    fn seeded_rounds_contain_every_kind_once() {
         let of = |seed| Schedule::new(seed, Kind::ALL).take(3 * Kind::ALL.len()).collect::<Vec<_>>();
         assert_eq!(of(7), of(7));
         assert_ne!(of(7), of(8));

@@ -10,31 +10,31 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nydus_tests::node::cri::{Container, Cri};
 use nydus_tests::node::{Node, Setup};
-use nydus_tests::process::shoal;
-use nydus_tests::registry::fixture::Bed;
+use nydus_tests::process::bin;
+use nydus_tests::registry::fixture::Fixture;
 use nydus_tests::scratch::mounts_below;
 use nydusd::failover::{HolderClient, HolderStatus};
 use tokio::task::JoinHandle;
 
-use crate::cache_evictor::Thief;
-use crate::checker::{Ledger, Victim};
+use crate::cache_evictor::CacheEvictor;
+use crate::checker::{Checker, Victim};
 use crate::files;
-use crate::readers::{Place, Shared};
+use crate::readers::{Paths, Shared};
 
 /// nydusd's `read_deadline` in seconds. A read through the page cache gets half of it.
 pub(crate) const READ_DEADLINE: u64 = 20;
 /// Smaller than the image, so that some reads always reach the registry.
 const MIRROR_QUOTA: u64 = 16 << 20;
-pub(crate) const TOKEN_LIFE: Duration = Duration::from_secs(60);
+pub(crate) const TOKEN_LIFETIME: Duration = Duration::from_secs(60);
 /// Short, so that clients keep returning to the registry for new store URLs.
-pub(crate) const ADDRESS_LIFE: Duration = Duration::from_secs(2);
+pub(crate) const URL_LIFETIME: Duration = Duration::from_secs(2);
 /// The limit for one call to containerd.
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The fields are dropped in this order.
 #[derive(Debug)]
-pub(crate) struct Site {
-    pub(crate) thief: Thief,
+pub(crate) struct Testbed {
+    pub(crate) evictor: CacheEvictor,
     pub(crate) shared: Arc<Shared>,
     cri: Cri,
     container: Option<Container>,
@@ -42,40 +42,44 @@ pub(crate) struct Site {
     /// The nydusd processes that were killed last.
     killed: Mutex<Vec<Pid>>,
     /// Removals of containers that are not used any more.
-    leaving: Vec<JoinHandle<()>>,
+    removals: Vec<JoinHandle<()>>,
     pub(crate) node: Node,
-    pub(crate) bed: Bed,
+    pub(crate) fixture: Fixture,
 }
 
-impl Site {
+impl Testbed {
     /// Builds the image and starts all components.
-    pub(crate) async fn new(ledger: Arc<Ledger>, seed: u64, dedicated: bool) -> Result<Self> {
+    pub(crate) async fn new(checker: Arc<Checker>, seed: u64, dedicated: bool) -> Result<Self> {
         let work = tempfile::tempdir().context("making a folder for programs")?;
         let (layers, files) = files::layers(work.path())?;
-        let bed = Bed::new("campaign", &layers).await?;
-        let dir = bed.scratch.dir("n")?;
-        let cache = bed.scratch.dir("n/cache")?;
+        let fixture = Fixture::new("campaign", &layers).await?;
+        let dir = fixture.scratch.dir("n")?;
+        let cache = fixture.scratch.dir("n/cache")?;
         // A separate file system, which can be filled safely.
         mount(Some("campaign"), &cache, Some("tmpfs"), MsFlags::empty(), Some("size=128m"))
             .context("mounting a disk for the cache")?;
-        let setup =
-            Setup { read_deadline: Some(READ_DEADLINE), mirror_quota: Some(MIRROR_QUOTA), dedicated, ..bed.setup() };
+        let setup = Setup {
+            read_deadline: Some(READ_DEADLINE),
+            mirror_quota: Some(MIRROR_QUOTA),
+            dedicated,
+            ..fixture.setup()
+        };
         let node = Node::start(&dir, &setup)?;
-        let cri = bed.pull(&node).await?;
-        let mut site = Self {
-            thief: Thief::start(&cache, seed),
-            shared: Arc::new(Shared { files, place: Default::default(), ledger, workers: Default::default() }),
+        let cri = fixture.pull(&node).await?;
+        let mut testbed = Self {
+            evictor: CacheEvictor::start(&cache, seed),
+            shared: Arc::new(Shared { files, paths: Default::default(), checker, workers: Default::default() }),
             cri,
             container: None,
             started: 0,
             killed: Mutex::default(),
-            leaving: Vec::new(),
+            removals: Vec::new(),
             node,
-            bed,
+            fixture,
         };
-        site.bed.front.set_lives(TOKEN_LIFE, ADDRESS_LIFE);
-        site.move_readers(Instant::now() + PATIENCE).await?;
-        Ok(site)
+        testbed.fixture.proxy.set_lifetimes(TOKEN_LIFETIME, URL_LIFETIME);
+        testbed.move_readers(Instant::now() + WAIT_TIMEOUT).await?;
+        Ok(testbed)
     }
 
     pub(crate) fn cache(&self) -> PathBuf {
@@ -91,10 +95,10 @@ impl Site {
             pids.retain(|pid| kill(*pid, Signal::SIGKILL).is_ok());
             if !pids.is_empty() {
                 *self.killed.lock().unwrap_or_else(PoisonError::into_inner) = pids;
-                self.shared.ledger.died(Victim::Nydusd);
+                self.shared.checker.count_kill(Victim::Nydusd);
                 return Ok(());
             }
-            ensure!(begin.elapsed() < PATIENCE, "no nydusd runs");
+            ensure!(begin.elapsed() < WAIT_TIMEOUT, "no nydusd runs");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
@@ -110,7 +114,7 @@ impl Site {
         let killed = self.killed.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let lives = |status: HolderStatus| status.serving && !killed.iter().any(|pid| status.pid == Some(pid.as_raw()));
         while !self.holders().iter().any(|holder| holder.status().is_ok_and(lives)) {
-            ensure!(begin.elapsed() < PATIENCE, "nydusd got no other holder");
+            ensure!(begin.elapsed() < WAIT_TIMEOUT, "nydusd got no other holder");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         Ok(())
@@ -119,9 +123,9 @@ impl Site {
     /// Replaces nydusd, as an upgrade does.
     pub(crate) async fn replace_nydusd(&self) -> Result<()> {
         self.wait_for_holder().await?;
-        let program = shoal("nydusd")?;
+        let program = bin("nydusd")?;
         self.holders().iter().try_for_each(|holder| holder.replace(&program).map(drop))?;
-        self.shared.ledger.died(Victim::Replaced);
+        self.shared.checker.count_kill(Victim::Replaced);
         Ok(())
     }
 
@@ -133,7 +137,7 @@ impl Site {
         let holders = if with_holder { self.node.holder_pids() } else { Vec::new() };
         serving.iter().chain(&holders).try_for_each(|pid| kill(*pid, Signal::SIGTERM))?;
         *self.killed.lock().unwrap_or_else(PoisonError::into_inner) = serving;
-        self.shared.ledger.died(Victim::Nydusd);
+        self.shared.checker.count_kill(Victim::Nydusd);
         self.wait_for_holder().await
     }
 
@@ -141,7 +145,7 @@ impl Site {
     pub(crate) async fn fail_over_without_files(&self, by_upgrade: bool) -> Result<()> {
         self.wait_for_holder().await?;
         let dir = &self.node.dir;
-        let files = [self.bed.authority.ca(), dir.join("nydusd-config.json"), dir.join("snap/config")];
+        let files = [self.fixture.authority.ca(), dir.join("nydusd-config.json"), dir.join("snap/config")];
         let aside = |file: &PathBuf| file.with_extension("aside");
         files.iter().try_for_each(|file| std::fs::rename(file, aside(file)))?;
         std::fs::rename(dir.join("snap/logs"), tempfile::tempdir_in(dir)?.path()).context("removing the logs")?;
@@ -159,40 +163,40 @@ impl Site {
         let holders = self.node.holder_pids();
         ensure!(!holders.is_empty(), "nydusd has no holder");
         holders.into_iter().try_for_each(|pid| kill(pid, Signal::SIGKILL))?;
-        self.shared.ledger.died(Victim::Holder);
+        self.shared.checker.count_kill(Victim::Holder);
         // Failover is impossible only if both die at the same time.
         self.wait_for_holder().await
     }
 
     pub(crate) async fn kill_both(&mut self) -> Result<()> {
         self.kill_nydusd().await?;
-        self.shared.ledger.died(Victim::Both);
+        self.shared.checker.count_kill(Victim::Both);
         Ok(self.node.snapshotter.crash()?)
     }
 
     pub(crate) fn kill_snapshotter(&mut self) -> Result<()> {
-        self.shared.ledger.died(Victim::Snapshotter);
+        self.shared.checker.count_kill(Victim::Snapshotter);
         Ok(self.node.snapshotter.crash()?)
     }
 
     fn start(&mut self) -> impl Future<Output = Result<Container>> + Send + 'static {
         self.started += 1;
-        let (cri, image, name) = (self.cri.clone(), self.bed.image(), format!("reader-{}", self.started));
+        let (cri, image, name) = (self.cri.clone(), self.fixture.image(), format!("reader-{}", self.started));
         async move {
             let start = cri.start(&name, &image, &["/bin/sleep", "1000000"]);
-            tokio::time::timeout(PATIENCE, start).await.context("containerd does not answer")?
+            tokio::time::timeout(WAIT_TIMEOUT, start).await.context("containerd does not answer")?
         }
     }
 
     /// Starts a container in the background, so that the next fault hits the start.
-    pub(crate) fn start_beside(&mut self) -> JoinHandle<Result<Container>> {
+    pub(crate) fn start_in_background(&mut self) -> JoinHandle<Result<Container>> {
         tokio::spawn(self.start())
     }
 
     /// Removes that container if it has started; a failure is allowed.
-    pub(crate) fn expect_nothing_of(&mut self, start: JoinHandle<Result<Container>>) {
+    pub(crate) fn discard(&mut self, start: JoinHandle<Result<Container>>) {
         let cri = self.cri.clone();
-        self.leaving.push(tokio::spawn(async move {
+        self.removals.push(tokio::spawn(async move {
             if let Ok(Ok(container)) = start.await {
                 remove(&cri, container).await;
             }
@@ -206,19 +210,19 @@ impl Site {
                 Ok(container) => break container,
                 Err(error) => error,
             };
-            self.shared.ledger.note(&format!("no container yet: {error:#}"));
+            self.shared.checker.log(&format!("no container yet: {error:#}"));
             if Instant::now() > deadline {
                 return Err(error.context("no new container works"));
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         };
         let task = self.node.containerd.dir.join("state/io.containerd.runtime.v2.task/k8s.io").join(container.id());
-        let place = Place { overlay: task.join("rootfs"), rafs: image_below(&self.node.dir.join("snap/mnt"))? };
-        ensure!(mounts_below(&place.overlay).len() == 1, "{} is not mounted", place.overlay.display());
-        *self.shared.place.write().expect("no reader panics") = place;
+        let paths = Paths { overlay: task.join("rootfs"), rafs: image_below(&self.node.dir.join("snap/mnt"))? };
+        ensure!(mounts_below(&paths.overlay).len() == 1, "{} is not mounted", paths.overlay.display());
+        *self.shared.paths.write().expect("no reader panics") = paths;
         if let Some(old) = self.container.replace(container) {
             let cri = self.cri.clone();
-            self.leaving.push(tokio::spawn(async move { remove(&cri, old).await }));
+            self.removals.push(tokio::spawn(async move { remove(&cri, old).await }));
         }
         Ok(())
     }
@@ -228,14 +232,14 @@ impl Site {
         if let Some(container) = self.container.take() {
             remove(&self.cri, container).await;
         }
-        for task in self.leaving.drain(..) {
+        for task in self.removals.drain(..) {
             task.await?;
         }
         let begin = Instant::now();
         loop {
-            match self.node.containerd.end_containers() {
+            match self.node.containerd.remove_containers() {
                 Ok(()) => return Ok(()),
-                Err(error) if begin.elapsed() > PATIENCE => return Err(error),
+                Err(error) if begin.elapsed() > WAIT_TIMEOUT => return Err(error),
                 Err(_) => tokio::time::sleep(Duration::from_secs(1)).await,
             }
         }
@@ -248,7 +252,7 @@ impl Site {
             (dir.join("p2p.log"), "nydus-p2p.log"),
             (dir.join("snapshotter.log"), "snapshotter.log"),
             (dir.join("ctd/containerd.log"), "containerd.log"),
-            (self.bed.scratch.path().join("registry/registry.log"), "registry.log"),
+            (self.fixture.scratch.path().join("registry/registry.log"), "registry.log"),
         ];
         for (from, to) in files {
             drop(std::fs::copy(from, logs.join(to)));
@@ -259,7 +263,7 @@ impl Site {
 
 /// Removes a container. Errors are ignored, because dropping the node removes it too.
 async fn remove(cri: &Cri, container: Container) {
-    drop(tokio::time::timeout(PATIENCE, cri.remove(container)).await);
+    drop(tokio::time::timeout(WAIT_TIMEOUT, cri.remove(container)).await);
 }
 
 /// Finds the image's directory among those that nydusd serves.

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use nydus_tests::node::runner::Runner;
-use nydus_tests::node::{Member, Node, Setup};
+use nydus_tests::node::{Node, Setup, SwarmSettings};
 use nydus_tests::process::free_port;
-use nydus_tests::registry::throttling_proxy::Gate;
+use nydus_tests::registry::throttling_proxy::ThrottlingProxy;
 use nydus_tests::scratch::Scratch;
 
 use crate::table::Row;
@@ -31,7 +31,7 @@ impl Swarm {
             let name = format!("s{number}");
             let listen = format!("127.0.0.1:{}", free_port()?);
             let gossip = format!("127.0.0.1:{}", free_port()?);
-            let member = Member { key: key.clone(), listen: listen.clone(), gossip, seeds: seeds.clone() };
+            let member = SwarmSettings { key: key.clone(), listen: listen.clone(), gossip, seeds: seeds.clone() };
             let setup = Setup { upstream_mirrors: Vec::new(), member: Some(member), ..setup.clone() };
             let node = Node::start(&scratch.dir(&name)?, &setup)?;
             seeds.push(listen);
@@ -58,11 +58,11 @@ impl Swarm {
     pub(crate) fn run(
         &self,
         (label, command): &(&'static str, Vec<String>),
-        gate: &Gate,
+        throttle: &ThrottlingProxy,
         image: &str,
     ) -> Result<Vec<Row>> {
         let runtime = tokio::runtime::Handle::current();
-        let (begin, before) = (Instant::now(), gate.passed());
+        let (begin, before) = (Instant::now(), throttle.traffic());
         let ended: Vec<Result<Row>> = std::thread::scope(|scope| {
             let threads: Vec<_> = (1..)
                 .zip(&self.nodes)
@@ -74,7 +74,7 @@ impl Swarm {
             threads.into_iter().map(|thread| thread.join().expect("no node panics")).collect()
         });
         let mut rows = ended.into_iter().collect::<Result<Vec<_>>>()?;
-        rows.push(Row::of_all(format!("swarm of {NODES} together"), begin.elapsed(), before, gate.passed()));
+        rows.push(Row::of_all(format!("swarm of {NODES} together"), begin.elapsed(), before, throttle.traffic()));
         Ok(rows)
     }
 }

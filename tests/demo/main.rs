@@ -17,9 +17,9 @@ use nydus_tests::image::{self, debian};
 use nydus_tests::needs::{CONTAINERD, Need, met};
 use nydus_tests::node::runner::{self, Runner};
 use nydus_tests::node::{Node, Setup};
-use nydus_tests::process::shoal;
+use nydus_tests::process::bin;
 use nydus_tests::registry::Registry;
-use nydus_tests::registry::throttling_proxy::{Gate, Pace};
+use nydus_tests::registry::throttling_proxy::{LinkSpeed, ThrottlingProxy};
 use nydus_tests::scratch::Scratch;
 use serde_json::json;
 
@@ -100,7 +100,7 @@ async fn demo(interrupted: &Arc<AtomicBool>) -> Result<()> {
     let source = format!("{}/python:oci", registry.host);
     if let Some(image) = &own_image {
         step(interrupted, &format!("nydusify copy --source {image} --target {source}"))?;
-        let mut copy = Command::new(shoal("nydusify")?);
+        let mut copy = Command::new(bin("nydusify")?);
         copy.args(["copy", "--source", image, "--target", &source, "--work-dir"]).arg(scratch.path().join("work"));
         runner::run_visibly(copy, interrupted)?;
     } else {
@@ -116,24 +116,24 @@ async fn demo(interrupted: &Arc<AtomicBool>) -> Result<()> {
         println!("    {} layers, {} compressed", layers.len(), table::megabytes(size));
     }
 
-    let pace = match std::env::var("LINK").as_deref() {
-        Ok("none") => Pace::default(),
-        _ => Pace { bits_per_second: 200_000_000, round_trip: Duration::from_millis(20) },
+    let speed = match std::env::var("LINK").as_deref() {
+        Ok("none") => LinkSpeed::default(),
+        _ => LinkSpeed { bits_per_second: 200_000_000, round_trip: Duration::from_millis(20) },
     };
-    let gate = Gate::open(&registry.host, pace)?;
+    let throttle = ThrottlingProxy::open(&registry.host, speed)?;
     let target = format!("{}/python:nydus", registry.host);
 
     step(interrupted, &format!("nydusify convert --source {source} --target {target}"))?;
     let begin = Instant::now();
-    let mut convert = Command::new(shoal("nydusify")?);
+    let mut convert = Command::new(bin("nydusify")?);
     convert.args(["convert", "--source", &source, "--target", &target, "--work-dir"]).arg(scratch.path().join("work"));
     runner::run_visibly(convert, interrupted)?;
     println!("    converted and verified in {:.1} s", begin.elapsed().as_secs_f64());
 
     // From here on, all reads use the link.
-    let source = format!("{}/python:oci", gate.host);
-    let target = format!("{}/python:nydus", gate.host);
-    let setup = Setup::new(&gate.host, format!("{}/pause:1", gate.host));
+    let source = format!("{}/python:oci", throttle.host);
+    let target = format!("{}/python:nydus", throttle.host);
+    let setup = Setup::new(&throttle.host, format!("{}/pause:1", throttle.host));
     let mut table = Table::default();
 
     step(interrupted, "plain OCI image on overlayfs: everything is pulled before anything runs")?;
@@ -143,37 +143,37 @@ async fn demo(interrupted: &Arc<AtomicBool>) -> Result<()> {
         println!("    through {}", runner.name());
         table.client(runner.name(), &plain.version());
         runner.warm_up(&setup.pause).await?;
-        table.push(Row::measure("OCI image", &short, &runner, &gate, None, &source, true).await?);
-        table.push(Row::measure("OCI image", &long, &runner, &gate, None, &source, false).await?);
+        table.push(Row::measure("OCI image", &short, &runner, &throttle, None, &source, true).await?);
+        table.push(Row::measure("OCI image", &long, &runner, &throttle, None, &source, false).await?);
     }
 
     step(interrupted, "the converted image, cold, through nydus-p2p, containerd-nydus-grpc and nydusd")?;
     let first = Node::start(&scratch.dir("n1")?, &setup)?;
     let runner = Runner::new(&first.containerd, "nydus", &scratch.dir("n1/logs")?, interrupted).await?;
     runner.warm_up(&setup.pause).await?;
-    table.push(Row::measure("nydus", &short, &runner, &gate, Some(&first), &target, true).await?);
-    table.push(Row::measure("nydus", &long, &runner, &gate, Some(&first), &target, false).await?);
+    table.push(Row::measure("nydus", &short, &runner, &throttle, Some(&first), &target, true).await?);
+    table.push(Row::measure("nydus", &long, &runner, &throttle, Some(&first), &target, false).await?);
     step(interrupted, "again on the same node")?;
-    table.push(Row::measure("nydus again", &long, &runner, &gate, Some(&first), &target, false).await?);
+    table.push(Row::measure("nydus again", &long, &runner, &throttle, Some(&first), &target, false).await?);
 
     step(interrupted, "a second node, with the first node's mirror as its upstream")?;
     let setup = Setup { upstream_mirrors: vec![first.mirror_url.clone()], ..setup };
     let second = Node::start(&scratch.dir("n2")?, &setup)?;
     let other = Runner::new(&second.containerd, "nydus", &scratch.dir("n2/logs")?, interrupted).await?;
     other.warm_up(&setup.pause).await?;
-    table.push(Row::measure("second node", &short, &other, &gate, Some(&second), &target, true).await?);
-    table.push(Row::measure("second node", &long, &other, &gate, Some(&second), &target, false).await?);
+    table.push(Row::measure("second node", &short, &other, &throttle, Some(&second), &target, true).await?);
+    table.push(Row::measure("second node", &long, &other, &throttle, Some(&second), &target, false).await?);
 
     drop((runner, other, second, first));
     step(interrupted, "three new nodes, one swarm: all start the image in the same moment")?;
     let swarm = Swarm::start(&scratch, &setup, interrupted).await?;
-    for row in swarm.run(&long, &gate, &target)? {
+    for row in swarm.run(&long, &throttle, &target)? {
         table.push(row);
     }
 
     step(interrupted, "done")?;
     println!();
-    table.print(pace)?;
+    table.print(speed)?;
     println!("\ncleaning up");
     Ok(())
 }

@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use nydus_tests::node::Node;
 use nydus_tests::node::runner::Runner;
 use nydus_tests::process::profile;
-use nydus_tests::registry::throttling_proxy::{Gate, Pace, Passed};
+use nydus_tests::registry::throttling_proxy::{LinkSpeed, ThrottlingProxy, Traffic};
 
 /// Bytes that a node fetched, by cause and source.
 #[derive(Debug, Clone, Copy, Default)]
@@ -34,23 +34,23 @@ impl Row {
         what: &str,
         (label, command): &(&'static str, Vec<String>),
         runner: &Runner,
-        gate: &Gate,
+        throttle: &ThrottlingProxy,
         node: Option<&Node>,
         image: &str,
         pull: bool,
     ) -> Result<Self> {
         let name = format!("{what}, {label}");
-        let (begin, before) = (Instant::now(), gate.passed());
+        let (begin, before) = (Instant::now(), throttle.traffic());
         let lazy_before = node.map(lazy).transpose()?.unwrap_or_default();
         let mut pulled = None;
         if pull {
             runner.pull(image).await.with_context(|| format!("pulling {image}"))?;
             pulled = Some(begin.elapsed());
         }
-        let at_pull = gate.passed() - before;
+        let at_pull = throttle.traffic() - before;
         let output = runner.run(image, command).await.with_context(|| format!("running {command:?} in {image}"))?;
         let answer = begin.elapsed();
-        let passed = gate.passed() - before;
+        let traffic = throttle.traffic() - before;
         println!("    {name}: {:.2} s: {}", answer.as_secs_f64(), output.trim());
         let lazy = node.map(lazy).transpose()?.map(|now| Lazy {
             demand: now.demand - lazy_before.demand,
@@ -62,8 +62,8 @@ impl Row {
             pull: pulled,
             pull_bytes: at_pull.bytes,
             answer,
-            bytes: passed.bytes,
-            requests: passed.requests,
+            bytes: traffic.bytes,
+            requests: traffic.requests,
             lazy,
         })
     }
@@ -97,9 +97,9 @@ impl Row {
     }
 
     /// Returns a row for the traffic of all members.
-    pub(crate) fn of_all(name: String, answer: Duration, before: Passed, after: Passed) -> Self {
-        let passed = after - before;
-        Self { name, pull: None, pull_bytes: 0, answer, bytes: passed.bytes, requests: passed.requests, lazy: None }
+    pub(crate) fn of_all(name: String, answer: Duration, before: Traffic, after: Traffic) -> Self {
+        let traffic = after - before;
+        Self { name, pull: None, pull_bytes: 0, answer, bytes: traffic.bytes, requests: traffic.requests, lazy: None }
     }
 }
 
@@ -136,13 +136,13 @@ impl Table {
         self.rows.push(row);
     }
 
-    pub(crate) fn print(&self, pace: Pace) -> Result<()> {
+    pub(crate) fn print(&self, speed: LinkSpeed) -> Result<()> {
         println!("programs: built with cargo's profile `{}`", profile()?);
         println!("client: {}", self.client);
-        if pace.bits_per_second == 0 {
+        if speed.bits_per_second == 0 {
             println!("link to the registry: loopback");
         } else {
-            let (rate, trip) = (pace.bits_per_second / 1_000_000, pace.round_trip.as_millis());
+            let (rate, trip) = (speed.bits_per_second / 1_000_000, speed.round_trip.as_millis());
             println!("link to the registry: {rate} Mbit/s, {trip} ms");
         }
         println!(

@@ -24,16 +24,16 @@ use base64::engine::general_purpose::STANDARD;
 use nydus_rafs::Algorithm;
 use serde_json::json;
 
-use crate::cluster::network::Lab;
+use crate::cluster::network::VirtualNet;
 use crate::image;
 use crate::image::tree::{self, Table};
 use crate::node::containerd::{Containerd, Options};
 use crate::node::fuse::Mounted;
-use crate::process::{Process, READY, run, shoal};
+use crate::process::{Process, READY_TIMEOUT, bin, run};
 use crate::registry::Registry;
-use crate::registry::auth_proxy::{Front, PASSWORD, USER};
+use crate::registry::auth_proxy::{AuthProxy, PASSWORD, USER};
 use crate::registry::authority::Authority;
-use crate::registry::throttling_proxy::{Gate, Pace, Passed};
+use crate::registry::throttling_proxy::{LinkSpeed, ThrottlingProxy, Traffic};
 use crate::scratch::Scratch;
 
 /// The repository of all test blobs and images.
@@ -41,20 +41,20 @@ pub const REPOSITORY: &str = "team/model";
 
 /// An endpoint of the registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Door {
+pub enum Endpoint {
     /// Plain HTTP without authentication.
-    Open,
+    Public,
     /// TLS with bearer tokens.
     Private,
 }
 
 /// The configuration of a cluster.
 #[derive(Debug, Clone, Copy)]
-pub struct Manner<'k> {
+pub struct ClusterOptions<'k> {
     /// Additional keys of `[swarm]`; `None` disables P2P.
     pub keys: Option<&'k str>,
     /// The link to the registry.
-    pub pace: Pace,
+    pub speed: LinkSpeed,
     /// How nodes discover each other.
     pub seeds: Seeds,
     /// The nodes' `log_level`.
@@ -73,19 +73,19 @@ pub enum Seeds {
 }
 
 /// A log level that includes every line that tests look for.
-pub const TALKATIVE: &str = "info,nydus_backend=debug";
+pub const DEBUG_LOG: &str = "info,nydus_backend=debug";
 
 /// The nodes, their network and their registry.
 #[derive(Debug)]
 pub struct Cluster {
     nodes: Vec<Option<Process>>,
-    front: Front,
-    gate: Gate,
+    proxy: AuthProxy,
+    throttle: ThrottlingProxy,
     authority: Authority,
     /// The registry behind both endpoints.
     pub registry: Registry,
     /// The network.
-    pub lab: Lab,
+    pub net: VirtualNet,
     /// The working directory.
     pub scratch: Scratch,
     keys: Option<String>,
@@ -96,48 +96,48 @@ pub struct Cluster {
 impl Cluster {
     /// Starts a cluster; `keys` are additional keys of `[swarm]`.
     pub async fn start(nodes: usize, keys: &str) -> Result<Self> {
-        let pace = Pace { bits_per_second: 0, round_trip: Duration::from_millis(20) };
-        Self::start_in(nodes, Manner { keys: Some(keys), pace, seeds: Seeds::Address, log: TALKATIVE }).await
+        let speed = LinkSpeed { bits_per_second: 0, round_trip: Duration::from_millis(20) };
+        Self::start_with(nodes, ClusterOptions { keys: Some(keys), speed, seeds: Seeds::Address, log: DEBUG_LOG }).await
     }
 
     /// Starts a cluster with the given options.
-    pub async fn start_in(nodes: usize, manner: Manner<'_>) -> Result<Self> {
-        let Manner { keys, pace, seeds, log } = manner;
+    pub async fn start_with(nodes: usize, options: ClusterOptions<'_>) -> Result<Self> {
+        let ClusterOptions { keys, speed, seeds, log } = options;
         let scratch = Scratch::new("swarm")?;
-        let lab = Lab::new(nodes)?;
+        let net = VirtualNet::new(nodes)?;
         let registry = Registry::start(&scratch.dir("registry")?)?;
-        let gate = Gate::open_at(&format!("{}:0", lab.gateway()), &registry.host, pace)?;
-        let authority = Authority::make_for(&scratch.dir("authority")?, lab.gateway())?;
-        let front = Front::start_at(lab.gateway(), &registry.host, &authority, pace).await?;
+        let throttle = ThrottlingProxy::open_at(&format!("{}:0", net.gateway()), &registry.host, speed)?;
+        let authority = Authority::generate_for(&scratch.dir("authority")?, net.gateway())?;
+        let proxy = AuthProxy::start_at(net.gateway(), &registry.host, &authority, speed).await?;
         let key = scratch.path().join("cluster.key");
         std::fs::write(&key, "5f".repeat(32))?;
         std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o600))?;
         if seeds == Seeds::Names {
-            std::fs::write(scratch.path().join("resolv.conf"), format!("nameserver {}\n", lab.gateway()))?;
-            dns::serve(lab.gateway(), lab.address(0), lab.address(1), 4011).context("serving names")?;
+            std::fs::write(scratch.path().join("resolv.conf"), format!("nameserver {}\n", net.gateway()))?;
+            dns::serve(net.gateway(), net.address(0), net.address(1), 4011).context("serving names")?;
         }
         let nodes = std::iter::repeat_with(|| None).take(nodes).collect();
         let keys = keys.map(str::to_owned);
         let mut cluster =
-            Self { nodes, front, gate, authority, registry, lab, scratch, keys, seeds, log: log.to_owned() };
+            Self { nodes, proxy, throttle, authority, registry, net, scratch, keys, seeds, log: log.to_owned() };
         cluster.start_all()?;
         Ok(cluster)
     }
 
     /// Returns the numbers of all nodes.
-    pub fn everybody(&self) -> Vec<usize> {
+    pub fn all_nodes(&self) -> Vec<usize> {
         (0..self.nodes.len()).collect()
     }
 
     fn start_all(&mut self) -> Result<()> {
-        let all = self.everybody();
+        let all = self.all_nodes();
         all.iter().try_for_each(|node| self.start_node(*node))?;
-        if self.keys.is_some() { self.settle() } else { Ok(()) }
+        if self.keys.is_some() { self.wait_converged() } else { Ok(()) }
     }
 
     /// Restarts all nodes with empty caches.
-    pub fn empty(&mut self) -> Result<()> {
-        for node in self.everybody() {
+    pub fn reset(&mut self) -> Result<()> {
+        for node in self.all_nodes() {
             if let Some(mut process) = self.nodes[node].take() {
                 process.crash()?;
             }
@@ -153,13 +153,14 @@ impl Cluster {
 
     /// Starts or restarts a node.
     pub fn start_node(&mut self, node: usize) -> Result<()> {
-        let (dir, address, open, private) = (self.dir(node), self.lab.address(node), &self.gate.host, &self.front.host);
+        let (dir, address, public, private) =
+            (self.dir(node), self.net.address(node), &self.throttle.host, &self.proxy.host);
         std::fs::create_dir_all(&dir)?;
         let config = dir.join("p2p.toml");
         let text = format!(
             "listen = \"{address}:4001\"\nhealth_listen = \"{address}:4003\"\nmetrics_listen = \"{address}:4002\"\n\
-             data_dir = \"{}/data\"\ndefault_registry = \"{open}\"\nlog_level = \"{}\"\n\
-             [[registry]]\nname = \"{open}\"\nurl = \"http://{open}\"\n\
+             data_dir = \"{}/data\"\ndefault_registry = \"{public}\"\nlog_level = \"{}\"\n\
+             [[registry]]\nname = \"{public}\"\nurl = \"http://{public}\"\n\
              [[registry]]\nname = \"{private}\"\nca_files = [{:?}]\n",
             dir.display(),
             self.log,
@@ -169,29 +170,29 @@ impl Cluster {
             let scratch = self.scratch.path().display();
             let seed = match self.seeds {
                 Seeds::None => String::new(),
-                Seeds::Address => format!("\"{}\"", self.lab.address(usize::from(node == 0))),
+                Seeds::Address => format!("\"{}\"", self.net.address(usize::from(node == 0))),
                 Seeds::Names => format!("\"{}\"", if node.is_multiple_of(2) { dns::SERVICE } else { dns::HOST }),
             };
             format!("[swarm]\ncluster_key_file = \"{scratch}/cluster.key\"\nseeds = [{seed}]\n{keys}\n")
         });
         std::fs::write(&config, text + &swarm.unwrap_or_default())?;
-        let mut command = self.lab.command(node, shoal("nydus-p2p")?);
+        let mut command = self.net.command(node, bin("nydus-p2p")?);
         command.arg("--config").arg(&config);
         if self.seeds == Seeds::Names {
-            command = self.with_names(&command);
+            command = self.with_dns(&command);
         }
         let mut process = Process::start("nydus-p2p", command, &dir.join("log"))?;
-        process.wait_until(READY, || TcpStream::connect((address, 4001)).is_ok())?;
+        process.wait_until(READY_TIMEOUT, || TcpStream::connect((address, 4001)).is_ok())?;
         self.nodes[node] = Some(process);
         Ok(())
     }
 
     /// Wraps a command so that it uses the cluster's DNS server.
-    fn with_names(&self, command: &Command) -> Command {
-        let mut own = Command::new("unshare");
-        own.args(["--mount", "sh", "-c", "mount --bind \"$0\" /etc/resolv.conf && exec \"$@\""]);
-        own.arg(self.scratch.path().join("resolv.conf")).arg(command.get_program()).args(command.get_args());
-        own
+    fn with_dns(&self, command: &Command) -> Command {
+        let mut wrapped = Command::new("unshare");
+        wrapped.args(["--mount", "sh", "-c", "mount --bind \"$0\" /etc/resolv.conf && exec \"$@\""]);
+        wrapped.arg(self.scratch.path().join("resolv.conf")).arg(command.get_program()).args(command.get_args());
+        wrapped
     }
 
     /// Takes a node's process, for the caller to kill.
@@ -200,16 +201,16 @@ impl Cluster {
     }
 
     /// Waits until every node has listed all members for a while: after a partition, stale membership gossip circulates once more.
-    pub fn settle(&self) -> Result<()> {
-        self.settle_at(self.nodes.len())
+    pub fn wait_converged(&self) -> Result<()> {
+        self.wait_for_members(self.nodes.len())
     }
 
     /// Waits until every node has counted `members` members for two seconds.
-    pub fn settle_at(&self, members: usize) -> Result<()> {
+    pub fn wait_for_members(&self, members: usize) -> Result<()> {
         let (begin, all) = (Instant::now(), members as u64);
         let mut since = begin;
         while since.elapsed() < Duration::from_secs(2) {
-            for node in self.everybody() {
+            for node in self.all_nodes() {
                 let seen = self.metric(node, "nydus_p2p_swarm_members")?;
                 if seen != all {
                     ensure!(begin.elapsed() < Duration::from_secs(90), "node {node} counts {seen} members, not {all}");
@@ -223,41 +224,41 @@ impl Cluster {
 
     /// Returns an unlabeled metric of a node.
     pub fn metric(&self, node: usize, name: &str) -> Result<u64> {
-        let text = String::from_utf8(self.ask(node, 4002, "/metrics", "")?.1)?;
+        let text = String::from_utf8(self.get(node, 4002, "/metrics", "")?.1)?;
         let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         Ok(value.context("a metric of that name")?.parse()?)
     }
 
     /// Returns the nodes' scheduler and source counters, for failure messages.
     pub fn decisions(&self) -> String {
-        let told = |node: usize| {
-            let text = self.ask(node, 4002, "/metrics", "").unwrap_or_default().1;
+        let describe = |node: usize| {
+            let text = self.get(node, 4002, "/metrics", "").unwrap_or_default().1;
             let text = String::from_utf8_lossy(&text).into_owned();
             let lines = text
                 .lines()
                 .filter(|line| line.starts_with("nydus_p2p_swarm_decisions") || line.starts_with("nydus_p2p_source"));
             format!("node {node}: {}", lines.collect::<Vec<_>>().join(", ").replace("nydus_p2p_", ""))
         };
-        self.everybody().into_iter().map(told).collect::<Vec<_>>().join("\n")
+        self.all_nodes().into_iter().map(describe).collect::<Vec<_>>().join("\n")
     }
 
     /// Returns `host:port` of an endpoint.
-    pub fn host(&self, door: Door) -> &str {
-        match door {
-            Door::Open => &self.gate.host,
-            Door::Private => &self.front.host,
+    pub fn host(&self, endpoint: Endpoint) -> &str {
+        match endpoint {
+            Endpoint::Public => &self.throttle.host,
+            Endpoint::Private => &self.proxy.host,
         }
     }
 
     /// Returns the registry's egress so far.
-    pub fn passed(&self) -> Passed {
-        let (open, private) = (self.gate.passed(), self.front.passed());
-        Passed { requests: open.requests + private.requests, bytes: open.bytes + private.bytes }
+    pub fn traffic(&self) -> Traffic {
+        let (public, private) = (self.throttle.traffic(), self.proxy.traffic());
+        Traffic { requests: public.requests + private.requests, bytes: public.bytes + private.bytes }
     }
 
     /// Returns how long the public endpoint was busy since the last call, including the round trip.
-    pub fn busy(&self) -> Duration {
-        self.gate.busy()
+    pub fn take_busy_time(&self) -> Duration {
+        self.throttle.take_busy_time()
     }
 
     /// Pushes `size` random bytes; returns the blob's URL path and content.
@@ -268,43 +269,43 @@ impl Cluster {
         Ok((format!("/v2/{REPOSITORY}/blobs/{digest}"), bytes))
     }
 
-    /// Returns the headers of an authorized client of `door`.
-    pub fn caller(&self, door: Door) -> String {
-        match door {
-            Door::Open => String::new(),
-            Door::Private => format!(
+    /// Returns the headers of an authorized client of `endpoint`.
+    pub fn auth_headers(&self, endpoint: Endpoint) -> String {
+        match endpoint {
+            Endpoint::Public => String::new(),
+            Endpoint::Private => format!(
                 "X-Dragonfly-Registry: https://{}\r\nAuthorization: Bearer {}\r\n",
-                self.front.host,
-                self.front.token(REPOSITORY)
+                self.proxy.host,
+                self.proxy.token(REPOSITORY)
             ),
         }
     }
 
     /// Returns headers with a token that the private endpoint rejects.
-    pub fn stranger(&self) -> String {
-        format!("X-Dragonfly-Registry: https://{}\r\nAuthorization: Bearer token-of-nobody\r\n", self.front.host)
+    pub fn invalid_auth_headers(&self) -> String {
+        format!("X-Dragonfly-Registry: https://{}\r\nAuthorization: Bearer token-of-nobody\r\n", self.proxy.host)
     }
 
     /// Sends a GET request to a node; returns the status and the body.
-    pub fn ask(&self, node: usize, port: u16, path: &str, headers: &str) -> Result<(u16, Vec<u8>)> {
-        let mut stream = TcpStream::connect((self.lab.address(node), port))?;
+    pub fn get(&self, node: usize, port: u16, path: &str, headers: &str) -> Result<(u16, Vec<u8>)> {
+        let mut stream = TcpStream::connect((self.net.address(node), port))?;
         write!(stream, "GET {path} HTTP/1.1\r\nHost: x\r\n{headers}Connection: close\r\n\r\n")?;
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer)?;
-        let head = answer.windows(4).position(|window| window == b"\r\n\r\n").context("an answer has a head")?;
-        let status = std::str::from_utf8(answer.get(9..12).context("a status line")?)?.parse()?;
-        Ok((status, answer.split_off(head + 4)))
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response)?;
+        let head = response.windows(4).position(|window| window == b"\r\n\r\n").context("an answer has a head")?;
+        let status = std::str::from_utf8(response.get(9..12).context("a status line")?)?.parse()?;
+        Ok((status, response.split_off(head + 4)))
     }
 
     /// Reads `path` through a node's mirror, and expects status 200.
     pub fn read(&self, node: usize, path: &str, headers: &str) -> Result<Vec<u8>> {
-        let (status, body) = self.ask(node, 4001, path, headers)?;
+        let (status, body) = self.get(node, 4001, path, headers)?;
         ensure!(status == 200, "node {node} answers {status} to {path}: {}", String::from_utf8_lossy(&body));
         Ok(body)
     }
 
     /// Runs `work` for all `nodes` in parallel, and `meanwhile` on this thread. Fails if any of them fails.
-    pub fn at_once(
+    pub fn in_parallel(
         nodes: &[usize],
         work: impl Fn(usize) -> Result<()> + Sync,
         meanwhile: impl FnOnce() -> Result<()>,
@@ -319,44 +320,44 @@ impl Cluster {
     }
 
     /// Reads a blob through all `nodes` in parallel, and compares it with `bytes`.
-    pub fn read_at_once(&self, nodes: &[usize], door: Door, path: &str, bytes: &[u8]) -> Result<()> {
-        self.read_while(nodes, door, path, bytes, || Ok(()))
+    pub fn read_in_parallel(&self, nodes: &[usize], endpoint: Endpoint, path: &str, bytes: &[u8]) -> Result<()> {
+        self.read_while(nodes, endpoint, path, bytes, || Ok(()))
     }
 
-    /// Like [`Self::read_at_once`], while running `meanwhile`.
+    /// Like [`Self::read_in_parallel`], while running `meanwhile`.
     pub fn read_while(
         &self,
         nodes: &[usize],
-        door: Door,
+        endpoint: Endpoint,
         path: &str,
         bytes: &[u8],
         meanwhile: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
         let read = |node: usize| {
-            let got = self.read(node, path, &self.caller(door))?;
+            let got = self.read(node, path, &self.auth_headers(endpoint))?;
             ensure!(got == bytes, "node {node} gave {} bytes, and not the right ones", got.len());
             Ok(())
         };
-        Self::at_once(nodes, read, meanwhile)
+        Self::in_parallel(nodes, read, meanwhile)
     }
 
     /// Mounts a converted image on a node, through its mirror. `round` distinguishes several mounts of one node.
-    pub fn mount(&self, node: usize, door: Door, bootstrap: &Path, round: &str) -> Result<Mounted> {
+    pub fn mount(&self, node: usize, endpoint: Endpoint, bootstrap: &Path, round: &str) -> Result<Mounted> {
         let dir = self.dir(node).join(round);
         std::fs::create_dir_all(&dir)?;
-        let mirror = self.lab.address(node);
+        let mirror = self.net.address(node);
         let mut backend = json!({
             "repo": REPOSITORY, "timeout": 60, "connect_timeout": 10, "retry_limit": 2,
             "mirrors": [{"host": format!("http://{mirror}:4001"), "ping_url": format!("http://{mirror}:4003/healthy")}],
         });
-        match door {
-            Door::Open => {
+        match endpoint {
+            Endpoint::Public => {
                 backend["scheme"] = json!("http");
-                backend["host"] = json!(self.gate.host);
+                backend["host"] = json!(self.throttle.host);
             }
-            Door::Private => {
+            Endpoint::Private => {
                 backend["scheme"] = json!("https");
-                backend["host"] = json!(self.front.host);
+                backend["host"] = json!(self.proxy.host);
                 backend["ca_cert_files"] = json!([self.authority.ca()]);
                 backend["auth"] = json!(STANDARD.encode(format!("{USER}:{PASSWORD}")));
             }
@@ -368,26 +369,26 @@ impl Cluster {
             },
             "mode": "direct", "digest_validate": false, "enable_xattr": true,
         });
-        Mounted::launch(self.lab.command(node, shoal("nydusd")?), bootstrap, &config, &dir)
+        Mounted::launch(self.net.command(node, bin("nydusd")?), bootstrap, &config, &dir)
     }
 
     /// Starts a containerd that pulls through the node's mirror. `round` distinguishes several instances on one node.
-    pub fn containerd(&self, node: usize, door: Door, round: &str) -> Result<Containerd> {
-        let mut options = Options::plain(self.host(door));
-        if door == Door::Private {
+    pub fn containerd(&self, node: usize, endpoint: Endpoint, round: &str) -> Result<Containerd> {
+        let mut options = Options::plain(self.host(endpoint));
+        if endpoint == Endpoint::Private {
             options.private = options.plain_http.drain(..).map(|host| (host, self.authority.ca().to_owned())).collect();
         }
-        options.mirror = Some(format!("http://{}:4001", self.lab.address(node)));
-        options.network = Some(self.lab.network(node));
+        options.mirror = Some(format!("http://{}:4001", self.net.address(node)));
+        options.network = Some(self.net.network(node));
         Containerd::start(&self.dir(node).join(round), &options)
     }
 
     /// Pulls and unpacks an image with a node's containerd; returns its file tree.
-    pub fn pull(&self, containerd: &Containerd, door: Door, tag: &str) -> Result<Table> {
-        let image = format!("{}/{REPOSITORY}:{tag}", self.host(door));
+    pub fn pull(&self, containerd: &Containerd, endpoint: Endpoint, tag: &str) -> Result<Table> {
+        let image = format!("{}/{REPOSITORY}:{tag}", self.host(endpoint));
         let mut pull = containerd.ctr();
         pull.args(["images", "pull", "--snapshotter", "overlayfs", "--hosts-dir"]).arg(containerd.dir.join("certs.d"));
-        if door == Door::Private {
+        if endpoint == Endpoint::Private {
             pull.args(["--user", &format!("{USER}:{PASSWORD}")]);
         }
         run(pull.arg(&image))?;

@@ -18,7 +18,7 @@ use nix::unistd::Pid;
 use serde_json::{Value, json};
 
 use crate::node::containerd::{Containerd, Options};
-use crate::process::{Process, READY, end_all_below, free_port, run, shoal};
+use crate::process::{Process, READY_TIMEOUT, bin, free_port, kill_all_below, run};
 
 /// The configuration of a node.
 #[derive(Debug, Clone)]
@@ -34,7 +34,7 @@ pub struct Setup {
     /// URLs of other nodes' mirrors, tried before the registry.
     pub upstream_mirrors: Vec<String>,
     /// Set if the node joins a P2P cluster. Its containerd then pulls through the mirror.
-    pub member: Option<Member>,
+    pub member: Option<SwarmSettings>,
     /// The snapshotter that CRI uses.
     pub cri_snapshotter: &'static str,
     /// containerd's binary, if not the one on `PATH`.
@@ -54,12 +54,12 @@ pub struct Setup {
     /// Log level of the snapshotter and nydusd.
     pub log_level: &'static str,
     /// Binaries that replace those of this workspace.
-    pub rival: Option<Rival>,
+    pub alternative: Option<Alternative>,
 }
 
 /// Another snapshotter and nydusd that accept the same configuration.
 #[derive(Debug, Clone)]
-pub struct Rival {
+pub struct Alternative {
     /// Replaces `containerd-nydus-grpc`.
     pub snapshotter: PathBuf,
     /// Replaces `nydusd`.
@@ -85,7 +85,7 @@ impl Setup {
             environment: Vec::new(),
             direct: false,
             log_level: "debug",
-            rival: None,
+            alternative: None,
         }
     }
 
@@ -99,7 +99,7 @@ impl Setup {
 
 /// A node's `[swarm]` settings.
 #[derive(Debug, Clone)]
-pub struct Member {
+pub struct SwarmSettings {
     /// The cluster key file.
     pub key: PathBuf,
     /// The address for peer requests.
@@ -167,7 +167,7 @@ impl Node {
                 format!("[[registry]]\nname = \"{}\"\nca_files = [{:?}]\n", setup.registry, private.lazy_ca)
             }
         });
-        if let Some(Member { key, listen, gossip, seeds }) = &setup.member {
+        if let Some(SwarmSettings { key, listen, gossip, seeds }) = &setup.member {
             text.push_str(&format!(
                 "[swarm]\ncluster_key_file = {key:?}\nlisten = {listen:?}\ngossip_listen = {gossip:?}\nseeds = {seeds:?}\n"
             ));
@@ -179,9 +179,9 @@ impl Node {
         std::fs::write(&template, nydusd_config(dir, &mirror_url, health, setup).to_string())?;
         let snapshotter_config = dir.join("snapshotter.toml");
         let containerd = dir.join("ctd/c.sock");
-        let (program, nydusd) = match &setup.rival {
-            Some(rival) => (rival.snapshotter.clone(), rival.nydusd.clone()),
-            None => (shoal("containerd-nydus-grpc")?, shoal("nydusd")?),
+        let (program, nydusd) = match &setup.alternative {
+            Some(alternative) => (alternative.snapshotter.clone(), alternative.nydusd.clone()),
+            None => (bin("containerd-nydus-grpc")?, bin("nydusd")?),
         };
         let image_service = setup
             .image_service
@@ -256,13 +256,13 @@ impl Node {
 
     /// Requests `path` from the API of every nydusd, and returns the responses.
     pub fn nydusd(&self, path: &str) -> Result<Vec<Value>> {
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for socket in self.nydusd_sockets() {
             let text =
                 run(Command::new("curl").args(["-sS", "--unix-socket"]).arg(&socket).arg(format!("http://d{path}")))?;
-            answers.push(serde_json::from_str(&text).with_context(|| format!("{path} answered {text:?}"))?);
+            responses.push(serde_json::from_str(&text).with_context(|| format!("{path} answered {text:?}"))?);
         }
-        Ok(answers)
+        Ok(responses)
     }
 
     /// Returns the API sockets of the node's nydusd daemons.
@@ -278,11 +278,11 @@ impl Node {
 
     /// Returns the process ids of the failover holders.
     pub fn holder_pids(&self) -> Vec<Pid> {
-        let mine = format!("{}/", self.dir.display());
+        let prefix = format!("{}/", self.dir.display());
         let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
         let holders = processes.filter(|entry| {
             let read = |name| std::fs::read(entry.path().join(name)).unwrap_or_default();
-            read("comm") == b"nydus-holder\n" && String::from_utf8_lossy(&read("environ")).contains(&mine)
+            read("comm") == b"nydus-holder\n" && String::from_utf8_lossy(&read("environ")).contains(&prefix)
         });
         holders.filter_map(|entry| Some(Pid::from_raw(entry.file_name().to_str()?.parse().ok()?))).collect()
     }
@@ -291,7 +291,7 @@ impl Node {
     pub fn wait_for_backfill(&self) -> Result<()> {
         let begin = std::time::Instant::now();
         while self.mirror_metric("nydus_p2p_incomplete_pieces", "")? > 0 {
-            anyhow::ensure!(begin.elapsed() < READY, "the mirror does not complete its pieces");
+            anyhow::ensure!(begin.elapsed() < READY_TIMEOUT, "the mirror does not complete its pieces");
             std::thread::sleep(Duration::from_millis(20));
         }
         Ok(())
@@ -310,7 +310,7 @@ impl Node {
 impl Drop for Node {
     /// nydusd outlives the snapshotter by design, so it is killed separately.
     fn drop(&mut self) {
-        if let Err(error) = self.containerd.end_containers() {
+        if let Err(error) = self.containerd.remove_containers() {
             println!("could not end the containers of {}: {error:#}", self.dir.display());
         }
         for process in [&mut self.containerd.process, &mut self.snapshotter] {
@@ -318,16 +318,16 @@ impl Drop for Node {
                 println!("could not stop a process of {}: {error}", self.dir.display());
             }
         }
-        end_all_below(&self.dir);
+        kill_all_below(&self.dir);
     }
 }
 
 /// Starts a mirror and waits until the port `health` accepts connections.
 pub fn start_mirror(dir: &Path, config: &Path, health: u16, environment: &[(String, String)]) -> Result<Process> {
-    let mut command = Command::new(shoal("nydus-p2p")?);
+    let mut command = Command::new(bin("nydus-p2p")?);
     command.arg("--config").arg(config).envs(environment.iter().cloned());
     let mut mirror = Process::start("nydus-p2p", command, &dir.join("p2p.log"))?;
-    mirror.wait_until(READY, || std::net::TcpStream::connect(("127.0.0.1", health)).is_ok())?;
+    mirror.wait_until(READY_TIMEOUT, || std::net::TcpStream::connect(("127.0.0.1", health)).is_ok())?;
     Ok(mirror)
 }
 
@@ -345,7 +345,7 @@ fn start_snapshotter(
     }
     let mut snapshotter = Process::start("containerd-nydus-grpc", command, &dir.join("snapshotter.log"))?;
     let socket = dir.join("snap.sock");
-    snapshotter.wait_until(READY, || std::os::unix::net::UnixStream::connect(&socket).is_ok())?;
+    snapshotter.wait_until(READY_TIMEOUT, || std::os::unix::net::UnixStream::connect(&socket).is_ok())?;
     Ok(snapshotter)
 }
 

@@ -20,7 +20,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 /// How long a program may take to become ready, even on a loaded machine.
-pub const READY: Duration = Duration::from_secs(120);
+pub const READY_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A running program. Dropping it stops the process.
 #[derive(Debug)]
@@ -139,7 +139,7 @@ pub(crate) fn running_below(program: &str, dir: &Path) -> Vec<Pid> {
 
 /// Kills the processes that belong to `dir`: those with a path below it on their command line, their failover holders, and containers whose
 /// root file system is built from it.
-pub fn end_all_below(dir: &Path) {
+pub fn kill_all_below(dir: &Path) {
     let dir = format!("{}/", dir.display());
     let me = std::process::id().to_string();
     for _ in 0..50 {
@@ -175,7 +175,7 @@ fn has_root_below(process: &Path, dir: &str) -> bool {
 }
 
 /// Returns the path of a workspace binary, next to the running executable.
-pub fn shoal(name: &str) -> Result<PathBuf> {
+pub fn bin(name: &str) -> Result<PathBuf> {
     let me = std::env::current_exe()?;
     let found = me.ancestors().skip(1).take(2).map(|dir| dir.join(name)).find(|file| file.is_file());
     found.with_context(|| format!("`{name}` is not built; run `cargo build --workspace --bins` first"))
@@ -183,14 +183,14 @@ pub fn shoal(name: &str) -> Result<PathBuf> {
 
 /// Returns the directory of the workspace's binaries.
 pub fn programs() -> Result<PathBuf> {
-    Ok(shoal("nydus-p2p")?.parent().context("a program lies in a folder")?.to_owned())
+    Ok(bin("nydus-p2p")?.parent().context("a program lies in a folder")?.to_owned())
 }
 
 /// Returns the directory name of the binaries' cargo profile: `debug`, `release` or `demo`.
 pub fn profile() -> Result<String> {
-    let program = shoal("nydusd")?;
-    let folder = program.parent().and_then(Path::file_name).context("a program lies in a folder")?;
-    Ok(folder.to_string_lossy().into_owned())
+    let program = bin("nydusd")?;
+    let dir = program.parent().and_then(Path::file_name).context("a program lies in a folder")?;
+    Ok(dir.to_string_lossy().into_owned())
 }
 
 /// Runs a command and returns its standard output. Fails unless it succeeds.

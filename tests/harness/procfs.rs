@@ -27,7 +27,7 @@ mod tests {
     use std::process::{Command, Stdio};
 
     #[test]
-    fn a_fork_is_not_counted_as_a_second_program() {
+    fn find_ignores_forks() {
         let mark = format!("forked-{}", std::process::id());
         let mut command = Command::new("sh");
         command.args(["-c", "(echo; read line); exit", &mark]).stdin(Stdio::piped()).stdout(Stdio::piped());

@@ -5,13 +5,13 @@ use nydus_scheduler::port::{End, OutgoingId};
 use nydus_scheduler::protocol::{Frame, HaveMap, Holder, MOST_HOLDERS, Other, PieceRequest, RequestMode, Urgency};
 use nydus_scheduler::{Event, Peer};
 
-use crate::event::{Happening, Job};
+use crate::event::{Job, SimEvent};
 use crate::node::peer;
 use crate::world::{ORIGIN, World, object};
 
 /// The behavior of a malicious member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Lie {
+pub enum Attack {
     /// It changes the bytes that it sends.
     WrongBytes,
     /// It signs hashes of wrong bytes when it has read the registry, and sends those.
@@ -37,87 +37,92 @@ pub enum Lie {
 }
 
 /// All attacks.
-pub const ALL: [Lie; 11] = [
-    Lie::WrongBytes,
-    Lie::FalseAttestation,
-    Lie::FalseMaps,
-    Lie::Referrals,
-    Lie::MadeUp,
-    Lie::Stalls,
-    Lie::Promises,
-    Lie::Drips,
-    Lie::Floods,
-    Lie::HugeFrames,
-    Lie::Busy,
+pub const ALL: [Attack; 11] = [
+    Attack::WrongBytes,
+    Attack::FalseAttestation,
+    Attack::FalseMaps,
+    Attack::Referrals,
+    Attack::MadeUp,
+    Attack::Stalls,
+    Attack::Promises,
+    Attack::Drips,
+    Attack::Floods,
+    Attack::HugeFrames,
+    Attack::Busy,
 ];
 
 impl World<'_> {
     /// Responds to a piece request as an attacker. Returns false if the scheduler should handle it instead.
-    pub(crate) fn lies(&mut self, lie: Lie, id: u64, liar: usize, request: &PieceRequest) -> bool {
-        let Some((asker, outgoing)) = self.calls.get(&id).map(|call| (call.from, call.outgoing)) else { return true };
+    pub(crate) fn attack_response(&mut self, attack: Attack, id: u64, attacker: usize, request: &PieceRequest) -> bool {
+        let Some((requester, outgoing)) = self.calls.get(&id).map(|call| (call.from, call.outgoing)) else {
+            return true;
+        };
         let mask = request.mask;
         let everything = || Frame::Map(HaveMap { have: Pieces::from(0..self.scenario.pieces), ..HaveMap::default() });
-        match lie {
-            Lie::WrongBytes | Lie::FalseAttestation | Lie::Floods => return false,
-            Lie::FalseMaps => {
+        match attack {
+            Attack::WrongBytes | Attack::FalseAttestation | Attack::Floods => return false,
+            Attack::FalseMaps => {
                 let map = everything();
-                self.say(id, map);
-                self.say(id, Frame::Gone { mask });
+                self.send_frame(id, map);
+                self.send_frame(id, Frame::Gone { mask });
                 self.end_call(id, End::Finished);
             }
-            Lie::Referrals => {
+            Attack::Referrals => {
                 let holder = |peer| Holder { peer, have: Mask::ALL, coming: Mask::NONE, backlog: 0 };
                 let made_up = made_up(&mut self.rng);
                 let other = peer(self.rng.usize(..self.nodes.len()));
-                let holders = vec![holder(peer(liar)), holder(other), holder(made_up)];
-                self.say(id, Frame::Refer { mask, holders });
+                let holders = vec![holder(peer(attacker)), holder(other), holder(made_up)];
+                self.send_frame(id, Frame::Refer { mask, holders });
                 self.end_call(id, End::Finished);
             }
-            Lie::MadeUp => {
+            Attack::MadeUp => {
                 let names: Vec<Peer> = (0..4 * MOST_HOLDERS).map(|_| made_up(&mut self.rng)).collect();
                 for peer in &names {
-                    self.tell(self.now, asker, Event::Introduced { outgoing, peer: *peer });
+                    self.notify(self.now, requester, Event::Introduced { outgoing, peer: *peer });
                 }
                 let holder = |peer: &Peer| Holder { peer: *peer, have: Mask::ALL, coming: Mask::NONE, backlog: 0 };
                 let have = Pieces::from(0..self.scenario.pieces);
                 let other = |peer: &Peer| Other { peer: *peer, have: have.clone(), backlog: 0 };
                 let others = names[..MOST_HOLDERS].iter().map(other).collect();
-                self.say(id, Frame::Map(HaveMap { have: have.clone(), others, ..HaveMap::default() }));
+                self.send_frame(id, Frame::Map(HaveMap { have: have.clone(), others, ..HaveMap::default() }));
                 let holders = names[MOST_HOLDERS..2 * MOST_HOLDERS].iter().map(holder).collect();
-                self.say(id, Frame::Refer { mask, holders });
+                self.send_frame(id, Frame::Refer { mask, holders });
                 self.end_call(id, End::Finished);
             }
-            Lie::Stalls => {}
-            Lie::Busy => {
-                self.say(id, Frame::Busy { mask, holders: Vec::new() });
+            Attack::Stalls => {}
+            Attack::Busy => {
+                self.send_frame(id, Frame::Busy { mask, holders: Vec::new() });
                 self.end_call(id, End::Finished);
             }
-            Lie::Promises => {
+            Attack::Promises => {
                 for turn in 0..100 {
                     let frame = Frame::Pending { mask, depth: Some(0), retry_after: 0 };
-                    self.plan(
-                        self.now + self.scenario.half + turn * 100_000,
-                        Happening::Work(asker, Job::Frame { call: id, frame: Box::new(frame) }),
+                    self.schedule(
+                        self.now + self.scenario.latency + turn * 100_000,
+                        SimEvent::Work(requester, Job::Frame { call: id, frame: Box::new(frame) }),
                     );
                 }
             }
-            Lie::Drips => {
+            Attack::Drips => {
                 if let Some(piece) = mask.pieces(request.group).next() {
                     for turn in 0..100_u32 {
-                        let at = self.now + self.scenario.half + u64::from(turn) * 200_000;
-                        self.plan(at, Happening::Work(asker, Job::Drip { call: id, piece, got: (turn + 1) * 100 }));
+                        let at = self.now + self.scenario.latency + u64::from(turn) * 200_000;
+                        self.schedule(
+                            at,
+                            SimEvent::Work(requester, Job::Drip { call: id, piece, got: (turn + 1) * 100 }),
+                        );
                     }
                 }
             }
-            Lie::HugeFrames => self.end_call(id, End::Broken),
+            Attack::HugeFrames => self.end_call(id, End::Broken),
         }
         true
     }
 
-    pub(crate) fn flood(&mut self, liar: usize) {
+    pub(crate) fn flood(&mut self, attacker: usize) {
         for _ in 0..self.nodes.len().min(20) {
             let to = self.rng.usize(..self.nodes.len());
-            if to == liar {
+            if to == attacker {
                 continue;
             }
             let request = PieceRequest {
@@ -137,7 +142,7 @@ impl World<'_> {
             };
             self.next += 1;
             let outgoing = OutgoingId(u64::MAX - self.next);
-            self.call(liar, outgoing, peer(to), request);
+            self.call(attacker, outgoing, peer(to), request);
             self.outcome.messages -= 1;
         }
     }
@@ -152,6 +157,6 @@ fn made_up(rng: &mut fastrand::Rng) -> Peer {
 }
 
 /// Whether the attacker bypasses its scheduler entirely.
-pub(crate) fn silent(lie: Lie) -> bool {
-    !matches!(lie, Lie::WrongBytes | Lie::FalseAttestation)
+pub(crate) fn silent(attack: Attack) -> bool {
+    !matches!(attack, Attack::WrongBytes | Attack::FalseAttestation)
 }

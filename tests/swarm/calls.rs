@@ -6,9 +6,9 @@ use nydus_scheduler::protocol::{Frame, Holder, PieceRequest, Report, RequestMode
 use nydus_scheduler::wire::Message;
 use nydus_scheduler::{Event, Peer};
 
-use crate::attack::{Lie, silent};
+use crate::attack::{Attack, silent};
 use crate::call::Call;
-use crate::event::{Happening, Job};
+use crate::event::{Job, SimEvent};
 use crate::host::Cost;
 use crate::node::peer;
 use crate::stream::{Packet, Part, Source, Stream};
@@ -33,13 +33,13 @@ impl World<'_> {
         };
         *self.outcome.kinds.entry(kind).or_default() += 1;
         let Some(to) = number_of(&to, self.nodes.len()).filter(|to| self.knows(from, *to)) else {
-            if self.scenario.lie == Some(Lie::MadeUp) {
+            if self.scenario.attack == Some(Attack::MadeUp) {
                 // Packets to its claimed address are lost.
                 return;
             }
             // The peer is invented, or the driver has no address for it.
             let event = Event::Ended { outgoing, end: End::Refused };
-            self.tell(self.now + self.scenario.half, from, event);
+            self.notify(self.now + self.scenario.latency, from, event);
             return;
         };
         self.next += 1;
@@ -58,7 +58,7 @@ impl World<'_> {
         self.calls.insert(id, call);
         self.by_exchange.insert((from, outgoing.0), id);
         // A flooding node does not use the daemon's pool.
-        if self.nodes[from].lie == Some(Lie::Floods) || self.nodes[from].pools.entry(to).or_default().admit(id) {
+        if self.nodes[from].attack == Some(Attack::Floods) || self.nodes[from].pools.entry(to).or_default().admit(id) {
             self.connect(id);
         }
     }
@@ -66,14 +66,14 @@ impl World<'_> {
     fn connect(&mut self, id: u64) {
         let Some(call) = self.calls.get(&id) else { return };
         let is_open = self.nodes[call.from].pools.entry(call.to).or_default().take(self.now);
-        self.fly(id, if is_open { 0 } else { HANDSHAKE });
+        self.send_flight(id, if is_open { 0 } else { HANDSHAKE });
     }
 
     /// Sends a packet after which `left` more come before the response; the requester sends the even ones.
-    fn fly(&mut self, id: u64, left: u8) {
+    fn send_flight(&mut self, id: u64, left: u8) {
         let Some(call) = self.calls.get(&id) else { return };
         let (from, to) = if left.is_multiple_of(2) { (call.from, call.to) } else { (call.to, call.from) };
-        self.plan(self.now + self.delay(Some(from), Some(to)), Happening::Flight { call: id, left });
+        self.schedule(self.now + self.delay(Some(from), Some(to)), SimEvent::Flight { call: id, left });
     }
 
     pub(crate) fn flight_arrives(&mut self, id: u64, left: u8) {
@@ -84,10 +84,10 @@ impl World<'_> {
             if refuses || left > 0 {
                 let (after, end) =
                     if refuses { (self.delay(None, Some(from)), End::Refused) } else { (CONNECT_TIMEOUT, End::Broken) };
-                self.plan(self.now + after, Happening::Work(from, Job::Closed { call: id, end }));
+                self.schedule(self.now + after, SimEvent::Work(from, Job::Closed { call: id, end }));
             }
         } else if left == SYN {
-            self.fly(id, left - 1);
+            self.send_flight(id, left - 1);
         } else {
             self.work(if left.is_multiple_of(2) { to } else { from }, Job::Flight { call: id, left });
         }
@@ -99,7 +99,7 @@ impl World<'_> {
             if let Some(&Call { from, outgoing, .. }) = self.calls.get(&id).filter(|_| !left.is_multiple_of(2)) {
                 self.connecting(from, outgoing);
             }
-            return self.fly(id, left - 1);
+            return self.send_flight(id, left - 1);
         }
         let Some(call) = self.calls.get_mut(&id) else { return };
         let Some(request) = call.request.take().map(|request| *request) else { return };
@@ -107,10 +107,10 @@ impl World<'_> {
         self.streams.insert(id, Box::new(Stream::new(Source::Peer(to), from, call.object, self.scenario.segment)));
         self.nodes[to].asked += 1;
         // A request carries the sender's address.
-        self.nodes[to].met.insert(from);
-        let lie = self.nodes[to].lie;
-        match lie {
-            Some(lie) if self.lies(lie, id, to, &request) => {}
+        self.nodes[to].known_peers.insert(from);
+        let attack = self.nodes[to].attack;
+        match attack {
+            Some(attack) if self.attack_response(attack, id, to, &request) => {}
             _ => self.step(to, Event::Requested { from: peer(from), incoming: IncomingId(id), request }),
         }
     }
@@ -142,7 +142,7 @@ impl World<'_> {
         if let Frame::Refer { holders, .. } = &frame {
             self.check_referral(incoming.0, holders);
         }
-        self.say(incoming.0, frame);
+        self.send_frame(incoming.0, frame);
     }
 
     /// Checks for referrals to a node that deleted the object and announced that long enough ago.
@@ -154,12 +154,13 @@ impl World<'_> {
             let there = self.nodes[to].disk.keys().any(|(other, _)| *other == object);
             if deleted.is_some_and(|at| self.now > at + 500_000) && !there && self.nodes[to].alive {
                 let now = self.now;
-                self.outcome.wrong(format!("{now} us: somebody is sent to node {to}, which deleted it and said so"));
+                self.outcome
+                    .violation(format!("{now} us: somebody is sent to node {to}, which deleted it and said so"));
             }
         }
     }
 
-    pub(crate) fn say(&mut self, id: u64, frame: Frame) {
+    pub(crate) fn send_frame(&mut self, id: u64, frame: Frame) {
         let frame = if self.scenario.encode { recode(&frame) } else { frame };
         self.queue(id, Part::Small(Packet::Frame(Box::new(frame))));
     }
@@ -197,7 +198,7 @@ impl World<'_> {
         for peer in self.nodes[by].scheduler.new_in(frame) {
             let Some(other) = number_of(&peer, self.nodes.len()) else { continue };
             if !self.knows(to, other) && self.knows(by, other) {
-                self.nodes[to].met.insert(other);
+                self.nodes[to].known_peers.insert(other);
                 self.step(to, Event::Introduced { outgoing, peer });
             }
         }
@@ -228,7 +229,8 @@ impl World<'_> {
     }
 
     fn release(&mut self, from: usize, to: usize, outgoing: OutgoingId) {
-        let id = self.by_exchange.remove(&(from, outgoing.0)).filter(|_| self.nodes[from].lie != Some(Lie::Floods));
+        let id =
+            self.by_exchange.remove(&(from, outgoing.0)).filter(|_| self.nodes[from].attack != Some(Attack::Floods));
         if let Some(next) = id.and_then(|id| self.nodes[from].pools.entry(to).or_default().release(id)) {
             self.connect(next);
         }
@@ -243,7 +245,7 @@ impl World<'_> {
         if call.request.is_some() {
             self.calls.remove(&id);
         } else if self.reaches(from, to) {
-            self.plan(self.now + self.delay(Some(from), Some(to)), Happening::Work(to, Job::Hung { call: id }));
+            self.schedule(self.now + self.delay(Some(from), Some(to)), SimEvent::Work(to, Job::Hung { call: id }));
         }
         self.release(from, to, outgoing);
     }
@@ -256,7 +258,7 @@ impl World<'_> {
         if call.left {
             self.calls.remove(&id);
         }
-        if was_open && self.nodes[to].lie.is_none_or(|lie| !silent(lie)) {
+        if was_open && self.nodes[to].attack.is_none_or(|attack| !silent(attack)) {
             self.step(to, Event::Disconnected { incoming: IncomingId(id) });
         }
     }
@@ -271,9 +273,9 @@ impl World<'_> {
         let arrives = begin + there + if pool.take(begin) { 0 } else { u64::from(HANDSHAKE / 2) * (there + back) };
         pool.reported = arrives + back;
         pool.put(arrives + back);
-        if self.nodes[to].lie.is_none_or(|lie| !silent(lie)) {
+        if self.nodes[to].attack.is_none_or(|attack| !silent(attack)) {
             let report = if self.scenario.encode { recode(&report) } else { report };
-            self.tell(arrives, to, Event::Reported { from: peer(from), report });
+            self.notify(arrives, to, Event::Reported { from: peer(from), report });
         }
     }
 }

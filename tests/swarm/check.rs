@@ -6,20 +6,27 @@ use nydus_scheduler::grid::group_of;
 use nydus_scheduler::port::Misbehavior;
 use nydus_scheduler::{Object, Peer};
 
-use crate::attack::Lie;
+use crate::attack::Attack;
 use crate::node::number;
 use crate::world::World;
 
 impl World<'_> {
-    pub(crate) fn blamed(&mut self, by: usize, peer: Peer, misbehavior: Misbehavior, object: Object, piece: u32) {
+    pub(crate) fn check_quarantine(
+        &mut self,
+        by: usize,
+        peer: Peer,
+        misbehavior: Misbehavior,
+        object: Object,
+        piece: u32,
+    ) {
         let culprit = number(&peer);
-        let guilty = matches!(self.nodes[culprit].lie, Some(Lie::WrongBytes | Lie::FalseAttestation));
+        let guilty = matches!(self.nodes[culprit].attack, Some(Attack::WrongBytes | Attack::FalseAttestation));
         // Accusations by nodes that sign false attestations prove nothing.
-        if !guilty && self.nodes[by].lie != Some(Lie::FalseAttestation) {
+        if !guilty && self.nodes[by].attack != Some(Attack::FalseAttestation) {
             let what = format!(
                 "node {by} put honest node {culprit} in quarantine for {misbehavior:?}, {object:?} piece {piece}"
             );
-            self.outcome.wrong(what);
+            self.outcome.violation(what);
         }
     }
 
@@ -31,7 +38,7 @@ impl World<'_> {
         let open = open && self.nodes[call.from].scheduler.expects(call.outgoing, piece);
         let asked = &self.nodes[call.to];
         let has = asked.disk.contains_key(&(object, piece)) || asked.coming.contains_key(&(object, piece));
-        (open && !has && asked.lie.is_none()).then_some(call.to)
+        (open && !has && asked.attack.is_none()).then_some(call.to)
     }
 
     /// Checks whether a promise put its receiver on a wait cycle. No other promise can have closed one.
@@ -51,16 +58,16 @@ impl World<'_> {
             next.extend(to.iter().copied());
             edges.insert(node, to);
         }
-        if let Some(node) = circle(&edges) {
+        if let Some(node) = find_cycle(&edges) {
             let (now, group) = (self.now, group_of(piece));
             let what = format!("{now} us: a circle of waits for piece {piece} (group {group}) through node {node}");
-            self.outcome.wrong(format!("{what}: {edges:?}"));
+            self.outcome.violation(format!("{what}: {edges:?}"));
         }
     }
 }
 
 /// Returns a node on a cycle of these edges, if there is one.
-pub fn circle(edges: &BTreeMap<usize, Vec<usize>>) -> Option<usize> {
+pub fn find_cycle(edges: &BTreeMap<usize, Vec<usize>>) -> Option<usize> {
     let mut done = BTreeSet::new();
     for start in edges.keys() {
         let mut path = vec![(*start, 0)];

@@ -6,7 +6,7 @@ use nydus_scheduler::protocol::Frame;
 
 /// A scheduled event.
 #[derive(Debug)]
-pub(crate) enum Happening {
+pub(crate) enum SimEvent {
     /// A node's timer expires.
     Alarm(usize),
     /// A job is queued for a node.
@@ -78,23 +78,23 @@ pub(crate) struct Segment {
 }
 
 #[derive(Debug)]
-pub(crate) struct Planned(pub(crate) u64, pub(crate) u64, pub(crate) Happening);
+pub(crate) struct Scheduled(pub(crate) u64, pub(crate) u64, pub(crate) SimEvent);
 
-impl PartialEq for Planned {
+impl PartialEq for Scheduled {
     fn eq(&self, other: &Self) -> bool {
         (self.0, self.1) == (other.0, other.1)
     }
 }
 
-impl Eq for Planned {}
+impl Eq for Scheduled {}
 
-impl PartialOrd for Planned {
+impl PartialOrd for Scheduled {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Planned {
+impl Ord for Scheduled {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         (self.0, self.1).cmp(&(other.0, other.1))
     }

@@ -8,9 +8,9 @@ use nydus_scheduler::port::{End, ReadEnd, RegistryReadId};
 
 use crate::call::Call;
 use crate::calls::WRITE_TIMEOUT;
-use crate::event::{Happening, Job};
+use crate::event::{Job, SimEvent};
 use crate::node::{Node, number, peer};
-use crate::registry::Mood;
+use crate::registry::RegistryMode;
 use crate::scenario::Fault;
 use crate::world::{World, object};
 
@@ -19,7 +19,7 @@ impl World<'_> {
         let (_, fault) = &self.scenario.faults[at];
         match fault {
             Fault::Kill { nodes, homes } => self.kill(*nodes, *homes),
-            Fault::Nap { nodes, length } => {
+            Fault::Pause { nodes, length } => {
                 let mut awake: Vec<usize> =
                     (0..self.nodes.len()).filter(|number| self.nodes[*number].asleep <= self.now).collect();
                 self.rng.shuffle(&mut awake);
@@ -31,14 +31,14 @@ impl World<'_> {
                 for number in 0..self.nodes.len() {
                     self.nodes[number].side = u8::from((number as f64) < *share * self.nodes.len() as f64);
                 }
-                self.outcome.again += self.on_one_side_only();
+                self.outcome.unavoidable += self.on_one_side_only();
                 self.break_cut();
             }
             Fault::Heal => self.nodes.iter_mut().for_each(|node| node.side = 0),
-            Fault::Notice => self.look_around(false),
-            Fault::Registry(mood) => {
-                self.registry.mood = *mood;
-                if *mood == Mood::Down {
+            Fault::UpdateViews => self.update_views(false),
+            Fault::Registry(registry_mode) => {
+                self.registry.mode = *registry_mode;
+                if *registry_mode == RegistryMode::Down {
                     self.break_readings();
                 }
             }
@@ -69,7 +69,7 @@ impl World<'_> {
     fn count_as_lost(&mut self, with: impl Fn(usize) -> bool) {
         let awake = |number: usize| self.nodes[number].asleep <= self.now;
         let (before, after) = (self.there(awake), self.there(|number| awake(number) && !with(number)));
-        self.outcome.again += before.iter().zip(&after).map(|(before, after)| before - after).sum::<u64>();
+        self.outcome.unavoidable += before.iter().zip(&after).map(|(before, after)| before - after).sum::<u64>();
     }
 
     /// Returns the additional bytes that the two sides of a partition must read because they cannot share.
@@ -81,51 +81,51 @@ impl World<'_> {
 
     fn evict(&mut self, number: usize) {
         for name in 0..self.scenario.objects {
-            self.tell(self.now, number, Event::Evict { object: object(name) });
+            self.notify(self.now, number, Event::Evict { object: object(name) });
         }
     }
 
     /// Kills `count` nodes; with `homes`, half of them are home nodes of the object.
     pub(crate) fn kill(&mut self, count: usize, homes: bool) {
-        let mut doomed = BTreeSet::new();
+        let mut victims = BTreeSet::new();
         if homes {
             let groups = self.scenario.pieces.div_ceil(GROUP);
             let mut all: Vec<usize> = (0..groups)
                 .filter_map(|group| self.view.homes(&peer(0), &object(0), group).all.first().map(number))
                 .collect();
             self.rng.shuffle(&mut all);
-            doomed.extend(all.into_iter().filter(|number| self.nodes[*number].alive).take(count.div_ceil(2)));
+            victims.extend(all.into_iter().filter(|number| self.nodes[*number].alive).take(count.div_ceil(2)));
         }
-        while doomed.len() < count {
+        while victims.len() < count {
             let number = self.rng.usize(..self.nodes.len());
             if self.nodes[number].alive {
-                doomed.insert(number);
+                victims.insert(number);
             }
         }
-        self.count_as_lost(|number| doomed.contains(&number));
-        for number in doomed {
+        self.count_as_lost(|number| victims.contains(&number));
+        for number in victims {
             let node = &mut self.nodes[number];
             node.alive = false;
             node.silent = number % 2 == 0;
-            if node.done.is_none() && node.lie.is_none() {
+            if node.done.is_none() && node.attack.is_none() {
                 self.unfinished -= 1;
             }
             let silent = node.silent;
-            let hurt: Vec<u64> = self
+            let affected: Vec<u64> = self
                 .calls
                 .iter()
                 .filter(|(_, call)| call.to == number || call.from == number)
                 .map(|(id, _)| *id)
                 .collect();
-            for id in hurt {
+            for id in affected {
                 let Call { from, to, .. } = self.calls[&id];
                 if from == number {
                     self.calls.entry(id).and_modify(|call| call.left = true);
-                    let after = if silent { WRITE_TIMEOUT } else { self.scenario.half };
-                    self.plan(self.now + after, Happening::Work(to, Job::Hung { call: id }));
+                    let after = if silent { WRITE_TIMEOUT } else { self.scenario.latency };
+                    self.schedule(self.now + after, SimEvent::Work(to, Job::Hung { call: id }));
                 } else if self.streams.remove(&id).is_some() && !silent {
                     let reset = Job::Closed { call: id, end: End::Broken };
-                    self.plan(self.now + self.delay(None, Some(from)), Happening::Work(from, reset));
+                    self.schedule(self.now + self.delay(None, Some(from)), SimEvent::Work(from, reset));
                 }
             }
             for stream in std::mem::take(&mut self.nodes[number].readings).into_values() {
@@ -137,10 +137,10 @@ impl World<'_> {
     /// Calls across a partition go silent; the serving node notices later.
     pub(crate) fn break_cut(&mut self) {
         let across = |call: &Call| self.nodes[call.from].side != self.nodes[call.to].side;
-        let hurt: Vec<_> =
+        let affected: Vec<_> =
             self.calls.iter().filter(|(_, call)| across(call)).map(|(id, call)| (*id, call.to)).collect();
-        for (call, to) in hurt {
-            self.plan(self.now + WRITE_TIMEOUT, Happening::Work(to, Job::Hung { call }));
+        for (call, to) in affected {
+            self.schedule(self.now + WRITE_TIMEOUT, SimEvent::Work(to, Job::Hung { call }));
         }
     }
 
@@ -149,7 +149,7 @@ impl World<'_> {
             for (reading, stream) in std::mem::take(&mut self.nodes[number].readings) {
                 self.streams.remove(&stream);
                 let event = Event::ReadEnded { reading: RegistryReadId(reading), end: ReadEnd::Failed };
-                self.tell(self.now + self.scenario.half, number, event);
+                self.notify(self.now + self.scenario.latency, number, event);
             }
         }
     }

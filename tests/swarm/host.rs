@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use crate::event::{Happening, Job};
+use crate::event::{Job, SimEvent};
 use crate::world::World;
 
 /// Microseconds for which a process keeps its core while others wait.
@@ -70,7 +70,7 @@ impl World<'_> {
             return;
         }
         if self.nodes[node].asleep > self.now {
-            return self.plan(self.nodes[node].asleep, Happening::Work(node, job));
+            return self.schedule(self.nodes[node].asleep, SimEvent::Work(node, job));
         }
         let Some(cores) = &mut self.cores else { return self.run_job(node, job) };
         if cores.jobs[node].is_none() {
@@ -92,7 +92,7 @@ impl World<'_> {
             && let Some(process) = cores.runnable.pop_front()
         {
             cores.idle -= 1;
-            self.plan(self.now, Happening::Run { process, until: self.now + SLICE });
+            self.schedule(self.now, SimEvent::Run { process, until: self.now + SLICE });
         }
     }
 
@@ -101,7 +101,7 @@ impl World<'_> {
         let Some(cores) = &mut self.cores else { return };
         let has_time = self.now < until;
         match cores.jobs.get_mut(process) {
-            None if has_time => return self.plan(until, Happening::Run { process, until }),
+            None if has_time => return self.schedule(until, SimEvent::Run { process, until }),
             Some(Some(jobs)) if has_time && !jobs.is_empty() => {
                 let job = jobs.pop_front().expect("it is not empty");
                 cores.spent = 0;
@@ -109,7 +109,7 @@ impl World<'_> {
                     self.run_job(process, job);
                 }
                 let spent = self.cores.as_ref().map_or(0, |cores| cores.spent);
-                return self.plan(self.now + spent, Happening::Run { process, until });
+                return self.schedule(self.now + spent, SimEvent::Run { process, until });
             }
             Some(jobs) if jobs.as_ref().is_none_or(VecDeque::is_empty) => *jobs = None,
             _ => cores.runnable.push_back(process),

@@ -29,8 +29,8 @@ mod stream;
 mod streams;
 pub mod world;
 
-pub use check::circle;
-pub use limits::Bar;
-pub use livelock::Standstill;
+pub use check::find_cycle;
+pub use limits::Limits;
+pub use livelock::LivelockDetector;
 pub use outcome::Outcome;
 pub use scenario::{Fault, Scenario};

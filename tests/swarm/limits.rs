@@ -1,11 +1,11 @@
 //! Cost limits per scenario: those of the fault-free crowd, raised where a fault costs more.
 
-use crate::attack::Lie;
+use crate::attack::Attack;
 use crate::{Outcome, Scenario};
 
 /// The cost limits of a run.
 #[derive(Debug, Clone, Copy)]
-pub struct Bar {
+pub struct Limits {
     /// Registry egress as a multiple of the requested bytes, excluding re-reads of bytes that no reachable node held.
     pub egress: f64,
     /// Seconds of the slowest node, from its own start.
@@ -21,13 +21,13 @@ pub struct Bar {
 }
 
 /// The limits without faults.
-pub const CROWD: Bar =
-    Bar { egress: 1.01, seconds: 2.2, messages: 3.0, stall: 1.0, urgent: f64::MAX, crossings: f64::MAX };
+pub const CROWD: Limits =
+    Limits { egress: 1.01, seconds: 2.2, messages: 3.0, stall: 1.0, urgent: f64::MAX, crossings: f64::MAX };
 
 /// Seconds without a byte on the slowest links, where later pieces overtake the next one.
-const LONGEST_PAUSE: f64 = 15.0;
+const MAX_PAUSE: f64 = 15.0;
 
-impl Bar {
+impl Limits {
     /// Returns the limits of a scenario.
     pub fn of(scenario: &Scenario) -> Self {
         let few = scenario.nodes < 100;
@@ -57,13 +57,9 @@ impl Bar {
             // The slow node itself needs 17 s for 100 MiB, and is the home of some of it.
             "slow nodes" => Self { egress: 1.10, seconds: 20.0, messages: 5.0, stall: 6.0, ..CROWD },
             // A third of a second for each round trip.
-            "long distances" => Self {
-                egress: 1.05,
-                seconds: if few { 25.0 } else { 35.0 },
-                messages: 12.0,
-                stall: LONGEST_PAUSE,
-                ..CROWD
-            },
+            "long distances" => {
+                Self { egress: 1.05, seconds: if few { 25.0 } else { 35.0 }, messages: 12.0, stall: MAX_PAUSE, ..CROWD }
+            }
             "slow registry" => Self { seconds: 5.0, messages: 4.0, stall: 1.5, ..CROWD },
             "429" => Self { egress: 1.02, seconds: 5.5, messages: 4.0, stall: 3.5, ..CROWD },
             // The outage lasts two seconds, and bytes in flight are lost.
@@ -98,18 +94,20 @@ impl Bar {
                 stall: if few { 5.0 } else { 9.0 },
                 ..CROWD
             },
-            _ => match scenario.lie {
-                Some(Lie::WrongBytes) => Self { egress: 1.3, messages: 4.0, ..CROWD },
+            _ => match scenario.attack {
+                Some(Attack::WrongBytes) => Self { egress: 1.3, messages: 4.0, ..CROWD },
                 // Every reader has to detect the false signer, which costs each a few pieces.
-                Some(Lie::FalseAttestation) => Self { egress: (2.0 + 0.02 * scenario.nodes as f64).min(6.5), ..CROWD },
+                Some(Attack::FalseAttestation) => {
+                    Self { egress: (2.0 + 0.02 * scenario.nodes as f64).min(6.5), ..CROWD }
+                }
                 // Each invented peer costs one unanswered request, until the attacker's referrals are ignored.
-                Some(Lie::MadeUp) => Self { egress: 1.15, seconds: 3.5, stall: 2.0, ..CROWD },
-                Some(Lie::Stalls) => Self { egress: 1.15, seconds: 2.6, stall: 1.5, ..CROWD },
+                Some(Attack::MadeUp) => Self { egress: 1.15, seconds: 3.5, stall: 2.0, ..CROWD },
+                Some(Attack::Stalls) => Self { egress: 1.15, seconds: 2.6, stall: 1.5, ..CROWD },
                 // A reader can hit the attacker in two consecutive windows.
-                Some(Lie::Promises) => Self { egress: 1.15, seconds: 13.0, messages: 6.5, stall: 6.6, ..CROWD },
-                Some(Lie::Drips) => Self { egress: 1.15, seconds: 9.0, messages: 5.0, stall: 6.0, ..CROWD },
-                Some(Lie::Busy) => Self { egress: 1.3, seconds: 9.0, messages: 8.0, stall: 6.0, ..CROWD },
-                Some(Lie::Floods) => Self { egress: 1.15, seconds: 5.0, messages: 5.0, stall: 1.5, ..CROWD },
+                Some(Attack::Promises) => Self { egress: 1.15, seconds: 13.0, messages: 6.5, stall: 6.6, ..CROWD },
+                Some(Attack::Drips) => Self { egress: 1.15, seconds: 9.0, messages: 5.0, stall: 6.0, ..CROWD },
+                Some(Attack::Busy) => Self { egress: 1.3, seconds: 9.0, messages: 8.0, stall: 6.0, ..CROWD },
+                Some(Attack::Floods) => Self { egress: 1.15, seconds: 5.0, messages: 5.0, stall: 1.5, ..CROWD },
                 Some(_) => Self { egress: 1.3, messages: 4.0, ..CROWD },
                 None => CROWD,
             },
@@ -128,11 +126,11 @@ impl Bar {
         let seconds =
             (if scenario.faults.is_empty() { 2.5 } else { 4.0 } * link).max(0.2 * (scenario.nodes + 2 * busy) as f64);
         let crossings = if scenario.nodes >= 16 { 1.25 } else { f64::MAX };
-        Self { egress, seconds, messages: 15.0, stall: LONGEST_PAUSE, crossings, ..CROWD }
+        Self { egress, seconds, messages: 15.0, stall: MAX_PAUSE, crossings, ..CROWD }
     }
 
     /// Describes the limits that a run exceeded.
-    pub fn over(&self, outcome: &Outcome) -> Vec<String> {
+    pub fn exceeded(&self, outcome: &Outcome) -> Vec<String> {
         [
             ("times the bytes from the registry", 1.0 + outcome.egress_ratio() - outcome.least_egress(), self.egress),
             ("s until the slowest was done", outcome.slowest_seconds(), self.seconds),
@@ -142,8 +140,8 @@ impl Bar {
             ("times the bytes between zones", outcome.crossings(), self.crossings),
         ]
         .into_iter()
-        .filter(|(_, was, most)| was > most)
-        .map(|(what, was, most)| format!("{was:.3} {what}, at most {most}"))
+        .filter(|(_, value, max)| value > max)
+        .map(|(what, value, max)| format!("{value:.3} {what}, at most {max}"))
         .collect()
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 /// Counts the events of one instant.
 #[derive(Debug, Default)]
-pub struct Standstill {
+pub struct LivelockDetector {
     at: u64,
     events: u64,
     /// Counts of the sampled events, by description.
@@ -12,11 +12,11 @@ pub struct Standstill {
 }
 
 /// Events sampled beyond the limit.
-const LOOKED_AT: u64 = 1000;
+const SAMPLE_SIZE: u64 = 1000;
 
-impl Standstill {
+impl LivelockDetector {
     /// Maximum events per node and instant: a simultaneous start causes a few dozen each.
-    pub const MOST: u64 = 1000;
+    pub const MAX_EVENTS: u64 = 1000;
 
     /// Counts an event, named by `what`; describes the loop if this instant has too many.
     pub fn note(&mut self, now: u64, nodes: usize, what: impl FnOnce() -> String) -> Option<String> {
@@ -24,9 +24,9 @@ impl Standstill {
             *self = Self { at: now, ..Self::default() };
         }
         self.events += 1;
-        let beyond = self.events.checked_sub(Self::MOST * nodes.max(1) as u64)?;
+        let beyond = self.events.checked_sub(Self::MAX_EVENTS * nodes.max(1) as u64)?;
         *self.seen.entry(what()).or_default() += 1;
-        (beyond >= LOOKED_AT).then(|| {
+        (beyond >= SAMPLE_SIZE).then(|| {
             let mut seen: Vec<(&u64, &String)> = self.seen.iter().map(|(what, count)| (count, what)).collect();
             seen.sort_unstable_by(|a, b| b.cmp(a));
             let often = seen.iter().take(3).map(|(count, what)| format!("{count} times {what}")).collect::<Vec<_>>();

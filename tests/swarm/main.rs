@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Parser;
-use nydus_swarm::{Bar, Outcome, Scenario};
+use nydus_swarm::{Limits, Outcome, Scenario};
 
 /// Simulates a P2P cluster.
 #[derive(Debug, Parser)]
@@ -76,7 +76,7 @@ fn main() -> ExitCode {
                 outcome.busiest,
                 outcome.requests,
                 outcome.refused,
-                outcome.most_given >> 20,
+                outcome.max_uploaded >> 20,
                 outcome.causes,
                 outcome.events,
                 begin.elapsed()
@@ -90,11 +90,11 @@ fn main() -> ExitCode {
             if scenario.urgent > 0 {
                 println!("  what was waited for was there after {:.2} s", outcome.urgent as f64 / 1e6);
             }
-            let over = Bar::of(&scenario).over(&outcome);
-            for wrong in outcome.wrongs.iter().chain(&over) {
-                println!("  WRONG: {wrong}");
+            let exceeded = Limits::of(&scenario).exceeded(&outcome);
+            for violation in outcome.violations.iter().chain(&exceeded) {
+                println!("  WRONG: {violation}");
             }
-            bad += outcome.wrongs.len() + over.len();
+            bad += outcome.violations.len() + exceeded.len();
         }
     }
     if bad > 0 { ExitCode::FAILURE } else { ExitCode::SUCCESS }
@@ -110,15 +110,15 @@ fn plot(path: &Path, largest: usize, seeds: u64) -> ExitCode {
         // The largest crowds take minutes and gigabytes.
         let seeds = if nodes > 1000 { 1 } else { seeds };
         let outcomes: Vec<_> = (0..seeds).map(|seed| scenario.run(seed)).collect();
-        let most = |figure: fn(&Outcome) -> f64| outcomes.iter().map(figure).fold(0.0, f64::max);
-        let (median, slowest) = (most(|outcome| outcome.median as f64 / 1e6), most(Outcome::slowest_seconds));
+        let worst = |figure: fn(&Outcome) -> f64| outcomes.iter().map(figure).fold(0.0, f64::max);
+        let (median, slowest) = (worst(|outcome| outcome.median as f64 / 1e6), worst(Outcome::slowest_seconds));
         println!(
             "| {nodes} | {:.3}x | {} | {slowest:.2} s | {:.1} s | {:.1} | {} |",
-            most(Outcome::egress_ratio),
-            most(|outcome| outcome.requests as f64),
-            most(|outcome| outcome.last as f64 / 1e6),
-            most(Outcome::messages_per_piece),
-            most(|outcome| outcome.busiest as f64),
+            worst(Outcome::egress_ratio),
+            worst(|outcome| outcome.requests as f64),
+            worst(|outcome| outcome.last as f64 / 1e6),
+            worst(Outcome::messages_per_piece),
+            worst(|outcome| outcome.busiest as f64),
         );
         points.push((nodes, median, slowest));
     }

@@ -12,7 +12,7 @@ const LATENCY: u64 = 50_000;
 
 /// One direction of a link.
 #[derive(Debug, Clone, Copy)]
-pub struct Line {
+pub struct Link {
     /// Bytes per second.
     pub rate: u64,
     /// When the queue is empty. A time in the past represents accumulated tokens.
@@ -21,7 +21,7 @@ pub struct Line {
     pub carried: u64,
 }
 
-impl Line {
+impl Link {
     /// Returns an idle link.
     pub fn new(rate: u64) -> Self {
         Self { rate, free: 0, carried: 0 }

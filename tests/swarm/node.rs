@@ -6,7 +6,7 @@ use nydus_scheduler::grid::PIECE;
 use nydus_scheduler::protocol::{PieceAttestation, Sum};
 use nydus_scheduler::{Peer, Scheduler};
 
-use crate::attack::Lie;
+use crate::attack::Attack;
 use crate::pool::Pool;
 use crate::reader::BlobReader;
 
@@ -66,13 +66,13 @@ pub struct Node {
     /// Its side of a partition.
     pub side: u8,
     /// Its attack, if it is malicious.
-    pub lie: Option<Lie>,
+    pub attack: Option<Attack>,
     /// Whether its disk is full.
     pub full: bool,
     /// When its view was created.
     pub viewed: u64,
     /// Peers known from outside its view.
-    pub met: BTreeSet<usize>,
+    pub known_peers: BTreeSet<usize>,
     /// When its reader started.
     pub began: Option<u64>,
     /// When its reader finished.
@@ -82,7 +82,7 @@ pub struct Node {
     /// Its unfinished readers, by object.
     pub readers: BTreeMap<u32, BlobReader>,
     /// Whether the registry accepts its reader's token.
-    pub right: bool,
+    pub authorized: bool,
     /// The time of its next tick.
     pub tick: u64,
     /// Piece requests received.
@@ -107,15 +107,15 @@ impl Node {
             silent: false,
             asleep: 0,
             side: 0,
-            lie: None,
+            attack: None,
             full: false,
             viewed: 0,
-            met: BTreeSet::new(),
+            known_peers: BTreeSet::new(),
             began: None,
             done: None,
             progress: 0,
             readers: BTreeMap::new(),
-            right: true,
+            authorized: true,
             tick: u64::MAX,
             asked: 0,
             unlinked: BTreeMap::new(),

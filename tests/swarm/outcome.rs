@@ -15,7 +15,7 @@ pub struct Outcome {
     /// Bytes that left the registry.
     pub egress: u64,
     /// Unavoidable repeated egress: bytes lost with their holders, or missing on one side of a partition.
-    pub again: u64,
+    pub unavoidable: u64,
     /// Data requests that the registry received.
     pub requests: u64,
     /// Requests that the registry rejected.
@@ -35,7 +35,7 @@ pub struct Outcome {
     /// Piece requests received by the busiest node.
     pub busiest: u64,
     /// Bytes sent by the top uploader.
-    pub most_given: u64,
+    pub max_uploaded: u64,
     /// Bytes of pieces that went from one zone to another.
     pub between_zones: u64,
     /// Pieces that the registry began to send, by cause.
@@ -47,7 +47,7 @@ pub struct Outcome {
     /// Microseconds from the slowest node's start until it had its demand reads, if other objects are prefetched.
     pub urgent: u64,
     /// Invariant violations. Empty in a good run.
-    pub wrongs: Vec<String>,
+    pub violations: Vec<String>,
     /// A hash of all events; equal for equal seeds.
     pub fingerprint: u64,
     /// The schedulers' events and commands, if the scenario enables tracing.
@@ -64,7 +64,7 @@ impl Outcome {
 
     /// Returns the lowest possible [`Self::egress_ratio`].
     pub fn least_egress(&self) -> f64 {
-        (self.wanted + self.again) as f64 / self.wanted.max(1) as f64
+        (self.wanted + self.unavoidable) as f64 / self.wanted.max(1) as f64
     }
 
     /// Returns the bytes between zones as a multiple of the requested bytes.
@@ -83,9 +83,9 @@ impl Outcome {
     }
 
     /// Records a violation; the first few are enough.
-    pub fn wrong(&mut self, what: String) {
-        if self.wrongs.len() < 8 {
-            self.wrongs.push(what);
+    pub fn violation(&mut self, what: String) {
+        if self.violations.len() < 8 {
+            self.violations.push(what);
         }
     }
 }

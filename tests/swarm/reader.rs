@@ -8,8 +8,8 @@ use nydus_scheduler::port::{Caller, Order, OutgoingId, Reader, ReaderId};
 use nydus_scheduler::protocol::Urgency;
 use nydus_scheduler::{Event, LONGEST_READ, Object};
 
-use crate::attack::{Lie, silent};
-use crate::event::{Happening, Job};
+use crate::attack::{Attack, silent};
+use crate::event::{Job, SimEvent};
 use crate::node::sum;
 use crate::world::{ORIGIN, World, object, object_number};
 
@@ -52,12 +52,12 @@ impl World<'_> {
             self.nodes[number].viewed = self.viewed;
             self.step(number, Event::View(view));
         }
-        if self.nodes[number].lie == Some(Lie::Floods) {
+        if self.nodes[number].attack == Some(Attack::Floods) {
             self.flood(number);
-            self.plan(now + 100_000, Happening::Work(number, Job::Begin));
+            self.schedule(now + 100_000, SimEvent::Work(number, Job::Begin));
             return;
         }
-        if self.nodes[number].lie.is_some_and(silent) {
+        if self.nodes[number].attack.is_some_and(silent) {
             return;
         }
         self.nodes[number].readers = (0..scenario.objects).map(|name| (name, BlobReader::default())).collect();
@@ -115,13 +115,13 @@ impl World<'_> {
     }
 
     pub(crate) fn granted(&mut self, number: usize, want: ReaderId) {
-        if !self.nodes[number].right {
-            self.outcome.wrong(format!("node {number} gives its reader what that has no right to"));
+        if !self.nodes[number].authorized {
+            self.outcome.violation(format!("node {number} gives its reader what that has no right to"));
         }
         let name = (want.0 >> 32) as u32;
         if self.nodes[number].readers.get_mut(&name).is_some_and(|reader| !std::mem::replace(&mut reader.granted, true))
         {
-            self.plan(self.now, Happening::Work(number, Job::Advance(name)));
+            self.schedule(self.now, SimEvent::Work(number, Job::Advance(name)));
         }
     }
 
@@ -130,23 +130,23 @@ impl World<'_> {
         let node = &mut self.nodes[number];
         if let Some(outgoing) = from {
             let Some(arrived) = node.arrived.remove(&(outgoing.0, piece)) else {
-                self.outcome.wrong(format!("node {number} keeps piece {piece} that never arrived"));
+                self.outcome.violation(format!("node {number} keeps piece {piece} that never arrived"));
                 return;
             };
             if sum(arrived.taint) != arrived.attestation.sum {
-                self.outcome.wrong(format!("node {number} keeps piece {piece} although its hash does not match"));
+                self.outcome.violation(format!("node {number} keeps piece {piece} although its hash does not match"));
             }
             node.disk.insert((object, piece), arrived);
         }
         self.outcome.pieces += 1;
         if node.full {
             // It is passed on from memory for a while.
-            self.tell(now + 500_000, number, Event::Lost { object: crate::world::object(object), piece });
+            self.notify(now + 500_000, number, Event::Lost { object: crate::world::object(object), piece });
         }
         self.unblock(number, (object, piece));
         if self.nodes[number].readers.get(&object).is_some_and(|reader| reader.wants(piece)) {
             self.receive(number, object, piece);
-            self.plan(now, Happening::Work(number, Job::Advance(object)));
+            self.schedule(now, SimEvent::Work(number, Job::Advance(object)));
         }
     }
 
@@ -155,8 +155,8 @@ impl World<'_> {
         let node = &mut self.nodes[number];
         let Some((stored, reader)) = node.disk.get(&(name, piece)).zip(node.readers.get_mut(&name)) else { return };
         // The reader rejects it on a digest mismatch; an attacker's reader accepts its own node's corruption.
-        if stored.taint > 0 && self.scenario.verify && node.lie.is_none() {
-            self.tell(
+        if stored.taint > 0 && self.scenario.verify && node.attack.is_none() {
+            self.notify(
                 self.now,
                 number,
                 Event::Corrupt { object: object(name), pieces: Pieces::from(piece..piece + 1) },
@@ -219,7 +219,7 @@ impl World<'_> {
     }
 
     /// Verifies a complete blob against its digest.
-    pub(crate) fn whole(&mut self, number: usize, object: Object) {
+    pub(crate) fn verify_blob(&mut self, number: usize, object: Object) {
         let name = object_number(&object);
         let bad = self.nodes[number].disk.range((name, 0)..(name + 1, 0)).any(|(_, stored)| stored.taint > 0);
         let event = if bad {
@@ -227,7 +227,7 @@ impl World<'_> {
         } else {
             Event::Verified { object }
         };
-        self.tell(self.now + 1000, number, event);
+        self.notify(self.now + 1000, number, event);
     }
 
     pub(crate) fn finish_reader(&mut self, number: usize) {
@@ -236,12 +236,12 @@ impl World<'_> {
             return;
         }
         node.done = Some(self.now);
-        if node.lie.is_none() {
+        if node.attack.is_none() {
             self.unfinished -= 1;
         }
         for BlobReader { wants, ahead, .. } in std::mem::take(&mut node.readers).into_values() {
             for want in wants.into_iter().map(|(want, _)| want).chain(ahead.into_iter().map(|(want, _)| want)) {
-                self.tell(self.now, number, Event::Unwant { want });
+                self.notify(self.now, number, Event::Unwant { want });
             }
         }
     }

@@ -7,11 +7,11 @@ use nydus_scheduler::grid::PIECE;
 use nydus_scheduler::port::{Credential, End, ReadEnd, ReadRequest, RegistryReadId};
 use nydus_scheduler::protocol::PieceAttestation;
 
-use crate::attack::Lie;
-use crate::event::Happening;
+use crate::attack::Attack;
+use crate::event::SimEvent;
 use crate::host::Cost;
 use crate::node::{Stored, peer, sum};
-use crate::registry::Mood;
+use crate::registry::RegistryMode;
 use crate::stream::{Packet, Part, Source, Stream};
 use crate::world::{World, object_number};
 
@@ -27,17 +27,20 @@ impl World<'_> {
         self.registry.requests += 1;
         let there = self.nodes[node].coming.get(&(object, first)).copied().unwrap_or(0);
         if offset > there {
-            self.outcome.wrong(format!("node {node} goes on with piece {first} at {offset}, and has {there} of it"));
+            self.outcome
+                .violation(format!("node {node} goes on with piece {first} at {offset}, and has {there} of it"));
         }
-        let end = match (self.registry.mood, credential) {
-            (Mood::Down, _) => Some(ReadEnd::Failed),
-            (Mood::Strict, Credential::Own) => Some(ReadEnd::Denied),
-            (Mood::Strict, Credential::Caller(_)) if !self.nodes[node].right => Some(ReadEnd::Denied),
-            _ if self.registry.too_many(self.now) => Some(ReadEnd::RateLimited(Duration::from_secs(1))),
+        let end = match (self.registry.mode, credential) {
+            (RegistryMode::Down, _) => Some(ReadEnd::Failed),
+            (RegistryMode::RequiresToken, Credential::Own) => Some(ReadEnd::Denied),
+            (RegistryMode::RequiresToken, Credential::Caller(_)) if !self.nodes[node].authorized => {
+                Some(ReadEnd::Denied)
+            }
+            _ if self.registry.is_rate_limited(self.now) => Some(ReadEnd::RateLimited(Duration::from_secs(1))),
             _ => None,
         };
         if let Some(end) = end {
-            return self.tell(self.now + self.registry_round_trip(node), node, Event::ReadEnded { reading, end });
+            return self.notify(self.now + self.registry_round_trip(node), node, Event::ReadEnded { reading, end });
         }
         let mut stream = Stream::new(Source::Registry(reading.0), node, object, self.scenario.segment);
         let pieces = pieces.map(|piece| Part::Piece { piece, offset: if piece == first { offset } else { 0 } });
@@ -45,7 +48,7 @@ impl World<'_> {
         self.next += 1;
         self.streams.insert(self.next, Box::new(stream));
         self.nodes[node].readings.insert(reading.0, self.next);
-        self.plan(self.now + self.delay(Some(node), None) + self.registry.latency, Happening::Open(self.next));
+        self.schedule(self.now + self.delay(Some(node), None) + self.registry.latency, SimEvent::Open(self.next));
     }
 
     pub(crate) fn stop_read(&mut self, node: usize, reading: u64) {
@@ -61,7 +64,7 @@ impl World<'_> {
             self.step(node, Event::ReadBytes { reading, piece, got: u32::try_from(got).unwrap_or(u32::MAX) });
         }
         if got == PIECE {
-            let taint = u8::from(self.nodes[node].lie == Some(Lie::FalseAttestation));
+            let taint = u8::from(self.nodes[node].attack == Some(Attack::FalseAttestation));
             let attestation = PieceAttestation { by: peer(node), sum: sum(taint) };
             self.nodes[node].disk.insert(key, Stored { taint, attestation });
             self.nodes[node].coming.remove(&key);

@@ -1,16 +1,16 @@
 //! The simulated registry: uplink, latency and failure modes.
 
-use crate::net::Line;
+use crate::net::Link;
 
 /// The registry's behaviour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Mood {
+pub enum RegistryMode {
     /// It serves all requests.
-    Well,
+    Healthy,
     /// It responds to requests beyond this many per second with 429 and a Retry-After of one second.
-    Sparing(u64),
+    RateLimited(u64),
     /// It requires a token.
-    Strict,
+    RequiresToken,
     /// It cannot be reached.
     Down,
 }
@@ -19,11 +19,11 @@ pub enum Mood {
 #[derive(Debug)]
 pub struct Registry {
     /// Its uplink.
-    pub line: Line,
+    pub link: Link,
     /// Microseconds to the first byte.
     pub latency: u64,
     /// Its current behaviour.
-    pub mood: Mood,
+    pub mode: RegistryMode,
     /// Requests for bytes.
     pub requests: u64,
     /// Requests answered with 429.
@@ -39,9 +39,9 @@ impl Registry {
     /// Returns a healthy registry.
     pub fn new(rate: u64, latency: u64) -> Self {
         Self {
-            line: Line::new(rate),
+            link: Link::new(rate),
             latency,
-            mood: Mood::Well,
+            mode: RegistryMode::Healthy,
             requests: 0,
             refused: 0,
             early: 0,
@@ -51,13 +51,13 @@ impl Registry {
     }
 
     /// Counts a request, and returns whether it exceeds the rate limit.
-    pub fn too_many(&mut self, now: u64) -> bool {
-        let Mood::Sparing(most) = self.mood else { return false };
+    pub fn is_rate_limited(&mut self, now: u64) -> bool {
+        let RegistryMode::RateLimited(limit) = self.mode else { return false };
         if self.second.0 != now / 1_000_000 {
             self.second = (now / 1_000_000, 0);
         }
         self.second.1 += 1;
-        let refused = self.second.1 > most;
+        let refused = self.second.1 > limit;
         if refused {
             self.refused += 1;
         }

@@ -4,10 +4,10 @@ use nydus_scheduler::protocol::Urgency;
 use nydus_scheduler::{Config, Zone};
 
 use crate::Outcome;
-use crate::attack::Lie;
+use crate::attack::Attack;
 use crate::host::Host;
 use crate::net::{GIGABIT, MEGABIT};
-use crate::registry::Mood;
+use crate::registry::RegistryMode;
 use crate::world::World;
 
 /// An injected fault.
@@ -21,7 +21,7 @@ pub enum Fault {
         homes: bool,
     },
     /// Nodes are paused, as on an overloaded host.
-    Nap {
+    Pause {
         /// Their number.
         nodes: usize,
         /// For how long, in microseconds.
@@ -35,9 +35,9 @@ pub enum Fault {
     /// The partition heals.
     Heal,
     /// The membership protocol updates all views.
-    Notice,
+    UpdateViews,
     /// The registry changes its behaviour.
-    Registry(Mood),
+    Registry(RegistryMode),
     /// A node deletes everything.
     Evict {
         /// The node's number.
@@ -76,23 +76,23 @@ pub struct Scenario {
     /// Bytes per second of each node's link.
     pub rate: u64,
     /// The number of nodes to which the next four fields apply.
-    pub odd: usize,
+    pub outliers: usize,
     /// Bytes per second of their links.
     pub slow: Option<u64>,
     /// Their attack.
-    pub lie: Option<Lie>,
+    pub attack: Option<Attack>,
     /// Their disk is full.
     pub full: bool,
     /// The registry refuses their readers.
-    pub strangers: bool,
+    pub unauthorized: bool,
     /// One-way latency between nodes in microseconds, including scheduling delay.
-    pub half: u64,
+    pub latency: u64,
     /// Bytes per second of the registry.
     pub registry_rate: u64,
     /// Microseconds until its first byte.
     pub registry_latency: u64,
     /// The registry's initial behaviour.
-    pub mood: Mood,
+    pub registry_mode: RegistryMode,
     /// Readers have tokens.
     pub tokens: bool,
     /// Readers verify digests.
@@ -138,15 +138,15 @@ impl Scenario {
             urgent: 0,
             host: None,
             rate: GIGABIT,
-            odd: 0,
+            outliers: 0,
             slow: None,
-            lie: None,
+            attack: None,
             full: false,
-            strangers: false,
-            half: 150,
+            unauthorized: false,
+            latency: 150,
             registry_rate: 10 * GIGABIT,
             registry_latency: 30_000,
-            mood: Mood::Well,
+            registry_mode: RegistryMode::Healthy,
             tokens: false,
             verify: true,
             views: 1,
@@ -172,7 +172,7 @@ impl Scenario {
             pieces: 32,
             host: Some(Host { cores: 2, busy }),
             rate: megabits * MEGABIT,
-            half: 20,
+            latency: 20,
             registry_latency: 500,
             verify: false,
             segment: if megabits < 1000 { 16 << 10 } else { 64 << 10 },
@@ -195,7 +195,8 @@ impl Scenario {
     pub fn all(nodes: usize) -> Vec<Self> {
         let crowd = |name: &str| Self { name: name.to_owned(), ..Self::crowd(nodes) };
         let some = |share: usize| (nodes / share).max(1);
-        let liar = |lie: Lie| Self { lie: Some(lie), odd: some(20), ..crowd(&format!("lie: {lie:?}")) };
+        let attacker =
+            |attack: Attack| Self { attack: Some(attack), outliers: some(20), ..crowd(&format!("lie: {attack:?}")) };
         let mut all = vec![
             crowd("crowd"),
             Self { spread: 0, ..crowd("same instant") },
@@ -208,7 +209,7 @@ impl Scenario {
             Self {
                 faults: vec![
                     (SECOND / 2, Fault::Kill { nodes: some(20).max(2), homes: true }),
-                    (17 * SECOND, Fault::Notice),
+                    (17 * SECOND, Fault::UpdateViews),
                 ],
                 ..crowd("kill homes")
             },
@@ -218,7 +219,7 @@ impl Scenario {
             },
             Self {
                 faults: (1..6)
-                    .map(|turn| (turn * SECOND / 5, Fault::Nap { nodes: some(20), length: SECOND }))
+                    .map(|turn| (turn * SECOND / 5, Fault::Pause { nodes: some(20), length: SECOND }))
                     .collect(),
                 ..crowd("naps")
             },
@@ -229,29 +230,35 @@ impl Scenario {
             // All nodes have just started, so home nodes first look for copies on their peers.
             Self { epoch: 10 * SECOND, ..crowd("new cluster") },
             // The same with a third of a second for each round trip.
-            Self { epoch: 10 * SECOND, half: 150_000, pieces: 32, spread: SECOND / 5, ..crowd("long distances") },
+            Self { epoch: 10 * SECOND, latency: 150_000, pieces: 32, spread: SECOND / 5, ..crowd("long distances") },
             Self {
                 settled: (nodes / 10).clamp(1, 10),
                 storm: 5 * SECOND,
                 spread: 0,
-                faults: (1..8).map(|second| (second * SECOND, Fault::Notice)).collect(),
+                faults: (1..8).map(|second| (second * SECOND, Fault::UpdateViews)).collect(),
                 ..crowd("join storm")
             },
-            Self { slow: Some(GIGABIT / 20), odd: some(20), ..crowd("slow nodes") },
+            Self { slow: Some(GIGABIT / 20), outliers: some(20), ..crowd("slow nodes") },
             Self { registry_rate: GIGABIT / 2, registry_latency: 300_000, ..crowd("slow registry") },
-            Self { mood: Mood::Sparing(10), ..crowd("429") },
+            Self { registry_mode: RegistryMode::RateLimited(10), ..crowd("429") },
             Self {
                 registry_rate: GIGABIT / 2,
                 faults: vec![
-                    (11 * SECOND / 10, Fault::Registry(Mood::Down)),
-                    (3 * SECOND, Fault::Registry(Mood::Well)),
+                    (11 * SECOND / 10, Fault::Registry(RegistryMode::Down)),
+                    (3 * SECOND, Fault::Registry(RegistryMode::Healthy)),
                 ],
                 ..crowd("registry down")
             },
-            Self { mood: Mood::Strict, tokens: true, ..crowd("tokens") },
-            Self { mood: Mood::Strict, tokens: true, strangers: true, odd: some(10), ..crowd("strangers") },
+            Self { registry_mode: RegistryMode::RequiresToken, tokens: true, ..crowd("tokens") },
+            Self {
+                registry_mode: RegistryMode::RequiresToken,
+                tokens: true,
+                unauthorized: true,
+                outliers: some(10),
+                ..crowd("strangers")
+            },
             Self { views: 3, ..crowd("split views") },
-            Self { full: true, odd: some(5), ..crowd("full disks") },
+            Self { full: true, outliers: some(5), ..crowd("full disks") },
             Self { faults: vec![(SECOND / 2, Fault::Evict { node: 1 })], ..crowd("eviction") },
             // Half of the early nodes evict the blob after eight seconds and delete it ten seconds later, when the last nodes start.
             Self {
@@ -260,7 +267,7 @@ impl Scenario {
                 ..crowd("late eviction")
             },
             Self {
-                mood: Mood::Strict,
+                registry_mode: RegistryMode::RequiresToken,
                 tokens: true,
                 faults: (1..6).map(|turn| (turn * SECOND / 5, Fault::Kill { nodes: some(20), homes: false })).collect(),
                 ..crowd("tokens, kill")
@@ -284,13 +291,13 @@ impl Scenario {
                 ..crowd("weak links")
             },
         ];
-        all.extend(crate::attack::ALL.map(liar));
+        all.extend(crate::attack::ALL.map(attacker));
         all.push(Self {
             name: "unused leases".to_owned(),
-            mood: Mood::Strict,
+            registry_mode: RegistryMode::RequiresToken,
             tokens: true,
-            odd: 1,
-            ..liar(Lie::Floods)
+            outliers: 1,
+            ..attacker(Attack::Floods)
         });
         all
     }

@@ -19,7 +19,7 @@ const SEND_BUFFER: u64 = 384 << 10;
 /// Ten packets.
 const INITIAL_WINDOW: u64 = 16 << 10;
 /// About what BBR keeps in flight on a local network.
-const LARGEST_WINDOW: u64 = 256 << 10;
+const MAX_WINDOW: u64 = 256 << 10;
 
 /// The sender of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,8 +67,8 @@ pub(crate) struct Stream {
     pub(crate) writing: bool,
     pub(crate) reading: bool,
     /// The offset in the current piece at which progress was last reported, and when.
-    pub(crate) told: Option<u64>,
-    pub(crate) told_at: u64,
+    pub(crate) reported: Option<u64>,
+    pub(crate) reported_at: u64,
     /// Written and not yet read, each with whether it has arrived.
     packets: VecDeque<(Packet, bool)>,
     /// The sequence numbers of the first of them, and of the first that was not transmitted.
@@ -92,8 +92,8 @@ impl Stream {
             parts: VecDeque::new(),
             writing: false,
             reading: false,
-            told: None,
-            told_at: 0,
+            reported: None,
+            reported_at: 0,
             packets: VecDeque::new(),
             first: 0,
             next: 0,
@@ -152,7 +152,7 @@ impl Stream {
         self.in_flight -= length;
         if !congested {
             let increase = if self.reduced_at.is_some() { length * self.segment / self.window / 4 } else { length };
-            self.window = (self.window + increase).min(LARGEST_WINDOW.max(2 * self.segment));
+            self.window = (self.window + increase).min(MAX_WINDOW.max(2 * self.segment));
         } else if self.reduced_at.is_none_or(|reduced_at| sequence >= reduced_at) {
             self.window = (self.window / 2).max(INITIAL_WINDOW);
             self.reduced_at = Some(self.next);

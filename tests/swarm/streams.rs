@@ -5,8 +5,8 @@ use nydus_scheduler::grid::{Mask, PIECE};
 use nydus_scheduler::port::IncomingId;
 use nydus_scheduler::protocol::{Frame, PieceAttestation};
 
-use crate::attack::Lie;
-use crate::event::{Happening, Job, Segment};
+use crate::attack::Attack;
+use crate::event::{Job, Segment, SimEvent};
 use crate::host::Cost;
 use crate::node::{Stored, peer, sum};
 use crate::stream::{Packet, Part, Source, Stream};
@@ -22,19 +22,19 @@ impl World<'_> {
     /// Returns the current latency of a small packet; `None` stands for the registry.
     pub(crate) fn delay(&self, from: Option<usize>, to: Option<usize>) -> u64 {
         let up = from.map_or(0, |from| self.up[from].delay(self.now));
-        up + self.scenario.half + to.map_or(0, |to| self.down[to].delay(self.now))
+        up + self.scenario.latency + to.map_or(0, |to| self.down[to].delay(self.now))
     }
 
     pub(crate) fn send(&mut self, from: usize, incoming: IncomingId, object: u32, piece: u32, offset: u64, map: Frame) {
         let node = &self.nodes[from];
-        let unproved = match node.disk.get(&(object, piece)) {
+        let unverified = match node.disk.get(&(object, piece)) {
             Some(stored) => sum(stored.taint) != stored.attestation.sum,
             None => !node.coming.contains_key(&(object, piece)),
         };
-        if unproved && !node.full {
-            self.outcome.wrong(format!("node {from} sends on piece {piece}, which is not here or was not checked"));
+        if unverified && !node.full {
+            self.outcome.violation(format!("node {from} sends on piece {piece}, which is not here or was not checked"));
         }
-        self.say(incoming.0, map);
+        self.send_frame(incoming.0, map);
         self.queue(incoming.0, Part::Piece { piece, offset });
     }
 
@@ -109,7 +109,7 @@ impl World<'_> {
         if let Some(from) = from {
             self.charge(Cost::Send(written));
             for piece in sent {
-                self.tell(self.now, from, Event::Sent { incoming: IncomingId(id), piece });
+                self.notify(self.now, from, Event::Sent { incoming: IncomingId(id), piece });
             }
         }
         if written > 0 {
@@ -125,35 +125,35 @@ impl World<'_> {
             let (from, to) = (stream.from(), stream.to);
             let mut segment = Segment { stream: id, to, sequence, length, congested: false };
             if length == 0 {
-                self.plan(self.now + self.delay(from, Some(to)), Happening::Landed(segment));
+                self.schedule(self.now + self.delay(from, Some(to)), SimEvent::Landed(segment));
                 continue;
             }
             if from.is_some_and(|from| self.scenario.zone(from) != self.scenario.zone(to)) {
                 self.outcome.between_zones += length;
             }
-            let line = match from {
+            let link = match from {
                 Some(from) => &mut self.up[from],
                 None => {
                     self.outcome.egress += length;
-                    &mut self.registry.line
+                    &mut self.registry.link
                 }
             };
-            segment.congested = line.is_full(self.now);
-            let through = line.carry(self.now, length);
+            segment.congested = link.is_full(self.now);
+            let through = link.carry(self.now, length);
             let lost = self.scenario.loss > 0.0 && self.rng.f64() < self.scenario.loss;
             // A lost segment comes a round trip and a bit later.
-            let delay = if lost { 3 * self.scenario.half + 1000 } else { self.scenario.half };
-            self.plan(through + delay, Happening::Reached(segment));
+            let delay = if lost { 3 * self.scenario.latency + 1000 } else { self.scenario.latency };
+            self.schedule(through + delay, SimEvent::Reached(segment));
         }
     }
 
     /// Queues a segment on the receiver's link, even if its connection was closed meanwhile.
     pub(crate) fn reached(&mut self, mut segment: Segment) {
-        let line = &mut self.down[segment.to];
-        segment.congested |= line.is_full(self.now);
-        match line.carry(self.now, segment.length) {
+        let link = &mut self.down[segment.to];
+        segment.congested |= link.is_full(self.now);
+        match link.carry(self.now, segment.length) {
             at if at == self.now => self.landed(segment),
-            at => self.plan(at, Happening::Landed(segment)),
+            at => self.schedule(at, SimEvent::Landed(segment)),
         }
     }
 
@@ -164,7 +164,7 @@ impl World<'_> {
             return;
         }
         if length > 0 {
-            self.plan(self.now + self.delay(Some(to), from), Happening::Acknowledged(segment));
+            self.schedule(self.now + self.delay(Some(to), from), SimEvent::Acknowledged(segment));
         }
         self.streams.entry(id).and_modify(|stream| stream.arrive(sequence));
         self.resume_reading(id);
@@ -202,12 +202,12 @@ impl World<'_> {
                 (Packet::End(end), Source::Peer(_)) => self.closed(id, end),
                 (Packet::End(_), Source::Registry(reading)) => self.read_ends(to, reading),
                 (Packet::Segment { piece, end, stored, .. }, _) => {
-                    let is_due = stream.from().is_some() && self.now >= stream.told_at + PROGRESS_TIME;
-                    let reports = is_due || stream.told.is_none_or(|told| end >= told + PROGRESS);
+                    let is_due = stream.from().is_some() && self.now >= stream.reported_at + PROGRESS_TIME;
+                    let reports = is_due || stream.reported.is_none_or(|reported| end >= reported + PROGRESS);
                     if reports {
-                        (stream.told, stream.told_at) = (Some(end), self.now);
+                        (stream.reported, stream.reported_at) = (Some(end), self.now);
                     }
-                    stream.told.take_if(|_| end == PIECE);
+                    stream.reported.take_if(|_| end == PIECE);
                     match source {
                         Source::Peer(_) => self.peer_bytes(id, piece, end, reports, stored),
                         Source::Registry(reading) => self.registry_bytes(to, reading, (object, piece), end, reports),
@@ -230,7 +230,7 @@ impl World<'_> {
         call.promised = call.promised.without(Mask::of(piece));
         let mut stored =
             stored.unwrap_or(Stored { taint: 0, attestation: PieceAttestation { by: peer(from), sum: sum(0) } });
-        if self.nodes[from].lie == Some(Lie::WrongBytes) {
+        if self.nodes[from].attack == Some(Attack::WrongBytes) {
             stored.taint = 2;
         }
         self.nodes[to].arrived.insert((outgoing.0, piece), stored);

@@ -12,13 +12,13 @@ use nydus_scheduler::{Command, Event, Member, Object, Peer, Time, View};
 
 use crate::call::Call;
 use crate::calls::recode;
-use crate::event::{Happening, Job, Planned};
+use crate::event::{Job, Scheduled, SimEvent};
 use crate::host::{Cores, Cost};
-use crate::livelock::Standstill;
-use crate::net::Line;
+use crate::livelock::LivelockDetector;
+use crate::net::Link;
 use crate::node::{Node, number, peer};
 use crate::outcome::Outcome;
-use crate::registry::{Mood, Registry};
+use crate::registry::{Registry, RegistryMode};
 use crate::scenario::Scenario;
 use crate::stream::Stream;
 
@@ -31,10 +31,10 @@ pub struct World<'s> {
     pub(crate) scenario: &'s Scenario,
     pub(crate) now: u64,
     pub(crate) turn: u64,
-    pub(crate) events: BinaryHeap<Reverse<Planned>>,
+    pub(crate) events: BinaryHeap<Reverse<Scheduled>>,
     pub(crate) nodes: Vec<Node>,
-    pub(crate) up: Vec<Line>,
-    pub(crate) down: Vec<Line>,
+    pub(crate) up: Vec<Link>,
+    pub(crate) down: Vec<Link>,
     pub(crate) registry: Registry,
     /// `None` if each node has a dedicated machine.
     pub(crate) cores: Option<Cores>,
@@ -68,30 +68,30 @@ impl<'s> World<'s> {
     /// Runs a scenario to its end.
     pub fn run(scenario: &'s Scenario, seed: u64) -> Outcome {
         let mut world = World::new(scenario, seed);
-        let mut standstill = Standstill::default();
-        while let Some(Reverse(Planned(at, _, event))) = world.events.pop() {
+        let mut detector = LivelockDetector::default();
+        while let Some(Reverse(Scheduled(at, _, event))) = world.events.pop() {
             if at > scenario.limit || world.unfinished == 0 {
                 break;
             }
             world.now = at;
             world.outcome.steps += 1;
             let what = || world.describe(&event);
-            if let Some(circle) = standstill.note(at, scenario.nodes, what) {
-                world.outcome.wrong(circle);
+            if let Some(livelock) = detector.note(at, scenario.nodes, what) {
+                world.outcome.violation(livelock);
                 break;
             }
-            world.happen(event);
+            world.handle(event);
         }
         world.finish()
     }
 
     /// Describes an event for diagnostics.
-    fn describe(&self, event: &Happening) -> String {
+    fn describe(&self, event: &SimEvent) -> String {
         match event {
-            Happening::Alarm(number) => {
+            SimEvent::Alarm(number) => {
                 format!("node {number} wakes for {}", self.nodes[*number].scheduler.alarm().unwrap_or_default())
             }
-            Happening::Work(number, Job::Event(event)) => format!("node {number} is told {:.60}", format!("{event:?}")),
+            SimEvent::Work(number, Job::Event(event)) => format!("node {number} is told {:.60}", format!("{event:?}")),
             other => format!("{:.60}", format!("{other:?}")),
         }
     }
@@ -107,14 +107,14 @@ impl<'s> World<'s> {
             let scheduler = nydus_scheduler::Scheduler::new(peer(number), 1, config, rng.u64(..), began);
             nodes.push(Node::new(scheduler));
         }
-        let line = |_| Line::new(scenario.rate);
+        let link = |_| Link::new(scenario.rate);
         let mut world = World {
             scenario,
             now: start,
             turn: 0,
             events: BinaryHeap::new(),
-            up: (0..nodes.len()).map(line).collect(),
-            down: (0..nodes.len()).map(line).collect(),
+            up: (0..nodes.len()).map(link).collect(),
+            down: (0..nodes.len()).map(link).collect(),
             nodes,
             registry: Registry::new(scenario.registry_rate, scenario.registry_latency),
             cores: scenario.host.map(|host| Cores::new(host, scenario.nodes)),
@@ -129,16 +129,16 @@ impl<'s> World<'s> {
             outcome: Outcome::default(),
             unfinished: 0,
         };
-        world.registry.mood = scenario.mood;
+        world.registry.mode = scenario.registry_mode;
         // Each seed picks other nodes, so that their roles differ.
-        let mut odd: Vec<usize> = (0..scenario.nodes).collect();
-        world.rng.shuffle(&mut odd);
-        if let Some(lie) = scenario.lie {
-            odd.iter().take(scenario.odd).for_each(|node| world.nodes[*node].lie = Some(lie));
+        let mut outliers: Vec<usize> = (0..scenario.nodes).collect();
+        world.rng.shuffle(&mut outliers);
+        if let Some(attack) = scenario.attack {
+            outliers.iter().take(scenario.outliers).for_each(|node| world.nodes[*node].attack = Some(attack));
         }
-        for node in odd.iter().take(scenario.odd) {
+        for node in outliers.iter().take(scenario.outliers) {
             world.nodes[*node].full = scenario.full;
-            world.nodes[*node].right = !scenario.strangers;
+            world.nodes[*node].authorized = !scenario.unauthorized;
             if let Some(rate) = scenario.slow {
                 (world.up[*node].rate, world.down[*node].rate) = (rate, rate);
             }
@@ -149,15 +149,15 @@ impl<'s> World<'s> {
 
     pub(crate) fn begin(&mut self) {
         let scenario = self.scenario;
-        self.look_around(true);
+        self.update_views(true);
         for number in 0..scenario.nodes {
             let within = if scenario.spread > 0 { self.rng.u64(..scenario.spread) } else { 0 };
             let join = self.joins(number);
-            self.plan(scenario.epoch + join + within, Happening::Work(number, Job::Begin));
-            self.unfinished += usize::from(self.nodes[number].lie.is_none());
+            self.schedule(scenario.epoch + join + within, SimEvent::Work(number, Job::Begin));
+            self.unfinished += usize::from(self.nodes[number].attack.is_none());
         }
         for (at, _) in scenario.faults.iter().enumerate() {
-            self.plan(scenario.epoch + scenario.faults[at].0, Happening::Fault(at));
+            self.schedule(scenario.epoch + scenario.faults[at].0, SimEvent::Fault(at));
         }
     }
 
@@ -170,18 +170,18 @@ impl<'s> World<'s> {
         scenario.storm * (node - scenario.settled) as u64 / (scenario.nodes - scenario.settled).max(1) as u64
     }
 
-    pub(crate) fn plan(&mut self, at: u64, event: Happening) {
+    pub(crate) fn schedule(&mut self, at: u64, event: SimEvent) {
         self.turn += 1;
-        self.events.push(Reverse(Planned(at.max(self.now), self.turn, event)));
+        self.events.push(Reverse(Scheduled(at.max(self.now), self.turn, event)));
     }
 
     /// Schedules an event for a node's scheduler.
-    pub(crate) fn tell(&mut self, at: u64, node: usize, event: Event) {
-        self.plan(at, Happening::Work(node, Job::Event(Box::new(event))));
+    pub(crate) fn notify(&mut self, at: u64, node: usize, event: Event) {
+        self.schedule(at, SimEvent::Work(node, Job::Event(Box::new(event))));
     }
 
     /// Updates every node's view. In a partition, each side has its own.
-    pub(crate) fn look_around(&mut self, all: bool) {
+    pub(crate) fn update_views(&mut self, all: bool) {
         let now = Time(self.now);
         let scenario = self.scenario;
         let member = |number: usize| Member {
@@ -215,7 +215,7 @@ impl<'s> World<'s> {
             let view = views[&(self.nodes[number].side, number % splits)].clone();
             if all || self.nodes[number].began.is_some() || number < scenario.settled {
                 self.nodes[number].viewed = self.now;
-                self.tell(self.now, number, Event::View(view));
+                self.notify(self.now, number, Event::View(view));
             }
         }
     }
@@ -224,7 +224,7 @@ impl<'s> World<'s> {
     pub(crate) fn knows(&self, number: usize, other: usize) -> bool {
         let node = &self.nodes[number];
         let joined = self.scenario.epoch + self.joins(other);
-        other < self.scenario.settled || joined <= node.viewed || node.met.contains(&other)
+        other < self.scenario.settled || joined <= node.viewed || node.known_peers.contains(&other)
     }
 
     pub(crate) fn reaches(&self, from: usize, to: usize) -> bool {
@@ -238,28 +238,28 @@ impl<'s> World<'s> {
             self.trace(number, "<-", &event);
         }
         let commands = self.nodes[number].scheduler.step(Time(self.now), event);
-        self.obey(number, commands);
+        self.apply_commands(number, commands);
     }
 
     /// Tells a node's scheduler that a peer has answered a step of a handshake.
     pub(crate) fn connecting(&mut self, number: usize, outgoing: OutgoingId) {
         self.trace(number, "<- connecting", &outgoing);
         let commands = self.nodes[number].scheduler.connecting(Time(self.now), outgoing);
-        self.obey(number, commands);
+        self.apply_commands(number, commands);
     }
 
-    fn obey(&mut self, number: usize, commands: Vec<Command>) {
+    fn apply_commands(&mut self, number: usize, commands: Vec<Command>) {
         let node = &mut self.nodes[number];
         if let Some(wake) = node.scheduler.wake()
             && wake.0 < node.tick
         {
             node.tick = wake.0.max(self.now);
             let at = node.tick;
-            self.plan(at, Happening::Alarm(number));
+            self.schedule(at, SimEvent::Alarm(number));
         }
         for command in commands {
             self.trace(number, "->", &command);
-            self.carry_out(number, command);
+            self.execute(number, command);
         }
     }
 
@@ -272,7 +272,7 @@ impl<'s> World<'s> {
         }
     }
 
-    pub(crate) fn carry_out(&mut self, number: usize, command: Command) {
+    pub(crate) fn execute(&mut self, number: usize, command: Command) {
         match command {
             Command::Request { outgoing, to, request } => self.call(number, outgoing, to, request),
             Command::Cancel { outgoing } => self.leave(number, outgoing),
@@ -295,21 +295,21 @@ impl<'s> World<'s> {
             Command::Read(request) => self.read(number, request),
             Command::StopRead { reading } => self.stop_read(number, reading.0),
             Command::Check { access } => {
-                let may = self.nodes[number].right;
-                let verdict = match self.registry.mood {
-                    Mood::Down => Verdict::Unknown,
-                    Mood::Strict if access.caller.is_none() || !may => Verdict::Denied,
+                let may = self.nodes[number].authorized;
+                let verdict = match self.registry.mode {
+                    RegistryMode::Down => Verdict::Unknown,
+                    RegistryMode::RequiresToken if access.caller.is_none() || !may => Verdict::Denied,
                     _ if !may => Verdict::Denied,
                     _ => Verdict::Granted,
                 };
-                self.tell(self.now + self.registry_round_trip(number), number, Event::Checked { access, verdict });
+                self.notify(self.now + self.registry_round_trip(number), number, Event::Checked { access, verdict });
             }
             Command::Grant { want } => self.granted(number, want),
             Command::Fail { want, why, pieces } => {
-                if self.nodes[number].right {
+                if self.nodes[number].authorized {
                     let now = self.now;
                     self.outcome
-                        .wrong(format!("{now} us: node {number} failed want {} for {pieces:?}: {why:?}", want.0));
+                        .violation(format!("{now} us: node {number} failed want {} for {pieces:?}: {why:?}", want.0));
                 }
                 self.finish_reader(number);
             }
@@ -323,9 +323,9 @@ impl<'s> World<'s> {
                 node.unlinked.insert(object, now);
             }
             Command::Quarantine { peer, misbehavior, object, piece } => {
-                self.blamed(number, peer, misbehavior, object, piece);
+                self.check_quarantine(number, peer, misbehavior, object, piece);
             }
-            Command::Verify { object } => self.whole(number, object),
+            Command::Verify { object } => self.verify_blob(number, object),
             Command::Count(event) => *self.outcome.events.entry(event).or_default() += 1,
         }
     }
@@ -339,29 +339,29 @@ impl<'s> World<'s> {
             if to != from && self.reaches(from, to) {
                 let event = Event::Summarized { from: peer(from), summary: summary.clone() };
                 let delay = self.rng.u64(100_000..1_000_000);
-                self.tell(self.now + delay, to, event);
+                self.notify(self.now + delay, to, event);
             }
         }
     }
 
-    pub(crate) fn happen(&mut self, event: Happening) {
+    pub(crate) fn handle(&mut self, event: SimEvent) {
         let print = &mut self.outcome.fingerprint;
         *print = (*print ^ self.now).wrapping_mul(0x0000_0100_0000_01b3).rotate_left(7);
         match event {
             // An earlier timer may have replaced this one.
-            Happening::Alarm(number) if self.nodes[number].tick == self.now => {
+            SimEvent::Alarm(number) if self.nodes[number].tick == self.now => {
                 self.nodes[number].tick = u64::MAX;
                 self.work(number, Job::Event(Box::new(Event::Tick)));
             }
-            Happening::Alarm(_) => {}
-            Happening::Work(number, job) => self.work(number, job),
-            Happening::Run { process, until } => self.run_process(process, until),
-            Happening::Flight { call, left } => self.flight_arrives(call, left),
-            Happening::Open(stream) => self.write(stream),
-            Happening::Reached(segment) => self.reached(segment),
-            Happening::Landed(segment) => self.landed(segment),
-            Happening::Acknowledged(segment) => self.acknowledged(segment),
-            Happening::Fault(at) => self.fault(at),
+            SimEvent::Alarm(_) => {}
+            SimEvent::Work(number, job) => self.work(number, job),
+            SimEvent::Run { process, until } => self.run_process(process, until),
+            SimEvent::Flight { call, left } => self.flight_arrives(call, left),
+            SimEvent::Open(stream) => self.write(stream),
+            SimEvent::Reached(segment) => self.reached(segment),
+            SimEvent::Landed(segment) => self.landed(segment),
+            SimEvent::Acknowledged(segment) => self.acknowledged(segment),
+            SimEvent::Fault(at) => self.fault(at),
         }
     }
 
@@ -371,7 +371,7 @@ impl<'s> World<'s> {
                 if let Event::Lost { object, piece } = &*event {
                     if self.is_being_sent(number, object_number(object), *piece) {
                         // An upload holds the piece until it is sent.
-                        return self.tell(self.now + 10_000, number, *event);
+                        return self.notify(self.now + 10_000, number, *event);
                     }
                     self.nodes[number].disk.remove(&(object_number(object), *piece));
                 }
@@ -400,7 +400,7 @@ impl<'s> World<'s> {
             for (cause, pieces) in node.scheduler.registry_pieces() {
                 *self.outcome.causes.entry(cause).or_default() += pieces;
             }
-            if !node.alive || node.lie.is_some() {
+            if !node.alive || node.attack.is_some() {
                 continue;
             }
             match (node.began, node.done) {
@@ -411,7 +411,7 @@ impl<'s> World<'s> {
                 _ => {
                     let next = node.readers.first_key_value().map(|(name, reader)| (*name, reader.next));
                     let fetch = next.and_then(|(name, piece)| node.scheduler.explain(&object(name), piece));
-                    self.outcome.wrong(format!("node {number} is stranded at (object, piece) {next:?}; {fetch:?}"));
+                    self.outcome.violation(format!("node {number} is stranded at (object, piece) {next:?}; {fetch:?}"));
                 }
             }
         }
@@ -423,7 +423,7 @@ impl<'s> World<'s> {
         self.outcome.requests = self.registry.requests;
         self.outcome.refused = self.registry.refused;
         self.outcome.busiest = self.nodes.iter().map(|node| node.asked).max().unwrap_or(0);
-        self.outcome.most_given = self.up.iter().map(|line| line.carried).max().unwrap_or(0);
+        self.outcome.max_uploaded = self.up.iter().map(|link| link.carried).max().unwrap_or(0);
         self.outcome
     }
 }

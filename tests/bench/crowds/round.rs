@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use nydus_tests::cluster::crowd::{Blob, Crowd, PIECE, Timing, at_once};
+use nydus_tests::cluster::crowd::{Blob, Crowd, PIECE, Timing, in_parallel};
 use nydus_tests::node::fuse::Mounted;
 use nydus_tests::registry::blob_server::Sent;
 use serde_json::{Value, json};
@@ -37,7 +37,7 @@ impl Round {
     pub(super) fn of_blob(crowd: &mut Crowd, kind: Kind, seed: u64, size: usize) -> Result<Self> {
         let (nodes, blob) = (crowd.nodes(), crowd.publish(2 * seed, size));
         let round = match kind {
-            Kind::Busy => beside_load(|| read(crowd, &nodes, &blob))?.0,
+            Kind::Busy => under_load(|| read(crowd, &nodes, &blob))?.0,
             Kind::Kill | Kind::Vanish => {
                 let victims: Vec<usize> = nodes.iter().copied().skip(2).step_by(3).collect();
                 read_and_kill(crowd, &nodes, &victims, kind == Kind::Vanish, &blob)?
@@ -54,11 +54,11 @@ impl Round {
                 round
             }
             Kind::Zones => {
-                let before = crowd.lab.trunk_bytes()?;
+                let before = crowd.net.trunk_bytes()?;
                 let (mut round, sent) = read(crowd, &nodes, &blob)?;
                 // The registry is on the first zone's side of the trunk.
                 let far = sent_to(crowd, &super::second_zone(nodes.len()), &sent);
-                let crossed = (crowd.lab.trunk_bytes()? - before) as f64 - total(far) as f64;
+                let crossed = (crowd.net.trunk_bytes()? - before) as f64 - total(far) as f64;
                 round.figures.push(("x between zones", crossed / size as f64));
                 round
             }
@@ -70,9 +70,9 @@ impl Round {
 
     /// Measures cold starts of an image whose blobs are in the registry: on one node, and then on all.
     pub(super) fn of_starts(crowd: &mut Crowd, bootstrap: &Path, workload: &Workload) -> Result<Self> {
-        crowd.empty()?;
+        crowd.reset()?;
         let (alone, needed) = start(crowd, &[0], bootstrap, workload)?;
-        crowd.empty()?;
+        crowd.reset()?;
         let (mut round, sent) = start(crowd, &crowd.nodes(), bootstrap, workload)?;
         round.egress = sent as f64 / needed as f64;
         round.figures = vec![("MB for one node", needed as f64 / 1e6), ("s for one node", alone.seconds[0])];
@@ -108,7 +108,7 @@ fn total<'s>(sent: impl IntoIterator<Item = &'s Sent>) -> usize {
 }
 
 fn sent_to<'s>(crowd: &Crowd, nodes: &[usize], sent: &'s [Sent]) -> Vec<&'s Sent> {
-    sent.iter().filter(|sent| nodes.iter().any(|node| sent.to == crowd.lab.address(*node))).collect()
+    sent.iter().filter(|sent| nodes.iter().any(|node| sent.to == crowd.net.address(*node))).collect()
 }
 
 fn seconds(timings: &[Timing]) -> Vec<f64> {
@@ -122,7 +122,7 @@ fn longest_pause(timings: &[Timing]) -> (&'static str, f64) {
 fn read(crowd: &Crowd, readers: &[usize], blob: &Blob) -> Result<(Round, Vec<Sent>)> {
     let (progress, mut timings) = (AtomicUsize::new(0), Vec::new());
     let (round, sent) = Round::counting(crowd, &crowd.nodes(), || {
-        timings = at_once(readers, |node| crowd.read(node, blob, &progress))?;
+        timings = in_parallel(readers, |node| crowd.read(node, blob, &progress))?;
         Ok(seconds(&timings))
     })?;
     let egress = total(&sent) as f64 / blob.bytes.len() as f64;
@@ -142,12 +142,12 @@ fn read_and_kill(crowd: &mut Crowd, readers: &[usize], victims: &[usize], unplug
     };
     let (mut round, sent) = Round::counting(shared, &survivors, || {
         std::thread::scope(|scope| {
-            let reading = scope.spawn(|| at_once(readers, read));
+            let reading = scope.spawn(|| in_parallel(readers, read));
             while progress.load(Ordering::Relaxed) < readers.len() * size / 4 && !reading.is_finished() {
                 std::thread::sleep(Duration::from_millis(2));
             }
             if unplug {
-                shared.lab.unplug(victims)?;
+                shared.net.unplug(victims)?;
             }
             // Signal all first, because `crash` waits for each.
             for mirror in &mirrors {
@@ -170,8 +170,8 @@ fn read_and_kill(crowd: &mut Crowd, readers: &[usize], victims: &[usize], unplug
     round.egress = (total(&sent) - lost) as f64 / size as f64;
     round.figures = vec![("x lost with the killed", lost as f64 / size as f64), longest_pause(&timings)];
     mirrors.iter_mut().try_for_each(nydus_tests::process::Process::crash)?;
-    crowd.lab.plug(victims)?;
-    crowd.revive()?;
+    crowd.net.plug(victims)?;
+    crowd.start_missing()?;
     Ok(round)
 }
 
@@ -184,23 +184,23 @@ fn start(crowd: &Crowd, nodes: &[usize], bootstrap: &Path, workload: &Workload) 
     let start = |node: usize| {
         let (dir, mut config, begin) = (crowd.dir(node), config.clone(), Instant::now());
         config["device"]["cache"]["config"]["work_dir"] = json!(dir.join("cache"));
-        let nydusd = crowd.lab.command(node, crowd.members[node].programs.join("nydusd"));
+        let nydusd = crowd.net.command(node, crowd.members[node].programs.join("nydusd"));
         let mounted = Mounted::launch(nydusd, bootstrap, &config, &dir)?;
-        cold::answer(&mounted.path, workload).with_context(|| format!("on node {node}"))?;
+        cold::time_workload(&mounted.path, workload).with_context(|| format!("on node {node}"))?;
         Ok((begin.elapsed().as_secs_f64(), mounted))
     };
     // Keep them mounted until prefetch has finished.
     let mut mounts = Vec::new();
     let (round, sent) = Round::counting(crowd, &crowd.nodes(), || {
         let seconds;
-        (seconds, mounts) = at_once(nodes, start)?.into_iter().unzip();
+        (seconds, mounts) = in_parallel(nodes, start)?.into_iter().unzip();
         Ok(seconds)
     })?;
     Ok((round, total(&sent)))
 }
 
 /// Runs `work` while four threads spin.
-fn beside_load<T>(work: impl FnOnce() -> T) -> T {
+fn under_load<T>(work: impl FnOnce() -> T) -> T {
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         for _ in 0..4 {

@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_are_printed_as_they_are_named_and_others_are_refused() {
+    fn row_names_round_trip() {
         for name in ALL.split(',') {
             assert_eq!(name.parse::<Row>().unwrap().to_string(), name);
         }

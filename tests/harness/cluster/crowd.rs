@@ -1,4 +1,4 @@
-//! Many mirrors with default settings in a [`Lab`], with a [`BlobServer`] as their registry.
+//! Many mirrors with default settings in a [`VirtualNet`], with a [`BlobServer`] as their registry.
 //!
 //! Readers connect over their node's loopback and only compare bytes, which leaves the CPU to the mirrors.
 
@@ -14,18 +14,18 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 
-use crate::cluster::network::Lab;
+use crate::cluster::network::VirtualNet;
 use crate::cluster::noise;
-use crate::process::{Process, READY, run};
+use crate::process::{Process, READY_TIMEOUT, run};
 use crate::registry::blob_server::BlobServer;
 use crate::scratch::Scratch;
 
 /// The size of a piece.
 pub const PIECE: usize = 1 << 20;
-/// In clusters up to this size every member can be a home node immediately; in larger ones, after [`ELIGIBLE`].
-const HOMES: usize = 8;
+/// In clusters up to this size every member can be a home node immediately; in larger ones, after [`HOME_ELIGIBLE_AFTER`].
+const MAX_IMMEDIATE_HOMES: usize = 8;
 /// The scheduler's 5 s, and one more for all views to agree.
-const ELIGIBLE: Duration = Duration::from_secs(6);
+const HOME_ELIGIBLE_AFTER: Duration = Duration::from_secs(6);
 
 /// The settings of one node.
 #[derive(Debug, Clone)]
@@ -63,21 +63,21 @@ pub struct Crowd {
     /// The registry.
     pub registry: BlobServer,
     /// The network.
-    pub lab: Lab,
+    pub net: VirtualNet,
     scratch: Scratch,
 }
 
 impl Crowd {
     /// Starts the nodes, and waits until they form a cluster.
     pub fn start(members: Vec<Member>) -> Result<Self> {
-        let (scratch, lab) = (Scratch::new("crowd")?, Lab::new(members.len())?);
-        lab.pin_neighbors()?;
+        let (scratch, net) = (Scratch::new("crowd")?, VirtualNet::new(members.len())?);
+        net.pin_neighbors()?;
         let key = scratch.path().join("cluster.key");
         std::fs::write(&key, "5f".repeat(32))?;
         std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o600))?;
         let mirrors = members.iter().map(|_| None).collect();
-        let mut crowd = Self { mirrors, members, registry: BlobServer::start(lab.gateway())?, lab, scratch };
-        crowd.revive()?;
+        let mut crowd = Self { mirrors, members, registry: BlobServer::start(net.gateway())?, net, scratch };
+        crowd.start_missing()?;
         Ok(crowd)
     }
 
@@ -93,7 +93,7 @@ impl Crowd {
 
     /// Sets the rate of all links, in Mbit/s.
     pub fn shape(&self, megabits: u32) -> Result<()> {
-        self.nodes().into_iter().try_for_each(|node| self.lab.shape(node, &format!("{megabits}mbit")))
+        self.nodes().into_iter().try_for_each(|node| self.net.shape(node, &format!("{megabits}mbit")))
     }
 
     /// Takes a node's process, for the caller to kill.
@@ -102,7 +102,7 @@ impl Crowd {
     }
 
     /// Starts all stopped nodes, and waits until they know each other and can be home nodes.
-    pub fn revive(&mut self) -> Result<()> {
+    pub fn start_missing(&mut self) -> Result<()> {
         for node in self.nodes() {
             if self.mirrors[node].is_none() {
                 self.mirrors[node] = Some(self.launch(node)?);
@@ -113,36 +113,38 @@ impl Crowd {
             let mut mirror = self.take(node)?;
             let line = format!("nydus_p2p_swarm_members {all}");
             mirror
-                .wait_until(READY, || self.metrics(node).is_ok_and(|text| text.lines().any(|found| found == line)))
+                .wait_until(READY_TIMEOUT, || {
+                    self.metrics(node).is_ok_and(|text| text.lines().any(|found| found == line))
+                })
                 .with_context(|| format!("waiting for node {node} to count {all} members"))?;
             self.mirrors[node] = Some(mirror);
         }
-        if all > HOMES {
-            std::thread::sleep(ELIGIBLE);
+        if all > MAX_IMMEDIATE_HOMES {
+            std::thread::sleep(HOME_ELIGIBLE_AFTER);
         }
         Ok(())
     }
 
     /// Restarts all nodes with empty directories.
-    pub fn empty(&mut self) -> Result<()> {
+    pub fn reset(&mut self) -> Result<()> {
         for node in self.nodes() {
             self.take(node)?.crash()?;
             std::fs::remove_dir_all(self.dir(node))?;
         }
-        self.revive()
+        self.start_missing()
     }
 
     fn launch(&self, node: usize) -> Result<Process> {
         let (dir, Member { programs, zone }, host) = (self.dir(node), &self.members[node], &self.registry.host);
         let (data, key) = (dir.join("data"), self.scratch.path().join("cluster.key"));
-        let seeds = [0, 1].map(|seed| self.lab.address(seed).to_string());
+        let seeds = [0, 1].map(|seed| self.net.address(seed).to_string());
         let config = format!(
             "data_dir = {data:?}\ndefault_registry = {host:?}\n[[registry]]\nname = {host:?}\nurl = \"http://{host}\"\n\
              [swarm]\ncluster_key_file = {key:?}\nseeds = {seeds:?}\nzone = {zone:?}\n"
         );
         std::fs::create_dir_all(&dir)?;
         std::fs::write(dir.join("p2p.toml"), config)?;
-        let mut command = self.lab.command(node, programs.join("nydus-p2p"));
+        let mut command = self.net.command(node, programs.join("nydus-p2p"));
         command.arg("--config").arg(dir.join("p2p.toml"));
         Process::start("nydus-p2p", command, &dir.join("log"))
     }
@@ -209,8 +211,8 @@ impl Crowd {
 
     /// Sends a request to a port on a node's loopback; returns the body of a response with status 200.
     fn get(&self, node: usize, port: u16, path: &str) -> Result<BufReader<TcpStream>> {
-        let mut stream = self.lab.inside(node, || Ok(TcpStream::connect(("127.0.0.1", port))?))?;
-        stream.set_read_timeout(Some(READY))?;
+        let mut stream = self.net.inside(node, || Ok(TcpStream::connect(("127.0.0.1", port))?))?;
+        stream.set_read_timeout(Some(READY_TIMEOUT))?;
         stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").as_bytes())?;
         let (mut response, mut head) = (BufReader::with_capacity(256 << 10, stream), String::new());
         while response.read_line(&mut head)? > "\r\n".len() {}
@@ -231,7 +233,7 @@ impl Drop for Crowd {
 }
 
 /// Runs `work` for all `nodes` in parallel.
-pub fn at_once<T: Send>(nodes: &[usize], work: impl Fn(usize) -> Result<T> + Sync) -> Result<Vec<T>> {
+pub fn in_parallel<T: Send>(nodes: &[usize], work: impl Fn(usize) -> Result<T> + Sync) -> Result<Vec<T>> {
     std::thread::scope(|scope| {
         let work = &work;
         let threads: Vec<_> = nodes.iter().map(|node| scope.spawn(move || work(*node))).collect();

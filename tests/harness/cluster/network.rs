@@ -21,41 +21,41 @@ use crate::needs::{Need, program};
 use crate::process::{reserve, run};
 
 /// The requirements of a virtual network.
-pub const LAB: &[Need] = &[Need::Root, Need::Program("ip"), Need::Program("tc"), Need::Program("nsenter")];
+pub const NETNS: &[Need] = &[Need::Root, Need::Program("ip"), Need::Program("tc"), Need::Program("nsenter")];
 
 /// The network.
 #[derive(Debug)]
-pub struct Lab {
+pub struct VirtualNet {
     name: String,
     subnet: u8,
     nodes: usize,
     _reservation: UnixListener,
 }
 
-impl Lab {
+impl VirtualNet {
     /// Creates a network of `nodes` nodes.
     pub fn new(nodes: usize) -> Result<Self> {
         let (subnet, _reservation) = (64..192)
             .find_map(|subnet| Some((subnet, reserve(&format!("subnet-{subnet}"))?)))
             .context("other tests have reserved all subnets")?;
-        let lab = Self { name: format!("sl{subnet}"), subnet, nodes, _reservation };
+        let net = Self { name: format!("sl{subnet}"), subnet, nodes, _reservation };
         // A killed run may have left interfaces behind.
-        lab.remove();
-        let bridge = lab.bridge();
+        net.remove();
+        let bridge = net.bridge();
         ip(&["link", "add", &bridge, "type", "bridge"])?;
-        ip(&["addr", "add", &format!("{}/24", lab.gateway()), "dev", &bridge])?;
+        ip(&["addr", "add", &format!("{}/24", net.gateway()), "dev", &bridge])?;
         ip(&["link", "set", &bridge, "up"])?;
         for node in 0..nodes {
-            let (namespace, host) = (lab.namespace(node), lab.host_end(node));
+            let (namespace, host) = (net.namespace(node), net.host_end(node));
             ip(&["netns", "add", &namespace])?;
             ip(&["link", "add", &host, "type", "veth", "peer", "name", "eth0", "netns", &namespace])?;
             ip(&["link", "set", &host, "master", &bridge, "up"])?;
-            let address = format!("{}/24", lab.address(node));
+            let address = format!("{}/24", net.address(node));
             ip(&["-n", &namespace, "addr", "add", &address, "dev", "eth0"])?;
             ip(&["-n", &namespace, "link", "set", "eth0", "up"])?;
             ip(&["-n", &namespace, "link", "set", "lo", "up"])?;
         }
-        Ok(lab)
+        Ok(net)
     }
 
     /// Returns the host's address on the bridge.
@@ -133,7 +133,7 @@ impl Lab {
         self.set_links(nodes, "nomaster")
     }
 
-    /// Undoes [`Lab::unplug`].
+    /// Undoes [`VirtualNet::unplug`].
     pub fn plug(&self, nodes: &[usize]) -> Result<()> {
         self.set_links(nodes, &format!("master {}", self.bridge()))
     }
@@ -170,7 +170,7 @@ impl Lab {
         self.routes("add", node, others)
     }
 
-    /// Undoes [`Lab::cut`].
+    /// Undoes [`VirtualNet::cut`].
     pub fn heal(&self, node: usize, others: impl IntoIterator<Item = usize>) -> Result<()> {
         self.routes("del", node, others)
     }
@@ -198,7 +198,7 @@ impl Lab {
     }
 }
 
-impl Drop for Lab {
+impl Drop for VirtualNet {
     fn drop(&mut self) {
         self.remove();
     }

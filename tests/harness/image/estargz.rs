@@ -34,7 +34,7 @@ impl Writer {
     }
 
     /// Starts a new gzip member and returns its offset.
-    fn begin(&mut self) -> Result<usize> {
+    fn start_member(&mut self) -> Result<usize> {
         let ended = std::mem::replace(&mut self.member, member()).finish()?;
         self.stored.extend(ended);
         Ok(self.stored.len())
@@ -45,13 +45,13 @@ fn member() -> GzEncoder<Vec<u8>> {
     GzEncoder::new(Vec::new(), Compression::new(6))
 }
 
-/// Builds an annotated layer from a tar, with chunks of `cut` bytes.
-pub fn layer(tar: &[u8], cut: usize) -> Result<Layer> {
-    layer_with(tar, cut, |_| {})
+/// Builds an annotated layer from a tar, with chunks of `chunk_size` bytes.
+pub fn layer(tar: &[u8], chunk_size: usize) -> Result<Layer> {
+    layer_with(tar, chunk_size, |_| {})
 }
 
 /// Like [`layer`], but lets `change` edit the TOC entries.
-pub fn layer_with(tar: &[u8], cut: usize, change: impl FnOnce(&mut Vec<Value>)) -> Result<Layer> {
+pub fn layer_with(tar: &[u8], chunk_size: usize, change: impl FnOnce(&mut Vec<Value>)) -> Result<Layer> {
     let mut writer = Writer::new();
     let mut entries = Vec::new();
     let mut at = 0;
@@ -61,21 +61,21 @@ pub fn layer_with(tar: &[u8], cut: usize, change: impl FnOnce(&mut Vec<Value>)) 
         let body = &tar[body_at..body_at + usize::try_from(entry.size)?];
         // A tar header goes into the preceding member.
         writer.write(&tar[at..body_at])?;
-        let mut told = told(&entry);
-        for (number, chunk) in body.chunks(cut).enumerate() {
+        let mut toc_entry = toc_entry(&entry);
+        for (number, chunk) in body.chunks(chunk_size).enumerate() {
             if number > 0 {
-                told = json!({"name": told["name"], "type": "chunk", "chunkOffset": number * cut});
+                toc_entry = json!({"name": toc_entry["name"], "type": "chunk", "chunkOffset": number * chunk_size});
             }
-            told["offset"] = json!(writer.begin()?);
-            told["chunkDigest"] = json!(format!("sha256:{}", Algorithm::Sha256.digest(chunk)));
-            if (number + 1) * cut < body.len() {
-                told["chunkSize"] = json!(cut);
+            toc_entry["offset"] = json!(writer.start_member()?);
+            toc_entry["chunkDigest"] = json!(format!("sha256:{}", Algorithm::Sha256.digest(chunk)));
+            if (number + 1) * chunk_size < body.len() {
+                toc_entry["chunkSize"] = json!(chunk_size);
             }
             writer.write(chunk)?;
-            entries.push(told.clone());
+            entries.push(toc_entry.clone());
         }
         if body.is_empty() {
-            entries.push(told);
+            entries.push(toc_entry);
         }
         at = (body_at + body.len()).next_multiple_of(512);
         writer.write(&tar[body_at + body.len()..at])?;
@@ -87,14 +87,14 @@ pub fn layer_with(tar: &[u8], cut: usize, change: impl FnOnce(&mut Vec<Value>)) 
 /// Writes the TOC and the footer.
 fn finish(mut writer: Writer, toc: &Value) -> Result<Layer> {
     let toc = serde_json::to_vec_pretty(toc)?;
-    let position = writer.begin()?;
+    let position = writer.start_member()?;
     let mut builder = tar::Builder::new(Vec::new());
     let mut header = tar::Header::new_ustar();
     header.set_size(toc.len() as u64);
     header.set_mode(0);
     builder.append_data(&mut header, "stargz.index.json", &toc[..])?;
     writer.write(&builder.into_inner()?)?;
-    writer.begin()?;
+    writer.start_member()?;
     let extra = format!("{position:016x}STARGZ");
     writer.stored.extend([0x1f, 0x8b, 8, 4, 0, 0, 0, 0, 0, 255, 26, 0, b'S', b'G', 22, 0]);
     writer.stored.extend(extra.bytes());
@@ -104,7 +104,7 @@ fn finish(mut writer: Writer, toc: &Value) -> Result<Layer> {
 }
 
 /// Returns the TOC entry of a tar entry. Names that are not UTF-8 are converted lossily, as by any JSON writer.
-fn told(entry: &Entry) -> Value {
+fn toc_entry(entry: &Entry) -> Value {
     let kind = match entry.kind {
         EntryKind::Directory => "dir",
         EntryKind::Regular => "reg",
@@ -115,17 +115,17 @@ fn told(entry: &Entry) -> Value {
         EntryKind::Fifo => "fifo",
     };
     let xattrs = entry.xattrs.iter().map(|(name, value)| (name.display().to_string(), json!(STANDARD.encode(value))));
-    let mut told = json!({
+    let mut toc_entry = json!({
         "name": String::from_utf8_lossy(&entry.path), "type": kind, "size": entry.size, "mode": entry.permissions,
         "uid": entry.uid, "gid": entry.gid, "modtime": rfc_3339(entry.mtime.unsigned_abs()),
         "linkName": String::from_utf8_lossy(&entry.link), "devMajor": entry.device.0, "devMinor": entry.device.1,
         "xattrs": xattrs.collect::<Map<_, _>>(),
     });
     // Zero and empty values are omitted.
-    if let Value::Object(told) = &mut told {
-        told.retain(|_, value| !matches!(value.as_str(), Some("")) && *value != json!(0) && *value != json!({}));
+    if let Value::Object(toc_entry) = &mut toc_entry {
+        toc_entry.retain(|_, value| !matches!(value.as_str(), Some("")) && *value != json!(0) && *value != json!({}));
     }
-    told
+    toc_entry
 }
 
 fn rfc_3339(seconds: u64) -> String {

@@ -173,12 +173,12 @@ pub fn hardlink(name: impl AsRef<[u8]>, target: impl AsRef<[u8]>) -> Entry {
 }
 
 /// An empty file, for use as a whiteout.
-pub fn gone(name: impl AsRef<[u8]>) -> Entry {
+pub fn whiteout(name: impl AsRef<[u8]>) -> Entry {
     file(name, "")
 }
 
 /// Writes a tar of `entries` without the end-of-archive blocks.
-pub fn unended(entries: &[Entry]) -> Vec<u8> {
+pub fn unterminated(entries: &[Entry]) -> Vec<u8> {
     let mut out = Vec::new();
     entries.iter().for_each(|entry| entry.write(&mut out));
     out
@@ -186,7 +186,7 @@ pub fn unended(entries: &[Entry]) -> Vec<u8> {
 
 /// Writes a tar of `entries`.
 pub fn tar(entries: &[Entry]) -> Vec<u8> {
-    let mut out = unended(entries);
+    let mut out = unterminated(entries);
     out.resize(out.len() + 1024, 0);
     out
 }

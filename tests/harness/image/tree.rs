@@ -56,13 +56,13 @@ pub fn read_overlay(root: &Path) -> io::Result<Table> {
     walk(root, true)
 }
 
-fn walk(root: &Path, listed_may_lack: bool) -> io::Result<Table> {
+fn walk(root: &Path, skip_missing: bool) -> io::Result<Table> {
     let mut table = Table::new();
     let mut open = vec![PathBuf::new()];
     while let Some(relative) = open.pop() {
         let path = root.join(&relative);
         let record = match record(&path) {
-            Err(error) if listed_may_lack && error.kind() == io::ErrorKind::NotFound => continue,
+            Err(error) if skip_missing && error.kind() == io::ErrorKind::NotFound => continue,
             record => record?,
         };
         if record.kind == 'd' {
@@ -117,11 +117,11 @@ fn record(path: &Path) -> io::Result<Record> {
 fn content(path: &Path) -> io::Result<Digest> {
     let mut file = fs::File::open(path)?;
     let mut hash = Sha256::new();
-    let mut piece = vec![0; 128 << 10];
+    let mut buffer = vec![0; 128 << 10];
     loop {
-        match file.read(&mut piece)? {
+        match file.read(&mut buffer)? {
             0 => return Ok(Digest(hash.finalize().into())),
-            len => hash.update(&piece[..len]),
+            len => hash.update(&buffer[..len]),
         }
     }
 }
@@ -174,15 +174,15 @@ pub fn differences(got: &Table, want: &Table, mut ignore: impl FnMut(&Path, &mut
     for path in got.keys().filter(|path| !want.contains_key(*path)) {
         lines.push(format!("/{} should not be there", path.display()));
     }
-    for (path, wanted) in want {
+    for (path, expected) in want {
         let Some(found) = got.get(path) else {
             lines.push(format!("/{} is missing", path.display()));
             continue;
         };
-        let (mut found, mut wanted) = (found.clone(), wanted.clone());
-        ignore(path, &mut found, &mut wanted);
-        if found != wanted {
-            lines.push(format!("/{} is {found:?}, should be {wanted:?}", path.display()));
+        let (mut found, mut expected) = (found.clone(), expected.clone());
+        ignore(path, &mut found, &mut expected);
+        if found != expected {
+            lines.push(format!("/{} is {found:?}, should be {expected:?}", path.display()));
         }
     }
     lines

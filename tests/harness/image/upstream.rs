@@ -9,11 +9,11 @@ use crate::image::tree::{self, Table};
 
 /// The unpacked archive.
 #[derive(Debug)]
-pub struct Fixtures {
+pub struct UpstreamImages {
     dir: PathBuf,
 }
 
-impl Fixtures {
+impl UpstreamImages {
     /// Unpacks the archive below `dir`.
     pub fn unpack(dir: &Path) -> Result<Self> {
         let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/upstream.tar.zst");

@@ -5,24 +5,24 @@ use std::path::{Path, PathBuf};
 
 /// Lists the data files of the blobs.
 pub fn data_files(dir: &Path) -> Vec<PathBuf> {
-    with_ending(dir, ".blob.data")
+    with_suffix(dir, ".blob.data")
 }
 
 /// Lists the chunk maps.
-pub fn maps(dir: &Path) -> Vec<PathBuf> {
-    with_ending(dir, ".chunk_map")
+pub fn chunk_maps(dir: &Path) -> Vec<PathBuf> {
+    with_suffix(dir, ".chunk_map")
 }
 
 /// Truncates a file, so that its chunks must be fetched again.
-pub fn cut(path: &Path) {
+pub fn truncate(path: &Path) {
     // The file may have been removed already.
     drop(OpenOptions::new().write(true).open(path).and_then(|file| file.set_len(0)));
 }
 
-fn with_ending(dir: &Path, ending: &str) -> Vec<PathBuf> {
+fn with_suffix(dir: &Path, suffix: &str) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let mut paths: Vec<PathBuf> =
-        entries.map(|entry| entry.path()).filter(|path| path.to_string_lossy().ends_with(ending)).collect();
+        entries.map(|entry| entry.path()).filter(|path| path.to_string_lossy().ends_with(suffix)).collect();
     paths.sort();
     paths
 }

@@ -7,11 +7,11 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 
 use crate::needs::program;
-use crate::process::{Process, READY, run};
+use crate::process::{Process, READY_TIMEOUT, run};
 
 /// Returns the binaries in the colon-separated `SHOAL_CONTAINERD`. Tests run them in addition to the installed containerd, or instead of it
 /// if they start only one.
-pub fn named() -> Vec<PathBuf> {
+pub fn custom_binaries() -> Vec<PathBuf> {
     let all = std::env::var_os("SHOAL_CONTAINERD").unwrap_or_default();
     std::env::split_paths(&all).filter(|path| !path.as_os_str().is_empty()).collect()
 }
@@ -64,7 +64,7 @@ pub struct Containerd {
     pub dir: PathBuf,
     binary: PathBuf,
     /// The directory of a custom binary.
-    own: Option<PathBuf>,
+    custom_dir: Option<PathBuf>,
     network: Option<PathBuf>,
 }
 
@@ -93,15 +93,16 @@ impl Containerd {
             std::fs::write(certs.join("hosts.toml"), text)?;
         }
         std::fs::write(dir.join("config.toml"), toml(dir, &socket, options))?;
-        let own = options.binary.as_ref().and_then(|binary| binary.parent()).map(Path::to_owned);
+        let custom_dir = options.binary.as_ref().and_then(|binary| binary.parent()).map(Path::to_owned);
         let network = options.network.clone();
-        let process = launch(dir, &binary, &socket, own.as_deref(), network.as_deref())?;
-        Ok(Self { process, socket, dir: dir.to_owned(), binary, own, network })
+        let process = launch(dir, &binary, &socket, custom_dir.as_deref(), network.as_deref())?;
+        Ok(Self { process, socket, dir: dir.to_owned(), binary, custom_dir, network })
     }
 
     /// Restarts it after a stop or kill. Its containers keep running.
     pub fn restart(&mut self) -> Result<()> {
-        self.process = launch(&self.dir, &self.binary, &self.socket, self.own.as_deref(), self.network.as_deref())?;
+        self.process =
+            launch(&self.dir, &self.binary, &self.socket, self.custom_dir.as_deref(), self.network.as_deref())?;
         Ok(())
     }
 
@@ -119,18 +120,18 @@ impl Containerd {
     }
 
     /// Kills and removes all containers. A failure for one does not skip the others.
-    pub fn end_containers(&self) -> Result<()> {
+    pub fn remove_containers(&self) -> Result<()> {
         // Removing a task fails if it exits at the same moment; the next listing no longer has it.
         for _ in 0..3 {
-            if self.end_listed().is_ok() {
+            if self.remove_listed().is_ok() {
                 return Ok(());
             }
             std::thread::sleep(Duration::from_millis(300));
         }
-        self.end_listed()
+        self.remove_listed()
     }
 
-    fn end_listed(&self) -> Result<()> {
+    fn remove_listed(&self) -> Result<()> {
         let mut outcome = Ok(());
         for namespace in run(self.ctr().args(["namespaces", "ls", "-q"]))?.split_whitespace() {
             for (kind, end) in [("tasks", &["rm", "-f"][..]), ("containers", &["rm"])] {
@@ -152,7 +153,7 @@ impl Drop for Containerd {
         if !self.process.is_running() {
             return;
         }
-        if let Err(error) = self.end_containers() {
+        if let Err(error) = self.remove_containers() {
             println!("could not end the containers of {}: {error:#}", self.dir.display());
         }
     }
@@ -166,14 +167,20 @@ fn within(network: Option<&Path>, program: &Path) -> Command {
     command
 }
 
-fn launch(dir: &Path, binary: &Path, socket: &Path, own: Option<&Path>, network: Option<&Path>) -> Result<Process> {
+fn launch(
+    dir: &Path,
+    binary: &Path,
+    socket: &Path,
+    custom_dir: Option<&Path>,
+    network: Option<&Path>,
+) -> Result<Process> {
     let mut command = within(network, binary);
     command.arg("-c").arg(dir.join("config.toml"));
     // Prefer the shim and runc next to a custom containerd, so that the versions match.
     let mut path = std::env::var_os("PATH").unwrap_or_default();
     path.push(":/usr/sbin:/usr/bin:/sbin:/bin");
-    if let Some(own) = own {
-        let mut first = own.as_os_str().to_owned();
+    if let Some(custom_dir) = custom_dir {
+        let mut first = custom_dir.as_os_str().to_owned();
         first.push(":");
         first.push(&path);
         path = first;
@@ -183,7 +190,7 @@ fn launch(dir: &Path, binary: &Path, socket: &Path, own: Option<&Path>, network:
     command.env("CONTAINERD_DISABLE_PIGZ", "1");
     let mut process = Process::start("containerd", command, &dir.join("containerd.log"))?;
     let ctr = binary.with_file_name("ctr");
-    process.wait_until(READY, || {
+    process.wait_until(READY_TIMEOUT, || {
         socket.exists() && run(Command::new(&ctr).arg("-a").arg(socket).arg("version")).is_ok()
     })?;
     Ok(process)

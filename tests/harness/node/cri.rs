@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use tonic::transport::{Channel, Endpoint, Uri};
 
-use crate::process::READY;
+use crate::process::READY_TIMEOUT;
 
 mod message {
     use prost::Message;
@@ -151,7 +151,7 @@ mod message {
         pub(super) status: Option<Status>,
     }
     #[derive(Clone, PartialEq, Message)]
-    pub(super) struct Nothing {}
+    pub(super) struct Empty {}
 }
 
 /// `ContainerState::CONTAINER_EXITED`.
@@ -185,7 +185,7 @@ impl Container {
 
 /// The result of a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ended {
+pub struct Exit {
     /// Exit code.
     pub code: i32,
     /// Standard output and error.
@@ -217,10 +217,10 @@ impl Cri {
             let codec = tonic::codec::ProstCodec::default();
             match client.unary(tonic::Request::new(request.clone()), path, codec).await {
                 // containerd accepts calls before CRI is initialized.
-                Err(status) if status.message().contains("not initialized yet") && begin.elapsed() < READY => {
+                Err(status) if status.message().contains("not initialized yet") && begin.elapsed() < READY_TIMEOUT => {
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
-                answer => return Ok(answer.with_context(|| format!("calling {verb}"))?.into_inner()),
+                response => return Ok(response.with_context(|| format!("calling {verb}"))?.into_inner()),
             }
         }
     }
@@ -237,8 +237,8 @@ impl Cri {
 
     async fn pull_with(&self, image: &str, auth: Option<message::Auth>) -> Result<()> {
         let request = message::PullImage { image: Some(message::ImageSpec { image: image.to_owned() }), auth };
-        let answer: message::ImageRef = self.call("ImageService", "PullImage", request).await?;
-        ensure!(!answer.image_ref.is_empty(), "pulling {image} gave no image");
+        let response: message::ImageRef = self.call("ImageService", "PullImage", request).await?;
+        ensure!(!response.image_ref.is_empty(), "pulling {image} gave no image");
         Ok(())
     }
 
@@ -281,31 +281,31 @@ impl Cri {
     /// Starts a created container.
     pub async fn launch(&self, container: &Container) -> Result<()> {
         let request = message::Id { id: container.id.clone() };
-        let _: message::Nothing = self.call("RuntimeService", "StartContainer", request).await?;
+        let _: message::Empty = self.call("RuntimeService", "StartContainer", request).await?;
         Ok(())
     }
 
     /// Runs `command` in a running container. containerd kills it after `limit`.
-    pub async fn exec(&self, container: &Container, command: &[&str], limit: Duration) -> Result<Ended> {
+    pub async fn exec(&self, container: &Container, command: &[&str], limit: Duration) -> Result<Exit> {
         let request = message::Exec {
             container: container.id.clone(),
             command: command.iter().map(|word| (*word).to_owned()).collect(),
             timeout: i64::try_from(limit.as_secs())?,
         };
-        let answer: message::Executed = self.call("RuntimeService", "ExecSync", request).await?;
-        let output = [answer.stdout, answer.stderr].concat();
-        Ok(Ended { code: answer.code, output: String::from_utf8_lossy(&output).into_owned() })
+        let response: message::Executed = self.call("RuntimeService", "ExecSync", request).await?;
+        let output = [response.stdout, response.stderr].concat();
+        Ok(Exit { code: response.code, output: String::from_utf8_lossy(&output).into_owned() })
     }
 
     /// Waits for a container to exit.
-    pub async fn wait(&self, container: &Container, limit: Duration) -> Result<Ended> {
+    pub async fn wait(&self, container: &Container, limit: Duration) -> Result<Exit> {
         let begin = Instant::now();
         loop {
             let request = message::Id { id: container.id.clone() };
-            let answer: message::StatusResponse = self.call("RuntimeService", "ContainerStatus", request).await?;
-            let status = answer.status.context("a container has a status")?;
+            let response: message::StatusResponse = self.call("RuntimeService", "ContainerStatus", request).await?;
+            let status = response.status.context("a container has a status")?;
             if status.state == EXITED {
-                return Ok(Ended { code: status.exit_code, output: self.output(container)? });
+                return Ok(Exit { code: status.exit_code, output: self.output(container)? });
             }
             if begin.elapsed() > limit {
                 bail!("the container did not end within {limit:?}; it wrote:\n{}", self.output(container)?);
@@ -338,7 +338,7 @@ impl Cri {
             ("StopPodSandbox", &container.sandbox),
             ("RemovePodSandbox", &container.sandbox),
         ] {
-            let _: message::Nothing = self.call("RuntimeService", verb, message::Id { id: id.clone() }).await?;
+            let _: message::Empty = self.call("RuntimeService", verb, message::Id { id: id.clone() }).await?;
         }
         Ok(())
     }
@@ -346,12 +346,12 @@ impl Cri {
     /// Removes an image.
     pub async fn remove_image(&self, image: &str) -> Result<()> {
         let request = message::PullImage { image: Some(message::ImageSpec { image: image.to_owned() }), auth: None };
-        let _: message::Nothing = self.call("ImageService", "RemoveImage", request).await?;
+        let _: message::Empty = self.call("ImageService", "RemoveImage", request).await?;
         Ok(())
     }
 
     /// Starts a container, waits for it to exit, and removes it.
-    pub async fn run(&self, name: &str, image: &str, command: &[&str]) -> Result<Ended> {
+    pub async fn run(&self, name: &str, image: &str, command: &[&str]) -> Result<Exit> {
         let container = self.start(name, image, command).await?;
         let ended = self.wait(&container, Duration::from_secs(120)).await;
         self.remove(container).await?;

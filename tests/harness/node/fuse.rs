@@ -5,7 +5,7 @@ use std::process::Command;
 
 use anyhow::Result;
 
-use crate::process::{Process, READY, shoal};
+use crate::process::{Process, READY_TIMEOUT, bin};
 use crate::scratch::mounts_below;
 
 /// A mounted image; unmounted when dropped.
@@ -35,7 +35,7 @@ impl Mounted {
 
     /// Mounts `bootstrap` with a configuration; works in `dir`.
     pub fn start(bootstrap: &Path, config: &serde_json::Value, dir: &Path) -> Result<Self> {
-        Self::launch(Command::new(shoal("nydusd")?), bootstrap, config, dir)
+        Self::launch(Command::new(bin("nydusd")?), bootstrap, config, dir)
     }
 
     /// Like [`Self::start`], with a custom nydusd command.
@@ -47,7 +47,7 @@ impl Mounted {
         command.arg("fuse").arg("--config").arg(&file).arg("--bootstrap").arg(bootstrap);
         command.arg("--mountpoint").arg(&path).arg("--apisock").arg(&socket);
         let mut process = Process::start("nydusd", command, &dir.join("nydusd.log"))?;
-        process.wait_until(READY, || {
+        process.wait_until(READY_TIMEOUT, || {
             !mounts_below(&path).is_empty() && std::os::unix::net::UnixStream::connect(&socket).is_ok()
         })?;
         Ok(Self { process, path, socket })

@@ -12,7 +12,7 @@ use crate::node::cri::Cri;
 use crate::process::run;
 
 /// How long to wait for an event before a test fails.
-pub const PATIENCE: Duration = Duration::from_secs(180);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The network namespace of a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,7 +50,7 @@ impl Machine {
             }
             let ended = boot.try_wait()?;
             let console = || std::fs::read_to_string(dir.join("console")).unwrap_or_default();
-            ensure!(ended.is_none() && begin.elapsed() < PATIENCE, "the machine does not boot: {}", console());
+            ensure!(ended.is_none() && begin.elapsed() < WAIT_TIMEOUT, "the machine does not boot: {}", console());
             std::thread::sleep(Duration::from_millis(50));
         }
     }
@@ -75,7 +75,7 @@ impl Machine {
         let begin = Instant::now();
         loop {
             match self.sh(script) {
-                Err(_) if begin.elapsed() < PATIENCE => std::thread::sleep(Duration::from_millis(200)),
+                Err(_) if begin.elapsed() < WAIT_TIMEOUT => std::thread::sleep(Duration::from_millis(200)),
                 outcome => return outcome,
             }
         }
@@ -97,7 +97,7 @@ impl Machine {
         drop(self.run(&["systemctl", "reboot"]));
         let begin = Instant::now();
         while self.boot.try_wait()?.is_none() {
-            ensure!(begin.elapsed() < 2 * PATIENCE, "the machine does not end");
+            ensure!(begin.elapsed() < 2 * WAIT_TIMEOUT, "the machine does not end");
             std::thread::sleep(Duration::from_millis(50));
         }
         Ok(())
@@ -119,7 +119,7 @@ impl Drop for Machine {
 fn within(init: Pid, words: &[&str]) -> Command {
     let mut command = Command::new("nsenter");
     command.args(["-t", &init.to_string(), "-m", "-p", "-u", "-i", "-n", "-C"]);
-    command.arg("timeout").arg(PATIENCE.as_secs().to_string()).args(words);
+    command.arg("timeout").arg(WAIT_TIMEOUT.as_secs().to_string()).args(words);
     command
         .env_clear()
         .env("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin")

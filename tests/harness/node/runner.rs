@@ -69,7 +69,7 @@ impl Runner {
     }
 
     /// Creates and runs a container, and returns the duration of both steps.
-    pub async fn time(&self, image: &str, command: &[String]) -> Result<Took> {
+    pub async fn time(&self, image: &str, command: &[String]) -> Result<RunTimes> {
         let command: Vec<&str> = command.iter().map(String::as_str).collect();
         let name = format!("time-{}", std::time::UNIX_EPOCH.elapsed().context("the clock is before 1970")?.as_nanos());
         let begin = Instant::now();
@@ -81,20 +81,20 @@ impl Runner {
                 run(&words)?;
                 let create = begin.elapsed();
                 run(&["start", "--attach", &name])?;
-                let answer = begin.elapsed() - create;
+                let run_time = begin.elapsed() - create;
                 run(&["rm", &name])?;
-                Ok(Took { create, answer })
+                Ok(RunTimes { create, run_time })
             }
             Client::Cri(cri) => {
                 let container = cri.create(&name, image, &command).await?;
                 let create = begin.elapsed();
                 cri.launch(&container).await?;
                 let ended = cri.wait(&container, Duration::from_secs(120)).await;
-                let answer = begin.elapsed() - create;
+                let run_time = begin.elapsed() - create;
                 cri.remove(container).await?;
                 let ended = ended?;
                 ensure!(ended.code == 0, "{command:?} ended with {}:\n{}", ended.code, ended.output);
-                Ok(Took { create, answer })
+                Ok(RunTimes { create, run_time })
             }
         }
     }
@@ -121,11 +121,11 @@ impl Runner {
 
 /// The durations of a container run.
 #[derive(Debug, Clone, Copy)]
-pub struct Took {
+pub struct RunTimes {
     /// Creating the container.
     pub create: Duration,
     /// From its start until its command exits.
-    pub answer: Duration,
+    pub run_time: Duration,
 }
 
 /// Runs a command with inherited output.

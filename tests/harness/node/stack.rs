@@ -14,7 +14,7 @@ use tonic::transport::{Channel, Endpoint, Uri};
 use crate::node::containerd::{Containerd, Options};
 use crate::node::cri::Cri;
 use crate::node::start_mirror;
-use crate::process::{Process, READY, end_all_below, free_port, run, shoal};
+use crate::process::{Process, READY_TIMEOUT, bin, free_port, kill_all_below, run};
 
 /// The namespace that CRI keeps its images in.
 const NAMESPACE: &str = "k8s.io";
@@ -44,7 +44,7 @@ impl Stack {
     }
 
     /// Starts a stack whose nydusd reads blobs from containerd's content store, so only imported images can run.
-    pub fn of_imports(dir: &Path, binary: Option<PathBuf>) -> Result<Self> {
+    pub fn for_imports(dir: &Path, binary: Option<PathBuf>) -> Result<Self> {
         let store = dir.join("ctd/root/io.containerd.content.v1.content/blobs/sha256");
         let backend = json!({"type": "localfs", "config": {"dir": store}});
         Self::build(dir, "registry.invalid", "nydus", binary, backend, None)
@@ -66,10 +66,10 @@ impl Stack {
         mirror: Option<(u16, u16)>,
     ) -> Result<Self> {
         std::fs::create_dir_all(dir)?;
-        let ours = name != "overlayfs";
+        let is_nydus = name != "overlayfs";
         let mut options = Options {
             cri_snapshotter: name,
-            snapshotter: ours.then(|| dir.join("snap.sock")),
+            snapshotter: is_nydus.then(|| dir.join("snap.sock")),
             binary,
             ..Options::plain(registry)
         };
@@ -91,7 +91,7 @@ impl Stack {
             "mode": "direct", "digest_validate": false, "enable_xattr": true,
         });
         std::fs::write(dir.join("template.json"), template.to_string())?;
-        let snapshotter = ours.then(|| start_snapshotter(dir)).transpose()?;
+        let snapshotter = is_nydus.then(|| start_snapshotter(dir)).transpose()?;
         let containerd = Containerd::start(&dir.join("ctd"), &options)?;
         Ok(Self { containerd, snapshotter, mirror: process, health, dir: dir.to_owned(), name })
     }
@@ -132,11 +132,11 @@ impl Stack {
 
     /// Runs `words` in a container and returns the output. Retries on empty output, because `ctr` sometimes loses that of a short-lived
     /// container.
-    pub fn said(&self, image: &str, container: &str, words: &[&str]) -> Result<String> {
-        for turn in 0..5 {
-            let said = run(&mut self.run(image, &format!("{container}-{turn}"), words))?;
-            if !said.is_empty() {
-                return Ok(said);
+    pub fn output(&self, image: &str, container: &str, words: &[&str]) -> Result<String> {
+        for attempt in 0..5 {
+            let output = run(&mut self.run(image, &format!("{container}-{attempt}"), words))?;
+            if !output.is_empty() {
+                return Ok(output);
             }
         }
         Ok(String::new())
@@ -144,7 +144,7 @@ impl Stack {
 
     /// Removes all containers, images and leases, and waits for one round of garbage collection.
     pub fn remove_everything(&self) -> Result<()> {
-        self.containerd.end_containers()?;
+        self.containerd.remove_containers()?;
         let list = |what: &str| run(self.ctr().args([what, "ls", "-q"]));
         for image in list("images")?.split_whitespace() {
             run(self.ctr().args(["images", "rm", image]))?;
@@ -159,8 +159,8 @@ impl Stack {
 
     /// Lists the snapshots directly from the snapshotter, bypassing containerd.
     pub async fn records(&self) -> Result<Vec<Info>> {
-        let answer = snapshots(&self.dir.join("snap.sock")).list(ListSnapshotsRequest::default()).await;
-        let mut stream = answer.context("asking the snapshotter")?.into_inner();
+        let response = snapshots(&self.dir.join("snap.sock")).list(ListSnapshotsRequest::default()).await;
+        let mut stream = response.context("asking the snapshotter")?.into_inner();
         let mut all = Vec::new();
         while let Some(part) = stream.message().await? {
             all.extend(part.info);
@@ -183,7 +183,7 @@ impl Stack {
 
 impl Drop for Stack {
     fn drop(&mut self) {
-        if let Err(error) = self.containerd.end_containers() {
+        if let Err(error) = self.containerd.remove_containers() {
             println!("could not end the containers of {}: {error:#}", self.dir.display());
         }
         for process in
@@ -193,7 +193,7 @@ impl Drop for Stack {
                 println!("could not stop a process of {}: {error}", self.dir.display());
             }
         }
-        end_all_below(&self.dir);
+        kill_all_below(&self.dir);
     }
 }
 
@@ -209,12 +209,12 @@ fn mirror_config(dir: &Path) -> PathBuf {
 }
 
 fn start_snapshotter(dir: &Path) -> Result<Process> {
-    let mut command = Command::new(shoal("containerd-nydus-grpc")?);
+    let mut command = Command::new(bin("containerd-nydus-grpc")?);
     command.arg("--root").arg(dir.join("snap")).arg("--address").arg(dir.join("snap.sock"));
-    command.arg("--nydusd").arg(shoal("nydusd")?).arg("--nydusd-config").arg(dir.join("template.json"));
+    command.arg("--nydusd").arg(bin("nydusd")?).arg("--nydusd-config").arg(dir.join("template.json"));
     command.args(["--log-to-stdout", "--log-level", "debug"]).env("DOCKER_CONFIG", dir.join("docker"));
     let mut snapshotter = Process::start("containerd-nydus-grpc", command, &dir.join("snapshotter.log"))?;
     let socket = dir.join("snap.sock");
-    snapshotter.wait_until(READY, || std::os::unix::net::UnixStream::connect(&socket).is_ok())?;
+    snapshotter.wait_until(READY_TIMEOUT, || std::os::unix::net::UnixStream::connect(&socket).is_ok())?;
     Ok(snapshotter)
 }

@@ -6,11 +6,11 @@ use anyhow::{Context, Result};
 
 /// A seeded generator of durations.
 #[derive(Debug)]
-pub struct Moments(u64);
+pub struct KillTimes(u64);
 
-impl Moments {
+impl KillTimes {
     /// Takes the seed from `SHOAL_SEED` or the clock, and prints it.
-    pub fn from_environment() -> Result<Self> {
+    pub fn from_env() -> Result<Self> {
         let seed = match std::env::var("SHOAL_SEED") {
             Ok(text) => text.parse().context("SHOAL_SEED is a number")?,
             Err(_) => u64::from(std::time::UNIX_EPOCH.elapsed()?.subsec_nanos()),
@@ -26,7 +26,7 @@ impl Moments {
     }
 }
 
-/// Returns the number of kills: `SHOAL_ROUNDS`, or `usual`.
-pub fn rounds(usual: usize) -> Result<usize> {
-    std::env::var("SHOAL_ROUNDS").map_or(Ok(usual), |text| text.parse().context("SHOAL_ROUNDS is a number"))
+/// Returns the number of kills: `SHOAL_ROUNDS`, or `default`.
+pub fn rounds(default: usize) -> Result<usize> {
+    std::env::var("SHOAL_ROUNDS").map_or(Ok(default), |text| text.parse().context("SHOAL_ROUNDS is a number"))
 }

@@ -11,14 +11,14 @@ pub enum Memory {
     /// Peak resident memory, including the pages of the binary.
     Peak,
     /// Current anonymous memory: heap and stacks.
-    Own,
+    Anonymous,
 }
 
 /// Returns a statistic in bytes; `None` if the process has exited.
-pub fn held(pid: u32, which: Memory) -> Option<u64> {
+pub fn memory_usage(pid: u32, which: Memory) -> Option<u64> {
     let name = match which {
         Memory::Peak => "VmHWM:",
-        Memory::Own => "RssAnon:",
+        Memory::Anonymous => "RssAnon:",
     };
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let kilobytes = status.lines().find_map(|line| line.strip_prefix(name)?.trim().strip_suffix(" kB"))?;
@@ -26,18 +26,18 @@ pub fn held(pid: u32, which: Memory) -> Option<u64> {
 }
 
 /// Runs a command and returns its peak anonymous memory in bytes, sampled every 10 ms.
-pub fn most_held(command: &mut Command) -> Result<u64> {
+pub fn peak_anonymous(command: &mut Command) -> Result<u64> {
     let quiet = command.stdin(Stdio::null()).stdout(Stdio::null());
     let mut child = quiet.spawn().with_context(|| format!("starting {}", quiet.get_program().display()))?;
-    let mut most = 0;
+    let mut peak = 0;
     let status = loop {
-        most = most.max(held(child.id(), Memory::Own).unwrap_or(0));
+        peak = peak.max(memory_usage(child.id(), Memory::Anonymous).unwrap_or(0));
         if let Some(status) = child.try_wait()? {
             break status;
         }
         std::thread::sleep(Duration::from_millis(10));
     };
     ensure!(status.success(), "{command:?} ended with {status}");
-    ensure!(most > 0, "nobody could look at the memory of {command:?}");
-    Ok(most)
+    ensure!(peak > 0, "nobody could look at the memory of {command:?}");
+    Ok(peak)
 }

@@ -2,12 +2,12 @@
 
 use axum::http::StatusCode;
 
-/// A deviation of the [`Front`](crate::registry::auth_proxy::Front) from its default behavior.
+/// A deviation of the [`AuthProxy`](crate::registry::auth_proxy::Front) from its default behavior.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Manner {
+pub enum AuthQuirk {
     /// A 307 to the store; a challenge with quoted realm, service and scope; tokens with `expires_in`.
     #[default]
-    Usual,
+    None,
     /// This status instead of 307.
     Redirects(StatusCode),
     /// A relative redirect within the registry, and from there to the store.
@@ -33,32 +33,32 @@ pub enum Manner {
     /// The token service responds with 429 and a date in `Retry-After`.
     TokensLimited,
     /// A redirect to an HTTP/2 store.
-    Multiplexed(Temper),
+    Http2(H2Fault),
 }
 
-impl Manner {
+impl AuthQuirk {
     /// Whether it affects 401 responses.
-    pub(crate) fn is_of_challenges(self) -> bool {
+    pub(crate) fn affects_challenges(self) -> bool {
         matches!(self, Self::NoChallenge | Self::SeveralChallenges | Self::Unquoted | Self::Basic | Self::SeveralScopes)
     }
 
     /// Whether it affects the token service.
-    pub(crate) fn is_of_tokens(self) -> bool {
+    pub(crate) fn affects_tokens(self) -> bool {
         matches!(self, Self::NoPosts | Self::NoExpiry | Self::IssuedLongAgo | Self::TokensLimited)
     }
 }
 
 /// How the HTTP/2 store fails the first requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Temper {
+pub enum H2Fault {
     /// It serves them.
-    Good,
+    None,
     /// It sends GOAWAY without processing them.
-    Goes,
+    GoAway,
     /// It resets their streams before the response head.
-    Resets,
+    ResetStream,
     /// It resets their streams in the middle of the body.
-    ResetsBodies,
+    ResetBody,
     /// It answers pings, but not requests.
     Silent,
 }

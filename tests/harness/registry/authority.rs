@@ -14,7 +14,7 @@ use tokio_rustls::rustls::{ServerConfig, crypto};
 
 use crate::process::run;
 
-/// A CA with a server certificate for `127.0.0.1`, `localhost`, and the unresolvable names `registry.shoal.test` and
+/// A CA with a server certificate for `127.0.0.1`, `localhost`, and the unresolvable names `registry.bin.test` and
 /// `registry.example.com`.
 #[derive(Debug, Clone)]
 pub struct Authority {
@@ -23,12 +23,12 @@ pub struct Authority {
 
 impl Authority {
     /// Generates the keys and certificates in `dir`.
-    pub fn make(dir: &Path) -> Result<Self> {
-        Self::make_for(dir, Ipv4Addr::LOCALHOST)
+    pub fn generate(dir: &Path) -> Result<Self> {
+        Self::generate_for(dir, Ipv4Addr::LOCALHOST)
     }
 
     /// Generates them with `address` instead of `127.0.0.1`.
-    pub fn make_for(dir: &Path, address: Ipv4Addr) -> Result<Self> {
+    pub fn generate_for(dir: &Path, address: Ipv4Addr) -> Result<Self> {
         std::fs::create_dir_all(dir)?;
         let names = format!(
             "subjectAltName=IP:{address},DNS:localhost,DNS:registry.shoal.test,DNS:registry.example.com\nextendedKeyUsage=serverAuth\nbasicConstraints=CA:FALSE\n"

@@ -14,8 +14,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use tokio::net::TcpListener;
 
-use crate::registry::scripted::{Mood, pass_on};
-use crate::registry::throttling_proxy::{Gate, Pace};
+use crate::registry::scripted::{Action, forward};
+use crate::registry::throttling_proxy::{LinkSpeed, ThrottlingProxy};
 
 /// The user name of every proxy.
 pub const USER: &str = "puller";
@@ -33,10 +33,10 @@ pub enum Fault {
 
 /// The proxy. It stops with its runtime.
 #[derive(Debug)]
-pub struct Guard {
+pub struct BasicAuthProxy {
     /// `host:port`.
     pub host: String,
-    gate: Gate,
+    throttle: ThrottlingProxy,
     inner: Arc<Inner>,
 }
 
@@ -46,29 +46,29 @@ struct Inner {
     http: reqwest::Client,
     /// Base64 of `user:password`; none if it is public.
     auth: Option<String>,
-    state: Mutex<Seen>,
+    state: Mutex<Shared>,
 }
 
 #[derive(Debug, Default)]
-struct Seen {
+struct Shared {
     fault: Option<Fault>,
     foreign: BTreeSet<String>,
     blobs: u64,
 }
 
-impl Guard {
+impl BasicAuthProxy {
     /// Starts a proxy for the registry at `upstream` (`host:port`, plain HTTP).
     pub async fn start(upstream: &str, password: Option<&str>) -> Result<Self> {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await?;
-        let gate = Gate::open(&listener.local_addr()?.to_string(), Pace::default())?;
+        let throttle = ThrottlingProxy::open(&listener.local_addr()?.to_string(), LinkSpeed::default())?;
         let inner = Arc::new(Inner {
             upstream: upstream.to_owned(),
             http: reqwest::Client::builder().no_proxy().build()?,
             auth: password.map(|password| STANDARD.encode(format!("{USER}:{password}"))),
             state: Mutex::default(),
         });
-        tokio::spawn(axum::serve(listener, Router::new().fallback(answer).with_state(inner.clone())).into_future());
-        Ok(Self { host: gate.host.clone(), gate, inner })
+        tokio::spawn(axum::serve(listener, Router::new().fallback(serve).with_state(inner.clone())).into_future());
+        Ok(Self { host: throttle.host.clone(), throttle, inner })
     }
 
     /// Returns its credential in the format of a Docker configuration.
@@ -78,47 +78,47 @@ impl Guard {
 
     /// Sets or clears the fault.
     pub fn fail(&self, fault: Option<Fault>) {
-        self.inner.seen().fault = fault;
-        if fault == Some(Fault::Down) { self.gate.shut() } else { self.gate.reopen() }
+        self.inner.state().fault = fault;
+        if fault == Some(Fault::Down) { self.throttle.block() } else { self.throttle.unblock() }
     }
 
     /// Returns the number of requests.
     pub fn requests(&self) -> u64 {
-        self.gate.passed().requests
+        self.throttle.traffic().requests
     }
 
     /// Returns the number of blob requests served.
     pub fn blobs(&self) -> u64 {
-        self.inner.seen().blobs
+        self.inner.state().blobs
     }
 
     /// Returns the credentials that it has received and rejected.
     pub fn foreign(&self) -> BTreeSet<String> {
-        self.inner.seen().foreign.clone()
+        self.inner.state().foreign.clone()
     }
 }
 
 impl Inner {
-    fn seen(&self) -> MutexGuard<'_, Seen> {
+    fn state(&self) -> MutexGuard<'_, Shared> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-async fn answer(State(inner): State<Arc<Inner>>, mut request: Request) -> Response {
-    let shown = request.headers_mut().remove(AUTHORIZATION);
-    let shown = shown.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
-    if shown != inner.auth.as_ref().map(|auth| format!("Basic {auth}")) {
-        inner.seen().foreign.extend(shown);
+async fn serve(State(inner): State<Arc<Inner>>, mut request: Request) -> Response {
+    let authorization = request.headers_mut().remove(AUTHORIZATION);
+    let authorization = authorization.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
+    if authorization != inner.auth.as_ref().map(|auth| format!("Basic {auth}")) {
+        inner.state().foreign.extend(authorization);
         return (StatusCode::UNAUTHORIZED, [(WWW_AUTHENTICATE, "Basic realm=\"guard\"")]).into_response();
     }
     if request.uri().path().contains("/blobs/") {
-        let fault = inner.seen().fault;
+        let fault = inner.state().fault;
         match fault {
             Some(Fault::Status(status)) => return StatusCode::from_u16(status).expect("a status").into_response(),
             Some(Fault::Silent | Fault::Down) => std::future::pending().await,
-            None => inner.seen().blobs += 1,
+            None => inner.state().blobs += 1,
         }
     }
-    let passed = pass_on(&inner.http, &inner.upstream, request, &Mood::Fair).await;
-    passed.unwrap_or_else(|error| (StatusCode::BAD_GATEWAY, error.to_string()).into_response())
+    let response = forward(&inner.http, &inner.upstream, request, &Action::Forward).await;
+    response.unwrap_or_else(|error| (StatusCode::BAD_GATEWAY, error.to_string()).into_response())
 }

@@ -6,10 +6,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 /// A proxy that connects every tunnel to one target. It runs until the process exits.
 #[derive(Debug)]
-pub struct Proxy {
+pub struct ConnectProxy {
     /// `host:port`.
     pub host: String,
-    asked: Arc<Mutex<Vec<String>>>,
+    hosts: Arc<Mutex<Vec<String>>>,
     state: Arc<Mutex<State>>,
 }
 
@@ -18,29 +18,29 @@ pub struct Proxy {
 pub enum State {
     /// Opens the tunnel.
     #[default]
-    Works,
+    Up,
     /// Responds with 403.
     Refuses,
     /// Closes the connection without a response.
-    Dead,
+    Down,
 }
 
-impl Proxy {
+impl ConnectProxy {
     /// Starts a proxy whose tunnels lead to `target` (`host:port`).
     pub fn start(target: &str) -> io::Result<Self> {
         let listener = TcpListener::bind(("127.0.0.1", 0))?;
         let host = listener.local_addr()?.to_string();
-        let asked = Arc::<Mutex<Vec<String>>>::default();
+        let hosts = Arc::<Mutex<Vec<String>>>::default();
         let state = Arc::<Mutex<State>>::default();
-        let (target, noting, obeyed) = (target.to_owned(), Arc::clone(&asked), Arc::clone(&state));
+        let (target, recorded, shared_state) = (target.to_owned(), Arc::clone(&hosts), Arc::clone(&state));
         std::thread::spawn(move || {
             for client in listener.incoming().flatten() {
-                let (target, asked) = (target.clone(), Arc::clone(&noting));
-                let state = *obeyed.lock().unwrap_or_else(PoisonError::into_inner);
-                std::thread::spawn(move || drop(tunnel(client, &target, &asked, state)));
+                let (target, hosts) = (target.clone(), Arc::clone(&recorded));
+                let state = *shared_state.lock().unwrap_or_else(PoisonError::into_inner);
+                std::thread::spawn(move || drop(tunnel(client, &target, &hosts, state)));
             }
         });
-        Ok(Self { host, asked, state })
+        Ok(Self { host, hosts, state })
     }
 
     /// Sets the state for new connections.
@@ -49,25 +49,25 @@ impl Proxy {
     }
 
     /// Returns the requested hosts, in order.
-    pub fn asked(&self) -> Vec<String> {
-        self.asked.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub fn requested_hosts(&self) -> Vec<String> {
+        self.hosts.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
-fn tunnel(mut client: TcpStream, target: &str, asked: &Mutex<Vec<String>>, state: State) -> io::Result<()> {
+fn tunnel(mut client: TcpStream, target: &str, hosts: &Mutex<Vec<String>>, state: State) -> io::Result<()> {
     let mut head = BufReader::new(client.try_clone()?);
     let mut line = String::new();
     head.read_line(&mut line)?;
-    let place = line.strip_prefix("CONNECT ").and_then(|rest| rest.split(' ').next());
-    asked.lock().unwrap_or_else(PoisonError::into_inner).push(place.unwrap_or(&line).to_owned());
+    let authority = line.strip_prefix("CONNECT ").and_then(|rest| rest.split(' ').next());
+    hosts.lock().unwrap_or_else(PoisonError::into_inner).push(authority.unwrap_or(&line).to_owned());
     while line.trim_end() != "" {
         line.clear();
         head.read_line(&mut line)?;
     }
     match state {
-        State::Works => {}
+        State::Up => {}
         State::Refuses => return client.write_all(b"HTTP/1.1 403 Forbidden\r\nContent-Length: 0\r\n\r\n"),
-        State::Dead => return client.shutdown(Shutdown::Both),
+        State::Down => return client.shutdown(Shutdown::Both),
     }
     // A client sends nothing before the tunnel is established, so the buffer is empty.
     client.write_all(b"HTTP/1.1 200 Connection established\r\n\r\n")?;

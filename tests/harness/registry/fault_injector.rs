@@ -14,37 +14,37 @@ use axum::response::{IntoResponse as _, Response};
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use tokio::sync::watch;
 
-use crate::registry::response_quirk::Oddity;
+use crate::registry::response_quirk::ResponseQuirk;
 
 /// A fault that is applied to every response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Weather {
+pub enum ResponseFault {
     /// No fault.
     #[default]
-    Clear,
+    None,
     /// This status instead of the response.
     Status(StatusCode),
     /// 429 with this many seconds in `Retry-After`.
-    TooMany(u64),
+    RetryAfter(u64),
     /// The body fails after this many bytes.
-    Cut(usize),
+    Truncated(usize),
     /// The body is limited to this many bytes per second.
     Slow(u64),
     /// No response.
-    Silent,
+    Hang,
     /// A well-formed response that is one byte too short.
     Short,
     /// Flipped bits in the body.
-    Flipped(To),
+    Flipped(Audience),
     /// 429 with a date in `Retry-After`.
-    TooManyUntilDate,
+    RetryAfterDate,
     /// A response with a quirk.
-    Odd(Oddity),
+    Quirk(ResponseQuirk),
 }
 
-impl Weather {
+impl ResponseFault {
     /// Returns a 429 whose `Retry-After` is the date two seconds from now.
-    pub(crate) fn too_many_until_date() -> Response {
+    pub(crate) fn retry_after_date() -> Response {
         let date = httpdate::fmt_http_date(SystemTime::now() + Duration::from_secs(2));
         (StatusCode::TOO_MANY_REQUESTS, [(RETRY_AFTER, date)]).into_response()
     }
@@ -52,7 +52,7 @@ impl Weather {
 
 /// The clients that a fault affects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum To {
+pub enum Audience {
     /// All clients.
     All,
     /// Only mirrors, which pass the bytes on to their clients.
@@ -61,133 +61,135 @@ pub enum To {
 
 /// The fault injector of one server.
 #[derive(Debug, Default)]
-pub struct Sky {
-    now: watch::Sender<Weather>,
-    met: AtomicU64,
-    met_by_mirrors: AtomicU64,
+pub struct FaultInjector {
+    current: watch::Sender<ResponseFault>,
+    hits: AtomicU64,
+    mirror_hits: AtomicU64,
 }
 
-impl Sky {
+impl FaultInjector {
     /// Sets the fault.
-    pub fn set(&self, weather: Weather) {
-        self.now.send_replace(weather);
+    pub fn set(&self, fault: ResponseFault) {
+        self.current.send_replace(fault);
     }
 
     /// Returns the current fault.
-    pub fn now(&self) -> Weather {
-        *self.now.borrow()
+    pub fn current(&self) -> ResponseFault {
+        *self.current.borrow()
     }
 
     /// Returns how many responses to mirrors had a fault.
-    pub fn met_by_mirrors(&self) -> u64 {
-        self.met_by_mirrors.load(Ordering::Relaxed)
+    pub fn mirror_hits(&self) -> u64 {
+        self.mirror_hits.load(Ordering::Relaxed)
     }
 
     /// Returns how many responses had a fault.
-    pub fn met(&self) -> u64 {
-        self.met.load(Ordering::Relaxed)
+    pub fn hits(&self) -> u64 {
+        self.hits.load(Ordering::Relaxed)
     }
 
-    /// Applies the current fault to a response. `asked` are those of the request.
-    pub async fn through(
+    /// Applies the current fault to a response. `headers` are those of the request.
+    pub async fn apply(
         &self,
         method: &Method,
-        asked: &HeaderMap,
-        answer: impl Future<Output = Response>,
+        headers: &HeaderMap,
+        response: impl Future<Output = Response>,
     ) -> Response {
-        let weather = *self.now.borrow();
-        let passes_by = match weather {
-            Weather::Clear => true,
-            Weather::Flipped(To::Mirrors) => !is_mirror(asked),
-            Weather::Odd(oddity) if oddity.is_of_heads() => method != Method::HEAD,
+        let fault = *self.current.borrow();
+        let exempt = match fault {
+            ResponseFault::None => true,
+            ResponseFault::Flipped(Audience::Mirrors) => !is_mirror(headers),
+            ResponseFault::Quirk(quirk) if quirk.affects_head_only() => method != Method::HEAD,
             _ => false,
         };
-        if passes_by {
-            return answer.await;
+        if exempt {
+            return response.await;
         }
-        self.met.fetch_add(1, Ordering::Relaxed);
-        self.met_by_mirrors.fetch_add(u64::from(is_mirror(asked)), Ordering::Relaxed);
-        match weather {
-            Weather::Status(status) => status.into_response(),
-            Weather::TooMany(seconds) => (StatusCode::TOO_MANY_REQUESTS, [(RETRY_AFTER, seconds)]).into_response(),
-            Weather::Silent => {
-                let mut now = self.now.subscribe();
+        self.hits.fetch_add(1, Ordering::Relaxed);
+        self.mirror_hits.fetch_add(u64::from(is_mirror(headers)), Ordering::Relaxed);
+        match fault {
+            ResponseFault::Status(status) => status.into_response(),
+            ResponseFault::RetryAfter(seconds) => {
+                (StatusCode::TOO_MANY_REQUESTS, [(RETRY_AFTER, seconds)]).into_response()
+            }
+            ResponseFault::Hang => {
+                let mut current = self.current.subscribe();
                 // Fails only if the injector was dropped, and then no client is waiting.
-                drop(now.wait_for(|now| *now != Weather::Silent).await);
-                answer.await
+                drop(current.wait_for(|current| *current != ResponseFault::Hang).await);
+                response.await
             }
-            Weather::Clear => answer.await,
-            Weather::Cut(after) => with_body(answer.await, |body| cut(body, after)),
-            Weather::Flipped(_) => with_body(answer.await, |body| body.map_ok(flip)),
-            Weather::Slow(pace) => {
-                let now = self.now.subscribe();
-                with_body(answer.await, |body| slow(body, pace, now))
+            ResponseFault::None => response.await,
+            ResponseFault::Truncated(after) => with_body(response.await, |body| truncate(body, after)),
+            ResponseFault::Flipped(_) => with_body(response.await, |body| body.map_ok(flip)),
+            ResponseFault::Slow(rate) => {
+                let current = self.current.subscribe();
+                with_body(response.await, |body| slow(body, rate, current))
             }
-            Weather::TooManyUntilDate => Weather::too_many_until_date(),
-            Weather::Odd(oddity) => oddity.of(answer.await),
-            Weather::Short => shorten(answer.await).await,
+            ResponseFault::RetryAfterDate => ResponseFault::retry_after_date(),
+            ResponseFault::Quirk(quirk) => quirk.apply(response.await),
+            ResponseFault::Short => shorten(response.await).await,
         }
     }
 }
 
 /// Whether the request comes from a mirror.
-pub(crate) fn is_mirror(asked: &HeaderMap) -> bool {
-    asked.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"nydus-p2p/"))
+pub(crate) fn is_mirror(headers: &HeaderMap) -> bool {
+    headers.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"nydus-p2p/"))
 }
 
-fn with_body<S>(answer: Response, change: impl FnOnce(axum::body::BodyDataStream) -> S) -> Response
+fn with_body<S>(response: Response, change: impl FnOnce(axum::body::BodyDataStream) -> S) -> Response
 where
     S: Stream<Item = Result<Bytes, axum::Error>> + Send + 'static,
 {
-    let (head, body) = answer.into_parts();
+    let (head, body) = response.into_parts();
     Response::from_parts(head, Body::from_stream(change(body.into_data_stream())))
 }
 
-fn cut(
+fn truncate(
     body: impl Stream<Item = Result<Bytes, axum::Error>> + Send + 'static,
     after: usize,
 ) -> impl Stream<Item = Result<Bytes, axum::Error>> + Send + 'static {
     let mut left = after;
-    body.map(move |piece| {
-        let piece = piece?;
+    body.map(move |part| {
+        let part = part?;
         if left == 0 {
             return Err(axum::Error::new(std::io::Error::from(std::io::ErrorKind::ConnectionReset)));
         }
-        let piece = piece.slice(..piece.len().min(left));
-        left -= piece.len();
-        Ok(piece)
+        let part = part.slice(..part.len().min(left));
+        left -= part.len();
+        Ok(part)
     })
 }
 
-fn flip(piece: Bytes) -> Bytes {
-    let mut piece = piece.to_vec();
-    let middle = piece.len() / 2;
-    if let Some(byte) = piece.get_mut(middle) {
+fn flip(part: Bytes) -> Bytes {
+    let mut part = part.to_vec();
+    let middle = part.len() / 2;
+    if let Some(byte) = part.get_mut(middle) {
         *byte ^= 0x20;
     }
-    piece.into()
+    part.into()
 }
 
 fn slow(
     body: impl Stream<Item = Result<Bytes, axum::Error>> + Send + 'static,
-    pace: u64,
-    now: watch::Receiver<Weather>,
+    rate: u64,
+    current: watch::Receiver<ResponseFault>,
 ) -> impl Stream<Item = Result<Bytes, axum::Error>> + Send + 'static {
-    body.then(move |piece| {
-        let mut now = now.clone();
+    body.then(move |part| {
+        let mut current = current.clone();
         async move {
-            let bytes = piece.as_ref().map_or(0, |piece| piece.len() as u64);
-            let pause = Duration::from_millis(bytes * 1000 / pace.max(1));
-            let cleared = now.wait_for(|now| !matches!(now, Weather::Slow(_)));
+            let bytes = part.as_ref().map_or(0, |part| part.len() as u64);
+            let pause = Duration::from_millis(bytes * 1000 / rate.max(1));
+            let cleared = current.wait_for(|current| !matches!(current, ResponseFault::Slow(_)));
             drop(tokio::time::timeout(pause, cleared).await);
-            piece
+            part
         }
     })
 }
 
 /// Removes the last byte and adjusts only `Content-Length`.
-async fn shorten(answer: Response) -> Response {
-    let (mut head, body) = answer.into_parts();
+async fn shorten(response: Response) -> Response {
+    let (mut head, body) = response.into_parts();
     let Ok(bytes) = axum::body::to_bytes(body, 256 << 20).await else { return StatusCode::BAD_GATEWAY.into_response() };
     let bytes = bytes.slice(..bytes.len().saturating_sub(1));
     head.headers.insert(CONTENT_LENGTH, HeaderValue::from(bytes.len()));
@@ -199,50 +201,50 @@ async fn shorten(answer: Response) -> Response {
 mod tests {
     use super::*;
 
-    async fn through(sky: &Sky, agent: &'static str) -> (StatusCode, Option<Vec<u8>>) {
-        let asked = HeaderMap::from_iter([(USER_AGENT, HeaderValue::from_static(agent))]);
-        let answer = sky.through(&Method::GET, &asked, async { "0123456789".into_response() }).await;
-        let status = answer.status();
-        let body = axum::body::to_bytes(answer.into_body(), 1 << 10).await;
+    async fn apply(injector: &FaultInjector, agent: &'static str) -> (StatusCode, Option<Vec<u8>>) {
+        let headers = HeaderMap::from_iter([(USER_AGENT, HeaderValue::from_static(agent))]);
+        let response = injector.apply(&Method::GET, &headers, async { "0123456789".into_response() }).await;
+        let status = response.status();
+        let body = axum::body::to_bytes(response.into_body(), 1 << 10).await;
         (status, body.ok().map(|bytes| bytes.to_vec()))
     }
 
     #[tokio::test]
-    async fn each_weather_is_met_and_counted() {
-        let sky = Sky::default();
+    async fn faults_are_applied_and_counted() {
+        let injector = FaultInjector::default();
         let table = [
-            (Weather::Clear, 200, Some(&b"0123456789"[..])),
-            (Weather::Status(StatusCode::BAD_GATEWAY), 502, Some(b"")),
-            (Weather::TooMany(3), 429, Some(b"")),
-            (Weather::Short, 200, Some(b"012345678")),
-            (Weather::Flipped(To::All), 200, Some(b"01234\x156789")),
-            (Weather::Flipped(To::Mirrors), 200, Some(b"0123456789")),
-            (Weather::Cut(0), 200, None),
-            (Weather::TooManyUntilDate, 429, Some(b"")),
-            (Weather::Odd(Oddity::Html), 200, Some(b"<html>please log in</html>")),
-            (Weather::Slow(1_000), 200, Some(b"0123456789")),
-            (Weather::Odd(Oddity::NoHead), 200, Some(b"0123456789")),
+            (ResponseFault::None, 200, Some(&b"0123456789"[..])),
+            (ResponseFault::Status(StatusCode::BAD_GATEWAY), 502, Some(b"")),
+            (ResponseFault::RetryAfter(3), 429, Some(b"")),
+            (ResponseFault::Short, 200, Some(b"012345678")),
+            (ResponseFault::Flipped(Audience::All), 200, Some(b"01234\x156789")),
+            (ResponseFault::Flipped(Audience::Mirrors), 200, Some(b"0123456789")),
+            (ResponseFault::Truncated(0), 200, None),
+            (ResponseFault::RetryAfterDate, 429, Some(b"")),
+            (ResponseFault::Quirk(ResponseQuirk::Html), 200, Some(b"<html>please log in</html>")),
+            (ResponseFault::Slow(1_000), 200, Some(b"0123456789")),
+            (ResponseFault::Quirk(ResponseQuirk::NoHead), 200, Some(b"0123456789")),
         ];
-        for (weather, status, body) in table {
-            sky.set(weather);
+        for (fault, status, body) in table {
+            injector.set(fault);
             assert_eq!(
-                through(&sky, "reader").await,
+                apply(&injector, "reader").await,
                 (StatusCode::from_u16(status).unwrap(), body.map(<[u8]>::to_vec))
             );
         }
-        assert_eq!(sky.met(), 8);
-        sky.set(Weather::Flipped(To::Mirrors));
-        assert_ne!(through(&sky, "nydus-p2p/0").await.1.unwrap(), b"0123456789");
+        assert_eq!(injector.hits(), 8);
+        injector.set(ResponseFault::Flipped(Audience::Mirrors));
+        assert_ne!(apply(&injector, "nydus-p2p/0").await.1.unwrap(), b"0123456789");
     }
 
     #[tokio::test]
-    async fn a_silent_answer_comes_when_it_clears() {
-        let sky = Sky::default();
-        sky.set(Weather::Silent);
-        let waiting = through(&sky, "reader");
+    async fn hanging_response_resumes_when_cleared() {
+        let injector = FaultInjector::default();
+        injector.set(ResponseFault::Hang);
+        let waiting = apply(&injector, "reader");
         tokio::pin!(waiting);
         assert!(tokio::time::timeout(Duration::from_millis(50), &mut waiting).await.is_err());
-        sky.set(Weather::Clear);
+        injector.set(ResponseFault::None);
         assert_eq!(waiting.await.1.unwrap(), b"0123456789");
     }
 }

@@ -12,9 +12,9 @@ use serde_json::{Value, json};
 use crate::image::{self, Layer, debian};
 use crate::node::cri::Cri;
 use crate::node::{Node, Private, Setup};
-use crate::process::{run, shoal};
+use crate::process::{bin, run};
 use crate::registry::Registry;
-use crate::registry::auth_proxy::{Front, PASSWORD, USER};
+use crate::registry::auth_proxy::{AuthProxy, PASSWORD, USER};
 use crate::registry::authority::Authority;
 use crate::scratch::Scratch;
 
@@ -23,9 +23,9 @@ pub const REPOSITORY: &str = "team/cold";
 
 /// The registry, its proxy and its CA.
 #[derive(Debug)]
-pub struct Bed {
+pub struct Fixture {
     /// The endpoint that clients use.
-    pub front: Front,
+    pub proxy: AuthProxy,
     /// The CA of the proxy's certificate.
     pub authority: Authority,
     /// The registry behind the proxy.
@@ -34,7 +34,7 @@ pub struct Bed {
     pub scratch: Scratch,
 }
 
-impl Bed {
+impl Fixture {
     /// Pushes an image of `layers` and converts it. Also checks that a conversion without credentials fails.
     pub async fn new(purpose: &str, layers: &[Layer]) -> Result<Self> {
         Self::named(purpose, layers, "127.0.0.1").await
@@ -55,16 +55,17 @@ impl Bed {
         .await?;
         image::push(&client, REPOSITORY, "oci", layers, json!({"Cmd": ["/bin/sh"], "Env": ["PATH=/bin"]})).await?;
 
-        let authority = Authority::make(&scratch.dir("authority")?)?;
-        let mut front = Front::start(&registry.host, &authority).await?;
-        front.host = front.host.replace("127.0.0.1", name);
-        std::fs::write(scratch.dir("docker")?.join("config.json"), front.docker_config())?;
-        let bed = Self { front, authority, registry, scratch };
-        let work = bed.scratch.path().join("work");
-        let refused = run(&mut bed.convert("nobody", &work)?).expect_err("without credentials nothing is converted");
-        ensure!(refused.to_string().contains(&bed.front.host), "the refusal does not name the registry: {refused}");
-        run(&mut bed.convert("docker", &work)?)?;
-        Ok(bed)
+        let authority = Authority::generate(&scratch.dir("authority")?)?;
+        let mut proxy = AuthProxy::start(&registry.host, &authority).await?;
+        proxy.host = proxy.host.replace("127.0.0.1", name);
+        std::fs::write(scratch.dir("docker")?.join("config.json"), proxy.docker_config())?;
+        let fixture = Self { proxy, authority, registry, scratch };
+        let work = fixture.scratch.path().join("work");
+        let refused =
+            run(&mut fixture.convert("nobody", &work)?).expect_err("without credentials nothing is converted");
+        ensure!(refused.to_string().contains(&fixture.proxy.host), "the refusal does not name the registry: {refused}");
+        run(&mut fixture.convert("docker", &work)?)?;
+        Ok(fixture)
     }
 
     /// Returns a command that converts the image with the Docker configuration in the directory `docker`.
@@ -74,9 +75,9 @@ impl Bed {
 
     /// Like [`Self::convert`], with another target `tag`.
     pub fn convert_to(&self, tag: &str, docker: &str, work: &Path) -> Result<Command> {
-        let target = format!("{}/{REPOSITORY}:{tag}", self.front.host);
-        let mut convert = Command::new(shoal("nydusify")?);
-        convert.arg("convert").arg("--source").arg(format!("{}/{REPOSITORY}:oci", self.front.host));
+        let target = format!("{}/{REPOSITORY}:{tag}", self.proxy.host);
+        let mut convert = Command::new(bin("nydusify")?);
+        convert.arg("convert").arg("--source").arg(format!("{}/{REPOSITORY}:oci", self.proxy.host));
         convert.arg("--target").arg(target).arg("--work-dir").arg(work);
         convert.env("DOCKER_CONFIG", self.scratch.dir(docker)?).env("SSL_CERT_FILE", self.authority.ca());
         Ok(convert)
@@ -84,7 +85,7 @@ impl Bed {
 
     /// Returns the converted image's name.
     pub fn image(&self) -> String {
-        format!("{}/{REPOSITORY}:nydus", self.front.host)
+        format!("{}/{REPOSITORY}:nydus", self.proxy.host)
     }
 
     /// Returns the setup of a node that uses this registry.
@@ -95,14 +96,14 @@ impl Bed {
                 lazy_ca: self.authority.ca(),
                 docker_config: self.scratch.path().join("docker"),
             }),
-            ..Setup::new(&self.front.host, format!("{}/pause:1", self.front.host))
+            ..Setup::new(&self.proxy.host, format!("{}/pause:1", self.proxy.host))
         }
     }
 
     /// Connects to a node's CRI and pulls both images as kubelet would.
     pub async fn pull(&self, node: &Node) -> Result<Cri> {
         let cri = Cri::connect(&node.containerd.socket, &node.dir.join("pods")).await?;
-        cri.pull_as(&format!("{}/pause:1", self.front.host), USER, PASSWORD).await?;
+        cri.pull_as(&format!("{}/pause:1", self.proxy.host), USER, PASSWORD).await?;
         cri.pull_as(&self.image(), USER, PASSWORD).await?;
         Ok(cri)
     }

@@ -14,32 +14,32 @@ use h2::{Reason, RecvStream};
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
-use crate::registry::auth_quirk::Temper;
+use crate::registry::auth_quirk::H2Fault;
 
 /// The application behind the server.
-pub(crate) trait Host: Send + Sync + 'static {
+pub(crate) trait Handler: Send + Sync + 'static {
     /// Returns the fault for the next request.
-    fn temper(&self) -> Temper;
-    fn answer(self: Arc<Self>, request: Request) -> impl Future<Output = Response<Body>> + Send;
+    fn h2_fault(&self) -> H2Fault;
+    fn respond(self: Arc<Self>, request: Request) -> impl Future<Output = Response<Body>> + Send;
 }
 
 /// Listens until the runtime stops.
-pub(crate) async fn listen<H: Host>(acceptor: TlsAcceptor, host: Arc<H>) -> io::Result<SocketAddr> {
+pub(crate) async fn listen<H: Handler>(acceptor: TlsAcceptor, handler: Arc<H>) -> io::Result<SocketAddr> {
     let listener = TcpListener::bind(("127.0.0.1", 0)).await?;
     let address = listener.local_addr()?;
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let (acceptor, host) = (acceptor.clone(), Arc::clone(&host));
+            let (acceptor, handler) = (acceptor.clone(), Arc::clone(&handler));
             tokio::spawn(async move {
                 let Ok(stream) = acceptor.accept(stream).await else { return };
                 let Ok(mut connection) = h2::server::handshake(stream).await else { return };
                 let mut held = Vec::new();
-                while let Some(Ok((request, mut answer))) = connection.accept().await {
-                    match host.temper() {
-                        Temper::Goes => connection.abrupt_shutdown(Reason::NO_ERROR),
-                        Temper::Resets => answer.send_reset(Reason::INTERNAL_ERROR),
-                        Temper::Silent => held.push(answer),
-                        temper => drop(tokio::spawn(send(Arc::clone(&host), request, answer, temper))),
+                while let Some(Ok((request, mut response))) = connection.accept().await {
+                    match handler.h2_fault() {
+                        H2Fault::GoAway => connection.abrupt_shutdown(Reason::NO_ERROR),
+                        H2Fault::ResetStream => response.send_reset(Reason::INTERNAL_ERROR),
+                        H2Fault::Silent => held.push(response),
+                        h2_fault => drop(tokio::spawn(send(Arc::clone(&handler), request, response, h2_fault))),
                     }
                 }
             });
@@ -48,24 +48,27 @@ pub(crate) async fn listen<H: Host>(acceptor: TlsAcceptor, host: Arc<H>) -> io::
     Ok(address)
 }
 
-async fn send<H: Host>(
-    host: Arc<H>,
+async fn send<H: Handler>(
+    handler: Arc<H>,
     request: axum::http::Request<RecvStream>,
     mut to: SendResponse<Bytes>,
-    temper: Temper,
+    h2_fault: H2Fault,
 ) {
     // Blob requests have no body.
-    let (head, mut body) = host.answer(request.map(|_| Body::empty())).await.map(Body::into_data_stream).into_parts();
+    let (head, mut body) =
+        handler.respond(request.map(|_| Body::empty())).await.map(Body::into_data_stream).into_parts();
     let Ok(mut stream) = to.send_response(Response::from_parts(head, ()), false) else { return };
-    while let Some(Ok(mut piece)) = body.next().await {
-        while !piece.is_empty() {
-            stream.reserve_capacity(piece.len());
-            let Some(Ok(room)) = std::future::poll_fn(|context| stream.poll_capacity(context)).await else { return };
-            if stream.send_data(piece.split_to(room.min(piece.len())), false).is_err() {
+    while let Some(Ok(mut part)) = body.next().await {
+        while !part.is_empty() {
+            stream.reserve_capacity(part.len());
+            let Some(Ok(capacity)) = std::future::poll_fn(|context| stream.poll_capacity(context)).await else {
+                return;
+            };
+            if stream.send_data(part.split_to(capacity.min(part.len())), false).is_err() {
                 return;
             }
         }
-        if temper == Temper::ResetsBodies {
+        if h2_fault == H2Fault::ResetBody {
             // Let the data arrive before the reset.
             tokio::time::sleep(Duration::from_millis(50)).await;
             stream.send_reset(Reason::INTERNAL_ERROR);

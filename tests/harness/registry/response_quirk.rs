@@ -8,7 +8,7 @@ use futures::stream;
 
 /// A modification of a blob response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Oddity {
+pub enum ResponseQuirk {
     /// An HTML page with status 200.
     Html,
     /// `Content-Encoding: gzip` on an unchanged body.
@@ -37,45 +37,45 @@ pub enum Oddity {
 
 const DIGEST: &str = "docker-content-digest";
 
-impl Oddity {
+impl ResponseQuirk {
     /// Applies the quirk to a correct response.
-    pub(crate) fn of(self, mut answer: Response) -> Response {
+    pub(crate) fn apply(self, mut response: Response) -> Response {
         match self {
             Self::Html => return ([(CONTENT_TYPE, "text/html")], "<html>please log in</html>").into_response(),
-            Self::Encoded => drop(answer.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"))),
-            Self::NoContentRange => drop(answer.headers_mut().remove(CONTENT_RANGE)),
+            Self::Encoded => drop(response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"))),
+            Self::NoContentRange => drop(response.headers_mut().remove(CONTENT_RANGE)),
             Self::OtherContentRange => {
                 let other = HeaderValue::from_static("bytes 4096-8191/1000000");
-                answer.headers_mut().insert(CONTENT_RANGE, other);
+                response.headers_mut().insert(CONTENT_RANGE, other);
             }
-            Self::Chunked => drop(answer.headers_mut().remove(CONTENT_LENGTH)),
+            Self::Chunked => drop(response.headers_mut().remove(CONTENT_LENGTH)),
             Self::UntilClose => {
-                answer.headers_mut().remove(CONTENT_LENGTH);
+                response.headers_mut().remove(CONTENT_LENGTH);
                 // HTTP/1.0 has no chunked encoding.
-                *answer.version_mut() = Version::HTTP_10;
+                *response.version_mut() = Version::HTTP_10;
             }
             Self::Endless => {
-                answer.headers_mut().remove(CONTENT_LENGTH);
-                let piece = Bytes::from_static(&[0x5a; 4096]);
-                *answer.body_mut() =
-                    Body::from_stream(stream::repeat_with(move || Ok::<_, axum::Error>(piece.clone())));
+                response.headers_mut().remove(CONTENT_LENGTH);
+                let part = Bytes::from_static(&[0x5a; 4096]);
+                *response.body_mut() =
+                    Body::from_stream(stream::repeat_with(move || Ok::<_, axum::Error>(part.clone())));
             }
             Self::OtherDigest => {
                 let other = format!("sha256:{}", "5a".repeat(32));
-                answer
+                response
                     .headers_mut()
                     .insert(DIGEST, HeaderValue::try_from(other).expect("a digest is a header's value"));
             }
-            Self::NoDigest => drop(answer.headers_mut().remove(DIGEST)),
+            Self::NoDigest => drop(response.headers_mut().remove(DIGEST)),
             Self::Whole => {}
             Self::NoHead => return StatusCode::METHOD_NOT_ALLOWED.into_response(),
-            Self::NoLength => drop(answer.headers_mut().remove(CONTENT_LENGTH)),
+            Self::NoLength => drop(response.headers_mut().remove(CONTENT_LENGTH)),
         }
-        answer
+        response
     }
 
     /// Whether it affects only HEAD requests.
-    pub(crate) fn is_of_heads(self) -> bool {
+    pub(crate) fn affects_head_only(self) -> bool {
         matches!(self, Self::NoHead | Self::NoLength)
     }
 }

@@ -17,11 +17,11 @@ use axum::response::{IntoResponse as _, Response};
 use futures::StreamExt as _;
 use tokio::net::TcpListener;
 
-use crate::registry::scripted::{Mood, pass_on};
+use crate::registry::scripted::{Action, forward};
 
 /// The proxy. It stops with its runtime.
 #[derive(Debug)]
-pub struct Keeper {
+pub struct ResumableRegistry {
     /// `host:port`, plain HTTP.
     pub host: String,
     inner: Arc<Inner>,
@@ -31,12 +31,12 @@ pub struct Keeper {
 struct Inner {
     upstream: String,
     http: reqwest::Client,
-    open: Mutex<HashMap<String, Vec<u8>>>,
+    sessions: Mutex<HashMap<String, Vec<u8>>>,
     opened: AtomicU64,
-    came: AtomicU64,
+    received: AtomicU64,
 }
 
-impl Keeper {
+impl ResumableRegistry {
     /// Starts a proxy for the registry at `upstream` (`host:port`, plain HTTP).
     pub async fn start(upstream: &str) -> Result<Self> {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await?;
@@ -44,18 +44,18 @@ impl Keeper {
         let inner = Arc::new(Inner {
             upstream: upstream.to_owned(),
             http: reqwest::Client::builder().no_proxy().redirect(reqwest::redirect::Policy::none()).build()?,
-            open: Mutex::default(),
+            sessions: Mutex::default(),
             opened: AtomicU64::new(0),
-            came: AtomicU64::new(0),
+            received: AtomicU64::new(0),
         });
-        let router = Router::new().fallback(answer).with_state(Arc::clone(&inner));
+        let router = Router::new().fallback(serve).with_state(Arc::clone(&inner));
         tokio::spawn(async move { axum::serve(listener, router).await });
         Ok(Self { host, inner })
     }
 
     /// Returns the blob bytes received so far.
-    pub fn came(&self) -> u64 {
-        self.inner.came.load(Ordering::Relaxed)
+    pub fn received(&self) -> u64 {
+        self.inner.received.load(Ordering::Relaxed)
     }
 
     /// Returns how many uploads were started.
@@ -64,17 +64,17 @@ impl Keeper {
     }
 }
 
-async fn answer(State(inner): State<Arc<Inner>>, request: Request) -> Response {
+async fn serve(State(inner): State<Arc<Inner>>, request: Request) -> Response {
     let answer = match request.uri().path().contains("/blobs/uploads/") {
         true => inner.upload(request).await,
-        false => pass_on(&inner.http, &inner.upstream, request, &Mood::Fair).await,
+        false => forward(&inner.http, &inner.upstream, request, &Action::Forward).await,
     };
     answer.unwrap_or_else(|_| StatusCode::BAD_GATEWAY.into_response())
 }
 
 impl Inner {
-    fn open(&self) -> MutexGuard<'_, HashMap<String, Vec<u8>>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    fn sessions(&self) -> MutexGuard<'_, HashMap<String, Vec<u8>>> {
+        self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     async fn upload(&self, request: Request) -> Result<Response> {
@@ -82,10 +82,10 @@ impl Inner {
         let path = head.uri.path().to_owned();
         if head.method == Method::POST {
             let path = format!("{path}{}", self.opened.fetch_add(1, Ordering::Relaxed));
-            self.open().insert(path.clone(), Vec::new());
+            self.sessions().insert(path.clone(), Vec::new());
             return Ok((StatusCode::ACCEPTED, [(LOCATION, path)]).into_response());
         }
-        let Some(have) = self.open().get(&path).map(Vec::len) else {
+        let Some(have) = self.sessions().get(&path).map(Vec::len) else {
             return Ok(StatusCode::NOT_FOUND.into_response());
         };
         let begin =
@@ -93,22 +93,22 @@ impl Inner {
         if begin.unwrap_or(have) != have || head.method == Method::PATCH && begin.is_none() && have > 0 {
             return Ok(StatusCode::RANGE_NOT_SATISFIABLE.into_response());
         }
-        let mut pieces = body.into_data_stream();
-        while let Some(piece) = pieces.next().await {
-            let piece = piece?;
-            self.came.fetch_add(piece.len() as u64, Ordering::Relaxed);
-            if let Some(bytes) = self.open().get_mut(&path) {
-                bytes.extend_from_slice(&piece);
+        let mut parts = body.into_data_stream();
+        while let Some(part) = parts.next().await {
+            let part = part?;
+            self.received.fetch_add(part.len() as u64, Ordering::Relaxed);
+            if let Some(bytes) = self.sessions().get_mut(&path) {
+                bytes.extend_from_slice(&part);
             }
         }
         match head.method {
             Method::PUT => self.close(&path, head.uri.query().unwrap_or_default()).await,
             Method::DELETE => {
-                self.open().remove(&path);
+                self.sessions().remove(&path);
                 Ok(StatusCode::NO_CONTENT.into_response())
             }
             method => {
-                let last = self.open().get(&path).map_or(0, |bytes| bytes.len().saturating_sub(1));
+                let last = self.sessions().get(&path).map_or(0, |bytes| bytes.len().saturating_sub(1));
                 let status = if method == Method::GET { StatusCode::NO_CONTENT } else { StatusCode::ACCEPTED };
                 Ok((status, [(LOCATION, path), (RANGE, format!("0-{last}"))]).into_response())
             }
@@ -117,12 +117,12 @@ impl Inner {
 
     /// Uploads a complete blob to the backing registry.
     async fn close(&self, path: &str, query: &str) -> Result<Response> {
-        let bytes = self.open().remove(path).unwrap_or_default();
+        let bytes = self.sessions().remove(path).unwrap_or_default();
         let uploads = &path[..path.rfind('/').context("a path")? + 1];
         let opened = self.http.post(format!("http://{}{uploads}", self.upstream)).send().await?.error_for_status()?;
-        let place = opened.headers().get(LOCATION).context("an upload without a place")?.to_str()?;
-        let sign = if place.contains('?') { '&' } else { '?' };
-        let closed = self.http.put(format!("{place}{sign}{query}")).body(bytes).send().await?;
+        let location = opened.headers().get(LOCATION).context("an upload without a place")?.to_str()?;
+        let sign = if location.contains('?') { '&' } else { '?' };
+        let closed = self.http.put(format!("{location}{sign}{query}")).body(bytes).send().await?;
         Ok((closed.status(), Body::empty()).into_response())
     }
 }

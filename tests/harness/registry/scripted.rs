@@ -15,24 +15,24 @@ use tokio::net::TcpListener;
 
 /// What the proxy does with a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Mood {
+pub enum Action {
     /// Forwards it.
-    Fair,
+    Forward,
     /// Responds with this status and header, without reading the body.
     Refuse(StatusCode, Option<(&'static str, String)>),
     /// Forwards it without its query, which turns a blob mount into an upload.
-    Forgetful,
+    DropQuery,
     /// Forwards it, and flips one bit of the response body.
-    Damaging,
+    Corrupt,
     /// Forwards it, and aborts a 200 response of more than 1 MiB halfway.
-    Truncating,
+    Truncate,
     /// Forwards it, and adds this header to the response.
-    Adding(&'static str, &'static str),
+    AddHeader(&'static str, &'static str),
 }
 
 /// A request as the callback sees it.
 #[derive(Debug)]
-pub struct Asked<'r> {
+pub struct RequestInfo<'r> {
     /// The method.
     pub method: &'r Method,
     /// The path and query.
@@ -41,11 +41,11 @@ pub struct Asked<'r> {
     pub length: u64,
 }
 
-type Decide = dyn Fn(&Asked<'_>) -> Mood + Send + Sync;
+type Decide = dyn Fn(&RequestInfo<'_>) -> Action + Send + Sync;
 
 /// The proxy. It stops with its runtime.
 #[derive(Debug)]
-pub struct Moody {
+pub struct ScriptedRegistry {
     /// `host:port`, plain HTTP.
     pub host: String,
 }
@@ -56,34 +56,37 @@ struct Inner {
     decide: Box<Decide>,
 }
 
-impl Moody {
+impl ScriptedRegistry {
     /// Starts a proxy for the registry at `upstream` (`host:port`, plain HTTP). It makes upload locations relative, as some registries do.
-    pub async fn start(upstream: &str, decide: impl Fn(&Asked<'_>) -> Mood + Send + Sync + 'static) -> Result<Self> {
+    pub async fn start(
+        upstream: &str,
+        decide: impl Fn(&RequestInfo<'_>) -> Action + Send + Sync + 'static,
+    ) -> Result<Self> {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await?;
         let host = listener.local_addr()?.to_string();
         let http = reqwest::Client::builder().no_proxy().redirect(reqwest::redirect::Policy::none()).build()?;
         let inner = Arc::new(Inner { upstream: upstream.to_owned(), http, decide: Box::new(decide) });
-        let router = Router::new().fallback(answer).with_state(inner);
+        let router = Router::new().fallback(serve).with_state(inner);
         tokio::spawn(async move { axum::serve(listener, router).await });
         Ok(Self { host })
     }
 }
 
-async fn answer(State(inner): State<Arc<Inner>>, request: Request) -> Response {
+async fn serve(State(inner): State<Arc<Inner>>, request: Request) -> Response {
     let length = request.headers().get("content-length").and_then(|value| value.to_str().ok()?.parse().ok());
-    let untold = if request.headers().contains_key(TRANSFER_ENCODING) { u64::MAX } else { 0 };
-    let asked = Asked { method: request.method(), uri: request.uri(), length: length.unwrap_or(untold) };
-    let mood = (inner.decide)(&asked);
-    match &mood {
-        Mood::Refuse(status, header) => {
+    let unknown = if request.headers().contains_key(TRANSFER_ENCODING) { u64::MAX } else { 0 };
+    let info = RequestInfo { method: request.method(), uri: request.uri(), length: length.unwrap_or(unknown) };
+    let action = (inner.decide)(&info);
+    match &action {
+        Action::Refuse(status, header) => {
             let mut response = status.into_response();
             if let Some((name, value)) = header {
                 response.headers_mut().insert(*name, HeaderValue::try_from(value).expect("the test gives a header"));
             }
             response
         }
-        Mood::Fair | Mood::Forgetful | Mood::Damaging | Mood::Truncating | Mood::Adding(..) => {
-            pass_on(&inner.http, &inner.upstream, request, &mood)
+        Action::Forward | Action::DropQuery | Action::Corrupt | Action::Truncate | Action::AddHeader(..) => {
+            forward(&inner.http, &inner.upstream, request, &action)
                 .await
                 .unwrap_or_else(|_| StatusCode::BAD_GATEWAY.into_response())
         }
@@ -91,10 +94,15 @@ async fn answer(State(inner): State<Arc<Inner>>, request: Request) -> Response {
 }
 
 /// Forwards a request to `upstream` and returns the response.
-pub(crate) async fn pass_on(http: &reqwest::Client, upstream: &str, request: Request, mood: &Mood) -> Result<Response> {
+pub(crate) async fn forward(
+    http: &reqwest::Client,
+    upstream: &str,
+    request: Request,
+    action: &Action,
+) -> Result<Response> {
     let (head, body) = request.into_parts();
-    let path = match mood {
-        Mood::Forgetful => head.uri.path(),
+    let path = match action {
+        Action::DropQuery => head.uri.path(),
         _ => head.uri.path_and_query().map_or("", |path| path.as_str()),
     };
     let sent = http.request(head.method, format!("http://{upstream}{path}")).headers(head.headers);
@@ -103,22 +111,22 @@ pub(crate) async fn pass_on(http: &reqwest::Client, upstream: &str, request: Req
     *response.status_mut() = answer.status();
     *response.headers_mut() = answer.headers().clone();
     response.headers_mut().remove(TRANSFER_ENCODING);
-    if let Some(place) = response.headers().get(LOCATION).and_then(|value| value.to_str().ok()) {
-        let path = place.split_once("://").and_then(|(_, rest)| rest.split_once('/'));
-        let relative = path.map_or_else(|| place.to_owned(), |(_, path)| format!("/{path}"));
+    if let Some(location) = response.headers().get(LOCATION).and_then(|value| value.to_str().ok()) {
+        let path = location.split_once("://").and_then(|(_, rest)| rest.split_once('/'));
+        let relative = path.map_or_else(|| location.to_owned(), |(_, path)| format!("/{path}"));
         response.headers_mut().insert(LOCATION, HeaderValue::try_from(relative)?);
     }
-    if let Mood::Adding(name, value) = mood {
+    if let Action::AddHeader(name, value) = action {
         response.headers_mut().insert(*name, HeaderValue::from_static(value));
     }
-    if *mood == Mood::Truncating && answer.status() == StatusCode::OK && answer.content_length() > Some(1 << 20) {
+    if *action == Action::Truncate && answer.status() == StatusCode::OK && answer.content_length() > Some(1 << 20) {
         let bytes = answer.bytes().await?;
         let parts = [Ok(bytes.slice(..bytes.len() / 2)), Err(std::io::Error::other("truncated"))];
         *response.body_mut() = Body::from_stream(futures::stream::iter(parts));
         return Ok(response);
     }
     *response.body_mut() = Body::from_stream(answer.bytes_stream());
-    if *mood == Mood::Damaging {
+    if *action == Action::Corrupt {
         let mut bytes = to_bytes(std::mem::take(response.body_mut()), usize::MAX).await?.to_vec();
         let middle = bytes.len() / 2;
         if let Some(byte) = bytes.get_mut(middle) {

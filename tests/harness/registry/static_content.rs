@@ -16,76 +16,76 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
 /// Content type and body, by path.
-type Answers = Arc<Mutex<HashMap<String, (String, Vec<u8>)>>>;
+type Responses = Arc<Mutex<HashMap<String, (String, Vec<u8>)>>>;
 
 /// The registry. It stops with its runtime.
 #[derive(Debug)]
-pub struct Liar {
+pub struct StaticRegistry {
     /// `host:port`, plain HTTP.
     pub host: String,
-    answers: Answers,
+    responses: Responses,
 }
 
-impl Liar {
+impl StaticRegistry {
     /// Starts an empty registry.
     pub async fn start() -> Result<Self> {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await?;
         let host = listener.local_addr()?.to_string();
-        let answers = Answers::default();
-        let router = Router::new().fallback(answer).with_state(Arc::clone(&answers));
+        let responses = Responses::default();
+        let router = Router::new().fallback(serve).with_state(Arc::clone(&responses));
         tokio::spawn(async move { axum::serve(listener, router).await });
-        Ok(Self { host, answers })
+        Ok(Self { host, responses })
     }
 
     /// Returns a handle for adding content to the repository `name`.
-    pub fn repository(&self, name: &str) -> Tale {
-        Tale { name: name.to_owned(), answers: Arc::clone(&self.answers) }
+    pub fn repository(&self, name: &str) -> StaticRepo {
+        StaticRepo { name: name.to_owned(), responses: Arc::clone(&self.responses) }
     }
 }
 
-/// One repository of a [`Liar`].
+/// One repository of a [`StaticRegistry`].
 #[derive(Debug)]
-pub struct Tale {
+pub struct StaticRepo {
     name: String,
-    answers: Answers,
+    responses: Responses,
 }
 
-impl Tale {
+impl StaticRepo {
     /// Returns the repository's name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    fn say(&self, place: &str, media_type: &str, bytes: &[u8]) {
+    fn insert(&self, place: &str, media_type: &str, bytes: &[u8]) {
         let path = format!("/v2/{}/{place}", self.name);
-        let mut answers = self.answers.lock().unwrap_or_else(PoisonError::into_inner);
-        answers.insert(path, (media_type.to_owned(), bytes.to_vec()));
+        let mut responses = self.responses.lock().unwrap_or_else(PoisonError::into_inner);
+        responses.insert(path, (media_type.to_owned(), bytes.to_vec()));
     }
 
     /// Adds a blob; returns its descriptor.
     pub fn blob(&self, media_type: &str, bytes: &[u8]) -> Value {
         let descriptor = descriptor(media_type, bytes);
-        self.say(&format!("blobs/{}", text(&descriptor["digest"])), "application/octet-stream", bytes);
+        self.insert(&format!("blobs/{}", text(&descriptor["digest"])), "application/octet-stream", bytes);
         descriptor
     }
 
     /// Serves `bytes` under the digest of `descriptor`.
     pub fn blob_as(&self, descriptor: &Value, bytes: &[u8]) {
-        self.say(&format!("blobs/{}", text(&descriptor["digest"])), "application/octet-stream", bytes);
+        self.insert(&format!("blobs/{}", text(&descriptor["digest"])), "application/octet-stream", bytes);
     }
 
     /// Adds a manifest or index; returns its descriptor.
     pub fn document(&self, media_type: &str, document: &Value) -> Value {
         let bytes = document.to_string();
         let descriptor = descriptor(media_type, bytes.as_bytes());
-        self.say(&format!("manifests/{}", text(&descriptor["digest"])), media_type, bytes.as_bytes());
+        self.insert(&format!("manifests/{}", text(&descriptor["digest"])), media_type, bytes.as_bytes());
         descriptor
     }
 
     /// Serves a document under a tag or an arbitrary digest.
     pub fn document_as(&self, target: &str, media_type: &str, document: &Value) {
         self.document(media_type, document);
-        self.say(&format!("manifests/{target}"), media_type, document.to_string().as_bytes());
+        self.insert(&format!("manifests/{target}"), media_type, document.to_string().as_bytes());
     }
 }
 
@@ -99,12 +99,12 @@ pub fn descriptor(media_type: &str, bytes: &[u8]) -> Value {
     json!({"mediaType": media_type, "digest": digest, "size": bytes.len()})
 }
 
-async fn answer(State(answers): State<Answers>, request: Request) -> Response {
+async fn serve(State(responses): State<Responses>, request: Request) -> Response {
     let path = request.uri().path();
     if path == "/v2/" {
         return StatusCode::OK.into_response();
     }
-    let answer = answers.lock().unwrap_or_else(PoisonError::into_inner).get(path).cloned();
+    let answer = responses.lock().unwrap_or_else(PoisonError::into_inner).get(path).cloned();
     let Some((media_type, bytes)) = answer else { return StatusCode::NOT_FOUND.into_response() };
     let Ok(kind) = HeaderValue::try_from(media_type) else {
         return StatusCode::INTERNAL_SERVER_ERROR.into_response();

@@ -13,7 +13,7 @@ use socket2::{SockFilter, SockRef};
 
 /// Bandwidth and latency of a link.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Pace {
+pub struct LinkSpeed {
     /// Bits per second in each direction, shared by all connections; 0 is unlimited.
     pub bits_per_second: u64,
     /// The delay before the first byte of a response.
@@ -22,14 +22,14 @@ pub struct Pace {
 
 /// Traffic counters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Passed {
+pub struct Traffic {
     /// Requests.
     pub requests: u64,
     /// Bytes from the registry, headers included.
     pub bytes: u64,
 }
 
-impl std::ops::Sub for Passed {
+impl std::ops::Sub for Traffic {
     type Output = Self;
 
     fn sub(self, before: Self) -> Self {
@@ -38,13 +38,13 @@ impl std::ops::Sub for Passed {
 }
 
 /// How late a thread may wake up without reducing the link's throughput.
-const LATE: Duration = Duration::from_millis(2);
+const WAKEUP_SLACK: Duration = Duration::from_millis(2);
 
 /// How open connections are broken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Loss {
+pub enum Disconnect {
     /// With a FIN.
-    Ended,
+    Closed,
     /// With an RST.
     Reset,
     /// By dropping all packets, like a middlebox that has lost their state.
@@ -54,19 +54,19 @@ pub enum Loss {
 #[derive(Debug)]
 struct Inner {
     target: String,
-    pace: Pace,
+    speed: LinkSpeed,
     requests: AtomicU64,
     bytes: AtomicU64,
     /// Bytes from clients, headers included.
     uploaded: AtomicU64,
     /// Clients stall while `uploaded` exceeds this.
     upload_limit: AtomicU64,
-    turned_away: AtomicU64,
+    refused_connections: AtomicU64,
     /// The times of the first request and of the last response bytes.
     busy: Mutex<Option<(Instant, Instant)>>,
-    shut: AtomicBool,
+    blocked: AtomicBool,
     /// Incremented to break all open connections.
-    cuts: AtomicU64,
+    generation: AtomicU64,
     /// Whether they are broken with an RST.
     resets: AtomicBool,
     closed: AtomicBool,
@@ -77,33 +77,33 @@ struct Inner {
 
 /// The proxy. It stops when dropped.
 #[derive(Debug)]
-pub struct Gate {
+pub struct ThrottlingProxy {
     /// `host:port` that clients use.
     pub host: String,
     inner: Arc<Inner>,
 }
 
-impl Gate {
+impl ThrottlingProxy {
     /// Starts a proxy to `target` (`host:port`).
-    pub fn open(target: &str, pace: Pace) -> io::Result<Self> {
-        Self::open_at("127.0.0.1:0", target, pace)
+    pub fn open(target: &str, speed: LinkSpeed) -> io::Result<Self> {
+        Self::open_at("127.0.0.1:0", target, speed)
     }
 
     /// Starts a proxy that listens on `address`.
-    pub fn open_at(address: &str, target: &str, pace: Pace) -> io::Result<Self> {
+    pub fn open_at(address: &str, target: &str, speed: LinkSpeed) -> io::Result<Self> {
         let listener = TcpListener::bind(address)?;
         let host = listener.local_addr()?.to_string();
         let inner = Arc::new(Inner {
             target: target.to_owned(),
-            pace,
+            speed,
             requests: AtomicU64::new(0),
             bytes: AtomicU64::new(0),
             uploaded: AtomicU64::new(0),
             upload_limit: AtomicU64::new(u64::MAX),
-            turned_away: AtomicU64::new(0),
+            refused_connections: AtomicU64::new(0),
             busy: Mutex::new(None),
-            shut: AtomicBool::new(false),
-            cuts: AtomicU64::new(0),
+            blocked: AtomicBool::new(false),
+            generation: AtomicU64::new(0),
             resets: AtomicBool::new(false),
             closed: AtomicBool::new(false),
             clients: Mutex::default(),
@@ -115,21 +115,21 @@ impl Gate {
     }
 
     /// Returns the traffic so far.
-    pub fn passed(&self) -> Passed {
-        Passed {
+    pub fn traffic(&self) -> Traffic {
+        Traffic {
             requests: self.inner.requests.load(Ordering::Relaxed),
             bytes: self.inner.bytes.load(Ordering::Relaxed),
         }
     }
 
     /// Returns the time from the first request to the last response bytes since the previous call; zero without requests.
-    pub fn busy(&self) -> Duration {
+    pub fn take_busy_time(&self) -> Duration {
         lock(&self.inner.busy).take().map_or(Duration::ZERO, |(begin, end)| end - begin)
     }
 
     /// Returns how many connections were refused while blocked.
-    pub fn turned_away(&self) -> u64 {
-        self.inner.turned_away.load(Ordering::Relaxed)
+    pub fn refused_connections(&self) -> u64 {
+        self.inner.refused_connections.load(Ordering::Relaxed)
     }
 
     /// Stalls clients once they have sent `bytes` in total, until the limit is raised.
@@ -137,39 +137,39 @@ impl Gate {
         self.inner.upload_limit.store(bytes, Ordering::Relaxed);
     }
 
-    /// Returns whether clients have reached the limit of [`Gate::limit_uploads`].
+    /// Returns whether clients have reached the limit of [`ThrottlingProxy::limit_uploads`].
     pub fn is_stalled(&self) -> bool {
         self.inner.is_stalled()
     }
 
-    /// Refuses new connections and breaks open ones, until [`Gate::reopen`].
-    pub fn shut(&self) {
-        self.inner.shut.store(true, Ordering::Relaxed);
+    /// Refuses new connections and breaks open ones, until [`ThrottlingProxy::unblock`].
+    pub fn block(&self) {
+        self.inner.blocked.store(true, Ordering::Relaxed);
     }
 
     /// Breaks the open connections; new ones still work.
-    pub fn cut(&self, loss: Loss) -> io::Result<()> {
-        if loss == Loss::Silent {
+    pub fn cut(&self, disconnect: Disconnect) -> io::Result<()> {
+        if disconnect == Disconnect::Silent {
             // BPF_RET | BPF_K with length 0 drops every packet, so none is acknowledged.
-            const NOTHING: &[SockFilter] = &[SockFilter::new(0x06, 0, 0, 0)];
+            const DROP_ALL: &[SockFilter] = &[SockFilter::new(0x06, 0, 0, 0)];
             let open: Vec<_> = lock(&self.inner.clients).drain(..).filter_map(|client| client.upgrade()).collect();
-            return open.iter().try_for_each(|client| SockRef::from(&**client).attach_filter(NOTHING));
+            return open.iter().try_for_each(|client| SockRef::from(&**client).attach_filter(DROP_ALL));
         }
-        self.inner.resets.store(loss == Loss::Reset, Ordering::Relaxed);
-        self.inner.cuts.fetch_add(1, Ordering::Relaxed);
+        self.inner.resets.store(disconnect == Disconnect::Reset, Ordering::Relaxed);
+        self.inner.generation.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 
     /// Accepts connections again.
-    pub fn reopen(&self) {
-        self.inner.shut.store(false, Ordering::Relaxed);
+    pub fn unblock(&self) {
+        self.inner.blocked.store(false, Ordering::Relaxed);
     }
 }
 
-impl Drop for Gate {
+impl Drop for ThrottlingProxy {
     fn drop(&mut self) {
         self.inner.closed.store(true, Ordering::Relaxed);
-        self.inner.shut.store(true, Ordering::Relaxed);
+        self.inner.blocked.store(true, Ordering::Relaxed);
         // Wakes the accept thread, if it still runs.
         drop(TcpStream::connect(&self.host));
     }
@@ -184,8 +184,8 @@ fn accept(listener: &TcpListener, inner: &Arc<Inner>) {
         if inner.closed.load(Ordering::Relaxed) {
             return;
         }
-        if inner.shut.load(Ordering::Relaxed) {
-            inner.turned_away.fetch_add(1, Ordering::Relaxed);
+        if inner.blocked.load(Ordering::Relaxed) {
+            inner.refused_connections.fetch_add(1, Ordering::Relaxed);
             continue;
         }
         let inner = Arc::clone(inner);
@@ -208,57 +208,57 @@ fn relay(client: &Arc<TcpStream>, inner: &Arc<Inner>) -> io::Result<()> {
         stream.set_read_timeout(Some(Duration::from_millis(200)))?;
     }
     // Set by a request, and cleared by the first byte of its response.
-    let asked = Arc::new(AtomicBool::new(false));
-    let upward = {
-        let (client, server, inner, asked) =
-            (client.try_clone()?, server.try_clone()?, Arc::clone(inner), Arc::clone(&asked));
+    let awaiting_response = Arc::new(AtomicBool::new(false));
+    let upload = {
+        let (client, server, inner, awaiting_response) =
+            (client.try_clone()?, server.try_clone()?, Arc::clone(inner), Arc::clone(&awaiting_response));
         std::thread::spawn(move || {
             drop(copy(&client, &server, &inner, |bytes| {
-                let begun = requests_in(bytes);
-                if begun > 0 {
-                    inner.requests.fetch_add(begun, Ordering::Relaxed);
+                let requests = requests_in(bytes);
+                if requests > 0 {
+                    inner.requests.fetch_add(requests, Ordering::Relaxed);
                     let now = Instant::now();
                     lock(&inner.busy).get_or_insert((now, now));
-                    asked.store(true, Ordering::Relaxed);
+                    awaiting_response.store(true, Ordering::Relaxed);
                 }
                 inner.uploaded.fetch_add(bytes.len() as u64, Ordering::Relaxed);
-                while inner.is_stalled() && !inner.shut.load(Ordering::Relaxed) {
+                while inner.is_stalled() && !inner.blocked.load(Ordering::Relaxed) {
                     std::thread::sleep(Duration::from_millis(5));
                 }
-                inner.take_turn(&inner.free_at[0], bytes.len());
+                inner.transmit(&inner.free_at[0], bytes.len());
             }));
         })
     };
     let result = copy(&server, client, inner, |bytes| {
-        if asked.swap(false, Ordering::Relaxed) {
-            std::thread::sleep(inner.pace.round_trip);
+        if awaiting_response.swap(false, Ordering::Relaxed) {
+            std::thread::sleep(inner.speed.round_trip);
         }
         inner.bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
-        inner.take_turn(&inner.free_at[1], bytes.len());
+        inner.transmit(&inner.free_at[1], bytes.len());
         if let Some((_, end)) = &mut *lock(&inner.busy) {
             *end = Instant::now();
         }
     });
-    drop(upward.join());
+    drop(upload.join());
     result
 }
 
 fn copy(mut from: &TcpStream, mut to: &TcpStream, inner: &Inner, mut on_bytes: impl FnMut(&[u8])) -> io::Result<()> {
     let mut buffer = vec![0; 32 << 10];
-    let cuts = inner.cuts.load(Ordering::Relaxed);
+    let generation = inner.generation.load(Ordering::Relaxed);
     let result = loop {
-        if inner.cuts.load(Ordering::Relaxed) != cuts {
+        if inner.generation.load(Ordering::Relaxed) != generation {
             if inner.resets.load(Ordering::Relaxed) {
-                let at_once = nix::libc::linger { l_onoff: 1, l_linger: 0 };
+                let abort = nix::libc::linger { l_onoff: 1, l_linger: 0 };
                 for stream in [from, to] {
-                    setsockopt(stream, sockopt::Linger, &at_once)?;
+                    setsockopt(stream, sockopt::Linger, &abort)?;
                 }
                 // Both directions drop their handles; closing the last one sends the RST.
                 return Ok(());
             }
             break Err(io::ErrorKind::ConnectionAborted.into());
         }
-        if inner.shut.load(Ordering::Relaxed) {
+        if inner.blocked.load(Ordering::Relaxed) {
             break Err(io::ErrorKind::ConnectionReset.into());
         }
         match from.read(&mut buffer) {
@@ -287,15 +287,15 @@ impl Inner {
     }
 
     /// Sleeps until `bytes` have crossed the link.
-    fn take_turn(&self, free_at: &Mutex<Instant>, bytes: usize) {
-        if self.pace.bits_per_second == 0 {
+    fn transmit(&self, free_at: &Mutex<Instant>, bytes: usize) {
+        if self.speed.bits_per_second == 0 {
             return;
         }
-        let time = Duration::from_secs_f64(bytes as f64 * 8.0 / self.pace.bits_per_second as f64);
+        let time = Duration::from_secs_f64(bytes as f64 * 8.0 / self.speed.bits_per_second as f64);
         let done = {
             let mut free_at = lock(free_at);
             // A real link would have kept sending while this thread overslept.
-            *free_at = (*free_at).max(Instant::now() - LATE) + time;
+            *free_at = (*free_at).max(Instant::now() - WAKEUP_SLACK) + time;
             *free_at
         };
         std::thread::sleep(done.saturating_duration_since(Instant::now()));
@@ -313,9 +313,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gate_counts_requests_and_bytes_and_can_be_shut() {
+    fn proxy_counts_traffic_and_blocks() {
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
-        let gate = Gate::open(&server.local_addr().unwrap().to_string(), Pace::default()).unwrap();
+        let throttle = ThrottlingProxy::open(&server.local_addr().unwrap().to_string(), LinkSpeed::default()).unwrap();
         std::thread::spawn(move || {
             for mut stream in server.incoming().flatten() {
                 let mut head = [0; 64];
@@ -323,25 +323,25 @@ mod tests {
                 stream.write_all(b"hello").unwrap();
             }
         });
-        let ask = || -> io::Result<String> {
-            let mut client = TcpStream::connect(&gate.host)?;
+        let request = || -> io::Result<String> {
+            let mut client = TcpStream::connect(&throttle.host)?;
             client.write_all(b"GET / HTTP/1.1\r\n\r\n")?;
-            let mut answer = String::new();
-            client.read_to_string(&mut answer)?;
-            Ok(answer)
+            let mut response = String::new();
+            client.read_to_string(&mut response)?;
+            Ok(response)
         };
-        assert_eq!(ask().unwrap(), "hello");
-        assert_eq!(gate.passed(), Passed { requests: 1, bytes: 5 });
-        gate.shut();
-        assert_ne!(ask().unwrap_or_default(), "hello");
-        gate.reopen();
-        assert_eq!(ask().unwrap(), "hello");
+        assert_eq!(request().unwrap(), "hello");
+        assert_eq!(throttle.traffic(), Traffic { requests: 1, bytes: 5 });
+        throttle.block();
+        assert_ne!(request().unwrap_or_default(), "hello");
+        throttle.unblock();
+        assert_eq!(request().unwrap(), "hello");
     }
 
     #[test]
-    fn a_silent_connection_takes_nothing_and_tells_nothing_while_new_ones_work() {
+    fn silent_disconnect_affects_only_open_connections() {
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
-        let gate = Gate::open(&server.local_addr().unwrap().to_string(), Pace::default()).unwrap();
+        let throttle = ThrottlingProxy::open(&server.local_addr().unwrap().to_string(), LinkSpeed::default()).unwrap();
         std::thread::spawn(move || {
             for stream in server.incoming().flatten() {
                 std::thread::spawn(move || io::copy(&mut &stream, &mut &stream));
@@ -351,12 +351,12 @@ mod tests {
             client.write_all(b"GET / HTTP/1.1\r\n")?;
             client.read_exact(&mut [0; 16])
         };
-        let old = TcpStream::connect(&gate.host).unwrap();
+        let old = TcpStream::connect(&throttle.host).unwrap();
         SockRef::from(&old).set_tcp_user_timeout(Some(Duration::from_millis(300))).unwrap();
         echo(&old).unwrap();
-        gate.cut(Loss::Silent).unwrap();
+        throttle.cut(Disconnect::Silent).unwrap();
         // Only the client's own TCP timeout ends the connection.
         assert_eq!(echo(&old).unwrap_err().kind(), io::ErrorKind::TimedOut);
-        echo(&TcpStream::connect(&gate.host).unwrap()).unwrap();
+        echo(&TcpStream::connect(&throttle.host).unwrap()).unwrap();
     }
 }

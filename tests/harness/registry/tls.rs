@@ -10,12 +10,12 @@ use tokio_rustls::server::TlsStream;
 
 /// Yields connections whose handshake is complete.
 #[derive(Debug)]
-pub(crate) struct Tls {
+pub(crate) struct TlsListener {
     pub(crate) address: SocketAddr,
     ready: mpsc::Receiver<(TlsStream<TcpStream>, SocketAddr)>,
 }
 
-impl Tls {
+impl TlsListener {
     pub(crate) async fn listen(acceptor: &TlsAcceptor) -> io::Result<Self> {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await?;
         let address = listener.local_addr()?;
@@ -36,7 +36,7 @@ impl Tls {
     }
 }
 
-impl axum::serve::Listener for Tls {
+impl axum::serve::Listener for TlsListener {
     type Io = TlsStream<TcpStream>;
     type Addr = SocketAddr;
 

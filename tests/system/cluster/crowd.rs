@@ -3,22 +3,22 @@
 use std::sync::atomic::AtomicUsize;
 
 use anyhow::{Result, ensure};
-use nydus_tests::cluster::crowd::{Crowd, Member, PIECE, at_once};
-use nydus_tests::cluster::network::LAB;
+use nydus_tests::cluster::crowd::{Crowd, Member, PIECE, in_parallel};
+use nydus_tests::cluster::network::NETNS;
 use nydus_tests::needs::met;
 use nydus_tests::process::programs;
 
 #[test]
-fn a_blob_that_a_crowd_reads_over_slow_links_leaves_the_registry_once() -> Result<()> {
+fn slow_links_read_registry_once() -> Result<()> {
     const PIECES: usize = 14;
-    if !met(LAB) {
+    if !met(NETNS) {
         return Ok(());
     }
     let crowd = Crowd::start(vec![Member { programs: programs()?, zone: "" }; 8])?;
     // A piece takes a third of a second, which is more than `peer_timeout`.
     crowd.shape(25)?;
     let (nodes, blob, progress) = (crowd.nodes(), crowd.publish(1, PIECES * PIECE), AtomicUsize::new(0));
-    at_once(&nodes, |node| crowd.read(node, &blob, &progress))?;
+    in_parallel(&nodes, |node| crowd.read(node, &blob, &progress))?;
     let sent: usize = crowd.registry.take_sent().iter().map(|sent| sent.length).sum();
     // The limit for a busy machine, 1.15x.
     ensure!(

@@ -15,29 +15,29 @@ use nydus_tests::needs::{CONTAINERD, met};
 use nydus_tests::node::containerd::{Containerd, Options};
 use nydus_tests::node::fuse::Mounted;
 use nydus_tests::node::stack::Stack;
-use nydus_tests::process::{run, shoal};
+use nydus_tests::process::{bin, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::scratch::Scratch;
 use serde_json::{Value, json};
 
-struct Bed {
+struct Fixture {
     registry: Registry,
     client: Client,
     /// The layers of the converted image in the registry.
-    wanted: Value,
+    expected: Value,
     scratch: Scratch,
 }
 
-impl Bed {
+impl Fixture {
     async fn new(purpose: &str) -> Result<Self> {
         let scratch = Scratch::new(purpose)?;
         let registry = Registry::start(&scratch.dir("registry")?)?;
         let client = image::client(&registry.host)?;
         image::push(&client, "app", "1", &smoke::layers()?, json!({"Cmd": ["/bin/sh"]})).await?;
-        let mut bed = Self { scratch, registry, client, wanted: Value::Null };
-        bed.convert(&[])?;
-        bed.wanted = bed.layers_in_registry().await?;
-        Ok(bed)
+        let mut fixture = Self { scratch, registry, client, expected: Value::Null };
+        fixture.convert(&[])?;
+        fixture.expected = fixture.layers_in_registry().await?;
+        Ok(fixture)
     }
 
     fn name(&self, tag: &str) -> String {
@@ -45,7 +45,7 @@ impl Bed {
     }
 
     fn convert(&self, arguments: &[&str]) -> Result<String> {
-        let mut command = Command::new(shoal("nydusify")?);
+        let mut command = Command::new(bin("nydusify")?);
         command.args(["convert", "--source", &self.name("1"), "--target", &self.name("nydus")]);
         run(command.arg("--work-dir").arg(self.scratch.path().join("work")).args(arguments))
     }
@@ -69,7 +69,7 @@ impl Bed {
         let root = &index["manifests"][0];
         ensure!(root["annotations"]["io.containerd.image.name"] == self.name("nydus"), "the image has no name: {root}");
         let manifest = read(blob(root))?;
-        ensure!(manifest["layers"] == self.wanted, "other layers than from the registry: {manifest}");
+        ensure!(manifest["layers"] == self.expected, "other layers than from the registry: {manifest}");
         for descriptor in manifest["layers"].as_array().into_iter().flatten().chain([&manifest["config"]]) {
             let path = blob(descriptor);
             let bytes = std::fs::read(&path).with_context(|| format!("reading {}", path.display()))?;
@@ -92,59 +92,60 @@ fn text(path: &Path) -> &str {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_containerd_exports_is_converted_and_what_is_made_it_imports() -> Result<()> {
+async fn containerd_export_converts_and_imports() -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());
     }
-    let bed = Bed::new("archive").await?;
-    let options = Options::plain(&bed.registry.host);
-    let containerd = Containerd::start(&bed.scratch.dir("ctd")?, &options)?;
-    run(containerd.ctr().args(["images", "pull", "--plain-http", "--snapshotter", "overlayfs", &bed.name("1")]))?;
-    let (exported, packed) = (bed.scratch.path().join("exported.tar"), bed.scratch.path().join("exported.tar.gz"));
-    run(containerd.ctr().args(["images", "export", text(&exported), &bed.name("1")]))?;
+    let fixture = Fixture::new("archive").await?;
+    let options = Options::plain(&fixture.registry.host);
+    let containerd = Containerd::start(&fixture.scratch.dir("ctd")?, &options)?;
+    run(containerd.ctr().args(["images", "pull", "--plain-http", "--snapshotter", "overlayfs", &fixture.name("1")]))?;
+    let (exported, packed) =
+        (fixture.scratch.path().join("exported.tar"), fixture.scratch.path().join("exported.tar.gz"));
+    run(containerd.ctr().args(["images", "export", text(&exported), &fixture.name("1")]))?;
     let mut gzip = flate2::write::GzEncoder::new(File::create(&packed)?, flate2::Compression::fast());
     gzip.write_all(&std::fs::read(&exported)?)?;
     gzip.finish()?;
 
-    let made = bed.scratch.path().join("made.tar");
-    bed.convert(&["--source-archive", text(&exported), "--target-archive", text(&made)])?;
-    bed.check_layout(&bed.unpacked(&made)?)?;
+    let made = fixture.scratch.path().join("made.tar");
+    fixture.convert(&["--source-archive", text(&exported), "--target-archive", text(&made)])?;
+    fixture.check_layout(&fixture.unpacked(&made)?)?;
     run(containerd.ctr().args(["images", "import", "--no-unpack", text(&made)]))?;
     let images = run(containerd.ctr().args(["images", "ls", "-q"]))?;
-    ensure!(images.lines().any(|line| line == bed.name("nydus")), "containerd did not import it by name: {images}");
+    ensure!(images.lines().any(|line| line == fixture.name("nydus")), "containerd did not import it by name: {images}");
     ensure!(run(containerd.ctr().args(["images", "check"]))?.contains("complete"), "containerd lacks a part of it");
 
-    let dir = bed.scratch.dir("layout")?;
-    bed.convert(&["--source-archive", text(&packed), "--target-archive", text(&dir)])?;
-    bed.check_layout(&dir)?;
+    let dir = fixture.scratch.dir("layout")?;
+    fixture.convert(&["--source-archive", text(&packed), "--target-archive", text(&dir)])?;
+    fixture.check_layout(&dir)?;
     // Mount the blobs in place: from the layout, and from containerd's content store.
-    let image = Converted::pull(&bed.client, "app", "nydus", &bed.scratch.dir("pulled")?).await?;
+    let image = Converted::pull(&fixture.client, "app", "nydus", &fixture.scratch.dir("pulled")?).await?;
     let imported = containerd.dir.join("root/io.containerd.content.v1.content/blobs/sha256");
     for (name, blobs) in [("from-layout", dir.join("blobs/sha256")), ("from-import", imported)] {
-        let fuse = Mounted::localfs(&image.bootstrap, &blobs, &bed.scratch.dir(name)?)?;
+        let fuse = Mounted::localfs(&image.bootstrap, &blobs, &fixture.scratch.dir(name)?)?;
         let sum = nydus_rafs::Algorithm::Sha256.digest(&std::fs::read(fuse.path.join("data/random"))?);
         ensure!(sum == nydus_rafs::Algorithm::Sha256.digest(&smoke::random()), "{name}: a file is another one");
         ensure!(tree::read(&fuse.path)?.len() > 200, "{name}: files are missing");
     }
     // From a directory to the registry.
-    let source = bed.unpacked(&exported)?;
-    bed.convert(&["--source-archive", text(&source)])?;
-    ensure!(bed.layers_in_registry().await? == bed.wanted, "from a directory something else is made");
+    let source = fixture.unpacked(&exported)?;
+    fixture.convert(&["--source-archive", text(&source)])?;
+    ensure!(fixture.layers_in_registry().await? == fixture.expected, "from a directory something else is made");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_imported_image_runs_from_containerds_own_store() -> Result<()> {
+async fn imported_image_runs_from_content_store() -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());
     }
-    let bed = Bed::new("imported").await?;
-    let made = bed.scratch.path().join("made.tar");
-    bed.convert(&["--target-archive", text(&made)])?;
-    let binary = nydus_tests::node::containerd::named().pop();
-    let stack = Stack::of_imports(&bed.scratch.dir("stack")?, binary)?;
-    let name = bed.name("nydus");
-    drop(bed.registry);
+    let fixture = Fixture::new("imported").await?;
+    let made = fixture.scratch.path().join("made.tar");
+    fixture.convert(&["--target-archive", text(&made)])?;
+    let binary = nydus_tests::node::containerd::custom_binaries().pop();
+    let stack = Stack::for_imports(&fixture.scratch.dir("stack")?, binary)?;
+    let name = fixture.name("nydus");
+    drop(fixture.registry);
     // Without the transfer service, the client unpacks an import and passes no layer annotations to the snapshotter.
     let version = stack.containerd.version();
     if version.trim_start_matches('v').starts_with("1.6.") {
@@ -153,18 +154,18 @@ async fn an_imported_image_runs_from_containerds_own_store() -> Result<()> {
     }
     run(stack.ctr().args(["images", "import", "--local=false", "--snapshotter", "nydus", text(&made)]))?;
     let sum = nydus_rafs::Algorithm::Sha256.digest(&smoke::random());
-    let said =
-        stack.said(&name, "imported", &["/bin/sh", "-c", "sha256sum /data/random"]).with_context(|| stack.log())?;
-    ensure!(said.starts_with(&sum.to_string()), "it shows {said}");
+    let output =
+        stack.output(&name, "imported", &["/bin/sh", "-c", "sha256sum /data/random"]).with_context(|| stack.log())?;
+    ensure!(output.starts_with(&sum.to_string()), "it shows {output}");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_old_dockers_saved_is_converted() -> Result<()> {
+async fn legacy_docker_archive_converts() -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());
     }
-    let bed = Bed::new("docker").await?;
+    let fixture = Fixture::new("docker").await?;
     let tars = smoke::tars()?;
     let diff_ids: Vec<_> =
         tars.iter().map(|tar| format!("sha256:{}", nydus_rafs::Algorithm::Sha256.digest(tar))).collect();
@@ -175,7 +176,7 @@ async fn what_old_dockers_saved_is_converted() -> Result<()> {
     gzip.write_all(&tars[1])?;
     let layers = [tars[0].clone(), gzip.finish()?, zstd::encode_all(tars[2].as_slice(), 1)?];
     let saved = json!([{"Config": "config.json", "RepoTags": ["app:1"], "Layers": names}]);
-    let path = bed.scratch.path().join("saved.tar");
+    let path = fixture.scratch.path().join("saved.tar");
     let mut archive = tar::Builder::new(File::create(&path)?);
     let mut add = |name: &str, bytes: &[u8]| -> Result<()> {
         let mut header = tar::Header::new_gnu();
@@ -190,30 +191,30 @@ async fn what_old_dockers_saved_is_converted() -> Result<()> {
     add("config.json", config.to_string().as_bytes())?;
     add("manifest.json", saved.to_string().as_bytes())?;
     archive.into_inner()?;
-    let dir = bed.scratch.path().join("layout/");
-    bed.convert(&["--source-archive", text(&path), "--oci", "--target-archive", &format!("{}/", text(&dir))])?;
-    bed.check_layout(&dir)
+    let dir = fixture.scratch.path().join("layout/");
+    fixture.convert(&["--source-archive", text(&path), "--oci", "--target-archive", &format!("{}/", text(&dir))])?;
+    fixture.check_layout(&dir)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn archives_that_hold_no_image_or_a_damaged_one_are_named() -> Result<()> {
+async fn invalid_archives_are_reported() -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());
     }
-    let bed = Bed::new("odd").await?;
-    let dir = bed.scratch.path().join("layout/");
-    bed.convert(&["--target-archive", &format!("{}/", text(&dir))])?;
-    let target = bed.scratch.path().join("never.tar");
+    let fixture = Fixture::new("odd").await?;
+    let dir = fixture.scratch.path().join("layout/");
+    fixture.convert(&["--target-archive", &format!("{}/", text(&dir))])?;
+    let target = fixture.scratch.path().join("never.tar");
     let fails = |source: &Path, words: &[&str]| -> Result<()> {
         let arguments = ["--source-archive", text(source), "--target-archive", text(&target)];
-        let said = format!("{:#}", bed.convert(&arguments).err().context("it is taken")?);
+        let output = format!("{:#}", fixture.convert(&arguments).err().context("it is taken")?);
         for word in words {
-            ensure!(said.contains(word), "`{word}` is not in: {said}");
+            ensure!(output.contains(word), "`{word}` is not in: {output}");
         }
         ensure!(!target.exists(), "something is left under the target's name");
         Ok(())
     };
-    let junk = bed.scratch.path().join("junk");
+    let junk = fixture.scratch.path().join("junk");
     fails(&junk, &["--source-archive", "junk", "No such file"])?;
     std::fs::write(&junk, "no archive at all")?;
     fails(&junk, &["--source-archive", "junk"])?;

@@ -17,9 +17,9 @@ use nydus_tests::image::tree::{self, Record, Table};
 use nydus_tests::needs::{CONTAINERD, Need, met};
 use nydus_tests::node::containerd::{Containerd, Options};
 use nydus_tests::node::fuse::Mounted;
-use nydus_tests::process::{run, shoal};
+use nydus_tests::process::{bin, run};
 use nydus_tests::registry::Registry;
-use nydus_tests::registry::static_content::Liar;
+use nydus_tests::registry::static_content::StaticRegistry;
 use nydus_tests::scratch::Scratch;
 
 mod builder;
@@ -29,7 +29,7 @@ mod large;
 use self::cases::{Case, Source, Verdict};
 
 /// The cases of `make test`. `SHOAL_ALL` runs all cases, and `SHOAL_CASE` the named ones.
-const FEW: &[&str] = &[
+const QUICK_CASES: &[&str] = &[
     "whiteout before what it hides",
     "whiteout that is a directory with entries",
     "opaque through a link",
@@ -56,42 +56,44 @@ const FEW: &[&str] = &[
 ];
 
 /// Concurrent cases; most of their time is spent waiting for programs to start.
-const AT_ONCE: usize = 4;
+const CONCURRENCY: usize = 4;
 
-struct Court {
+struct Fixture {
     containerd: Containerd,
     registry: Registry,
-    liar: Liar,
+    unvalidated: StaticRegistry,
     client: Client,
     /// The Unix time before the first image was unpacked.
-    begun: i64,
+    started: i64,
     /// Dropped last, because stopping the others needs its files.
     scratch: Scratch,
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn strange_images_are_what_containerd_makes_of_them() -> Result<()> {
-    let Some(court) = Court::open("strange").await? else { return Ok(()) };
-    let court = Arc::new(court);
+async fn cases_match_containerd() -> Result<()> {
+    let Some(fixture) = Fixture::open("strange").await? else { return Ok(()) };
+    let fixture = Arc::new(fixture);
     let only = std::env::var("SHOAL_CASE").ok();
     let all = std::env::var_os("SHOAL_ALL").is_some();
-    let is_asked_for = |case: &Case| match &only {
+    let is_selected = |case: &Case| match &only {
         Some(only) => only.split(',').any(|part| case.name.contains(part)),
-        None => all || FEW.contains(&case.name),
+        None => all || QUICK_CASES.contains(&case.name),
     };
-    let cases: Vec<Case> = cases::all().into_iter().filter(is_asked_for).collect();
-    ensure!(only.is_some() || cases.len() >= FEW.len(), "a name in FEW is of no case");
-    let judged = futures::stream::iter(cases)
+    let cases: Vec<Case> = cases::all().into_iter().filter(is_selected).collect();
+    ensure!(only.is_some() || cases.len() >= QUICK_CASES.len(), "a name in FEW is of no case");
+    let results = futures::stream::iter(cases)
         .map(|case| {
-            let court = Arc::clone(&court);
-            tokio::spawn(async move { court.judge(&case).await.with_context(|| format!("case `{}`", case.name)) })
+            let fixture = Arc::clone(&fixture);
+            tokio::spawn(
+                async move { fixture.check_case(&case).await.with_context(|| format!("case `{}`", case.name)) },
+            )
         })
-        .buffered(AT_ONCE)
+        .buffered(CONCURRENCY)
         .collect::<Vec<_>>()
         .await;
-    let total = judged.len();
+    let total = results.len();
     let mut wrong = Vec::new();
-    for result in judged {
+    for result in results {
         if let Err(error) = result? {
             wrong.push(format!("{error:#}"));
         }
@@ -102,10 +104,10 @@ async fn strange_images_are_what_containerd_makes_of_them() -> Result<()> {
 
 /// containerd removes the lower layers of a rejected image, even if a concurrent pull has just found them.
 #[test]
-fn no_image_has_the_lower_layers_of_one_that_is_refused() {
+fn rejected_cases_share_no_base_layer() {
     let pushed = |case: Case| match case.source {
         Source::Pushed(image) => Some((case.name, case.verdict, image)),
-        Source::Told(_) => None,
+        Source::Static(_) => None,
     };
     let (taken, refused): (Vec<_>, Vec<_>) =
         cases::all().into_iter().filter_map(pushed).partition(|(_, verdict, _)| *verdict == Verdict::Same);
@@ -117,7 +119,7 @@ fn no_image_has_the_lower_layers_of_one_that_is_refused() {
     assert!(clashes.is_empty(), "one that is refused, and one that begins with the same layer: {clashes:?}");
 }
 
-impl Court {
+impl Fixture {
     /// Returns `None` if the machine lacks a requirement.
     async fn open(purpose: &str) -> Result<Option<Self>> {
         if !met(CONTAINERD) || !met(&[Need::ErofsFiles]) {
@@ -125,19 +127,19 @@ impl Court {
         }
         let scratch = Scratch::new(purpose)?;
         let registry = Registry::start(&scratch.dir("registry")?)?;
-        let liar = Liar::start().await?;
+        let unvalidated = StaticRegistry::start().await?;
         let options = Options {
-            plain_http: vec![registry.host.clone(), liar.host.clone()],
-            binary: nydus_tests::node::containerd::named().pop(),
+            plain_http: vec![registry.host.clone(), unvalidated.host.clone()],
+            binary: nydus_tests::node::containerd::custom_binaries().pop(),
             ..Options::plain(&registry.host)
         };
         let containerd = Containerd::start(&scratch.dir("ctd")?, &options)?;
         let client = image::client(&registry.host)?;
-        let begun = i64::try_from(std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?.as_secs())?;
-        Ok(Some(Self { scratch, registry, liar, containerd, client, begun }))
+        let started = i64::try_from(std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?.as_secs())?;
+        Ok(Some(Self { scratch, registry, unvalidated, containerd, client, started }))
     }
 
-    async fn judge(&self, case: &Case) -> Result<()> {
+    async fn check_case(&self, case: &Case) -> Result<()> {
         let repo = case.name.replace(' ', "-");
         let dir = self.scratch.dir(&repo)?;
         let (host, layers) = match &case.source {
@@ -146,9 +148,9 @@ impl Court {
                 image.push(&self.client, &repo, &data).await?;
                 (&self.registry.host, image.len())
             }
-            Source::Told(tell) => {
-                tell(&self.liar.repository(&repo));
-                (&self.liar.host, 1)
+            Source::Static(publish) => {
+                publish(&self.unvalidated.repository(&repo));
+                (&self.unvalidated.host, 1)
             }
         };
         let source = format!("{host}/{repo}:oci");
@@ -158,21 +160,21 @@ impl Court {
         match (case.verdict, oracle, converted) {
             (Verdict::Same, Ok(want), Ok(())) => self.compare(&repo, &dir, &want).await,
             (Verdict::Refused(why), Err(_), Err(error)) => {
-                let said = format!("{error:#}");
-                ensure!(said.contains(why), "nydusify should say `{why}` and says: {said}");
+                let message = format!("{error:#}");
+                ensure!(message.contains(why), "nydusify should say `{why}` and says: {message}");
                 ensure!(!tagged, "the target has its tag though the conversion failed");
                 Ok(())
             }
-            (Verdict::Understood, Err(_), Ok(())) => {
+            (Verdict::Tolerated, Err(_), Ok(())) => {
                 ensure!(tagged, "the conversion ended well, and the target has no tag");
                 Ok(())
             }
-            (_, Ok(_), Err(ours)) => Err(ours).context("containerd takes it, nydusify refuses it"),
+            (_, Ok(_), Err(error)) => Err(error).context("containerd takes it, nydusify refuses it"),
             (_, Err(oracle), Ok(())) => Err(oracle).context("nydusify takes it, containerd refuses it"),
-            (Verdict::Same | Verdict::Understood, Err(oracle), Err(ours)) => {
-                bail!("both refuse it: {oracle:#}\n{ours:#}")
+            (Verdict::Same | Verdict::Tolerated, Err(oracle), Err(error)) => {
+                bail!("both refuse it: {oracle:#}\n{error:#}")
             }
-            (Verdict::Refused(_) | Verdict::Understood, Ok(_), Ok(())) => bail!("both take it"),
+            (Verdict::Refused(_) | Verdict::Tolerated, Ok(_), Ok(())) => bail!("both take it"),
         }
     }
 
@@ -193,7 +195,7 @@ impl Court {
     }
 
     fn convert(&self, case: &Case, source: &str, repo: &str, dir: &Path) -> Result<()> {
-        let mut convert = Command::new(shoal("nydusify")?);
+        let mut convert = Command::new(bin("nydusify")?);
         convert.args(["--log-level", "warn", "convert", "--source", source]);
         convert.arg("--target").arg(format!("{}/{repo}:nydus", self.registry.host));
         run(convert.arg("--work-dir").arg(dir.join("work")).args(case.arguments)).map(drop)
@@ -209,21 +211,21 @@ impl Court {
             anyhow::Ok((Mounted::localfs(&image.bootstrap, &image.blobs, dir)?, erofs))
         })?;
         let mounts = [("nydusd", Some(&fuse.path)), ("the kernel's EROFS", erofs.as_ref().map(|erofs| &erofs.path))];
-        for (who, root) in mounts {
+        for (reader, root) in mounts {
             let Some(root) = root else { continue };
-            let got = tree::read(root).with_context(|| format!("reading the mount of {who}"))?;
+            let got = tree::read(root).with_context(|| format!("reading the mount of {reader}"))?;
             let lines = tree::differences(&got, want, |_, got, want| {
                 if self.unpacked_now(want) {
                     got.mtime = want.mtime;
                 }
             });
-            ensure!(lines.is_empty(), "{who} differs from containerd:\n  {}", lines.join("\n  "));
+            ensure!(lines.is_empty(), "{reader} differs from containerd:\n  {}", lines.join("\n  "));
         }
         Ok(())
     }
 
     /// containerd gives implied directories the time of unpacking.
     fn unpacked_now(&self, record: &Record) -> bool {
-        record.kind == 'd' && record.mtime.0 >= self.begun
+        record.kind == 'd' && record.mtime.0 >= self.started
     }
 }

@@ -13,7 +13,7 @@ use nydus_tests::image::tree::{self, Record, Table};
 use nydus_tests::image::{self, Layer};
 use nydus_tests::needs::{Need, met};
 use nydus_tests::node::fuse::Mounted;
-use nydus_tests::process::{run, shoal};
+use nydus_tests::process::{bin, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::scratch::Scratch;
 use proptest::prelude::*;
@@ -22,7 +22,7 @@ use serde_json::json;
 
 /// A layer's operation on one path. The model skips it if it is invalid, such as below a file.
 #[derive(Debug, Clone)]
-enum Act {
+enum Op {
     File { size: u32, mode: u32, xattr: bool },
     Directory { mode: u32 },
     Opaque { mode: u32 },
@@ -33,26 +33,26 @@ enum Act {
     Remove,
 }
 
-type Step = (Vec<u8>, Act);
+type Step = (Vec<u8>, Op);
 
-fn acts() -> impl Strategy<Value = Act> {
+fn ops() -> impl Strategy<Value = Op> {
     let mode = 0_u32..0o10000;
     prop_oneof![
-        8 => (0_u32..40_000, mode.clone(), any::<bool>()).prop_map(|(size, mode, xattr)| Act::File { size, mode, xattr }),
-        6 => mode.clone().prop_map(|mode| Act::Directory { mode }),
-        1 => mode.clone().prop_map(|mode| Act::Opaque { mode }),
-        2 => "[a-z/.]{1,80}".prop_map(|target| Act::Symlink { target }),
-        2 => Just(Act::HardLink),
-        1 => mode.prop_map(|mode| Act::Fifo { mode }),
-        1 => (0_u32..4096, 0_u32..70_000).prop_map(|(major, minor)| Act::Device { major, minor }),
-        3 => Just(Act::Remove),
+        8 => (0_u32..40_000, mode.clone(), any::<bool>()).prop_map(|(size, mode, xattr)| Op::File { size, mode, xattr }),
+        6 => mode.clone().prop_map(|mode| Op::Directory { mode }),
+        1 => mode.clone().prop_map(|mode| Op::Opaque { mode }),
+        2 => "[a-z/.]{1,80}".prop_map(|target| Op::Symlink { target }),
+        2 => Just(Op::HardLink),
+        1 => mode.prop_map(|mode| Op::Fifo { mode }),
+        1 => (0_u32..4096, 0_u32..70_000).prop_map(|(major, minor)| Op::Device { major, minor }),
+        3 => Just(Op::Remove),
     ]
 }
 
 /// Paths use few names, so that layers overlap.
 fn layers() -> impl Strategy<Value = Vec<Vec<Step>>> {
     let path = prop::collection::vec(0_u8..4, 1..4);
-    prop::collection::vec(prop::collection::vec((path, acts()), 1..30), 1..4)
+    prop::collection::vec(prop::collection::vec((path, ops()), 1..30), 1..4)
 }
 
 fn path_of(parts: &[u8]) -> PathBuf {
@@ -85,10 +85,10 @@ impl Model {
         self.touched.clear();
         let below: BTreeSet<PathBuf> = self.table.keys().cloned().collect();
         let mut last_file = None;
-        for (parts, act) in steps {
+        for (parts, op) in steps {
             let path = path_of(parts);
-            if self.fits(&path, act, &below) {
-                self.act(&path, act, &mut last_file)?;
+            if self.is_valid(&path, op, &below) {
+                self.apply(&path, op, &mut last_file)?;
             }
         }
         let tar = std::mem::replace(&mut self.tar, tar::Builder::new(Vec::new())).into_inner()?;
@@ -96,7 +96,7 @@ impl Model {
     }
 
     /// Each path is touched once per layer, parents are directories, and what is removed was there before.
-    fn fits(&self, path: &Path, act: &Act, below: &BTreeSet<PathBuf>) -> bool {
+    fn is_valid(&self, path: &Path, op: &Op, below: &BTreeSet<PathBuf>) -> bool {
         let parent_is_dir =
             path.parent().is_some_and(|parent| self.table.get(parent).is_some_and(|record| record.kind == 'd'));
         let under = |set: &BTreeSet<PathBuf>| set.iter().any(|other| other.starts_with(path));
@@ -104,22 +104,22 @@ impl Model {
         parent_is_dir
             && !under(&self.touched)
             && !under(&self.linked)
-            && match act {
-                Act::Remove => below.contains(path) && exists,
-                Act::HardLink => true,
+            && match op {
+                Op::Remove => below.contains(path) && exists,
+                Op::HardLink => true,
                 _ => true,
             }
     }
 
-    fn act(&mut self, path: &Path, act: &Act, last_file: &mut Option<PathBuf>) -> Result<()> {
+    fn apply(&mut self, path: &Path, op: &Op, last_file: &mut Option<PathBuf>) -> Result<()> {
         let parents: Vec<PathBuf> = path.ancestors().skip(1).map(Path::to_owned).collect();
         for parent in parents.into_iter().rev().filter(|parent| !parent.as_os_str().is_empty()) {
-            self.restate(&parent)?;
+            self.write_dir_entry(&parent)?;
         }
         self.clock += 1;
         let time = (i64::try_from(self.clock)?, 0);
-        match act {
-            Act::File { size, mode, xattr } => {
+        match op {
+            Op::File { size, mode, xattr } => {
                 let step = u32::try_from(self.clock % 251)? + 1;
                 let body: Vec<u8> = (0..*size).map(|i| (i / 7).wrapping_mul(step).to_le_bytes()[0]).collect();
                 let mut new = record('f', *mode, time);
@@ -136,10 +136,10 @@ impl Model {
                 self.put(path, new);
                 *last_file = Some(path.to_owned());
             }
-            Act::Directory { mode } | Act::Opaque { mode } => {
+            Op::Directory { mode } | Op::Opaque { mode } => {
                 let mut header = self.header(tar::EntryType::Directory, *mode, 0);
                 self.tar.append_data(&mut header, path.join(""), std::io::empty())?;
-                let opaque = matches!(act, Act::Opaque { .. });
+                let opaque = matches!(op, Op::Opaque { .. });
                 if opaque {
                     let mut header = self.header(tar::EntryType::Regular, 0o644, 0);
                     self.tar.append_data(&mut header, path.join(".wh..wh..opq"), std::io::empty())?;
@@ -151,7 +151,7 @@ impl Model {
                     self.put(path, new);
                 }
             }
-            Act::Symlink { target } => {
+            Op::Symlink { target } => {
                 let mut header = self.header(tar::EntryType::Symlink, 0o777, 0);
                 header.set_link_name_literal(target)?;
                 self.tar.append_data(&mut header, path, std::io::empty())?;
@@ -161,7 +161,7 @@ impl Model {
                 new.target = Some(target.clone().into_bytes());
                 self.put(path, new);
             }
-            Act::HardLink => {
+            Op::HardLink => {
                 let Some(target) = last_file.clone().filter(|file| !self.linked.contains(file) && *file != path) else {
                     return Ok(());
                 };
@@ -176,14 +176,14 @@ impl Model {
                 self.table.insert(target.clone(), file);
                 self.linked.extend([target, path.to_owned()]);
             }
-            Act::Fifo { mode } => {
+            Op::Fifo { mode } => {
                 let mut header = self.header(tar::EntryType::Fifo, *mode, 0);
                 self.tar.append_data(&mut header, path, std::io::empty())?;
                 let mut new = record('p', *mode, time);
                 new.nlink = Some(1);
                 self.put(path, new);
             }
-            Act::Device { major, minor } => {
+            Op::Device { major, minor } => {
                 let mut header = self.header(tar::EntryType::Block, 0o600, 0);
                 header.set_device_major(*major)?;
                 header.set_device_minor(*minor)?;
@@ -193,7 +193,7 @@ impl Model {
                 new.rdev = Some(nix::sys::stat::makedev(u64::from(*major), u64::from(*minor)));
                 self.put(path, new);
             }
-            Act::Remove => {
+            Op::Remove => {
                 let mut name = std::ffi::OsString::from(".wh.");
                 name.push(path.file_name().unwrap_or_default());
                 let mut header = self.header(tar::EntryType::Regular, 0o644, 0);
@@ -206,7 +206,7 @@ impl Model {
     }
 
     /// Writes a directory's entry once per layer, so that no directory is implied.
-    fn restate(&mut self, dir: &Path) -> Result<()> {
+    fn write_dir_entry(&mut self, dir: &Path) -> Result<()> {
         if self.touched.insert(dir.to_owned()) {
             self.clock += 1;
             let mode = self.table.get(dir).map_or(0o755, |record| record.permissions);
@@ -254,7 +254,7 @@ fn record(kind: char, permissions: u32, mtime: (i64, i64)) -> Record {
 }
 
 #[test]
-fn random_layers_show_through_the_mount_what_the_model_says() -> Result<()> {
+fn random_layers_match_model() -> Result<()> {
     let needs = [Need::Root, Need::Fuse, Need::ErofsFiles, Need::Program("docker-registry")];
     if !met(&needs) || !met(&[Need::Program("fsck.erofs"), Need::Program("python3")]) {
         return Ok(());
@@ -274,7 +274,7 @@ fn random_layers_show_through_the_mount_what_the_model_says() -> Result<()> {
             let tars = layers.iter().map(|steps| model.layer(steps)).collect::<Result<Vec<_>>>()?;
             runtime.block_on(image::push(&client, "model", &tag, &tars, json!({})))?;
             let dir = scratch.dir(&tag)?;
-            let mut convert = Command::new(shoal("nydusify")?);
+            let mut convert = Command::new(bin("nydusify")?);
             convert.arg("convert").arg("--source").arg(format!("{}/model:{tag}", registry.host));
             convert.arg("--target").arg(format!("{}/model:{tag}-nydus", registry.host));
             run(convert.args(["--fs-chunk-size", "0x1000", "--work-dir"]).arg(dir.join("work")))?;

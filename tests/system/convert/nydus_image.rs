@@ -11,10 +11,10 @@ use anyhow::{Context, Result, ensure};
 use nydus_rafs::Algorithm;
 use nydus_tests::image::oracle::{self, Erofs};
 use nydus_tests::image::tree::{self, Table};
-use nydus_tests::image::upstream::Fixtures;
+use nydus_tests::image::upstream::UpstreamImages;
 use nydus_tests::needs::{Need, met};
 use nydus_tests::node::fuse::Mounted;
-use nydus_tests::process::{run, shoal};
+use nydus_tests::process::{bin, run};
 use nydus_tests::scratch::Scratch;
 
 const NEEDS: &[Need] = &[Need::Root, Need::Fuse, Need::Program("python3")];
@@ -26,8 +26,8 @@ struct Source {
 }
 
 impl Source {
-    fn mount(fixtures: &Fixtures, dir: &Path) -> Result<Self> {
-        let image = fixtures.path("out/v6-none");
+    fn mount(upstream: &UpstreamImages, dir: &Path) -> Result<Self> {
+        let image = upstream.path("out/v6-none");
         let mounted = Mounted::localfs(&image.join("bootstrap"), &image.join("blobs"), dir)?;
         let table = tree::read(&mounted.path)?;
         ensure!(table.len() > 2000, "the golden tree has only {} entries", table.len());
@@ -36,21 +36,21 @@ impl Source {
 }
 
 /// An image built by `nydus-image`.
-struct Made {
+struct Built {
     bootstrap: PathBuf,
     blobs: PathBuf,
 }
 
 /// Runs `nydus-image create` with blob and bootstrap in `dir`; `stdin` holds prefetch patterns.
-fn create(dir: &Path, flags: &[&str], source: &Path, stdin: &str) -> Result<Made> {
-    let made = Made { bootstrap: dir.join("bootstrap"), blobs: dir.join("blobs") };
-    fs::create_dir_all(&made.blobs)?;
-    let mut command = Command::new(shoal("nydus-image")?);
-    command.args(["create", "--log-level", "warn"]).args(flags).arg("--bootstrap").arg(&made.bootstrap);
-    let mut child = command.arg("--blob-dir").arg(&made.blobs).arg(source).stdin(Stdio::piped()).spawn()?;
+fn create(dir: &Path, flags: &[&str], source: &Path, stdin: &str) -> Result<Built> {
+    let built = Built { bootstrap: dir.join("bootstrap"), blobs: dir.join("blobs") };
+    fs::create_dir_all(&built.blobs)?;
+    let mut command = Command::new(bin("nydus-image")?);
+    command.args(["create", "--log-level", "warn"]).args(flags).arg("--bootstrap").arg(&built.bootstrap);
+    let mut child = command.arg("--blob-dir").arg(&built.blobs).arg(source).stdin(Stdio::piped()).spawn()?;
     child.stdin.take().context("a pipe")?.write_all(stdin.as_bytes())?;
     ensure!(child.wait()?.success(), "nydus-image create {flags:?} failed");
-    Ok(made)
+    Ok(built)
 }
 
 fn files(dir: &Path) -> Result<BTreeMap<String, Vec<u8>>> {
@@ -63,13 +63,13 @@ fn files(dir: &Path) -> Result<BTreeMap<String, Vec<u8>>> {
 }
 
 #[test]
-fn blobs_of_a_golden_tree_are_those_of_the_established_builder() -> Result<()> {
+fn blobs_match_upstream_builder() -> Result<()> {
     if !met(NEEDS) {
         return Ok(());
     }
     let scratch = Scratch::new("golden")?;
-    let fixtures = Fixtures::unpack(&scratch.dir("in")?)?;
-    let source = Source::mount(&fixtures, &scratch.dir("source")?)?;
+    let upstream = UpstreamImages::unpack(&scratch.dir("in")?)?;
+    let source = Source::mount(&upstream, &scratch.dir("source")?)?;
     let variants: [(&str, &[&str]); 5] = [
         ("v6-none", &["--compressor", "none"]),
         ("v6-lz4_block", &["--compressor", "lz4_block"]),
@@ -81,12 +81,12 @@ fn blobs_of_a_golden_tree_are_those_of_the_established_builder() -> Result<()> {
         let dir = scratch.dir(variant)?;
         let path = source.mounted.path.join(if variant == "v6-meta-only" { "many" } else { "" });
         let (one, again) = (create(&dir.join("1"), flags, &path, "")?, create(&dir.join("2"), flags, &path, "")?);
-        let golden = files(&fixtures.path(&format!("out/{variant}/blobs")))?;
+        let golden = files(&upstream.path(&format!("out/{variant}/blobs")))?;
         ensure!(files(&one.blobs)?.keys().eq(golden.keys()), "{variant}: another blob than the established builder's");
         ensure!(files(&one.blobs)? == golden, "{variant}: the same name for other bytes");
         let boot = fs::read(&one.bootstrap)?;
         ensure!(boot == fs::read(&again.bootstrap)?, "{variant}: two bootstraps of one tree");
-        let golden = fs::read(fixtures.path(&format!("out/{variant}/bootstrap")))?;
+        let golden = fs::read(upstream.path(&format!("out/{variant}/bootstrap")))?;
         ensure!(boot.len() == golden.len(), "{variant}: a bootstrap of another length");
         // The upstream builder writes the xattrs of an inode in hash map order.
         let differing = boot.iter().zip(&golden).filter(|(ours, theirs)| ours != theirs).count();
@@ -97,9 +97,9 @@ fn blobs_of_a_golden_tree_are_those_of_the_established_builder() -> Result<()> {
 }
 
 /// Name, flags, and the prefetch patterns on standard input.
-type Form = (&'static str, &'static [&'static str], &'static str);
+type Format = (&'static str, &'static [&'static str], &'static str);
 
-const FORMS: &[Form] = &[
+const FORMATS: &[Format] = &[
     ("v5", &["--fs-version", "5"], ""),
     ("v5-prefetch", &["--fs-version", "5", "--digester", "sha256", "--prefetch-policy", "fs"], "/sizes/m3_5\n/small\n"),
     ("v5-read-ahead", &["--fs-version", "5", "--prefetch-policy", "blob", "--chunk-size", "0x1000"], "/sizes/m3_5\n"),
@@ -111,42 +111,42 @@ const FORMS: &[Form] = &[
 ];
 
 #[test]
-fn every_form_of_a_golden_tree_is_read_by_a_stranger_and_by_our_daemon() -> Result<()> {
+fn all_formats_pass_independent_readers() -> Result<()> {
     if !met(NEEDS) {
         return Ok(());
     }
     let scratch = Scratch::new("forms")?;
-    let fixtures = Fixtures::unpack(&scratch.dir("in")?)?;
-    let source = Source::mount(&fixtures, &scratch.dir("source")?)?;
+    let upstream = UpstreamImages::unpack(&scratch.dir("in")?)?;
+    let source = Source::mount(&upstream, &scratch.dir("source")?)?;
     let manifest = scratch.path().join("manifest.jsonl");
     oracle::manifest(&source.mounted.path, &manifest)?;
     let mut tars = Vec::new();
-    for &(name, flags, stdin) in FORMS {
+    for &(name, flags, stdin) in FORMATS {
         let dir = scratch.dir(name)?;
-        let made = create(&dir, flags, &source.mounted.path, stdin)?;
-        run(Command::new(shoal("nydus-image")?).args(["check", "-D"]).arg(&made.blobs).arg(&made.bootstrap))?;
-        oracle::verify(&made.bootstrap, &made.blobs, &manifest, "").with_context(|| format!("{name}: verify.py"))?;
+        let built = create(&dir, flags, &source.mounted.path, stdin)?;
+        run(Command::new(bin("nydus-image")?).args(["check", "-D"]).arg(&built.blobs).arg(&built.bootstrap))?;
+        oracle::verify(&built.bootstrap, &built.blobs, &manifest, "").with_context(|| format!("{name}: verify.py"))?;
         if name.starts_with("v6") {
-            oracle::layout(&made.bootstrap).with_context(|| format!("{name}: layout_check.py"))?;
+            oracle::layout(&built.bootstrap).with_context(|| format!("{name}: layout_check.py"))?;
         }
-        let mounted = Mounted::localfs(&made.bootstrap, &made.blobs, &dir)?;
+        let mounted = Mounted::localfs(&built.bootstrap, &built.blobs, &dir)?;
         let lines = tree::differences(&tree::read(&mounted.path)?, &source.table, |_, _, _| {});
         ensure!(lines.is_empty(), "{name}: {} differences:\n{}", lines.len(), lines.join("\n"));
-        tars.push(unpack(&made, &dir.join("tar"))?);
+        tars.push(unpack(&built, &dir.join("tar"))?);
     }
     // The tar must not depend on the image format.
     ensure!(tars.iter().all(|tar| *tar == tars[0]), "two forms of one tree unpack to different tars");
     layers(&scratch, &tars[0], &source.table)
 }
 
-fn unpack(made: &Made, to: &Path) -> Result<Vec<u8>> {
-    let mut command = Command::new(shoal("nydus-image")?);
+fn unpack(built: &Built, to: &Path) -> Result<Vec<u8>> {
+    let mut command = Command::new(bin("nydus-image")?);
     run(command
         .args(["unpack", "--log-level", "error", "-D"])
-        .arg(&made.blobs)
+        .arg(&built.blobs)
         .arg("--output")
         .arg(to)
-        .arg(&made.bootstrap))?;
+        .arg(&built.bootstrap))?;
     Ok(fs::read(to)?)
 }
 
@@ -158,7 +158,7 @@ fn layers(scratch: &Scratch, tar: &[u8], tree: &Table) -> Result<()> {
     let mut encoder = flate2::write::GzEncoder::new(File::create(&gzip)?, flate2::Compression::fast());
     encoder.write_all(tar)?;
     encoder.finish()?;
-    let forms: [(&str, &Path, &[&str]); 6] = [
+    let formats: [(&str, &Path, &[&str]); 6] = [
         ("v5-tar", &plain, &["--type", "tar-rafs", "--fs-version", "5"]),
         ("v6-tar-batch", &plain, &["--type", "tar-rafs", "--batch-size", "0x40000"]),
         ("v6-targz", &gzip, &["--type", "targz-rafs", "--compressor", "lz4_block"]),
@@ -166,12 +166,12 @@ fn layers(scratch: &Scratch, tar: &[u8], tree: &Table) -> Result<()> {
         ("v6-tar-ref", &plain, &["--type", "targz-ref"]),
         ("v6-tarfs", &plain, &["--type", "tar-tarfs"]),
     ];
-    for (name, source, flags) in forms {
+    for (name, source, flags) in formats {
         let dir = scratch.dir(name)?;
-        let made = create(&dir, flags, source, "")?;
+        let built = create(&dir, flags, source, "")?;
         // A reference image looks up the original layer by its digest.
-        fs::copy(source, made.blobs.join(Algorithm::Sha256.digest(&fs::read(source)?).to_string()))?;
-        let mounted = Mounted::localfs(&made.bootstrap, &made.blobs, &dir)?;
+        fs::copy(source, built.blobs.join(Algorithm::Sha256.digest(&fs::read(source)?).to_string()))?;
+        let mounted = Mounted::localfs(&built.bootstrap, &built.blobs, &dir)?;
         let mut want = tree.clone();
         want.retain(|_, record| record.kind != 's');
         let lines = tree::differences(&tree::read(&mounted.path)?, &want, |path, got, want| {
@@ -181,10 +181,10 @@ fn layers(scratch: &Scratch, tar: &[u8], tree: &Table) -> Result<()> {
             }
         });
         ensure!(lines.is_empty(), "{name}: {} differences:\n{}", lines.len(), lines.join("\n"));
-        let again = unpack(&made, &dir.join("tar"))?;
+        let again = unpack(&built, &dir.join("tar"))?;
         // The time before 1970 needed a pax header and one record block.
-        let wanted = tar.len() - 1024;
-        ensure!(again.len() == wanted, "{name}: unpacks to a tar of {} bytes, not {wanted}", again.len());
+        let expected = tar.len() - 1024;
+        ensure!(again.len() == expected, "{name}: unpacks to a tar of {} bytes, not {expected}", again.len());
     }
     Ok(())
 }
@@ -209,27 +209,27 @@ const DEVICES: [(&str, &str, &str); 3] = [
 ];
 
 #[test]
-fn an_exported_device_is_that_of_the_established_builder_and_the_kernel_mounts_it() -> Result<()> {
+fn export_matches_upstream_and_mounts() -> Result<()> {
     if !met(NEEDS) || !met(&[Need::ErofsFiles]) {
         return Ok(());
     }
     let scratch = Scratch::new("export")?;
-    let fixtures = Fixtures::unpack(&scratch.dir("in")?)?;
-    let source = Source::mount(&fixtures, &scratch.dir("source")?)?;
+    let upstream = UpstreamImages::unpack(&scratch.dir("in")?)?;
+    let source = Source::mount(&upstream, &scratch.dir("source")?)?;
     let export = |image: &Path, device: &Path, flags: &[&str]| {
-        let mut command = Command::new(shoal("nydus-image")?);
+        let mut command = Command::new(bin("nydus-image")?);
         command.args(["export", "--block", "--log-level", "warn", "-O"]).arg(device).args(flags);
         run(command.arg("-B").arg(image.join("bootstrap")).arg("-D").arg(image.join("blobs")))
     };
     for (variant, digest, root) in DEVICES {
-        let (image, device) = (fixtures.path(&format!("out/{variant}")), scratch.path().join(variant));
-        let said = export(&image, &device, &["--verity"])?;
+        let (image, device) = (upstream.path(&format!("out/{variant}")), scratch.path().join(variant));
+        let output = export(&image, &device, &["--verity"])?;
         let bytes = fs::read(&device)?;
         ensure!(Algorithm::Sha256.digest(&bytes).to_string() == digest, "{variant}: another device");
         let block = if variant == "v6-tarfs" { 512 } else { 4096 };
         let (size, start) = (bytes.len(), "dm-verity options: --no-superblock --format=1 -s \"\" --hash=sha256");
-        ensure!(said.starts_with(&format!("{start} --data-block-size={block} --hash-block-size=4096 ")), "{said}");
-        ensure!(said.ends_with(&format!(" {root}\n")), "{variant}: {said}");
+        ensure!(output.starts_with(&format!("{start} --data-block-size={block} --hash-block-size=4096 ")), "{output}");
+        ensure!(output.ends_with(&format!(" {root}\n")), "{variant}: {output}");
         let kernel = Erofs::mount(&device, &[], &scratch.path().join(format!("{variant}-erofs")))?;
         let shown = tree::read(&kernel.path)?;
         ensure!(shown.len() > 100, "{variant}: {} entries on a device of {size} bytes", shown.len());
@@ -239,91 +239,91 @@ fn an_exported_device_is_that_of_the_established_builder_and_the_kernel_mounts_i
         }
     }
     let device = scratch.path().join("device");
-    let told = |image: &str| {
-        let told = export(&fixtures.path(&format!("out/{image}")), &device, &[]);
-        told.err().map(|error| format!("{error:#}")).context("it cannot be exported")
+    let error_of = |image: &str| {
+        let error = export(&upstream.path(&format!("out/{image}")), &device, &[]);
+        error.err().map(|error| format!("{error:#}")).context("it cannot be exported")
     };
-    let text = told("v5-lz4_block")?;
+    let text = error_of("v5-lz4_block")?;
     ensure!(text.contains("--fs-version 6"), "{text}");
-    let blob = files(&fixtures.path("out/v6-zstd/blobs"))?.into_keys().next().context("a blob")?;
-    let blob = fixtures.path(&format!("out/v6-zstd/blobs/{blob}"));
+    let blob = files(&upstream.path("out/v6-zstd/blobs"))?.into_keys().next().context("a blob")?;
+    let blob = upstream.path(&format!("out/v6-zstd/blobs/{blob}"));
     let mut bytes = fs::read(&blob)?;
     bytes[5000] ^= 1;
     fs::write(&blob, bytes)?;
-    let text = told("v6-zstd")?;
+    let text = error_of("v6-zstd")?;
     ensure!(text.contains("chunk") && !device.exists(), "{text}");
     Ok(())
 }
 
 /// Mounts an image and reads its tree.
-fn shown(image: &Made, dir: &Path) -> Result<Table> {
+fn read_tree(image: &Built, dir: &Path) -> Result<Table> {
     Ok(tree::read(&Mounted::localfs(&image.bootstrap, &image.blobs, dir)?.path)?)
 }
 
 #[test]
-fn a_compacted_image_shows_the_same_files_from_fewer_blobs() -> Result<()> {
+fn compact_keeps_files_in_fewer_blobs() -> Result<()> {
     if !met(NEEDS) {
         return Ok(());
     }
     let scratch = Scratch::new("compact")?;
-    let fixtures = Fixtures::unpack(&scratch.dir("in")?)?;
-    let source = Source::mount(&fixtures, &scratch.dir("source")?)?;
+    let upstream = UpstreamImages::unpack(&scratch.dir("in")?)?;
+    let source = Source::mount(&upstream, &scratch.dir("source")?)?;
     // One merged upstream image, and two built here.
-    let golden = Made { bootstrap: scratch.path().join("golden"), blobs: scratch.dir("golden-blobs")? };
-    fs::copy(fixtures.path("out/merge6/bootstrap"), &golden.bootstrap)?;
+    let golden = Built { bootstrap: scratch.path().join("golden"), blobs: scratch.dir("golden-blobs")? };
+    fs::copy(upstream.path("out/merge6/bootstrap"), &golden.bootstrap)?;
     for layer in ["layer1", "layer2"] {
-        for (name, bytes) in files(&fixtures.path(&format!("out/merge6/{layer}/blobs")))? {
+        for (name, bytes) in files(&upstream.path(&format!("out/merge6/{layer}/blobs")))? {
             fs::write(golden.blobs.join(name), bytes)?;
         }
     }
     let upper = scratch.dir("upper")?;
     fs::write(upper.join("more"), "more".repeat(2000))?;
-    let laid = |dir: &Path, flags: &[&str], upper: &Path| -> Result<Made> {
+    let layered = |dir: &Path, flags: &[&str], upper: &Path| -> Result<Built> {
         let below = create(dir, flags, &source.mounted.path, "/small\n")?;
         let parent = dir.join("below");
         fs::rename(&below.bootstrap, &parent)?;
         let parent = parent.to_str().context("a path")?;
         create(dir, &[flags, &["--parent-bootstrap", parent]].concat(), upper, "/small\n")
     };
-    let five = laid(&scratch.dir("five")?, &["--fs-version", "5", "--compressor", "lz4_block"], &upper)?;
+    let five = layered(&scratch.dir("five")?, &["--fs-version", "5", "--compressor", "lz4_block"], &upper)?;
     // Leave most of the lower blob unused, and remove one of a file's four hard links.
     fs::write(upper.join(".wh.sizes"), "")?;
     fs::write(upper.join(".wh.hl-in-root"), "")?;
-    let hollow = laid(&scratch.dir("hollow")?, &["--prefetch-policy", "fs"], &upper)?;
+    let sparse = layered(&scratch.dir("hollow")?, &["--prefetch-policy", "fs"], &upper)?;
     for (name, image, flags) in [
         ("golden", &golden, &["--compact-blob-size", "100000000"][..]),
         ("five", &five, &[]),
-        ("hollow", &hollow, &["--min-used-ratio", "90", "--compact-blob-size", "0"]),
+        ("hollow", &sparse, &["--min-used-ratio", "90", "--compact-blob-size", "0"]),
     ] {
         let dir = scratch.dir(&format!("{name}-mount"))?;
-        let (want, json) = (shown(image, &dir)?, dir.join("json"));
-        let made = Made { bootstrap: dir.join("compacted"), blobs: image.blobs.clone() };
-        let compact = |image: &Made| {
-            let mut command = Command::new(shoal("nydus-image")?);
+        let (want, json) = (read_tree(image, &dir)?, dir.join("json"));
+        let built = Built { bootstrap: dir.join("compacted"), blobs: image.blobs.clone() };
+        let compact = |image: &Built| {
+            let mut command = Command::new(bin("nydus-image")?);
             command.args(["compact", "--log-level", "info", "-B"]).arg(&image.bootstrap).arg("-D").arg(&image.blobs);
-            run(command.arg("-O").arg(&made.bootstrap).arg("-J").arg(&json).args(flags))
+            run(command.arg("-O").arg(&built.bootstrap).arg("-J").arg(&json).args(flags))
         };
         let before = files(&image.blobs)?.len();
         compact(image).context(name)?;
-        let blobs = |image: &Made| -> Result<usize> {
+        let blobs = |image: &Built| -> Result<usize> {
             Ok(nydus_rafs::Bootstrap::open(fs::read(&image.bootstrap)?)?.blobs().len())
         };
         let few = if name == "hollow" { 2 } else { 1 };
-        ensure!((blobs(image)?, blobs(&made)?) == (2, few), "{name}: {} blobs", blobs(&made)?);
+        ensure!((blobs(image)?, blobs(&built)?) == (2, few), "{name}: {} blobs", blobs(&built)?);
         ensure!(files(&image.blobs)?.len() == before + 1, "{name}: not one new blob");
-        let lines = tree::differences(&shown(&made, &dir)?, &want, |_, _, _| {});
+        let lines = tree::differences(&read_tree(&built, &dir)?, &want, |_, _, _| {});
         ensure!(lines.is_empty(), "{name}: {} differences:\n{}", lines.len(), lines.join("\n"));
-        let prefetched = |image: &Made| {
-            let mut command = Command::new(shoal("nydus-image")?);
+        let prefetched = |image: &Built| {
+            let mut command = Command::new(bin("nydus-image")?);
             run(command.args(["inspect", "-R", "prefetch", "-B"]).arg(&image.bootstrap))
         };
         let paths =
             |text: String| text.split('"').filter(|part| part.starts_with('/')).map(str::to_owned).collect::<Vec<_>>();
-        ensure!(paths(prefetched(&made)?) == paths(prefetched(image)?), "{name}: another prefetch table");
-        fs::rename(&made.bootstrap, dir.join("done"))?;
+        ensure!(paths(prefetched(&built)?) == paths(prefetched(image)?), "{name}: another prefetch table");
+        fs::rename(&built.bootstrap, dir.join("done"))?;
         fs::remove_file(&json)?;
-        compact(&Made { bootstrap: dir.join("done"), blobs: image.blobs.clone() })?;
-        ensure!(!made.bootstrap.exists() && !json.exists(), "{name}: what is compact was written again");
+        compact(&Built { bootstrap: dir.join("done"), blobs: image.blobs.clone() })?;
+        ensure!(!built.bootstrap.exists() && !json.exists(), "{name}: what is compact was written again");
     }
     // A corrupt chunk must not be copied into a new blob.
     for entry in fs::read_dir(&golden.blobs)? {
@@ -332,22 +332,22 @@ fn a_compacted_image_shows_the_same_files_from_fewer_blobs() -> Result<()> {
         bytes[300] ^= 1;
         fs::write(path, bytes)?;
     }
-    let mut command = Command::new(shoal("nydus-image")?);
+    let mut command = Command::new(bin("nydus-image")?);
     command.args(["compact", "--log-level", "error", "-B"]).arg(&golden.bootstrap).arg("-D").arg(&golden.blobs);
-    let told = run(&mut command).err().map(|error| format!("{error:#}")).unwrap_or_default();
-    ensure!(told.contains("digest mismatch") && told.contains("of blob 9fa12c0ba8d8"), "{told}");
+    let error = run(&mut command).err().map(|error| format!("{error:#}")).unwrap_or_default();
+    ensure!(error.contains("digest mismatch") && error.contains("of blob 9fa12c0ba8d8"), "{error}");
     ensure!(!golden.bootstrap.with_extension("bootstrap.compact").exists(), "half an image");
     Ok(())
 }
 
 #[test]
-fn what_a_start_needs_lies_in_one_small_blob_that_is_fetched_first() -> Result<()> {
+fn optimize_builds_prefetched_startup_blob() -> Result<()> {
     if !met(NEEDS) {
         return Ok(());
     }
     let scratch = Scratch::new("optimize")?;
-    let fixtures = Fixtures::unpack(&scratch.dir("in")?)?;
-    let source = Source::mount(&fixtures, &scratch.dir("source")?)?;
+    let upstream = UpstreamImages::unpack(&scratch.dir("in")?)?;
+    let source = Source::mount(&upstream, &scratch.dir("source")?)?;
     let list = scratch.path().join("list");
     // Two links to one file, one chunk of a larger file, and invalid paths.
     fs::write(
@@ -363,13 +363,13 @@ fn what_a_start_needs_lies_in_one_small_blob_that_is_fetched_first() -> Result<(
     ] {
         let dir = scratch.dir(name)?;
         let image = create(&dir, flags, &source.mounted.path, prefetch)?;
-        let made = Made { bootstrap: dir.join("optimized"), blobs: scratch.dir(&format!("{name}-hot"))? };
-        let mut command = Command::new(shoal("nydus-image")?);
+        let built = Built { bootstrap: dir.join("optimized"), blobs: scratch.dir(&format!("{name}-hot"))? };
+        let mut command = Command::new(bin("nydus-image")?);
         command.args(["optimize", "--log-level", "warn", "-B"]).arg(&image.bootstrap).arg("-D").arg(&image.blobs);
-        command.arg("-p").arg(&list).arg("-O").arg(&made.bootstrap).arg("--output-blob-dir").arg(&made.blobs);
+        command.arg("-p").arg(&list).arg("-O").arg(&built.bootstrap).arg("--output-blob-dir").arg(&built.blobs);
         run(&mut command).context(name)?;
-        let hot = files(&made.blobs)?.into_keys().next().context("a blob")?;
-        let boot = nydus_rafs::Bootstrap::open(fs::read(&made.bootstrap)?)?;
+        let hot = files(&built.blobs)?.into_keys().next().context("a blob")?;
+        let boot = nydus_rafs::Bootstrap::open(fs::read(&built.bootstrap)?)?;
         let last = boot.blobs().last().context("blobs")?.clone();
         ensure!(last.id.to_string() == hot && boot.blobs().len() == 2, "{name}: the new blob is not the last");
         ensure!(last.cipher.is_some() == (name == "encrypt"), "{name}: encrypted or not");
@@ -380,7 +380,7 @@ fn what_a_start_needs_lies_in_one_small_blob_that_is_fetched_first() -> Result<(
         // The listed files are readable without the old blob.
         let dir = scratch.dir(&format!("{name}-mount"))?;
         {
-            let mounted = Mounted::localfs(&made.bootstrap, &made.blobs, &dir)?;
+            let mounted = Mounted::localfs(&built.bootstrap, &built.blobs, &dir)?;
             for path in ["hard/a", "hl-in-root", "hard/sub/c", "hard/big1", "hard/sub/big2"] {
                 let same = fs::read(mounted.path.join(path))? == fs::read(source.mounted.path.join(path))?;
                 ensure!(same, "{name}: {path} is another file");
@@ -388,10 +388,10 @@ fn what_a_start_needs_lies_in_one_small_blob_that_is_fetched_first() -> Result<(
         }
         // With both blobs the tree is unchanged, and the new blob is prefetched before any read.
         let old = files(&image.blobs)?.into_keys().next().context("a blob")?;
-        fs::rename(made.blobs.join(&hot), image.blobs.join(&hot))?;
+        fs::rename(built.blobs.join(&hot), image.blobs.join(&hot))?;
         let again = dir.join("again");
-        let mut command = Command::new(shoal("nydus-image")?);
-        command.args(["optimize", "--log-level", "error", "-B"]).arg(&made.bootstrap).arg("-D").arg(&image.blobs);
+        let mut command = Command::new(bin("nydus-image")?);
+        command.args(["optimize", "--log-level", "error", "-B"]).arg(&built.bootstrap).arg("-D").arg(&image.blobs);
         run(command.arg("-p").arg(&list).arg("-O").arg(&again).arg("--output-blob-dir").arg(&dir))?;
         let twice = nydus_rafs::Bootstrap::open(fs::read(&again)?)?.blobs().len();
         ensure!(twice == 2, "{name}: {twice} blobs of what is in one of its own already");
@@ -403,13 +403,13 @@ fn what_a_start_needs_lies_in_one_small_blob_that_is_fetched_first() -> Result<(
             },
             "mode": "direct", "enable_xattr": true, "fs_prefetch": {"enable": true, "prefetch_all": false, "threads_count": 1},
         });
-        let mut mounted = Mounted::start(&made.bootstrap, &config, &dir)?;
+        let mut mounted = Mounted::start(&built.bootstrap, &config, &dir)?;
         let cached = |id: &str| {
             let path = cache.join(format!("{id}.blob.data"));
             fs::metadata(path).map_or(0, |data| 512 * std::os::unix::fs::MetadataExt::blocks(&data))
         };
-        let wanted: u64 = table.iter().sum();
-        mounted.process.wait_until(std::time::Duration::from_secs(20), || cached(&hot) >= wanted)?;
+        let expected: u64 = table.iter().sum();
+        mounted.process.wait_until(std::time::Duration::from_secs(20), || cached(&hot) >= expected)?;
         ensure!(cached(&old) == 0, "{name}: {} bytes of the old blob were fetched, too", cached(&old));
         let lines = tree::differences(&tree::read(&mounted.path)?, &source.table, |_, _, _| {});
         ensure!(lines.is_empty(), "{name}: {} differences:\n{}", lines.len(), lines.join("\n"));

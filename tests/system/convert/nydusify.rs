@@ -18,20 +18,20 @@ use nydus_tests::image::tree::{self, Table};
 use nydus_tests::image::{self, smoke};
 use nydus_tests::needs::Need;
 use nydus_tests::node::fuse::Mounted;
-use nydus_tests::process::{run, shoal};
+use nydus_tests::process::{bin, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::scratch::Scratch;
 use serde_json::json;
 
 const NEEDS: &[Need] = &[Need::Root, Need::Fuse, Need::Program("docker-registry"), Need::Program("busybox")];
 
-struct Bed {
+struct Fixture {
     registry: Registry,
     client: Client,
     scratch: Scratch,
 }
 
-impl Bed {
+impl Fixture {
     async fn new(purpose: &str) -> Result<Self> {
         let scratch = Scratch::new(purpose)?;
         let registry = Registry::start(&scratch.dir("registry")?)?;
@@ -47,7 +47,7 @@ impl Bed {
 
     fn convert_from(&self, source: &str, target: &str, arguments: &[&str]) -> Result<String> {
         let host = &self.registry.host;
-        let mut command = Command::new(shoal("nydusify")?);
+        let mut command = Command::new(bin("nydusify")?);
         command.args([
             "convert",
             "--source",
@@ -69,7 +69,7 @@ impl Bed {
 
     fn check(&self, target: &str, source: Option<&str>) -> Result<String> {
         let host = &self.registry.host;
-        let mut command = Command::new(shoal("nydusify")?);
+        let mut command = Command::new(bin("nydusify")?);
         command.args(["check", "--target", &format!("{host}/{target}:nydus")]);
         if let Some(source) = source {
             command.args(["--source", &format!("{host}/{source}")]);

@@ -11,7 +11,7 @@ use nydus_tests::image::{self, smoke};
 use nydus_tests::needs::{CONTAINERD, Need, met};
 use nydus_tests::node::containerd::{Containerd, Options};
 use nydus_tests::node::fuse::Mounted;
-use nydus_tests::process::{run, shoal};
+use nydus_tests::process::{bin, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::scratch::Scratch;
 use serde_json::json;
@@ -29,18 +29,18 @@ fn unpacked_now(record: &Record) -> bool {
     record.kind == 'd' && record.mtime.0 > 1_750_000_000
 }
 
-fn must_equal(who: &str, got: &Table, want: &Table) -> Result<()> {
+fn ensure_equal(reader: &str, got: &Table, want: &Table) -> Result<()> {
     let lines = tree::differences(got, want, |_, got, want| {
         if unpacked_now(want) {
             got.mtime = want.mtime;
         }
     });
-    ensure!(lines.is_empty(), "{who} shows {} differences from containerd:\n{}", lines.len(), lines.join("\n"));
+    ensure!(lines.is_empty(), "{reader} shows {} differences from containerd:\n{}", lines.len(), lines.join("\n"));
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_reader_sees_what_containerd_unpacks() -> Result<()> {
+async fn all_readers_match_containerd() -> Result<()> {
     if !met(CONTAINERD) || !met(&[Need::ErofsFiles, Need::Program("fsck.erofs"), Need::Program("python3")]) {
         return Ok(());
     }
@@ -69,13 +69,13 @@ async fn every_reader_sees_what_containerd_unpacks() -> Result<()> {
     {
         let tag = format!("{compressor}-{chunk_size}");
         let dir = scratch.dir(&tag)?;
-        let mut convert = Command::new(shoal("nydusify")?);
+        let mut convert = Command::new(bin("nydusify")?);
         convert.arg("convert").arg("--source").arg(format!("{}/smoke:oci", registry.host));
         convert.arg("--target").arg(format!("{}/smoke:{tag}", registry.host)).arg("--work-dir").arg(dir.join("work"));
         run(convert.args(["--compressor", compressor, "--fs-chunk-size", chunk_size]))?;
         let image = Converted::pull(&client, "smoke", &tag, &dir).await?;
 
-        run(Command::new(shoal("nydus-image")?).arg("check").arg("--bootstrap").arg(&image.bootstrap))?;
+        run(Command::new(bin("nydus-image")?).arg("check").arg("--bootstrap").arg(&image.bootstrap))?;
         oracle::verify(&image.bootstrap, &image.blobs, &manifest, &known)
             .with_context(|| format!("{tag}: verify.py"))?;
         oracle::layout(&image.bootstrap).with_context(|| format!("{tag}: layout_check.py"))?;
@@ -90,15 +90,15 @@ async fn every_reader_sees_what_containerd_unpacks() -> Result<()> {
         oracle::fsck(&image.bootstrap, &devices).with_context(|| format!("{tag}: fsck.erofs"))?;
 
         let kernel = Erofs::mount(&image.bootstrap, &devices, &dir.join("erofs"))?;
-        must_equal("the kernel's EROFS", &tree::read(&kernel.path)?, &want).context(tag.clone())?;
+        ensure_equal("the kernel's EROFS", &tree::read(&kernel.path)?, &want).context(tag.clone())?;
         let fuse = Mounted::localfs(&image.bootstrap, &image.blobs, &dir)?;
-        must_equal("nydusd", &tree::read(&fuse.path)?, &want).context(tag)?;
+        ensure_equal("nydusd", &tree::read(&fuse.path)?, &want).context(tag)?;
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_independent_reader_fails_on_a_flipped_bit_a_missing_blob_and_a_wrong_manifest() -> Result<()> {
+async fn independent_reader_detects_corruption() -> Result<()> {
     if !met(CONTAINERD) || !met(&[Need::Program("python3")]) {
         return Ok(());
     }
@@ -106,7 +106,7 @@ async fn the_independent_reader_fails_on_a_flipped_bit_a_missing_blob_and_a_wron
     let registry = Registry::start(&scratch.dir("registry")?)?;
     let client = image::client(&registry.host)?;
     image::push(&client, "smoke", "oci", &smoke::layers()?, json!({})).await?;
-    let mut convert = Command::new(shoal("nydusify")?);
+    let mut convert = Command::new(bin("nydusify")?);
     convert.arg("convert").arg("--source").arg(format!("{}/smoke:oci", registry.host));
     convert.arg("--target").arg(format!("{}/smoke:nydus", registry.host));
     run(convert.arg("--work-dir").arg(scratch.path().join("work")))?;

@@ -17,24 +17,24 @@ use nydus_backend::registry::Client;
 use nydus_tests::image::converted::Converted;
 use nydus_tests::image::{self, Layer, rawtar, smoke};
 use nydus_tests::needs::{Need, met};
-use nydus_tests::process::shoal;
+use nydus_tests::process::bin;
 use nydus_tests::registry::Registry;
-use nydus_tests::registry::auth_proxy::Front;
+use nydus_tests::registry::auth_proxy::AuthProxy;
 use nydus_tests::registry::authority::Authority;
-use nydus_tests::registry::connect_proxy::Proxy;
-use nydus_tests::registry::scripted::{Asked, Mood, Moody};
+use nydus_tests::registry::connect_proxy::ConnectProxy;
+use nydus_tests::registry::scripted::{Action, RequestInfo, ScriptedRegistry};
 use nydus_tests::scratch::Scratch;
 use serde_json::json;
 
 const NEEDS: &[Need] = &[Need::Program("docker-registry")];
 
 /// A registry with an image of two incompressible layers, 12 MB and 3 MB.
-struct Bed {
+struct Fixture {
     registry: Registry,
     scratch: Scratch,
 }
 
-impl Bed {
+impl Fixture {
     async fn new(purpose: &str) -> Result<Self> {
         Self::with_layers(purpose, 2).await
     }
@@ -44,8 +44,8 @@ impl Bed {
         let scratch = Scratch::new(purpose)?;
         let registry = Registry::start(&scratch.dir("registry")?)?;
         let client = image::client(&registry.host)?;
-        let noise = |turn: u32| smoke::random().iter().map(|byte| byte.rotate_left(turn)).collect::<Vec<_>>();
-        let large: Vec<_> = (0..4).map(|turn| rawtar::file(format!("large/{turn}"), noise(turn))).collect();
+        let noise = |shift: u32| smoke::random().iter().map(|byte| byte.rotate_left(shift)).collect::<Vec<_>>();
+        let large: Vec<_> = (0..4).map(|shift| rawtar::file(format!("large/{shift}"), noise(shift))).collect();
         let small = [rawtar::file("small", noise(5)), rawtar::file("text", "some text")];
         let layers = [Layer::new(&rawtar::tar(&large))?, Layer::new(&rawtar::tar(&small))?];
         image::push(&client, "source", "oci", &layers[..count], json!({})).await?;
@@ -58,18 +58,18 @@ impl Bed {
 
     /// Returns a command that converts `source:oci` at one host to `target:nydus` at another.
     fn convert(&self, from: &str, to: &str) -> Result<Command> {
-        let mut command = Command::new(shoal("nydusify")?);
+        let mut command = Command::new(bin("nydusify")?);
         command.args(["convert", "--source", &format!("{from}/source:oci"), "--target", &format!("{to}/target:nydus")]);
         command.arg("--work-dir").arg(self.work()).env_remove("DOCKER_CONFIG").env("HOME", self.scratch.path());
         Ok(command)
     }
 
     /// Compares the image at `host` with that of a conversion without faults.
-    async fn is_right(&self, host: &str) -> Result<()> {
-        let fair = Registry::start(&self.scratch.dir("fair")?)?;
-        let client = image::client(&fair.host)?;
-        let converted = ended(&mut self.convert(&self.registry.host, &fair.host)?).await?;
-        ensure!(converted.status.success(), "a conversion in fair weather failed:\n{}", said(&converted));
+    async fn verify(&self, host: &str) -> Result<()> {
+        let reference = Registry::start(&self.scratch.dir("fair")?)?;
+        let client = image::client(&reference.host)?;
+        let converted = run_to_end(&mut self.convert(&self.registry.host, &reference.host)?).await?;
+        ensure!(converted.status.success(), "a conversion in fair weather failed:\n{}", stderr(&converted));
         let pull = async |client: &Client, dir: &str| -> Result<_> {
             let image = Converted::pull(client, "target", "nydus", &self.scratch.dir(dir)?).await?;
             Ok(image.manifest["layers"].clone())
@@ -80,12 +80,12 @@ impl Bed {
     }
 }
 
-async fn ended(command: &mut Command) -> Result<Output> {
+async fn run_to_end(command: &mut Command) -> Result<Output> {
     command.stdin(Stdio::null());
     tokio::task::block_in_place(|| command.output()).context("starting nydusify")
 }
 
-fn said(output: &Output) -> String {
+fn stderr(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
@@ -95,9 +95,9 @@ async fn has_tag(host: &str) -> Result<bool> {
 
 /// Counts events by name.
 #[derive(Debug, Clone, Default)]
-struct Tally(Arc<Mutex<HashMap<&'static str, usize>>>);
+struct Counter(Arc<Mutex<HashMap<&'static str, usize>>>);
 
-impl Tally {
+impl Counter {
     /// Increments a counter and returns its previous value.
     fn add(&self, name: &'static str) -> usize {
         let mut counts = self.0.lock().expect("no holder of this lock panics");
@@ -112,10 +112,10 @@ impl Tally {
 }
 
 /// Classifies a request by its step of a push.
-fn step(asked: &Asked<'_>) -> &'static str {
-    let path = asked.uri.path();
-    match *asked.method {
-        Method::POST if asked.uri.query().is_some_and(|query| query.contains("mount=")) => "mount",
+fn step(request: &RequestInfo<'_>) -> &'static str {
+    let path = request.uri.path();
+    match *request.method {
+        Method::POST if request.uri.query().is_some_and(|query| query.contains("mount=")) => "mount",
         Method::POST => "open",
         Method::PATCH => "send",
         Method::PUT if path.contains("/manifests/") => "manifest",
@@ -128,70 +128,70 @@ fn step(asked: &Asked<'_>) -> &'static str {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_registry_may_hurry_decline_a_mount_and_say_where_in_relative_terms() -> Result<()> {
+async fn survives_rate_limits_and_declined_mounts() -> Result<()> {
     if !met(NEEDS) {
         return Ok(());
     }
-    let bed = Bed::new("moods").await?;
-    let tally = Tally::default();
-    let moods = {
-        let tally = tally.clone();
-        move |asked: &Asked<'_>| {
-            let step = step(asked);
+    let fixture = Fixture::new("moods").await?;
+    let counter = Counter::default();
+    let script = {
+        let counter = counter.clone();
+        move |request: &RequestInfo<'_>| {
+            let step = step(request);
             let wait = |value: Option<String>| {
-                Mood::Refuse(StatusCode::TOO_MANY_REQUESTS, value.map(|value| ("retry-after", value)))
+                Action::Refuse(StatusCode::TOO_MANY_REQUESTS, value.map(|value| ("retry-after", value)))
             };
-            match (step, tally.add(step)) {
+            match (step, counter.add(step)) {
                 // The three forms of `Retry-After`: seconds, a date, and absent.
                 ("mount", 0) => wait(Some("1".into())),
                 ("send", 0) => wait(Some(httpdate::fmt_http_date(SystemTime::now() + Duration::from_secs(1)))),
                 ("manifest" | "close" | "read", 0) => wait(None),
-                ("ask", 1) => Mood::Refuse(StatusCode::BAD_GATEWAY, None),
-                ("mount", _) => Mood::Forgetful,
+                ("ask", 1) => Action::Refuse(StatusCode::BAD_GATEWAY, None),
+                ("mount", _) => Action::DropQuery,
                 // Without the tag list the target is not known to be new, so each blob is checked.
-                ("list", _) => Mood::Refuse(StatusCode::FORBIDDEN, None),
-                _ => Mood::Fair,
+                ("list", _) => Action::Refuse(StatusCode::FORBIDDEN, None),
+                _ => Action::Forward,
             }
         }
     };
-    let moody = Moody::start(&bed.registry.host, moods).await?;
+    let scripted = ScriptedRegistry::start(&fixture.registry.host, script).await?;
     // Source and target are one registry, so mounting is tried.
-    let output = ended(&mut bed.convert(&moody.host, &moody.host)?).await?;
-    ensure!(output.status.success(), "the conversion failed:\n{}", said(&output));
-    ensure!(tally.get("mount") >= 2 && tally.get("send") >= 2, "the moods were not met: {tally:?}");
-    bed.is_right(&bed.registry.host).await
+    let output = run_to_end(&mut fixture.convert(&scripted.host, &scripted.host)?).await?;
+    ensure!(output.status.success(), "the conversion failed:\n{}", stderr(&output));
+    ensure!(counter.get("mount") >= 2 && counter.get("send") >= 2, "the moods were not met: {counter:?}");
+    fixture.verify(&fixture.registry.host).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_registry_that_takes_only_small_requests_gets_the_blobs_in_parts() -> Result<()> {
+async fn size_limit_causes_chunked_upload() -> Result<()> {
     if !met(NEEDS) {
         return Ok(());
     }
-    let bed = Bed::new("small").await?;
-    let other = Registry::start(&bed.scratch.dir("other")?)?;
-    let tally = Tally::default();
-    let up_to = |limit: u64, tally: Tally| {
-        move |asked: &Asked<'_>| match asked.length > limit {
-            true if tally.add("refused") < 1000 => Mood::Refuse(StatusCode::PAYLOAD_TOO_LARGE, None),
+    let fixture = Fixture::new("small").await?;
+    let other = Registry::start(&fixture.scratch.dir("other")?)?;
+    let counter = Counter::default();
+    let up_to = |limit: u64, counter: Counter| {
+        move |request: &RequestInfo<'_>| match request.length > limit {
+            true if counter.add("refused") < 1000 => Action::Refuse(StatusCode::PAYLOAD_TOO_LARGE, None),
             _ => {
-                tally.add(step(asked));
-                Mood::Fair
+                counter.add(step(request));
+                Action::Forward
             }
         }
     };
-    let moody = Moody::start(&other.host, up_to(2 << 20, tally.clone())).await?;
-    let output = ended(&mut bed.convert(&bed.registry.host, &moody.host)?).await?;
-    ensure!(output.status.success(), "the conversion failed:\n{}", said(&output));
+    let scripted = ScriptedRegistry::start(&other.host, up_to(2 << 20, counter.clone())).await?;
+    let output = run_to_end(&mut fixture.convert(&fixture.registry.host, &scripted.host)?).await?;
+    ensure!(output.status.success(), "the conversion failed:\n{}", stderr(&output));
     // 12 MB and 3 MB in parts of 1 MiB.
-    ensure!(tally.get("send") > 12 && tally.get("refused") >= 3, "nothing was cut: {tally:?}");
-    bed.is_right(&moody.host).await?;
+    ensure!(counter.get("send") > 12 && counter.get("refused") >= 3, "nothing was cut: {counter:?}");
+    fixture.verify(&scripted.host).await?;
 
-    let strict = Moody::start(&other.host, up_to(100 << 10, Tally::default())).await?;
-    let mut convert = bed.convert(&bed.registry.host, &strict.host)?;
+    let strict = ScriptedRegistry::start(&other.host, up_to(100 << 10, Counter::default())).await?;
+    let mut convert = fixture.convert(&fixture.registry.host, &strict.host)?;
     // Another chunk size gives new blobs.
-    let output = ended(convert.args(["--fs-chunk-size", "0x8000"])).await?;
+    let output = run_to_end(convert.args(["--fs-chunk-size", "0x8000"])).await?;
     ensure!(!output.status.success(), "a registry that takes nothing took the image");
-    let text = said(&output);
+    let text = stderr(&output);
     ensure!(
         text.contains("client_max_body_size") && text.contains(&strict.host),
         "it does not say what to do:\n{text}"
@@ -200,151 +200,159 @@ async fn a_registry_that_takes_only_small_requests_gets_the_blobs_in_parts() -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_target_gets_blobs_while_they_are_made_and_a_known_one_what_it_lacks() -> Result<()> {
+async fn only_missing_blobs_are_uploaded() -> Result<()> {
     if !met(NEEDS) {
         return Ok(());
     }
-    let bed = Bed::new("early").await?;
-    let other = Registry::start(&bed.scratch.dir("other")?)?;
-    let tally = Tally::default();
-    let counting = tally.clone();
-    let moody = Moody::start(&other.host, move |asked| {
-        counting.add(step(asked));
-        if asked.length == u64::MAX {
-            counting.add("without length");
+    let fixture = Fixture::new("early").await?;
+    let other = Registry::start(&fixture.scratch.dir("other")?)?;
+    let counter = Counter::default();
+    let shared = counter.clone();
+    let scripted = ScriptedRegistry::start(&other.host, move |request| {
+        shared.add(step(request));
+        if request.length == u64::MAX {
+            shared.add("without length");
         }
-        Mood::Fair
+        Action::Forward
     });
-    let moody = moody.await?;
-    let output = ended(&mut bed.convert(&bed.registry.host, &moody.host)?).await?;
-    ensure!(output.status.success(), "the conversion failed:\n{}", said(&output));
+    let scripted = scripted.await?;
+    let output = run_to_end(&mut fixture.convert(&fixture.registry.host, &scripted.host)?).await?;
+    ensure!(output.status.success(), "the conversion failed:\n{}", stderr(&output));
     // Two data layers and the bootstrap layer; the config's digest is known in advance.
-    ensure!(tally.get("without length") == 3 && tally.get("ask") == 1, "they waited: {tally:?}");
-    let before = tally.get("send");
-    let output = ended(&mut bed.convert(&bed.registry.host, &moody.host)?).await?;
-    ensure!(output.status.success(), "the second conversion failed:\n{}", said(&output));
-    ensure!(tally.get("send") == before, "what is there was sent again: {tally:?}");
-    bed.is_right(&other.host).await
+    ensure!(counter.get("without length") == 3 && counter.get("ask") == 1, "they waited: {counter:?}");
+    let before = counter.get("send");
+    let output = run_to_end(&mut fixture.convert(&fixture.registry.host, &scripted.host)?).await?;
+    ensure!(output.status.success(), "the second conversion failed:\n{}", stderr(&output));
+    ensure!(counter.get("send") == before, "what is there was sent again: {counter:?}");
+    fixture.verify(&other.host).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_registry_that_wants_to_hear_lengths_first_gets_whole_blobs() -> Result<()> {
+async fn length_required_causes_monolithic_upload() -> Result<()> {
     if !met(NEEDS) {
         return Ok(());
     }
-    let bed = Bed::new("length").await?;
-    let other = Registry::start(&bed.scratch.dir("other")?)?;
-    let refused = Tally::default();
-    let counting = refused.clone();
-    let moody = Moody::start(&other.host, move |asked| match asked.length {
-        u64::MAX if counting.add("refused") < 1000 => Mood::Refuse(StatusCode::LENGTH_REQUIRED, None),
-        _ => Mood::Fair,
+    let fixture = Fixture::new("length").await?;
+    let other = Registry::start(&fixture.scratch.dir("other")?)?;
+    let refused = Counter::default();
+    let shared = refused.clone();
+    let scripted = ScriptedRegistry::start(&other.host, move |request| match request.length {
+        u64::MAX if shared.add("refused") < 1000 => Action::Refuse(StatusCode::LENGTH_REQUIRED, None),
+        _ => Action::Forward,
     });
-    let moody = moody.await?;
-    let output = ended(&mut bed.convert(&bed.registry.host, &moody.host)?).await?;
-    ensure!(output.status.success(), "the conversion failed:\n{}", said(&output));
+    let scripted = scripted.await?;
+    let output = run_to_end(&mut fixture.convert(&fixture.registry.host, &scripted.host)?).await?;
+    ensure!(output.status.success(), "the conversion failed:\n{}", stderr(&output));
     ensure!(refused.get("refused") == 3, "it did not try, or went on trying: {refused:?}");
-    bed.is_right(&other.host).await
+    fixture.verify(&other.host).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_image_that_cannot_be_read_back_as_pushed_is_not_tagged() -> Result<()> {
+async fn failed_verification_leaves_no_tag() -> Result<()> {
     if !met(NEEDS) {
         return Ok(());
     }
-    let bed = Bed::new("damage").await?;
-    let other = Registry::start(&bed.scratch.dir("other")?)?;
-    let moody = Moody::start(&other.host, |asked| match step(asked) {
-        "read" => Mood::Damaging,
-        _ => Mood::Fair,
+    let fixture = Fixture::new("damage").await?;
+    let other = Registry::start(&fixture.scratch.dir("other")?)?;
+    let scripted = ScriptedRegistry::start(&other.host, |request| match step(request) {
+        "read" => Action::Corrupt,
+        _ => Action::Forward,
     });
-    let moody = moody.await?;
-    let output = ended(&mut bed.convert(&bed.registry.host, &moody.host)?).await?;
+    let scripted = scripted.await?;
+    let output = run_to_end(&mut fixture.convert(&fixture.registry.host, &scripted.host)?).await?;
     ensure!(!output.status.success(), "a damaged image was taken for the source");
-    ensure!(said(&output).contains("nothing was tagged"), "it does not say so:\n{}", said(&output));
+    ensure!(stderr(&output).contains("nothing was tagged"), "it does not say so:\n{}", stderr(&output));
     ensure!(!has_tag(&other.host).await?, "a damaged image has its tag");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn proxies_are_used_as_the_environment_says_and_never_for_this_machine() -> Result<()> {
+async fn proxy_follows_environment_except_loopback() -> Result<()> {
     if !met(NEEDS) || !met(&[Need::Program("openssl")]) {
         return Ok(());
     }
-    let bed = Bed::new("proxy").await?;
-    let authority = Authority::make(&bed.scratch.dir("authority")?)?;
-    let front = Front::start(&bed.registry.host, &authority).await?;
+    let fixture = Fixture::new("proxy").await?;
+    let authority = Authority::generate(&fixture.scratch.dir("authority")?)?;
+    let proxy = AuthProxy::start(&fixture.registry.host, &authority).await?;
     let far = "registry.shoal.test";
-    let docker = bed.scratch.dir("docker")?;
-    std::fs::write(docker.join("config.json"), front.docker_config().replace(&front.host, far))?;
-    let proxy = Proxy::start(&front.host)?;
+    let docker = fixture.scratch.dir("docker")?;
+    std::fs::write(docker.join("config.json"), proxy.docker_config().replace(&proxy.host, far))?;
+    let http_proxy = ConnectProxy::start(&proxy.host)?;
     let convert = |from: &str| -> Result<Command> {
-        let mut command = bed.convert(from, from)?;
-        command.env("HTTPS_PROXY", format!("http://{}", proxy.host)).env("SSL_CERT_FILE", authority.ca());
+        let mut command = fixture.convert(from, from)?;
+        command.env("HTTPS_PROXY", format!("http://{}", http_proxy.host)).env("SSL_CERT_FILE", authority.ca());
         command.env("DOCKER_CONFIG", &docker).env_remove("NO_PROXY").env_remove("no_proxy");
         Ok(command)
     };
-    let output = ended(&mut convert(far)?).await?;
-    ensure!(output.status.success(), "the conversion through the proxy failed:\n{}", said(&output));
-    ensure!(proxy.asked().iter().all(|asked| asked == &format!("{far}:443")), "asked for {:?}", proxy.asked());
+    let output = run_to_end(&mut convert(far)?).await?;
+    ensure!(output.status.success(), "the conversion through the proxy failed:\n{}", stderr(&output));
+    ensure!(
+        http_proxy.requested_hosts().iter().all(|request| request == &format!("{far}:443")),
+        "asked for {:?}",
+        http_proxy.requested_hosts()
+    );
 
-    let before = proxy.asked().len();
+    let before = http_proxy.requested_hosts().len();
     ensure!(before > 0, "the proxy was not asked");
-    let output = ended(convert(far)?.env("NO_PROXY", "shoal.test")).await?;
+    let output = run_to_end(convert(far)?.env("NO_PROXY", "shoal.test")).await?;
     ensure!(!output.status.success(), "NO_PROXY was not honoured");
-    ensure!(said(&output).contains(far), "the host is not named:\n{}", said(&output));
-    std::fs::write(docker.join("config.json"), front.docker_config())?;
-    let output = ended(&mut convert(&front.host)?).await?;
-    ensure!(output.status.success(), "the conversion on this machine failed:\n{}", said(&output));
-    ensure!(proxy.asked().len() == before, "the proxy was asked for {:?}", &proxy.asked()[before..]);
+    ensure!(stderr(&output).contains(far), "the host is not named:\n{}", stderr(&output));
+    std::fs::write(docker.join("config.json"), proxy.docker_config())?;
+    let output = run_to_end(&mut convert(&proxy.host)?).await?;
+    ensure!(output.status.success(), "the conversion on this machine failed:\n{}", stderr(&output));
+    ensure!(
+        http_proxy.requested_hosts().len() == before,
+        "the proxy was asked for {:?}",
+        &http_proxy.requested_hosts()[before..]
+    );
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn parts_are_not_smaller_than_the_registrys_minimum() -> Result<()> {
+async fn parts_respect_registry_minimum() -> Result<()> {
     if !met(NEEDS) {
         return Ok(());
     }
-    let bed = Bed::new("minimum").await?;
-    let tally = Tally::default();
-    let counting = tally.clone();
-    let moody = Moody::start(&bed.registry.host, move |asked| {
-        if asked.length == 2 << 20 {
-            counting.add("minimum");
+    let fixture = Fixture::new("minimum").await?;
+    let counter = Counter::default();
+    let shared = counter.clone();
+    let scripted = ScriptedRegistry::start(&fixture.registry.host, move |request| {
+        if request.length == 2 << 20 {
+            shared.add("minimum");
         }
-        match step(asked) {
-            "open" => Mood::Adding("oci-chunk-min-length", "2097152"),
-            "send" if asked.length > 2 << 20 => Mood::Refuse(StatusCode::PAYLOAD_TOO_LARGE, None),
-            _ => Mood::Fair,
+        match step(request) {
+            "open" => Action::AddHeader("oci-chunk-min-length", "2097152"),
+            "send" if request.length > 2 << 20 => Action::Refuse(StatusCode::PAYLOAD_TOO_LARGE, None),
+            _ => Action::Forward,
         }
     });
-    let moody = moody.await?;
-    let output = ended(&mut bed.convert(&bed.registry.host, &moody.host)?).await?;
-    ensure!(output.status.success(), "the conversion failed:\n{}", said(&output));
+    let scripted = scripted.await?;
+    let output = run_to_end(&mut fixture.convert(&fixture.registry.host, &scripted.host)?).await?;
+    ensure!(output.status.success(), "the conversion failed:\n{}", stderr(&output));
     // Without the header they would have 1 MiB.
-    ensure!(tally.get("minimum") >= 5, "12 MB were not sent in parts of 2 MiB: {tally:?}");
+    ensure!(counter.get("minimum") >= 5, "12 MB were not sent in parts of 2 MiB: {counter:?}");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn verification_reports_its_cost_and_no_verify_reads_nothing_back() -> Result<()> {
+async fn no_verify_skips_read_back() -> Result<()> {
     if !met(NEEDS) {
         return Ok(());
     }
-    let bed = Bed::new("unverified").await?;
-    let tally = Tally::default();
-    let counting = tally.clone();
-    let moody = Moody::start(&bed.registry.host, move |asked| {
-        counting.add(step(asked));
-        Mood::Fair
+    let fixture = Fixture::new("unverified").await?;
+    let counter = Counter::default();
+    let shared = counter.clone();
+    let scripted = ScriptedRegistry::start(&fixture.registry.host, move |request| {
+        shared.add(step(request));
+        Action::Forward
     });
-    let moody = moody.await?;
-    let output = ended(bed.convert(&bed.registry.host, &moody.host)?.arg("--no-verify")).await?;
-    ensure!(output.status.success(), "the conversion failed:\n{}", said(&output));
-    ensure!(tally.get("read") == 0, "blobs were read back: {tally:?}");
-    let output = ended(&mut bed.convert(&bed.registry.host, &moody.host)?).await?;
-    ensure!(output.status.success(), "the conversion failed:\n{}", said(&output));
-    ensure!(tally.get("read") >= 3, "not every layer was read back: {tally:?}");
-    ensure!(said(&output).contains("cpu_seconds="), "the cost is not reported:\n{}", said(&output));
+    let scripted = scripted.await?;
+    let output = run_to_end(fixture.convert(&fixture.registry.host, &scripted.host)?.arg("--no-verify")).await?;
+    ensure!(output.status.success(), "the conversion failed:\n{}", stderr(&output));
+    ensure!(counter.get("read") == 0, "blobs were read back: {counter:?}");
+    let output = run_to_end(&mut fixture.convert(&fixture.registry.host, &scripted.host)?).await?;
+    ensure!(output.status.success(), "the conversion failed:\n{}", stderr(&output));
+    ensure!(counter.get("read") >= 3, "not every layer was read back: {counter:?}");
+    ensure!(stderr(&output).contains("cpu_seconds="), "the cost is not reported:\n{}", stderr(&output));
     Ok(())
 }

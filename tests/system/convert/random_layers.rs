@@ -17,7 +17,7 @@ use nydus_tests::image::{self, Layer, tree};
 use nydus_tests::needs::{CONTAINERD, met};
 use nydus_tests::node::containerd::{Containerd, Options};
 use nydus_tests::node::fuse::Mounted;
-use nydus_tests::process::{run, shoal};
+use nydus_tests::process::{bin, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::scratch::Scratch;
 use proptest::prelude::*;
@@ -32,7 +32,7 @@ struct Entry {
     mode: u32,
     owner: (u64, u64),
     /// Nanoseconds added to the layer's time.
-    later: u32,
+    nanos: u32,
     xattr: Option<u8>,
 }
 
@@ -69,7 +69,7 @@ fn entries() -> impl Strategy<Value = Entry> {
     ];
     let owner = (0_u64..3, 0_u64..70_000);
     (paths(), kind, 0_u32..0o10000, owner, 0_u32..1_000_000_000, prop::option::weighted(0.3, any::<u8>()))
-        .prop_map(|(path, kind, mode, owner, later, xattr)| Entry { path, kind, mode, owner, later, xattr })
+        .prop_map(|(path, kind, mode, owner, nanos, xattr)| Entry { path, kind, mode, owner, nanos, xattr })
 }
 
 /// Images of up to four layers.
@@ -79,16 +79,16 @@ fn images() -> impl Strategy<Value = Vec<Vec<Entry>>> {
 
 /// The file type of each path so far, tracked just well enough to generate images that containerd accepts.
 #[derive(Default)]
-struct Names(BTreeMap<String, char>);
+struct PathKinds(BTreeMap<String, char>);
 
-impl Names {
+impl PathKinds {
     /// Starts a layer: containerd rejects hard links to lower layers.
     fn begin(&mut self) {
         self.0.values_mut().filter(|kind| **kind == 'f').for_each(|kind| *kind = 'o');
     }
 
     /// Records an entry. Returns false if its path leads through a non-directory, or if a hard link has no target.
-    fn take(&mut self, entry: &Entry) -> bool {
+    fn record(&mut self, entry: &Entry) -> bool {
         let through = |at: &usize| self.0.get(&entry.path[..*at]).is_some_and(|kind| !matches!(kind, 'd' | 'l'));
         if entry.path.match_indices('/').any(|(at, _)| through(&at)) {
             return false;
@@ -144,7 +144,7 @@ fn acl(value: u8) -> Vec<u8> {
     list
 }
 
-fn layer(number: usize, entries: &[Entry], names: &mut Names) -> Result<Layer> {
+fn layer(number: usize, entries: &[Entry], names: &mut PathKinds) -> Result<Layer> {
     names.begin();
     let mut tar = tar::Builder::new(Vec::new());
     let time = 1_600_000_000 + number;
@@ -154,7 +154,7 @@ fn layer(number: usize, entries: &[Entry], names: &mut Names) -> Result<Layer> {
             Kind::HardLink(which) if !names.files().is_empty() => (*which.get(&names.files())).clone(),
             _ => String::new(),
         };
-        if !names.take(entry) || target == entry.path {
+        if !names.record(entry) || target == entry.path {
             continue;
         }
         let mut header = tar::Header::new_gnu();
@@ -162,7 +162,7 @@ fn layer(number: usize, entries: &[Entry], names: &mut Names) -> Result<Layer> {
         header.set_uid(entry.owner.0);
         header.set_gid(entry.owner.1);
         header.set_mtime(u64::try_from(time)?);
-        let mtime = format!("{time}.{:09}", entry.later);
+        let mtime = format!("{time}.{:09}", entry.nanos);
         let mut records = vec![("mtime", mtime.into_bytes())];
         if let (Some(value), Kind::File(_) | Kind::Directory) = (entry.xattr, &entry.kind) {
             records.push(("SCHILY.xattr.user.note", vec![value; usize::from(value)]));
@@ -211,7 +211,7 @@ fn layer(number: usize, entries: &[Entry], names: &mut Names) -> Result<Layer> {
 }
 
 #[test]
-fn random_layers_look_as_containerd_unpacks_them() -> Result<()> {
+fn random_layers_match_containerd() -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());
     }
@@ -229,7 +229,7 @@ fn random_layers_look_as_containerd_unpacks_them() -> Result<()> {
         cases.set(cases.get() + 1);
         let check = || -> Result<()> {
             let tag = format!("case{}", cases.get());
-            let mut names = Names::default();
+            let mut names = PathKinds::default();
             let tars = layers
                 .iter()
                 .enumerate()
@@ -251,7 +251,7 @@ fn random_layers_look_as_containerd_unpacks_them() -> Result<()> {
             run(containerd.ctr().args(["images", "unmount"]).arg(&root))?;
 
             let version = if cases.get() % 2 == 0 { "6" } else { "5" };
-            let mut convert = Command::new(shoal("nydusify")?);
+            let mut convert = Command::new(bin("nydusify")?);
             convert.args(["convert", "--fs-version", version, "--source", &source, "--target"]);
             convert.arg(format!("{}/apply:{tag}-nydus", registry.host));
             run(convert.args(["--fs-chunk-size", "0x1000", "--work-dir"]).arg(dir.join("work")))?;

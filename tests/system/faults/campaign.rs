@@ -4,17 +4,17 @@ use std::process::Command;
 
 use anyhow::Result;
 use nydus_tests::needs::{CONTAINERD, Need, met};
-use nydus_tests::process::{run, shoal};
+use nydus_tests::process::{bin, run};
 
 #[test]
-fn readers_notice_nothing_when_nydusd_its_holder_and_the_snapshotter_are_killed() -> Result<()> {
+fn nydusd_kills_are_invisible_to_readers() -> Result<()> {
     // This limit only detects hangs; the long campaign enforces the recovery time of ten seconds.
     run_campaign(&["--only", "nydusd", "--pace", "20", "--seconds", "15", "--limit", "120"])
 }
 
 #[test]
 #[ignore = "takes minutes: make test-all"]
-fn readers_get_the_right_bytes_or_an_error_in_time_whatever_goes_wrong() -> Result<()> {
+fn all_faults_keep_reads_correct() -> Result<()> {
     run_campaign(&[])
 }
 
@@ -22,7 +22,7 @@ fn run_campaign(arguments: &[&str]) -> Result<()> {
     if !met(CONTAINERD) || !met(&[Need::Program("openssl"), Need::Program("python3")]) {
         return Ok(());
     }
-    let mut campaign = Command::new(shoal("shoal-campaign")?);
+    let mut campaign = Command::new(bin("shoal-campaign")?);
     campaign.args(arguments);
     if std::env::var_os("SHOAL_CAMPAIGN_SEED").is_none() {
         campaign.args(["--seed", "4"]);

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use nydus_tests::parsers;
 
 #[test]
-fn nothing_in_the_corpora_breaks_a_parser() -> Result<()> {
+fn corpora_break_no_parser() -> Result<()> {
     let corpora = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpora");
     for (name, parser) in parsers::ALL {
         let entries = std::fs::read_dir(corpora.join(name)).with_context(|| format!("the corpus of {name}"))?;
@@ -34,7 +34,7 @@ fn nothing_in_the_corpora_breaks_a_parser() -> Result<()> {
 }
 
 #[test]
-fn every_corpus_has_a_parser() -> Result<()> {
+fn every_corpus_has_parser() -> Result<()> {
     for entry in std::fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("corpora"))? {
         let name = entry?.file_name();
         ensure!(name.to_str().is_some_and(|name| parsers::named(name).is_some()), "{name:?} is no parser");

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use nydus_rafs::{Bootstrap, Kind};
-use nydus_tests::image::upstream::Fixtures;
+use nydus_tests::image::upstream::UpstreamImages;
 use nydus_tests::needs::{Need, met};
 use nydus_tests::node::fuse::Mounted;
 use nydus_tests::scratch::Scratch;
@@ -75,21 +75,21 @@ fn read(path: &Path) -> Result<Vec<u8>, Option<i32>> {
 }
 
 #[test]
-fn a_flipped_byte_is_eio_and_a_log_line_and_good_again_once_the_source_is() -> Result<()> {
+fn corrupt_chunk_gives_eio_until_repaired() -> Result<()> {
     if !met(&[Need::Root, Need::Fuse]) {
         return Ok(());
     }
     let scratch = Scratch::new("flip")?;
-    let fixtures = Fixtures::unpack(&scratch.dir("in")?)?;
-    let bootstrap = fixtures.path("out/v6-zstd/bootstrap");
+    let upstream = UpstreamImages::unpack(&scratch.dir("in")?)?;
+    let bootstrap = upstream.path("out/v6-zstd/bootstrap");
     let Largest { path, blob, stored, .. } = largest(&Bootstrap::open(fs::read(&bootstrap)?)?)?;
-    let file = fixtures.path(&format!("out/v6-zstd/blobs/{blob}"));
+    let file = upstream.path(&format!("out/v6-zstd/blobs/{blob}"));
     let good = fs::read(&file)?;
     let mut bad = good.clone();
     bad[usize::try_from(stored.start + (stored.end - stored.start) / 2)?] ^= 0x10;
     fs::write(&file, &bad)?;
 
-    let mounted = Mounted::localfs(&bootstrap, &fixtures.path("out/v6-zstd/blobs"), &scratch.dir("m")?)?;
+    let mounted = Mounted::localfs(&bootstrap, &upstream.path("out/v6-zstd/blobs"), &scratch.dir("m")?)?;
     ensure!(read(&mounted.path.join(&path)) == Err(Some(nix::libc::EIO)), "the flipped byte was served");
     // `digest_validate` is false here, as in the guide; chunks are verified regardless.
     let log = mounted.process.log();
@@ -116,14 +116,14 @@ fn a_flipped_byte_is_eio_and_a_log_line_and_good_again_once_the_source_is() -> R
 }
 
 #[test]
-fn a_killed_nydusd_serves_no_wrong_byte_from_its_cache_when_it_comes_back() -> Result<()> {
+fn cache_stays_correct_after_kill() -> Result<()> {
     if !met(&[Need::Root, Need::Fuse]) {
         return Ok(());
     }
     let scratch = Scratch::new("kill")?;
-    let fixtures = Fixtures::unpack(&scratch.dir("in")?)?;
-    let bootstrap = fixtures.path("out/v6-zstd/bootstrap");
-    let blobs = fixtures.path("out/v6-zstd/blobs");
+    let upstream = UpstreamImages::unpack(&scratch.dir("in")?)?;
+    let bootstrap = upstream.path("out/v6-zstd/bootstrap");
+    let blobs = upstream.path("out/v6-zstd/blobs");
     let Largest { path, blob, chunks, .. } = largest(&Bootstrap::open(fs::read(&bootstrap)?)?)?;
     let dir = scratch.dir("m")?;
 

@@ -19,8 +19,8 @@ use nix::unistd::Pid;
 use nydus_tests::image::{self, smoke};
 use nydus_tests::needs::{CONTAINERD, met};
 use nydus_tests::node::stack::Stack;
-use nydus_tests::process::kill_times::{Moments, rounds};
-use nydus_tests::process::{run, shoal};
+use nydus_tests::process::kill_times::{KillTimes, rounds};
+use nydus_tests::process::{bin, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::scratch::{Scratch, mounts_below};
 use serde_json::json;
@@ -39,7 +39,7 @@ const SHIM: &str = "containerd-shim-runc-v2";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
     /// The shim has not started yet, or has exited.
-    Alone,
+    NoShim,
     /// The shim is creating the container.
     Starting,
     Running,
@@ -50,7 +50,7 @@ enum Step {
 impl Step {
     fn now(stack: &Stack, container: &str) -> Self {
         if stack.processes(SHIM).is_empty() {
-            return Self::Alone;
+            return Self::NoShim;
         }
         let tasks = stack.containerd.dir.join("state/io.containerd.runtime.v2.task/k8s.io");
         let bundle = tasks.join(container);
@@ -64,27 +64,27 @@ impl Step {
 
 /// The time of a kill.
 #[derive(Debug, Clone, Copy)]
-enum Moment {
+enum KillTime {
     /// This long after the start of the life cycle.
-    Life(Duration),
+    SinceStart(Duration),
     /// This long after the start of a step.
     Step(Step, Duration),
 }
 
-impl Moment {
+impl KillTime {
     /// Waits for this time; returns it relative to the step that was reached.
-    async fn come(self, stack: &Stack, container: &str) -> Self {
-        let begun = Instant::now();
-        let (mut step, mut since) = (Step::Alone, begun);
+    async fn wait(self, stack: &Stack, container: &str) -> Self {
+        let started = Instant::now();
+        let (mut step, mut since) = (Step::NoShim, started);
         loop {
             let now = Step::now(stack, container);
             if now != step {
                 (step, since) = (now, Instant::now());
             }
             match self {
-                Self::Life(after) if begun.elapsed() < after => {}
-                Self::Life(_) if step == Step::Alone => return self,
-                Self::Life(_) => return Self::Step(step, since.elapsed()),
+                Self::SinceStart(after) if started.elapsed() < after => {}
+                Self::SinceStart(_) if step == Step::NoShim => return self,
+                Self::SinceStart(_) => return Self::Step(step, since.elapsed()),
                 Self::Step(wanted, after) if step == wanted && since.elapsed() >= after => return self,
                 Self::Step(..) => {}
             }
@@ -94,19 +94,19 @@ impl Moment {
 
     /// Returns equivalent times in a life cycle that takes `length` times as long. There are several, because a leak depends on chance and
     /// on the position within the step.
-    fn alike(self, length: f64) -> impl Iterator<Item = Self> {
-        (0..=CONTROLS).rev().map(move |part| match self {
-            Self::Life(after) => Self::Life(after.mul_f64(length)),
-            Self::Step(step, after) => Self::Step(step, after * part / CONTROLS),
+    fn equivalents(self, length: f64) -> impl Iterator<Item = Self> {
+        (0..=CONTROL_RUNS).rev().map(move |part| match self {
+            Self::SinceStart(after) => Self::SinceStart(after.mul_f64(length)),
+            Self::Step(step, after) => Self::Step(step, after * part / CONTROL_RUNS),
         })
     }
 }
 
 /// Limits the attempts to reproduce a leak with overlayfs.
-const CONTROLS: u32 = 11;
+const CONTROL_RUNS: u32 = 11;
 
 /// Pulls the image, runs a container and removes both.
-async fn life(stack: &Stack, image: &str, name: &str) -> Result<()> {
+async fn run_container(stack: &Stack, image: &str, name: &str) -> Result<()> {
     let cri = stack.cri().await?;
     cri.pull(image).await?;
     let mut container = stack.run(image, name, &["/bin/sh", "-c", smoke::CHECK]);
@@ -118,7 +118,7 @@ async fn life(stack: &Stack, image: &str, name: &str) -> Result<()> {
 
 /// A resource that remains after all images were removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Left {
+struct Leak {
     kind: Kind,
     what: String,
 }
@@ -132,27 +132,27 @@ enum Kind {
     Daemon,
 }
 
-fn counts(left: &[Left]) -> BTreeMap<Kind, usize> {
+fn counts(leaks: &[Leak]) -> BTreeMap<Kind, usize> {
     let mut counts = BTreeMap::new();
-    for left in left {
-        *counts.entry(left.kind).or_default() += 1;
+    for leak in leaks {
+        *counts.entry(leak.kind).or_default() += 1;
     }
     counts
 }
 
 /// Returns the leaks of each kind whose count exceeds `allowed`.
-fn excess<'l>(left: &'l [Left], allowed: &BTreeMap<Kind, usize>) -> Vec<&'l Left> {
-    let counts = counts(left);
-    left.iter().filter(|left| counts[&left.kind] > allowed.get(&left.kind).copied().unwrap_or(0)).collect()
+fn excess<'l>(leaks: &'l [Leak], allowed: &BTreeMap<Kind, usize>) -> Vec<&'l Leak> {
+    let counts = counts(leaks);
+    leaks.iter().filter(|leak| counts[&leak.kind] > allowed.get(&leak.kind).copied().unwrap_or(0)).collect()
 }
 
-async fn leftovers(stack: &Stack) -> Result<Vec<Left>> {
+async fn find_leaks(stack: &Stack) -> Result<Vec<Leak>> {
     let names = |dir: &Path| -> Vec<String> {
         let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
         entries.map(|entry| entry.path().display().to_string()).collect()
     };
-    let mut left = Vec::new();
-    let mut add = |kind: Kind, what: Vec<String>| left.extend(what.into_iter().map(|what| Left { kind, what }));
+    let mut leaks = Vec::new();
+    let mut add = |kind: Kind, what: Vec<String>| leaks.extend(what.into_iter().map(|what| Leak { kind, what }));
     if stack.snapshotter.is_some() {
         add(Kind::Snapshot, stack.records().await?.into_iter().map(|info| format!("record {}", info.name)).collect());
         for place in ["snap/snapshots", "snap/mnt", "snap/config/shared", "snap/cache"] {
@@ -169,22 +169,22 @@ async fn leftovers(stack: &Stack) -> Result<Vec<Left>> {
     add(Kind::Mount, mounts.map(|at| at.display().to_string()).collect());
     add(Kind::Shim, stack.processes(SHIM).into_iter().map(|pid| pid.to_string()).collect());
     add(Kind::Daemon, stack.processes("nydusd").into_iter().skip(1).map(|pid| pid.to_string()).collect());
-    Ok(left)
+    Ok(leaks)
 }
 
 /// Returns the leaks after a grace period: directories and shims disappear shortly after the call that removes them.
-async fn settled(stack: &Stack) -> Result<Vec<Left>> {
-    let begun = Instant::now();
+async fn remaining_leaks(stack: &Stack) -> Result<Vec<Leak>> {
+    let started = Instant::now();
     loop {
-        let left = leftovers(stack).await?;
-        if left.is_empty() || begun.elapsed() > Duration::from_secs(10) {
-            return Ok(left);
+        let leaks = find_leaks(stack).await?;
+        if leaks.is_empty() || started.elapsed() > Duration::from_secs(10) {
+            return Ok(leaks);
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }
 
-fn strike(stack: &mut Stack, victim: Victim) -> Result<()> {
+fn kill_victim(stack: &mut Stack, victim: Victim) -> Result<()> {
     match victim {
         Victim::Snapshotter => {
             stack.snapshotter.as_mut().context("the control has none")?.crash()?;
@@ -213,60 +213,60 @@ async fn round(
     stack: &mut Stack,
     image: &str,
     victim: Victim,
-    moment: Moment,
+    time: KillTime,
     name: &str,
-) -> Result<(Moment, Vec<Left>)> {
-    let doomed = format!("doomed-{name}-{}", std::process::id());
-    let begun = Instant::now();
-    let moment = {
-        let living = life(stack, image, &doomed);
-        let coming = moment.come(stack, &doomed);
-        tokio::pin!(living, coming);
+) -> Result<(KillTime, Vec<Leak>)> {
+    let interrupted = format!("doomed-{name}-{}", std::process::id());
+    let started = Instant::now();
+    let time = {
+        let running = run_container(stack, image, &interrupted);
+        let waiting = time.wait(stack, &interrupted);
+        tokio::pin!(running, waiting);
         tokio::select! {
-            ended = &mut living => {
+            ended = &mut running => {
                 ended.context("nothing was killed yet")?;
                 // The life cycle ended before the kill.
-                tokio::time::timeout(Duration::ZERO, coming).await.unwrap_or(moment)
+                tokio::time::timeout(Duration::ZERO, waiting).await.unwrap_or(time)
             }
-            moment = &mut coming => moment,
+            time = &mut waiting => time,
         }
         // Dropping the future cancels the call in flight, as if the client were killed too.
     };
-    strike(stack, victim).with_context(|| format!("{victim:?} at {moment:?}"))?;
+    kill_victim(stack, victim).with_context(|| format!("{victim:?} at {time:?}"))?;
     let next = format!("next-{name}-{}", std::process::id());
     // An interrupted pull is repeated; containerd may need some time to recover its shims.
     let limit = Duration::from_secs(60);
-    let struck = Instant::now();
-    while let Err(error) = life(stack, image, &next).await {
+    let killed_at = Instant::now();
+    while let Err(error) = run_container(stack, image, &next).await {
         let _ = run(stack.ctr().args(["containers", "rm", &next]));
-        if struck.elapsed() > limit {
-            bail!("{victim:?} at {moment:?}: no container works any more: {error:#}\n{}", stack.log());
+        if killed_at.elapsed() > limit {
+            bail!("{victim:?} at {time:?}: no container works any more: {error:#}\n{}", stack.log());
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
-    ensure!(begun.elapsed() < Duration::from_secs(300), "a round took {:?}", begun.elapsed());
-    let worked = struck.elapsed();
-    tidy(stack).await?;
-    let left = settled(stack).await?;
+    ensure!(started.elapsed() < Duration::from_secs(300), "a round took {:?}", started.elapsed());
+    let worked = killed_at.elapsed();
+    clean_up(stack).await?;
+    let leaks = remaining_leaks(stack).await?;
     println!(
-        "{victim:?} killed at {moment:?} on {}; the next container had worked after {worked:?}; left: {left:?}",
+        "{victim:?} killed at {time:?} on {}; the next container had worked after {worked:?}; left: {leaks:?}",
         if stack.snapshotter.is_some() { "ours" } else { "overlayfs" }
     );
-    for shim in left.iter().filter(|left| left.kind == Kind::Shim) {
+    for shim in leaks.iter().filter(|leak| leak.kind == Kind::Shim) {
         // It would count as a leak of the next round.
         kill(Pid::from_raw(shim.what.parse()?), Signal::SIGKILL)?;
     }
-    Ok((moment, left))
+    Ok((time, leaks))
 }
 
 /// Removes everything, after the interrupted `ctr` has exited: its cleanup would race with this one.
-async fn tidy(stack: &Stack) -> Result<()> {
-    let begun = Instant::now();
-    while !stack.processes("ctr").is_empty() && begun.elapsed() < Duration::from_secs(60) {
+async fn clean_up(stack: &Stack) -> Result<()> {
+    let started = Instant::now();
+    while !stack.processes("ctr").is_empty() && started.elapsed() < Duration::from_secs(60) {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     while let Err(error) = stack.remove_everything() {
-        if begun.elapsed() > Duration::from_secs(75) {
+        if started.elapsed() > Duration::from_secs(75) {
             return Err(error);
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
@@ -276,7 +276,7 @@ async fn tidy(stack: &Stack) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes minutes, and what a kill leaves is a matter of chance: make test-all"]
-async fn nothing_is_left_after_a_kill_that_overlayfs_would_not_leave() -> Result<()> {
+async fn kills_leak_no_more_than_overlayfs() -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());
     }
@@ -286,59 +286,59 @@ async fn nothing_is_left_after_a_kill_that_overlayfs_would_not_leave() -> Result
     let config = json!({"Cmd": ["/bin/sh"], "Env": ["PATH=/bin"]});
     image::push(&client, "lib/smoke", "oci", &smoke::layers()?, config).await?;
     let named = |tag: &str| format!("{}/lib/smoke:{tag}", registry.host);
-    let mut convert = Command::new(shoal("nydusify")?);
+    let mut convert = Command::new(bin("nydusify")?);
     convert.args(["convert", "--source", &named("oci"), "--target", &named("nydus")]);
     run(convert.arg("--work-dir").arg(scratch.path().join("work")))?;
 
-    let mut moments = Moments::from_environment()?;
-    let mut ours = Stack::mirrored(&scratch.path().join("n"), &registry.host)?;
+    let mut kill_times = KillTimes::from_env()?;
+    let mut nydus = Stack::mirrored(&scratch.path().join("n"), &registry.host)?;
     let mut control = Stack::start(&scratch.path().join("o"), &registry.host, "overlayfs", None)?;
 
     // Measure an undisturbed life cycle (the first is slower), and check that it leaks nothing.
-    let mut whole = Vec::new();
-    for (stack, tag) in [(&ours, "nydus"), (&control, "oci")] {
+    let mut durations = Vec::new();
+    for (stack, tag) in [(&nydus, "nydus"), (&control, "oci")] {
         let mut took = Duration::ZERO;
         for number in 0..2 {
-            let begun = Instant::now();
+            let started = Instant::now();
             let name = format!("quiet-{number}-{tag}-{}", std::process::id());
-            life(stack, &named(tag), &name).await.with_context(|| stack.log())?;
-            took = begun.elapsed();
+            run_container(stack, &named(tag), &name).await.with_context(|| stack.log())?;
+            took = started.elapsed();
             stack.remove_everything()?;
-            let left = settled(stack).await?;
-            ensure!(left.is_empty(), "a life without a kill leaves {left:?}");
+            let leaks = remaining_leaks(stack).await?;
+            ensure!(leaks.is_empty(), "a life without a kill leaves {leaks:?}");
         }
-        whole.push(took);
+        durations.push(took);
     }
 
-    let asked = ours.mirror.as_ref().is_some_and(|mirror| mirror.log().contains("blob finished"));
-    ensure!(asked, "lives go past the mirror");
+    let mirror_used = nydus.mirror.as_ref().is_some_and(|mirror| mirror.log().contains("blob finished"));
+    ensure!(mirror_used, "lives go past the mirror");
     for number in 0..rounds(3)? {
         for victim in [Victim::Snapshotter, Victim::Nydusd, Victim::Mirror, Victim::Containerd] {
-            let moment = match (victim, number % 3) {
+            let time = match (victim, number % 3) {
                 // The steps in which containerd has the most state in flight.
-                (Victim::Containerd, 1) => Moment::Step(Step::Starting, moments.within(whole[0] / 8)),
-                (Victim::Containerd, 2) => Moment::Step(Step::Ending, moments.within(whole[0] / 32)),
-                _ => Moment::Life(moments.within(whole[0])),
+                (Victim::Containerd, 1) => KillTime::Step(Step::Starting, kill_times.within(durations[0] / 8)),
+                (Victim::Containerd, 2) => KillTime::Step(Step::Ending, kill_times.within(durations[0] / 32)),
+                _ => KillTime::SinceStart(kill_times.within(durations[0])),
             };
             let name = format!("{number}-{victim:?}");
-            let (moment, left) = round(&mut ours, &named("nydus"), victim, moment, &name).await?;
+            let (time, leaks) = round(&mut nydus, &named("nydus"), victim, time, &name).await?;
             let mut allowed = BTreeMap::new();
             // The other processes do not exist with overlayfs, so killing them must leak nothing.
             if victim == Victim::Containerd {
-                for (again, moment) in moment.alike(whole[1].div_duration_f64(whole[0])).enumerate() {
-                    if excess(&left, &allowed).is_empty() {
+                for (again, time) in time.equivalents(durations[1].div_duration_f64(durations[0])).enumerate() {
+                    if excess(&leaks, &allowed).is_empty() {
                         break;
                     }
                     let name = format!("{name}-{again}");
-                    let (_, theirs) = round(&mut control, &named("oci"), victim, moment, &name).await?;
-                    for (kind, count) in counts(&theirs) {
-                        let most = allowed.entry(kind).or_default();
-                        *most = count.max(*most);
+                    let (_, control_leaks) = round(&mut control, &named("oci"), victim, time, &name).await?;
+                    for (kind, count) in counts(&control_leaks) {
+                        let max = allowed.entry(kind).or_default();
+                        *max = count.max(*max);
                     }
                 }
             }
-            let left = excess(&left, &allowed);
-            ensure!(left.is_empty(), "{victim:?} at {moment:?} leaves {left:#?}\n{}", ours.log());
+            let leaks = excess(&leaks, &allowed);
+            ensure!(leaks.is_empty(), "{victim:?} at {time:?} leaves {leaks:#?}\n{}", nydus.log());
         }
     }
     Ok(())

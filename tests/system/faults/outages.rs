@@ -9,20 +9,20 @@ use nix::sys::signal::{Signal, kill};
 use nydus_rafs::Algorithm;
 use nydus_tests::image::{self, smoke};
 use nydus_tests::needs::{CONTAINERD, Need, met};
-use nydus_tests::node::cri::{Container, Cri, Ended};
+use nydus_tests::node::cri::{Container, Cri, Exit};
 use nydus_tests::node::{Node, Private, Setup, cache};
 use nydus_tests::process::run;
 use nydus_tests::registry::Registry;
 use nydus_tests::registry::auth_proxy::{PASSWORD, USER};
 use nydus_tests::registry::authority::Authority;
-use nydus_tests::registry::fixture::{Bed, REPOSITORY};
+use nydus_tests::registry::fixture::{Fixture, REPOSITORY};
 
 /// Files below `/cold`, of one chunk each. Neighbors are fetched together, so tests use every fourth.
 const FILES: usize = 24;
 const FILE_BYTES: usize = 1 << 20;
 
 /// A generous limit for any wait.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the content of `/cold/NUMBER`: incompressible and unique.
 fn cold(number: usize) -> Vec<u8> {
@@ -46,10 +46,10 @@ fn cold_layer() -> Result<image::Layer> {
     image::Layer::new(&tar.into_inner()?)
 }
 
-async fn bed(purpose: &str) -> Result<Bed> {
+async fn fixture(purpose: &str) -> Result<Fixture> {
     let mut layers = smoke::layers()?;
     layers.push(cold_layer()?);
-    Bed::new(purpose, &layers).await
+    Fixture::new(purpose, &layers).await
 }
 
 fn skip() -> bool {
@@ -57,28 +57,28 @@ fn skip() -> bool {
 }
 
 /// Reads `/cold/NUMBER` in a container.
-async fn read(cri: &Cri, container: &Container, number: usize) -> Result<Ended> {
+async fn read(cri: &Cri, container: &Container, number: usize) -> Result<Exit> {
     let script = format!("sha256sum < /cold/{number}");
-    cri.exec(container, &["/bin/sh", "-c", &script], PATIENCE).await
+    cri.exec(container, &["/bin/sh", "-c", &script], WAIT_TIMEOUT).await
 }
 
-fn is_right(ended: &Ended, number: usize) -> bool {
+fn is_correct(ended: &Exit, number: usize) -> bool {
     ended.code == 0 && ended.output.starts_with(&Algorithm::Sha256.digest(&cold(number)).to_string())
 }
 
 /// Reads `/cold/NUMBER` in a container and compares it.
 async fn check(cri: &Cri, container: &Container, number: usize, node: &Node) -> Result<()> {
     let ended = read(cri, container, number).await?;
-    ensure!(is_right(&ended, number), "/cold/{number}: {ended:?}\n{}", node.nydusd_log());
+    ensure!(is_correct(&ended, number), "/cold/{number}: {ended:?}\n{}", node.nydusd_log());
     Ok(())
 }
 
-async fn idle(cri: &Cri, name: &str, bed: &Bed) -> Result<Container> {
-    cri.start(name, &bed.image(), &["/bin/sh", "-c", "trap 'exit 0' TERM; while :; do sleep 0.2; done"]).await
+async fn idle(cri: &Cri, name: &str, fixture: &Fixture) -> Result<Container> {
+    cri.start(name, &fixture.image(), &["/bin/sh", "-c", "trap 'exit 0' TERM; while :; do sleep 0.2; done"]).await
 }
 
 /// Requests the first bytes of a blob from a node's mirror; returns the headers and status, and the body length.
-fn ask_mirror(node: &Node, registry: &str, path: &str, token: Option<&str>) -> Result<(String, usize)> {
+fn get_from_mirror(node: &Node, registry: &str, path: &str, token: Option<&str>) -> Result<(String, usize)> {
     let body = node.dir.join("asked");
     let mut curl = Command::new("curl");
     curl.args(["-sS", "-r", "0-65535", "-o"]).arg(&body).args(["-w", "%{http_code}", "-D", "-"]);
@@ -86,69 +86,70 @@ fn ask_mirror(node: &Node, registry: &str, path: &str, token: Option<&str>) -> R
     if let Some(token) = token {
         curl.arg("-H").arg(format!("Authorization: Bearer {token}"));
     }
-    let told = run(curl.arg(format!("{}{path}", node.mirror_url)))?;
-    Ok((told, std::fs::read(body)?.len()))
+    let response = run(curl.arg(format!("{}{path}", node.mirror_url)))?;
+    Ok((response, std::fs::read(body)?.len()))
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_private_registry_with_tokens_and_redirects_serves_those_who_may_read() -> Result<()> {
+async fn private_registry_serves_only_authorized_clients() -> Result<()> {
     if skip() {
         return Ok(());
     }
-    let bed = bed("private").await?;
-    let node = Node::start(&bed.scratch.dir("n")?, &bed.setup())?;
-    let cri = bed.pull(&node).await?;
-    let ended = cri.run("check", &bed.image(), &["/bin/sh", "-c", smoke::CHECK]).await?;
+    let fixture = fixture("private").await?;
+    let node = Node::start(&fixture.scratch.dir("n")?, &fixture.setup())?;
+    let cri = fixture.pull(&node).await?;
+    let ended = cri.run("check", &fixture.image(), &["/bin/sh", "-c", smoke::CHECK]).await?;
     ensure!(ended.code == 0 && ended.output.ends_with("checked\n"), "{ended:?}\n{}", node.nydusd_log());
-    let container = idle(&cri, "reader", &bed).await?;
+    let container = idle(&cri, "reader", &fixture).await?;
     check(&cri, &container, 0, &node).await?;
 
     // The bytes came through the mirror.
     let mirrored = node.mirror_metric("nydus_p2p_served_bytes_total", "")?;
     ensure!(mirrored as usize >= FILE_BYTES, "only {mirrored} bytes came through the mirror\n{}", node.nydusd_log());
-    ensure!(bed.front.seen.blobs.load(Ordering::Relaxed) > 0, "the store was not used");
+    ensure!(fixture.proxy.counters.blobs.load(Ordering::Relaxed) > 0, "the store was not used");
 
     // The mirror does not serve cached blobs to clients that the registry rejects.
-    for digest in bed.blobs().await? {
+    for digest in fixture.blobs().await? {
         let path = format!("/v2/{REPOSITORY}/blobs/{digest}");
-        let (told, bytes) = ask_mirror(&node, &bed.front.host, &path, Some(&bed.front.token(REPOSITORY)))?;
-        ensure!(told.ends_with("206") && bytes > 0, "a caller who may read was told {told}");
-        for token in [None, Some("token-nobody-gave".to_owned()), Some(bed.front.token("another/image"))] {
-            let (told, bytes) = ask_mirror(&node, &bed.front.host, &path, token.as_deref())?;
-            ensure!(told.ends_with("401"), "{token:?} was told {told}");
-            let challenge = told.to_ascii_lowercase().contains("www-authenticate: bearer realm=");
-            ensure!(challenge && bytes < 1024, "{token:?} was given {bytes} bytes and told {told}");
+        let (response, bytes) =
+            get_from_mirror(&node, &fixture.proxy.host, &path, Some(&fixture.proxy.token(REPOSITORY)))?;
+        ensure!(response.ends_with("206") && bytes > 0, "a caller who may read was told {response}");
+        for token in [None, Some("token-nobody-gave".to_owned()), Some(fixture.proxy.token("another/image"))] {
+            let (response, bytes) = get_from_mirror(&node, &fixture.proxy.host, &path, token.as_deref())?;
+            ensure!(response.ends_with("401"), "{token:?} was told {response}");
+            let challenge = response.to_ascii_lowercase().contains("www-authenticate: bearer realm=");
+            ensure!(challenge && bytes < 1024, "{token:?} was given {bytes} bytes and told {response}");
             let body = std::fs::read_to_string(node.dir.join("asked"))?;
             ensure!(body.contains("errors"), "{token:?} was given {body:?}");
         }
     }
 
     // Tokens and store URLs expire between two reads.
-    bed.front.set_life(Duration::from_secs(1));
+    fixture.proxy.set_lifetime(Duration::from_secs(1));
     // A new node has no long-lived ones.
-    let short = Node::start(&bed.scratch.dir("n2")?, &bed.setup())?;
-    let short_cri = bed.pull(&short).await?;
-    let short_container = idle(&short_cri, "short", &bed).await?;
-    let before = bed.front.seen.tokens.load(Ordering::Relaxed);
+    let short = Node::start(&fixture.scratch.dir("n2")?, &fixture.setup())?;
+    let short_cri = fixture.pull(&short).await?;
+    let short_container = idle(&short_cri, "short", &fixture).await?;
+    let before = fixture.proxy.counters.tokens.load(Ordering::Relaxed);
     for number in [0, 6, 12, 18] {
         check(&short_cri, &short_container, number, &short).await?;
         tokio::time::sleep(Duration::from_millis(1200)).await;
     }
-    ensure!(bed.front.seen.tokens.load(Ordering::Relaxed) > before, "no token was renewed");
-    ensure!(bed.front.seen.leaked.load(Ordering::Relaxed) == 0, "the store was shown an Authorization");
+    ensure!(fixture.proxy.counters.tokens.load(Ordering::Relaxed) > before, "no token was renewed");
+    ensure!(fixture.proxy.counters.leaked.load(Ordering::Relaxed) == 0, "the store was shown an Authorization");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn reads_live_through_outages_of_mirror_registry_and_both() -> Result<()> {
+async fn reads_survive_mirror_and_registry_outages() -> Result<()> {
     if skip() {
         return Ok(());
     }
-    let mut bed = bed("outage").await?;
-    let setup = Setup { read_deadline: Some(20), ..bed.setup() };
-    let mut node = Node::start(&bed.scratch.dir("n")?, &setup)?;
-    let cri = bed.pull(&node).await?;
-    let container = idle(&cri, "reader", &bed).await?;
+    let mut fixture = fixture("outage").await?;
+    let setup = Setup { read_deadline: Some(20), ..fixture.setup() };
+    let mut node = Node::start(&fixture.scratch.dir("n")?, &setup)?;
+    let cri = fixture.pull(&node).await?;
+    let container = idle(&cri, "reader", &fixture).await?;
     check(&cri, &container, 0, &node).await?;
 
     // Without the mirror, nydusd reads from the registry with its own credential.
@@ -156,9 +157,9 @@ async fn reads_live_through_outages_of_mirror_registry_and_both() -> Result<()> 
     check(&cri, &container, 4, &node).await?;
 
     // Without both, cached data is readable, and cold reads wait.
-    bed.front.shut();
+    fixture.proxy.block();
     // Before the cold read, whose deadline a slow start would use up.
-    let second = idle(&cri, "second", &bed).await?;
+    let second = idle(&cri, "second", &fixture).await?;
     let waiting = {
         let cri = cri.clone();
         let id = container.clone();
@@ -168,14 +169,14 @@ async fn reads_live_through_outages_of_mirror_registry_and_both() -> Result<()> 
     check(&cri, &second, 4, &node).await?;
     tokio::time::sleep(Duration::from_secs(2)).await;
     ensure!(!waiting.is_finished(), "a cold read did not wait for its source: {:?}", waiting.await??);
-    bed.front.reopen();
+    fixture.proxy.unblock();
     let ended = waiting.await??;
-    ensure!(is_right(&ended, 8), "{ended:?}\n{}", node.nydusd_log());
+    ensure!(is_correct(&ended, 8), "{ended:?}\n{}", node.nydusd_log());
 
     // The registry restarts behind the proxy, which responds with 502 meanwhile.
     node.restart_mirror()?;
-    let port = bed.registry.host.rsplit_once(':').context("a host has a port")?.1.parse()?;
-    bed.registry.process.crash()?;
+    let port = fixture.registry.host.rsplit_once(':').context("a host has a port")?.1.parse()?;
+    fixture.registry.process.crash()?;
     let waiting = {
         let cri = cri.clone();
         let id = container.clone();
@@ -183,36 +184,36 @@ async fn reads_live_through_outages_of_mirror_registry_and_both() -> Result<()> 
     };
     tokio::time::sleep(Duration::from_secs(1)).await;
     check(&cri, &container, 8, &node).await?;
-    bed.registry = Registry::start_at(&bed.scratch.path().join("registry"), port)?;
+    fixture.registry = Registry::start_at(&fixture.scratch.path().join("registry"), port)?;
     let ended = waiting.await??;
-    ensure!(is_right(&ended, 12), "{ended:?}\n{}\n{}", node.nydusd_log(), node.mirror.log());
+    ensure!(is_correct(&ended, 12), "{ended:?}\n{}\n{}", node.nydusd_log(), node.mirror.log());
 
     // An outage beyond the deadline fails the read, and the failure is not cached.
-    bed.front.shut();
+    fixture.proxy.block();
     let ended = read(&cri, &container, 16).await?;
     ensure!(ended.code != 0 && ended.output.contains("Input/output error"), "{ended:?}");
     let log = node.nydusd_log();
     ensure!(
-        log.lines().any(|line| line.contains("WARN") && line.contains(&bed.front.host)),
+        log.lines().any(|line| line.contains("WARN") && line.contains(&fixture.proxy.host)),
         "no warning names the registry:\n{log}"
     );
-    bed.front.reopen();
+    fixture.proxy.unblock();
     let begin = Instant::now();
-    while !is_right(&read(&cri, &container, 16).await?, 16) {
-        ensure!(begin.elapsed() < PATIENCE, "the failure was remembered:\n{}", node.nydusd_log());
+    while !is_correct(&read(&cri, &container, 16).await?, 16) {
+        ensure!(begin.elapsed() < WAIT_TIMEOUT, "the failure was remembered:\n{}", node.nydusd_log());
     }
 
     // nydusd dies while all sources are down: old and new containers read cached data, and cold reads wait.
     node.mirror.crash()?;
-    bed.front.shut();
+    fixture.proxy.block();
     let daemons = node.nydusd_pids();
     ensure!(daemons.len() == 1, "{daemons:?}");
     kill(daemons[0], Signal::SIGKILL)?;
     let begin = Instant::now();
     let third = loop {
-        match idle(&cri, &format!("third-{}", begin.elapsed().as_millis()), &bed).await {
+        match idle(&cri, &format!("third-{}", begin.elapsed().as_millis()), &fixture).await {
             Ok(container) => break container,
-            Err(error) => ensure!(begin.elapsed() < PATIENCE, "no new container works: {error:#}"),
+            Err(error) => ensure!(begin.elapsed() < WAIT_TIMEOUT, "no new container works: {error:#}"),
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     };
@@ -224,38 +225,37 @@ async fn reads_live_through_outages_of_mirror_registry_and_both() -> Result<()> 
     };
     tokio::time::sleep(Duration::from_secs(1)).await;
     ensure!(!waiting.is_finished(), "a cold read did not wait for its source: {:?}", waiting.await??);
-    bed.front.reopen();
+    fixture.proxy.unblock();
     node.restart_mirror()?;
     let ended = waiting.await??;
-    ensure!(is_right(&ended, 20), "{ended:?}\n{}", node.nydusd_log());
+    ensure!(is_correct(&ended, 20), "{ended:?}\n{}", node.nydusd_log());
     ensure!(!node.nydusd_pids().contains(&daemons[0]), "the killed daemon lives");
     let ended = read(&cri, &container, 22).await?;
-    ensure!(is_right(&ended, 22), "a container did not survive nydusd: {ended:?}\n{}", node.nydusd_log());
-    ensure!(bed.front.seen.leaked.load(Ordering::Relaxed) == 0, "the store was shown an Authorization");
+    ensure!(is_correct(&ended, 22), "a container did not survive nydusd: {ended:?}\n{}", node.nydusd_log());
+    ensure!(fixture.proxy.counters.leaked.load(Ordering::Relaxed) == 0, "the store was shown an Authorization");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_the_mirror_holds_of_a_private_image_is_read_through_an_outage_by_whoever_has_the_credential() -> Result<()>
-{
+async fn mirror_serves_private_image_during_outage() -> Result<()> {
     if skip() {
         return Ok(());
     }
-    let bed = bed("vouched").await?;
-    bed.front.set_lives(Duration::from_secs(1), PATIENCE);
-    let mut node = Node::start(&bed.scratch.dir("n")?, &bed.setup())?;
-    let cri = bed.pull(&node).await?;
-    let container = idle(&cri, "reader", &bed).await?;
+    let fixture = fixture("vouched").await?;
+    fixture.proxy.set_lifetimes(Duration::from_secs(1), WAIT_TIMEOUT);
+    let mut node = Node::start(&fixture.scratch.dir("n")?, &fixture.setup())?;
+    let cri = fixture.pull(&node).await?;
+    let container = idle(&cri, "reader", &fixture).await?;
     for number in [0, 6, 12] {
         check(&cri, &container, number, &node).await?;
     }
     node.wait_for_backfill()?;
     // All tokens expire, and none can be renewed.
-    bed.front.shut();
+    fixture.proxy.block();
     tokio::time::sleep(Duration::from_millis(1200)).await;
     let own = node.dir.join("cache");
     let forget = || {
-        cache::data_files(&own).iter().for_each(|path| cache::cut(path));
+        cache::data_files(&own).iter().for_each(|path| cache::truncate(path));
         std::fs::write("/proc/sys/vm/drop_caches", "3")
     };
     forget()?;
@@ -271,33 +271,33 @@ async fn what_the_mirror_holds_of_a_private_image_is_read_through_an_outage_by_w
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_whole_road_holds_while_mirror_and_registry_come_and_go_in_the_middle_of_reads() -> Result<()> {
+async fn container_survives_restarts_during_reads() -> Result<()> {
     if skip() {
         return Ok(());
     }
-    let mut bed = bed("road").await?;
-    let mut node = Node::start(&bed.scratch.dir("n")?, &bed.setup())?;
-    let cri = bed.pull(&node).await?;
+    let mut fixture = fixture("road").await?;
+    let mut node = Node::start(&fixture.scratch.dir("n")?, &fixture.setup())?;
+    let cri = fixture.pull(&node).await?;
 
     // One container slowly reads all files while each component goes down and comes back.
     let script = format!("for i in $(ls /cold); do sha256sum < /cold/$i || exit 1; sleep 0.2; done; {}", smoke::CHECK);
-    let reader = cri.start("reader", &bed.image(), &["/bin/sh", "-c", &script]).await?;
-    let some = Duration::from_millis(700);
-    tokio::time::sleep(some).await;
+    let reader = cri.start("reader", &fixture.image(), &["/bin/sh", "-c", &script]).await?;
+    let pause = Duration::from_millis(700);
+    tokio::time::sleep(pause).await;
     node.mirror.crash()?;
-    tokio::time::sleep(some).await;
-    let port = bed.registry.host.rsplit_once(':').context("a host has a port")?.1.parse()?;
-    bed.registry.process.crash()?;
-    tokio::time::sleep(some).await;
+    tokio::time::sleep(pause).await;
+    let port = fixture.registry.host.rsplit_once(':').context("a host has a port")?.1.parse()?;
+    fixture.registry.process.crash()?;
+    tokio::time::sleep(pause).await;
     node.snapshotter.crash()?;
-    bed.registry = Registry::start_at(&bed.scratch.path().join("registry"), port)?;
-    tokio::time::sleep(some).await;
+    fixture.registry = Registry::start_at(&fixture.scratch.path().join("registry"), port)?;
+    tokio::time::sleep(pause).await;
     node.restart_mirror()?;
     node.restart_snapshotter()?;
-    bed.front.shut();
-    tokio::time::sleep(some).await;
-    bed.front.reopen();
-    let ended = cri.wait(&reader, PATIENCE).await?;
+    fixture.proxy.block();
+    tokio::time::sleep(pause).await;
+    fixture.proxy.unblock();
+    let ended = cri.wait(&reader, WAIT_TIMEOUT).await?;
     ensure!(ended.code == 0 && ended.output.ends_with("checked\n"), "{ended:?}\n{}", node.nydusd_log());
     for number in 0..FILES {
         let sum = Algorithm::Sha256.digest(&cold(number)).to_string();
@@ -306,71 +306,71 @@ async fn the_whole_road_holds_while_mirror_and_registry_come_and_go_in_the_middl
     cri.remove(reader).await?;
 
     // The same snapshotter unpacks the unconverted image.
-    let plain = format!("{}/{REPOSITORY}:oci", bed.front.host);
+    let plain = format!("{}/{REPOSITORY}:oci", fixture.proxy.host);
     cri.pull_as(&plain, USER, PASSWORD).await?;
     let ended = cri.run("plain", &plain, &["/bin/sh", "-c", smoke::CHECK]).await?;
     ensure!(ended.code == 0 && ended.output.ends_with("checked\n"), "{ended:?}");
 
     // A second node reads from the first node's mirror, with its own tokens.
-    let setup = Setup { upstream_mirrors: vec![node.mirror_url.clone()], ..bed.setup() };
-    let second = Node::start(&bed.scratch.dir("n2")?, &setup)?;
-    let second_cri = bed.pull(&second).await?;
-    let container = idle(&second_cri, "second", &bed).await?;
+    let setup = Setup { upstream_mirrors: vec![node.mirror_url.clone()], ..fixture.setup() };
+    let second = Node::start(&fixture.scratch.dir("n2")?, &setup)?;
+    let second_cri = fixture.pull(&second).await?;
+    let container = idle(&second_cri, "second", &fixture).await?;
     for number in [12, 16, 20] {
         check(&second_cri, &container, number, &second).await?;
     }
-    let lent = second.mirror_metric("nydus_p2p_source_bytes_total", "mirror")?;
-    ensure!(lent as usize >= FILE_BYTES, "only {lent} bytes came from the first node");
-    ensure!(bed.front.seen.leaked.load(Ordering::Relaxed) == 0, "the store was shown an Authorization");
+    let from_peer = second.mirror_metric("nydus_p2p_source_bytes_total", "mirror")?;
+    ensure!(from_peer as usize >= FILE_BYTES, "only {from_peer} bytes came from the first node");
+    ensure!(fixture.proxy.counters.leaked.load(Ordering::Relaxed) == 0, "the store was shown an Authorization");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_authority_that_is_not_believed_is_an_error_that_names_the_registry() -> Result<()> {
+async fn untrusted_ca_error_names_registry() -> Result<()> {
     if skip() {
         return Ok(());
     }
-    let bed = bed("wrongca").await?;
-    let other = Authority::make(&bed.scratch.dir("other")?)?;
-    let mut setup = bed.setup();
+    let fixture = fixture("wrongca").await?;
+    let other = Authority::generate(&fixture.scratch.dir("other")?)?;
+    let mut setup = fixture.setup();
     setup.private = setup.private.map(|private| Private { lazy_ca: other.ca(), ..private });
-    let node = Node::start(&bed.scratch.dir("n")?, &setup)?;
-    let cri = bed.pull(&node).await?;
-    let tokens = bed.front.seen.tokens.load(Ordering::Relaxed);
-    let started = idle(&cri, "never", &bed).await;
+    let node = Node::start(&fixture.scratch.dir("n")?, &setup)?;
+    let cri = fixture.pull(&node).await?;
+    let tokens = fixture.proxy.counters.tokens.load(Ordering::Relaxed);
+    let started = idle(&cri, "never", &fixture).await;
     ensure!(started.is_err(), "a container runs from a registry that is not believed");
     for (program, log) in [("nydusd", node.nydusd_log()), ("nydus-p2p", node.mirror.log())] {
-        let told = log
+        let logged = log
             .lines()
-            .any(|line| line.contains("WARN") && line.contains(&bed.front.host) && line.contains("certificate"));
-        ensure!(told, "{program} does not say whose certificate is wrong:\n{log}");
+            .any(|line| line.contains("WARN") && line.contains(&fixture.proxy.host) && line.contains("certificate"));
+        ensure!(logged, "{program} does not say whose certificate is wrong:\n{log}");
     }
-    ensure!(bed.front.seen.tokens.load(Ordering::Relaxed) == tokens, "a credential was shown to a stranger");
+    ensure!(fixture.proxy.counters.tokens.load(Ordering::Relaxed) == tokens, "a credential was shown to a stranger");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_kubelet_pulls_with_serves_lazy_reads_and_its_next_pull_those_of_old_containers() -> Result<()> {
+async fn kubelet_secret_serves_and_refreshes_reads() -> Result<()> {
     if skip() {
         return Ok(());
     }
-    let bed = bed("kubelet").await?;
-    let mut setup = Setup { image_service: true, ..bed.setup() };
+    let fixture = fixture("kubelet").await?;
+    let mut setup = Setup { image_service: true, ..fixture.setup() };
     // This node has no Docker credentials.
-    let nobody = bed.scratch.dir("nobody")?;
-    setup.private = setup.private.map(|private| Private { docker_config: nobody, ..private });
-    let node = Node::start(&bed.scratch.dir("n")?, &setup)?;
+    let empty = fixture.scratch.dir("nobody")?;
+    setup.private = setup.private.map(|private| Private { docker_config: empty, ..private });
+    let node = Node::start(&fixture.scratch.dir("n")?, &setup)?;
     let containers = Cri::connect(&node.containerd.socket, &node.dir.join("pods")).await?;
     let images = Cri::connect(&node.dir.join("snap.sock"), &node.dir.join("pods")).await?;
     // Store URLs are signed and need no secret, so they must expire before it does.
-    bed.front.set_life(Duration::from_secs(2));
+    fixture.proxy.set_lifetime(Duration::from_secs(2));
     images.pull_as(&setup.pause, USER, PASSWORD).await?;
-    images.pull_as(&bed.image(), USER, PASSWORD).await?;
-    let container = idle(&containers, "reader", &bed).await?;
+    images.pull_as(&fixture.image(), USER, PASSWORD).await?;
+    let container = idle(&containers, "reader", &fixture).await?;
     check(&containers, &container, 0, &node).await?;
 
     // The secret expires under a running container; the error names the remedy.
-    bed.front.set_password("the next one");
+    fixture.proxy.set_password("the next one");
     tokio::time::sleep(Duration::from_millis(3000)).await;
     let begin = Instant::now();
     let refused = read(&containers, &container, 8).await?;
@@ -379,7 +379,7 @@ async fn what_kubelet_pulls_with_serves_lazy_reads_and_its_next_pull_those_of_ol
     ensure!(node.snapshotter.log().contains("pull the image again"), "{}", node.snapshotter.log());
 
     // kubelet pulls for another pod. The old container can read again, including the file that failed.
-    images.pull_as(&bed.image(), USER, "the next one").await?;
+    images.pull_as(&fixture.image(), USER, "the next one").await?;
     for number in [8, 16] {
         check(&containers, &container, number, &node).await?;
     }

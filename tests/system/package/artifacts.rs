@@ -5,7 +5,7 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 use nydus_tests::node::machine::Machine;
-use nydus_tests::process::{run, shoal};
+use nydus_tests::process::{bin, run};
 
 pub(super) const PROGRAMS: [&str; 7] =
     ["containerd-nydus-grpc", "nydus-image", "nydus-overlayfs", "nydus-p2p", "nydusctl", "nydusd", "nydusify"];
@@ -31,7 +31,7 @@ pub(super) fn deliver(format: Format, release: Release, nodes: &[Machine]) -> Re
     let (programs, output) = (tempfile::tempdir()?, tempfile::tempdir()?);
     for name in PROGRAMS {
         let built =
-            std::env::var_os("SHOAL_PROGRAMS").map_or_else(|| shoal(name), |dir| Ok(Path::new(&dir).join(name)))?;
+            std::env::var_os("SHOAL_PROGRAMS").map_or_else(|| bin(name), |dir| Ok(Path::new(&dir).join(name)))?;
         run(Command::new("strip").arg(built).arg("-o").arg(programs.path().join(name)))?;
     }
     if release == Release::Next {

@@ -3,11 +3,11 @@
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
-use nydus_tests::node::machine::{Machine, PATIENCE};
+use nydus_tests::node::machine::{Machine, WAIT_TIMEOUT};
 
 use super::artifacts::{Format, Release, deliver};
 use super::page::Page;
-use super::testbed::{APP, App, ROOT, Site, await_cluster, convert};
+use super::testbed::{APP, App, ROOT, Testbed, await_cluster, convert};
 
 const SNAPSHOTTER: &str = "journalctl -o cat -t containerd-nydus-grpc";
 const MIRROR: &str = "journalctl -o cat -t nydus-p2p";
@@ -15,16 +15,16 @@ const NYDUSD: &str = "cat $ROOT/logs/shared/nydusd.log";
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "builds a package and boots two machines: make test-all"]
-async fn the_messages_of_the_first_hour_match_the_snapshot() -> Result<()> {
-    let Some(site) = Site::boot(2).await? else { return Ok(()) };
-    let (node, peer) = (&site.nodes[0], &site.nodes[1]);
+async fn messages_match_snapshot() -> Result<()> {
+    let Some(testbed) = Testbed::boot(2).await? else { return Ok(()) };
+    let (node, peer) = (&testbed.nodes[0], &testbed.nodes[1]);
     let (install, p2p) = (Page::read("INSTALL.md")?, Page::read("P2P.md")?);
     let mut seen = Transcript { node, text: String::new() };
 
-    seen.scene("start");
+    seen.section("start");
     node.sh(&format!("mkdir -p {ROOT}/cache; mount -t tmpfs -o size=64m cache {ROOT}/cache"))?;
-    deliver(Format::Deb, Release::Current, &site.nodes)?;
-    for node in &site.nodes {
+    deliver(Format::Deb, Release::Current, &testbed.nodes)?;
+    for node in &testbed.nodes {
         node.sh(install.block("Install the Debian package", 0)?)?;
     }
     node.sh(install.block("Configure containerd", 0)?)?;
@@ -37,35 +37,35 @@ async fn the_messages_of_the_first_hour_match_the_snapshot() -> Result<()> {
     )?;
     node.until("ctr snapshots --snapshotter nydus ls")?;
 
-    seen.scene("convert");
+    seen.section("convert");
     seen.printed(&convert(node, 1)?)?;
     for tag in 2..=4 {
         convert(node, tag)?;
     }
 
-    seen.scene("pull from a registry that the mirror does not list");
+    seen.section("pull from a registry that the mirror does not list");
     App::start(node, 1).await?.read_cold().await?;
     seen.logged(SNAPSHOTTER, "app:1-nydus")?;
     seen.logged(NYDUSD, "INFO.*:4001")?;
     seen.logged(NYDUSD, "WARN.*502 Bad")?;
 
-    seen.scene("registry without TLS");
+    seen.section("registry without TLS");
     let (cri, plain) = (node.cri().await?, "localhost:5000/app:4-nydus");
     cri.pull(plain).await?;
     // The snapshotter does not wait for a slow probe, so the first containers may start.
     let begin = Instant::now();
     while cri.run("plain", plain, &["/bin/true"]).await.is_ok() {
-        ensure!(begin.elapsed() < PATIENCE, "a registry without TLS is accepted");
+        ensure!(begin.elapsed() < WAIT_TIMEOUT, "a registry without TLS is accepted");
     }
     seen.logged(SNAPSHOTTER, "WARN.*localhost:5000")?;
 
-    seen.scene("mirror unreachable");
+    seen.section("mirror unreachable");
     let (second, third) = (App::start(node, 2).await?, App::start(node, 3).await?);
     node.sh(&format!("systemctl stop nydus-p2p; truncate -s 0 {ROOT}/logs/shared/nydusd.log"))?;
     second.read_cold().await?;
     seen.logged(NYDUSD, "WARN.*:4001")?;
 
-    seen.scene("registry denies access");
+    seen.section("registry denies access");
     let edit_registry = |edit: &str| {
         node.sh(&format!("sed -i '{edit}' /etc/registry/tls.yml; systemctl restart registry-tls"))?;
         node.until("curl -sS https://registry.example.com/v2/")
@@ -77,22 +77,22 @@ async fn the_messages_of_the_first_hour_match_the_snapshot() -> Result<()> {
     seen.printed(&node.sh(&format!("! nydusify convert --source {APP}:1 --target {APP}:denied"))?)?;
     edit_registry("/^auth/d")?;
 
-    seen.scene("disk full");
+    seen.section("disk full");
     node.sh(&format!("! cat /dev/zero > {ROOT}/cache/filler"))?;
     third.read_cold().await?;
     seen.logged(NYDUSD, "No space left")?;
 
-    seen.scene("a node joins and leaves");
+    seen.section("a node joins and leaves");
     node.sh(p2p.block("Set up a cluster", 0)?)?;
     std::fs::copy(node.path("/etc/nydus/cluster.key"), peer.path("/etc/nydus/cluster.key"))?;
     for count in 1..=2 {
-        site.nodes[count - 1].sh(p2p.block("Set up a cluster", 1)?)?;
-        await_cluster(&site.nodes[..count])?;
+        testbed.nodes[count - 1].sh(p2p.block("Set up a cluster", 1)?)?;
+        await_cluster(&testbed.nodes[..count])?;
     }
     seen.printed(&node.sh("nydusctl swarm peers | sed 1d | sort -k 2")?)?;
     node.until(&format!("{MIRROR} | grep 'peer joined'"))?;
     peer.sh(p2p.block("Remove a node", 0)?)?;
-    await_cluster(&site.nodes[..1])?;
+    await_cluster(&testbed.nodes[..1])?;
     node.until(&format!("{MIRROR} | grep 'peer left'"))?;
     seen.printed(
         &node.sh(&format!("systemctl stop nydus-p2p; journalctl --sync; {MIRROR} | sed '1,/SIGTERM/d' | grep INFO"))?,
@@ -108,7 +108,7 @@ struct Transcript<'n> {
 }
 
 impl Transcript<'_> {
-    fn scene(&mut self, title: &str) {
+    fn section(&mut self, title: &str) {
         self.text += &format!("\n# {title}\n");
     }
 

@@ -5,25 +5,25 @@ use nydus_tests::node::machine::Machine;
 
 use super::artifacts::{Format, NEXT_COMMIT, PROGRAMS, Release, deliver};
 use super::page::Page;
-use super::testbed::{App, ROOT, Site, convert};
+use super::testbed::{App, ROOT, Testbed, convert};
 
 const UNITS: &str = "nydus-p2p.service nydus-snapshotter.socket nydus-snapshotter.service";
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "builds packages and boots a machine: make test-all"]
-async fn the_debian_package_upgrades_under_containers_and_leaves_nothing_behind() -> Result<()> {
+async fn deb_upgrades_live_and_purges_cleanly() -> Result<()> {
     lifecycle(Format::Deb).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "builds packages and boots a machine: make test-all"]
-async fn the_tarball_upgrades_under_containers_and_leaves_nothing_behind() -> Result<()> {
+async fn tarball_upgrades_live_and_purges_cleanly() -> Result<()> {
     lifecycle(Format::Tarball).await
 }
 
 async fn lifecycle(format: Format) -> Result<()> {
-    let Some(site) = Site::boot(1).await? else { return Ok(()) };
-    let (node, page) = (&site.nodes[0], Page::read("INSTALL.md")?);
+    let Some(testbed) = Testbed::boot(1).await? else { return Ok(()) };
+    let (node, page) = (&testbed.nodes[0], Page::read("INSTALL.md")?);
     let (prefix, install, remove, purge) = match format {
         Format::Deb => {
             ("/usr", page.block("Install the Debian package", 0)?, "apt-get remove -y shoal", page.block("Remove", 2)?)
@@ -35,7 +35,7 @@ async fn lifecycle(format: Format) -> Result<()> {
     let traces = r"find /etc /usr/{,local/}{bin,lib,share} /var/lib /run -maxdepth 5 \( -name '*nydus*' -o -name '*shoal*' \) | sort";
     let before = node.sh(traces)?;
 
-    deliver(format, Release::Current, &site.nodes)?;
+    deliver(format, Release::Current, &testbed.nodes)?;
     let printed = node.sh(install)?;
     ensure_installed(node, prefix)?;
     let step: Vec<_> = printed.lines().filter_map(|line| line.strip_prefix("    ")).map(str::trim_end).collect();
@@ -47,7 +47,7 @@ async fn lifecycle(format: Format) -> Result<()> {
     node.sh("grep nydus-snapshotter.service /proc/$(pgrep -x nydusd)/cgroup")?;
 
     // A configuration error stops the upgrade before it restarts anything.
-    deliver(format, Release::Next, &site.nodes)?;
+    deliver(format, Release::Next, &testbed.nodes)?;
     let invocations = || node.sh(&format!("systemctl show --value -p InvocationID {UNITS}"));
     let old = invocations()?;
     node.sh("echo 'misspelt = 1' >> /etc/nydus/nydus-p2p.toml")?;

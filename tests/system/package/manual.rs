@@ -6,13 +6,13 @@ use nydus_tests::node::machine::Machine;
 
 use super::artifacts::{Format, Release, deliver};
 use super::page::Page;
-use super::testbed::{APP, App, ROOT, Site, await_cluster, convert};
+use super::testbed::{APP, App, ROOT, Testbed, await_cluster, convert};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "builds packages and boots three machines: make test-all"]
-async fn the_commands_of_the_manual_work() -> Result<()> {
-    let Some(site) = Site::boot(3).await? else { return Ok(()) };
-    let (nodes, page) = (&site.nodes[..], Page::read("INSTALL.md")?);
+async fn manual_commands_work() -> Result<()> {
+    let Some(testbed) = Testbed::boot(3).await? else { return Ok(()) };
+    let (nodes, page) = (&testbed.nodes[..], Page::read("INSTALL.md")?);
     let first = &nodes[0];
     deliver(Format::Deb, Release::Current, &nodes[..2])?;
     deliver(Format::Tarball, Release::Current, &nodes[2..])?;

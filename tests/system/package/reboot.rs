@@ -8,12 +8,12 @@ use anyhow::{Context, Result, ensure};
 use nydus_tests::image::{self, debian, smoke};
 use nydus_tests::needs::{CONTAINERD, Need, met, program};
 use nydus_tests::node::machine::{Machine, Network};
-use nydus_tests::process::{run, shoal};
+use nydus_tests::process::{bin, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::scratch::Scratch;
 use serde_json::json;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A container that saves its state for four seconds after SIGTERM, and reads its image meanwhile.
 const SAVER: &str =
@@ -25,7 +25,7 @@ const INSTALLED: [&str; 4] = ["containerd-nydus-grpc", "nydus-overlayfs", "nydus
 
 /// Returns a shutdown hook that lists the remaining processes. It unmounts first, because systemd leaves that to the host when it runs in a
 /// container.
-fn last_look(into: &Path) -> String {
+fn shutdown_hook(into: &Path) -> String {
     format!(
         "#!/bin/bash\nfor try in $(seq 50); do\n  tac /proc/self/mountinfo | cut -d' ' -f5 | while read -r point; do\n    \
          case $point in /|/proc*|/sys*|/dev*) ;; *) umount \"$point\" ;; esac\n  done\n  \
@@ -43,7 +43,7 @@ fn install(files: &Path, registry: &str) -> Result<()> {
         std::fs::create_dir_all(dir)?;
     }
     for name in INSTALLED {
-        std::fs::copy(shoal(name)?, programs.join(name))?;
+        std::fs::copy(bin(name)?, programs.join(name))?;
     }
     let read = |path: &str| std::fs::read_to_string(top.join(path)).with_context(|| path.to_owned());
     std::fs::write(files.join("etc/tmpfiles.d/nydus.conf"), read("systemd/nydus.conf")?)?;
@@ -92,7 +92,7 @@ fn install(files: &Path, registry: &str) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "boots a machine twice: make test-all"]
-async fn containers_live_through_restarts_and_save_when_the_machine_is_rebooted() -> Result<()> {
+async fn containers_survive_restarts_and_save_on_reboot() -> Result<()> {
     if !met(CONTAINERD) || !met(&[Need::Program("systemctl"), Need::Program("nsenter"), Need::Program("pgrep")]) {
         return Ok(());
     }
@@ -103,7 +103,7 @@ async fn containers_live_through_restarts_and_save_when_the_machine_is_rebooted(
     image::push(&client, "pause", "1", &[pause], json!({"Entrypoint": ["/pause"]})).await?;
     image::push(&client, "smoke", "oci", &smoke::layers()?, json!({"Env": ["PATH=/bin"]})).await?;
     let image = format!("{}/smoke:nydus", registry.host);
-    let mut convert = Command::new(shoal("nydusify")?);
+    let mut convert = Command::new(bin("nydusify")?);
     convert.arg("convert").arg("--source").arg(format!("{}/smoke:oci", registry.host)).arg("--target").arg(&image);
     run(convert.arg("--work-dir").arg(scratch.path().join("work")))?;
 
@@ -113,7 +113,7 @@ async fn containers_live_through_restarts_and_save_when_the_machine_is_rebooted(
     let left = PathBuf::from(format!("/dev/shoal-left-{}", std::process::id()));
     let hook = dir.join("files/usr/lib/systemd/system-shutdown/look");
     std::fs::create_dir_all(hook.parent().context("a file lies in a folder")?)?;
-    std::fs::write(&hook, last_look(&left))?;
+    std::fs::write(&hook, shutdown_hook(&left))?;
     std::fs::set_permissions(&hook, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
 
     let machine = Machine::boot(&dir, Network::Host)?;
@@ -122,13 +122,13 @@ async fn containers_live_through_restarts_and_save_when_the_machine_is_rebooted(
     cri.pull(&image).await?;
     let saver = cri.start("saver", &image, &["/bin/sh", "-c", SAVER]).await?;
     let begin = Instant::now();
-    while cri.exec(&saver, &["/bin/cat", "/ready"], PATIENCE).await?.code != 0 {
-        ensure!(begin.elapsed() < PATIENCE, "the container is not ready");
+    while cri.exec(&saver, &["/bin/cat", "/ready"], WAIT_TIMEOUT).await?.code != 0 {
+        ensure!(begin.elapsed() < WAIT_TIMEOUT, "the container is not ready");
     }
     for victim in ["nydusd", "containerd-nydus"] {
         machine.run(&["systemctl", "restart", "nydus-snapshotter"])?;
         machine.run(&["pkill", "-KILL", "--ns", "1", "-x", &victim[..victim.len().min(15)]])?;
-        let ended = cri.exec(&saver, &["/bin/sha256sum", "/bin/busybox"], PATIENCE).await?;
+        let ended = cri.exec(&saver, &["/bin/sha256sum", "/bin/busybox"], WAIT_TIMEOUT).await?;
         ensure!(ended.code == 0, "{victim}: {ended:?}");
     }
     machine.reboot()?;

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use nydus_tests::needs::{Need, met, program};
-use nydus_tests::process::{run, shoal};
+use nydus_tests::process::{bin, run};
 use nydus_tests::scratch::Scratch;
 
 fn top() -> PathBuf {
@@ -16,8 +16,8 @@ fn top() -> PathBuf {
 const GUIDE: &str = r#"{"device":{"backend":{"type":"registry","config":{"mirrors":[{"host":"http://127.0.0.1:4001","auth_through":false,"headers":{"X-Dragonfly-Registry":"https://index.docker.io"},"ping_url":"http://127.0.0.1:4003/healthy"}],"scheme":"https","skip_verify":true,"timeout":10,"connect_timeout":10,"retry_limit":2}},"cache":{"type":"blobcache","config":{"work_dir":"/var/lib/nydus/cache/"}}},"mode":"direct","digest_validate":false,"iostats_files":false,"enable_xattr":true,"fs_prefetch":{"enable":true,"threads_count":10,"merging_size":131072,"bandwidth_rate":1048576}}"#;
 
 #[test]
-fn the_mirror_loads_its_sample() -> Result<()> {
-    run(Command::new(shoal("nydus-p2p")?)
+fn mirror_loads_sample() -> Result<()> {
+    run(Command::new(bin("nydus-p2p")?)
         .arg("--config")
         .arg(top().join("config/nydus-p2p.toml"))
         .arg("--check-config"))?;
@@ -25,7 +25,7 @@ fn the_mirror_loads_its_sample() -> Result<()> {
 }
 
 #[test]
-fn the_snapshotter_loads_its_sample() -> Result<()> {
+fn snapshotter_loads_sample() -> Result<()> {
     let cli = nydus_snapshotter::cli::Cli { config: Some(top().join("config/config.toml")), ..Default::default() };
     let (config, warnings) = nydus_snapshotter::config::Config::load(&cli).context("config/config.toml")?;
     ensure!(warnings.is_empty(), "{warnings:?}");
@@ -34,7 +34,7 @@ fn the_snapshotter_loads_its_sample() -> Result<()> {
 }
 
 #[test]
-fn nydusd_and_the_snapshotters_template_load_the_samples_and_the_guides_configuration() -> Result<()> {
+fn nydusd_loads_samples_and_guide_config() -> Result<()> {
     let sample = std::fs::read_to_string(top().join("config/nydusd-config.json"))?;
     let by_hand = std::fs::read_to_string(top().join("config/nydusd-config.toml"))?;
     for (name, text) in [("guide", GUIDE), ("nydusd-config.json", &sample), ("nydusd-config.toml", &by_hand)] {
@@ -74,14 +74,15 @@ fn is_served(dump: &toml::Table) -> Result<()> {
     ensure!(proxy.get("type") == Some(&"snapshot".into()), "{proxy:?}");
     if let Ok(transfer) = below(dump, &["plugins", "io.containerd.transfer.v1.local"]) {
         let all = transfer.get("unpack_config").and_then(toml::Value::as_array).context("no unpack_config")?;
-        let told: Vec<_> = all.iter().map(|one| (one["platform"].as_str(), one["snapshotter"].as_str())).collect();
-        ensure!(told == [(Some("linux"), Some("overlayfs")), (Some("linux"), Some("nydus"))], "{told:?}");
+        let configured: Vec<_> =
+            all.iter().map(|one| (one["platform"].as_str(), one["snapshotter"].as_str())).collect();
+        ensure!(configured == [(Some("linux"), Some("overlayfs")), (Some("linux"), Some("nydus"))], "{configured:?}");
     }
     Ok(())
 }
 
 #[test]
-fn containerd_serves_pods_with_its_sample_in_files_of_every_version() -> Result<()> {
+fn containerd_accepts_sample_in_every_version() -> Result<()> {
     if !met(&[Need::Program("containerd")]) {
         return Ok(());
     }
@@ -89,7 +90,7 @@ fn containerd_serves_pods_with_its_sample_in_files_of_every_version() -> Result<
     let sample = top().join("config/containerd.toml");
     let text = std::fs::read_to_string(&sample)?;
     let installed = program("containerd").context("containerd was there")?;
-    for containerd in std::iter::once(installed).chain(nydus_tests::node::containerd::named()) {
+    for containerd in std::iter::once(installed).chain(nydus_tests::node::containerd::custom_binaries()) {
         let case = || containerd.display().to_string();
         is_served(&dumped(&containerd, &sample)?).with_context(case)?;
 
@@ -116,7 +117,7 @@ fn containerd_serves_pods_with_its_sample_in_files_of_every_version() -> Result<
 }
 
 #[test]
-fn systemd_accepts_the_units() -> Result<()> {
+fn systemd_accepts_units() -> Result<()> {
     if !met(&[Need::Program("systemd-analyze")]) {
         return Ok(());
     }
@@ -126,9 +127,9 @@ fn systemd_accepts_the_units() -> Result<()> {
         command.arg(top().join("systemd").join(unit));
     }
     let output = command.output()?;
-    let said = String::from_utf8_lossy(&output.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     // The binaries are not installed on the test machine; any other message is an error.
-    let wrong: Vec<&str> = said.lines().filter(|line| !line.contains("is not executable")).collect();
+    let wrong: Vec<&str> = stderr.lines().filter(|line| !line.contains("is not executable")).collect();
     ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
     Ok(())
 }

@@ -7,7 +7,7 @@ use nydus_rafs::Algorithm;
 use nydus_tests::image::{self, debian, smoke};
 use nydus_tests::needs::{CONTAINERD, Need, met};
 use nydus_tests::node::cri::Container;
-use nydus_tests::node::machine::{Machine, Network, PATIENCE};
+use nydus_tests::node::machine::{Machine, Network, WAIT_TIMEOUT};
 use nydus_tests::process::run;
 use nydus_tests::registry::Registry;
 use nydus_tests::registry::authority::Authority;
@@ -18,12 +18,12 @@ use serde_json::json;
 pub(super) const APP: &str = "registry.example.com/app";
 pub(super) const ROOT: &str = "/var/lib/containerd/io.containerd.snapshotter.v1.nydus";
 
-pub(super) struct Site {
+pub(super) struct Testbed {
     pub(super) nodes: Vec<Machine>,
     _scratch: Scratch,
 }
 
-impl Site {
+impl Testbed {
     /// Returns `None` if this machine cannot run the test.
     pub(super) async fn boot(count: usize) -> Result<Option<Self>> {
         if !met(CONTAINERD) || !met(&["systemctl", "nsenter", "pgrep", "ip", "apt-get", "strip"].map(Need::Program)) {
@@ -31,7 +31,7 @@ impl Site {
         }
         let scratch = Scratch::new("package")?;
         let (certificates, storage) = (scratch.dir("ca")?, scratch.dir("1/registry")?);
-        Authority::make(&certificates)?;
+        Authority::generate(&certificates)?;
         push_images(&Registry::start(&storage)?, &scratch).await?;
 
         let mut nodes: Vec<Machine> = Vec::new();
@@ -109,7 +109,7 @@ impl<'n> App<'n> {
     /// Reads `/noise` in the container and compares it with the source.
     pub(super) async fn read_cold(&self) -> Result<()> {
         let read = ["/bin/sh", "-c", "cat /noise/* | sha256sum"];
-        let ended = self.node.cri().await?.exec(&self.container, &read, PATIENCE).await?;
+        let ended = self.node.cri().await?.exec(&self.container, &read, WAIT_TIMEOUT).await?;
         ensure!(ended.output.contains(&Algorithm::Sha256.digest(&cold_data(self.tag)).to_string()), "{ended:?}");
         Ok(())
     }

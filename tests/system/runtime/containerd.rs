@@ -11,15 +11,15 @@ use nydus_tests::node::containerd::{Containerd, Options};
 use nydus_tests::node::cri::Cri;
 use nydus_tests::node::nerdctl::Nerdctl;
 use nydus_tests::node::{Node, Setup};
-use nydus_tests::process::{run, shoal};
+use nydus_tests::process::{bin, run};
 use nydus_tests::registry::Registry;
-use nydus_tests::registry::throttling_proxy::{Gate, Pace};
+use nydus_tests::registry::throttling_proxy::{LinkSpeed, ThrottlingProxy};
 use nydus_tests::scratch::{Scratch, mounts_below};
 use serde_json::json;
 
 /// A registry with the smoke image in both formats, behind a counting proxy.
-struct Bed {
-    gate: Gate,
+struct Fixture {
+    throttle: ThrottlingProxy,
     _registry: Registry,
     scratch: Scratch,
 }
@@ -34,25 +34,25 @@ async fn push_oci(registry: &str, scratch: &Scratch) -> Result<()> {
     Ok(())
 }
 
-impl Bed {
+impl Fixture {
     async fn new(purpose: &str) -> Result<Self> {
         let scratch = Scratch::new(purpose)?;
         let registry = Registry::start(&scratch.dir("registry")?)?;
         push_oci(&registry.host, &scratch).await?;
-        let mut convert = Command::new(shoal("nydusify")?);
+        let mut convert = Command::new(bin("nydusify")?);
         convert.arg("convert").arg("--source").arg(format!("{}/lib/smoke:oci", registry.host));
         convert.arg("--target").arg(format!("{}/lib/smoke:nydus", registry.host));
         run(convert.arg("--work-dir").arg(scratch.path().join("work")))?;
-        let gate = Gate::open(&registry.host, Pace::default())?;
-        Ok(Self { gate, _registry: registry, scratch })
+        let throttle = ThrottlingProxy::open(&registry.host, LinkSpeed::default())?;
+        Ok(Self { throttle, _registry: registry, scratch })
     }
 
     fn image(&self, tag: &str) -> String {
-        format!("{}/lib/smoke:{tag}", self.gate.host)
+        format!("{}/lib/smoke:{tag}", self.throttle.host)
     }
 
     fn node(&self, name: &str) -> Result<Node> {
-        let setup = Setup::new(&self.gate.host, format!("{}/pause:1", self.gate.host));
+        let setup = Setup::new(&self.throttle.host, format!("{}/pause:1", self.throttle.host));
         Node::start(&self.scratch.dir(name)?, &setup)
     }
 }
@@ -68,7 +68,7 @@ fn shell(script: &str) -> [&str; 3] {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_same_checks_pass_on_containerds_own_overlayfs() -> Result<()> {
+async fn smoke_checks_pass_on_overlayfs() -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());
     }
@@ -86,66 +86,66 @@ async fn the_same_checks_pass_on_containerds_own_overlayfs() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_converted_image_runs_lazily_through_cri() -> Result<()> {
+async fn converted_image_runs_lazily() -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());
     }
-    let bed = Bed::new("lazy").await?;
-    let node = bed.node("n")?;
+    let fixture = Fixture::new("lazy").await?;
+    let node = fixture.node("n")?;
     let cri = cri(&node).await?;
 
-    let before = bed.gate.passed();
-    cri.pull(&bed.image("nydus")).await?;
+    let before = fixture.throttle.traffic();
+    cri.pull(&fixture.image("nydus")).await?;
     // Startup prefetch is already running through the mirror, which counts its bytes slightly later than the proxy.
     let begin = std::time::Instant::now();
     let pulled = loop {
         let streamed = node.mirror_metric("nydus_p2p_source_bytes_total", "registry")?;
-        let pulled = bed.gate.passed() - before;
+        let pulled = fixture.throttle.traffic() - before;
         if pulled.bytes - streamed < 400_000 {
             break pulled;
         }
         ensure!(
-            begin.elapsed() < nydus_tests::process::READY,
+            begin.elapsed() < nydus_tests::process::READY_TIMEOUT,
             "a pull of metadata alone took {pulled:?}, less {streamed}"
         );
     };
 
-    let ended = cri.run("check", &bed.image("nydus"), &shell(smoke::CHECK)).await?;
+    let ended = cri.run("check", &fixture.image("nydus"), &shell(smoke::CHECK)).await?;
     ensure!(ended.code == 0 && ended.output.ends_with("checked\n"), "{ended:?}");
-    let read = bed.gate.passed() - before;
+    let read = fixture.throttle.traffic() - before;
     ensure!(read.bytes > pulled.bytes, "nothing was read lazily: {read:?}");
 
     // Writes go to the container's upper layer, and a file of several chunks has the right checksum.
     let script = "echo new > /data/written && cat /data/written && sha256sum < /data/random | cut -d' ' -f1";
-    let ended = cri.run("write", &bed.image("nydus"), &shell(script)).await?;
+    let ended = cri.run("write", &fixture.image("nydus"), &shell(script)).await?;
     let sum = nydus_rafs::Algorithm::Sha256.digest(&smoke::random());
     ensure!(ended.output == format!("new\n{sum}\n"), "{ended:?}");
 
     // A second run is served from nydusd's cache and the page cache.
     node.wait_for_backfill()?;
-    let before = bed.gate.passed();
-    let ended = cri.run("again", &bed.image("nydus"), &shell(script)).await?;
+    let before = fixture.throttle.traffic();
+    let ended = cri.run("again", &fixture.image("nydus"), &shell(script)).await?;
     ensure!(ended.code == 0, "{ended:?}");
-    ensure!(bed.gate.passed() - before == Default::default(), "the second run asked the registry");
+    ensure!(fixture.throttle.traffic() - before == Default::default(), "the second run asked the registry");
 
     let log = node.nydusd_log();
     let mirrors: Vec<&str> = log.lines().filter(|line| line.contains("mirrors")).collect();
     ensure!(mirrors.len() == 1 && mirrors[0].contains(&node.mirror_url), "the log names the mirrors {mirrors:?}");
 
-    cri.remove_image(&bed.image("nydus")).await?;
+    cri.remove_image(&fixture.image("nydus")).await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_plain_image_runs_through_the_same_snapshotter() -> Result<()> {
+async fn plain_image_runs_on_nydus_snapshotter() -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());
     }
-    let bed = Bed::new("plain").await?;
-    let node = bed.node("n")?;
+    let fixture = Fixture::new("plain").await?;
+    let node = fixture.node("n")?;
     let cri = cri(&node).await?;
-    cri.pull(&bed.image("oci")).await?;
-    let ended = cri.run("plain", &bed.image("oci"), &shell(smoke::CHECK)).await?;
+    cri.pull(&fixture.image("oci")).await?;
+    let ended = cri.run("plain", &fixture.image("oci"), &shell(smoke::CHECK)).await?;
     ensure!(ended.code == 0 && ended.output.ends_with("checked\n"), "{ended:?}");
     ensure!(
         node.nydusd_sockets().is_empty() || mounts_below(&node.dir.join("snap/mnt")).len() <= 1,
@@ -155,18 +155,18 @@ async fn a_plain_image_runs_through_the_same_snapshotter() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_running_container_outlives_restarts_of_mirror_and_snapshotter() -> Result<()> {
+async fn container_survives_mirror_and_snapshotter_restarts() -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());
     }
-    let bed = Bed::new("restart").await?;
-    let mut node = bed.node("n")?;
+    let fixture = Fixture::new("restart").await?;
+    let mut node = fixture.node("n")?;
     let cri = cri(&node).await?;
-    cri.pull(&bed.image("nydus")).await?;
+    cri.pull(&fixture.image("nydus")).await?;
     // Reads one small file every 50 ms.
     let script = "for i in $(ls /data/small); do cat /data/small/$i > /tmp/sum || exit 1; sleep 0.05; done; echo read";
     let script = script.replace("$(ls /data/small)", "$(ls /data/small | head -n 100 2>/dev/null || ls /data/small)");
-    let container = cri.start("reader", &bed.image("nydus"), &shell(&script)).await?;
+    let container = cri.start("reader", &fixture.image("nydus"), &shell(&script)).await?;
 
     node.mirror.crash()?;
     tokio::time::sleep(Duration::from_millis(500)).await;
@@ -180,24 +180,24 @@ async fn a_running_container_outlives_restarts_of_mirror_and_snapshotter() -> Re
     cri.remove(container).await?;
 
     // The restarted snapshotter starts new containers of the existing image.
-    let ended = cri.run("after", &bed.image("nydus"), &shell(smoke::CHECK)).await?;
+    let ended = cri.run("after", &fixture.image("nydus"), &shell(smoke::CHECK)).await?;
     ensure!(ended.code == 0, "{ended:?}");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_second_node_takes_its_chunks_from_the_first_nodes_mirror() -> Result<()> {
+async fn second_node_reads_from_upstream_mirror() -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());
     }
-    let bed = Bed::new("two").await?;
-    let first = bed.node("n1")?;
+    let fixture = Fixture::new("two").await?;
+    let first = fixture.node("n1")?;
     let script = "sha256sum < /data/random | cut -d' ' -f1";
     let sum = nydus_rafs::Algorithm::Sha256.digest(&smoke::random());
     let read = async |node: &Node| -> Result<()> {
         let cri = cri(node).await?;
-        cri.pull(&bed.image("nydus")).await?;
-        let ended = cri.run("read", &bed.image("nydus"), &shell(script)).await?;
+        cri.pull(&fixture.image("nydus")).await?;
+        let ended = cri.run("read", &fixture.image("nydus"), &shell(script)).await?;
         ensure!(ended.output == format!("{sum}\n"), "{ended:?}\n{}", node.nydusd_log());
         Ok(())
     };
@@ -206,21 +206,21 @@ async fn a_second_node_takes_its_chunks_from_the_first_nodes_mirror() -> Result<
 
     let setup = Setup {
         upstream_mirrors: vec![first.mirror_url.clone()],
-        ..Setup::new(&bed.gate.host, format!("{}/pause:1", bed.gate.host))
+        ..Setup::new(&fixture.throttle.host, format!("{}/pause:1", fixture.throttle.host))
     };
-    let second = Node::start(&bed.scratch.dir("n2")?, &setup)?;
-    let before = bed.gate.passed();
+    let second = Node::start(&fixture.scratch.dir("n2")?, &setup)?;
+    let before = fixture.throttle.traffic();
     read(&second).await?;
-    let passed = bed.gate.passed() - before;
+    let traffic = fixture.throttle.traffic() - before;
     // containerd still pulls manifest, config and bootstrap layer from the registry; chunks come from the first node.
-    ensure!(passed.bytes < 500_000, "the second node took {passed:?} from the registry");
+    ensure!(traffic.bytes < 500_000, "the second node took {traffic:?} from the registry");
     let from_first = second.mirror_metric("nydus_p2p_source_bytes_total", "mirror")?;
     ensure!(from_first as usize >= smoke::RANDOM_BYTES, "only {from_first} bytes came from the first node");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nerdctl_runs_both_forms_where_it_is_installed() -> Result<()> {
+async fn nerdctl_runs_both_formats() -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());
     }
@@ -229,11 +229,11 @@ async fn nerdctl_runs_both_forms_where_it_is_installed() -> Result<()> {
         println!("nerdctl is not on PATH: CRI alone was tried");
         return Ok(());
     }
-    let bed = Bed::new("nerd").await?;
-    let node = bed.node("n")?;
+    let fixture = Fixture::new("nerd").await?;
+    let node = fixture.node("n")?;
     let nerdctl = Nerdctl::find(&node.containerd).context("nerdctl was on PATH")?;
     for tag in ["nydus", "oci"] {
-        let image = bed.image(tag);
+        let image = fixture.image(tag);
         let args = ["run", "--rm", "--net", "host", &image, "/bin/sh", "-c", smoke::CHECK];
         let output = run(&mut nerdctl.command("nydus", &args))?;
         ensure!(output.ends_with("checked\n"), "{tag}: {output}");

@@ -14,37 +14,37 @@ use nydus_tests::needs::{CONTAINERD, met};
 use nydus_tests::node::stack::Stack;
 use nydus_tests::process::run;
 use nydus_tests::registry::Registry;
-use nydus_tests::registry::throttling_proxy::{Gate, Pace};
+use nydus_tests::registry::throttling_proxy::{LinkSpeed, ThrottlingProxy};
 use nydus_tests::scratch::Scratch;
 use serde_json::json;
 
 /// The chunk size; the largest file has four chunks.
-const CUT: usize = 1 << 20;
+const CHUNK_SIZE: usize = 1 << 20;
 /// The snapshotter's log message for a layer that it does not serve lazily.
 const UNPACKED: &str = "an eStargz layer is unpacked instead of read lazily";
 
-struct Bed {
+struct Fixture {
     stack: Stack,
-    gate: Gate,
+    throttle: ThrottlingProxy,
     client: Client,
     _registry: Registry,
     scratch: Scratch,
 }
 
-impl Bed {
+impl Fixture {
     async fn new(purpose: &str) -> Result<Self> {
         let scratch = Scratch::new(purpose)?;
         let registry = Registry::start(&scratch.dir("registry")?)?;
         let client = image::client(&registry.host)?;
-        let gate = Gate::open(&registry.host, Pace::default())?;
-        let stack = Stack::start(&scratch.dir("stack")?, &gate.host, "nydus", None)?;
-        Ok(Self { stack, gate, client, _registry: registry, scratch })
+        let throttle = ThrottlingProxy::open(&registry.host, LinkSpeed::default())?;
+        let stack = Stack::start(&scratch.dir("stack")?, &throttle.host, "nydus", None)?;
+        Ok(Self { stack, throttle, client, _registry: registry, scratch })
     }
 
     async fn push(&self, repository: &str, layers: &[Layer]) -> Result<String> {
         let config = json!({"Cmd": ["/bin/sh"], "Env": ["PATH=/bin"]});
         image::push(&self.client, repository, "1", layers, config).await?;
-        Ok(format!("{}/{repository}:1", self.gate.host))
+        Ok(format!("{}/{repository}:1", self.throttle.host))
     }
 
     /// Mounts a snapshot of the top layer and reads the whole tree.
@@ -53,20 +53,20 @@ impl Bed {
         let target = at.to_string_lossy();
         let mut prepare = self.stack.ctr();
         prepare.args(["snapshots", "--snapshotter", snapshotter, "prepare", "--target", &target, "look"]);
-        let told = run(prepare.arg(chain_id(layers)))?;
-        let words: Vec<&str> = told.split_whitespace().collect();
+        let mount = run(prepare.arg(chain_id(layers)))?;
+        let words: Vec<&str> = mount.split_whitespace().collect();
         run(Command::new(words.first().context("a command")?).args(&words[1..]))?;
         // Run garbage collection now instead of during the read: a view has no lease, and would appear empty afterwards.
         run(self.stack.ctr().args(["content", "prune", "references"]))?;
         let found = tree::read_overlay(&at);
         // Lazy unmount: a process that another test is forking may hold a copy of an open descriptor.
         run(Command::new("umount").arg("--lazy").arg(&at))?;
-        found.with_context(|| format!("reading the image on {snapshotter}, mounted by {told}"))
+        found.with_context(|| format!("reading the image on {snapshotter}, mounted by {mount}"))
     }
 
     /// Runs the check of the smoke image.
     fn check(&self, image: &str, container: &str) -> Result<()> {
-        let output = self.stack.said(image, container, &["/bin/sh", "-c", smoke::CHECK])?;
+        let output = self.stack.output(image, container, &["/bin/sh", "-c", smoke::CHECK])?;
         ensure!(output.ends_with("checked\n"), "{output}\n{}", self.stack.log());
         Ok(())
     }
@@ -82,11 +82,11 @@ fn chain_id(layers: &[Layer]) -> String {
 
 /// Returns the tars of the smoke image without its non-UTF-8 name, which JSON cannot represent.
 fn tars() -> Result<Vec<Vec<u8>>> {
-    smoke::tars()?.into_iter().map(told_in_json).collect()
+    smoke::tars()?.into_iter().map(without_non_utf8_name).collect()
 }
 
 /// Removes the entry whose name is not UTF-8.
-fn told_in_json(mut tar: Vec<u8>) -> Result<Vec<u8>> {
+fn without_non_utf8_name(mut tar: Vec<u8>) -> Result<Vec<u8>> {
     let mut archive = Archive::new(&tar[..]);
     let mut lost = None;
     while let Some(entry) = archive.next_entry()? {
@@ -101,27 +101,27 @@ fn told_in_json(mut tar: Vec<u8>) -> Result<Vec<u8>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_image_is_read_lazily_and_looks_as_if_it_had_been_unpacked() -> Result<()> {
+async fn lazy_image_matches_unpacked() -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());
     }
-    let bed = Bed::new("estargz").await?;
-    let layers = tars()?.iter().map(|tar| layer(tar, CUT)).collect::<Result<Vec<_>>>()?;
-    let image = bed.push("lib/stargz", &layers).await?;
+    let fixture = Fixture::new("estargz").await?;
+    let layers = tars()?.iter().map(|tar| layer(tar, CHUNK_SIZE)).collect::<Result<Vec<_>>>()?;
+    let image = fixture.push("lib/stargz", &layers).await?;
     let size: u64 = layers.iter().map(|layer| layer.gzip.len() as u64).sum();
 
-    let cri = bed.stack.cri().await?;
-    let before = bed.gate.passed();
+    let cri = fixture.stack.cri().await?;
+    let before = fixture.throttle.traffic();
     cri.pull(&image).await?;
-    let pulled = (bed.gate.passed() - before).bytes;
+    let pulled = (fixture.throttle.traffic() - before).bytes;
     // The pull reads the tails of three layers; some layers are smaller than that request.
-    ensure!(pulled < size / 4, "a pull took {pulled} of {size} bytes\n{}", bed.stack.log());
-    ensure!(!bed.stack.log().contains(UNPACKED), "a layer was unpacked:\n{}", bed.stack.log());
-    bed.check(&image, "check")?;
+    ensure!(pulled < size / 4, "a pull took {pulled} of {size} bytes\n{}", fixture.stack.log());
+    ensure!(!fixture.stack.log().contains(UNPACKED), "a layer was unpacked:\n{}", fixture.stack.log());
+    fixture.check(&image, "check")?;
 
-    let lazy = bed.read(&layers, "nydus")?;
-    run(bed.stack.ctr().args(["images", "pull", "--plain-http", "--snapshotter", "overlayfs", &image]))?;
-    let mut unpacked = bed.read(&layers, "overlayfs")?;
+    let lazy = fixture.read(&layers, "nydus")?;
+    run(fixture.stack.ctr().args(["images", "pull", "--plain-http", "--snapshotter", "overlayfs", &image]))?;
+    let mut unpacked = fixture.read(&layers, "overlayfs")?;
     // The TOC is not part of the image's tree.
     unpacked.remove(Path::new("stargz.index.json"));
     let lines = tree::differences(&lazy, &unpacked, |_, got, want| {
@@ -131,35 +131,35 @@ async fn an_image_is_read_lazily_and_looks_as_if_it_had_been_unpacked() -> Resul
         }
     });
     let same = lines.is_empty() && lazy.len() > 230;
-    ensure!(same, "{} entries, other than unpacked:\n{}\n{}", lazy.len(), lines.join("\n"), bed.stack.log());
+    ensure!(same, "{} entries, other than unpacked:\n{}\n{}", lazy.len(), lines.join("\n"), fixture.stack.log());
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn layers_that_cannot_be_believed_or_served_are_unpacked_and_one_line_says_why() -> Result<()> {
+async fn unusable_layers_are_unpacked_and_logged() -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());
     }
-    let bed = Bed::new("notstargz").await?;
-    let cri = bed.stack.cri().await?;
+    let fixture = Fixture::new("notstargz").await?;
+    let cri = fixture.stack.cri().await?;
     let plain = smoke::tars()?;
     let good = tars()?;
-    let all = |cut| good.iter().map(|tar| layer(tar, cut)).collect::<Result<Vec<_>>>();
-    let mut wrong_digest = all(CUT)?;
+    let all = |chunk_size| good.iter().map(|tar| layer(tar, chunk_size)).collect::<Result<Vec<_>>>();
+    let mut wrong_digest = all(CHUNK_SIZE)?;
     wrong_digest[0].annotations.insert(TOC_DIGEST.to_owned(), format!("sha256:{}", "0".repeat(64)));
     let mut gzip = good.iter().map(|tar| Layer::new(tar)).collect::<Result<Vec<_>>>()?;
-    gzip[0].annotations.clone_from(&all(CUT)?[0].annotations);
-    let mut lost_name = all(CUT)?;
-    lost_name[1] = layer(&plain[1], CUT)?;
-    let mut uneven = all(CUT)?;
+    gzip[0].annotations.clone_from(&all(CHUNK_SIZE)?[0].annotations);
+    let mut lost_name = all(CHUNK_SIZE)?;
+    lost_name[1] = layer(&plain[1], CHUNK_SIZE)?;
+    let mut uneven = all(CHUNK_SIZE)?;
     uneven[1] = layer(&good[1], 1_000_000)?;
-    let mut hostile = all(CUT)?;
-    hostile[1] = layer_with(&good[1], CUT, |entries| {
+    let mut hostile = all(CHUNK_SIZE)?;
+    hostile[1] = layer_with(&good[1], CHUNK_SIZE, |entries| {
         for entry in entries.iter_mut().filter(|entry| entry["type"] == "chunk") {
             entry["chunkOffset"] = json!(u64::MAX);
         }
     })?;
-    let mut unnamed = all(CUT)?;
+    let mut unnamed = all(CHUNK_SIZE)?;
     unnamed.iter_mut().for_each(|layer| layer.annotations.clear());
     let table: [(&str, &[Layer], Option<&str>); 6] = [
         ("digest", &wrong_digest, Some("does not match the digest in the manifest")),
@@ -170,15 +170,15 @@ async fn layers_that_cannot_be_believed_or_served_are_unpacked_and_one_line_says
         ("unnamed", &unnamed, None),
     ];
     for (name, layers, why) in table {
-        let image = bed.push(&format!("lib/{name}"), layers).await?;
-        let before = bed.stack.log().matches(UNPACKED).count();
+        let image = fixture.push(&format!("lib/{name}"), layers).await?;
+        let before = fixture.stack.log().matches(UNPACKED).count();
         cri.pull(&image).await?;
-        bed.check(&image, name)?;
-        let log = bed.stack.log();
+        fixture.check(&image, name)?;
+        let log = fixture.stack.log();
         let lines: Vec<&str> = log.lines().filter(|line| line.contains(UNPACKED)).skip(before).collect();
-        let told = why.is_none_or(|why| lines.first().is_some_and(|line| line.contains(why)));
-        ensure!(lines.len() == usize::from(why.is_some()) && told, "{name}: {lines:#?}");
-        bed.stack.remove_everything()?;
+        let logged = why.is_none_or(|why| lines.first().is_some_and(|line| line.contains(why)));
+        ensure!(lines.len() == usize::from(why.is_some()) && logged, "{name}: {lines:#?}");
+        fixture.stack.remove_everything()?;
     }
     Ok(())
 }

@@ -11,10 +11,10 @@ use nydus_rafs::blob::table::BlobTable;
 use nydus_rafs::{Algorithm, BlobInfo, Bootstrap};
 use nydus_tests::image;
 use nydus_tests::image::tree::{self, Record};
-use nydus_tests::image::upstream::Fixtures;
+use nydus_tests::image::upstream::UpstreamImages;
 use nydus_tests::needs::{Need, met};
 use nydus_tests::node::fuse::Mounted;
-use nydus_tests::process::{run, shoal};
+use nydus_tests::process::{bin, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::scratch::Scratch;
 
@@ -26,7 +26,7 @@ struct Variant {
     /// Built from a tar: no nanoseconds, and no time before 1970.
     tar: bool,
     /// The parent image, whose blobs it also needs.
-    below: &'static str,
+    parent: &'static str,
     /// Its blobs are named by their content digests, as a registry requires.
     registry: bool,
 }
@@ -36,7 +36,7 @@ const BASE: Variant = Variant {
     bootstrap: "bootstrap",
     manifest: "manifest-base.jsonl",
     tar: false,
-    below: "",
+    parent: "",
     registry: true,
 };
 
@@ -59,8 +59,8 @@ const VARIANTS: &[Variant] = &[
     Variant { name: "v6-empty", manifest: "out/v6-empty/mount.jsonl", registry: false, ..BASE },
     Variant { name: "merge6", manifest: "out/merge6/mount.jsonl", ..BASE },
     Variant { name: "v6-inline", bootstrap: "", manifest: "out/v6-inline/mount.jsonl", ..BASE },
-    Variant { name: "parent-oci", manifest: "out/parent-oci/mount.jsonl", below: "v6-zstd", ..BASE },
-    Variant { name: "chunk-dict", manifest: "out/chunk-dict/mount.jsonl", below: "v6-zstd", ..BASE },
+    Variant { name: "parent-oci", manifest: "out/parent-oci/mount.jsonl", parent: "v6-zstd", ..BASE },
+    Variant { name: "chunk-dict", manifest: "out/chunk-dict/mount.jsonl", parent: "v6-zstd", ..BASE },
     Variant { name: "v5-zstd", ..BASE },
     Variant { name: "v5-lz4_block", ..BASE },
     Variant { name: "v5-aligned", ..BASE },
@@ -89,9 +89,9 @@ fn ignore(variant: &Variant, path: &Path, got: &mut Record, want: &mut Record) {
 }
 
 /// Copies the blobs of a variant and of its layers into one directory.
-fn blobs(fixtures: &Fixtures, variant: &str, to: &Path) -> Result<()> {
+fn blobs(upstream: &UpstreamImages, variant: &str, to: &Path) -> Result<()> {
     fs::create_dir_all(to)?;
-    let mut open = vec![fixtures.path(&format!("out/{variant}"))];
+    let mut open = vec![upstream.path(&format!("out/{variant}"))];
     while let Some(dir) = open.pop() {
         for entry in fs::read_dir(&dir)? {
             let path = entry?.path();
@@ -106,108 +106,108 @@ fn blobs(fixtures: &Fixtures, variant: &str, to: &Path) -> Result<()> {
 }
 
 /// Copies a variant's blobs into `dir` and returns the path of its bootstrap.
-fn lay_out(fixtures: &Fixtures, variant: &Variant, dir: &Path) -> Result<PathBuf> {
-    blobs(fixtures, variant.name, dir)?;
+fn prepare(upstream: &UpstreamImages, variant: &Variant, dir: &Path) -> Result<PathBuf> {
+    blobs(upstream, variant.name, dir)?;
     if variant.bootstrap.is_empty() {
         // The bootstrap is inside the only blob, whose ID is its file name.
         return Ok(fs::read_dir(dir)?.next().context("an inline image has a blob")??.path());
     }
-    if !variant.below.is_empty() {
-        blobs(fixtures, variant.below, dir)?;
+    if !variant.parent.is_empty() {
+        blobs(upstream, variant.parent, dir)?;
     }
-    Ok(fixtures.path(&format!("out/{}/{}", variant.name, variant.bootstrap)))
+    Ok(upstream.path(&format!("out/{}/{}", variant.name, variant.bootstrap)))
 }
 
-fn must_show(mounted: &Mounted, fixtures: &Fixtures, variant: &Variant) -> Result<()> {
+fn ensure_matches(mounted: &Mounted, upstream: &UpstreamImages, variant: &Variant) -> Result<()> {
     let got = tree::read(&mounted.path).with_context(|| variant.name)?;
-    let want = fixtures.manifest(variant.manifest)?;
+    let want = upstream.manifest(variant.manifest)?;
     let lines = tree::differences(&got, &want, |path, got, want| ignore(variant, path, got, want));
     ensure!(lines.is_empty(), "{}: {} differences:\n{}", variant.name, lines.len(), lines.join("\n"));
     Ok(())
 }
 
 #[test]
-fn every_attribute_and_byte_of_the_golden_images_shows_through_the_mount() -> Result<()> {
+fn mounts_match_manifests() -> Result<()> {
     if !met(&[Need::Root, Need::Fuse]) {
         return Ok(());
     }
     let scratch = Scratch::new("fixtures")?;
-    let fixtures = Fixtures::unpack(&scratch.dir("in")?)?;
+    let upstream = UpstreamImages::unpack(&scratch.dir("in")?)?;
     for variant in VARIANTS {
         let dir = scratch.dir(variant.name)?;
         let blob_dir = dir.join("blobs");
-        let bootstrap = lay_out(&fixtures, variant, &blob_dir)?;
-        let mut check = Command::new(shoal("nydus-image")?);
+        let bootstrap = prepare(&upstream, variant, &blob_dir)?;
+        let mut check = Command::new(bin("nydus-image")?);
         check.arg("check").arg("--blob-dir").arg(&blob_dir).arg(&bootstrap);
         run(&mut check).with_context(|| variant.name)?;
         let mounted = Mounted::localfs(&bootstrap, &blob_dir, &dir).with_context(|| variant.name)?;
-        must_show(&mounted, &fixtures, variant)?;
+        ensure_matches(&mounted, &upstream, variant)?;
     }
     Ok(())
 }
 
 #[test]
-fn an_image_that_was_read_whole_needs_its_blobs_no_more_after_a_restart() -> Result<()> {
+fn cached_image_needs_no_blobs_after_restart() -> Result<()> {
     if !met(&[Need::Root, Need::Fuse]) {
         return Ok(());
     }
     let scratch = Scratch::new("restarted")?;
-    let fixtures = Fixtures::unpack(&scratch.dir("in")?)?;
+    let upstream = UpstreamImages::unpack(&scratch.dir("in")?)?;
     // Covers chunks that the bootstrap describes, and chunks that only the blob's table describes.
     for name in ["v6-zstd", "v6-batch", "v6-zran", "v5-zstd"] {
         let variant = VARIANTS.iter().find(|variant| variant.name == name).context(name)?;
         let dir = scratch.dir(name)?;
         let blob_dir = dir.join("blobs");
-        let bootstrap = lay_out(&fixtures, variant, &blob_dir)?;
-        must_show(&Mounted::localfs(&bootstrap, &blob_dir, &dir)?, &fixtures, variant)?;
+        let bootstrap = prepare(&upstream, variant, &blob_dir)?;
+        ensure_matches(&Mounted::localfs(&bootstrap, &blob_dir, &dir)?, &upstream, variant)?;
         fs::remove_dir_all(&blob_dir)?;
         fs::create_dir(&blob_dir)?;
-        must_show(&Mounted::localfs(&bootstrap, &blob_dir, &dir)?, &fixtures, variant)?;
+        ensure_matches(&Mounted::localfs(&bootstrap, &blob_dir, &dir)?, &upstream, variant)?;
     }
     Ok(())
 }
 
 #[test]
-fn a_chunk_table_that_lies_beside_the_bootstrap_is_not_asked_of_the_blob() -> Result<()> {
+fn local_chunk_table_replaces_blob_table() -> Result<()> {
     if !met(&[Need::Root, Need::Fuse]) {
         return Ok(());
     }
     let scratch = Scratch::new("brought")?;
-    let fixtures = Fixtures::unpack(&scratch.dir("in")?)?;
+    let upstream = UpstreamImages::unpack(&scratch.dir("in")?)?;
     let variant = VARIANTS.iter().find(|variant| variant.name == "v6-zran").context("a layer that is referred to")?;
     let (dir, blob_dir) = (scratch.dir("image")?, scratch.dir("blobs")?);
     let bootstrap = dir.join("image.boot");
-    fs::copy(lay_out(&fixtures, variant, &blob_dir)?, &bootstrap)?;
+    fs::copy(prepare(&upstream, variant, &blob_dir)?, &bootstrap)?;
     let blobs = Bootstrap::open(fs::read(&bootstrap)?)?.blobs().to_vec();
-    let place = |info: &BlobInfo| dir.join(BlobTable::file_name(&info.table_object()));
+    let table_path = |info: &BlobInfo| dir.join(BlobTable::file_name(&info.table_object()));
     // An image can put anything at this path; opening a FIFO would block forever.
-    blobs.iter().try_for_each(|info| mkfifo(&place(info), Mode::S_IRUSR))?;
-    must_show(&Mounted::localfs(&bootstrap, &blob_dir, &scratch.dir("piped")?)?, &fixtures, variant)?;
+    blobs.iter().try_for_each(|info| mkfifo(&table_path(info), Mode::S_IRUSR))?;
+    ensure_matches(&Mounted::localfs(&bootstrap, &blob_dir, &scratch.dir("piped")?)?, &upstream, variant)?;
     for info in &blobs {
-        fs::remove_file(place(info))?;
+        fs::remove_file(table_path(info))?;
         let range = info.table.as_ref().context("a table")?.with_header();
         let object = blob_dir.join(info.table_object().as_str());
         let stored = fs::read(&object)?;
         let table = BlobTable::to_file(info, &stored[usize::try_from(range.start)?..usize::try_from(range.end)?])?;
-        fs::write(place(info), table)?;
+        fs::write(table_path(info), table)?;
         fs::remove_file(object)?;
     }
-    must_show(&Mounted::localfs(&bootstrap, &blob_dir, &dir)?, &fixtures, variant)
+    ensure_matches(&Mounted::localfs(&bootstrap, &blob_dir, &dir)?, &upstream, variant)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn golden_images_are_the_same_over_a_registry() -> Result<()> {
+async fn registry_mounts_match_manifests() -> Result<()> {
     if !met(&[Need::Root, Need::Fuse, Need::Program("docker-registry")]) {
         return Ok(());
     }
     let scratch = Scratch::new("golden-registry")?;
-    let fixtures = Fixtures::unpack(&scratch.dir("in")?)?;
+    let upstream = UpstreamImages::unpack(&scratch.dir("in")?)?;
     let registry = Registry::start(&scratch.dir("registry")?)?;
     let client = image::client(&registry.host)?;
     for variant in VARIANTS.iter().filter(|variant| variant.registry) {
         let dir = scratch.dir(variant.name)?;
         let blob_dir = dir.join("blobs");
-        let bootstrap = lay_out(&fixtures, variant, &blob_dir)?;
+        let bootstrap = prepare(&upstream, variant, &blob_dir)?;
         for entry in fs::read_dir(&blob_dir)? {
             let bytes = fs::read(entry?.path())?;
             let digest = format!("sha256:{}", Algorithm::Sha256.digest(&bytes));
@@ -221,7 +221,7 @@ async fn golden_images_are_the_same_over_a_registry() -> Result<()> {
             "mode": "direct", "digest_validate": true, "enable_xattr": true,
         });
         let mounted = Mounted::start(&bootstrap, &config, &dir).with_context(|| variant.name)?;
-        must_show(&mounted, &fixtures, variant)?;
+        ensure_matches(&mounted, &upstream, variant)?;
     }
     Ok(())
 }
@@ -242,7 +242,7 @@ fn encrypted_files() -> Vec<(String, Vec<u8>)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn encrypted_golden_images_show_their_files_from_a_folder_and_over_a_registry() -> Result<()> {
+async fn encrypted_images_are_readable() -> Result<()> {
     if !met(&[Need::Root, Need::Fuse, Need::Program("docker-registry")]) {
         return Ok(());
     }
@@ -285,19 +285,19 @@ async fn encrypted_golden_images_show_their_files_from_a_folder_and_over_a_regis
 }
 
 #[test]
-fn damaged_bootstraps_are_refused_with_a_reason_and_no_panic() -> Result<()> {
+fn damaged_bootstraps_fail_without_panic() -> Result<()> {
     let scratch = Scratch::new("damaged")?;
-    let fixtures = Fixtures::unpack(&scratch.dir("in")?)?;
-    let whole = fs::read(fixtures.path("out/v6-zstd/bootstrap"))?;
+    let upstream = UpstreamImages::unpack(&scratch.dir("in")?)?;
+    let whole = fs::read(upstream.path("out/v6-zstd/bootstrap"))?;
     let random: Vec<u8> = image::smoke::random().into_iter().take(whole.len()).collect();
     let cut = |len: usize| whole[..len].to_vec();
     let file = scratch.path().join("bootstrap");
     for bytes in [Vec::new(), cut(100), cut(1024), cut(4095), cut(4096), cut(whole.len() / 2), random] {
         fs::write(&file, &bytes)?;
-        let output = Command::new(shoal("nydus-image")?).arg("check").arg("--bootstrap").arg(&file).output()?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.code() == Some(1), "{} bytes: {} {said}", bytes.len(), output.status);
-        ensure!(!said.contains("panicked") && said.contains("rror"), "{} bytes: {said}", bytes.len());
+        let output = Command::new(bin("nydus-image")?).arg("check").arg("--bootstrap").arg(&file).output()?;
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.code() == Some(1), "{} bytes: {} {stderr}", bytes.len(), output.status);
+        ensure!(!stderr.contains("panicked") && stderr.contains("rror"), "{} bytes: {stderr}", bytes.len());
     }
     Ok(())
 }

@@ -9,16 +9,16 @@ use nydus_backend::registry::Client;
 use nydus_tests::image::{self, Layer, smoke};
 use nydus_tests::needs::{CONTAINERD, met};
 use nydus_tests::node::stack::Stack;
-use nydus_tests::process::{run, shoal};
+use nydus_tests::process::{bin, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::scratch::Scratch;
 use serde_json::{Value, json};
 
 /// The maximum with containerd's overlayfs snapshotter.
-const LAYERS: usize = 127;
+const MAX_LAYERS: usize = 127;
 
 /// A layer with one file, `/many/NUMBER`.
-fn thin(number: usize) -> Result<Layer> {
+fn small_layer(number: usize) -> Result<Layer> {
     let mut tar = tar::Builder::new(Vec::new());
     let text = format!("{number}\n");
     let mut header = tar::Header::new_gnu();
@@ -30,7 +30,7 @@ fn thin(number: usize) -> Result<Layer> {
 }
 
 /// Appends ordinary layers to an image, like a build that uses it as its base.
-async fn put_on_top(client: &Client, repository: &str, tag: &str, layers: &[Layer]) -> Result<()> {
+async fn append_layers(client: &Client, repository: &str, tag: &str, layers: &[Layer]) -> Result<()> {
     let manifest = client.manifest(repository, tag).await?;
     let mut manifest: Value = serde_json::from_slice(&manifest.bytes)?;
     let digest = manifest["config"]["digest"].as_str().context("a manifest has a config")?.to_owned();
@@ -58,7 +58,7 @@ async fn put_on_top(client: &Client, repository: &str, tag: &str, layers: &[Laye
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn images_of_127_layers_run_plain_and_on_top_of_a_nydus_image() -> Result<()> {
+async fn images_with_127_layers_run() -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());
     }
@@ -69,28 +69,28 @@ async fn images_of_127_layers_run_plain_and_on_top_of_a_nydus_image() -> Result<
     let base = smoke::layers()?;
     image::push(&client, "base", "oci", &base, config.clone()).await?;
     let mut plain = base.clone();
-    for number in base.len()..LAYERS {
-        plain.push(thin(number)?);
+    for number in base.len()..MAX_LAYERS {
+        plain.push(small_layer(number)?);
     }
     image::push(&client, "many", "oci", &plain, config).await?;
-    let mut convert = Command::new(shoal("nydusify")?);
+    let mut convert = Command::new(bin("nydusify")?);
     let named = |name: &str| format!("{}/{name}", registry.host);
     convert.args(["convert", "--source", &named("base:oci"), "--target", &named("base:nydus")]);
     run(convert.arg("--work-dir").arg(scratch.path().join("work")))?;
     // The converted base has one more layer, the bootstrap.
     let on_top = &plain[base.len() + 1..];
-    put_on_top(&client, "base", "nydus", on_top).await?;
+    append_layers(&client, "base", "nydus", on_top).await?;
 
     // With a realistically deep root, the paths would fill the page three times.
     let deep = scratch.path().join("var/lib/containerd");
-    let binary = nydus_tests::node::containerd::named().pop();
+    let binary = nydus_tests::node::containerd::custom_binaries().pop();
     let stack = Stack::start(&deep, &registry.host, "nydus", binary)?;
     let cri = stack.cri().await?;
     for (image, many) in [(named("many:oci"), plain.len() - base.len()), (named("base:topped"), on_top.len())] {
         cri.pull(&image).await.with_context(|| format!("pulling {image}\n{}", stack.log()))?;
         let script = format!("{} && ls /many | wc -l && cat /many/* | wc -l", smoke::CHECK);
         let name = format!("many-{many}-{}", std::process::id());
-        let output = stack.said(&image, &name, &["/bin/sh", "-c", &script]).with_context(|| stack.log())?;
+        let output = stack.output(&image, &name, &["/bin/sh", "-c", &script]).with_context(|| stack.log())?;
         ensure!(output.ends_with(&format!("checked\n{many}\n{many}\n")), "{image}: {output:?}");
     }
     Ok(())

@@ -6,20 +6,20 @@ use anyhow::{Context, Result, bail, ensure};
 use nydus_tests::image::rawtar::{dir, file, symlink, tar};
 use nydus_tests::image::{self, Layer};
 use nydus_tests::needs::{CONTAINERD, met, program};
-use nydus_tests::node::containerd::named;
+use nydus_tests::node::containerd::custom_binaries;
 use nydus_tests::node::stack::Stack;
-use nydus_tests::process::{run, shoal};
+use nydus_tests::process::{bin, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::scratch::Scratch;
 use serde_json::json;
 
 /// Returns `u::rw- u:1000:r-- g::--- m::r-- o::---` in the kernel's format: user 1000 may read, the owning group may not.
-fn list() -> Vec<u8> {
-    const NOBODY: u32 = u32::MAX;
+fn acl() -> Vec<u8> {
+    const NO_ID: u32 = u32::MAX;
     let mut bytes = 2_u32.to_le_bytes().to_vec();
-    for (tag, rights, id) in [(1_u16, 6_u16, NOBODY), (2, 4, 1000), (4, 0, NOBODY), (16, 4, NOBODY), (32, 0, NOBODY)] {
+    for (tag, permissions, id) in [(1_u16, 6_u16, NO_ID), (2, 4, 1000), (4, 0, NO_ID), (16, 4, NO_ID), (32, 0, NO_ID)] {
         bytes.extend(tag.to_le_bytes());
-        bytes.extend(rights.to_le_bytes());
+        bytes.extend(permissions.to_le_bytes());
         bytes.extend(id.to_le_bytes());
     }
     bytes
@@ -36,14 +36,14 @@ fn layers() -> Result<Vec<Layer>> {
         file("app/root", "root's\n"),
         file("app/private", "the user's\n").owner(1000, 50).mode(0o600),
         file("app/last", "the last one's\n").owner(65535, 65535),
-        file("app/key", "secret\n").owner(0, 50).mode(0o640).pax("SCHILY.xattr.system.posix_acl_access", list()),
+        file("app/key", "secret\n").owner(0, 50).mode(0o640).pax("SCHILY.xattr.system.posix_acl_access", acl()),
         dir("app/home").owner(1000, 1000),
     ];
     Ok(vec![Layer::new(&tar(&system))?, Layer::new(&tar(&files))?])
 }
 
 /// Prints the owners, and what each user can read and write.
-const LOOK: &str = r#"cd /app; stat -c '%n %u %g %a' . *
+const SCRIPT: &str = r#"cd /app; stat -c '%n %u %g %a' . *
 for user in root listed other; do echo "$user:"; su $user -c '
     for name in root private key; do cat $name 2>/dev/null || echo "may not read $name"; done
     for name in . home; do { echo x > $name/new; } 2>/dev/null && stat -c "%n %u %g" $name/new || echo "may not write to $name"; done
@@ -51,7 +51,7 @@ for user in root listed other; do echo "$user:"; su $user -c '
 done; echo over"#;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn containers_find_the_owners_that_containerds_own_overlayfs_shows() -> Result<()> {
+async fn owners_and_acls_match_overlayfs() -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());
     }
@@ -60,37 +60,37 @@ async fn containers_find_the_owners_that_containerds_own_overlayfs_shows() -> Re
     let client = image::client(&registry.host)?;
     image::push(&client, "owners", "oci", &layers()?, json!({"Env": ["PATH=/bin"]})).await?;
     let name = |tag: &str| format!("{}/owners:{tag}", registry.host);
-    let mut convert = Command::new(shoal("nydusify")?);
+    let mut convert = Command::new(bin("nydusify")?);
     convert.args(["convert", "--source", &name("oci"), "--target", &name("nydus"), "--work-dir"]);
     run(convert.arg(scratch.path().join("work")))?;
-    let stack = Stack::start(&scratch.dir("stack")?, &registry.host, "nydus", named().pop())?;
+    let stack = Stack::start(&scratch.dir("stack")?, &registry.host, "nydus", custom_binaries().pop())?;
     let cri = stack.cri().await?;
     for tag in ["oci", "nydus"] {
         cri.pull(&name(tag)).await?;
     }
 
-    let said = |snapshotter: &str, tag: &str, flags: &[&str]| -> Result<String> {
+    let output = |snapshotter: &str, tag: &str, flags: &[&str]| -> Result<String> {
         // Retry, because `ctr` sometimes loses the output of a short-lived container.
-        for turn in 0..5 {
-            let container = format!("{snapshotter}-{tag}-{}-{turn}-{}", flags.len(), std::process::id());
+        for attempt in 0..5 {
+            let container = format!("{snapshotter}-{tag}-{}-{attempt}-{}", flags.len(), std::process::id());
             let mut command = stack.ctr();
             command.args(["run", "--rm", "--snapshotter", snapshotter]).args(flags);
-            command.args([&name(tag), &container, "/bin/sh", "-c", LOOK]);
-            let said = run(&mut command).with_context(|| stack.log())?;
-            if said.ends_with("over\n") {
-                return Ok(said);
+            command.args([&name(tag), &container, "/bin/sh", "-c", SCRIPT]);
+            let output = run(&mut command).with_context(|| stack.log())?;
+            if output.ends_with("over\n") {
+                return Ok(output);
             }
         }
         bail!("nothing came from the container")
     };
-    let right = said("overlayfs", "oci", &[])?;
-    ensure!(right.contains("\nlisted:\nroot's\nthe user's\nsecret\n"), "lists have no effect:\n{right}");
+    let expected = output("overlayfs", "oci", &[])?;
+    ensure!(expected.contains("\nlisted:\nroot's\nthe user's\nsecret\n"), "lists have no effect:\n{expected}");
     // A user namespace must make no difference.
     let mapped = ["--remap-labels", "--uidmap", "0:100000:65536", "--gidmap", "0:200000:65536"];
     for flags in [&[][..], &mapped] {
         for tag in ["oci", "nydus"] {
-            let shown = said("nydus", tag, flags)?;
-            ensure!(shown == right, "{tag}, {flags:?}:\n{shown}\nand on overlayfs:\n{right}");
+            let shown = output("nydus", tag, flags)?;
+            ensure!(shown == expected, "{tag}, {flags:?}:\n{shown}\nand on overlayfs:\n{expected}");
         }
     }
     Ok(())

@@ -7,9 +7,9 @@ use std::process::Command;
 use anyhow::{Context, Result, bail, ensure};
 use nydus_tests::image::{self, Layer};
 use nydus_tests::needs::{CONTAINERD, Need, met, program};
-use nydus_tests::node::containerd::named;
+use nydus_tests::node::containerd::custom_binaries;
 use nydus_tests::node::stack::Stack;
-use nydus_tests::process::{run, shoal};
+use nydus_tests::process::{bin, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::scratch::Scratch;
 use serde_json::json;
@@ -72,7 +72,7 @@ fn layer(root: &Path) -> Result<Layer> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn programs_print_on_a_cold_lazy_image_what_they_print_on_overlayfs() -> Result<()> {
+async fn program_output_matches_overlayfs() -> Result<()> {
     if !met(CONTAINERD) || !met(&PROGRAMS.map(Need::Program)) {
         return Ok(());
     }
@@ -81,18 +81,18 @@ async fn programs_print_on_a_cold_lazy_image_what_they_print_on_overlayfs() -> R
     let layers = [layer(&scratch.dir("root")?)?];
     image::push(&image::client(&registry.host)?, "programs", "oci", &layers, json!({"Env": ["PATH=/bin"]})).await?;
     let name = |tag: &str| format!("{}/programs:{tag}", registry.host);
-    let mut convert = Command::new(shoal("nydusify")?);
+    let mut convert = Command::new(bin("nydusify")?);
     convert.args(["convert", "--source", &name("oci"), "--target", &name("nydus"), "--compressor", "lz4_block"]);
     run(convert.arg("--work-dir").arg(scratch.path().join("work")))?;
 
-    let printed = async |snapshotter: &'static str, tag: &str, ways: &[&[&str]]| -> Result<Vec<String>> {
-        let stack = Stack::start(&scratch.dir(snapshotter)?, &registry.host, snapshotter, named().pop())?;
+    let printed = async |snapshotter: &'static str, tag: &str, flag_sets: &[&[&str]]| -> Result<Vec<String>> {
+        let stack = Stack::start(&scratch.dir(snapshotter)?, &registry.host, snapshotter, custom_binaries().pop())?;
         stack.cri().await?.pull(&name(tag)).await?;
         // Use a file, because `ctr` sometimes truncates a container's output.
         let report = scratch.dir("report")?.join("printed");
         let bind = |from: &Path, to: &str| format!("type=bind,src={},dst={to},options=rbind:rw", from.display());
         let mut all = Vec::new();
-        for flags in ways {
+        for flags in flag_sets {
             std::fs::write(&report, "")?;
             std::fs::set_permissions(&report, std::os::unix::fs::PermissionsExt::from_mode(0o666))?;
             let mut command = stack.containerd.ctr();
@@ -115,12 +115,12 @@ async fn programs_print_on_a_cold_lazy_image_what_they_print_on_overlayfs() -> R
         }
         Ok(all)
     };
-    let right = printed("overlayfs", "oci", &[&[]]).await?.concat();
-    ensure!(right.ends_with("over\n"), "{right}");
+    let expected = printed("overlayfs", "oci", &[&[]]).await?.concat();
+    ensure!(expected.ends_with("over\n"), "{expected}");
     let mapped = ["--remap-labels", "--uidmap", "0:100000:65536", "--gidmap", "0:200000:65536"];
-    for (way, lazy) in printed("nydus", "nydus", &[&[], &mapped]).await?.iter().enumerate() {
-        if let Some((lazy, right)) = lazy.lines().zip(right.lines()).find(|(lazy, right)| lazy != right) {
-            bail!("container {way} printed\n  {lazy}\nand on overlayfs\n  {right}");
+    for (index, lazy) in printed("nydus", "nydus", &[&[], &mapped]).await?.iter().enumerate() {
+        if let Some((lazy, expected)) = lazy.lines().zip(expected.lines()).find(|(lazy, expected)| lazy != expected) {
+            bail!("container {index} printed\n  {lazy}\nand on overlayfs\n  {expected}");
         }
     }
     Ok(())

@@ -13,12 +13,12 @@ use nydus_rafs::Algorithm;
 use nydus_tests::image::converted::Converted;
 use nydus_tests::image::{self, Layer, estargz, smoke};
 use nydus_tests::needs::{CONTAINERD, met};
-use nydus_tests::node::containerd::named;
+use nydus_tests::node::containerd::custom_binaries;
 use nydus_tests::node::cri::Cri;
 use nydus_tests::node::{Node, Setup, stack};
-use nydus_tests::process::{READY, run, shoal};
+use nydus_tests::process::{READY_TIMEOUT, bin, run};
 use nydus_tests::registry::Registry;
-use nydus_tests::registry::basic_auth::{Fault, Guard, USER};
+use nydus_tests::registry::basic_auth::{BasicAuthProxy, Fault, USER};
 use nydus_tests::scratch::Scratch;
 use serde_json::{Value, json};
 
@@ -46,13 +46,13 @@ fn tars() -> Result<Vec<Vec<u8>>> {
     Ok(tars)
 }
 
-struct Bed {
+struct Fixture {
     client: Client,
     registry: Registry,
     scratch: Scratch,
 }
 
-impl Bed {
+impl Fixture {
     fn new(purpose: &str) -> Result<Self> {
         let scratch = Scratch::new(purpose)?;
         let registry = Registry::start(&scratch.dir("registry")?)?;
@@ -66,15 +66,15 @@ impl Bed {
 
     /// Creates the fixture with the nydus image `app:1`.
     async fn with_image(purpose: &str) -> Result<Self> {
-        let bed = Self::new(purpose)?;
-        bed.push("app", "oci", &tars()?.iter().map(|tar| Layer::stored(tar)).collect::<Result<Vec<_>>>()?).await?;
-        bed.nydusify("convert", "app:oci", "app:1", &[])?;
-        Ok(bed)
+        let fixture = Self::new(purpose)?;
+        fixture.push("app", "oci", &tars()?.iter().map(|tar| Layer::stored(tar)).collect::<Result<Vec<_>>>()?).await?;
+        fixture.nydusify("convert", "app:oci", "app:1", &[])?;
+        Ok(fixture)
     }
 
     fn nydusify(&self, verb: &str, source: &str, target: &str, more: &[&str]) -> Result<()> {
         let [source, target] = [source, target].map(|name| format!("{}/{name}", self.registry.host));
-        let mut command = Command::new(shoal("nydusify")?);
+        let mut command = Command::new(bin("nydusify")?);
         command.args([verb, "--source", &source, "--target", &target]).args(more);
         run(command.arg("--work-dir").arg(self.scratch.path().join("work"))).map(drop)
     }
@@ -96,18 +96,18 @@ impl Bed {
         ctr(node, &["leases", "rm", "--sync", ctr(node, &["leases", "create"])?.trim()]).map(drop)
     }
 
-    async fn guard(&self, password: Option<&str>) -> Result<Guard> {
-        Guard::start(&self.registry.host, password).await
+    async fn proxy(&self, password: Option<&str>) -> Result<BasicAuthProxy> {
+        BasicAuthProxy::start(&self.registry.host, password).await
     }
 
     /// A node without a mirror, whose Docker configuration is in `docker`.
-    fn setup(&self, registry: &Guard) -> Result<Setup> {
+    fn setup(&self, registry: &BasicAuthProxy) -> Result<Setup> {
         let environment = vec![("DOCKER_CONFIG".to_owned(), self.scratch.dir("docker")?.display().to_string())];
-        Ok(Setup { direct: true, environment, containerd: named().pop(), ..Setup::new(&registry.host, "") })
+        Ok(Setup { direct: true, environment, containerd: custom_binaries().pop(), ..Setup::new(&registry.host, "") })
     }
 
     /// Starts a node whose containerd also pulls from `other` over plain HTTP.
-    fn node(&self, setup: &Setup, other: &Guard) -> Result<Node> {
+    fn node(&self, setup: &Setup, other: &BasicAuthProxy) -> Result<Node> {
         let node = Node::start(&self.scratch.dir("n")?, setup)?;
         let hosts = node.containerd.dir.join("certs.d").join(&other.host);
         fs::create_dir_all(&hosts)?;
@@ -116,7 +116,7 @@ impl Bed {
     }
 }
 
-fn name(registry: &Guard, image: &str) -> String {
+fn name(registry: &BasicAuthProxy, image: &str) -> String {
     format!("{}/{image}", registry.host)
 }
 
@@ -156,7 +156,7 @@ impl Container {
     }
 
     /// Reads a cold file, which has to come from `source`.
-    fn read_from(&self, node: &Node, number: usize, source: &Guard) -> Result<()> {
+    fn read_from(&self, node: &Node, number: usize, source: &BasicAuthProxy) -> Result<()> {
         let before = source.blobs();
         self.read(node, number)?;
         ensure!(source.blobs() > before, "file {number} did not come from {}", source.host);
@@ -165,14 +165,14 @@ impl Container {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_running_container_reads_from_either_registry_with_that_registrys_secret() -> Result<()> {
+async fn reads_fail_over_with_separate_secrets() -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());
     }
-    let bed = Bed::with_image("names").await?;
+    let fixture = Fixture::with_image("names").await?;
     let (first, second, tagged) =
-        (bed.guard(Some("one")).await?, bed.guard(Some("two")).await?, bed.guard(None).await?);
-    let mut node = bed.node(&Setup { image_service: true, ..bed.setup(&first)? }, &second)?;
+        (fixture.proxy(Some("one")).await?, fixture.proxy(Some("two")).await?, fixture.proxy(None).await?);
+    let mut node = fixture.node(&Setup { image_service: true, ..fixture.setup(&first)? }, &second)?;
     let kubelet = cri(&node, node.dir.join("snap.sock")).await?;
     kubelet.pull_as(&name(&first, "app:1"), USER, "one").await?;
     let container = Container::start(&node, &name(&first, "app:1"), "names")?;
@@ -219,14 +219,14 @@ async fn a_running_container_reads_from_either_registry_with_that_registrys_secr
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_name_in_another_namespace_is_read_through_the_mirror_without_the_templates_account() -> Result<()> {
+async fn other_namespace_source_omits_template_credentials() -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());
     }
-    let bed = Bed::with_image("namespaces").await?;
-    bed.nydusify("copy", "app:1", "production:1", &[])?;
-    let (first, second) = (bed.guard(Some("one")).await?, bed.guard(Some("two")).await?);
-    let mut node = bed.node(&Setup { dedicated: true, direct: false, ..bed.setup(&second)? }, &first)?;
+    let fixture = Fixture::with_image("namespaces").await?;
+    fixture.nydusify("copy", "app:1", "production:1", &[])?;
+    let (first, second) = (fixture.proxy(Some("one")).await?, fixture.proxy(Some("two")).await?);
+    let mut node = fixture.node(&Setup { dedicated: true, direct: false, ..fixture.setup(&second)? }, &first)?;
     let path = node.dir.join("nydusd-config.json");
     let mut template: Value = serde_json::from_slice(&fs::read(&path)?)?;
     template["device"]["backend"]["config"]["host"] = json!(first.host);
@@ -244,12 +244,12 @@ async fn a_name_in_another_namespace_is_read_through_the_mirror_without_the_temp
     let mut fetch = node.containerd.ctr();
     fetch.args(["-n", "other", "content", "fetch", "--plain-http", "--user"]);
     run(fetch.arg(format!("{USER}:two")).arg(name(&second, "production:1")))?;
-    bed.drop_blobs(&node, "other").await?;
+    fixture.drop_blobs(&node, "other").await?;
     first.fail(Some(Fault::Status(404)));
     ensure!(container.read(&node, 1).is_err(), "a private repository was read without its credential");
 
     let login = json!({"auths": {&second.host: {"auth": second.auth()}}});
-    fs::write(bed.scratch.path().join("docker/config.json"), login.to_string())?;
+    fs::write(fixture.scratch.path().join("docker/config.json"), login.to_string())?;
     container.read_from(&node, 1, &second)?;
     ensure!(node.mirror_metric("nydus_p2p_source_bytes_total", "registry")? > 0, "the mirror was bypassed");
     ensure!(first.foreign().is_empty() && second.foreign().is_empty(), "a secret went to the other registry");
@@ -257,18 +257,18 @@ async fn a_name_in_another_namespace_is_read_through_the_mirror_without_the_temp
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn shared_estargz_layers_are_read_from_every_repository_that_has_them() -> Result<()> {
+async fn shared_estargz_layers_use_every_repository() -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());
     }
-    let bed = Bed::new("shared-layers")?;
+    let fixture = Fixture::new("shared-layers")?;
     let tars = tars()?;
     let lazy = tars[..4].iter().map(|tar| estargz::layer(tar, 1 << 20)).collect::<Result<Vec<_>>>()?;
-    bed.push("base", "1", &lazy).await?;
+    fixture.push("base", "1", &lazy).await?;
     // All its lazy layers have the labels of the first pull.
-    bed.push("derived", "1", &[&lazy[..3], &[Layer::new(&tars[4])?]].concat()).await?;
-    let (first, second) = (bed.guard(None).await?, bed.guard(None).await?);
-    let node = bed.node(&bed.setup(&first)?, &second)?;
+    fixture.push("derived", "1", &[&lazy[..3], &[Layer::new(&tars[4])?]].concat()).await?;
+    let (first, second) = (fixture.proxy(None).await?, fixture.proxy(None).await?);
+    let node = fixture.node(&fixture.setup(&first)?, &second)?;
     let cri = cri(&node, node.containerd.socket.clone()).await?;
     cri.pull(&name(&first, "base:1")).await?;
     cri.pull(&name(&second, "derived:1")).await?;
@@ -285,34 +285,34 @@ async fn shared_estargz_layers_are_read_from_every_repository_that_has_them() ->
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn kubelets_secret_outlives_the_snapshotter_before_the_first_container() -> Result<()> {
+async fn kubelet_secret_survives_restart_before_mount() -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());
     }
-    let bed = Bed::new("unmounted")?;
+    let fixture = Fixture::new("unmounted")?;
     let lazy = tars()?[..2].iter().map(|tar| estargz::layer(tar, 1 << 20)).collect::<Result<Vec<_>>>()?;
-    bed.push("app", "1", &lazy).await?;
-    let private = bed.guard(Some("one")).await?;
-    let setup = Setup { image_service: true, ..bed.setup(&private)? };
-    let mut node = bed.node(&setup, &bed.guard(None).await?)?;
+    fixture.push("app", "1", &lazy).await?;
+    let private = fixture.proxy(Some("one")).await?;
+    let setup = Setup { image_service: true, ..fixture.setup(&private)? };
+    let mut node = fixture.node(&setup, &fixture.proxy(None).await?)?;
     cri(&node, node.dir.join("snap.sock")).await?.pull_as(&name(&private, "app:1"), USER, "one").await?;
     let log = node.dir.join("snapshotter.log");
     node.snapshotter
-        .wait_until(READY, || fs::read_to_string(&log).is_ok_and(|log| log.contains("sources recorded")))?;
+        .wait_until(READY_TIMEOUT, || fs::read_to_string(&log).is_ok_and(|log| log.contains("sources recorded")))?;
     reconfigure(&mut node)?;
     Container::start(&node, &name(&private, "app:1"), "unmounted")?.read_from(&node, 0, &private)
 }
 
 /// Imports `app:1` as `image`, without its data blobs unless it is to be `whole`, and unpacks it as the transfer service of
 /// containerd 1.7 and newer does: with the annotations of the layers, and without the image's name.
-async fn load(bed: &Bed, node: &Node, image: &str, whole: bool) -> Result<()> {
-    ctr(node, &["images", "import", "--no-unpack", &bed.archive()?])?;
-    ctr(node, &["images", "tag", &format!("{}/app:1", bed.registry.host), image])?;
-    ctr(node, &["images", "rm", &format!("{}/app:1", bed.registry.host)])?;
+async fn load(fixture: &Fixture, node: &Node, image: &str, whole: bool) -> Result<()> {
+    ctr(node, &["images", "import", "--no-unpack", &fixture.archive()?])?;
+    ctr(node, &["images", "tag", &format!("{}/app:1", fixture.registry.host), image])?;
+    ctr(node, &["images", "rm", &format!("{}/app:1", fixture.registry.host)])?;
     if !whole {
-        bed.drop_blobs(node, "k8s.io").await?;
+        fixture.drop_blobs(node, "k8s.io").await?;
     }
-    let converted = Converted::pull(&bed.client, "app", "1", &bed.scratch.dir("converted")?).await?;
+    let converted = Converted::pull(&fixture.client, "app", "1", &fixture.scratch.dir("converted")?).await?;
     let digest = converted.manifest["config"]["digest"].as_str().context("a digest")?;
     let config: Value = serde_json::from_str(&ctr(node, &["content", "get", digest])?)?;
     let diff_ids: Vec<String> = serde_json::from_value(config["rootfs"]["diff_ids"].clone())?;
@@ -355,13 +355,13 @@ async fn load(bed: &Bed, node: &Node, image: &str, whole: bool) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_loaded_image_runs_from_the_content_store_and_outlives_its_name() -> Result<()> {
+async fn loaded_image_runs_from_content_store() -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());
     }
-    let bed = Bed::with_image("loaded").await?;
-    let registry = bed.guard(None).await?;
-    let (mut node, image) = (bed.node(&bed.setup(&registry)?, &registry)?, name(&registry, "app:1"));
+    let fixture = Fixture::with_image("loaded").await?;
+    let registry = fixture.proxy(None).await?;
+    let (mut node, image) = (fixture.node(&fixture.setup(&registry)?, &registry)?, name(&registry, "app:1"));
     // With renamed sockets, only a probe can tell which one serves the API.
     let config = node.containerd.dir.join("config.toml");
     fs::write(&config, fs::read_to_string(&config)?.replace("c.sock.ttrpc", "shims.sock"))?;
@@ -370,7 +370,7 @@ async fn a_loaded_image_runs_from_the_content_store_and_outlives_its_name() -> R
     fs::remove_file(node.dir.join("snap/metadata.redb"))?;
     node.restart_snapshotter()?;
     node.containerd.restart()?;
-    load(&bed, &node, &image, true).await?;
+    load(&fixture, &node, &image, true).await?;
     let container = Container::start(&node, &image, "loaded")?;
     container.read(&node, 0)?;
 
@@ -384,14 +384,14 @@ async fn a_loaded_image_runs_from_the_content_store_and_outlives_its_name() -> R
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_loaded_image_without_its_blobs_is_refused_until_it_is_pulled() -> Result<()> {
+async fn loaded_image_without_blobs_needs_pull() -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());
     }
-    let bed = Bed::with_image("hollow").await?;
-    let registry = bed.guard(None).await?;
-    let (node, image) = (bed.node(&bed.setup(&registry)?, &registry)?, name(&registry, "app:1"));
-    load(&bed, &node, &image, false).await?;
+    let fixture = Fixture::with_image("hollow").await?;
+    let registry = fixture.proxy(None).await?;
+    let (node, image) = (fixture.node(&fixture.setup(&registry)?, &registry)?, name(&registry, "app:1"));
+    load(&fixture, &node, &image, false).await?;
     let refusal = format!("{:#}", Container::start(&node, &image, "refused").err().context("it runs without blobs")?);
     ensure!(refusal.contains("content store lacks") && refusal.contains("remove the image"), "{refusal}");
 
@@ -400,16 +400,16 @@ async fn a_loaded_image_without_its_blobs_is_refused_until_it_is_pulled() -> Res
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_import_without_annotations_is_refused_with_advice_that_works() -> Result<()> {
+async fn unannotated_import_fails_with_working_advice() -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());
     }
-    let bed = Bed::with_image("bare").await?;
-    let registry = bed.guard(None).await?;
-    let (node, image) = (bed.node(&bed.setup(&registry)?, &registry)?, name(&registry, "app:1"));
-    ctr(&node, &["images", "import", "--no-unpack", &bed.archive()?])?;
+    let fixture = Fixture::with_image("bare").await?;
+    let registry = fixture.proxy(None).await?;
+    let (node, image) = (fixture.node(&fixture.setup(&registry)?, &registry)?, name(&registry, "app:1"));
+    ctr(&node, &["images", "import", "--no-unpack", &fixture.archive()?])?;
     // `ctr run` unpacks by itself, in every version.
-    let imported = format!("{}/app:1", bed.registry.host);
+    let imported = format!("{}/app:1", fixture.registry.host);
     let refusal = format!("{:#}", Container::start(&node, &imported, "bare").err().context("it runs")?);
     ensure!(refusal.contains("without the annotations") && refusal.contains("pull it"), "{refusal}");
 
@@ -420,13 +420,13 @@ async fn an_import_without_annotations_is_refused_with_advice_that_works() -> Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_configured_socket_of_containerd_that_is_silent_holds_up_no_container() -> Result<()> {
+async fn silent_containerd_socket_blocks_no_container() -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());
     }
-    let bed = Bed::with_image("address").await?;
-    let (first, second) = (bed.guard(None).await?, bed.guard(None).await?);
-    let mut node = bed.node(&bed.setup(&first)?, &second)?;
+    let fixture = Fixture::with_image("address").await?;
+    let (first, second) = (fixture.proxy(None).await?, fixture.proxy(None).await?);
+    let mut node = fixture.node(&fixture.setup(&first)?, &second)?;
     let (socket, config) = (node.dir.join("link.sock"), node.dir.join("snapshotter.toml"));
     let silent = std::os::unix::net::UnixListener::bind(&socket)?;
     fs::write(&config, format!("{}\n[containerd]\naddress = {socket:?}\n", fs::read_to_string(&config)?))?;
@@ -444,7 +444,7 @@ async fn a_configured_socket_of_containerd_that_is_silent_holds_up_no_container(
     std::os::unix::fs::symlink(&node.containerd.socket, &socket)?;
     let log = node.dir.join("snapshotter.log");
     node.snapshotter
-        .wait_until(READY, || fs::read_to_string(&log).is_ok_and(|log| log.contains("sources recorded")))?;
+        .wait_until(READY_TIMEOUT, || fs::read_to_string(&log).is_ok_and(|log| log.contains("sources recorded")))?;
     first.fail(Some(Fault::Status(404)));
     container.read_from(&node, 1, &second)
 }

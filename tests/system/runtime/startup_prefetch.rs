@@ -13,37 +13,40 @@ use nydus_tests::image::{self, Layer};
 use nydus_tests::needs::{Need, met};
 use nydus_tests::node::cache::has_profile;
 use nydus_tests::node::fuse::Mounted;
-use nydus_tests::process::{READY, run, shoal};
+use nydus_tests::process::{READY_TIMEOUT, bin, run};
 use nydus_tests::registry::Registry;
-use nydus_tests::registry::throttling_proxy::{Gate, Pace};
+use nydus_tests::registry::throttling_proxy::{LinkSpeed, ThrottlingProxy};
 use nydus_tests::scratch::Scratch;
 use serde_json::{Value, json};
 
 const NEEDS: &[Need] = &[Need::Root, Need::Fuse, Need::Program("docker-registry"), Need::Program("cc")];
 
 /// A registry with `app:nydus`, whose prefetch table names `/table`.
-struct Bed {
-    gate: Gate,
+struct Fixture {
+    throttle: ThrottlingProxy,
     registry: Registry,
     scratch: Scratch,
 }
 
-impl Bed {
+impl Fixture {
     /// Each entry gets a separate layer, so that none is fetched as the neighbor of another.
     async fn new(scratch: Scratch, entries: Vec<Entry>) -> Result<Self> {
         let registry = Registry::start(&scratch.dir("registry")?)?;
         let layers: Vec<Layer> =
             entries.into_iter().map(|entry| Layer::stored(&rawtar::tar(&[entry]))).collect::<Result<_>>()?;
         image::push(&image::client(&registry.host)?, "app", "oci", &layers, json!({})).await?;
-        let gate = Gate::open(&registry.host, Pace { round_trip: Duration::from_millis(100), ..Pace::default() })?;
-        let bed = Self { gate, registry, scratch };
-        run(bed.nydusify("convert", "oci", "nydus")?.args(["--prefetch-dir", "/table"]))?;
-        Ok(bed)
+        let throttle = ThrottlingProxy::open(
+            &registry.host,
+            LinkSpeed { round_trip: Duration::from_millis(100), ..LinkSpeed::default() },
+        )?;
+        let fixture = Self { throttle, registry, scratch };
+        run(fixture.nydusify("convert", "oci", "nydus")?.args(["--prefetch-dir", "/table"]))?;
+        Ok(fixture)
     }
 
     fn nydusify(&self, verb: &str, source: &str, target: &str) -> Result<Command> {
         let [source, target] = [source, target].map(|tag| format!("{}/app:{tag}", self.registry.host));
-        let mut command = Command::new(shoal("nydusify")?);
+        let mut command = Command::new(bin("nydusify")?);
         command.args([verb, "--source", &source, "--target", &target, "--work-dir"]).arg(self.scratch.dir(verb)?);
         Ok(command)
     }
@@ -55,7 +58,7 @@ impl Bed {
         let cache = Cache { dir: dir.join("cache"), bootstrap: Bootstrap::open(std::fs::read(&image.bootstrap)?)? };
         config["mode"] = json!("direct");
         config["device"] = json!({
-            "backend": {"type": "registry", "config": {"scheme": "http", "host": self.gate.host, "repo": "app"}},
+            "backend": {"type": "registry", "config": {"scheme": "http", "host": self.throttle.host, "repo": "app"}},
             "cache": {"type": "blobcache", "config": {"work_dir": cache.dir}},
         });
         Ok((Mounted::start(&image.bootstrap, &config, &dir)?, cache))
@@ -82,10 +85,10 @@ impl Cache {
     }
 
     /// Reads the first byte of a file, and waits until the `expected` files are cached.
-    fn gets(&self, mounted: &mut Mounted, read: &str, expected: &[&str]) -> Result<()> {
+    fn expect_prefetch(&self, mounted: &mut Mounted, read: &str, expected: &[&str]) -> Result<()> {
         ensure!(!expected.iter().any(|path| self.has(path)), "one of {expected:?} was fetched before {read}");
         std::fs::File::open(mounted.path.join(read))?.read_exact_at(&mut [0], 0)?;
-        let waited = mounted.process.wait_until(READY, || expected.iter().all(|path| self.has(path)));
+        let waited = mounted.process.wait_until(READY_TIMEOUT, || expected.iter().all(|path| self.has(path)));
         waited.with_context(|| format!("waiting for {expected:?} after {read}"))
     }
 }
@@ -95,7 +98,7 @@ fn texts(paths: &[&str]) -> Vec<Entry> {
 }
 
 #[tokio::test]
-async fn a_program_brings_its_libraries_and_theirs() -> Result<()> {
+async fn program_prefetches_libraries_transitively() -> Result<()> {
     if !met(NEEDS) {
         return Ok(());
     }
@@ -115,18 +118,18 @@ async fn a_program_brings_its_libraries_and_theirs() -> Result<()> {
         file("bin/data", noise(3, 5 << 20)).mode(0o755),
         file("bin/cut", &link("cut", &["libb.so"])?[..200]).mode(0o755),
     ]);
-    let bed = Bed::new(scratch, entries).await?;
+    let fixture = Fixture::new(scratch, entries).await?;
     let mut off = Vec::new();
     for (key, value) in [("amplify_io", json!(0)), ("startup_prefetch", json!(false))] {
-        let (mut mounted, cache) = bed.mount("nydus", key, json!({key: value})).await?;
-        cache.gets(&mut mounted, "bin/app", &[])?;
+        let (mut mounted, cache) = fixture.mount("nydus", key, json!({key: value})).await?;
+        cache.expect_prefetch(&mut mounted, "bin/app", &[])?;
         off.push((key, mounted, cache));
     }
-    let (mut mounted, cache) = bed.mount("nydus", "on", json!({})).await?;
-    cache.gets(&mut mounted, "bin/data", &[])?;
-    cache.gets(&mut mounted, "bin/cut", &[])?;
-    cache.gets(&mut mounted, "etc/passwd", &["lib/libc.so.6"])?;
-    cache.gets(&mut mounted, "bin/app", &["bin/app", "opt/lib/liba.so.1.2", "opt/lib/libb.so"])?;
+    let (mut mounted, cache) = fixture.mount("nydus", "on", json!({})).await?;
+    cache.expect_prefetch(&mut mounted, "bin/data", &[])?;
+    cache.expect_prefetch(&mut mounted, "bin/cut", &[])?;
+    cache.expect_prefetch(&mut mounted, "etc/passwd", &["lib/libc.so.6"])?;
+    cache.expect_prefetch(&mut mounted, "bin/app", &["bin/app", "opt/lib/liba.so.1.2", "opt/lib/libb.so"])?;
     for path in ["bin/data", "lib/libunused.so", "lib/libb.so"] {
         ensure!(!cache.has(path), "{path} was fetched");
     }
@@ -137,39 +140,39 @@ async fn a_program_brings_its_libraries_and_theirs() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_module_brings_its_package_and_a_second_package_brings_the_others() -> Result<()> {
+async fn module_prefetches_package_then_siblings() -> Result<()> {
     if !met(NEEDS) {
         return Ok(());
     }
     let package = ["site/a/__pycache__/one.pyc", "site/a/two.py", "site/a/deep/three.py"];
     let others = ["site/b/one.py", "site/c/one.py"];
     let unrelated = ["site/a/tests/one.py", "site/a/README", "site/a/page.js", "elsewhere/one.py"];
-    let bed = Bed::new(Scratch::new("modules")?, texts(&[&package[..], &others, &unrelated].concat())).await?;
-    let (mut mounted, cache) = bed.mount("nydus", "node", json!({})).await?;
-    cache.gets(&mut mounted, package[0], &package)?;
-    cache.gets(&mut mounted, others[0], &others)?;
+    let fixture = Fixture::new(Scratch::new("modules")?, texts(&[&package[..], &others, &unrelated].concat())).await?;
+    let (mut mounted, cache) = fixture.mount("nydus", "node", json!({})).await?;
+    cache.expect_prefetch(&mut mounted, package[0], &package)?;
+    cache.expect_prefetch(&mut mounted, others[0], &others)?;
     ensure!(!unrelated.iter().any(|path| cache.has(path)), "one of {unrelated:?} was fetched");
     Ok(())
 }
 
 #[tokio::test]
-async fn the_profile_comes_before_the_optimized_blob_the_table_and_whole_blobs() -> Result<()> {
+async fn profile_is_prefetched_first() -> Result<()> {
     if !met(NEEDS) {
         return Ok(());
     }
     let latest_first = ["rest", "table/file", "optimized", "learned"];
-    let bed = Bed::new(Scratch::new("order")?, texts(&latest_first)).await?;
-    let list = bed.scratch.path().join("list");
+    let fixture = Fixture::new(Scratch::new("order")?, texts(&latest_first)).await?;
+    let list = fixture.scratch.path().join("list");
     std::fs::write(&list, json!({"version": "v1", "files": [{"path": "/optimized", "ranges": [[0, 4]]}]}).to_string())?;
-    run(bed.nydusify("optimize", "nydus", "fast")?.arg("--prefetch-files").arg(list))?;
-    let (mut mounted, cache) = bed.mount("nydus", "first", json!({})).await?;
-    cache.gets(&mut mounted, "learned", &["learned"])?;
-    mounted.process.wait_until(READY, || has_profile(&cache.dir.join("profiles")))?;
-    std::fs::rename(cache.dir.join("profiles"), bed.scratch.dir("next/cache")?.join("profiles"))?;
+    run(fixture.nydusify("optimize", "nydus", "fast")?.arg("--prefetch-files").arg(list))?;
+    let (mut mounted, cache) = fixture.mount("nydus", "first", json!({})).await?;
+    cache.expect_prefetch(&mut mounted, "learned", &["learned"])?;
+    mounted.process.wait_until(READY_TIMEOUT, || has_profile(&cache.dir.join("profiles")))?;
+    std::fs::rename(cache.dir.join("profiles"), fixture.scratch.dir("next/cache")?.join("profiles"))?;
 
     let config = json!({"fs_prefetch": {"enable": true, "prefetch_all": true}});
-    let (mut mounted, cache) = bed.mount("fast", "next", config).await?;
-    mounted.process.wait_until(READY, || {
+    let (mut mounted, cache) = fixture.mount("fast", "next", config).await?;
+    mounted.process.wait_until(READY_TIMEOUT, || {
         // In this order, a chunk that arrives during the check cannot appear to be out of order.
         let cached = latest_first.map(|path| cache.has(path));
         assert!(cached.is_sorted(), "of {latest_first:?} are cached: {cached:?}");

@@ -7,7 +7,7 @@ mod streams;
 mod whiteouts;
 
 use nydus_tests::image::rawtar::Entry;
-use nydus_tests::registry::static_content::Tale;
+use nydus_tests::registry::static_content::StaticRepo;
 
 use super::builder::{Image, Layer};
 
@@ -19,7 +19,7 @@ pub(crate) enum Verdict {
     /// Both reject it; the text is part of `nydusify`'s error.
     Refused(&'static str),
     /// containerd rejects it, and `nydusify` accepts it.
-    Understood,
+    Tolerated,
 }
 
 #[derive(Debug, Clone)]
@@ -37,7 +37,7 @@ pub(crate) enum Source {
     /// Pushed to a real registry.
     Pushed(Image),
     /// Served without validation.
-    Told(fn(&Tale)),
+    Static(fn(&StaticRepo)),
 }
 
 fn of(name: &'static str, verdict: Verdict, image: Image) -> Case {

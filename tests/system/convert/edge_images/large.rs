@@ -10,16 +10,16 @@ use nydus_rafs::Digest;
 use nydus_tests::image;
 use nydus_tests::image::converted::Converted;
 use nydus_tests::image::oracle::Erofs;
-use nydus_tests::image::rawtar::{Entry, dir, file, gone, hardlink, symlink, unended};
+use nydus_tests::image::rawtar::{Entry, dir, file, hardlink, symlink, unterminated, whiteout};
 use nydus_tests::needs::{Need, met};
 use nydus_tests::node::fuse::Mounted;
-use nydus_tests::process::memory::most_held;
-use nydus_tests::process::shoal;
+use nydus_tests::process::bin;
+use nydus_tests::process::memory::peak_anonymous;
 use nydus_tests::registry::Registry;
 use nydus_tests::scratch::Scratch;
 use sha2::{Digest as _, Sha256};
 
-use super::Court;
+use super::Fixture;
 use super::builder::{Image, Layer, gzip};
 use super::cases::{Case, Source, Verdict};
 
@@ -34,39 +34,39 @@ fn soak() -> bool {
 fn many(entries: usize) -> Image {
     let mut lower = vec![dir("flat").mode(0o711)];
     lower.extend((0..entries / 2).map(|i| file(format!("flat/{i:07}"), i.to_string())));
-    for folder in 0..entries / 2 / 1000 {
-        lower.push(dir(format!("deep/{folder}")).owner(1, 2));
+    for group in 0..entries / 2 / 1000 {
+        lower.push(dir(format!("deep/{group}")).owner(1, 2));
         lower.extend((0..999).map(|i| {
-            let name = format!("deep/{folder}/{i}");
+            let name = format!("deep/{group}/{i}");
             match i % 10 {
                 1 => symlink(name, format!("{}", i - 1)),
-                2 => hardlink(name, format!("deep/{folder}/{}", i - 2)),
+                2 => hardlink(name, format!("deep/{group}/{}", i - 2)),
                 3 => file(name, ""),
-                4 => file(name, format!("{folder}-{i}")).pax("SCHILY.xattr.user.n", i.to_string()),
-                _ => file(name, format!("{folder}-{i}")),
+                4 => file(name, format!("{group}-{i}")).pax("SCHILY.xattr.user.n", i.to_string()),
+                _ => file(name, format!("{group}-{i}")),
             }
         }));
     }
-    let mut upper: Vec<Entry> = (0..entries / 2).step_by(7).map(|i| gone(format!("flat/.wh.{i:07}"))).collect();
-    upper.extend([dir("deep/0"), gone("deep/0/.wh..wh..opq"), gone("deep/.wh.1")]);
+    let mut upper: Vec<Entry> = (0..entries / 2).step_by(7).map(|i| whiteout(format!("flat/.wh.{i:07}"))).collect();
+    upper.extend([dir("deep/0"), whiteout("deep/0/.wh..wh..opq"), whiteout("deep/.wh.1")]);
     upper.extend((0..entries / 20).map(|i| file(format!("deep/0/{i}"), i.to_string())));
     Image::new(vec![Layer::of(&lower), Layer::of(&upper)])
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes minutes: make test-all"]
-async fn an_image_of_many_entries_is_what_containerd_makes_of_it() -> Result<()> {
-    let Some(court) = Court::open("many").await? else { return Ok(()) };
+async fn many_entries_match_containerd() -> Result<()> {
+    let Some(fixture) = Fixture::open("many").await? else { return Ok(()) };
     let entries = if soak() { 1_000_000 } else { 100_000 };
     let source = Source::Pushed(many(entries));
-    court.judge(&Case { name: "many entries", verdict: Verdict::Same, source, arguments: &[] }).await
+    fixture.check_case(&Case { name: "many entries", verdict: Verdict::Same, source, arguments: &[] }).await
 }
 
 /// The documented limit is 100 MB including the binary's pages, of which a debug build has more.
-const MOST_HELD: u64 = 88_000_000;
+const MAX_MEMORY: u64 = 88_000_000;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn converting_many_entries_takes_no_more_than_100_mb() -> Result<()> {
+async fn many_entries_convert_within_100_mb() -> Result<()> {
     if !met(&[Need::Program("docker-registry")]) {
         return Ok(());
     }
@@ -74,31 +74,31 @@ async fn converting_many_entries_takes_no_more_than_100_mb() -> Result<()> {
     let registry = Registry::start(&scratch.dir("registry")?)?;
     // The documented limit is for 200,000 entries.
     let number = if std::env::var_os("SHOAL_ALL").is_some() { 200_000 } else { 50_000 };
-    let mut entries: Vec<Entry> = (0..200).map(|folder| dir(format!("d{folder:03}"))).collect();
+    let mut entries: Vec<Entry> = (0..200).map(|group| dir(format!("d{group:03}"))).collect();
     entries.extend((0..number - 200).map(|i| file(format!("d{:03}/file-{i:06}", i % 200), i.to_string())));
     let data = scratch.path().join("registry/data");
     Image::new(vec![Layer::of(&entries)]).push(&image::client(&registry.host)?, "memory", &data).await?;
-    let mut convert = Command::new(shoal("nydusify")?);
+    let mut convert = Command::new(bin("nydusify")?);
     convert.args(["--log-level", "warn", "convert", "--source", &format!("{}/memory:oci", registry.host)]);
     convert.args(["--target", &format!("{}/memory:nydus", registry.host)]);
     convert.arg("--work-dir").arg(scratch.dir("work")?);
-    let most = tokio::task::block_in_place(|| most_held(&mut convert))?;
-    ensure!(most <= MOST_HELD, "nydusify held {most} bytes, and {MOST_HELD} are promised");
+    let peak = tokio::task::block_in_place(|| peak_anonymous(&mut convert))?;
+    ensure!(peak <= MAX_MEMORY, "nydusify held {peak} bytes, and {MAX_MEMORY} are promised");
     Ok(())
 }
 
 /// The data of a sparse file, on both sides of the limits of 32 bits and of eleven octal digits.
-const PIECES: [(u64, &[u8]); 4] =
+const EXTENTS: [(u64, &[u8]); 4] =
     [(0, b"head"), (4 * GIB - 2, b"four"), (8 * GIB - 3, b"eight!"), (8 * GIB + 70_000, b"tail")];
 
 fn sparse() -> Entry {
-    let mut body = format!("{}\n", PIECES.len());
-    for (offset, bytes) in PIECES {
+    let mut body = format!("{}\n", EXTENTS.len());
+    for (offset, bytes) in EXTENTS {
         body.push_str(&format!("{offset}\n{}\n", bytes.len()));
     }
     let mut body = body.into_bytes();
     body.resize(512, 0);
-    PIECES.iter().for_each(|(_, bytes)| body.extend(*bytes));
+    EXTENTS.iter().for_each(|(_, bytes)| body.extend(*bytes));
     file("GNUSparseFile.1/s", body)
         .pax("GNU.sparse.major", "1")
         .pax("GNU.sparse.minor", "0")
@@ -107,22 +107,22 @@ fn sparse() -> Entry {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_sparse_file_of_8_gib_has_its_bytes_where_they_belong() -> Result<()> {
-    let Some(court) = Court::open("sparse").await? else { return Ok(()) };
-    let work = court.scratch.dir("image")?;
+async fn sparse_8_gib_file_keeps_offsets() -> Result<()> {
+    let Some(fixture) = Fixture::open("sparse").await? else { return Ok(()) };
+    let work = fixture.scratch.dir("image")?;
     let layers = vec![Layer::of(&[sparse(), file("after", "1")])];
-    Image::new(layers).push(&court.client, "sparse", &court.scratch.path().join("registry/data")).await?;
-    let source = format!("{}/sparse:oci", court.registry.host);
-    let case = Case { name: "sparse", verdict: Verdict::Same, source: Source::Told(|_| ()), arguments: &[] };
-    tokio::task::block_in_place(|| court.convert(&case, &source, "sparse", &work))?;
-    let image = Converted::pull(&court.client, "sparse", "nydus", &work).await?;
+    Image::new(layers).push(&fixture.client, "sparse", &fixture.scratch.path().join("registry/data")).await?;
+    let source = format!("{}/sparse:oci", fixture.registry.host);
+    let case = Case { name: "sparse", verdict: Verdict::Same, source: Source::Static(|_| ()), arguments: &[] };
+    tokio::task::block_in_place(|| fixture.convert(&case, &source, "sparse", &work))?;
+    let image = Converted::pull(&fixture.client, "sparse", "nydus", &work).await?;
     tokio::task::block_in_place(|| {
         let erofs = Erofs::mount(&image.bootstrap, &image.devices(&work.join("devices"))?, &work.join("erofs"))?;
         let fuse = Mounted::localfs(&image.bootstrap, &image.blobs, &work)?;
         for root in [&fuse.path, &erofs.path] {
             let mut opened = std::fs::File::open(root.join("s"))?;
             ensure!(opened.metadata()?.len() == 8 * GIB + 70_004, "the size is {}", opened.metadata()?.len());
-            for (offset, bytes) in PIECES {
+            for (offset, bytes) in EXTENTS {
                 // Include the preceding byte of the hole, if there is one.
                 let from = offset.saturating_sub(1);
                 let mut want = if offset == 0 { Vec::new() } else { vec![0] };
@@ -142,7 +142,7 @@ async fn a_sparse_file_of_8_gib_has_its_bytes_where_they_belong() -> Result<()> 
 fn full() -> Layer {
     let mut hash = Sha256::new();
     let mut stored = Vec::new();
-    let header = unended(&[file("full", "").size(8 * GIB - 1), Entry::new(b'0', "end")]);
+    let header = unterminated(&[file("full", "").size(8 * GIB - 1), Entry::new(b'0', "end")]);
     // The body ends one byte before a block boundary, where the next header follows.
     let (before, after) = header.split_at(512);
     hash.update(before);
@@ -169,12 +169,12 @@ fn full() -> Layer {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes minutes: make test-all"]
-async fn a_full_file_of_8_gib_is_what_containerd_makes_of_it() -> Result<()> {
+async fn full_8_gib_file_matches_containerd() -> Result<()> {
     if !soak() {
         // The sparse file above covers the same size.
         return Ok(());
     }
-    let Some(court) = Court::open("full").await? else { return Ok(()) };
+    let Some(fixture) = Fixture::open("full").await? else { return Ok(()) };
     let source = Source::Pushed(Image::new(vec![full()]));
-    court.judge(&Case { name: "full", verdict: Verdict::Same, source, arguments: &[] }).await
+    fixture.check_case(&Case { name: "full", verdict: Verdict::Same, source, arguments: &[] }).await
 }

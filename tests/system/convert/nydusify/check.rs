@@ -6,22 +6,22 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use nydus_tests::image::{self, smoke};
 use nydus_tests::needs::met;
-use nydus_tests::process::{Process, READY, shoal};
+use nydus_tests::process::{Process, READY_TIMEOUT, bin};
 use nydus_tests::scratch::mounts_below;
 use serde_json::{Value, json};
 
-use super::{Bed, NEEDS};
+use super::{Fixture, NEEDS};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_check_tells_an_image_from_one_that_is_not_its_source() -> Result<()> {
+async fn check_detects_mismatches() -> Result<()> {
     if !met(NEEDS) {
         return Ok(());
     }
-    let bed = Bed::new("check").await?;
+    let fixture = Fixture::new("check").await?;
     for (name, arguments) in [("six", &[][..]), ("five", &["--fs-version", "5"]), ("original", &["--oci-ref"])] {
-        bed.convert(name, arguments)?;
-        bed.check(name, None).with_context(|| name.to_owned())?;
-        bed.check(name, Some("app:1")).with_context(|| name.to_owned())?;
+        fixture.convert(name, arguments)?;
+        fixture.check(name, None).with_context(|| name.to_owned())?;
+        fixture.check(name, Some("app:1")).with_context(|| name.to_owned())?;
     }
     for left in [
         "source/oci_manifest.json",
@@ -30,18 +30,18 @@ async fn a_check_tells_an_image_from_one_that_is_not_its_source() -> Result<()> 
         "target/nydus_config.json",
         "target/nydus_bootstrap/image/image.boot",
     ] {
-        ensure!(bed.scratch.path().join("output").join(left).is_file(), "{left} is not left in the work directory");
+        ensure!(fixture.scratch.path().join("output").join(left).is_file(), "{left} is not left in the work directory");
     }
-    let at = bed.scratch.path().join("image-fs");
-    let mut mount = Command::new(shoal("nydusify")?);
-    mount.args(["mount", "--target", &format!("{}/six:nydus", bed.registry.host), "--mount-path"]).arg(&at);
-    mount.arg("--work-dir").arg(bed.scratch.path().join("mount"));
-    let mut mounted = Process::start("nydusify", mount, &bed.scratch.path().join("mount.log"))?;
-    mounted.wait_until(READY, || at.join("data/random").exists())?;
+    let at = fixture.scratch.path().join("image-fs");
+    let mut mount = Command::new(bin("nydusify")?);
+    mount.args(["mount", "--target", &format!("{}/six:nydus", fixture.registry.host), "--mount-path"]).arg(&at);
+    mount.arg("--work-dir").arg(fixture.scratch.path().join("mount"));
+    let mut mounted = Process::start("nydusify", mount, &fixture.scratch.path().join("mount.log"))?;
+    mounted.wait_until(READY_TIMEOUT, || at.join("data/random").exists())?;
     ensure!(std::fs::read(at.join("data/random"))? == smoke::random(), "the mount shows another file");
     mounted.stop(Duration::from_secs(20))?;
     ensure!(
-        mounts_below(&at).is_empty() && !bed.scratch.path().join("mount").exists(),
+        mounts_below(&at).is_empty() && !fixture.scratch.path().join("mount").exists(),
         "something is left of the mount"
     );
 
@@ -52,25 +52,25 @@ async fn a_check_tells_an_image_from_one_that_is_not_its_source() -> Result<()> 
     header.set_size(4);
     tar.append_data(&mut header, "etc/more", &b"more"[..])?;
     let more = image::Layer::new(&tar.into_inner()?)?;
-    let told = |result: Result<String>| result.err().map(|error| format!("{error:#}")).unwrap_or_default();
-    image::push(&bed.client, "app", "other", &[&layers[..], &[more]].concat(), json!({"Cmd": ["/bin/sh"]})).await?;
-    let text = told(bed.check("six", Some("app:other")));
+    let error_of = |result: Result<String>| result.err().map(|error| format!("{error:#}")).unwrap_or_default();
+    image::push(&fixture.client, "app", "other", &[&layers[..], &[more]].concat(), json!({"Cmd": ["/bin/sh"]})).await?;
+    let text = error_of(fixture.check("six", Some("app:other")));
     ensure!(text.contains("etc"), "another source is not told: {text}");
-    image::push(&bed.client, "app", "command", &layers.split_off(0), json!({"Cmd": ["/bin/other"]})).await?;
-    let text = told(bed.check("six", Some("app:command")));
+    image::push(&fixture.client, "app", "command", &layers.split_off(0), json!({"Cmd": ["/bin/other"]})).await?;
+    let text = error_of(fixture.check("six", Some("app:command")));
     ensure!(text.contains("configuration") && text.contains("/bin/other"), "another command is not told: {text}");
 
-    let mut manifest: Value = serde_json::from_slice(&bed.client.manifest("six", "nydus").await?.bytes)?;
+    let mut manifest: Value = serde_json::from_slice(&fixture.client.manifest("six", "nydus").await?.bytes)?;
     let media_type = manifest["mediaType"].as_str().context("a media type")?.to_owned();
     let whole = manifest.clone();
     manifest["layers"][0]["annotations"] = json!({});
-    bed.client.put_manifest("six", "nydus", &media_type, serde_json::to_vec(&manifest)?.into()).await?;
-    let text = told(bed.check("six", None));
+    fixture.client.put_manifest("six", "nydus", &media_type, serde_json::to_vec(&manifest)?.into()).await?;
+    let text = error_of(fixture.check("six", None));
     ensure!(text.contains("nydus-blob"), "a layer without its mark is not told: {text}");
     manifest.clone_from(&whole);
     manifest["layers"][0]["digest"] = manifest["layers"][1]["digest"].clone();
-    bed.client.put_manifest("six", "nydus", &media_type, serde_json::to_vec(&manifest)?.into()).await?;
-    let text = told(bed.check("six", None));
+    fixture.client.put_manifest("six", "nydus", &media_type, serde_json::to_vec(&manifest)?.into()).await?;
+    let text = error_of(fixture.check("six", None));
     ensure!(text.contains("does not name it"), "a blob that is not named is not told: {text}");
     Ok(())
 }

@@ -6,32 +6,32 @@ use anyhow::{Context, Result, ensure};
 use nydus_tests::image::converted::Converted;
 use nydus_tests::image::{self, smoke, tree};
 use nydus_tests::needs::met;
-use nydus_tests::process::{run, shoal};
+use nydus_tests::process::{bin, run};
 use serde_json::json;
 
-use super::{Bed, NEEDS, opened};
+use super::{Fixture, NEEDS, opened};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_chunk_dictionary_holds_is_used_and_brought_along() -> Result<()> {
+async fn dictionary_blobs_are_reused_and_copied() -> Result<()> {
     if !met(NEEDS) {
         return Ok(());
     }
-    let bed = Bed::new("dictionary").await?;
-    bed.convert("base", &[])?;
-    let base = bed.pulled("base").await?;
-    let wanted = tokio::task::block_in_place(|| bed.mounted(&base, "base"))?;
-    let named = format!("bootstrap:registry:{}/base:nydus", bed.registry.host);
-    bed.convert("derived", &["--chunk-dict", &named])?;
-    let derived = bed.pulled("derived").await?;
-    let found = tokio::task::block_in_place(|| bed.mounted(&derived, "derived"))?;
-    let lines = tree::differences(&found, &wanted, |_, _, _| ());
+    let fixture = Fixture::new("dictionary").await?;
+    fixture.convert("base", &[])?;
+    let base = fixture.pulled("base").await?;
+    let expected = tokio::task::block_in_place(|| fixture.mounted(&base, "base"))?;
+    let named = format!("bootstrap:registry:{}/base:nydus", fixture.registry.host);
+    fixture.convert("derived", &["--chunk-dict", &named])?;
+    let derived = fixture.pulled("derived").await?;
+    let found = tokio::task::block_in_place(|| fixture.mounted(&derived, "derived"))?;
+    let lines = tree::differences(&found, &expected, |_, _, _| ());
     ensure!(lines.is_empty(), "with a dictionary it shows other files:\n  {}", lines.join("\n  "));
     let (known, used) = (blob_names(&base)?, blob_names(&derived)?);
     ensure!(used == known, "the same image was stored again: {used:?}, not {known:?}");
     let local = format!("bootstrap:local:{}", base.bootstrap.display());
-    let said = bed.convert("elsewhere", &["--chunk-dict", &local]).err().context("blobs that nobody brings")?;
-    ensure!(format!("{said:#}").contains("of the chunk dictionary is not in"), "{said:#}");
-    bed.convert("base", &["--chunk-dict", &local])?;
+    let output = fixture.convert("elsewhere", &["--chunk-dict", &local]).err().context("blobs that nobody brings")?;
+    ensure!(format!("{output:#}").contains("of the chunk dictionary is not in"), "{output:#}");
+    fixture.convert("base", &["--chunk-dict", &local])?;
     Ok(())
 }
 
@@ -43,11 +43,11 @@ fn blob_names(image: &Converted) -> Result<Vec<String>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dictionary_of_two_images_names_what_they_share_and_the_next_image_uses_it() -> Result<()> {
+async fn generated_dictionary_holds_shared_chunks() -> Result<()> {
     if !met(NEEDS) {
         return Ok(());
     }
-    let bed = Bed::new("common").await?;
+    let fixture = Fixture::new("common").await?;
     let own = |name: &str| -> Result<image::Layer> {
         let mut tar = tar::Builder::new(Vec::new());
         let mut header = tar::Header::new_gnu();
@@ -60,14 +60,14 @@ async fn a_dictionary_of_two_images_names_what_they_share_and_the_next_image_use
         for number in 1..=3 {
             let (source, target) = (format!("app:v{number}"), format!("app{number}-{version}"));
             let layers = [&smoke::layers()?[..], &[own(&format!("own{number}"))?]].concat();
-            image::push(&bed.client, "app", &format!("v{number}"), &layers, json!({"Cmd": ["/bin/sh"]})).await?;
-            bed.convert_from(&source, &target, &["--fs-version", version])?;
-            names.push(blob_names(&bed.pulled(&target).await?)?);
+            image::push(&fixture.client, "app", &format!("v{number}"), &layers, json!({"Cmd": ["/bin/sh"]})).await?;
+            fixture.convert_from(&source, &target, &["--fs-version", version])?;
+            names.push(blob_names(&fixture.pulled(&target).await?)?);
         }
-        let host = &bed.registry.host;
+        let host = &fixture.registry.host;
         let sources = format!("{host}/app1-{version}:nydus,{host}/app2-{version}:nydus");
         let dictionary = format!("dictionary{version}");
-        let mut command = Command::new(shoal("nydusify")?);
+        let mut command = Command::new(bin("nydusify")?);
         command.args([
             "chunkdict",
             "generate",
@@ -76,25 +76,25 @@ async fn a_dictionary_of_two_images_names_what_they_share_and_the_next_image_use
             "--target",
             &format!("{host}/{dictionary}:nydus"),
         ]);
-        run(command.arg("--work-dir").arg(bed.scratch.path().join("work")))?;
-        bed.check(&dictionary, None)?;
-        let made = bed.pulled(&dictionary).await?;
+        run(command.arg("--work-dir").arg(fixture.scratch.path().join("work")))?;
+        fixture.check(&dictionary, None)?;
+        let made = fixture.pulled(&dictionary).await?;
         let shared: Vec<_> = names[0].iter().filter(|name| names[1].contains(name)).cloned().collect();
         ensure!(names[0].len() > shared.len() && !shared.is_empty(), "the images are not what they are meant to be");
         ensure!(blob_names(&made)? == shared, "v{version}: the dictionary has other blobs than the images share");
         // Each file is one chunk, so reading it verifies the digest.
-        let files = tokio::task::block_in_place(|| bed.mounted(&made, &dictionary))?;
+        let files = tokio::task::block_in_place(|| fixture.mounted(&made, &dictionary))?;
         ensure!(files.len() > 10, "v{version}: the dictionary has {} entries", files.len());
 
-        let plain = bed.pulled(&format!("app3-{version}")).await?;
-        let wanted = tokio::task::block_in_place(|| bed.mounted(&plain, "wanted"))?;
+        let plain = fixture.pulled(&format!("app3-{version}")).await?;
+        let expected = tokio::task::block_in_place(|| fixture.mounted(&plain, "wanted"))?;
         let target = format!("third{version}");
         let named = format!("bootstrap:registry:{host}/{dictionary}:nydus");
-        bed.convert_from("app:v3", &target, &["--fs-version", version, "--chunk-dict", &named])?;
-        let third = bed.pulled(&target).await?;
+        fixture.convert_from("app:v3", &target, &["--fs-version", version, "--chunk-dict", &named])?;
+        let third = fixture.pulled(&target).await?;
         ensure!(blob_names(&third)? == names[2], "v{version}: what the dictionary names was stored again");
-        let found = tokio::task::block_in_place(|| bed.mounted(&third, &target))?;
-        let lines = tree::differences(&found, &wanted, |_, _, _| ());
+        let found = tokio::task::block_in_place(|| fixture.mounted(&third, &target))?;
+        let lines = tree::differences(&found, &expected, |_, _, _| ());
         ensure!(lines.is_empty(), "v{version}: with the dictionary it shows other files:\n  {}", lines.join("\n  "));
         let data = third.manifest["layers"].as_array().map_or(0, Vec::len) - 1;
         ensure!(data >= names[2].len(), "v{version}: the manifest names {data} blobs");

@@ -7,19 +7,19 @@ use nydus_tests::needs::met;
 use nydus_tests::node::fuse::Mounted;
 use serde_json::json;
 
-use super::{Bed, NEEDS, opened};
+use super::{Fixture, NEEDS, opened};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_form_shows_the_same_files() -> Result<()> {
+async fn all_formats_have_same_files() -> Result<()> {
     if !met(NEEDS) {
         return Ok(());
     }
-    let bed = Bed::new("forms").await?;
-    bed.convert("plain", &[])?;
-    let plain = bed.pulled("plain").await?;
-    let wanted = tokio::task::block_in_place(|| bed.mounted(&plain, "plain"))?;
-    ensure!(wanted.len() > 200, "the image has only {} entries", wanted.len());
-    let forms: [(&str, &[&str], u8, Compressor); 7] = [
+    let fixture = Fixture::new("forms").await?;
+    fixture.convert("plain", &[])?;
+    let plain = fixture.pulled("plain").await?;
+    let expected = tokio::task::block_in_place(|| fixture.mounted(&plain, "plain"))?;
+    ensure!(expected.len() > 200, "the image has only {} entries", expected.len());
+    let formats: [(&str, &[&str], u8, Compressor); 7] = [
         ("v5", &["--fs-version", "5"], 5, Compressor::Zstd),
         ("v5-lz4", &["--fs-version", "5", "--compressor", "lz4_block", "--fs-align-chunk"], 5, Compressor::Lz4Block),
         ("none", &["--compressor", "none"], 6, Compressor::None),
@@ -28,11 +28,11 @@ async fn every_form_shows_the_same_files() -> Result<()> {
         ("ref", &["--oci-ref"], 6, Compressor::Gzip),
         ("oci", &["--oci", "--no-verify"], 6, Compressor::Zstd),
     ];
-    for (name, arguments, version, compressor) in forms {
-        bed.convert(name, arguments).context(name)?;
-        let image = bed.pulled(name).await.context(name)?;
-        let found = tokio::task::block_in_place(|| bed.mounted(&image, name)).context(name)?;
-        let lines = tree::differences(&found, &wanted, |_, _, _| ());
+    for (name, arguments, version, compressor) in formats {
+        fixture.convert(name, arguments).context(name)?;
+        let image = fixture.pulled(name).await.context(name)?;
+        let found = tokio::task::block_in_place(|| fixture.mounted(&image, name)).context(name)?;
+        let lines = tree::differences(&found, &expected, |_, _, _| ());
         ensure!(lines.is_empty(), "{name} shows other files:\n  {}", lines.join("\n  "));
         let bootstrap = opened(&image.bootstrap)?;
         ensure!(bootstrap.version() == version, "{name} has version {}", bootstrap.version());
@@ -42,21 +42,21 @@ async fn every_form_shows_the_same_files() -> Result<()> {
         let last = image.manifest["layers"].as_array().and_then(|layers| layers.last()).context("a bootstrap layer")?;
         if name == "ref" {
             // Read from the registry: the original layers, and their chunk tables from separate blobs.
-            let dir = bed.scratch.dir("ref-registry")?;
+            let dir = fixture.scratch.dir("ref-registry")?;
             let config = json!({
                 "device": {
-                    "backend": {"type": "registry", "config": {"scheme": "http", "host": bed.registry.host, "repo": name}},
+                    "backend": {"type": "registry", "config": {"scheme": "http", "host": fixture.registry.host, "repo": name}},
                     "cache": {"type": "blobcache", "config": {"work_dir": dir.join("cache")}},
                 },
                 "mode": "direct", "digest_validate": true, "enable_xattr": true,
             });
             let fuse = Mounted::start(&image.bootstrap, &config, &dir)?;
             let found = tokio::task::block_in_place(|| tree::read(&fuse.path))?;
-            let lines = tree::differences(&found, &wanted, |_, _, _| ());
+            let lines = tree::differences(&found, &expected, |_, _, _| ());
             ensure!(lines.is_empty(), "{name} shows other files over a registry:\n  {}", lines.join("\n  "));
         }
-        let told = &last["annotations"]["containerd.io/snapshot/nydus-fs-version"];
-        ensure!(*told == version.to_string().as_str(), "{name} says version {told}");
+        let annotation = &last["annotations"]["containerd.io/snapshot/nydus-fs-version"];
+        ensure!(*annotation == version.to_string().as_str(), "{name} says version {annotation}");
     }
     Ok(())
 }

@@ -6,13 +6,13 @@ use anyhow::{Context, Result, ensure};
 use nydus_backend::registry::BlobRequest;
 use nydus_tests::needs::{CONTAINERD, met};
 use nydus_tests::node::containerd::{Containerd, Options};
-use nydus_tests::process::{run, shoal};
+use nydus_tests::process::{bin, run};
 use nydus_tests::registry::static_content::descriptor;
 use serde_json::{Value, json};
 
-use super::{Bed, NEEDS};
+use super::{Fixture, NEEDS};
 
-impl Bed {
+impl Fixture {
     /// Pushes an index of the image for two platforms under `app:both`; returns the digests of its manifests.
     async fn push_index(&self) -> Result<Vec<String>> {
         let mut entries = Vec::new();
@@ -42,7 +42,7 @@ impl Bed {
 
     fn convert_both(&self, target: &str, arguments: &[&str]) -> Result<String> {
         let host = &self.registry.host;
-        let mut command = Command::new(shoal("nydusify")?);
+        let mut command = Command::new(bin("nydusify")?);
         command.args(["convert", "--source", &format!("{host}/app:both")]);
         command.args(["--target", &format!("{host}/{target}:nydus")]);
         run(command.arg("--work-dir").arg(self.scratch.path().join("work")).args(arguments))
@@ -60,52 +60,52 @@ const HOST: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" }
 const OTHER: &str = "s390x";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_index_is_converted_whole_in_part_or_beside_the_original() -> Result<()> {
+async fn index_converts_all_one_or_merged() -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());
     }
-    let bed = Bed::new("index").await?;
-    let sources = bed.push_index().await?;
-    bed.convert_both("all", &["--all-platforms"])?;
-    let all = bed.document("all", "nydus").await?;
+    let fixture = Fixture::new("index").await?;
+    let sources = fixture.push_index().await?;
+    fixture.convert_both("all", &["--all-platforms"])?;
+    let all = fixture.document("all", "nydus").await?;
     let platforms = |index: &Value| -> Vec<String> {
         let entries = index["manifests"].as_array().into_iter().flatten();
         entries.map(|entry| entry["platform"]["architecture"].as_str().unwrap_or("none").to_owned()).collect()
     };
     ensure!(platforms(&all) == [HOST, OTHER], "the index is {all}");
 
-    bed.convert_both("one", &["--platform", &format!("linux/{OTHER}")])?;
-    let one = bed.document("one", "nydus").await?;
+    fixture.convert_both("one", &["--platform", &format!("linux/{OTHER}")])?;
+    let one = fixture.document("one", "nydus").await?;
     let from = &one["annotations"]["containerd.io/snapshot/nydus-source-digest"];
     ensure!(*from == sources[1].as_str(), "the platform was not heeded: {one}");
 
-    bed.convert_both("merged", &["--merge-platform"])?;
-    let merged = bed.document("merged", "nydus").await?;
+    fixture.convert_both("merged", &["--merge-platform"])?;
+    let merged = fixture.document("merged", "nydus").await?;
     ensure!(platforms(&merged) == [HOST, HOST], "the merged index is {merged}");
     ensure!(merged["manifests"][0]["digest"] == sources[0].as_str(), "the original is not first, or not the original");
     let kind = "application/vnd.nydus.image.manifest.v1+json";
     ensure!(merged["manifests"][1]["artifactType"] == kind, "the converted one is not told apart: {merged}");
 
     // A client without nydus support still gets the original.
-    let options = Options::plain(&bed.registry.host);
-    let containerd = Containerd::start(&bed.scratch.dir("ctd")?, &options)?;
-    let name = format!("{}/merged:nydus", bed.registry.host);
+    let options = Options::plain(&fixture.registry.host);
+    let containerd = Containerd::start(&fixture.scratch.dir("ctd")?, &options)?;
+    let name = format!("{}/merged:nydus", fixture.registry.host);
     run(containerd.ctr().args(["images", "pull", "--plain-http", "--snapshotter", "overlayfs", &name]))?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_converted_image_is_found_from_its_original() -> Result<()> {
+async fn referrer_links_source_to_target() -> Result<()> {
     if !met(NEEDS) {
         return Ok(());
     }
-    let bed = Bed::new("referrer").await?;
-    bed.convert("app", &["--with-referrer"])?;
-    let source = bed.client.manifest("app", "1").await?;
-    let made = bed.client.manifest("app", "nydus").await?;
+    let fixture = Fixture::new("referrer").await?;
+    fixture.convert("app", &["--with-referrer"])?;
+    let source = fixture.client.manifest("app", "1").await?;
+    let made = fixture.client.manifest("app", "nydus").await?;
     let manifest: Value = serde_json::from_slice(&made.bytes)?;
     ensure!(manifest["subject"]["digest"] == source.digest.as_str(), "the subject is {}", manifest["subject"]);
-    let known = bed.client.referrers("app", &source.digest, None).await?;
+    let known = fixture.client.referrers("app", &source.digest, None).await?;
     let found: Vec<_> = known.manifests().iter().map(|entry| entry.digest().to_string()).collect();
     ensure!(found == [made.digest], "the referrers are {found:?}");
     Ok(())

@@ -15,48 +15,48 @@ use nix::unistd::Pid;
 use nydus_tests::image;
 use nydus_tests::image::converted::Converted;
 use nydus_tests::needs::met;
-use nydus_tests::process::kill_times::{Moments, rounds};
-use nydus_tests::process::shoal;
+use nydus_tests::process::bin;
+use nydus_tests::process::kill_times::{KillTimes, rounds};
 use nydus_tests::registry::Registry;
-use nydus_tests::registry::scripted::{Asked, Mood, Moody};
-use nydus_tests::registry::throttling_proxy::{Gate, Pace};
+use nydus_tests::registry::scripted::{Action, RequestInfo, ScriptedRegistry};
+use nydus_tests::registry::throttling_proxy::{LinkSpeed, ThrottlingProxy};
 use serde_json::Value;
 
-use super::{Bed, NEEDS, Tally, ended, has_tag, said, step};
+use super::{Counter, Fixture, NEEDS, has_tag, run_to_end, stderr, step};
 
 /// Where the converter is killed: at the n-th request (from 0) of a kind.
-const DEATHS: [(&str, usize); 7] =
+const KILL_POINTS: [(&str, usize); 7] =
     [("ask", 0), ("open", 1), ("send", 0), ("close", 0), ("close", 2), ("read", 1), ("manifest", 0)];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_killed_conversion_leaves_nothing_half_done_and_the_next_one_goes_on() -> Result<()> {
+async fn kill_at_each_step_is_recoverable() -> Result<()> {
     if !met(NEEDS) {
         return Ok(());
     }
-    let bed = Bed::new("kill").await?;
-    std::fs::create_dir(bed.work())?;
-    for (at, number) in DEATHS {
+    let fixture = Fixture::new("kill").await?;
+    std::fs::create_dir(fixture.work())?;
+    for (at, number) in KILL_POINTS {
         // The target is empty, so blobs are uploaded while they are built.
-        let other = Registry::start(&bed.scratch.dir(&format!("{at}-{number}"))?)?;
-        let tally = Tally::default();
+        let other = Registry::start(&fixture.scratch.dir(&format!("{at}-{number}"))?)?;
+        let counter = Counter::default();
         let victim = Arc::new(Mutex::new(None));
-        let moods = {
-            let (tally, victim) = (tally.clone(), Arc::clone(&victim));
-            move |asked: &Asked<'_>| {
-                let step = step(asked);
-                if tally.add(step) == number
+        let script = {
+            let (counter, victim) = (counter.clone(), Arc::clone(&victim));
+            move |request: &RequestInfo<'_>| {
+                let step = step(request);
+                if counter.add(step) == number
                     && step == at
                     && let Some(pid) = *victim.lock().expect("no holder of this lock panics")
                 {
                     kill(pid, Signal::SIGKILL).expect("it waits for this answer");
-                    return Mood::Refuse(StatusCode::BAD_GATEWAY, None);
+                    return Action::Refuse(StatusCode::BAD_GATEWAY, None);
                 }
-                Mood::Fair
+                Action::Forward
             }
         };
-        let moody = Moody::start(&other.host, moods).await?;
-        let mut command = bed.convert(&bed.registry.host, &moody.host)?;
-        let output_json = bed.scratch.path().join("output.json");
+        let scripted = ScriptedRegistry::start(&other.host, script).await?;
+        let mut command = fixture.convert(&fixture.registry.host, &scripted.host)?;
+        let output_json = fixture.scratch.path().join("output.json");
         command.arg("--output-json").arg(&output_json).stdin(Stdio::null()).stderr(Stdio::null());
         let status = {
             let mut held = victim.lock().expect("no holder of this lock panics");
@@ -69,9 +69,9 @@ async fn a_killed_conversion_leaves_nothing_half_done_and_the_next_one_goes_on()
             child.wait()
         })
         .await??;
-        ensure!(status.code().is_none(), "it was not killed at {at} {number}: {status}, {tally:?}");
+        ensure!(status.code().is_none(), "it was not killed at {at} {number}: {status}, {counter:?}");
         ensure!(!has_tag(&other.host).await?, "killed at {at} {number}, it left a tag");
-        let left: Vec<_> = std::fs::read_dir(bed.work())?.flatten().map(|entry| entry.file_name()).collect();
+        let left: Vec<_> = std::fs::read_dir(fixture.work())?.flatten().map(|entry| entry.file_name()).collect();
         // The marker records that the target may have blobs but no tag.
         let [note] = &left[..] else {
             bail!("killed at {at} {number}, it left {left:?} in the work directory");
@@ -80,15 +80,15 @@ async fn a_killed_conversion_leaves_nothing_half_done_and_the_next_one_goes_on()
         ensure!(!output_json.exists(), "killed at {at} {number}, it left a report");
 
         *victim.lock().expect("no holder of this lock panics") = None;
-        let before = ["send", "close"].map(|step| tally.get(step));
-        let output = ended(&mut bed.convert(&bed.registry.host, &moody.host)?).await?;
-        ensure!(output.status.success(), "the conversion after {at} {number} failed:\n{}", said(&output));
-        let left = std::fs::read_dir(bed.work())?.count();
+        let before = ["send", "close"].map(|step| counter.get(step));
+        let output = run_to_end(&mut fixture.convert(&fixture.registry.host, &scripted.host)?).await?;
+        ensure!(output.status.success(), "the conversion after {at} {number} failed:\n{}", stderr(&output));
+        let left = std::fs::read_dir(fixture.work())?.count();
         ensure!(left == 0, "the conversion after {at} {number} left {left} files in the work directory");
         if at == "manifest" {
             // All blobs had been uploaded.
-            ensure!(["send", "close"].map(|step| tally.get(step)) == before, "it was sent again: {tally:?}");
-            bed.is_right(&other.host).await?;
+            ensure!(["send", "close"].map(|step| counter.get(step)) == before, "it was sent again: {counter:?}");
+            fixture.verify(&other.host).await?;
         }
     }
     Ok(())
@@ -138,10 +138,10 @@ impl Target<'_> {
     }
 }
 
-impl Bed {
+impl Fixture {
     /// Returns a command that converts the image at `source` to `target`.
     fn convert_into(&self, source: &str, target: &Target<'_>) -> Result<Command> {
-        let mut command = Command::new(shoal("nydusify")?);
+        let mut command = Command::new(bin("nydusify")?);
         command.args(["convert", "--source", &format!("{source}/source:oci")]);
         match target {
             Target::Repository { host, name } => command.args(["--target", &format!("{host}/{name}:nydus")]),
@@ -167,16 +167,17 @@ async fn killed_after(moment: Duration, mut command: Command) -> Result<ExitStat
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_conversion_killed_at_any_moment_leaves_nothing_under_a_final_name_and_nothing_in_the_way() -> Result<()> {
+async fn random_kill_leaves_no_partial_image() -> Result<()> {
     if !met(NEEDS) {
         return Ok(());
     }
-    let bed = Bed::new("moments").await?;
-    let other = Registry::start(&bed.scratch.dir("other")?)?;
+    let fixture = Fixture::new("moments").await?;
+    let other = Registry::start(&fixture.scratch.dir("other")?)?;
     // Make pulling and pushing take about as long as converting.
-    let pace = Pace { bits_per_second: 150_000_000, round_trip: Duration::from_millis(5) };
-    let (from, to) = (Gate::open(&bed.registry.host, pace)?, Gate::open(&other.host, pace)?);
-    let archives = bed.scratch.dir("archives")?;
+    let speed = LinkSpeed { bits_per_second: 150_000_000, round_trip: Duration::from_millis(5) };
+    let (from, to) =
+        (ThrottlingProxy::open(&fixture.registry.host, speed)?, ThrottlingProxy::open(&other.host, speed)?);
+    let archives = fixture.scratch.dir("archives")?;
     let target = |number: usize| match number % 3 {
         2 => Target::Archive(archives.join(format!("{number}.tar"))),
         _ => Target::Repository { host: &to.host, name: format!("target-{number}") },
@@ -186,31 +187,31 @@ async fn a_conversion_killed_at_any_moment_leaves_nothing_under_a_final_name_and
     for kind in [1, 2] {
         let quiet = target(kind);
         let begun = Instant::now();
-        let output = ended(&mut bed.convert_into(&from.host, &quiet)?).await?;
-        ensure!(output.status.success(), "without a kill it failed:\n{}", said(&output));
+        let output = run_to_end(&mut fixture.convert_into(&from.host, &quiet)?).await?;
+        ensure!(output.status.success(), "without a kill it failed:\n{}", stderr(&output));
         whole[kind] = begun.elapsed();
-        let layers = quiet.layers(bed.scratch.path()).await?.context("without a kill nothing is there")?;
+        let layers = quiet.layers(fixture.scratch.path()).await?.context("without a kill nothing is there")?;
         ensure!(*wanted.get_or_insert_with(|| layers.clone()) == layers, "an archive holds another image");
     }
     whole[0] = whole[1];
 
-    let mut moments = Moments::from_environment()?;
-    let mut deaths = 0;
+    let mut kill_times = KillTimes::from_env()?;
+    let mut kills = 0;
     for number in 3..3 + rounds(10)? {
         let target = target(number);
-        let moment = moments.within(whole[number % 3]);
-        let report = bed.scratch.path().join(format!("{number}.json"));
-        let mut command = bed.convert_into(&from.host, &target)?;
+        let moment = kill_times.within(whole[number % 3]);
+        let report = fixture.scratch.path().join(format!("{number}.json"));
+        let mut command = fixture.convert_into(&from.host, &target)?;
         command.arg("--output-json").arg(&report);
         let status = killed_after(moment, command).await?;
-        deaths += usize::from(status.code().is_none());
+        kills += usize::from(status.code().is_none());
         println!("killed after {moment:.2?} of {:.2?} on the way to {target:?}: {status}", whole[number % 3]);
         // After a late kill the image may exist, and must then be complete.
-        let found = target.layers(bed.scratch.path()).await.with_context(|| format!("killed after {moment:?}"))?;
+        let found = target.layers(fixture.scratch.path()).await.with_context(|| format!("killed after {moment:?}"))?;
         ensure!(found.is_none() || found == wanted, "killed after {moment:?}, it left {found:?}");
         // After an early kill the work directory does not exist.
-        if bed.work().exists() {
-            let names = std::fs::read_dir(bed.work())?.flatten().map(|entry| entry.file_name());
+        if fixture.work().exists() {
+            let names = std::fs::read_dir(fixture.work())?.flatten().map(|entry| entry.file_name());
             let left: Vec<_> = names.filter(|name| !name.to_string_lossy().starts_with("unfinished-")).collect();
             ensure!(left.is_empty(), "killed after {moment:?}, it left {left:?} in the work directory");
         }
@@ -218,11 +219,11 @@ async fn a_conversion_killed_at_any_moment_leaves_nothing_under_a_final_name_and
             ensure!(found.is_some(), "killed after {moment:?}, it left a report of an image that is not there");
             serde_json::from_slice::<Value>(&std::fs::read(&report)?).context("the report is cut")?;
         }
-        let output = ended(&mut bed.convert_into(&bed.registry.host, &target)?).await?;
-        ensure!(output.status.success(), "killed after {moment:?}, it is in its own way:\n{}", said(&output));
-        let found = target.layers(bed.scratch.path()).await?;
+        let output = run_to_end(&mut fixture.convert_into(&fixture.registry.host, &target)?).await?;
+        ensure!(output.status.success(), "killed after {moment:?}, it is in its own way:\n{}", stderr(&output));
+        let found = target.layers(fixture.scratch.path()).await?;
         ensure!(found == wanted, "killed after {moment:?}, the next one makes something else: {found:?}");
     }
-    ensure!(deaths > 0, "it was never killed");
+    ensure!(kills > 0, "it was never killed");
     Ok(())
 }

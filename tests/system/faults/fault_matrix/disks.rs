@@ -10,73 +10,73 @@ use nix::unistd::Pid;
 use nydus_tests::disk::Disk;
 use nydus_tests::node::{Setup, cache};
 use nydus_tests::process::{Process, run};
-use nydus_tests::registry::fixture::Bed;
+use nydus_tests::registry::fixture::Fixture;
 
-use super::probe::{Post, expect_right};
+use super::probe::{Probe, expect_ok};
 
-pub(crate) const LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
+pub(crate) const FAKETIME_LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 /// The size of each disk in MiB.
-const SIZE: u64 = 96;
+const DISK_MIB: u64 = 96;
 
 /// A node with separate disks for cache and snapshotter, and a fake clock.
 #[derive(Debug)]
-pub(crate) struct Frail {
-    pub(crate) post: Post,
+pub(crate) struct FaultyNode {
+    pub(crate) probe: Probe,
     cache: Disk,
     root: Disk,
     clock: PathBuf,
 }
 
-impl Frail {
-    pub(crate) async fn start(bed: &Bed) -> Result<Self> {
-        let dir = bed.scratch.dir("n")?;
-        let (cache, root) = (Disk::mount(&dir.join("cache"), SIZE)?, Disk::mount(&dir.join("snap"), SIZE)?);
+impl FaultyNode {
+    pub(crate) async fn start(fixture: &Fixture) -> Result<Self> {
+        let dir = fixture.scratch.dir("n")?;
+        let (cache, root) = (Disk::mount(&dir.join("cache"), DISK_MIB)?, Disk::mount(&dir.join("snap"), DISK_MIB)?);
         let clock = dir.join("clock");
         std::fs::write(&clock, "+0")?;
         // Setting the clock changes neither the monotonic clock nor file times.
         let environment = [
-            ("LD_PRELOAD", LIBRARY),
+            ("LD_PRELOAD", FAKETIME_LIBRARY),
             ("FAKETIME_TIMESTAMP_FILE", clock.to_str().context("a path is text")?),
             ("FAKETIME_NO_CACHE", "1"),
             ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
             ("NO_FAKE_STAT", "1"),
         ];
         let environment = environment.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec();
-        let post = Post::start(bed, "n", &Setup { environment, ..Post::setup(bed) }).await?;
-        Ok(Self { post, cache, root, clock })
+        let probe = Probe::start(fixture, "n", &Setup { environment, ..Probe::setup(fixture) }).await?;
+        Ok(Self { probe, cache, root, clock })
     }
 
     /// Reads three uncached files.
     async fn read_cold(&mut self, fault: &str) -> Result<()> {
         for _ in 0..3 {
-            let file = self.post.next();
-            let read = self.post.read_cold(file).await?;
-            expect_right(read, &self.post).with_context(|| format!("during {fault:?}"))?;
+            let file = self.probe.next();
+            let read = self.probe.read_cold(file).await?;
+            expect_ok(read, &self.probe).with_context(|| format!("during {fault:?}"))?;
         }
         println!("{fault}: right");
         Ok(())
     }
 
-    fn warned(&self, fault: &str, word: &str) -> Result<()> {
-        let page = self.post.page();
-        let told = page.lines().any(|line| line.contains("WARN") && line.contains(word));
-        ensure!(told, "{fault:?} was not met: no warning of {word:?} in\n{page}");
+    fn expect_warning(&self, fault: &str, word: &str) -> Result<()> {
+        let recent_log = self.probe.recent_log();
+        let logged = recent_log.lines().any(|line| line.contains("WARN") && line.contains(word));
+        ensure!(logged, "{fault:?} was not met: no warning of {word:?} in\n{recent_log}");
         Ok(())
     }
 
     /// Fills the cache disk, and frees it again.
     pub(crate) async fn full_cache(&mut self) -> Result<()> {
-        self.post.turn_page();
-        cache::data_files(&self.post.cache()).iter().for_each(|path| cache::cut(path));
+        self.probe.mark_log();
+        cache::data_files(&self.probe.cache()).iter().for_each(|path| cache::truncate(path));
         let filler = self.cache.fill()?;
         for _ in 0..3 {
-            let file = self.post.next();
+            let file = self.probe.next();
             // Not `read_cold`: truncating cache files would free space.
-            let read = self.post.read(file).await?;
-            expect_right(read, &self.post)?;
+            let read = self.probe.read(file).await?;
+            expect_ok(read, &self.probe)?;
             self.cache.fill()?;
         }
-        self.warned("cache disk full", "No space left on device")?;
+        self.expect_warning("cache disk full", "No space left on device")?;
         std::fs::remove_file(filler)?;
         println!("cache disk full: right");
         self.read_cold("cache disk with room again").await
@@ -85,16 +85,16 @@ impl Frail {
     /// Fails system calls of the running nydusd.
     pub(crate) async fn failing_calls(&mut self) -> Result<()> {
         for call in ["pwrite64", "fdatasync"] {
-            let daemons = self.post.node.nydusd_pids();
+            let daemons = self.probe.node.nydusd_pids();
             ensure!(daemons.len() == 1, "{daemons:?}");
-            let mut failing = Failing::calls(daemons[0], call, &self.post.node.dir)?;
+            let mut failing = FailingSyscall::calls(daemons[0], call, &self.probe.node.dir)?;
             self.read_cold(&format!("{call} of nydusd fails")).await?;
             let ends = call == "fdatasync";
             if ends {
                 // nydusd syncs on exit.
                 kill(daemons[0], Signal::SIGTERM)?;
             }
-            failing.met().await?;
+            failing.wait_for_hit().await?;
             failing.end()?;
             if ends {
                 self.new_container("synced").await?;
@@ -105,9 +105,9 @@ impl Frail {
     }
 
     /// Checks that starting a container fails with one of `words`.
-    async fn refused(&mut self, fault: &str, words: &[&str]) -> Result<()> {
+    async fn expect_start_error(&mut self, fault: &str, words: &[&str]) -> Result<()> {
         let name = fault.replace([' ', '\''], "-");
-        let started = tokio::time::timeout(Duration::from_secs(40), self.post.start_container(&name)).await?;
+        let started = tokio::time::timeout(Duration::from_secs(40), self.probe.start_container(&name)).await?;
         let refusal = started.err().with_context(|| format!("{fault}: a container was started"))?;
         let refusal = format!("{refusal:#}");
         ensure!(words.iter().any(|word| refusal.contains(word)), "{fault}: {refusal}");
@@ -116,19 +116,19 @@ impl Frail {
     }
 
     /// Fills the snapshotter's disk, then fails its writes and syncs. It must recover without a restart.
-    pub(crate) async fn refusing_root(&mut self) -> Result<()> {
+    pub(crate) async fn failing_root(&mut self) -> Result<()> {
         // Space of deleted files is free only after a journal commit.
         self.sync_root()?;
         let filler = self.root.fill()?;
-        self.refused("snapshotter's disk full", &["No space left on device"]).await?;
+        self.expect_start_error("snapshotter's disk full", &["No space left on device"]).await?;
         self.read_cold("snapshotter's disk full").await?;
         std::fs::remove_file(filler)?;
         self.new_container("room").await?;
         for call in ["pwrite64", "fdatasync"] {
             let fault = format!("{call} of the snapshotter fails");
-            let mut failing = Failing::calls(self.post.node.snapshotter.pid(), call, &self.post.node.dir)?;
-            self.refused(&fault, &["Input/output error"]).await?;
-            failing.met().await?;
+            let mut failing = FailingSyscall::calls(self.probe.node.snapshotter.pid(), call, &self.probe.node.dir)?;
+            self.expect_start_error(&fault, &["Input/output error"]).await?;
+            failing.wait_for_hit().await?;
             failing.end()?;
             self.new_container(call).await?;
         }
@@ -138,13 +138,13 @@ impl Frail {
     /// Moves the clock a day forward and a day back.
     pub(crate) async fn clock(&mut self) -> Result<()> {
         for jump in ["+1d", "-1d", "+0"] {
-            self.post.turn_page();
+            self.probe.mark_log();
             std::fs::write(&self.clock, jump)?;
             self.read_cold(&format!("clock at {jump}")).await?;
-            self.post.start_container(&format!("clock{jump}")).await.with_context(|| format!("at {jump}"))?;
+            self.probe.start_container(&format!("clock{jump}")).await.with_context(|| format!("at {jump}"))?;
         }
         // Check that the fake clock was in effect.
-        let log = self.post.node.nydusd_log();
+        let log = self.probe.node.nydusd_log();
         let days: std::collections::BTreeSet<&str> =
             log.lines().filter(|line| line.starts_with('[')).filter_map(|line| line.get(1..11)).collect();
         ensure!(days.len() >= 2, "nydusd never saw another day: {days:?}");
@@ -153,25 +153,25 @@ impl Frail {
 
     /// Makes the cache disk read-only, then unreadable, then shuts it down and replaces it.
     pub(crate) async fn dying_cache(&mut self) -> Result<()> {
-        let warm = self.post.next();
-        self.post.recovers(warm).await?;
-        self.post.turn_page();
+        let warm = self.probe.next();
+        self.probe.recovers(warm).await?;
+        self.probe.mark_log();
         self.cache.find_error()?;
-        std::fs::write(self.post.cache().join("probe"), "x").expect_err("the disk is read-only");
+        std::fs::write(self.probe.cache().join("probe"), "x").expect_err("the disk is read-only");
         self.read_cold("cache disk read-only").await?;
         self.cache.lose_all_behind(2)?;
-        for path in cache::data_files(&self.post.cache()) {
+        for path in cache::data_files(&self.probe.cache()) {
             drop_pages(&path)?;
         }
-        expect_right(self.post.read(warm).await?, &self.post)?;
+        expect_ok(self.probe.read(warm).await?, &self.probe)?;
         self.read_cold("cache disk unreadable").await?;
         self.cache.cut_power()?;
-        expect_right(self.post.read(warm).await?, &self.post)?;
+        expect_ok(self.probe.read(warm).await?, &self.probe)?;
         self.read_cold("cache disk gone").await?;
-        ensure!(self.post.page().contains("WARN"), "nobody was told:\n{}", self.post.page());
+        ensure!(self.probe.recent_log().contains("WARN"), "nobody was told:\n{}", self.probe.recent_log());
 
         self.kill_nydusd()?;
-        self.cache.replace(SIZE)?;
+        self.cache.replace(DISK_MIB)?;
         self.new_container("replaced").await?;
         self.read_cold("cache disk replaced").await
     }
@@ -181,57 +181,57 @@ impl Frail {
         self.sync_root()?;
         self.root.find_error()?;
         self.read_cold("snapshotter's disk read-only").await?;
-        self.refused("snapshotter's disk read-only", &["Read-only file system"]).await?;
-        self.start_machine_again("read-only").await?;
+        self.expect_start_error("snapshotter's disk read-only", &["Read-only file system"]).await?;
+        self.reboot("read-only").await?;
 
         self.sync_root()?;
         self.root.hide_all_behind(2)?;
-        let snapshots = std::fs::read_dir(self.post.node.dir.join("snap/snapshots"))?.flatten();
+        let snapshots = std::fs::read_dir(self.probe.node.dir.join("snap/snapshots"))?.flatten();
         let images = snapshots.map(|snapshot| snapshot.path().join("fs/image/image.boot")).filter(|path| path.exists());
-        for path in images.chain([self.post.node.dir.join("snap/metadata.redb")]) {
+        for path in images.chain([self.probe.node.dir.join("snap/metadata.redb")]) {
             drop_pages(&path)?;
         }
         self.read_cold("snapshotter's disk unreadable").await?;
-        self.post.node.snapshotter.crash()?;
-        let refusal = format!("{:#}", self.post.node.restart_snapshotter().expect_err("nothing can be read"));
+        self.probe.node.snapshotter.crash()?;
+        let refusal = format!("{:#}", self.probe.node.restart_snapshotter().expect_err("nothing can be read"));
         ensure!(refusal.contains("Input/output error") && refusal.contains("metadata.redb"), "{refusal}");
         println!("snapshotter's disk unreadable: it does not start, by name");
-        self.start_machine_again("unreadable").await?;
+        self.reboot("unreadable").await?;
 
         self.sync_root()?;
         self.root.cut_power()?;
-        self.refused("snapshotter's disk without power", &["Input/output error"]).await?;
-        self.start_machine_again("powerless").await
+        self.expect_start_error("snapshotter's disk without power", &["Input/output error"]).await?;
+        self.reboot("powerless").await
     }
 
     /// Flushes what containerd has unpacked without syncing.
     fn sync_root(&self) -> Result<()> {
-        run(Command::new("sync").arg("-f").arg(self.post.node.dir.join("snap"))).map(drop)
+        run(Command::new("sync").arg("-f").arg(self.probe.node.dir.join("snap"))).map(drop)
     }
 
     /// Stops all users of the snapshotter's disk, remounts it and restarts them.
-    async fn start_machine_again(&mut self, name: &str) -> Result<()> {
+    async fn reboot(&mut self, name: &str) -> Result<()> {
         let begin = Instant::now();
         // Removing a task fails if it exits at the same moment.
-        while let Err(error) = self.post.node.containerd.end_containers() {
+        while let Err(error) = self.probe.node.containerd.remove_containers() {
             ensure!(begin.elapsed() < Duration::from_secs(20), "{error:#}");
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
-        self.post.node.snapshotter.crash()?;
+        self.probe.node.snapshotter.crash()?;
         self.kill_nydusd()?;
-        for point in nydus_tests::scratch::mounts_below(&self.post.node.dir.join("snap")) {
-            if point != self.post.node.dir.join("snap") {
+        for point in nydus_tests::scratch::mounts_below(&self.probe.node.dir.join("snap")) {
+            if point != self.probe.node.dir.join("snap") {
                 nix::mount::umount2(&point, nix::mount::MntFlags::MNT_DETACH)?;
             }
         }
         self.root.start_again()?;
-        self.post.node.restart_snapshotter()?;
+        self.probe.node.restart_snapshotter()?;
         self.new_container(name).await?;
         self.read_cold(&format!("snapshotter's disk back, was {name}")).await
     }
 
     fn kill_nydusd(&self) -> Result<()> {
-        for pid in self.post.node.nydusd_pids() {
+        for pid in self.probe.node.nydusd_pids() {
             kill(pid, Signal::SIGKILL)?;
         }
         Ok(())
@@ -241,7 +241,7 @@ impl Frail {
     async fn new_container(&mut self, name: &str) -> Result<()> {
         let mut last = Ok(());
         for number in 0..40 {
-            last = self.post.start_container(&format!("{name}-{number}")).await;
+            last = self.probe.start_container(&format!("{name}-{number}")).await;
             if last.is_ok() {
                 return Ok(());
             }
@@ -252,13 +252,13 @@ impl Frail {
 }
 
 /// Fails a system call of a process with EIO, through strace.
-struct Failing {
+struct FailingSyscall {
     strace: Process,
     call: &'static str,
     log: PathBuf,
 }
 
-impl Failing {
+impl FailingSyscall {
     fn calls(program: Pid, call: &'static str, dir: &Path) -> Result<Self> {
         let log = dir.join(format!("{call}-{program}.log"));
         let mut strace = Command::new("strace");
@@ -272,7 +272,7 @@ impl Failing {
     }
 
     /// Waits until a call has failed.
-    async fn met(&self) -> Result<()> {
+    async fn wait_for_hit(&self) -> Result<()> {
         let begin = Instant::now();
         while !std::fs::read_to_string(&self.log).is_ok_and(|text| text.contains("INJECTED")) {
             ensure!(begin.elapsed() < Duration::from_secs(10), "{} was never called", self.call);
@@ -294,15 +294,18 @@ fn drop_pages(path: &Path) -> Result<()> {
 }
 
 /// Converts in a full work directory, and again after freeing space.
-pub(crate) fn full_work(bed: &Bed) -> Result<()> {
-    let work = bed.scratch.dir("small")?;
-    let disk = Disk::mount(&work, SIZE)?;
+pub(crate) fn full_work(fixture: &Fixture) -> Result<()> {
+    let work = fixture.scratch.dir("small")?;
+    let disk = Disk::mount(&work, DISK_MIB)?;
     let filler = disk.fill()?;
-    let refused = run(&mut bed.convert("docker", &work)?).expect_err("there is no room").to_string();
-    ensure!(refused.contains("No space left on device") && refused.contains("/small"), "{refused}");
+    let expect_start_error = run(&mut fixture.convert("docker", &work)?).expect_err("there is no room").to_string();
+    ensure!(
+        expect_start_error.contains("No space left on device") && expect_start_error.contains("/small"),
+        "{expect_start_error}"
+    );
     println!("nydusify's work directory full: told by name");
     std::fs::remove_file(filler)?;
-    run(&mut bed.convert("docker", &work)?)?;
+    run(&mut fixture.convert("docker", &work)?)?;
     println!("nydusify's work directory with room: converts");
     Ok(())
 }

@@ -41,6 +41,6 @@ fn bytes(number: usize) -> Vec<u8> {
     words.take(BYTES / 8).flatten().collect()
 }
 
-pub(crate) fn is_right(number: usize, found: &[u8]) -> bool {
+pub(crate) fn is_correct(number: usize, found: &[u8]) -> bool {
     Algorithm::Sha256.digest(found) == Algorithm::Sha256.digest(&bytes(number))
 }

@@ -8,27 +8,27 @@ use anyhow::{Context, Result, bail, ensure};
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use nydus_tests::node::cri::Cri;
 use nydus_tests::node::{Node, Setup, cache};
-use nydus_tests::registry::fixture::Bed;
+use nydus_tests::registry::fixture::Fixture;
 
 use super::image;
 
 /// nydusd's `read_deadline` in seconds. A read through the page cache gets half of it, twice.
 pub(crate) const READ_DEADLINE: u64 = 16;
 /// The deadline plus a margin for a loaded machine.
-const LIMIT: Duration = Duration::from_secs(READ_DEADLINE + 6);
+const READ_LIMIT: Duration = Duration::from_secs(READ_DEADLINE + 6);
 /// How soon reads must succeed after a fault.
-const RECOVERY: Duration = Duration::from_secs(10);
+const RECOVERY_LIMIT: Duration = Duration::from_secs(10);
 /// Smaller than the image.
 const MIRROR_QUOTA: u64 = 16 << 20;
 
 #[derive(Debug)]
 pub(crate) enum Read {
-    Right,
+    Correct,
     Failed(std::io::Error),
 }
 
 #[derive(Debug)]
-pub(crate) struct Post {
+pub(crate) struct Probe {
     pub(crate) name: &'static str,
     pub(crate) node: Node,
     cri: Cri,
@@ -38,18 +38,18 @@ pub(crate) struct Post {
     log: usize,
 }
 
-impl Post {
-    pub(crate) fn setup(bed: &Bed) -> Setup {
-        Setup { read_deadline: Some(READ_DEADLINE), mirror_quota: Some(MIRROR_QUOTA), ..bed.setup() }
+impl Probe {
+    pub(crate) fn setup(fixture: &Fixture) -> Setup {
+        Setup { read_deadline: Some(READ_DEADLINE), mirror_quota: Some(MIRROR_QUOTA), ..fixture.setup() }
     }
 
     /// Starts the node in the directory `name`, and a container on it.
-    pub(crate) async fn start(bed: &Bed, name: &'static str, setup: &Setup) -> Result<Self> {
-        let node = Node::start(&bed.scratch.dir(name)?, setup)?;
-        let cri = bed.pull(&node).await?;
-        let mut post = Self { name, node, cri, image: bed.image(), root: PathBuf::new(), next: 0, log: 0 };
-        post.start_container("first").await?;
-        Ok(post)
+    pub(crate) async fn start(fixture: &Fixture, name: &'static str, setup: &Setup) -> Result<Self> {
+        let node = Node::start(&fixture.scratch.dir(name)?, setup)?;
+        let cri = fixture.pull(&node).await?;
+        let mut probe = Self { name, node, cri, image: fixture.image(), root: PathBuf::new(), next: 0, log: 0 };
+        probe.start_container("first").await?;
+        Ok(probe)
     }
 
     /// Starts a container, in which all further reads run.
@@ -72,16 +72,16 @@ impl Post {
 
     /// Reads a file in the container, from nydusd.
     pub(crate) async fn read(&self, number: usize) -> Result<Read> {
-        self.read_within(number, LIMIT).await
+        self.read_within(number, READ_LIMIT).await
     }
 
     async fn read_within(&self, number: usize, limit: Duration) -> Result<Read> {
         let path = self.root.join(image::name(number));
-        let reading = tokio::task::spawn_blocking(move || fresh(&path));
+        let reading = tokio::task::spawn_blocking(move || read_uncached(&path));
         match tokio::time::timeout(limit, reading).await {
             Err(_) => bail!("{}: a read of file {number} hangs", self.name),
             Ok(found) => match found? {
-                Ok(bytes) if image::is_right(number, &bytes) => Ok(Read::Right),
+                Ok(bytes) if image::is_correct(number, &bytes) => Ok(Read::Correct),
                 Ok(_) => bail!("{}: file {number} has other bytes", self.name),
                 Err(error) => Ok(Read::Failed(error)),
             },
@@ -90,54 +90,54 @@ impl Post {
 
     /// Truncates nydusd's cache and reads a file.
     pub(crate) async fn read_cold(&self, number: usize) -> Result<Read> {
-        cache::data_files(&self.cache()).iter().for_each(|path| cache::cut(path));
+        cache::data_files(&self.cache()).iter().for_each(|path| cache::truncate(path));
         self.read(number).await
     }
 
-    /// Retries a cold read until it succeeds, for at most [`RECOVERY`].
+    /// Retries a cold read until it succeeds, for at most [`RECOVERY_LIMIT`].
     pub(crate) async fn recovers(&self, number: usize) -> Result<Duration> {
         let begin = Instant::now();
         while let Read::Failed(error) = self.read_cold(number).await? {
-            ensure!(begin.elapsed() < RECOVERY, "{}: file {number} is an error for ever: {error}", self.name);
+            ensure!(begin.elapsed() < RECOVERY_LIMIT, "{}: file {number} is an error for ever: {error}", self.name);
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         Ok(begin.elapsed())
     }
 
     /// Marks the current end of nydusd's log.
-    pub(crate) fn turn_page(&mut self) {
+    pub(crate) fn mark_log(&mut self) {
         self.log = self.node.nydusd_log().len();
     }
 
     /// Returns nydusd's log since the mark.
-    pub(crate) fn page(&self) -> String {
+    pub(crate) fn recent_log(&self) -> String {
         self.node.nydusd_log().get(self.log..).unwrap_or_default().to_owned()
     }
 
     /// Checks that one warning or error since the mark contains all `words` and the digest of one of `blobs`.
-    pub(crate) fn told(&self, words: &[&str], blobs: &[String]) -> Result<()> {
-        let page = self.page();
-        let told = page.lines().any(|line| {
+    pub(crate) fn expect_logged(&self, words: &[&str], blobs: &[String]) -> Result<()> {
+        let recent_log = self.recent_log();
+        let logged = recent_log.lines().any(|line| {
             let names_blob = blobs.iter().any(|blob| line.contains(blob.trim_start_matches("sha256:")));
             [" WARN ", " ERROR "].iter().any(|level| line.contains(level))
                 && names_blob
                 && words.iter().all(|word| line.contains(word))
         });
-        ensure!(told, "{}: no warning has {words:?}:\n{page}", self.name);
+        ensure!(logged, "{}: no warning has {words:?}:\n{recent_log}", self.name);
         Ok(())
     }
 }
 
 /// Reads a file after dropping it from the page cache.
-fn fresh(path: &Path) -> std::io::Result<Vec<u8>> {
+fn read_uncached(path: &Path) -> std::io::Result<Vec<u8>> {
     posix_fadvise(&File::open(path)?, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?;
     std::fs::read(path)
 }
 
 /// Turns a failed read into an error that includes the log.
-pub(crate) fn expect_right(read: Read, post: &Post) -> Result<()> {
+pub(crate) fn expect_ok(read: Read, probe: &Probe) -> Result<()> {
     match read {
-        Read::Right => Ok(()),
-        Read::Failed(error) => Err(error).with_context(|| format!("{}: an error:\n{}", post.name, post.page())),
+        Read::Correct => Ok(()),
+        Read::Failed(error) => Err(error).with_context(|| format!("{}: an error:\n{}", probe.name, probe.recent_log())),
     }
 }

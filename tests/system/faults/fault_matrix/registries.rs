@@ -5,49 +5,49 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use axum::http::StatusCode;
-use nydus_tests::registry::auth_proxy::Front;
-use nydus_tests::registry::auth_quirk::{Manner, Temper};
-use nydus_tests::registry::fault_injector::Weather;
-use nydus_tests::registry::response_quirk::Oddity;
-use nydus_tests::registry::throttling_proxy::Loss;
+use nydus_tests::registry::auth_proxy::AuthProxy;
+use nydus_tests::registry::auth_quirk::{AuthQuirk, H2Fault};
+use nydus_tests::registry::fault_injector::ResponseFault;
+use nydus_tests::registry::response_quirk::ResponseQuirk;
+use nydus_tests::registry::throttling_proxy::Disconnect;
 
 use super::image;
-use super::probe::{Post, Read, expect_right};
+use super::probe::{Probe, Read, expect_ok};
 
 /// A connection without acknowledgements is abandoned after 3.3 s; waiting for a response would take 10 s.
-const SOON: Duration = Duration::from_secs(8);
+const QUICK_LIMIT: Duration = Duration::from_secs(8);
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Fault {
     /// In the responses of the blob store.
-    Store(Weather),
+    Store(ResponseFault),
     /// In the registry's responses to blob requests.
-    Registry(Weather),
+    Registry(ResponseFault),
     /// In redirects, challenges or tokens.
-    Front(Manner),
+    Auth(AuthQuirk),
     /// The store rejects the URLs issued so far.
-    Void(StatusCode),
+    RevokedUrls(StatusCode),
     /// Idle connections break.
-    Cut(Loss),
+    Cut(Disconnect),
 }
 
 /// The expected effect on a read.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Expect {
     /// It succeeds.
-    Right,
+    Correct,
     /// It fails, with a warning that contains this text.
-    Refused(&'static str),
+    Fails(&'static str),
     /// It succeeds quickly, and no source is marked unreachable.
-    Soon,
+    Quick,
     /// It waits until the fault ends.
     Waits,
     /// It may fail, but the retry succeeds.
-    Stumbles,
+    MayFail,
 }
 
-use Expect::{Refused, Right, Soon, Stumbles, Waits};
-use Fault::{Cut, Front as Way, Registry, Store, Void};
+use Expect::{Correct, Fails, MayFail, Quick, Waits};
+use Fault::{Auth, Cut, Registry, RevokedUrls, Store};
 
 const fn status(code: u16) -> StatusCode {
     match StatusCode::from_u16(code) {
@@ -56,96 +56,97 @@ const fn status(code: u16) -> StatusCode {
     }
 }
 
-const fn odd(oddity: Oddity) -> Fault {
-    Store(Weather::Odd(oddity))
+const fn with_quirk(quirk: ResponseQuirk) -> Fault {
+    Store(ResponseFault::Quirk(quirk))
 }
 
 pub(crate) type Case = (&'static str, Fault, Expect);
 
-pub(crate) const PARADE: &[Case] = &[
-    ("redirect by 301", Way(Manner::Redirects(status(301))), Right),
-    ("redirect by 302", Way(Manner::Redirects(status(302))), Right),
-    ("redirect by 303", Way(Manner::Redirects(status(303))), Right),
-    ("redirect by 308", Way(Manner::Redirects(status(308))), Right),
-    ("relative redirect", Way(Manner::Relative), Right),
-    ("redirects over three hops", Way(Manner::Hops(3)), Right),
-    ("redirects without end", Way(Manner::Hops(1000)), Refused("redirect")),
-    ("address answers 400", Void(status(400)), Right),
-    ("address answers 401", Void(status(401)), Right),
-    ("address answers 403", Void(status(403)), Right),
-    ("address answers 404", Void(status(404)), Right),
-    ("address answers 410", Void(status(410)), Right),
-    ("store answers 403", Store(Weather::Status(status(403))), Refused("403")),
-    ("store answers 416", Store(Weather::Status(status(416))), Refused("416")),
-    ("registry answers 404", Registry(Weather::Status(status(404))), Refused("404")),
-    ("registry answers 403", Registry(Weather::Status(status(403))), Refused("403")),
-    ("HTML with 200", odd(Oddity::Html), Refused("login page")),
-    ("Content-Encoding", odd(Oddity::Encoded), Refused("ncod")),
+pub(crate) const CASES: &[Case] = &[
+    ("redirect by 301", Auth(AuthQuirk::Redirects(status(301))), Correct),
+    ("redirect by 302", Auth(AuthQuirk::Redirects(status(302))), Correct),
+    ("redirect by 303", Auth(AuthQuirk::Redirects(status(303))), Correct),
+    ("redirect by 308", Auth(AuthQuirk::Redirects(status(308))), Correct),
+    ("relative redirect", Auth(AuthQuirk::Relative), Correct),
+    ("redirects over three hops", Auth(AuthQuirk::Hops(3)), Correct),
+    ("redirects without end", Auth(AuthQuirk::Hops(1000)), Fails("redirect")),
+    ("address answers 400", RevokedUrls(status(400)), Correct),
+    ("address answers 401", RevokedUrls(status(401)), Correct),
+    ("address answers 403", RevokedUrls(status(403)), Correct),
+    ("address answers 404", RevokedUrls(status(404)), Correct),
+    ("address answers 410", RevokedUrls(status(410)), Correct),
+    ("store answers 403", Store(ResponseFault::Status(status(403))), Fails("403")),
+    ("store answers 416", Store(ResponseFault::Status(status(416))), Fails("416")),
+    ("registry answers 404", Registry(ResponseFault::Status(status(404))), Fails("404")),
+    ("registry answers 403", Registry(ResponseFault::Status(status(403))), Fails("403")),
+    ("HTML with 200", with_quirk(ResponseQuirk::Html), Fails("login page")),
+    ("Content-Encoding", with_quirk(ResponseQuirk::Encoded), Fails("ncod")),
     // Without a usable range response, the client reads the whole blob.
-    ("no Content-Range", odd(Oddity::NoContentRange), Right),
-    ("wrong Content-Range", odd(Oddity::OtherContentRange), Refused("were asked for")),
-    ("chunked body", odd(Oddity::Chunked), Right),
-    ("body until the end of the connection", odd(Oddity::UntilClose), Right),
-    ("endless body", odd(Oddity::Endless), Refused("push the image again")),
-    ("ranges ignored", odd(Oddity::Whole), Right),
-    ("wrong Docker-Content-Digest", odd(Oddity::OtherDigest), Right),
-    ("no Docker-Content-Digest", odd(Oddity::NoDigest), Right),
-    ("401 without challenge", Way(Manner::NoChallenge), Right),
-    ("401 with several challenges", Way(Manner::SeveralChallenges), Right),
-    ("401 without quotes", Way(Manner::Unquoted), Right),
-    ("401 with several scopes", Way(Manner::SeveralScopes), Right),
-    ("user and password instead of tokens", Way(Manner::Basic), Right),
-    ("token service refuses POST", Way(Manner::NoPosts), Right),
-    ("tokens without expires_in", Way(Manner::NoExpiry), Right),
-    ("tokens of long ago", Way(Manner::IssuedLongAgo), Right),
-    ("429 until a date from the token service", Way(Manner::TokensLimited), Waits),
-    ("429 until a date from the store", Store(Weather::TooManyUntilDate), Waits),
-    ("429 until a date from the registry", Registry(Weather::TooManyUntilDate), Waits),
-    ("429 for some seconds from the store", Store(Weather::TooMany(2)), Waits),
-    ("429 for some seconds from the registry", Registry(Weather::TooMany(2)), Waits),
-    ("429 alone", Store(Weather::Status(status(429))), Waits),
-    ("503 from the store", Store(Weather::Status(status(503))), Waits),
-    ("502 from the registry", Registry(Weather::Status(status(502))), Waits),
-    ("bodies cut", Store(Weather::Cut(70_000)), Waits),
-    ("HTTP/2", Way(Manner::Multiplexed(Temper::Good)), Right),
-    ("HTTP/2 with GOAWAY", Way(Manner::Multiplexed(Temper::Goes)), Right),
-    ("HTTP/2 with RST_STREAM", Way(Manner::Multiplexed(Temper::Resets)), Right),
-    ("HTTP/2 with RST_STREAM in bodies", Way(Manner::Multiplexed(Temper::ResetsBodies)), Right),
-    ("HTTP/2 that is silent", Way(Manner::Multiplexed(Temper::Silent)), Stumbles),
-    ("idle connections reset", Cut(Loss::Reset), Soon),
-    ("idle connections ended", Cut(Loss::Ended), Soon),
-    ("idle connections silent", Cut(Loss::Silent), Soon),
+    ("no Content-Range", with_quirk(ResponseQuirk::NoContentRange), Correct),
+    ("wrong Content-Range", with_quirk(ResponseQuirk::OtherContentRange), Fails("were asked for")),
+    ("chunked body", with_quirk(ResponseQuirk::Chunked), Correct),
+    ("body until the end of the connection", with_quirk(ResponseQuirk::UntilClose), Correct),
+    ("endless body", with_quirk(ResponseQuirk::Endless), Fails("push the image again")),
+    ("ranges ignored", with_quirk(ResponseQuirk::Whole), Correct),
+    ("wrong Docker-Content-Digest", with_quirk(ResponseQuirk::OtherDigest), Correct),
+    ("no Docker-Content-Digest", with_quirk(ResponseQuirk::NoDigest), Correct),
+    ("401 without challenge", Auth(AuthQuirk::NoChallenge), Correct),
+    ("401 with several challenges", Auth(AuthQuirk::SeveralChallenges), Correct),
+    ("401 without quotes", Auth(AuthQuirk::Unquoted), Correct),
+    ("401 with several scopes", Auth(AuthQuirk::SeveralScopes), Correct),
+    ("user and password instead of tokens", Auth(AuthQuirk::Basic), Correct),
+    ("token service refuses POST", Auth(AuthQuirk::NoPosts), Correct),
+    ("tokens without expires_in", Auth(AuthQuirk::NoExpiry), Correct),
+    ("tokens of long ago", Auth(AuthQuirk::IssuedLongAgo), Correct),
+    ("429 until a date from the token service", Auth(AuthQuirk::TokensLimited), Waits),
+    ("429 until a date from the store", Store(ResponseFault::RetryAfterDate), Waits),
+    ("429 until a date from the registry", Registry(ResponseFault::RetryAfterDate), Waits),
+    ("429 for some seconds from the store", Store(ResponseFault::RetryAfter(2)), Waits),
+    ("429 for some seconds from the registry", Registry(ResponseFault::RetryAfter(2)), Waits),
+    ("429 alone", Store(ResponseFault::Status(status(429))), Waits),
+    ("503 from the store", Store(ResponseFault::Status(status(503))), Waits),
+    ("502 from the registry", Registry(ResponseFault::Status(status(502))), Waits),
+    ("bodies cut", Store(ResponseFault::Truncated(70_000)), Waits),
+    ("HTTP/2", Auth(AuthQuirk::Http2(H2Fault::None)), Correct),
+    ("HTTP/2 with GOAWAY", Auth(AuthQuirk::Http2(H2Fault::GoAway)), Correct),
+    ("HTTP/2 with RST_STREAM", Auth(AuthQuirk::Http2(H2Fault::ResetStream)), Correct),
+    ("HTTP/2 with RST_STREAM in bodies", Auth(AuthQuirk::Http2(H2Fault::ResetBody)), Correct),
+    ("HTTP/2 that is silent", Auth(AuthQuirk::Http2(H2Fault::Silent)), MayFail),
+    ("idle connections reset", Cut(Disconnect::Reset), Quick),
+    ("idle connections ended", Cut(Disconnect::Closed), Quick),
+    ("idle connections silent", Cut(Disconnect::Silent), Quick),
 ];
 
 impl Fault {
-    fn begin(self, front: &Front) -> Result<()> {
+    fn begin(self, proxy: &AuthProxy) -> Result<()> {
         match self {
-            Store(weather) => front.store_sky().set(weather),
-            Registry(weather) => front.registry_sky().set(weather),
-            Way(manner) => front.behave(manner),
-            Void(status) => front.void_addresses(status),
-            Cut(loss) => front.cut_connections(loss)?,
+            Store(response_fault) => proxy.store_faults().set(response_fault),
+            Registry(response_fault) => proxy.registry_faults().set(response_fault),
+            Auth(quirk) => proxy.set_quirk(quirk),
+            RevokedUrls(status) => proxy.revoke_urls(status),
+            Cut(disconnect) => proxy.break_connections(disconnect)?,
         }
         match self {
             // A client with a valid store URL would bypass the registry.
-            Registry(_) | Way(Manner::Redirects(_) | Manner::Relative | Manner::Hops(_) | Manner::Multiplexed(_)) => {
-                front.void_addresses(StatusCode::FORBIDDEN);
+            Registry(_)
+            | Auth(AuthQuirk::Redirects(_) | AuthQuirk::Relative | AuthQuirk::Hops(_) | AuthQuirk::Http2(_)) => {
+                proxy.revoke_urls(StatusCode::FORBIDDEN);
             }
-            Way(_) => {
-                front.void_addresses(StatusCode::FORBIDDEN);
-                front.revoke();
+            Auth(_) => {
+                proxy.revoke_urls(StatusCode::FORBIDDEN);
+                proxy.revoke();
             }
             _ => {}
         }
         Ok(())
     }
 
-    fn end(self, front: &Front) {
-        front.store_sky().set(Weather::Clear);
-        front.registry_sky().set(Weather::Clear);
-        front.behave(Manner::Usual);
-        if matches!(self, Way(Manner::Multiplexed(_))) {
-            front.void_addresses(StatusCode::FORBIDDEN);
+    fn end(self, proxy: &AuthProxy) {
+        proxy.store_faults().set(ResponseFault::None);
+        proxy.registry_faults().set(ResponseFault::None);
+        proxy.set_quirk(AuthQuirk::None);
+        if matches!(self, Auth(AuthQuirk::Http2(_))) {
+            proxy.revoke_urls(StatusCode::FORBIDDEN);
         }
     }
 
@@ -153,92 +154,97 @@ impl Fault {
     fn is_for_mirrors(self) -> bool {
         matches!(
             self,
-            Store(_) | Registry(_) | Void(_) | Way(Manner::Redirects(_) | Manner::Relative | Manner::Hops(_))
+            Store(_)
+                | Registry(_)
+                | RevokedUrls(_)
+                | Auth(AuthQuirk::Redirects(_) | AuthQuirk::Relative | AuthQuirk::Hops(_))
         )
     }
 
     /// Returns the number of hits: in total, and by mirrors.
-    fn met(self, front: &Front) -> (u64, u64) {
-        let seen = &front.seen;
+    fn hits(self, proxy: &AuthProxy) -> (u64, u64) {
+        let counters = &proxy.counters;
         match self {
-            Store(_) => (front.store_sky().met(), front.store_sky().met_by_mirrors()),
-            Registry(_) => (front.registry_sky().met(), front.registry_sky().met_by_mirrors()),
-            Way(_) | Void(_) => (seen.odd.load(Ordering::Relaxed), seen.odd_for_mirrors.load(Ordering::Relaxed)),
-            Cut(_) => (seen.blobs.load(Ordering::Relaxed), 0),
+            Store(_) => (proxy.store_faults().hits(), proxy.store_faults().mirror_hits()),
+            Registry(_) => (proxy.registry_faults().hits(), proxy.registry_faults().mirror_hits()),
+            Auth(_) | RevokedUrls(_) => {
+                (counters.quirks.load(Ordering::Relaxed), counters.mirror_quirks.load(Ordering::Relaxed))
+            }
+            Cut(_) => (counters.blobs.load(Ordering::Relaxed), 0),
         }
     }
 }
 
 /// Runs one case, with reads on every node.
-pub(crate) async fn pass(case: Case, front: &Front, posts: &mut [Post], blobs: &[String]) -> Result<()> {
+pub(crate) async fn run_case(case: Case, proxy: &AuthProxy, probes: &mut [Probe], blobs: &[String]) -> Result<()> {
     // Warm up tokens, redirects and connections.
     let mut files = Vec::new();
-    for post in posts.iter_mut() {
-        let warm = post.next();
-        post.recovers(warm).await.context("before")?;
-        files.push(post.next());
-        post.turn_page();
+    for probe in probes.iter_mut() {
+        let warm = probe.next();
+        probe.recovers(warm).await.context("before")?;
+        files.push(probe.next());
+        probe.mark_log();
     }
-    let mut outcome = meet(case, front, posts, &files, blobs).await;
+    let mut outcome = inject_and_read(case, proxy, probes, &files, blobs).await;
     // If the mirror had the file cached, it never hit the fault: retry with another file.
     for _ in 0..image::FILES {
         if !matches!(outcome, Ok(None)) {
             break;
         }
-        case.1.end(front);
-        files = posts.iter_mut().map(Post::next).collect();
-        outcome = meet(case, front, posts, &files, blobs).await;
+        case.1.end(proxy);
+        files = probes.iter_mut().map(Probe::next).collect();
+        outcome = inject_and_read(case, proxy, probes, &files, blobs).await;
     }
-    case.1.end(front);
+    case.1.end(proxy);
     let outcome = outcome.context("during");
-    for (post, file) in posts.iter().zip(&files) {
-        post.recovers(*file).await.context("after")?;
+    for (probe, file) in probes.iter().zip(&files) {
+        probe.recovers(*file).await.context("after")?;
     }
     println!("{}: {}", case.0, outcome?.context("the mirror never met it")?);
     Ok(())
 }
 
 /// Injects the fault and reads the files. Returns `None` if the mirror did not hit it.
-async fn meet(
+async fn inject_and_read(
     (_, fault, expect): Case,
-    front: &Front,
-    posts: &[Post],
+    proxy: &AuthProxy,
+    probes: &[Probe],
     files: &[usize],
     blobs: &[String],
 ) -> Result<Option<String>> {
-    let before = fault.met(front);
-    fault.begin(front)?;
+    let before = fault.hits(proxy);
+    fault.begin(proxy)?;
     let begin = Instant::now();
-    let reads = futures::future::join_all(posts.iter().zip(files).map(|(post, file)| post.read_cold(*file)));
+    let reads = futures::future::join_all(probes.iter().zip(files).map(|(probe, file)| probe.read_cold(*file)));
     let ends = async {
         if matches!(expect, Waits) {
-            while fault.met(front) == before && begin.elapsed() < Duration::from_secs(10) {
+            while fault.hits(proxy) == before && begin.elapsed() < Duration::from_secs(10) {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
             tokio::time::sleep(Duration::from_millis(300)).await;
-            fault.end(front);
+            fault.end(proxy);
         }
     };
     let (reads, ()) = tokio::join!(reads, ends);
     let took = begin.elapsed();
-    let (all, mirrors) = fault.met(front);
+    let (all, mirrors) = fault.hits(proxy);
     if fault.is_for_mirrors() && mirrors == before.1 {
         return Ok(None);
     }
     let mut outcome = String::new();
-    for ((post, read), file) in posts.iter().zip(reads).zip(files) {
+    for ((probe, read), file) in probes.iter().zip(reads).zip(files) {
         let read = read?;
-        outcome += &format!("{} {}, ", post.name, if matches!(read, Read::Right) { "right" } else { "told" });
+        outcome += &format!("{} {}, ", probe.name, if matches!(read, Read::Correct) { "right" } else { "told" });
         match (expect, read) {
-            (Refused(word), Read::Failed(_)) => post.told(&[&front.host, word], blobs)?,
-            (Refused(_), Read::Right) => bail!("{} read what nobody could give\n{}", post.name, post.page()),
-            (Soon, Read::Right) => {
-                ensure!(took < SOON, "{}: it took {took:.1?}\n{}", post.name, post.page());
-                let ill = post.page().contains("blob source unreachable");
-                ensure!(!ill, "{}: it was held against a source:\n{}", post.name, post.page());
+            (Fails(word), Read::Failed(_)) => probe.expect_logged(&[&proxy.host, word], blobs)?,
+            (Fails(_), Read::Correct) => bail!("{} read what nobody could give\n{}", probe.name, probe.recent_log()),
+            (Quick, Read::Correct) => {
+                ensure!(took < QUICK_LIMIT, "{}: it took {took:.1?}\n{}", probe.name, probe.recent_log());
+                let blamed = probe.recent_log().contains("blob source unreachable");
+                ensure!(!blamed, "{}: it was held against a source:\n{}", probe.name, probe.recent_log());
             }
-            (Stumbles, Read::Failed(_)) => drop(post.recovers(*file).await?),
-            (_, read) => expect_right(read, post)?,
+            (MayFail, Read::Failed(_)) => drop(probe.recovers(*file).await?),
+            (_, read) => expect_ok(read, probe)?,
         }
     }
     ensure!(all > before.0, "it was never met");

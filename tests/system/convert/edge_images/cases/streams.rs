@@ -2,7 +2,7 @@
 
 use super::Verdict::{Refused, Same};
 use crate::convert::edge_images::builder::{Image, Layer};
-use nydus_tests::image::rawtar::{dir, file, gone, tar, unended};
+use nydus_tests::image::rawtar::{dir, file, tar, unterminated, whiteout};
 
 use super::{Case, of};
 
@@ -14,15 +14,15 @@ pub(super) fn streams() -> Vec<Case> {
     garbage.extend(b"this is no tar any more".repeat(100));
     let mut padded = plain("padded");
     padded.resize(padded.len() + 20_000, 0);
-    let mut odd = unended(&entries("odd end"));
+    let mut odd = unterminated(&entries("odd end"));
     odd.extend([0; 512]);
-    let mut short = unended(&[file("a", "1"), file("b", "cut padding")]);
+    let mut short = unterminated(&[file("a", "1"), file("b", "cut padding")]);
     short.truncate(short.len() - 500);
-    let mut cut = unended(&entries("cut body"));
+    let mut cut = unterminated(&entries("cut body"));
     cut.truncate(cut.len() - 6000);
-    let mut half = unended(&entries("half header"));
+    let mut half = unterminated(&entries("half header"));
     half.extend([b'x'; 100]);
-    let mut bad_sum = unended(&entries("checksum"));
+    let mut bad_sum = unterminated(&entries("checksum"));
     bad_sum[0] ^= 1;
     vec![
         of("gzip members", Same, one(Layer::members(&plain("members"), &[10, 1024, 5000]))),
@@ -94,9 +94,9 @@ pub(super) fn streams() -> Vec<Case> {
         of(
             "docker types",
             Same,
-            Image::new(vec![Layer::of(&entries("docker")), Layer::of(&[gone(".wh.big")])]).docker(),
+            Image::new(vec![Layer::of(&entries("docker")), Layer::of(&[whiteout(".wh.big")])]).docker(),
         ),
-        of("no end", Same, one(Layer::tar(&unended(&entries("no end"))))),
+        of("no end", Same, one(Layer::tar(&unterminated(&entries("no end"))))),
         of("one block at the end", Same, one(Layer::tar(&odd))),
         of("cut padding", Same, one(Layer::tar(&short))),
         of("cut body", Refused("truncated"), one(Layer::tar(&cut))),

@@ -2,7 +2,7 @@
 
 use super::Verdict::{Refused, Same};
 use crate::convert::edge_images::builder::{Image, Layer};
-use nydus_tests::image::rawtar::{Entry, dir, file, gone, hardlink, symlink, tar};
+use nydus_tests::image::rawtar::{Entry, dir, file, hardlink, symlink, tar, whiteout};
 
 use super::{Case, case, of};
 
@@ -12,122 +12,149 @@ pub(super) fn whiteouts() -> Vec<Case> {
     };
     let base: &[Entry] = &layer("4");
     // containerd removes the unpacked layers of a rejected image, so these cases need a separate base.
-    let doomed: &[Entry] = &layer("not for long");
+    let rejected_base: &[Entry] = &layer("not for long");
     vec![
-        case("whiteout", Same, &[base, &[gone("d/.wh.a"), gone(".wh.top")]]),
-        case("whiteout of a directory", Same, &[base, &[gone(".wh.d")]]),
+        case("whiteout", Same, &[base, &[whiteout("d/.wh.a"), whiteout(".wh.top")]]),
+        case("whiteout of a directory", Same, &[base, &[whiteout(".wh.d")]]),
         case(
             "whiteout of what is not there",
             Same,
-            &[base, &[gone(".wh.none"), gone("d/.wh.none"), gone("new/.wh.none")]],
+            &[base, &[whiteout(".wh.none"), whiteout("d/.wh.none"), whiteout("new/.wh.none")]],
         ),
         case(
             "whiteouts alone in a layer of their own",
             Same,
-            &[base, &[gone(".wh.top")], &[gone("d/.wh.a")], &[gone("d/e/.wh.f")]],
+            &[base, &[whiteout(".wh.top")], &[whiteout("d/.wh.a")], &[whiteout("d/e/.wh.f")]],
         ),
         case(
             "whiteout in the lowest layer",
             Same,
-            &[&[file("a", "1"), file("b", "2"), gone(".wh.a"), gone(".wh.none"), gone("d/.wh.x")]],
+            &[&[file("a", "1"), file("b", "2"), whiteout(".wh.a"), whiteout(".wh.none"), whiteout("d/.wh.x")]],
         ),
         case(
             "whiteout in the lowest of two",
             Same,
-            &[&[file("a", "1"), file("b", "2"), gone(".wh.a")], &[file("c", "3")]],
+            &[&[file("a", "1"), file("b", "2"), whiteout(".wh.a")], &[file("c", "3")]],
         ),
-        case("whiteout before what it hides", Same, &[base, &[gone(".wh.top"), file("top", "5")]]),
+        case("whiteout before what it hides", Same, &[base, &[whiteout(".wh.top"), file("top", "5")]]),
         case(
             "whiteout after what it hides",
             Refused("whiteout of an entry in the same layer"),
-            &[doomed, &[file("top", "5"), gone(".wh.top")]],
+            &[rejected_base, &[file("top", "5"), whiteout(".wh.top")]],
         ),
         case(
             "whiteout after what it hides in the lowest layer",
             Same,
-            &[&[file("x", "5"), gone(".wh.x"), file("y", "6")]],
+            &[&[file("x", "5"), whiteout(".wh.x"), file("y", "6")]],
         ),
-        case("whiteout before what it hides in the lowest layer", Same, &[&[gone(".wh.x"), file("x", "5")]]),
-        case("whiteout and directory again", Same, &[base, &[gone(".wh.d"), dir("d").mode(0o700), file("d/new", "5")]]),
+        case("whiteout before what it hides in the lowest layer", Same, &[&[whiteout(".wh.x"), file("x", "5")]]),
+        case(
+            "whiteout and directory again",
+            Same,
+            &[base, &[whiteout(".wh.d"), dir("d").mode(0o700), file("d/new", "5")]],
+        ),
         case(
             "directory and whiteout of it",
             Refused("whiteout of an entry in the same layer"),
-            &[doomed, &[dir("d"), file("d/new", "5"), gone(".wh.d")]],
+            &[rejected_base, &[dir("d"), file("d/new", "5"), whiteout(".wh.d")]],
         ),
-        case("whiteout twice", Refused("duplicate whiteout"), &[doomed, &[gone(".wh.top"), gone(".wh.top")]]),
+        case(
+            "whiteout twice",
+            Refused("duplicate whiteout"),
+            &[rejected_base, &[whiteout(".wh.top"), whiteout(".wh.top")]],
+        ),
         case(
             "whiteout then something below it",
             Refused("not a directory"),
-            &[doomed, &[gone(".wh.d"), file("d/x", "5")]],
+            &[rejected_base, &[whiteout(".wh.d"), file("d/x", "5")]],
         ),
         case("whiteout with a body", Same, &[base, &[file(".wh.top", "not empty")]]),
         case("whiteout that is a link", Same, &[base, &[symlink(".wh.top", "x"), hardlink("d/.wh.a", "nothing")]]),
         case("whiteout that is a directory", Same, &[base, &[dir(".wh.top"), file("d/.wh.a/x", "5")]]),
-        case("opaque", Same, &[base, &[dir("d").mode(0o700), gone("d/.wh..wh..opq"), file("d/new", "5")]]),
+        case("opaque", Same, &[base, &[dir("d").mode(0o700), whiteout("d/.wh..wh..opq"), file("d/new", "5")]]),
         case(
             "opaque after entries",
             Same,
-            &[base, &[dir("d"), file("d/new", "5"), dir("d/e"), gone("d/.wh..wh..opq")]],
+            &[base, &[dir("d"), file("d/new", "5"), dir("d/e"), whiteout("d/.wh..wh..opq")]],
         ),
-        case("opaque and nothing listed", Same, &[base, &[gone("d/.wh..wh..opq")]]),
+        case("opaque and nothing listed", Same, &[base, &[whiteout("d/.wh..wh..opq")]]),
         case(
             "opaque below opaque",
             Same,
             &[
                 base,
-                &[dir("d"), gone("d/.wh..wh..opq"), dir("d/e"), gone("d/e/.wh..wh..opq"), file("d/e/n", "5")],
-                &[gone("d/.wh..wh..opq"), file("d/last", "6")],
+                &[dir("d"), whiteout("d/.wh..wh..opq"), dir("d/e"), whiteout("d/e/.wh..wh..opq"), file("d/e/n", "5")],
+                &[whiteout("d/.wh..wh..opq"), file("d/last", "6")],
             ],
         ),
-        case("opaque of a missing directory", Same, &[base, &[gone("none/.wh..wh..opq"), gone("d/none/.wh..wh..opq")]]),
-        case("opaque root", Same, &[base, &[gone(".wh..wh..opq"), file("new", "5")]]),
+        case(
+            "opaque of a missing directory",
+            Same,
+            &[base, &[whiteout("none/.wh..wh..opq"), whiteout("d/none/.wh..wh..opq")]],
+        ),
+        case("opaque root", Same, &[base, &[whiteout(".wh..wh..opq"), file("new", "5")]]),
         case(
             "opaque in the lowest layer",
             Same,
-            &[&[dir("d"), file("d/a", "1"), gone("d/.wh..wh..opq"), file("d/b", "2")]],
+            &[&[dir("d"), file("d/a", "1"), whiteout("d/.wh..wh..opq"), file("d/b", "2")]],
         ),
         case(
             "opaque in the lowest layer with implied",
             Same,
-            &[&[file("d/i/j/a", "1"), dir("d/k"), gone("d/.wh..wh..opq"), file("d/b", "2")]],
+            &[&[file("d/i/j/a", "1"), dir("d/k"), whiteout("d/.wh..wh..opq"), file("d/b", "2")]],
         ),
         case(
             "opaque and whiteout together",
             Same,
-            &[base, &[dir("d"), gone("d/.wh..wh..opq"), gone("d/.wh.a"), file("d/b", "5")]],
+            &[base, &[dir("d"), whiteout("d/.wh..wh..opq"), whiteout("d/.wh.a"), file("d/b", "5")]],
         ),
-        case("opaque over a lower file", Same, &[base, &[gone("top/.wh..wh..opq")]]),
+        case("opaque over a lower file", Same, &[base, &[whiteout("top/.wh..wh..opq")]]),
         case(
             "opaque through a link",
             Same,
-            &[&[dir("real"), file("real/f", "1"), symlink("l", "real")], &[gone("l/.wh..wh..opq"), file("l/g", "2")]],
+            &[
+                &[dir("real"), file("real/f", "1"), symlink("l", "real")],
+                &[whiteout("l/.wh..wh..opq"), file("l/g", "2")],
+            ],
         ),
         case(
             "whiteout odd names",
             Same,
-            &[base, &[gone(".wh..wh.plnk"), gone(".wh..wh..opqx"), gone(".wh..hidden"), gone("d/.wh..wh.aufs")]],
+            &[
+                base,
+                &[
+                    whiteout(".wh..wh.plnk"),
+                    whiteout(".wh..wh..opqx"),
+                    whiteout(".wh..hidden"),
+                    whiteout("d/.wh..wh.aufs"),
+                ],
+            ],
         ),
         case(
             "whiteout that is a directory with entries",
             Same,
-            &[base, &[dir("d/.wh.a"), file("d/.wh.a/x", "5")], &[file("e/.wh.b/x", "6"), gone("e/.wh.b")]],
+            &[base, &[dir("d/.wh.a"), file("d/.wh.a/x", "5")], &[file("e/.wh.b/x", "6"), whiteout("e/.wh.b")]],
         ),
         case(
             "whiteout aufs directory",
             Same,
             &[base, &[dir(".wh..wh.plnk"), file(".wh..wh.plnk/1.2", "x"), file("n", "5")]],
         ),
-        case("whiteout without name", Refused("without a usable name"), &[doomed, &[gone(".wh.")]]),
-        case("whiteout of dot", Refused("without a usable name"), &[doomed, &[gone(".wh..")]]),
-        case("whiteout of dot dot", Refused("without a usable name"), &[doomed, &[gone("d/.wh...")]]),
-        case("whiteout without name in the lowest layer", Same, &[&[file("a", "1"), gone("d/.wh.x")]]),
-        case("whiteout of a whiteout", Same, &[base, &[gone(".wh..wh.top")], &[file("z", "5")]]),
-        case("whiteout then file two layers up", Same, &[base, &[gone(".wh.d")], &[file("d/a", "5")]]),
-        case("opaque then file two layers up", Same, &[base, &[dir("d"), gone("d/.wh..wh..opq")], &[file("d/a", "5")]]),
+        case("whiteout without name", Refused("without a usable name"), &[rejected_base, &[whiteout(".wh.")]]),
+        case("whiteout of dot", Refused("without a usable name"), &[rejected_base, &[whiteout(".wh..")]]),
+        case("whiteout of dot dot", Refused("without a usable name"), &[rejected_base, &[whiteout("d/.wh...")]]),
+        case("whiteout without name in the lowest layer", Same, &[&[file("a", "1"), whiteout("d/.wh.x")]]),
+        case("whiteout of a whiteout", Same, &[base, &[whiteout(".wh..wh.top")], &[file("z", "5")]]),
+        case("whiteout then file two layers up", Same, &[base, &[whiteout(".wh.d")], &[file("d/a", "5")]]),
+        case(
+            "opaque then file two layers up",
+            Same,
+            &[base, &[dir("d"), whiteout("d/.wh..wh..opq")], &[file("d/a", "5")]],
+        ),
         case(
             "whiteout of an implied directory",
             Same,
-            &[base, &[file("n/m/x", "5")], &[gone("n/.wh.m")], &[file("n/m/y", "6")]],
+            &[base, &[file("n/m/x", "5")], &[whiteout("n/.wh.m")], &[file("n/m/y", "6")]],
         ),
         case("zero device as whiteout", Same, &[base, &[Entry::new(b'3', "top"), Entry::new(b'3', "d/none")]]),
         case("zero device in the lowest layer", Same, &[&[Entry::new(b'3', "z"), file("a", "1")]]),
@@ -153,7 +180,7 @@ pub(super) fn replacements() -> Vec<Case> {
     let special = dir("s").mode(0o1777).owner(5, 6).time(1_234_567_890).pax("SCHILY.xattr.user.k", "v");
     let mut many: Vec<Layer> =
         (0..126).map(|i| Layer::of(&[file(format!("f{i}"), i.to_string()), file("each", i.to_string())])).collect();
-    many.push(Layer::of(&[gone(".wh.f3"), file("last", "x")]));
+    many.push(Layer::of(&[whiteout(".wh.f3"), file("last", "x")]));
     vec![
         case("directory by file", Same, &[base, &[file("x", "3")], &[dir("x"), file("x/new", "4")]]),
         case(
@@ -226,7 +253,11 @@ pub(super) fn replacements() -> Vec<Case> {
             Same,
             &[&[special.clone(), symlink("l", "s"), symlink("far", "none")], &[file("l/f", "1"), file("far/f", "2")]],
         ),
-        case("implied over a whiteout", Same, &[std::slice::from_ref(&special), &[gone(".wh.s")], &[file("s/f", "1")]]),
+        case(
+            "implied over a whiteout",
+            Same,
+            &[std::slice::from_ref(&special), &[whiteout(".wh.s")], &[file("s/f", "1")]],
+        ),
         case(
             "implied then listed",
             Same,
@@ -235,7 +266,7 @@ pub(super) fn replacements() -> Vec<Case> {
         case("implied root", Same, &[&[file("f", "1")], &[file("g", "2")]]),
         of("127 layers", Same, Image::new(many)),
         of("a layer twice", Same, {
-            let layer = Layer::of(&[file("f", "1"), dir("d"), gone("d/.wh.x")]);
+            let layer = Layer::of(&[file("f", "1"), dir("d"), whiteout("d/.wh.x")]);
             Image::new(vec![layer.clone(), Layer::of(&[file("f", "2"), file("d/x", "3")]), layer])
         }),
         of(
@@ -251,6 +282,6 @@ pub(super) fn replacements() -> Vec<Case> {
         ),
         of("nothing but empty layers", Same, Image::new(vec![Layer::tar(&tar(&[])), Layer::tar(&[0; 512])])),
         case("a layer of nothing", Same, &[&[]]),
-        case("nothing left", Same, &[&[file("f", "1"), dir("d")], &[gone(".wh.f"), gone(".wh.d")]]),
+        case("nothing left", Same, &[&[file("f", "1"), dir("d")], &[whiteout(".wh.f"), whiteout(".wh.d")]]),
     ]
 }
