@@ -35,7 +35,7 @@ pub(crate) async fn run(fixture: &Fixture) -> Result<()> {
     let client = image::client(&fixture.registry.host)?;
     let image = Converted::pull(&client, "image", "nydus", &fixture.dir("cold-image")?).await?;
     for (number, workload) in fixture.workloads.iter().enumerate() {
-        let mut alternatives = vec![Alternative::new("ours", bin("nydusd")?)];
+        let mut alternatives = vec![Alternative::new("Shoal", bin("nydusd")?)];
         if let Ok(other) = std::env::var("OTHER_NYDUSD") {
             alternatives.push(Alternative::new("OTHER_NYDUSD", other.into()));
         }
@@ -61,7 +61,7 @@ pub(crate) async fn run(fixture: &Fixture) -> Result<()> {
                 "| {name} | {first} | {second} | {cached} | {learned} | {megabytes} | {requests} | {learned_megabytes} | {cpu} |"
             );
         }
-        println!("\nWhat readers waited for in the last round, milliseconds: {waited}");
+        println!("\nWait times of reads in the last round, milliseconds: {waited}");
     }
     Ok(())
 }

@@ -42,7 +42,7 @@ pub(crate) fn run(fixture: &Fixture) -> Result<()> {
 /// `nydusify convert` from and to the registry.
 fn whole(fixture: &Fixture, other: Option<&Path>, builder: Option<&Path>) -> Result<()> {
     let own = bin("nydusify")?;
-    let mut programs = vec![("ours", own.as_path(), vec![]), ("ours, --no-verify", &own, vec!["--no-verify".into()])];
+    let mut programs = vec![("Shoal", own.as_path(), vec![]), ("Shoal, --no-verify", &own, vec!["--no-verify".into()])];
     if let Some(other) = other {
         let builder: Option<Vec<OsString>> = builder.map(|path| vec!["--nydus-image".into(), path.into()]);
         programs.push(("OTHER_NYDUSIFY", other, builder.unwrap_or_default()));
@@ -69,7 +69,7 @@ fn create(fixture: &Fixture, other: Option<&Path>) -> Result<()> {
     let own = bin("nydus-image")?;
     let (directory, tar) = largest_layer(fixture)?;
     let programs: Vec<_> =
-        [Some(("ours", own.as_path())), other.map(|path| ("OTHER_NYDUS_IMAGE", path))].into_iter().flatten().collect();
+        [Some(("Shoal", own.as_path())), other.map(|path| ("OTHER_NYDUS_IMAGE", path))].into_iter().flatten().collect();
     for (kind, compressor, source) in
         [("directory", "zstd", &directory), ("directory", "lz4_block", &directory), ("tar-rafs", "zstd", &tar)]
     {

@@ -43,7 +43,7 @@ impl StealMonitor {
                     }
                 }
             }));
-            receiver.recv()?.with_context(|| format!("could not watch processor {cpu}: this needs CAP_SYS_NICE"))?;
+            receiver.recv()?.with_context(|| format!("could not monitor CPU {cpu}: this needs CAP_SYS_NICE"))?;
         }
         Ok(monitor)
     }

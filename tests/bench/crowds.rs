@@ -54,7 +54,7 @@ pub(crate) async fn run(rounds: usize, interrupted: &Arc<AtomicBool>) -> Result<
     }
     let workload = Workload { name: "import numpy", command: vec!["python3".to_owned(), "/app/main.py".to_owned()] };
 
-    println!("\n## Crowds: blobs of {mebibytes} MiB, {rounds} rounds, medians (least-most), counts per round\n");
+    println!("\n## Crowds: blobs of {mebibytes} MiB, {rounds} rounds, medians (min-max), counts per round\n");
     println!("| nodes x Mbit/s | egress | limit | slowest, s | median, s | notes | pieces by cause | incidents |");
     println!("| --- | ---: | ---: | ---: | ---: | --- | --- | --- |");
     let mut seed = 0;

@@ -71,7 +71,7 @@ async fn stall(dir: &Path, images: usize, bootstrap: &Path, blobs: &Path, stalls
             let asked = Instant::now();
             statvfs(&mount)?;
             longest = longest.max(asked.elapsed());
-            ensure!(begin.elapsed() < READY_TIMEOUT, "nobody takes over; the log is in {}", dir.display());
+            ensure!(begin.elapsed() < READY_TIMEOUT, "no successor took over; the log is in {}", dir.display());
         }
         stalls.push(longest.as_secs_f64());
     }

@@ -44,10 +44,10 @@ pub(crate) struct Fixture {
 /// Returns the number of rounds per measurement.
 pub(crate) fn rounds() -> Result<usize> {
     let rounds = match std::env::var("ROUNDS") {
-        Ok(text) => text.parse().with_context(|| format!("`ROUNDS` is `{text}`, and no number"))?,
+        Ok(text) => text.parse().with_context(|| format!("`ROUNDS` is `{text}`, not a number"))?,
         Err(_) => 5,
     };
-    ensure!((1..=100).contains(&rounds), "`ROUNDS` is {rounds}; from 1 to 100 are possible");
+    ensure!((1..=100).contains(&rounds), "`ROUNDS` is {rounds}; use 1 to 100");
     Ok(rounds)
 }
 
@@ -110,7 +110,7 @@ impl Fixture {
 
     /// Builds the image's next tag: the same files in one layer with other times, like a rebuild on another day.
     pub(crate) async fn rebuild(&self) -> Result<()> {
-        println!("==> the image's next build");
+        println!("==> rebuilding the image");
         let client = image::client(&self.registry.host)?;
         let dir = self.dir("next")?;
         let now = Converted::pull(&client, "image", "nydus", &dir).await?;
@@ -139,7 +139,7 @@ impl Fixture {
         let cores = std::thread::available_parallelism()?;
         let load: Vec<&str> = load.split(' ').take(1).collect();
         println!(
-            "\n{} rounds, medians (least-most); {cores} cores of {}, Linux {}, load {}",
+            "\n{} rounds, medians (min-max); {cores} cores of {}, Linux {}, load {}",
             self.rounds,
             model.trim_start_matches(['\t', ':', ' ']),
             kernel.trim(),

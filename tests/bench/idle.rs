@@ -29,11 +29,11 @@ pub(crate) async fn run() -> Result<()> {
         if settled {
             break;
         }
-        ensure!(begin.elapsed() < SETTLE_TIMEOUT, "they still send {:.0} bytes/s each", rates[1]);
+        ensure!(begin.elapsed() < SETTLE_TIMEOUT, "members still send {:.0} bytes/s each", rates[1]);
     }
-    ensure!(crowd.fewest_known() == MEMBERS, "somebody knows {} members only", crowd.fewest_known());
+    ensure!(crowd.fewest_known() == MEMBERS, "a member knows only {} members", crowd.fewest_known());
     println!(
-        "\n{MEMBERS} members who know each other and do nothing: {:.1} packets/s and {:.0} bytes/s sent by each, {:.0} KiB of memory for each",
+        "\n{MEMBERS} idle members, each: {:.1} packets/s, {:.0} bytes/s sent, {:.0} KiB of memory",
         rates[0],
         rates[1],
         memory()?.saturating_sub(before) as f64 / 1024.0 / MEMBERS as f64,

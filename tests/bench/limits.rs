@@ -30,16 +30,16 @@ pub(crate) async fn run(rounds: usize) -> Result<()> {
     run_command(create.arg("--blob-dir").arg(scratch.dir("blobs")?).arg(&source))?;
     let silent = silent_registry()?;
 
-    println!("\n## Limits, while the registry takes requests and does not answer\n");
-    println!("| | promised, s | seconds |\n| --- | ---: | ---: |");
+    println!("\n## Limits, with a registry that never responds\n");
+    println!("| | limit, s | seconds |\n| --- | ---: | ---: |");
     let (mut dead, mut ended) = ([Series::default(), Series::default()], Series::default());
     for round in 0..rounds {
         readers(&scratch.dir(&format!("n{round}"))?, &silent, &bootstrap, &mut dead, &mut ended).await?;
     }
     for ((name, _), series) in READ_MODES.iter().zip(&dead) {
-        println!("| a killed reader is gone ({name}) | 1 | {series} |");
+        println!("| a killed reader exits ({name}) | 1 | {series} |");
     }
-    println!("| nydusd ends with reads under way | 5 | {ended} |");
+    println!("| nydusd exits with reads in flight | 5 | {ended} |");
     println!("| the mirror answers or gives up | 5 | {} |", mirror(&scratch.dir("mirror")?, &silent, rounds)?);
     Ok(())
 }
@@ -82,7 +82,7 @@ async fn readers(
     }
     let mut reader = reader(&client, &mount.join("1/last"), &[]).await?;
     let begin = Instant::now();
-    ensure!(nydusd.stop(READY_TIMEOUT)?, "nydusd does not end");
+    ensure!(nydusd.stop(READY_TIMEOUT)?, "nydusd did not exit");
     ended.push(begin.elapsed().as_secs_f64());
     reader.wait()?;
     Ok(())
@@ -96,7 +96,7 @@ async fn reader(client: &Client, file: &Path, options: &[&str]) -> Result<Child>
     let reader = command.stdin(Stdio::null()).stderr(Stdio::null()).spawn().context("starting dd")?;
     let begin = Instant::now();
     while client.inflight().await?.len() <= before {
-        ensure!(begin.elapsed() < READY_TIMEOUT, "nobody asks nydusd");
+        ensure!(begin.elapsed() < READY_TIMEOUT, "nydusd received no request");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     Ok(reader)

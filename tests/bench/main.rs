@@ -11,7 +11,7 @@
 //! * `TRACE`: the file for the trace of the last start in `cold`, for ui.perfetto.dev.
 //!
 //! Nothing here asserts a time; the output is the source of docs/PERFORMANCE.md.
-#![expect(clippy::print_stdout, reason = "a bench is a program for people")]
+#![expect(clippy::print_stdout, reason = "prints results")]
 
 mod cold;
 mod conversion;

@@ -207,9 +207,9 @@ impl Trial<'_> {
 
 fn print(workload: &Workload, learned: &Learned, cases: &[&Case], rows: &[Row]) {
     let transfer = learned.touched as f64 * 8.0 / LINK.bits_per_second as f64;
-    println!("\n## Time to the answer of `{}`, over 200 Mbit/s and 20 ms\n", workload.name);
+    println!("\n## Time until `{}` exits, over 200 Mbit/s and 20 ms\n", workload.name);
     let (touched, pieces) = (learned.touched as f64 / 1e6, learned.pieces);
-    println!("It reads chunks of {touched:.1} MB ({transfer:.2} s of the link), which lie in {pieces} pieces.\n");
+    println!("It reads {touched:.1} MB of chunks ({transfer:.2} s of the link), in {pieces} pieces.\n");
     println!(
         "| seconds | total | of the first row | pull | create | run | first run | target | second run | MB | requests | nydusd's CPU | resident MB: nydusd, snapshotter, mirror |"
     );
@@ -242,5 +242,5 @@ fn print(workload: &Workload, learned: &Learned, cases: &[&Case], rows: &[Row]) 
 fn resident(pid: nix::unistd::Pid) -> Result<f64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let kilobytes = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.trim().strip_suffix(" kB"));
-    Ok(kilobytes.context("the kernel tells no VmRSS")?.trim().parse::<f64>()? * 1024.0 / 1e6)
+    Ok(kilobytes.context("no VmRSS in /proc")?.trim().parse::<f64>()? * 1024.0 / 1e6)
 }

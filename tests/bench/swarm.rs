@@ -97,7 +97,7 @@ impl Connection {
         while remaining > 0 {
             let most = rest.len().min(remaining);
             let got = self.0.read(&mut rest[..most])?;
-            ensure!(got > 0, "the answer broke off");
+            ensure!(got > 0, "the response is truncated");
             remaining -= got;
         }
         Ok(start.elapsed())
@@ -176,10 +176,7 @@ async fn hits(cluster: &Cluster) -> Result<()> {
 }
 
 async fn misses(clusters: &[(&str, &Cluster)]) -> Result<()> {
-    println!(
-        "\nA miss, ms: what is added to the registry's own time, by a bare relay and by the mirrors (median, 99th of a hundred, and that of \
-         those during which the host took no processor away):"
-    );
+    println!("\nLatency added to a miss, ms, by a TCP relay and by the mirrors (median, p99, p99 without CPU steal):");
     for (what, cluster) in clusters {
         let (large, _) = cluster.push(999, MISSES * GROUP).await?;
         let known: Vec<_> = (0..MISSES).map(|group| (large.clone(), group * GROUP)).collect();
@@ -274,7 +271,7 @@ async fn crowds(rounds: usize, clusters: &[(&str, &Cluster)]) -> Result<()> {
         }
     }
     println!(
-        "\nFour nodes read 64 MiB at once (/v2/{REPOSITORY}): until the last has it, s; what left the registry, times the blob:"
+        "\nFour nodes read 64 MiB at once (/v2/{REPOSITORY}): seconds of the slowest, and egress as a multiple of the blob:"
     );
     for ((what, _), (time, egress)) in clusters.iter().zip(&times) {
         println!("  {what:<20} {time:<24} {egress:<24} {:.2}x of the time without a swarm", time.ratio(&times[0].0));

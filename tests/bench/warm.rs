@@ -53,8 +53,8 @@ pub(crate) async fn run(fixture: &Fixture) -> Result<()> {
         measure(&overlay)?;
         measure(&nydus)?;
     }
-    println!("\n## Warm, milliseconds: containerd's overlayfs and ours\n");
-    println!("| | overlayfs | ours | ratio |\n| --- | ---: | ---: | ---: |");
+    println!("\n## Warm, milliseconds: containerd's overlayfs and Shoal\n");
+    println!("| | overlayfs | Shoal | ratio |\n| --- | ---: | ---: | ---: |");
     for (name, measure) in MEASURES {
         let (mut a, mut b) = (Series::default(), Series::default());
         for _ in 0..fixture.rounds * REPEATS {
@@ -79,7 +79,7 @@ impl Mount {
             };
             let listed = snapshots(&["ls"])?;
             let Some(top) = largest_chain(&listed) else { continue };
-            let target = path.to_str().context("a temporary folder has a plain name")?;
+            let target = path.to_str().context("temporary paths are UTF-8")?;
             let mount = snapshots(&["prepare", "--target", target, "bench", top])?;
             run_command(Command::new("sh").args(["-c", &mount]))?;
             return Ok(Self(path.to_owned()));

@@ -88,7 +88,7 @@ fn work(dir: &Path, mode: &Mutex<Mode>, mut rng: Rng) {
 }
 
 fn filler_path(dir: &Path) -> PathBuf {
-    dir.join("hoard")
+    dir.join("filler")
 }
 
 fn fill(dir: &Path) {

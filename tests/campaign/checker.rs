@@ -57,7 +57,7 @@ impl Victim {
             Self::Snapshotter => "the snapshotter",
             Self::Both => "the snapshotter together with nydusd",
             Self::Reader => "readers",
-            Self::Replaced => "nydusd for another one",
+            Self::Replaced => "nydusd by upgrades",
         }
     }
 }
@@ -261,7 +261,7 @@ impl Checker {
             stats.longest = stats.longest.max(took);
         }
         let text = format!(
-            "{} {} after {:.1} s; {} reads failed, {} were right",
+            "{} {} after {:.1} s; {} reads failed, {} were correct",
             window.kind.name(),
             if recovered { "recovered" } else { "did not recover" },
             took.as_secs_f64(),
@@ -324,7 +324,7 @@ impl Checker {
             kinds.iter().filter(|kind| !hit(kind)).map(|kind| kind.name()).collect()
         };
         if !missing.is_empty() {
-            self.fail(format!("no read met {missing:?}"));
+            self.fail(format!("no read hit {missing:?}"));
         }
     }
 
@@ -333,7 +333,7 @@ impl Checker {
         let state = self.state();
         let mut text = format!(
             "{:<40} {:>8} {:>5} {:>9} {:>7} {:>16}\n",
-            "fault", "injected", "met", "recovered", "errors", "longest recovery"
+            "fault", "injected", "hit", "recovered", "errors", "longest recovery"
         );
         for (kind, stats) in &state.stats_by_kind {
             let Stats { injected, hit, recovered, errors, longest } = stats;
@@ -372,7 +372,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let checker = Checker::open(dir.path(), LIMIT).expect("a ledger");
         checker.open_window(Kind::SnapshotterKilled);
-        checker.clear(Instant::now().checked_sub(ago).expect("the machine runs for longer"));
+        checker.clear(Instant::now().checked_sub(ago).expect("the uptime exceeds the limit"));
         for reader in 0..Readers::COUNT {
             checker.begin_read(reader, ReadMode::Read, 0);
             checker.end_read(reader, Outcome::Correct);

@@ -3,7 +3,7 @@
 //! The readers use `read`, `mmap` and `exec` on an overlay of the image, and `O_DIRECT` on the nydusd mount itself. An evictor keeps
 //! truncating the cache, so that they always need a source. The checker records the effect of each fault and reports violations.
 #![forbid(unsafe_code)]
-#![expect(clippy::print_stdout, reason = "the campaign is a program for people")]
+#![expect(clippy::print_stdout, reason = "prints results")]
 
 mod cache_evictor;
 mod checker;
@@ -90,10 +90,7 @@ fn main() -> ExitCode {
 async fn campaign(cli: &Cli, seed: u64, logs: &Path) -> Result<()> {
     let Cli { only, dedicated, pace, .. } = cli;
     let time = Duration::from_secs(cli.seconds);
-    ensure!(
-        met(CONTAINERD) && met(&[Need::Program("openssl"), Need::Program("python3")]),
-        "this machine lacks something"
-    );
+    ensure!(met(CONTAINERD) && met(&[Need::Program("openssl"), Need::Program("python3")]), "a requirement is missing");
     let named = |kind: &Kind| only.iter().any(|part| kind.name().contains(part));
     // A dedicated nydusd cannot mount further images.
     let possible = |kind: &Kind| !(*dedicated && *kind == Kind::NydusdKilledDuringMounts);
@@ -131,7 +128,7 @@ async fn campaign(cli: &Cli, seed: u64, logs: &Path) -> Result<()> {
     let violations = checker.violations();
     ensure!(
         violations.is_empty(),
-        "{} reasons, the first: {}",
+        "{} violations, starting with: {}",
         violations.len(),
         violations[..violations.len().min(10)].join("\n  ")
     );
@@ -145,7 +142,7 @@ async fn stop_on_signal(checker: Arc<Checker>) {
         return;
     };
     tokio::select! { _ = int.recv() => {}, _ = term.recv() => {} }
-    checker.fail("it was interrupted".to_owned());
+    checker.fail("interrupted".to_owned());
 }
 
 /// Runs one fault, from the pause before it until recovery.
@@ -154,8 +151,7 @@ async fn run_fault(fault: Fault, testbed: &mut Testbed, checker: &Checker) -> Re
     let (kind, duration) = (fault.kind, fault.duration);
     checker.log(&format!("{} for {:.1} s, salt {:#x}", kind.name(), duration.as_secs_f64(), fault.salt));
     checker.open_window(kind);
-    let active =
-        ActiveFault::begin(fault, testbed).await.with_context(|| format!("bringing about \"{}\"", kind.name()))?;
+    let active = ActiveFault::begin(fault, testbed).await.with_context(|| format!("injecting \"{}\"", kind.name()))?;
     wait(checker, duration, || false).await;
     wait(checker, HIT_TIMEOUT, || active.is_hit(testbed, checker)).await;
     let met = active.is_hit(testbed, checker);

@@ -22,9 +22,9 @@ pub(crate) async fn mount_and_unmount(testbed: &Testbed, rng: &mut Rng) -> Resul
     let layout = Layout::new(testbed.node.dir.join("snap"));
     let config = std::fs::read_to_string(layout.image_config("shared", id))?;
     let source = layout.upper(id).join(bootstrap::PLACE);
-    let request = MountRequest::rafs(source.to_str().context("a path is text")?, config);
+    let request = MountRequest::rafs(source.to_str().context("paths are UTF-8")?, config);
     for _ in 0..=rng.below(2) {
-        let name = format!("guest-{:x}", rng.next());
+        let name = format!("extra-{:x}", rng.next());
         for wanted in [true, false] {
             let kill = async {
                 tokio::time::sleep(Duration::from_millis(rng.below(30))).await;
@@ -52,7 +52,7 @@ async fn set_mounted(client: &Client, name: &str, request: &MountRequest, wanted
         if mounted == Some(wanted) {
             return Ok(());
         }
-        ensure!(begin.elapsed() < LIMIT, "nydusd said {answer:?}, and then {info:?}");
+        ensure!(begin.elapsed() < LIMIT, "nydusd responded {answer:?}, and then {info:?}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

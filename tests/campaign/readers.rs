@@ -223,7 +223,7 @@ impl Reader {
             let fate = self.shared.workers.all().remove(&self.number);
             return Ok(match fate {
                 Some((_, Status::Killed)) => Outcome::Killed,
-                _ => Outcome::Failed(format!("the reader ended with {status}")),
+                _ => Outcome::Failed(format!("the reader exited with {status}")),
             });
         };
         self.worker = Some(worker);
@@ -233,7 +233,7 @@ impl Reader {
             Some(("= ", sum)) if sum == wanted => Outcome::Correct,
             Some(("= ", sum)) => Outcome::Wrong(format!("{} gave {sum:?}, not {wanted:?}", path.display())),
             Some(("! ", error)) => Outcome::Failed(error.to_owned()),
-            _ => Outcome::Failed(format!("the reader said {answer:?}")),
+            _ => Outcome::Failed(format!("unexpected reader output {answer:?}")),
         })
     }
 }
@@ -257,7 +257,7 @@ impl Worker {
         writeln!(self.stdin, "{} {}", read_mode.word(), path.display())?;
         let mut answer = String::new();
         self.stdout.read_line(&mut answer)?;
-        anyhow::ensure!(answer.ends_with('\n'), "it ended");
+        anyhow::ensure!(answer.ends_with('\n'), "the reader exited");
         Ok(answer.trim_end().to_owned())
     }
 }

@@ -24,6 +24,6 @@ impl Rng {
 
     /// Returns an element of a non-empty slice.
     pub(crate) fn pick<'a, T>(&mut self, from: &'a [T]) -> &'a T {
-        &from[usize::try_from(self.below(from.len() as u64)).expect("it is below a usize")]
+        &from[usize::try_from(self.below(from.len() as u64)).expect("the index fits a usize")]
     }
 }

@@ -38,7 +38,7 @@ impl Iterator for Schedule {
         if self.round.is_empty() {
             self.round.clone_from(&self.kinds);
         }
-        let at = usize::try_from(self.rng.below(self.round.len() as u64)).expect("it is below a usize");
+        let at = usize::try_from(self.rng.below(self.round.len() as u64)).expect("the index fits a usize");
         let kind = self.round.swap_remove(at);
         let (shortest, longest) = kind.duration();
         let spread = u64::try_from((longest - shortest).as_millis()).unwrap_or(0);

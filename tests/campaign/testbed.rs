@@ -50,7 +50,7 @@ pub(crate) struct Testbed {
 impl Testbed {
     /// Builds the image and starts all components.
     pub(crate) async fn new(checker: Arc<Checker>, seed: u64, dedicated: bool) -> Result<Self> {
-        let work = tempfile::tempdir().context("making a folder for programs")?;
+        let work = tempfile::tempdir().context("creating a build directory")?;
         let (layers, files) = files::layers(work.path())?;
         let fixture = Fixture::new("campaign", &layers).await?;
         let dir = fixture.scratch.dir("n")?;
@@ -114,7 +114,7 @@ impl Testbed {
         let killed = self.killed.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let lives = |status: HolderStatus| status.serving && !killed.iter().any(|pid| status.pid == Some(pid.as_raw()));
         while !self.holders().iter().any(|holder| holder.status().is_ok_and(lives)) {
-            ensure!(begin.elapsed() < WAIT_TIMEOUT, "nydusd got no other holder");
+            ensure!(begin.elapsed() < WAIT_TIMEOUT, "nydusd got no new holder");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         Ok(())

@@ -2,7 +2,7 @@
 //!
 //! Everything runs in one directory below /tmp and on free ports of 127.0.0.1, and is removed at the end, also after a failure or Ctrl-C.
 //! The registry is behind a link of 200 Mbit/s and 20 ms, because lazy loading gains nothing on loopback; `LINK=none` removes the limit.
-#![expect(clippy::print_stdout, reason = "the demo is a program for people")]
+#![expect(clippy::print_stdout, reason = "prints results")]
 
 mod cluster;
 mod table;
@@ -165,7 +165,7 @@ async fn demo(interrupted: &Arc<AtomicBool>) -> Result<()> {
     table.push(Row::measure("second node", &long, &other, &throttle, Some(&second), &target, false).await?);
 
     drop((runner, other, second, first));
-    step(interrupted, "three new nodes, one swarm: all start the image in the same moment")?;
+    step(interrupted, "three new nodes in one swarm start the image at the same time")?;
     let swarm = Swarm::start(&scratch, &setup, interrupted).await?;
     for row in swarm.run(&long, &throttle, &target)? {
         table.push(row);

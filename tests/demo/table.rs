@@ -161,10 +161,10 @@ impl Table {
             println!("{}", line(&row.name, cells.map(String::as_str)));
         }
         println!(
-            "pull: until the pull ended; answer: from its begin (or the run's) to the end of the command;\n\
-             registry: all that left the registry in that time, at pull included; demand, prefetch: what nydusd read\n\
-             because somebody waited, or in advance; other node: what this node's mirror took from other nodes';\n\
-             swarm: of one node the bytes that its own mirror read from the registry, together all that left it."
+            "pull: duration of the pull; answer: from the start of the pull (or run) until the command exits;\n\
+             registry: registry egress in that time, including the pull; demand, prefetch: what nydusd fetched\n\
+             for a waiting read, or in advance; other node: what this node's mirror got from other nodes;\n\
+             swarm: per node what its mirror read from the registry, together the total egress."
         );
         Ok(())
     }

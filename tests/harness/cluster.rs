@@ -114,7 +114,7 @@ impl Cluster {
         std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o600))?;
         if seeds == Seeds::Names {
             std::fs::write(scratch.path().join("resolv.conf"), format!("nameserver {}\n", net.gateway()))?;
-            dns::serve(net.gateway(), net.address(0), net.address(1), 4011).context("serving names")?;
+            dns::serve(net.gateway(), net.address(0), net.address(1), 4011).context("starting the DNS server")?;
         }
         let nodes = std::iter::repeat_with(|| None).take(nodes).collect();
         let keys = keys.map(str::to_owned);
@@ -197,7 +197,7 @@ impl Cluster {
 
     /// Takes a node's process, for the caller to kill.
     pub fn take(&mut self, node: usize) -> Result<Process> {
-        self.nodes[node].take().context("a node that runs")
+        self.nodes[node].take().context("the node is not running")
     }
 
     /// Waits until every node has listed all members for a while: after a partition, stale membership gossip circulates once more.
@@ -226,7 +226,7 @@ impl Cluster {
     pub fn metric(&self, node: usize, name: &str) -> Result<u64> {
         let text = String::from_utf8(self.get(node, 4002, "/metrics", "")?.1)?;
         let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-        Ok(value.context("a metric of that name")?.parse()?)
+        Ok(value.context("no such metric")?.parse()?)
     }
 
     /// Returns the nodes' scheduler and source counters, for failure messages.
@@ -283,7 +283,7 @@ impl Cluster {
 
     /// Returns headers with a token that the private endpoint rejects.
     pub fn invalid_auth_headers(&self) -> String {
-        format!("X-Dragonfly-Registry: https://{}\r\nAuthorization: Bearer token-of-nobody\r\n", self.proxy.host)
+        format!("X-Dragonfly-Registry: https://{}\r\nAuthorization: Bearer invalid-token\r\n", self.proxy.host)
     }
 
     /// Sends a GET request to a node; returns the status and the body.
@@ -292,7 +292,7 @@ impl Cluster {
         write!(stream, "GET {path} HTTP/1.1\r\nHost: x\r\n{headers}Connection: close\r\n\r\n")?;
         let mut response = Vec::new();
         stream.read_to_end(&mut response)?;
-        let head = response.windows(4).position(|window| window == b"\r\n\r\n").context("an answer has a head")?;
+        let head = response.windows(4).position(|window| window == b"\r\n\r\n").context("the response has no head")?;
         let status = std::str::from_utf8(response.get(9..12).context("a status line")?)?.parse()?;
         Ok((status, response.split_off(head + 4)))
     }
@@ -335,7 +335,7 @@ impl Cluster {
     ) -> Result<()> {
         let read = |node: usize| {
             let got = self.read(node, path, &self.auth_headers(endpoint))?;
-            ensure!(got == bytes, "node {node} gave {} bytes, and not the right ones", got.len());
+            ensure!(got == bytes, "node {node} returned {} bytes with wrong content", got.len());
             Ok(())
         };
         Self::in_parallel(nodes, read, meanwhile)

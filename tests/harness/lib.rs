@@ -3,7 +3,7 @@
 //! It runs the real programs (this workspace's binaries, containerd, a registry) in private directories and on private ports. Dropping a
 //! handle kills its processes by PID, and unmounts only below its directory.
 #![forbid(unsafe_code)]
-#![expect(clippy::print_stdout, reason = "what is skipped and what could not be cleaned up is for people to read")]
+#![expect(clippy::print_stdout, reason = "reports cleanup errors and seeds")]
 
 pub mod cluster;
 pub mod image;

@@ -311,7 +311,7 @@ impl Drop for Node {
     /// nydusd outlives the snapshotter by design, so it is killed separately.
     fn drop(&mut self) {
         if let Err(error) = self.containerd.remove_containers() {
-            println!("could not end the containers of {}: {error:#}", self.dir.display());
+            println!("could not remove the containers of {}: {error:#}", self.dir.display());
         }
         for process in [&mut self.containerd.process, &mut self.snapshotter] {
             if let Err(error) = process.stop(Duration::from_secs(10)) {

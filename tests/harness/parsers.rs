@@ -87,13 +87,13 @@ fn blob_table(bytes: &[u8]) {
     let Some((words, rest)) = bytes.split_first_chunk::<8>() else { return };
     let (table, stored) = rest.split_at(rest.len() / 2);
     let compressor = Compressor::from_code(u32::from(words[0] % 4)).unwrap_or(Compressor::None);
-    let mut info = BlobInfo::new("blob".parse().expect("it is a name"), compressor, Algorithm::Blake3);
+    let mut info = BlobInfo::new("blob".parse().expect("a valid blob ID"), compressor, Algorithm::Blake3);
     info.features |= u32::from(u16::from_le_bytes([words[1], words[2]])) & 0xffe;
     info.chunk_count = u32::from(words[3]);
     let plain_size = u64::from(u32::from_le_bytes([words[4], words[5], words[6], words[7]]));
     info.table = Some(TableLocation { stored: 0..table.len() as u64, plain_size, compressor });
     // The header must repeat these values, which a fuzzer would not guess.
-    let mut header = vec![0; usize::try_from(TABLE_HEADER_SIZE).expect("it is a page")];
+    let mut header = vec![0; usize::try_from(TABLE_HEADER_SIZE).expect("the header is one page")];
     header[..4].copy_from_slice(&0xb10b_b10b_u32.to_le_bytes());
     header[4092..].copy_from_slice(&0xb10b_b10b_u32.to_le_bytes());
     header[8..12].copy_from_slice(&compressor.code().to_le_bytes());
@@ -105,8 +105,8 @@ fn blob_table(bytes: &[u8]) {
     let object = [table, &header].concat();
     let _ = BlobTable::of_file(&info, stored);
     if let Ok(table) = BlobTable::read(&info, &object) {
-        let file = BlobTable::to_file(&info, &object).expect("it was read");
-        assert_eq!(BlobTable::of_file(&info, &file).expect("its own file"), table);
+        let file = BlobTable::to_file(&info, &object).expect("the table was just parsed");
+        assert_eq!(BlobTable::of_file(&info, &file).expect("a written table parses"), table);
         for chunk in table.chunks().iter().take(8) {
             let len = usize::try_from(chunk.stored.end - chunk.stored.start).unwrap_or(usize::MAX);
             let _ = Verified::trusting(chunk, &stored[..len.min(stored.len())]);
@@ -151,9 +151,13 @@ fn layer(bytes: &[u8]) {
     let Ok(referred) = reference::read(bytes, Rules::Upper, 4096) else { return };
     let chunks = reference::with_points(&referred.reference.chunks, &referred.reference.points);
     for chunk in chunks.iter().take(16) {
-        let place = |at| usize::try_from(at).expect("it is in memory");
+        let place = |at| usize::try_from(at).expect("the offset fits a usize");
         let stored = &bytes[place(chunk.stored.start)..place(chunk.stored.end)];
-        assert!(Verified::decode(chunk, stored).is_ok(), "chunk {} is not where it was found", chunk.index.0);
+        assert!(
+            Verified::decode(chunk, stored).is_ok(),
+            "chunk {} does not decode at its recorded position",
+            chunk.index.0
+        );
     }
 }
 
@@ -162,14 +166,14 @@ fn estargz(bytes: &[u8]) {
     let size = bytes.len() as u64;
     let footer = &bytes[bytes.len().saturating_sub(usize::try_from(ends::FOOTER_SIZE).expect("51"))..];
     if let Ok(at) = ends::toc_position(footer, size) {
-        let member = &bytes[usize::try_from(at).expect("it is in memory")..];
+        let member = &bytes[usize::try_from(at).expect("the offset fits a usize")..];
         let _ = ends::toc(member, Algorithm::Sha256.digest(b""));
     }
     let _ = ends::toc(bytes, Algorithm::Sha256.digest(b""));
     for rules in [Rules::Lowest, Rules::Upper, Rules::Alone] {
         let Ok(toc) = LayerToc::parse(bytes) else { return };
         let Ok(chunk_size) = toc.chunk_size(None) else { return };
-        let Ok(raw) = toc.layer(rules, "blob".parse().expect("it is a name"), 1 << 20) else { continue };
+        let Ok(raw) = toc.layer(rules, "blob".parse().expect("a valid blob ID"), 1 << 20) else { continue };
         let blobs: Vec<BlobInfo> = raw.info.into_iter().collect();
         let chunks = [ChunkTable::new(raw.chunks)];
         for version in [Version::V5, Version::V6] {
@@ -300,7 +304,7 @@ fn node(bytes: &[u8]) {
 fn swarm(bytes: &[u8]) {
     fn read<M: Message + PartialEq + std::fmt::Debug>(bytes: &[u8]) {
         if let Ok(message) = M::decode(bytes) {
-            assert_eq!(M::decode(&message.encode()).as_ref(), Ok(&message), "it is not what was written");
+            assert_eq!(M::decode(&message.encode()).as_ref(), Ok(&message), "the round trip changed the message");
         }
     }
     read::<PieceRequest>(bytes);

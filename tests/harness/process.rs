@@ -183,13 +183,13 @@ pub fn bin(name: &str) -> Result<PathBuf> {
 
 /// Returns the directory of the workspace's binaries.
 pub fn programs() -> Result<PathBuf> {
-    Ok(bin("nydus-p2p")?.parent().context("a program lies in a folder")?.to_owned())
+    Ok(bin("nydus-p2p")?.parent().context("a binary has a parent directory")?.to_owned())
 }
 
 /// Returns the directory name of the binaries' cargo profile: `debug`, `release` or `demo`.
 pub fn profile() -> Result<String> {
     let program = bin("nydusd")?;
-    let dir = program.parent().and_then(Path::file_name).context("a program lies in a folder")?;
+    let dir = program.parent().and_then(Path::file_name).context("a binary has a parent directory")?;
     Ok(dir.to_string_lossy().into_owned())
 }
 

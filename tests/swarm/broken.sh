@@ -9,7 +9,7 @@ cd "$(dirname "$0")/../.."
 only=${1:-}
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-target/broken}
 cargo build -q --release --locked -p nydus-swarm --features nydus-scheduler/rule-switches
-unproved=()
+untested=()
 
 # rule NAME NODES SEEDS SCENARIO FAILURE: the failure must occur without the rule, and not with it.
 rule() {
@@ -22,30 +22,30 @@ rule() {
     found=$(failures "$name")
     if [[ -z $found ]]; then
         echo "GREEN  $name ($scenario, $nodes nodes, $seeds seeds)"
-        unproved+=("$name")
+        untested+=("$name")
     elif [[ -n $(failures "") ]]; then
         echo "ALWAYS $name ($scenario, $nodes nodes): it fails with the rule, too"
-        unproved+=("$name")
+        untested+=("$name")
     else
         echo "red    $name ($scenario, $nodes nodes): ${found%%$'\n'*}"
     fi
 }
 
 rule hash 10 3 "lie: WrongBytes" "hash does not match"
-rule grant 10 3 strangers "no right"
+rule grant 10 3 strangers "unauthorized reader"
 rule silence 10 3 "lie: Stalls" "until the slowest"
 rule promises 10 5 "lie: Promises" "until the slowest"
 rule lease 10 5 "unused leases" "until the slowest"
 rule withdraw 60 5 "late eviction" "deleted it"
 rule evidence 20 10 "lie: FalseAttestation" quarantine
 rule busy 100 1 "busy homes" "from the registry"
-rule depth 30 8 "tokens, kill" circle
-rule budget 10 5 "demand beside prefetch" "what it waited for"
+rule depth 30 8 "tokens, kill" "wait cycle"
+rule budget 10 5 "demand beside prefetch" "its demand reads"
 rule introductions 10 3 "lie: MadeUp" stranded
 rule company 10 3 crowd "from the registry"
-rule offset 20 5 "registry down" "goes on with"
+rule offset 20 5 "registry down" "resumes piece"
 
-if ((${#unproved[@]})); then
-    printf 'nothing proves: %s\n' "${unproved[@]}"
+if ((${#untested[@]})); then
+    printf 'untested rules: %s\n' "${untested[@]}"
     exit 1
 fi

@@ -26,10 +26,10 @@ impl World<'_> {
     pub(crate) fn call(&mut self, from: usize, outgoing: OutgoingId, to: Peer, request: PieceRequest) {
         self.outcome.messages += 1;
         let kind = match request.mode {
-            RequestMode::Holder => "ask holder",
-            RequestMode::Home => "ask home",
-            RequestMode::NoReferral => "ask bytes only",
-            RequestMode::CachedOnly => "ask spare",
+            RequestMode::Holder => "request holder",
+            RequestMode::Home => "request home",
+            RequestMode::NoReferral => "request no referral",
+            RequestMode::CachedOnly => "request cached only",
         };
         *self.outcome.kinds.entry(kind).or_default() += 1;
         let Some(to) = number_of(&to, self.nodes.len()).filter(|to| self.knows(from, *to)) else {
@@ -154,8 +154,7 @@ impl World<'_> {
             let there = self.nodes[to].disk.keys().any(|(other, _)| *other == object);
             if deleted.is_some_and(|at| self.now > at + 500_000) && !there && self.nodes[to].alive {
                 let now = self.now;
-                self.outcome
-                    .violation(format!("{now} us: somebody is sent to node {to}, which deleted it and said so"));
+                self.outcome.violation(format!("{now} us: referral to node {to}, which announced that it deleted it"));
             }
         }
     }
@@ -282,5 +281,5 @@ impl World<'_> {
 
 /// Encodes and decodes a message.
 pub(crate) fn recode<M: Message>(message: &M) -> M {
-    M::decode(&message.encode()).expect("what a node says can be read")
+    M::decode(&message.encode()).expect("an encoded message decodes")
 }

@@ -60,7 +60,7 @@ impl World<'_> {
         }
         if let Some(node) = find_cycle(&edges) {
             let (now, group) = (self.now, group_of(piece));
-            let what = format!("{now} us: a circle of waits for piece {piece} (group {group}) through node {node}");
+            let what = format!("{now} us: wait cycle for piece {piece} (group {group}) through node {node}");
             self.outcome.violation(format!("{what}: {edges:?}"));
         }
     }
@@ -83,7 +83,7 @@ pub fn find_cycle(edges: &BTreeMap<usize, Vec<usize>>) -> Option<usize> {
                     path.push((to, 0));
                 }
                 None => {
-                    let (node, _) = path.pop().expect("it was the last");
+                    let (node, _) = path.pop().expect("the path is not empty");
                     on_path.remove(&node);
                     done.insert(node);
                 }

@@ -23,12 +23,12 @@ fn run(scenario: &Scenario, seeds: u64) -> Vec<(u64, Outcome)> {
                         break;
                     }
                     let outcome = scenario.run(seed);
-                    outcomes.lock().expect("no test thread panics with it").push((seed, outcome));
+                    outcomes.lock().expect("the lock is not poisoned").push((seed, outcome));
                 }
             });
         }
     });
-    outcomes.into_inner().expect("no test thread panics with it")
+    outcomes.into_inner().expect("the lock is not poisoned")
 }
 
 /// Returns the number of seeds: `few`, or `all` with `SHOAL_ALL`.
@@ -71,7 +71,7 @@ fn homes_die(nodes: usize, seeds: u64) {
     let scenario = named(nodes, "kill homes");
     for (seed, outcome) in assert_limits(&scenario, seeds, Limits::of(&scenario)) {
         let egress = outcome.egress_ratio();
-        assert!(egress <= 1.10, "{nodes} nodes, seed {seed}: {egress} times, what died with them included");
+        assert!(egress <= 1.10, "{nodes} nodes, seed {seed}: egress {egress}, including lost pieces");
     }
 }
 
@@ -181,6 +181,6 @@ fn livelock_is_detected_and_described() {
     let found = (0..).find_map(|turn: u64| {
         detector.note(7, 10, || if turn.is_multiple_of(3) { "a frame".to_owned() } else { "a tick".to_owned() })
     });
-    let found = found.expect("it ends");
-    assert!(found.starts_with("7 us: 11000 events and no time passes; of the last ones 667 times a tick"), "{found}");
+    let found = found.expect("the livelock is detected");
+    assert!(found.starts_with("7 us: livelock after 11000 events; most frequent: 667 times a tick"), "{found}");
 }

@@ -103,7 +103,7 @@ impl World<'_> {
         match cores.jobs.get_mut(process) {
             None if has_time => return self.schedule(until, SimEvent::Run { process, until }),
             Some(Some(jobs)) if has_time && !jobs.is_empty() => {
-                let job = jobs.pop_front().expect("it is not empty");
+                let job = jobs.pop_front().expect("the queue is not empty");
                 cores.spent = 0;
                 if self.nodes[process].alive {
                     self.run_job(process, job);

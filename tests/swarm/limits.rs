@@ -136,7 +136,7 @@ impl Limits {
             ("s until the slowest was done", outcome.slowest_seconds(), self.seconds),
             ("messages per piece", outcome.messages_per_piece(), self.messages),
             ("s without a byte", outcome.longest_stall as f64 / 1e6, self.stall),
-            ("s until the slowest had what it waited for", outcome.urgent as f64 / 1e6, self.urgent),
+            ("s until the slowest had its demand reads", outcome.urgent as f64 / 1e6, self.urgent),
             ("times the bytes between zones", outcome.crossings(), self.crossings),
         ]
         .into_iter()

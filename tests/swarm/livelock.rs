@@ -30,7 +30,7 @@ impl LivelockDetector {
             let mut seen: Vec<(&u64, &String)> = self.seen.iter().map(|(what, count)| (count, what)).collect();
             seen.sort_unstable_by(|a, b| b.cmp(a));
             let often = seen.iter().take(3).map(|(count, what)| format!("{count} times {what}")).collect::<Vec<_>>();
-            format!("{now} us: {} events and no time passes; of the last ones {}", self.events, often.join(", "))
+            format!("{now} us: livelock after {} events; most frequent: {}", self.events, often.join(", "))
         })
     }
 }

@@ -1,5 +1,5 @@
 //! `shoal-swarm`: runs a scenario, or prints the tables of docs/SIMULATOR.md.
-#![expect(clippy::print_stdout, reason = "it is a program that prints tables")]
+#![expect(clippy::print_stdout, reason = "prints results")]
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -64,7 +64,7 @@ fn main() -> ExitCode {
             let outcome = scenario.run(seed);
             outcome.trace.iter().for_each(|line| println!("{line}"));
             println!(
-                "{:20} seed {seed}: egress {:.3} (least {:.3}) slowest {:.2} s median {:.2} last {:.2} stall {:.2} msgs {:.2} busiest {} reqs {} ({} sent away) given {} {:?} {:?} in {:.1?}",
+                "{:20} seed {seed}: egress {:.3} (least {:.3}) slowest {:.2} s median {:.2} last {:.2} stall {:.2} msgs {:.2} busiest {} reqs {} ({} throttled) uploaded {} {:?} {:?} in {:.1?}",
                 scenario.name,
                 outcome.egress_ratio(),
                 outcome.least_egress(),
@@ -88,7 +88,7 @@ fn main() -> ExitCode {
                 println!("  {:.2} times the bytes went between zones", outcome.crossings());
             }
             if scenario.urgent > 0 {
-                println!("  what was waited for was there after {:.2} s", outcome.urgent as f64 / 1e6);
+                println!("  demand reads finished after {:.2} s", outcome.urgent as f64 / 1e6);
             }
             let exceeded = Limits::of(&scenario).exceeded(&outcome);
             for violation in outcome.violations.iter().chain(&exceeded) {

@@ -32,7 +32,7 @@ pub fn growth(points: &[Point], least: f64, limit: f64) -> String {
         add(format!("<line x1=\"{LEFT}\" x2=\"{WIDTH}\" y1=\"{at:.0}\" y2=\"{at:.0}\" stroke=\"#ddd\"/>\n"));
         add(format!("<text x=\"{}\" y=\"{:.0}\" text-anchor=\"end\">{seconds:.1} s</text>\n", LEFT - 6.0, at + 4.0));
     }
-    for (seconds, name) in [(limit, "bar"), (least, "least possible")] {
+    for (seconds, name) in [(limit, "limit"), (least, "least possible")] {
         let at = y(seconds);
         add(format!(
             "<line x1=\"{LEFT}\" x2=\"{WIDTH}\" y1=\"{at:.0}\" y2=\"{at:.0}\" stroke=\"#888\" stroke-dasharray=\"4 3\"/>\n\

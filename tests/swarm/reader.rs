@@ -116,7 +116,7 @@ impl World<'_> {
 
     pub(crate) fn granted(&mut self, number: usize, want: ReaderId) {
         if !self.nodes[number].authorized {
-            self.outcome.violation(format!("node {number} gives its reader what that has no right to"));
+            self.outcome.violation(format!("node {number} serves an unauthorized reader"));
         }
         let name = (want.0 >> 32) as u32;
         if self.nodes[number].readers.get_mut(&name).is_some_and(|reader| !std::mem::replace(&mut reader.granted, true))

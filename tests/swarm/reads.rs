@@ -28,7 +28,7 @@ impl World<'_> {
         let there = self.nodes[node].coming.get(&(object, first)).copied().unwrap_or(0);
         if offset > there {
             self.outcome
-                .violation(format!("node {node} goes on with piece {first} at {offset}, and has {there} of it"));
+                .violation(format!("node {node} resumes piece {first} at {offset}, but has {there} bytes of it"));
         }
         let end = match (self.registry.mode, credential) {
             (RegistryMode::Down, _) => Some(ReadEnd::Failed),

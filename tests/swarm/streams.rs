@@ -32,7 +32,7 @@ impl World<'_> {
             None => !node.coming.contains_key(&(object, piece)),
         };
         if unverified && !node.full {
-            self.outcome.violation(format!("node {from} sends on piece {piece}, which is not here or was not checked"));
+            self.outcome.violation(format!("node {from} uploads piece {piece}, which is missing or unverified"));
         }
         self.send_frame(incoming.0, map);
         self.queue(incoming.0, Part::Piece { piece, offset });

@@ -91,7 +91,7 @@ impl<'s> World<'s> {
             SimEvent::Alarm(number) => {
                 format!("node {number} wakes for {}", self.nodes[*number].scheduler.alarm().unwrap_or_default())
             }
-            SimEvent::Work(number, Job::Event(event)) => format!("node {number} is told {:.60}", format!("{event:?}")),
+            SimEvent::Work(number, Job::Event(event)) => format!("node {number} receives {:.60}", format!("{event:?}")),
             other => format!("{:.60}", format!("{other:?}")),
         }
     }

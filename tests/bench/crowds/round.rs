@@ -168,7 +168,7 @@ fn read_and_kill(crowd: &mut Crowd, readers: &[usize], victims: &[usize], unplug
     };
     let lost: usize = unsaved.into_iter().map(lost).sum();
     round.egress = (total(&sent) - lost) as f64 / size as f64;
-    round.figures = vec![("x lost with the killed", lost as f64 / size as f64), longest_pause(&timings)];
+    round.figures = vec![("x lost with killed nodes", lost as f64 / size as f64), longest_pause(&timings)];
     mirrors.iter_mut().try_for_each(nydus_tests::process::Process::crash)?;
     crowd.net.plug(victims)?;
     crowd.start_missing()?;

@@ -98,7 +98,7 @@ impl Crowd {
 
     /// Takes a node's process, for the caller to kill.
     pub fn take(&mut self, node: usize) -> Result<Process> {
-        self.mirrors[node].take().context("a node that runs")
+        self.mirrors[node].take().context("the node is not running")
     }
 
     /// Starts all stopped nodes, and waits until they know each other and can be home nodes.

@@ -67,7 +67,7 @@ impl Converted {
             file.set_len(blob.plain_size)?;
             for chunk in bootstrap.chunks(index)?.all() {
                 let range = usize::try_from(chunk.stored.start)?..usize::try_from(chunk.stored.end)?;
-                let bytes = stored.get(range).with_context(|| format!("{chunk:?} lies outside its blob"))?;
+                let bytes = stored.get(range).with_context(|| format!("{chunk:?} is outside its blob"))?;
                 file.write_all_at(Verified::decode(chunk, bytes)?.bytes(), chunk.plain.start)?;
             }
             devices.push(path);
@@ -82,6 +82,6 @@ async fn fetch(client: &Client, repo: &str, descriptor: &Value) -> Result<(Strin
     let size = descriptor["size"].as_u64().context("a descriptor has a size")?;
     let bytes = client.blob(repo, digest, &BlobRequest::default()).await?.read(size).await?;
     let hex = digest.trim_start_matches("sha256:").to_owned();
-    ensure!(nydus_rafs::Algorithm::Sha256.digest(&bytes).to_string() == hex, "{digest} has other bytes");
+    ensure!(nydus_rafs::Algorithm::Sha256.digest(&bytes).to_string() == hex, "digest mismatch for {digest}");
     Ok((hex, bytes.to_vec()))
 }

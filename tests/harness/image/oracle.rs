@@ -15,7 +15,7 @@ fn script(name: &str) -> PathBuf {
 /// Returns a Python with `blake3` and `cryptography`, from a virtual environment in the target directory.
 fn python() -> Result<PathBuf> {
     let target = std::env::current_exe()?;
-    let target = target.ancestors().nth(3).context("tests lie three folders below the target folder")?;
+    let target = target.ancestors().nth(3).context("test binaries are three levels below the target directory")?;
     let python = target.join("oracle/bin/python3");
     let ready = || run(Command::new(&python).args(["-c", "import blake3, cryptography"])).is_ok();
     // Serializes the installation between concurrent tests.

@@ -154,7 +154,7 @@ impl Drop for Containerd {
             return;
         }
         if let Err(error) = self.remove_containers() {
-            println!("could not end the containers of {}: {error:#}", self.dir.display());
+            println!("could not remove the containers of {}: {error:#}", self.dir.display());
         }
     }
 }

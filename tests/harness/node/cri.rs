@@ -308,7 +308,7 @@ impl Cri {
                 return Ok(Exit { code: status.exit_code, output: self.output(container)? });
             }
             if begin.elapsed() > limit {
-                bail!("the container did not end within {limit:?}; it wrote:\n{}", self.output(container)?);
+                bail!("the container did not exit within {limit:?}; its output:\n{}", self.output(container)?);
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }

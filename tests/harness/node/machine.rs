@@ -97,7 +97,7 @@ impl Machine {
         drop(self.run(&["systemctl", "reboot"]));
         let begin = Instant::now();
         while self.boot.try_wait()?.is_none() {
-            ensure!(begin.elapsed() < 2 * WAIT_TIMEOUT, "the machine does not end");
+            ensure!(begin.elapsed() < 2 * WAIT_TIMEOUT, "the machine did not shut down");
             std::thread::sleep(Duration::from_millis(50));
         }
         Ok(())

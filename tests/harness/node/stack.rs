@@ -184,7 +184,7 @@ impl Stack {
 impl Drop for Stack {
     fn drop(&mut self) {
         if let Err(error) = self.containerd.remove_containers() {
-            println!("could not end the containers of {}: {error:#}", self.dir.display());
+            println!("could not remove the containers of {}: {error:#}", self.dir.display());
         }
         for process in
             [Some(&mut self.containerd.process), self.snapshotter.as_mut(), self.mirror.as_mut()].into_iter().flatten()

@@ -15,7 +15,7 @@ impl KillTimes {
             Ok(text) => text.parse().context("SHOAL_SEED is a number")?,
             Err(_) => u64::from(std::time::UNIX_EPOCH.elapsed()?.subsec_nanos()),
         };
-        println!("SHOAL_SEED={seed} gives the same moments again");
+        println!("reproduce with SHOAL_SEED={seed}");
         Ok(Self(seed))
     }
 

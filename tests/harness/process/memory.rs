@@ -38,6 +38,6 @@ pub fn peak_anonymous(command: &mut Command) -> Result<u64> {
         std::thread::sleep(Duration::from_millis(10));
     };
     ensure!(status.success(), "{command:?} ended with {status}");
-    ensure!(peak > 0, "nobody could look at the memory of {command:?}");
+    ensure!(peak > 0, "could not sample the memory of {command:?}");
     Ok(peak)
 }

@@ -61,8 +61,7 @@ impl Fixture {
         std::fs::write(scratch.dir("docker")?.join("config.json"), proxy.docker_config())?;
         let fixture = Self { proxy, authority, registry, scratch };
         let work = fixture.scratch.path().join("work");
-        let refused =
-            run(&mut fixture.convert("nobody", &work)?).expect_err("without credentials nothing is converted");
+        let refused = run(&mut fixture.convert("no-login", &work)?).expect_err("the conversion needs credentials");
         ensure!(refused.to_string().contains(&fixture.proxy.host), "the refusal does not name the registry: {refused}");
         run(&mut fixture.convert("docker", &work)?)?;
         Ok(fixture)

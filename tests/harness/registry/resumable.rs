@@ -120,7 +120,7 @@ impl Inner {
         let bytes = self.sessions().remove(path).unwrap_or_default();
         let uploads = &path[..path.rfind('/').context("a path")? + 1];
         let opened = self.http.post(format!("http://{}{uploads}", self.upstream)).send().await?.error_for_status()?;
-        let location = opened.headers().get(LOCATION).context("an upload without a place")?.to_str()?;
+        let location = opened.headers().get(LOCATION).context("the upload has no location")?.to_str()?;
         let sign = if location.contains('?') { '&' } else { '?' };
         let closed = self.http.put(format!("{location}{sign}{query}")).body(bytes).send().await?;
         Ok((closed.status(), Body::empty()).into_response())

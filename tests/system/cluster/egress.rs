@@ -1,5 +1,5 @@
 //! Registry egress of a P2P cluster in network namespaces, with a real registry and with faults.
-#![expect(clippy::print_stdout, reason = "what was measured is for people to read")]
+#![expect(clippy::print_stdout, reason = "prints measurements")]
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -85,7 +85,7 @@ fn read_lazy_image(cluster: &Cluster, endpoint: Endpoint, image: &Image) -> Resu
         ensure!(found.is_empty(), "node {node}: {found:#?}");
         Ok(())
     };
-    check_egress(cluster, &format!("lazy image, {endpoint:?} door"), image.lazy, 105, || {
+    check_egress(cluster, &format!("lazy image, {endpoint:?} endpoint"), image.lazy, 105, || {
         Cluster::in_parallel(&cluster.all_nodes(), check, || Ok(()))
     })
 }
@@ -105,13 +105,13 @@ fn pull_plain_image(cluster: &Cluster, endpoint: Endpoint, image: &Image) -> Res
         ensure!(found.is_empty(), "node {node}: {found:#?}");
         Ok(())
     };
-    check_egress(cluster, &format!("plain image, {endpoint:?} door"), image.plain, 105, || {
+    check_egress(cluster, &format!("plain image, {endpoint:?} endpoint"), image.plain, 105, || {
         Cluster::in_parallel(&cluster.all_nodes(), pull, || Ok(()))
     })?;
     for containerd in &mut containerds {
         ensure!(
             containerd.process.stop(Duration::from_secs(10))?,
-            "a containerd does not end: {}",
+            "containerd did not stop: {}",
             containerd.process.log()
         );
     }
@@ -127,7 +127,7 @@ fn check_unauthorized(cluster: &Cluster, image: &Image) -> Result<()> {
             let get = |headers: &str| cluster.get(node, 4001, &path, &format!("Range: bytes=0-99999\r\n{headers}"));
             let (status, body) = get(&cluster.invalid_auth_headers())?;
             let text = String::from_utf8_lossy(&body);
-            ensure!(status == 401 && body.len() < 1000, "node {node} answers a stranger {status}: {text}");
+            ensure!(status == 401 && body.len() < 1000, "node {node} responds {status} to an invalid token: {text}");
             ensure!(get(&cluster.auth_headers(Endpoint::Private))?.0 == 206, "node {node}: {path}");
         }
     }
@@ -161,7 +161,7 @@ async fn kill_node_during_read(cluster: &mut Cluster, endpoint: Endpoint, seed: 
     let (path, bytes) = cluster.push(seed, 160 << 20).await?;
     let mut victim = cluster.take(3)?;
     let (size, before) = (bytes.len() as u64, cluster.traffic());
-    check_egress(cluster, &format!("one of four dies, {endpoint:?} door"), size, 110, || {
+    check_egress(cluster, &format!("one of four dies, {endpoint:?} endpoint"), size, 110, || {
         // Reads on the killed node may fail; the others must not.
         std::thread::scope(|scope| {
             scope.spawn(|| drop(cluster.get(3, 4001, &path, &cluster.auth_headers(endpoint))));
@@ -185,7 +185,7 @@ async fn partition_and_heal(cluster: &Cluster) -> Result<()> {
     }
     let (path, bytes) = cluster.push(22, 24 << 20).await?;
     let size = bytes.len() as u64;
-    check_egress(cluster, "two halves", size * 2, 110, || {
+    check_egress(cluster, "partition", size * 2, 110, || {
         cluster.read_in_parallel(&cluster.all_nodes(), Endpoint::Public, &path, &bytes)
     })?;
     for node in [0, 1] {
@@ -252,7 +252,7 @@ async fn mdns_discovers_members() -> Result<()> {
     let cluster = Cluster::start_with(3, options).await?;
     // Large enough that one piece of 1 MiB, read twice because of a slow peer, stays within 5%.
     let (path, bytes) = cluster.push(40, 64 << 20).await?;
-    check_egress(&cluster, "read by three that nobody told of each other", bytes.len() as u64, 105, || {
+    check_egress(&cluster, "three nodes found by mDNS", bytes.len() as u64, 105, || {
         cluster.read_in_parallel(&cluster.all_nodes(), Endpoint::Public, &path, &bytes)
     })
 }
@@ -279,7 +279,7 @@ async fn dns_seeds_rejoin_after_partition() -> Result<()> {
     }
     cluster.wait_converged()?;
     println!(
-        "by names after {named:.1?}, two clusters {:.1?} later, one {:.1?} later",
+        "joined after {named:.1?}, partitioned {:.1?} later, healed {:.1?} later",
         parted - named,
         begin.elapsed() - parted
     );

@@ -64,17 +64,17 @@ impl Fixture {
         let blob = |descriptor: &Value| {
             dir.join("blobs").join(descriptor["digest"].as_str().unwrap_or_default().replace(':', "/"))
         };
-        ensure!(read(dir.join("oci-layout"))? == json!({"imageLayoutVersion": "1.0.0"}), "oci-layout is odd");
+        ensure!(read(dir.join("oci-layout"))? == json!({"imageLayoutVersion": "1.0.0"}), "invalid oci-layout");
         let index = read(dir.join("index.json"))?;
         let root = &index["manifests"][0];
         ensure!(root["annotations"]["io.containerd.image.name"] == self.name("nydus"), "the image has no name: {root}");
         let manifest = read(blob(root))?;
-        ensure!(manifest["layers"] == self.expected, "other layers than from the registry: {manifest}");
+        ensure!(manifest["layers"] == self.expected, "the layers differ from the registry's: {manifest}");
         for descriptor in manifest["layers"].as_array().into_iter().flatten().chain([&manifest["config"]]) {
             let path = blob(descriptor);
             let bytes = std::fs::read(&path).with_context(|| format!("reading {}", path.display()))?;
             let digest = format!("sha256:{}", nydus_rafs::Algorithm::Sha256.digest(&bytes));
-            ensure!(descriptor["digest"] == digest.as_str(), "{} has other bytes", path.display());
+            ensure!(descriptor["digest"] == digest.as_str(), "digest mismatch for {}", path.display());
         }
         Ok(())
     }
@@ -88,7 +88,7 @@ impl Fixture {
 }
 
 fn text(path: &Path) -> &str {
-    path.to_str().expect("scratch folders have plain names")
+    path.to_str().expect("scratch paths are UTF-8")
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -113,7 +113,7 @@ async fn containerd_export_converts_and_imports() -> Result<()> {
     run(containerd.ctr().args(["images", "import", "--no-unpack", text(&made)]))?;
     let images = run(containerd.ctr().args(["images", "ls", "-q"]))?;
     ensure!(images.lines().any(|line| line == fixture.name("nydus")), "containerd did not import it by name: {images}");
-    ensure!(run(containerd.ctr().args(["images", "check"]))?.contains("complete"), "containerd lacks a part of it");
+    ensure!(run(containerd.ctr().args(["images", "check"]))?.contains("complete"), "the import is incomplete");
 
     let dir = fixture.scratch.dir("layout")?;
     fixture.convert(&["--source-archive", text(&packed), "--target-archive", text(&dir)])?;
@@ -124,13 +124,13 @@ async fn containerd_export_converts_and_imports() -> Result<()> {
     for (name, blobs) in [("from-layout", dir.join("blobs/sha256")), ("from-import", imported)] {
         let fuse = Mounted::localfs(&image.bootstrap, &blobs, &fixture.scratch.dir(name)?)?;
         let sum = nydus_rafs::Algorithm::Sha256.digest(&std::fs::read(fuse.path.join("data/random"))?);
-        ensure!(sum == nydus_rafs::Algorithm::Sha256.digest(&smoke::random()), "{name}: a file is another one");
+        ensure!(sum == nydus_rafs::Algorithm::Sha256.digest(&smoke::random()), "{name}: wrong file content");
         ensure!(tree::read(&fuse.path)?.len() > 200, "{name}: files are missing");
     }
     // From a directory to the registry.
     let source = fixture.unpacked(&exported)?;
     fixture.convert(&["--source-archive", text(&source)])?;
-    ensure!(fixture.layers_in_registry().await? == fixture.expected, "from a directory something else is made");
+    ensure!(fixture.layers_in_registry().await? == fixture.expected, "converting from a directory gives other layers");
     Ok(())
 }
 
@@ -156,7 +156,7 @@ async fn imported_image_runs_from_content_store() -> Result<()> {
     let sum = nydus_rafs::Algorithm::Sha256.digest(&smoke::random());
     let output =
         stack.output(&name, "imported", &["/bin/sh", "-c", "sha256sum /data/random"]).with_context(|| stack.log())?;
-    ensure!(output.starts_with(&sum.to_string()), "it shows {output}");
+    ensure!(output.starts_with(&sum.to_string()), "wrong checksum: {output}");
     Ok(())
 }
 
@@ -207,11 +207,11 @@ async fn invalid_archives_are_reported() -> Result<()> {
     let target = fixture.scratch.path().join("never.tar");
     let fails = |source: &Path, words: &[&str]| -> Result<()> {
         let arguments = ["--source-archive", text(source), "--target-archive", text(&target)];
-        let output = format!("{:#}", fixture.convert(&arguments).err().context("it is taken")?);
+        let output = format!("{:#}", fixture.convert(&arguments).err().context("the source was accepted")?);
         for word in words {
             ensure!(output.contains(word), "`{word}` is not in: {output}");
         }
-        ensure!(!target.exists(), "something is left under the target's name");
+        ensure!(!target.exists(), "the target file exists");
         Ok(())
     };
     let junk = fixture.scratch.path().join("junk");

@@ -71,7 +71,7 @@ struct Fixture {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cases_match_containerd() -> Result<()> {
-    let Some(fixture) = Fixture::open("strange").await? else { return Ok(()) };
+    let Some(fixture) = Fixture::open("edge").await? else { return Ok(()) };
     let fixture = Arc::new(fixture);
     let only = std::env::var("SHOAL_CASE").ok();
     let all = std::env::var_os("SHOAL_ALL").is_some();
@@ -80,7 +80,7 @@ async fn cases_match_containerd() -> Result<()> {
         None => all || QUICK_CASES.contains(&case.name),
     };
     let cases: Vec<Case> = cases::all().into_iter().filter(is_selected).collect();
-    ensure!(only.is_some() || cases.len() >= QUICK_CASES.len(), "a name in FEW is of no case");
+    ensure!(only.is_some() || cases.len() >= QUICK_CASES.len(), "QUICK_CASES names an unknown case");
     let results = futures::stream::iter(cases)
         .map(|case| {
             let fixture = Arc::clone(&fixture);
@@ -98,7 +98,7 @@ async fn cases_match_containerd() -> Result<()> {
             wrong.push(format!("{error:#}"));
         }
     }
-    ensure!(wrong.is_empty(), "{} of {total} cases went wrong:\n{}", wrong.len(), wrong.join("\n"));
+    ensure!(wrong.is_empty(), "{} of {total} cases failed:\n{}", wrong.len(), wrong.join("\n"));
     Ok(())
 }
 
@@ -116,7 +116,7 @@ fn rejected_cases_share_no_base_layer() {
         let alike = taken.iter().filter(|(.., other)| other.lowest() == image.lowest());
         clashes.extend(alike.map(|(other, ..)| (name, other)));
     }
-    assert!(clashes.is_empty(), "one that is refused, and one that begins with the same layer: {clashes:?}");
+    assert!(clashes.is_empty(), "rejected and accepted cases share their lowest layer: {clashes:?}");
 }
 
 impl Fixture {
@@ -161,20 +161,20 @@ impl Fixture {
             (Verdict::Same, Ok(want), Ok(())) => self.compare(&repo, &dir, &want).await,
             (Verdict::Refused(why), Err(_), Err(error)) => {
                 let message = format!("{error:#}");
-                ensure!(message.contains(why), "nydusify should say `{why}` and says: {message}");
+                ensure!(message.contains(why), "expected `{why}` in nydusify's error: {message}");
                 ensure!(!tagged, "the target has its tag though the conversion failed");
                 Ok(())
             }
             (Verdict::Tolerated, Err(_), Ok(())) => {
-                ensure!(tagged, "the conversion ended well, and the target has no tag");
+                ensure!(tagged, "the conversion succeeded without a tag");
                 Ok(())
             }
-            (_, Ok(_), Err(error)) => Err(error).context("containerd takes it, nydusify refuses it"),
-            (_, Err(oracle), Ok(())) => Err(oracle).context("nydusify takes it, containerd refuses it"),
+            (_, Ok(_), Err(error)) => Err(error).context("containerd accepts it, nydusify rejects it"),
+            (_, Err(oracle), Ok(())) => Err(oracle).context("nydusify accepts it, containerd rejects it"),
             (Verdict::Same | Verdict::Tolerated, Err(oracle), Err(error)) => {
-                bail!("both refuse it: {oracle:#}\n{error:#}")
+                bail!("both reject it: {oracle:#}\n{error:#}")
             }
-            (Verdict::Refused(_) | Verdict::Tolerated, Ok(_), Ok(())) => bail!("both take it"),
+            (Verdict::Refused(_) | Verdict::Tolerated, Ok(_), Ok(())) => bail!("both accept it"),
         }
     }
 

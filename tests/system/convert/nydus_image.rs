@@ -82,16 +82,16 @@ fn blobs_match_upstream_builder() -> Result<()> {
         let path = source.mounted.path.join(if variant == "v6-meta-only" { "many" } else { "" });
         let (one, again) = (create(&dir.join("1"), flags, &path, "")?, create(&dir.join("2"), flags, &path, "")?);
         let golden = files(&upstream.path(&format!("out/{variant}/blobs")))?;
-        ensure!(files(&one.blobs)?.keys().eq(golden.keys()), "{variant}: another blob than the established builder's");
-        ensure!(files(&one.blobs)? == golden, "{variant}: the same name for other bytes");
+        ensure!(files(&one.blobs)?.keys().eq(golden.keys()), "{variant}: the blob ID differs from upstream");
+        ensure!(files(&one.blobs)? == golden, "{variant}: the blob content differs from upstream");
         let boot = fs::read(&one.bootstrap)?;
-        ensure!(boot == fs::read(&again.bootstrap)?, "{variant}: two bootstraps of one tree");
+        ensure!(boot == fs::read(&again.bootstrap)?, "{variant}: the bootstrap is not reproducible");
         let golden = fs::read(upstream.path(&format!("out/{variant}/bootstrap")))?;
-        ensure!(boot.len() == golden.len(), "{variant}: a bootstrap of another length");
+        ensure!(boot.len() == golden.len(), "{variant}: the bootstrap length differs from upstream");
         // The upstream builder writes the xattrs of an inode in hash map order.
         let differing = boot.iter().zip(&golden).filter(|(ours, theirs)| ours != theirs).count();
         ensure!(differing < 500, "{variant}: {differing} bytes of the bootstrap differ");
-        ensure!(differing == 0 || variant != "v6-meta-only", "{variant}: it has no attributes to differ in");
+        ensure!(differing == 0 || variant != "v6-meta-only", "{variant}: the bootstrap differs without xattrs");
     }
     Ok(())
 }
@@ -135,7 +135,7 @@ fn all_formats_pass_independent_readers() -> Result<()> {
         tars.push(unpack(&built, &dir.join("tar"))?);
     }
     // The tar must not depend on the image format.
-    ensure!(tars.iter().all(|tar| *tar == tars[0]), "two forms of one tree unpack to different tars");
+    ensure!(tars.iter().all(|tar| *tar == tars[0]), "two formats of one tree unpack to different tars");
     layers(&scratch, &tars[0], &source.table)
 }
 
@@ -225,7 +225,7 @@ fn export_matches_upstream_and_mounts() -> Result<()> {
         let (image, device) = (upstream.path(&format!("out/{variant}")), scratch.path().join(variant));
         let output = export(&image, &device, &["--verity"])?;
         let bytes = fs::read(&device)?;
-        ensure!(Algorithm::Sha256.digest(&bytes).to_string() == digest, "{variant}: another device");
+        ensure!(Algorithm::Sha256.digest(&bytes).to_string() == digest, "{variant}: the device differs from upstream");
         let block = if variant == "v6-tarfs" { 512 } else { 4096 };
         let (size, start) = (bytes.len(), "dm-verity options: --no-superblock --format=1 -s \"\" --hash=sha256");
         ensure!(output.starts_with(&format!("{start} --data-block-size={block} --hash-block-size=4096 ")), "{output}");
@@ -241,7 +241,7 @@ fn export_matches_upstream_and_mounts() -> Result<()> {
     let device = scratch.path().join("device");
     let error_of = |image: &str| {
         let error = export(&upstream.path(&format!("out/{image}")), &device, &[]);
-        error.err().map(|error| format!("{error:#}")).context("it cannot be exported")
+        error.err().map(|error| format!("{error:#}")).context("the export succeeded")
     };
     let text = error_of("v5-lz4_block")?;
     ensure!(text.contains("--fs-version 6"), "{text}");
@@ -310,7 +310,7 @@ fn compact_keeps_files_in_fewer_blobs() -> Result<()> {
         };
         let few = if name == "hollow" { 2 } else { 1 };
         ensure!((blobs(image)?, blobs(&built)?) == (2, few), "{name}: {} blobs", blobs(&built)?);
-        ensure!(files(&image.blobs)?.len() == before + 1, "{name}: not one new blob");
+        ensure!(files(&image.blobs)?.len() == before + 1, "{name}: expected one new blob");
         let lines = tree::differences(&read_tree(&built, &dir)?, &want, |_, _, _| {});
         ensure!(lines.is_empty(), "{name}: {} differences:\n{}", lines.len(), lines.join("\n"));
         let prefetched = |image: &Built| {
@@ -319,11 +319,11 @@ fn compact_keeps_files_in_fewer_blobs() -> Result<()> {
         };
         let paths =
             |text: String| text.split('"').filter(|part| part.starts_with('/')).map(str::to_owned).collect::<Vec<_>>();
-        ensure!(paths(prefetched(&built)?) == paths(prefetched(image)?), "{name}: another prefetch table");
+        ensure!(paths(prefetched(&built)?) == paths(prefetched(image)?), "{name}: the prefetch table changed");
         fs::rename(&built.bootstrap, dir.join("done"))?;
         fs::remove_file(&json)?;
         compact(&Built { bootstrap: dir.join("done"), blobs: image.blobs.clone() })?;
-        ensure!(!built.bootstrap.exists() && !json.exists(), "{name}: what is compact was written again");
+        ensure!(!built.bootstrap.exists() && !json.exists(), "{name}: a compact image was rewritten");
     }
     // A corrupt chunk must not be copied into a new blob.
     for entry in fs::read_dir(&golden.blobs)? {
@@ -336,7 +336,7 @@ fn compact_keeps_files_in_fewer_blobs() -> Result<()> {
     command.args(["compact", "--log-level", "error", "-B"]).arg(&golden.bootstrap).arg("-D").arg(&golden.blobs);
     let error = run(&mut command).err().map(|error| format!("{error:#}")).unwrap_or_default();
     ensure!(error.contains("digest mismatch") && error.contains("of blob 9fa12c0ba8d8"), "{error}");
-    ensure!(!golden.bootstrap.with_extension("bootstrap.compact").exists(), "half an image");
+    ensure!(!golden.bootstrap.with_extension("bootstrap.compact").exists(), "a partial image was left");
     Ok(())
 }
 
@@ -372,7 +372,7 @@ fn optimize_builds_prefetched_startup_blob() -> Result<()> {
         let boot = nydus_rafs::Bootstrap::open(fs::read(&built.bootstrap)?)?;
         let last = boot.blobs().last().context("blobs")?.clone();
         ensure!(last.id.to_string() == hot && boot.blobs().len() == 2, "{name}: the new blob is not the last");
-        ensure!(last.cipher.is_some() == (name == "encrypt"), "{name}: encrypted or not");
+        ensure!(last.cipher.is_some() == (name == "encrypt"), "{name}: wrong encryption");
         let table: Vec<_> = boot.chunks(1)?.all().iter().map(|chunk| chunk.plain_len()).collect();
         let big = fs::metadata(source.mounted.path.join("hard/big1"))?.len().div_ceil(1 << 20);
         ensure!(table.len() as u64 == 2 + big && last.chunk_count == table.len() as u32, "{name}: chunks of {table:?}");
@@ -383,7 +383,7 @@ fn optimize_builds_prefetched_startup_blob() -> Result<()> {
             let mounted = Mounted::localfs(&built.bootstrap, &built.blobs, &dir)?;
             for path in ["hard/a", "hl-in-root", "hard/sub/c", "hard/big1", "hard/sub/big2"] {
                 let same = fs::read(mounted.path.join(path))? == fs::read(source.mounted.path.join(path))?;
-                ensure!(same, "{name}: {path} is another file");
+                ensure!(same, "{name}: {path} differs");
             }
         }
         // With both blobs the tree is unchanged, and the new blob is prefetched before any read.
@@ -394,7 +394,7 @@ fn optimize_builds_prefetched_startup_blob() -> Result<()> {
         command.args(["optimize", "--log-level", "error", "-B"]).arg(&built.bootstrap).arg("-D").arg(&image.blobs);
         run(command.arg("-p").arg(&list).arg("-O").arg(&again).arg("--output-blob-dir").arg(&dir))?;
         let twice = nydus_rafs::Bootstrap::open(fs::read(&again)?)?.blobs().len();
-        ensure!(twice == 2, "{name}: {twice} blobs of what is in one of its own already");
+        ensure!(twice == 2, "{name}: {twice} blobs after optimizing twice");
         let cache = dir.join("prefetched");
         let config = serde_json::json!({
             "device": {

@@ -118,7 +118,7 @@ async fn independent_reader_detects_corruption() -> Result<()> {
 
     let text = std::fs::read_to_string(&manifest)?;
     std::fs::write(&manifest, text.replacen("\"uid\": 0", "\"uid\": 1", 1))?;
-    ensure!(oracle::verify(&image.bootstrap, &image.blobs, &manifest, "").is_err(), "a wrong owner went unseen");
+    ensure!(oracle::verify(&image.bootstrap, &image.blobs, &manifest, "").is_err(), "a wrong owner was not detected");
     std::fs::write(&manifest, &text)?;
 
     // Corrupt the root inode; the superblock holds the first block of the inodes.
@@ -131,7 +131,7 @@ async fn independent_reader_detects_corruption() -> Result<()> {
         flipped[at] ^= 4;
         let path = scratch.path().join("flipped.boot");
         std::fs::write(&path, flipped)?;
-        ensure!(oracle::layout(&path).is_err(), "a flipped bit in {what} went unseen");
+        ensure!(oracle::layout(&path).is_err(), "a flipped bit in {what} was not detected");
     }
 
     let mut largest = std::fs::read_dir(&image.blobs)?.collect::<std::io::Result<Vec<_>>>()?;
@@ -141,8 +141,8 @@ async fn independent_reader_detects_corruption() -> Result<()> {
     let mut flipped = bytes.clone();
     flipped[1000] ^= 1;
     std::fs::write(&blob, flipped)?;
-    ensure!(oracle::verify(&image.bootstrap, &image.blobs, &manifest, "").is_err(), "a flipped bit went unseen");
+    ensure!(oracle::verify(&image.bootstrap, &image.blobs, &manifest, "").is_err(), "a flipped bit was not detected");
     std::fs::remove_file(&blob)?;
-    ensure!(oracle::verify(&image.bootstrap, &image.blobs, &manifest, "").is_err(), "a missing blob went unseen");
+    ensure!(oracle::verify(&image.bootstrap, &image.blobs, &manifest, "").is_err(), "a missing blob was not detected");
     Ok(())
 }

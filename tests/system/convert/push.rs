@@ -66,16 +66,16 @@ impl Fixture {
 
     /// Compares the image at `host` with that of a conversion without faults.
     async fn verify(&self, host: &str) -> Result<()> {
-        let reference = Registry::start(&self.scratch.dir("fair")?)?;
+        let reference = Registry::start(&self.scratch.dir("reference")?)?;
         let client = image::client(&reference.host)?;
         let converted = run_to_end(&mut self.convert(&self.registry.host, &reference.host)?).await?;
-        ensure!(converted.status.success(), "a conversion in fair weather failed:\n{}", stderr(&converted));
+        ensure!(converted.status.success(), "the reference conversion failed:\n{}", stderr(&converted));
         let pull = async |client: &Client, dir: &str| -> Result<_> {
             let image = Converted::pull(client, "target", "nydus", &self.scratch.dir(dir)?).await?;
             Ok(image.manifest["layers"].clone())
         };
         let found = pull(&image::client(host)?, "found").await?;
-        ensure!(found == pull(&client, "wanted").await?, "another image than in fair weather: {found}");
+        ensure!(found == pull(&client, "wanted").await?, "the image differs from the reference: {found}");
         Ok(())
     }
 }
@@ -100,14 +100,14 @@ struct Counter(Arc<Mutex<HashMap<&'static str, usize>>>);
 impl Counter {
     /// Increments a counter and returns its previous value.
     fn add(&self, name: &'static str) -> usize {
-        let mut counts = self.0.lock().expect("no holder of this lock panics");
+        let mut counts = self.0.lock().expect("the lock is not poisoned");
         let count = counts.entry(name).or_default();
         *count += 1;
         *count - 1
     }
 
     fn get(&self, name: &str) -> usize {
-        self.0.lock().expect("no holder of this lock panics").get(name).copied().unwrap_or(0)
+        self.0.lock().expect("the lock is not poisoned").get(name).copied().unwrap_or(0)
     }
 }
 
@@ -132,7 +132,7 @@ async fn survives_rate_limits_and_declined_mounts() -> Result<()> {
     if !met(NEEDS) {
         return Ok(());
     }
-    let fixture = Fixture::new("moods").await?;
+    let fixture = Fixture::new("script").await?;
     let counter = Counter::default();
     let script = {
         let counter = counter.clone();
@@ -158,7 +158,7 @@ async fn survives_rate_limits_and_declined_mounts() -> Result<()> {
     // Source and target are one registry, so mounting is tried.
     let output = run_to_end(&mut fixture.convert(&scripted.host, &scripted.host)?).await?;
     ensure!(output.status.success(), "the conversion failed:\n{}", stderr(&output));
-    ensure!(counter.get("mount") >= 2 && counter.get("send") >= 2, "the moods were not met: {counter:?}");
+    ensure!(counter.get("mount") >= 2 && counter.get("send") >= 2, "the faults were not hit: {counter:?}");
     fixture.verify(&fixture.registry.host).await
 }
 
@@ -183,18 +183,18 @@ async fn size_limit_causes_chunked_upload() -> Result<()> {
     let output = run_to_end(&mut fixture.convert(&fixture.registry.host, &scripted.host)?).await?;
     ensure!(output.status.success(), "the conversion failed:\n{}", stderr(&output));
     // 12 MB and 3 MB in parts of 1 MiB.
-    ensure!(counter.get("send") > 12 && counter.get("refused") >= 3, "nothing was cut: {counter:?}");
+    ensure!(counter.get("send") > 12 && counter.get("refused") >= 3, "no blob was split: {counter:?}");
     fixture.verify(&scripted.host).await?;
 
     let strict = ScriptedRegistry::start(&other.host, up_to(100 << 10, Counter::default())).await?;
     let mut convert = fixture.convert(&fixture.registry.host, &strict.host)?;
     // Another chunk size gives new blobs.
     let output = run_to_end(convert.args(["--fs-chunk-size", "0x8000"])).await?;
-    ensure!(!output.status.success(), "a registry that takes nothing took the image");
+    ensure!(!output.status.success(), "the push succeeded despite the size limit");
     let text = stderr(&output);
     ensure!(
         text.contains("client_max_body_size") && text.contains(&strict.host),
-        "it does not say what to do:\n{text}"
+        "the error lacks the remedy:\n{text}"
     );
     Ok(())
 }
@@ -219,11 +219,11 @@ async fn only_missing_blobs_are_uploaded() -> Result<()> {
     let output = run_to_end(&mut fixture.convert(&fixture.registry.host, &scripted.host)?).await?;
     ensure!(output.status.success(), "the conversion failed:\n{}", stderr(&output));
     // Two data layers and the bootstrap layer; the config's digest is known in advance.
-    ensure!(counter.get("without length") == 3 && counter.get("ask") == 1, "they waited: {counter:?}");
+    ensure!(counter.get("without length") == 3 && counter.get("ask") == 1, "blobs were not streamed: {counter:?}");
     let before = counter.get("send");
     let output = run_to_end(&mut fixture.convert(&fixture.registry.host, &scripted.host)?).await?;
     ensure!(output.status.success(), "the second conversion failed:\n{}", stderr(&output));
-    ensure!(counter.get("send") == before, "what is there was sent again: {counter:?}");
+    ensure!(counter.get("send") == before, "existing blobs were uploaded again: {counter:?}");
     fixture.verify(&other.host).await
 }
 
@@ -243,7 +243,7 @@ async fn length_required_causes_monolithic_upload() -> Result<()> {
     let scripted = scripted.await?;
     let output = run_to_end(&mut fixture.convert(&fixture.registry.host, &scripted.host)?).await?;
     ensure!(output.status.success(), "the conversion failed:\n{}", stderr(&output));
-    ensure!(refused.get("refused") == 3, "it did not try, or went on trying: {refused:?}");
+    ensure!(refused.get("refused") == 3, "expected one streaming attempt per blob: {refused:?}");
     fixture.verify(&other.host).await
 }
 
@@ -260,9 +260,9 @@ async fn failed_verification_leaves_no_tag() -> Result<()> {
     });
     let scripted = scripted.await?;
     let output = run_to_end(&mut fixture.convert(&fixture.registry.host, &scripted.host)?).await?;
-    ensure!(!output.status.success(), "a damaged image was taken for the source");
-    ensure!(stderr(&output).contains("nothing was tagged"), "it does not say so:\n{}", stderr(&output));
-    ensure!(!has_tag(&other.host).await?, "a damaged image has its tag");
+    ensure!(!output.status.success(), "a corrupt image passed verification");
+    ensure!(stderr(&output).contains("nothing was tagged"), "unexpected error:\n{}", stderr(&output));
+    ensure!(!has_tag(&other.host).await?, "a corrupt image was tagged");
     Ok(())
 }
 

@@ -4,7 +4,7 @@
 //! whiteouts have no target, hard links replace existing names, and paths lead through symbolic links.
 //!
 //! `SHOAL_CASES` is the number of images, 24 by default.
-#![expect(clippy::print_stdout, reason = "how many images there were to compare is for people to read")]
+#![expect(clippy::print_stdout, reason = "prints the number of compared images")]
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -269,7 +269,7 @@ fn random_layers_match_containerd() -> Result<()> {
         check().map_err(|error| TestCaseError::fail(format!("{error:#}")))
     });
     outcome.map_err(|error| anyhow::anyhow!("{error}"))?;
-    println!("containerd took {} of {} images", unpacked.get(), cases.get());
-    ensure!(unpacked.get() * 8 > cases.get(), "containerd took only {} of {} images", unpacked.get(), cases.get());
+    println!("containerd accepted {} of {} images", unpacked.get(), cases.get());
+    ensure!(unpacked.get() * 8 > cases.get(), "containerd accepted only {} of {} images", unpacked.get(), cases.get());
     Ok(())
 }

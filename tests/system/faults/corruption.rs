@@ -60,8 +60,10 @@ fn wait_recorded(map: &Path, chunks: &[u64]) -> Result<()> {
     loop {
         let bytes = fs::read(map)?;
         let (records, _) = bytes.get(128..).unwrap_or_default().as_chunks::<64>();
-        let known: Vec<u64> =
-            records.iter().map(|record| u64::from_le_bytes(*record.first_chunk().expect("64 bytes have 8"))).collect();
+        let known: Vec<u64> = records
+            .iter()
+            .map(|record| u64::from_le_bytes(*record.first_chunk().expect("a record has at least 8 bytes")))
+            .collect();
         if chunks.iter().all(|chunk| known.contains(chunk)) {
             return Ok(());
         }
@@ -111,7 +113,7 @@ fn corrupt_chunk_gives_eio_until_repaired() -> Result<()> {
     ensure!(readable > 50, "only {readable} files were readable beside the damaged chunk");
 
     fs::write(&file, &good)?;
-    ensure!(read(&mounted.path.join(&path)).is_ok(), "a failure was remembered as the answer");
+    ensure!(read(&mounted.path.join(&path)).is_ok(), "the failure was cached");
     Ok(())
 }
 
@@ -140,7 +142,7 @@ fn cache_stays_correct_after_kill() -> Result<()> {
     fs::create_dir(&blobs)?;
     {
         let mut mounted = Mounted::localfs(&bootstrap, &blobs, &dir)?;
-        ensure!(read(&mounted.path.join(&path)) == Ok(want.clone()), "the ready map did not survive the kill");
+        ensure!(read(&mounted.path.join(&path)) == Ok(want.clone()), "the chunk map did not survive the kill");
         mounted.process.crash()?;
         nix::mount::umount2(&mounted.path, nix::mount::MntFlags::MNT_DETACH)?;
     }

@@ -4,7 +4,7 @@
 //! names the registry, the blob and the remedy.
 //!
 //! It detects needless waits by their duration, which needs an idle machine, so it runs in `make test-all`.
-#![expect(clippy::print_stdout, reason = "what came of each fault is for people to read")]
+#![expect(clippy::print_stdout, reason = "prints the result of each fault")]
 
 mod disks;
 mod head_requests;
@@ -33,7 +33,7 @@ async fn registry_faults_recover_or_report() -> Result<()> {
     if skip() {
         return Ok(());
     }
-    let fixture = Fixture::new("parade", &image::layers()?).await?;
+    let fixture = Fixture::new("matrix", &image::layers()?).await?;
     let setup = Probe::setup(&fixture);
     let mirrored = Probe::start(&fixture, "mirrored", &setup).await?;
     let mut alone = Probe::start(&fixture, "alone", &setup).await?;
@@ -51,7 +51,7 @@ async fn registry_faults_recover_or_report() -> Result<()> {
         }
     }
     ensure!(failed.is_empty(), "{failed:?} failed");
-    ensure!(fixture.proxy.counters.leaked.load(Ordering::Relaxed) == 0, "the store was shown an Authorization");
+    ensure!(fixture.proxy.counters.leaked.load(Ordering::Relaxed) == 0, "the store received an Authorization header");
     Ok(())
 }
 
@@ -65,7 +65,7 @@ fn dns_and_proxy_faults_recover_or_report() -> Result<()> {
     // Before other threads exist, so that they inherit the mount namespace.
     network::private_hosts(hosts.path())?;
     tokio::runtime::Runtime::new()?.block_on(async {
-        let fixture = Fixture::named("way", &image::layers()?, network::NAME).await?;
+        let fixture = Fixture::named("dns", &image::layers()?, network::NAME).await?;
         let registry = network::NamedRegistry { blobs: fixture.blobs().await?, fixture: &fixture };
         let plain = Setup { read_deadline: Some(6), ..Probe::setup(&fixture) };
         let http_proxy = ConnectProxy::start(&fixture.proxy.host.replace(network::NAME, "127.0.0.1"))?;

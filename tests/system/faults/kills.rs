@@ -6,7 +6,7 @@
 //!
 //! Leaks depend on chance and on the machine's load, so this runs in `make test-all`. `SHOAL_SEED` sets the seed, which is printed, and
 //! `SHOAL_ROUNDS` the number of kills per program.
-#![expect(clippy::print_stdout, reason = "what was killed when is for people to read")]
+#![expect(clippy::print_stdout, reason = "prints the kill times")]
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -187,7 +187,7 @@ async fn remaining_leaks(stack: &Stack) -> Result<Vec<Leak>> {
 fn kill_victim(stack: &mut Stack, victim: Victim) -> Result<()> {
     match victim {
         Victim::Snapshotter => {
-            stack.snapshotter.as_mut().context("the control has none")?.crash()?;
+            stack.snapshotter.as_mut().context("the control has no snapshotter")?.crash()?;
             stack.restart_snapshotter()
         }
         Victim::Nydusd => {
@@ -198,7 +198,7 @@ fn kill_victim(stack: &mut Stack, victim: Victim) -> Result<()> {
             Ok(())
         }
         Victim::Mirror => {
-            stack.mirror.as_mut().context("there is none")?.crash()?;
+            stack.mirror.as_mut().context("the stack has no mirror")?.crash()?;
             stack.restart_mirror()
         }
         Victim::Containerd => {
@@ -216,7 +216,7 @@ async fn round(
     time: KillTime,
     name: &str,
 ) -> Result<(KillTime, Vec<Leak>)> {
-    let interrupted = format!("doomed-{name}-{}", std::process::id());
+    let interrupted = format!("killed-{name}-{}", std::process::id());
     let started = Instant::now();
     let time = {
         let running = run_container(stack, image, &interrupted);
@@ -224,7 +224,7 @@ async fn round(
         tokio::pin!(running, waiting);
         tokio::select! {
             ended = &mut running => {
-                ended.context("nothing was killed yet")?;
+                ended.context("failed before the kill")?;
                 // The life cycle ended before the kill.
                 tokio::time::timeout(Duration::ZERO, waiting).await.unwrap_or(time)
             }
@@ -249,8 +249,8 @@ async fn round(
     clean_up(stack).await?;
     let leaks = remaining_leaks(stack).await?;
     println!(
-        "{victim:?} killed at {time:?} on {}; the next container had worked after {worked:?}; left: {leaks:?}",
-        if stack.snapshotter.is_some() { "ours" } else { "overlayfs" }
+        "{victim:?} killed at {time:?} on {}; the next container worked after {worked:?}; leaks: {leaks:?}",
+        if stack.snapshotter.is_some() { "Shoal" } else { "overlayfs" }
     );
     for shim in leaks.iter().filter(|leak| leak.kind == Kind::Shim) {
         // It would count as a leak of the next round.
@@ -275,7 +275,7 @@ async fn clean_up(stack: &Stack) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes minutes, and what a kill leaves is a matter of chance: make test-all"]
+#[ignore = "takes minutes, and leaks depend on chance: make test-all"]
 async fn kills_leak_no_more_than_overlayfs() -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());
@@ -305,13 +305,13 @@ async fn kills_leak_no_more_than_overlayfs() -> Result<()> {
             took = started.elapsed();
             stack.remove_everything()?;
             let leaks = remaining_leaks(stack).await?;
-            ensure!(leaks.is_empty(), "a life without a kill leaves {leaks:?}");
+            ensure!(leaks.is_empty(), "a run without a kill leaks {leaks:?}");
         }
         durations.push(took);
     }
 
     let mirror_used = nydus.mirror.as_ref().is_some_and(|mirror| mirror.log().contains("blob finished"));
-    ensure!(mirror_used, "lives go past the mirror");
+    ensure!(mirror_used, "the mirror was bypassed");
     for number in 0..rounds(3)? {
         for victim in [Victim::Snapshotter, Victim::Nydusd, Victim::Mirror, Victim::Containerd] {
             let time = match (victim, number % 3) {

@@ -113,14 +113,14 @@ async fn private_registry_serves_only_authorized_clients() -> Result<()> {
         let path = format!("/v2/{REPOSITORY}/blobs/{digest}");
         let (response, bytes) =
             get_from_mirror(&node, &fixture.proxy.host, &path, Some(&fixture.proxy.token(REPOSITORY)))?;
-        ensure!(response.ends_with("206") && bytes > 0, "a caller who may read was told {response}");
-        for token in [None, Some("token-nobody-gave".to_owned()), Some(fixture.proxy.token("another/image"))] {
+        ensure!(response.ends_with("206") && bytes > 0, "an authorized client got {response}");
+        for token in [None, Some("unknown-token".to_owned()), Some(fixture.proxy.token("another/image"))] {
             let (response, bytes) = get_from_mirror(&node, &fixture.proxy.host, &path, token.as_deref())?;
-            ensure!(response.ends_with("401"), "{token:?} was told {response}");
+            ensure!(response.ends_with("401"), "{token:?} got {response}");
             let challenge = response.to_ascii_lowercase().contains("www-authenticate: bearer realm=");
-            ensure!(challenge && bytes < 1024, "{token:?} was given {bytes} bytes and told {response}");
+            ensure!(challenge && bytes < 1024, "{token:?} got {bytes} bytes and {response}");
             let body = std::fs::read_to_string(node.dir.join("asked"))?;
-            ensure!(body.contains("errors"), "{token:?} was given {body:?}");
+            ensure!(body.contains("errors"), "{token:?} got {body:?}");
         }
     }
 
@@ -136,7 +136,7 @@ async fn private_registry_serves_only_authorized_clients() -> Result<()> {
         tokio::time::sleep(Duration::from_millis(1200)).await;
     }
     ensure!(fixture.proxy.counters.tokens.load(Ordering::Relaxed) > before, "no token was renewed");
-    ensure!(fixture.proxy.counters.leaked.load(Ordering::Relaxed) == 0, "the store was shown an Authorization");
+    ensure!(fixture.proxy.counters.leaked.load(Ordering::Relaxed) == 0, "the store received an Authorization header");
     Ok(())
 }
 
@@ -200,7 +200,7 @@ async fn reads_survive_mirror_and_registry_outages() -> Result<()> {
     fixture.proxy.unblock();
     let begin = Instant::now();
     while !is_correct(&read(&cri, &container, 16).await?, 16) {
-        ensure!(begin.elapsed() < WAIT_TIMEOUT, "the failure was remembered:\n{}", node.nydusd_log());
+        ensure!(begin.elapsed() < WAIT_TIMEOUT, "the failure was cached:\n{}", node.nydusd_log());
     }
 
     // nydusd dies while all sources are down: old and new containers read cached data, and cold reads wait.
@@ -229,10 +229,10 @@ async fn reads_survive_mirror_and_registry_outages() -> Result<()> {
     node.restart_mirror()?;
     let ended = waiting.await??;
     ensure!(is_correct(&ended, 20), "{ended:?}\n{}", node.nydusd_log());
-    ensure!(!node.nydusd_pids().contains(&daemons[0]), "the killed daemon lives");
+    ensure!(!node.nydusd_pids().contains(&daemons[0]), "the killed daemon still runs");
     let ended = read(&cri, &container, 22).await?;
     ensure!(is_correct(&ended, 22), "a container did not survive nydusd: {ended:?}\n{}", node.nydusd_log());
-    ensure!(fixture.proxy.counters.leaked.load(Ordering::Relaxed) == 0, "the store was shown an Authorization");
+    ensure!(fixture.proxy.counters.leaked.load(Ordering::Relaxed) == 0, "the store received an Authorization header");
     Ok(())
 }
 
@@ -241,7 +241,7 @@ async fn mirror_serves_private_image_during_outage() -> Result<()> {
     if skip() {
         return Ok(());
     }
-    let fixture = fixture("vouched").await?;
+    let fixture = fixture("cached").await?;
     fixture.proxy.set_lifetimes(Duration::from_secs(1), WAIT_TIMEOUT);
     let mut node = Node::start(&fixture.scratch.dir("n")?, &fixture.setup())?;
     let cri = fixture.pull(&node).await?;
@@ -275,7 +275,7 @@ async fn container_survives_restarts_during_reads() -> Result<()> {
     if skip() {
         return Ok(());
     }
-    let mut fixture = fixture("road").await?;
+    let mut fixture = fixture("restarts").await?;
     let mut node = Node::start(&fixture.scratch.dir("n")?, &fixture.setup())?;
     let cri = fixture.pull(&node).await?;
 
@@ -301,7 +301,7 @@ async fn container_survives_restarts_during_reads() -> Result<()> {
     ensure!(ended.code == 0 && ended.output.ends_with("checked\n"), "{ended:?}\n{}", node.nydusd_log());
     for number in 0..FILES {
         let sum = Algorithm::Sha256.digest(&cold(number)).to_string();
-        ensure!(ended.output.contains(&sum), "/cold/{number} was read as something else: {ended:?}");
+        ensure!(ended.output.contains(&sum), "/cold/{number} has wrong content: {ended:?}");
     }
     cri.remove(reader).await?;
 
@@ -321,7 +321,7 @@ async fn container_survives_restarts_during_reads() -> Result<()> {
     }
     let from_peer = second.mirror_metric("nydus_p2p_source_bytes_total", "mirror")?;
     ensure!(from_peer as usize >= FILE_BYTES, "only {from_peer} bytes came from the first node");
-    ensure!(fixture.proxy.counters.leaked.load(Ordering::Relaxed) == 0, "the store was shown an Authorization");
+    ensure!(fixture.proxy.counters.leaked.load(Ordering::Relaxed) == 0, "the store received an Authorization header");
     Ok(())
 }
 
@@ -338,14 +338,17 @@ async fn untrusted_ca_error_names_registry() -> Result<()> {
     let cri = fixture.pull(&node).await?;
     let tokens = fixture.proxy.counters.tokens.load(Ordering::Relaxed);
     let started = idle(&cri, "never", &fixture).await;
-    ensure!(started.is_err(), "a container runs from a registry that is not believed");
+    ensure!(started.is_err(), "a container runs from an untrusted registry");
     for (program, log) in [("nydusd", node.nydusd_log()), ("nydus-p2p", node.mirror.log())] {
         let logged = log
             .lines()
             .any(|line| line.contains("WARN") && line.contains(&fixture.proxy.host) && line.contains("certificate"));
-        ensure!(logged, "{program} does not say whose certificate is wrong:\n{log}");
+        ensure!(logged, "{program} does not name the registry with the bad certificate:\n{log}");
     }
-    ensure!(fixture.proxy.counters.tokens.load(Ordering::Relaxed) == tokens, "a credential was shown to a stranger");
+    ensure!(
+        fixture.proxy.counters.tokens.load(Ordering::Relaxed) == tokens,
+        "a credential was sent to an untrusted server"
+    );
     Ok(())
 }
 
@@ -357,7 +360,7 @@ async fn kubelet_secret_serves_and_refreshes_reads() -> Result<()> {
     let fixture = fixture("kubelet").await?;
     let mut setup = Setup { image_service: true, ..fixture.setup() };
     // This node has no Docker credentials.
-    let empty = fixture.scratch.dir("nobody")?;
+    let empty = fixture.scratch.dir("no-login")?;
     setup.private = setup.private.map(|private| Private { docker_config: empty, ..private });
     let node = Node::start(&fixture.scratch.dir("n")?, &setup)?;
     let containers = Cri::connect(&node.containerd.socket, &node.dir.join("pods")).await?;

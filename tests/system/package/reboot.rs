@@ -55,7 +55,7 @@ fn install(files: &Path, registry: &str) -> Result<()> {
     for name in ["nydus-snapshotter.service", "nydus-snapshotter.socket", "nydus-p2p.service", "nydus.slice"] {
         unit(name, &read(&format!("systemd/{name}"))?)?;
     }
-    let binary = program("containerd").context("containerd was there")?;
+    let binary = program("containerd").context("containerd is not installed")?;
     unit(
         "containerd.service",
         &format!(
@@ -112,7 +112,7 @@ async fn containers_survive_restarts_and_save_on_reboot() -> Result<()> {
     // The machine's other file systems are unmounted when the hook runs.
     let left = PathBuf::from(format!("/dev/shoal-left-{}", std::process::id()));
     let hook = dir.join("files/usr/lib/systemd/system-shutdown/look");
-    std::fs::create_dir_all(hook.parent().context("a file lies in a folder")?)?;
+    std::fs::create_dir_all(hook.parent().context("a file has a parent directory")?)?;
     std::fs::write(&hook, shutdown_hook(&left))?;
     std::fs::set_permissions(&hook, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
 
@@ -136,7 +136,7 @@ async fn containers_survive_restarts_and_save_on_reboot() -> Result<()> {
     let snapshots = dir.join("disk/containerd/io.containerd.snapshotter.v1.nydus/snapshots");
     let written = |name: &str| {
         let all = std::fs::read_dir(&snapshots)?.flatten().map(|entry| entry.path().join("fs").join(name));
-        let found = all.into_iter().find(|path| path.exists()).with_context(|| format!("nobody has written {name}"))?;
+        let found = all.into_iter().find(|path| path.exists()).with_context(|| format!("{name} was not written"))?;
         Ok::<_, anyhow::Error>(String::from_utf8_lossy(&std::fs::read(found)?).into_owned())
     };
     ensure!(written("done")? == "saved\n");

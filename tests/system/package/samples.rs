@@ -89,7 +89,7 @@ fn containerd_accepts_sample_in_every_version() -> Result<()> {
     let scratch = Scratch::new("sample")?;
     let sample = top().join("config/containerd.toml");
     let text = std::fs::read_to_string(&sample)?;
-    let installed = program("containerd").context("containerd was there")?;
+    let installed = program("containerd").context("containerd is not installed")?;
     for containerd in std::iter::once(installed).chain(nydus_tests::node::containerd::custom_binaries()) {
         let case = || containerd.display().to_string();
         is_served(&dumped(&containerd, &sample)?).with_context(case)?;

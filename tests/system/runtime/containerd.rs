@@ -231,7 +231,7 @@ async fn nerdctl_runs_both_formats() -> Result<()> {
     }
     let fixture = Fixture::new("nerd").await?;
     let node = fixture.node("n")?;
-    let nerdctl = Nerdctl::find(&node.containerd).context("nerdctl was on PATH")?;
+    let nerdctl = Nerdctl::find(&node.containerd).context("nerdctl is not on PATH")?;
     for tag in ["nydus", "oci"] {
         let image = fixture.image(tag);
         let args = ["run", "--rm", "--net", "host", &image, "/bin/sh", "-c", smoke::CHECK];

@@ -131,7 +131,13 @@ async fn lazy_image_matches_unpacked() -> Result<()> {
         }
     });
     let same = lines.is_empty() && lazy.len() > 230;
-    ensure!(same, "{} entries, other than unpacked:\n{}\n{}", lazy.len(), lines.join("\n"), fixture.stack.log());
+    ensure!(
+        same,
+        "{} entries, differing from the unpacked image:\n{}\n{}",
+        lazy.len(),
+        lines.join("\n"),
+        fixture.stack.log()
+    );
     Ok(())
 }
 

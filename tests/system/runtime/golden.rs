@@ -174,7 +174,7 @@ fn local_chunk_table_replaces_blob_table() -> Result<()> {
     }
     let scratch = Scratch::new("brought")?;
     let upstream = UpstreamImages::unpack(&scratch.dir("in")?)?;
-    let variant = VARIANTS.iter().find(|variant| variant.name == "v6-zran").context("a layer that is referred to")?;
+    let variant = VARIANTS.iter().find(|variant| variant.name == "v6-zran").context("the variant v6-zran")?;
     let (dir, blob_dir) = (scratch.dir("image")?, scratch.dir("blobs")?);
     let bootstrap = dir.join("image.boot");
     fs::copy(prepare(&upstream, variant, &blob_dir)?, &bootstrap)?;
@@ -259,7 +259,7 @@ async fn encrypted_images_are_readable() -> Result<()> {
             client.push_blob("golden", &digest, bytes.into()).await?;
         }
         let backends = [
-            ("folder", serde_json::json!({"type": "localfs", "config": {"dir": golden.join("blobs")}})),
+            ("directory", serde_json::json!({"type": "localfs", "config": {"dir": golden.join("blobs")}})),
             (
                 "registry",
                 serde_json::json!({"type": "registry", "config": {"scheme": "http", "host": registry.host, "repo": "golden"}}),
@@ -275,10 +275,10 @@ async fn encrypted_images_are_readable() -> Result<()> {
             for (name, want) in encrypted_files() {
                 ensure!(
                     fs::read(mounted.path.join(&name))? == want,
-                    "{variant} from a {kind}: {name} is not what it was"
+                    "{variant} from a {kind}: {name} has wrong content"
                 );
             }
-            ensure!(fs::read_link(mounted.path.join("link"))? == Path::new("small/f3"), "{variant}: the link");
+            ensure!(fs::read_link(mounted.path.join("link"))? == Path::new("small/f3"), "{variant}: wrong link target");
         }
     }
     Ok(())

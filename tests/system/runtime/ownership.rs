@@ -81,10 +81,10 @@ async fn owners_and_acls_match_overlayfs() -> Result<()> {
                 return Ok(output);
             }
         }
-        bail!("nothing came from the container")
+        bail!("the container printed nothing")
     };
     let expected = output("overlayfs", "oci", &[])?;
-    ensure!(expected.contains("\nlisted:\nroot's\nthe user's\nsecret\n"), "lists have no effect:\n{expected}");
+    ensure!(expected.contains("\nlisted:\nroot's\nthe user's\nsecret\n"), "ACLs have no effect:\n{expected}");
     // A user namespace must make no difference.
     let mapped = ["--remap-labels", "--uidmap", "0:100000:65536", "--gidmap", "0:200000:65536"];
     for flags in [&[][..], &mapped] {

@@ -151,7 +151,7 @@ impl Container {
     fn read(&self, node: &Node, number: usize) -> Result<()> {
         let read = tokio::task::block_in_place(|| fs::read(self.0.join(format!("file-{number}"))));
         let logs = || format!("reading file {number}\n{}\n{}", node.snapshotter.log(), node.nydusd_log());
-        ensure!(read.with_context(logs)? == file(number), "file {number} has other bytes");
+        ensure!(read.with_context(logs)? == file(number), "file {number} has wrong content");
         Ok(())
     }
 
@@ -392,7 +392,8 @@ async fn loaded_image_without_blobs_needs_pull() -> Result<()> {
     let registry = fixture.proxy(None).await?;
     let (node, image) = (fixture.node(&fixture.setup(&registry)?, &registry)?, name(&registry, "app:1"));
     load(&fixture, &node, &image, false).await?;
-    let refusal = format!("{:#}", Container::start(&node, &image, "refused").err().context("it runs without blobs")?);
+    let refusal =
+        format!("{:#}", Container::start(&node, &image, "refused").err().context("the image runs without blobs")?);
     ensure!(refusal.contains("content store lacks") && refusal.contains("remove the image"), "{refusal}");
 
     cri(&node, node.containerd.socket.clone()).await?.pull(&image).await?;
@@ -410,7 +411,10 @@ async fn unannotated_import_fails_with_working_advice() -> Result<()> {
     ctr(&node, &["images", "import", "--no-unpack", &fixture.archive()?])?;
     // `ctr run` unpacks by itself, in every version.
     let imported = format!("{}/app:1", fixture.registry.host);
-    let refusal = format!("{:#}", Container::start(&node, &imported, "bare").err().context("it runs")?);
+    let refusal = format!(
+        "{:#}",
+        Container::start(&node, &imported, "bare").err().context("the image runs without annotations")?
+    );
     ensure!(refusal.contains("without the annotations") && refusal.contains("pull it"), "{refusal}");
 
     cri(&node, node.containerd.socket.clone()).await?.pull(&image).await?;
@@ -437,7 +441,7 @@ async fn silent_containerd_socket_blocks_no_container() -> Result<()> {
     cri.pull(&name(&second, "app:1")).await?;
     let container = Container::start(&node, &name(&second, "app:1"), "address")?;
     container.read_from(&node, 0, &first)?;
-    ensure!(!node.snapshotter.log().contains("sources recorded"), "the caller's socket is used in spite of the key");
+    ensure!(!node.snapshotter.log().contains("sources recorded"), "the configured socket was ignored");
 
     drop(silent);
     fs::remove_file(&socket)?;

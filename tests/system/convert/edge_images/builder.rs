@@ -28,7 +28,7 @@ fn digest(bytes: &[u8]) -> String {
 
 pub(crate) fn gzip(bytes: &[u8]) -> Vec<u8> {
     let mut gzip = GzBuilder::new().mtime(0).write(Vec::new(), Compression::fast());
-    gzip.write_all(bytes).and_then(|()| gzip.finish()).expect("memory takes all that is written")
+    gzip.write_all(bytes).and_then(|()| gzip.finish()).expect("writing to memory succeeds")
 }
 
 impl Layer {
@@ -63,14 +63,14 @@ impl Layer {
     }
 
     pub(crate) fn zstd(tar: &[u8]) -> Self {
-        Self::stored("layer.v1.tar+zstd", zstd::encode_all(tar, 3).expect("memory can be read"), tar)
+        Self::stored("layer.v1.tar+zstd", zstd::encode_all(tar, 3).expect("compressing in memory succeeds"), tar)
     }
 
     /// A zstd layer of several frames.
     pub(crate) fn zstd_frames(tar: &[u8], cuts: &[usize]) -> Self {
         let (mut stored, mut from) = (Vec::new(), 0);
         for to in cuts.iter().copied().chain([tar.len()]) {
-            stored.extend(zstd::encode_all(&tar[from..to], 3).expect("memory can be read"));
+            stored.extend(zstd::encode_all(&tar[from..to], 3).expect("compressing in memory succeeds"));
             from = to;
         }
         Self::stored("layer.v1.tar+zstd", stored, tar)

@@ -83,7 +83,7 @@ async fn many_entries_convert_within_100_mb() -> Result<()> {
     convert.args(["--target", &format!("{}/memory:nydus", registry.host)]);
     convert.arg("--work-dir").arg(scratch.dir("work")?);
     let peak = tokio::task::block_in_place(|| peak_anonymous(&mut convert))?;
-    ensure!(peak <= MAX_MEMORY, "nydusify held {peak} bytes, and {MAX_MEMORY} are promised");
+    ensure!(peak <= MAX_MEMORY, "nydusify used {peak} bytes; the limit is {MAX_MEMORY}");
     Ok(())
 }
 
@@ -132,7 +132,7 @@ async fn sparse_8_gib_file_keeps_offsets() -> Result<()> {
                 opened.read_exact(&mut found)?;
                 ensure!(found == want, "at {from} of {} there is {found:?}", root.display());
             }
-            ensure!(std::fs::read(root.join("after"))? == b"1", "what follows the sparse file is lost");
+            ensure!(std::fs::read(root.join("after"))? == b"1", "the file after the sparse one is wrong");
         }
         Ok(())
     })

@@ -38,11 +38,11 @@ async fn check_detects_mismatches() -> Result<()> {
     mount.arg("--work-dir").arg(fixture.scratch.path().join("mount"));
     let mut mounted = Process::start("nydusify", mount, &fixture.scratch.path().join("mount.log"))?;
     mounted.wait_until(READY_TIMEOUT, || at.join("data/random").exists())?;
-    ensure!(std::fs::read(at.join("data/random"))? == smoke::random(), "the mount shows another file");
+    ensure!(std::fs::read(at.join("data/random"))? == smoke::random(), "the mounted file differs");
     mounted.stop(Duration::from_secs(20))?;
     ensure!(
         mounts_below(&at).is_empty() && !fixture.scratch.path().join("mount").exists(),
-        "something is left of the mount"
+        "the mount was not cleaned up"
     );
 
     // An extra file, another command, a layer without its annotation, and a missing blob.
@@ -55,10 +55,10 @@ async fn check_detects_mismatches() -> Result<()> {
     let error_of = |result: Result<String>| result.err().map(|error| format!("{error:#}")).unwrap_or_default();
     image::push(&fixture.client, "app", "other", &[&layers[..], &[more]].concat(), json!({"Cmd": ["/bin/sh"]})).await?;
     let text = error_of(fixture.check("six", Some("app:other")));
-    ensure!(text.contains("etc"), "another source is not told: {text}");
+    ensure!(text.contains("etc"), "an extra file is not reported: {text}");
     image::push(&fixture.client, "app", "command", &layers.split_off(0), json!({"Cmd": ["/bin/other"]})).await?;
     let text = error_of(fixture.check("six", Some("app:command")));
-    ensure!(text.contains("configuration") && text.contains("/bin/other"), "another command is not told: {text}");
+    ensure!(text.contains("configuration") && text.contains("/bin/other"), "a changed command is not reported: {text}");
 
     let mut manifest: Value = serde_json::from_slice(&fixture.client.manifest("six", "nydus").await?.bytes)?;
     let media_type = manifest["mediaType"].as_str().context("a media type")?.to_owned();
@@ -66,11 +66,11 @@ async fn check_detects_mismatches() -> Result<()> {
     manifest["layers"][0]["annotations"] = json!({});
     fixture.client.put_manifest("six", "nydus", &media_type, serde_json::to_vec(&manifest)?.into()).await?;
     let text = error_of(fixture.check("six", None));
-    ensure!(text.contains("nydus-blob"), "a layer without its mark is not told: {text}");
+    ensure!(text.contains("nydus-blob"), "a missing annotation is not reported: {text}");
     manifest.clone_from(&whole);
     manifest["layers"][0]["digest"] = manifest["layers"][1]["digest"].clone();
     fixture.client.put_manifest("six", "nydus", &media_type, serde_json::to_vec(&manifest)?.into()).await?;
     let text = error_of(fixture.check("six", None));
-    ensure!(text.contains("does not name it"), "a blob that is not named is not told: {text}");
+    ensure!(text.contains("does not name it"), "a missing blob is not reported: {text}");
     Ok(())
 }

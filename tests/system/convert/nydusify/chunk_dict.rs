@@ -25,11 +25,14 @@ async fn dictionary_blobs_are_reused_and_copied() -> Result<()> {
     let derived = fixture.pulled("derived").await?;
     let found = tokio::task::block_in_place(|| fixture.mounted(&derived, "derived"))?;
     let lines = tree::differences(&found, &expected, |_, _, _| ());
-    ensure!(lines.is_empty(), "with a dictionary it shows other files:\n  {}", lines.join("\n  "));
+    ensure!(lines.is_empty(), "the tree differs with a dictionary:\n  {}", lines.join("\n  "));
     let (known, used) = (blob_names(&base)?, blob_names(&derived)?);
     ensure!(used == known, "the same image was stored again: {used:?}, not {known:?}");
     let local = format!("bootstrap:local:{}", base.bootstrap.display());
-    let output = fixture.convert("elsewhere", &["--chunk-dict", &local]).err().context("blobs that nobody brings")?;
+    let output = fixture
+        .convert("elsewhere", &["--chunk-dict", &local])
+        .err()
+        .context("missing dictionary blobs were accepted")?;
     ensure!(format!("{output:#}").contains("of the chunk dictionary is not in"), "{output:#}");
     fixture.convert("base", &["--chunk-dict", &local])?;
     Ok(())
@@ -80,7 +83,7 @@ async fn generated_dictionary_holds_shared_chunks() -> Result<()> {
         fixture.check(&dictionary, None)?;
         let made = fixture.pulled(&dictionary).await?;
         let shared: Vec<_> = names[0].iter().filter(|name| names[1].contains(name)).cloned().collect();
-        ensure!(names[0].len() > shared.len() && !shared.is_empty(), "the images are not what they are meant to be");
+        ensure!(names[0].len() > shared.len() && !shared.is_empty(), "the images must share some blobs, but not all");
         ensure!(blob_names(&made)? == shared, "v{version}: the dictionary has other blobs than the images share");
         // Each file is one chunk, so reading it verifies the digest.
         let files = tokio::task::block_in_place(|| fixture.mounted(&made, &dictionary))?;
@@ -92,10 +95,10 @@ async fn generated_dictionary_holds_shared_chunks() -> Result<()> {
         let named = format!("bootstrap:registry:{host}/{dictionary}:nydus");
         fixture.convert_from("app:v3", &target, &["--fs-version", version, "--chunk-dict", &named])?;
         let third = fixture.pulled(&target).await?;
-        ensure!(blob_names(&third)? == names[2], "v{version}: what the dictionary names was stored again");
+        ensure!(blob_names(&third)? == names[2], "v{version}: dictionary chunks were stored again");
         let found = tokio::task::block_in_place(|| fixture.mounted(&third, &target))?;
         let lines = tree::differences(&found, &expected, |_, _, _| ());
-        ensure!(lines.is_empty(), "v{version}: with the dictionary it shows other files:\n  {}", lines.join("\n  "));
+        ensure!(lines.is_empty(), "v{version}: the tree differs with the dictionary:\n  {}", lines.join("\n  "));
         let data = third.manifest["layers"].as_array().map_or(0, Vec::len) - 1;
         ensure!(data >= names[2].len(), "v{version}: the manifest names {data} blobs");
     }

@@ -33,10 +33,10 @@ async fn all_formats_have_same_files() -> Result<()> {
         let image = fixture.pulled(name).await.context(name)?;
         let found = tokio::task::block_in_place(|| fixture.mounted(&image, name)).context(name)?;
         let lines = tree::differences(&found, &expected, |_, _, _| ());
-        ensure!(lines.is_empty(), "{name} shows other files:\n  {}", lines.join("\n  "));
+        ensure!(lines.is_empty(), "{name}: the tree differs:\n  {}", lines.join("\n  "));
         let bootstrap = opened(&image.bootstrap)?;
         ensure!(bootstrap.version() == version, "{name} has version {}", bootstrap.version());
-        ensure!(!bootstrap.prefetch()?.is_empty(), "{name}: nothing is predicted of the start of its shell");
+        ensure!(!bootstrap.prefetch()?.is_empty(), "{name}: the prefetch table is empty");
         let stored = bootstrap.flags().compressor();
         ensure!(stored == compressor, "{name} is compressed with {stored:?}");
         let last = image.manifest["layers"].as_array().and_then(|layers| layers.last()).context("a bootstrap layer")?;
@@ -53,10 +53,10 @@ async fn all_formats_have_same_files() -> Result<()> {
             let fuse = Mounted::start(&image.bootstrap, &config, &dir)?;
             let found = tokio::task::block_in_place(|| tree::read(&fuse.path))?;
             let lines = tree::differences(&found, &expected, |_, _, _| ());
-            ensure!(lines.is_empty(), "{name} shows other files over a registry:\n  {}", lines.join("\n  "));
+            ensure!(lines.is_empty(), "{name}: the tree differs over a registry:\n  {}", lines.join("\n  "));
         }
         let annotation = &last["annotations"]["containerd.io/snapshot/nydus-fs-version"];
-        ensure!(*annotation == version.to_string().as_str(), "{name} says version {annotation}");
+        ensure!(*annotation == version.to_string().as_str(), "{name} is annotated with version {annotation}");
     }
     Ok(())
 }

@@ -77,14 +77,14 @@ async fn index_converts_all_one_or_merged() -> Result<()> {
     fixture.convert_both("one", &["--platform", &format!("linux/{OTHER}")])?;
     let one = fixture.document("one", "nydus").await?;
     let from = &one["annotations"]["containerd.io/snapshot/nydus-source-digest"];
-    ensure!(*from == sources[1].as_str(), "the platform was not heeded: {one}");
+    ensure!(*from == sources[1].as_str(), "--platform was ignored: {one}");
 
     fixture.convert_both("merged", &["--merge-platform"])?;
     let merged = fixture.document("merged", "nydus").await?;
     ensure!(platforms(&merged) == [HOST, HOST], "the merged index is {merged}");
-    ensure!(merged["manifests"][0]["digest"] == sources[0].as_str(), "the original is not first, or not the original");
+    ensure!(merged["manifests"][0]["digest"] == sources[0].as_str(), "the first manifest is not the original");
     let kind = "application/vnd.nydus.image.manifest.v1+json";
-    ensure!(merged["manifests"][1]["artifactType"] == kind, "the converted one is not told apart: {merged}");
+    ensure!(merged["manifests"][1]["artifactType"] == kind, "the converted manifest has no artifactType: {merged}");
 
     // A client without nydus support still gets the original.
     let options = Options::plain(&fixture.registry.host);

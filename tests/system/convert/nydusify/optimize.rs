@@ -36,13 +36,16 @@ async fn optimize_adds_one_startup_blob() -> Result<()> {
         let (before, after) = (fixture.pulled(name).await?, fixture.pulled(&target).await?);
         let layers = |image: &Converted| image.manifest["layers"].as_array().cloned().unwrap_or_default();
         let (old, new) = (layers(&before), layers(&after));
-        ensure!(new.len() == old.len() + 1 && new[..old.len() - 1] == old[..old.len() - 1], "{name}: other layers");
+        ensure!(
+            new.len() == old.len() + 1 && new[..old.len() - 1] == old[..old.len() - 1],
+            "{name}: unexpected layers"
+        );
         let info = opened(&after.bootstrap)?.blobs().last().cloned().context("blobs")?;
         let (id, digest) = (info.id.to_string(), &new[old.len() - 1]["digest"]);
         ensure!(*digest == format!("sha256:{id}").as_str(), "{name}: {digest} is not the blob {id}");
         let annotation =
             &new[old.len()]["annotations"]["containerd.io/snapshot/nydus-separated-blob-with-prefetch-files"];
-        ensure!(*annotation == id.as_str(), "{name}: the bootstrap layer tells of {annotation}");
+        ensure!(*annotation == id.as_str(), "{name}: the bootstrap layer names {annotation}");
         let layer = new[old.len()]["digest"].as_str().context("a digest")?;
         let layer = fixture.client.blob(&target, layer, &BlobRequest::default()).await?.read(1 << 30).await?;
         let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(&layer[..]));
@@ -62,6 +65,6 @@ async fn optimize_adds_one_startup_blob() -> Result<()> {
     ensure!(text.contains("is not a nydus image"), "{text}");
     let text = error_of(optimize("six:nydus", "none", &list.join("nowhere")));
     ensure!(text.contains("reading the prefetch files"), "{text}");
-    ensure!(fixture.client.manifest("none", "nydus").await.is_err(), "half an image has a name");
+    ensure!(fixture.client.manifest("none", "nydus").await.is_err(), "a failed run left a tag");
     Ok(())
 }

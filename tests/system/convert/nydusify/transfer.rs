@@ -31,7 +31,7 @@ async fn copy_keeps_digest_and_referenced_layers() -> Result<()> {
     copy(format!("{}/ref:nydus", fixture.registry.host), format!("file://{}", archive.display()))?;
     copy(format!("file://{}", archive.display()), format!("{}/far:copied", other.host))?;
     let client = image::client(&other.host)?;
-    ensure!(client.manifest("far", "copied").await?.digest == made.digest, "the copy is another image");
+    ensure!(client.manifest("far", "copied").await?.digest == made.digest, "the copy has another digest");
     // The copy includes the referenced layers.
     Converted::pull(&client, "far", "copied", &fixture.scratch.dir("pulled")?).await?;
     // Converting a nydus image copies it.
@@ -58,7 +58,7 @@ async fn failed_login_is_explained() -> Result<()> {
         command.args(["convert", "--source", &format!("{}/app:1", proxy.host), "--target", "localhost:1/x:1"]);
         command.arg("--work-dir").arg(fixture.scratch.path().join("work"));
         command.env("DOCKER_CONFIG", &docker).env("SSL_CERT_FILE", authority.ca());
-        Ok(format!("{:#}", run(&mut command).err().context("it was let in")?))
+        Ok(format!("{:#}", run(&mut command).err().context("the login succeeded")?))
     };
     let contains_all = |output: &str, words: &[&str]| -> Result<()> {
         for word in words {

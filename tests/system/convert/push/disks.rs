@@ -28,13 +28,13 @@ async fn unwritable_work_dir_is_reported() -> Result<()> {
         let output = run_to_end(&mut fixture.convert(&fixture.registry.host, &other.host)?).await?;
         umount(&work)?;
         let text = stderr(&output);
-        ensure!(!output.status.success(), "a conversion without room succeeded ({why})");
+        ensure!(!output.status.success(), "the conversion succeeded ({why})");
         let named = text.contains(why) && text.contains(&*work.to_string_lossy());
         ensure!(named, "`{why}` of {} is not named:\n{text}", work.display());
         ensure!(!has_tag(&other.host).await?, "it left a tag ({why})");
     }
     let output = run_to_end(&mut fixture.convert(&fixture.registry.host, &other.host)?).await?;
-    ensure!(output.status.success(), "with room again it still fails:\n{}", stderr(&output));
+    ensure!(output.status.success(), "the conversion still fails on a good disk:\n{}", stderr(&output));
     Ok(())
 }
 

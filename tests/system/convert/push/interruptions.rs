@@ -46,7 +46,7 @@ async fn push_survives_registry_restart() -> Result<()> {
     let other = Registry::start_at(&dir, port)?;
     let output = converting.await??;
     ensure!(output.status.success(), "the conversion did not survive:\n{}", stderr(&output));
-    ensure!(stderr(&output).contains("upload interrupted"), "nothing was said of the restart:\n{}", stderr(&output));
+    ensure!(stderr(&output).contains("upload interrupted"), "the interruption was not logged:\n{}", stderr(&output));
     fixture.verify(&other.host).await
 }
 
@@ -72,7 +72,7 @@ async fn broken_upload_resumes() -> Result<()> {
     }
     let output = converting.await??;
     ensure!(output.status.success(), "the conversion did not survive:\n{}", stderr(&output));
-    ensure!(stderr(&output).contains("resuming upload"), "it began again:\n{}", stderr(&output));
+    ensure!(stderr(&output).contains("resuming upload"), "the upload was not resumed:\n{}", stderr(&output));
     fixture.verify(&other.host).await?;
     let image =
         Converted::pull(&image::client(&other.host)?, "target", "nydus", &fixture.scratch.dir("sizes")?).await?;
@@ -81,7 +81,7 @@ async fn broken_upload_resumes() -> Result<()> {
     let whole = sizes.sum::<u64>() + image.manifest["config"]["size"].as_u64().unwrap_or_default();
     // The bootstrap and the configuration, a few kB, are sent again if a cut hits their last request.
     let allowed = whole..=whole + 2 * (whole - data);
-    ensure!(allowed.contains(&resumable.received()), "{} bytes were sent of blobs of {whole}", resumable.received());
+    ensure!(allowed.contains(&resumable.received()), "{} bytes were sent for blobs of {whole}", resumable.received());
     Ok(())
 }
 

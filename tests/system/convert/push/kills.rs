@@ -1,7 +1,7 @@
 //! Kills the converter at every step of a push, and at random times.
 //!
 //! `SHOAL_SEED` sets the seed, which is printed, and `SHOAL_ROUNDS` the number of kills.
-#![expect(clippy::print_stdout, reason = "what was killed when is for people to read")]
+#![expect(clippy::print_stdout, reason = "prints the kill times")]
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
@@ -46,9 +46,9 @@ async fn kill_at_each_step_is_recoverable() -> Result<()> {
                 let step = step(request);
                 if counter.add(step) == number
                     && step == at
-                    && let Some(pid) = *victim.lock().expect("no holder of this lock panics")
+                    && let Some(pid) = *victim.lock().expect("the lock is not poisoned")
                 {
-                    kill(pid, Signal::SIGKILL).expect("it waits for this answer");
+                    kill(pid, Signal::SIGKILL).expect("nydusify is waiting for this response");
                     return Action::Refuse(StatusCode::BAD_GATEWAY, None);
                 }
                 Action::Forward
@@ -59,7 +59,7 @@ async fn kill_at_each_step_is_recoverable() -> Result<()> {
         let output_json = fixture.scratch.path().join("output.json");
         command.arg("--output-json").arg(&output_json).stdin(Stdio::null()).stderr(Stdio::null());
         let status = {
-            let mut held = victim.lock().expect("no holder of this lock panics");
+            let mut held = victim.lock().expect("the lock is not poisoned");
             let child = command.spawn()?;
             *held = Some(Pid::from_raw(i32::try_from(child.id())?));
             child
@@ -79,7 +79,7 @@ async fn kill_at_each_step_is_recoverable() -> Result<()> {
         ensure!(note.to_string_lossy().starts_with("unfinished-"), "killed at {at} {number}, it left {note:?}");
         ensure!(!output_json.exists(), "killed at {at} {number}, it left a report");
 
-        *victim.lock().expect("no holder of this lock panics") = None;
+        *victim.lock().expect("the lock is not poisoned") = None;
         let before = ["send", "close"].map(|step| counter.get(step));
         let output = run_to_end(&mut fixture.convert(&fixture.registry.host, &scripted.host)?).await?;
         ensure!(output.status.success(), "the conversion after {at} {number} failed:\n{}", stderr(&output));
@@ -87,7 +87,10 @@ async fn kill_at_each_step_is_recoverable() -> Result<()> {
         ensure!(left == 0, "the conversion after {at} {number} left {left} files in the work directory");
         if at == "manifest" {
             // All blobs had been uploaded.
-            ensure!(["send", "close"].map(|step| counter.get(step)) == before, "it was sent again: {counter:?}");
+            ensure!(
+                ["send", "close"].map(|step| counter.get(step)) == before,
+                "blobs were uploaded again: {counter:?}"
+            );
             fixture.verify(&other.host).await?;
         }
     }
@@ -128,7 +131,7 @@ impl Target<'_> {
                 for layer in manifest["layers"].as_array().into_iter().flatten() {
                     let digest =
                         format!("sha256:{}", nydus_rafs::Algorithm::Sha256.digest(&std::fs::read(blob(layer))?));
-                    ensure!(layer["digest"] == digest.as_str(), "{layer} has other bytes");
+                    ensure!(layer["digest"] == digest.as_str(), "digest mismatch for {layer}");
                 }
                 std::fs::remove_dir_all(&dir)?;
                 manifest
@@ -171,7 +174,7 @@ async fn random_kill_leaves_no_partial_image() -> Result<()> {
     if !met(NEEDS) {
         return Ok(());
     }
-    let fixture = Fixture::new("moments").await?;
+    let fixture = Fixture::new("random").await?;
     let other = Registry::start(&fixture.scratch.dir("other")?)?;
     // Make pulling and pushing take about as long as converting.
     let speed = LinkSpeed { bits_per_second: 150_000_000, round_trip: Duration::from_millis(5) };
@@ -190,7 +193,7 @@ async fn random_kill_leaves_no_partial_image() -> Result<()> {
         let output = run_to_end(&mut fixture.convert_into(&from.host, &quiet)?).await?;
         ensure!(output.status.success(), "without a kill it failed:\n{}", stderr(&output));
         whole[kind] = begun.elapsed();
-        let layers = quiet.layers(fixture.scratch.path()).await?.context("without a kill nothing is there")?;
+        let layers = quiet.layers(fixture.scratch.path()).await?.context("without a kill the image is missing")?;
         ensure!(*wanted.get_or_insert_with(|| layers.clone()) == layers, "an archive holds another image");
     }
     whole[0] = whole[1];
@@ -205,7 +208,7 @@ async fn random_kill_leaves_no_partial_image() -> Result<()> {
         command.arg("--output-json").arg(&report);
         let status = killed_after(moment, command).await?;
         kills += usize::from(status.code().is_none());
-        println!("killed after {moment:.2?} of {:.2?} on the way to {target:?}: {status}", whole[number % 3]);
+        println!("killed after {moment:.2?} of {:.2?}, target {target:?}: {status}", whole[number % 3]);
         // After a late kill the image may exist, and must then be complete.
         let found = target.layers(fixture.scratch.path()).await.with_context(|| format!("killed after {moment:?}"))?;
         ensure!(found.is_none() || found == wanted, "killed after {moment:?}, it left {found:?}");
@@ -217,12 +220,12 @@ async fn random_kill_leaves_no_partial_image() -> Result<()> {
         }
         if report.exists() {
             ensure!(found.is_some(), "killed after {moment:?}, it left a report of an image that is not there");
-            serde_json::from_slice::<Value>(&std::fs::read(&report)?).context("the report is cut")?;
+            serde_json::from_slice::<Value>(&std::fs::read(&report)?).context("the report is truncated")?;
         }
         let output = run_to_end(&mut fixture.convert_into(&fixture.registry.host, &target)?).await?;
-        ensure!(output.status.success(), "killed after {moment:?}, it is in its own way:\n{}", stderr(&output));
+        ensure!(output.status.success(), "killed after {moment:?}, the next run failed:\n{}", stderr(&output));
         let found = target.layers(fixture.scratch.path()).await?;
-        ensure!(found == wanted, "killed after {moment:?}, the next one makes something else: {found:?}");
+        ensure!(found == wanted, "killed after {moment:?}, the next run built another image: {found:?}");
     }
     ensure!(kills > 0, "it was never killed");
     Ok(())

@@ -36,7 +36,7 @@ impl FaultyNode {
         // Setting the clock changes neither the monotonic clock nor file times.
         let environment = [
             ("LD_PRELOAD", FAKETIME_LIBRARY),
-            ("FAKETIME_TIMESTAMP_FILE", clock.to_str().context("a path is text")?),
+            ("FAKETIME_TIMESTAMP_FILE", clock.to_str().context("paths are UTF-8")?),
             ("FAKETIME_NO_CACHE", "1"),
             ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
             ("NO_FAKE_STAT", "1"),
@@ -53,14 +53,14 @@ impl FaultyNode {
             let read = self.probe.read_cold(file).await?;
             expect_ok(read, &self.probe).with_context(|| format!("during {fault:?}"))?;
         }
-        println!("{fault}: right");
+        println!("{fault}: ok");
         Ok(())
     }
 
     fn expect_warning(&self, fault: &str, word: &str) -> Result<()> {
         let recent_log = self.probe.recent_log();
         let logged = recent_log.lines().any(|line| line.contains("WARN") && line.contains(word));
-        ensure!(logged, "{fault:?} was not met: no warning of {word:?} in\n{recent_log}");
+        ensure!(logged, "{fault:?} was not hit: no warning with {word:?} in\n{recent_log}");
         Ok(())
     }
 
@@ -78,8 +78,8 @@ impl FaultyNode {
         }
         self.expect_warning("cache disk full", "No space left on device")?;
         std::fs::remove_file(filler)?;
-        println!("cache disk full: right");
-        self.read_cold("cache disk with room again").await
+        println!("cache disk full: ok");
+        self.read_cold("cache disk freed").await
     }
 
     /// Fails system calls of the running nydusd.
@@ -111,7 +111,7 @@ impl FaultyNode {
         let refusal = started.err().with_context(|| format!("{fault}: a container was started"))?;
         let refusal = format!("{refusal:#}");
         ensure!(words.iter().any(|word| refusal.contains(word)), "{fault}: {refusal}");
-        println!("{fault}: a new container is refused by name");
+        println!("{fault}: a new container fails with the cause");
         Ok(())
     }
 
@@ -132,7 +132,7 @@ impl FaultyNode {
             failing.end()?;
             self.new_container(call).await?;
         }
-        self.read_cold("snapshotter's disk well").await
+        self.read_cold("snapshotter's disk recovered").await
     }
 
     /// Moves the clock a day forward and a day back.
@@ -168,7 +168,7 @@ impl FaultyNode {
         self.cache.cut_power()?;
         expect_ok(self.probe.read(warm).await?, &self.probe)?;
         self.read_cold("cache disk gone").await?;
-        ensure!(self.probe.recent_log().contains("WARN"), "nobody was told:\n{}", self.probe.recent_log());
+        ensure!(self.probe.recent_log().contains("WARN"), "no warning was logged:\n{}", self.probe.recent_log());
 
         self.kill_nydusd()?;
         self.cache.replace(DISK_MIB)?;
@@ -193,9 +193,9 @@ impl FaultyNode {
         }
         self.read_cold("snapshotter's disk unreadable").await?;
         self.probe.node.snapshotter.crash()?;
-        let refusal = format!("{:#}", self.probe.node.restart_snapshotter().expect_err("nothing can be read"));
+        let refusal = format!("{:#}", self.probe.node.restart_snapshotter().expect_err("the disk is unreadable"));
         ensure!(refusal.contains("Input/output error") && refusal.contains("metadata.redb"), "{refusal}");
-        println!("snapshotter's disk unreadable: it does not start, by name");
+        println!("snapshotter's disk unreadable: the start fails with the cause");
         self.reboot("unreadable").await?;
 
         self.sync_root()?;
@@ -298,14 +298,14 @@ pub(crate) fn full_work(fixture: &Fixture) -> Result<()> {
     let work = fixture.scratch.dir("small")?;
     let disk = Disk::mount(&work, DISK_MIB)?;
     let filler = disk.fill()?;
-    let expect_start_error = run(&mut fixture.convert("docker", &work)?).expect_err("there is no room").to_string();
+    let expect_start_error = run(&mut fixture.convert("docker", &work)?).expect_err("the disk is full").to_string();
     ensure!(
         expect_start_error.contains("No space left on device") && expect_start_error.contains("/small"),
         "{expect_start_error}"
     );
-    println!("nydusify's work directory full: told by name");
+    println!("nydusify's work directory full: fails with the cause");
     std::fs::remove_file(filler)?;
     run(&mut fixture.convert("docker", &work)?)?;
-    println!("nydusify's work directory with room: converts");
+    println!("nydusify's work directory freed: ok");
     Ok(())
 }

@@ -25,13 +25,13 @@ pub(crate) async fn mirror(fixture: &Fixture, probe: &mut Probe) -> Result<()> {
         let read = probe.read_cold(held).await;
         injector.set(ResponseFault::None);
         expect_ok(read?, probe).with_context(|| format!("during {quirk:?}"))?;
-        ensure!(injector.mirror_hits() > before, "{quirk:?} of the registry: the mirror never met it");
+        ensure!(injector.mirror_hits() > before, "{quirk:?} of the registry: the mirror never hit it");
         ensure!(
             !probe.recent_log().contains("mirror refuses"),
-            "{quirk:?}: reads went past the mirror\n{}",
+            "{quirk:?}: reads bypassed the mirror\n{}",
             probe.recent_log()
         );
-        println!("{quirk:?} of the registry: right");
+        println!("{quirk:?} of the registry: ok");
     }
     Ok(())
 }
@@ -49,7 +49,7 @@ pub(crate) fn converter(fixture: &Fixture) -> Result<()> {
             let outcome = run(convert.args(["--fs-chunk-size", chunk]));
             injector.set(ResponseFault::None);
             outcome.with_context(|| format!("during {quirk:?} of the {host}"))?;
-            ensure!(injector.hits() > before, "{quirk:?} of the {host}: nydusify never met it");
+            ensure!(injector.hits() > before, "{quirk:?} of the {host}: nydusify never hit it");
             println!("{quirk:?} of the {host}: converted");
         }
     }

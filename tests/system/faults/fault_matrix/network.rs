@@ -111,7 +111,7 @@ impl NamedRegistry<'_> {
         for (probe, read) in probes.iter().zip(reads.await) {
             expect_ok(read?, probe).with_context(|| format!("during {what:?}"))?;
         }
-        println!("{what}: right");
+        println!("{what}: ok");
         Ok(())
     }
 
@@ -146,7 +146,7 @@ impl NamedRegistry<'_> {
         for (probe, file) in probes.iter().zip(&files) {
             probe.recovers(*file).await.with_context(|| format!("after {what:?}"))?;
         }
-        println!("{what}: told, and right afterwards");
+        println!("{what}: reported, and recovered");
         Ok(())
     }
 
@@ -163,8 +163,8 @@ impl NamedRegistry<'_> {
         let elsewhere =
             ThrottlingProxy::open_at(&format!("127.0.0.3:{port}"), &format!("127.0.0.1:{port}"), LinkSpeed::default())?;
         resolve_to(&["127.0.0.3"])?;
-        self.expect_success("name leads elsewhere", probes).await?;
-        ensure!(elsewhere.traffic().bytes > 0, "nobody followed the name");
+        self.expect_success("address changed", probes).await?;
+        ensure!(elsewhere.traffic().bytes > 0, "the new address was not used");
 
         let _dead = Blackhole::at(SocketAddr::from(([127, 0, 0, 2], port)))?;
         resolve_to(&["127.0.0.2", "127.0.0.1"])?;
@@ -178,12 +178,9 @@ impl NamedRegistry<'_> {
 
         let plain = PlainServer::at(SocketAddr::from(([127, 0, 0, 4], port)))?;
         resolve_to(&["127.0.0.4"])?;
-        self.expect_failure("name leads to who knows no TLS", "could not connect", probes, || {
-            resolve_to(&["127.0.0.1"])
-        })
-        .await?;
+        self.expect_failure("server without TLS", "could not connect", probes, || resolve_to(&["127.0.0.1"])).await?;
         let received = String::from_utf8_lossy(&plain.received()).into_owned();
-        ensure!(!received.is_empty() && !received.contains("HTTP/"), "it was spoken to in the clear:\n{received}");
+        ensure!(!received.is_empty() && !received.contains("HTTP/"), "a request was sent in plaintext:\n{received}");
         Ok(())
     }
 
@@ -198,8 +195,8 @@ impl NamedRegistry<'_> {
         }
         // An attempt may reuse a pooled connection. Otherwise it takes at most twice 300 ms, because nydusd tries the mirror at most once;
         // waiting for the address would cost 1.5 s or more.
-        ensure!(longest > Duration::from_millis(300), "nobody tried it first: {longest:?}");
-        ensure!(shortest < Duration::from_millis(1400), "it was waited for: {shortest:?}");
+        ensure!(longest > Duration::from_millis(300), "the dead address was not tried first: {longest:?}");
+        ensure!(shortest < Duration::from_millis(1400), "the dead address delayed the read: {shortest:?}");
         Ok(())
     }
 

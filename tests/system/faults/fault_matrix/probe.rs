@@ -82,7 +82,7 @@ impl Probe {
             Err(_) => bail!("{}: a read of file {number} hangs", self.name),
             Ok(found) => match found? {
                 Ok(bytes) if image::is_correct(number, &bytes) => Ok(Read::Correct),
-                Ok(_) => bail!("{}: file {number} has other bytes", self.name),
+                Ok(_) => bail!("{}: file {number} has wrong content", self.name),
                 Err(error) => Ok(Read::Failed(error)),
             },
         }
@@ -98,7 +98,7 @@ impl Probe {
     pub(crate) async fn recovers(&self, number: usize) -> Result<Duration> {
         let begin = Instant::now();
         while let Read::Failed(error) = self.read_cold(number).await? {
-            ensure!(begin.elapsed() < RECOVERY_LIMIT, "{}: file {number} is an error for ever: {error}", self.name);
+            ensure!(begin.elapsed() < RECOVERY_LIMIT, "{}: file {number} did not recover: {error}", self.name);
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         Ok(begin.elapsed())
@@ -138,6 +138,8 @@ fn read_uncached(path: &Path) -> std::io::Result<Vec<u8>> {
 pub(crate) fn expect_ok(read: Read, probe: &Probe) -> Result<()> {
     match read {
         Read::Correct => Ok(()),
-        Read::Failed(error) => Err(error).with_context(|| format!("{}: an error:\n{}", probe.name, probe.recent_log())),
+        Read::Failed(error) => {
+            Err(error).with_context(|| format!("{}: the read failed:\n{}", probe.name, probe.recent_log()))
+        }
     }
 }

@@ -69,12 +69,12 @@ pub(crate) const CASES: &[Case] = &[
     ("redirect by 308", Auth(AuthQuirk::Redirects(status(308))), Correct),
     ("relative redirect", Auth(AuthQuirk::Relative), Correct),
     ("redirects over three hops", Auth(AuthQuirk::Hops(3)), Correct),
-    ("redirects without end", Auth(AuthQuirk::Hops(1000)), Fails("redirect")),
-    ("address answers 400", RevokedUrls(status(400)), Correct),
-    ("address answers 401", RevokedUrls(status(401)), Correct),
-    ("address answers 403", RevokedUrls(status(403)), Correct),
-    ("address answers 404", RevokedUrls(status(404)), Correct),
-    ("address answers 410", RevokedUrls(status(410)), Correct),
+    ("endless redirects", Auth(AuthQuirk::Hops(1000)), Fails("redirect")),
+    ("store URL answers 400", RevokedUrls(status(400)), Correct),
+    ("store URL answers 401", RevokedUrls(status(401)), Correct),
+    ("store URL answers 403", RevokedUrls(status(403)), Correct),
+    ("store URL answers 404", RevokedUrls(status(404)), Correct),
+    ("store URL answers 410", RevokedUrls(status(410)), Correct),
     ("store answers 403", Store(ResponseFault::Status(status(403))), Fails("403")),
     ("store answers 416", Store(ResponseFault::Status(status(416))), Fails("416")),
     ("registry answers 404", Registry(ResponseFault::Status(status(404))), Fails("404")),
@@ -97,7 +97,7 @@ pub(crate) const CASES: &[Case] = &[
     ("user and password instead of tokens", Auth(AuthQuirk::Basic), Correct),
     ("token service refuses POST", Auth(AuthQuirk::NoPosts), Correct),
     ("tokens without expires_in", Auth(AuthQuirk::NoExpiry), Correct),
-    ("tokens of long ago", Auth(AuthQuirk::IssuedLongAgo), Correct),
+    ("tokens with an old issued_at", Auth(AuthQuirk::IssuedLongAgo), Correct),
     ("429 until a date from the token service", Auth(AuthQuirk::TokensLimited), Waits),
     ("429 until a date from the store", Store(ResponseFault::RetryAfterDate), Waits),
     ("429 until a date from the registry", Registry(ResponseFault::RetryAfterDate), Waits),
@@ -106,14 +106,14 @@ pub(crate) const CASES: &[Case] = &[
     ("429 alone", Store(ResponseFault::Status(status(429))), Waits),
     ("503 from the store", Store(ResponseFault::Status(status(503))), Waits),
     ("502 from the registry", Registry(ResponseFault::Status(status(502))), Waits),
-    ("bodies cut", Store(ResponseFault::Truncated(70_000)), Waits),
+    ("bodies truncated", Store(ResponseFault::Truncated(70_000)), Waits),
     ("HTTP/2", Auth(AuthQuirk::Http2(H2Fault::None)), Correct),
     ("HTTP/2 with GOAWAY", Auth(AuthQuirk::Http2(H2Fault::GoAway)), Correct),
     ("HTTP/2 with RST_STREAM", Auth(AuthQuirk::Http2(H2Fault::ResetStream)), Correct),
     ("HTTP/2 with RST_STREAM in bodies", Auth(AuthQuirk::Http2(H2Fault::ResetBody)), Correct),
     ("HTTP/2 that is silent", Auth(AuthQuirk::Http2(H2Fault::Silent)), MayFail),
     ("idle connections reset", Cut(Disconnect::Reset), Quick),
-    ("idle connections ended", Cut(Disconnect::Closed), Quick),
+    ("idle connections closed", Cut(Disconnect::Closed), Quick),
     ("idle connections silent", Cut(Disconnect::Silent), Quick),
 ];
 
@@ -200,7 +200,7 @@ pub(crate) async fn run_case(case: Case, proxy: &AuthProxy, probes: &mut [Probe]
     for (probe, file) in probes.iter().zip(&files) {
         probe.recovers(*file).await.context("after")?;
     }
-    println!("{}: {}", case.0, outcome?.context("the mirror never met it")?);
+    println!("{}: {}", case.0, outcome?.context("the mirror never hit the fault")?);
     Ok(())
 }
 
@@ -234,22 +234,22 @@ async fn inject_and_read(
     let mut outcome = String::new();
     for ((probe, read), file) in probes.iter().zip(reads).zip(files) {
         let read = read?;
-        outcome += &format!("{} {}, ", probe.name, if matches!(read, Read::Correct) { "right" } else { "told" });
+        outcome += &format!("{} {}, ", probe.name, if matches!(read, Read::Correct) { "ok" } else { "failed" });
         match (expect, read) {
             (Fails(word), Read::Failed(_)) => probe.expect_logged(&[&proxy.host, word], blobs)?,
-            (Fails(_), Read::Correct) => bail!("{} read what nobody could give\n{}", probe.name, probe.recent_log()),
+            (Fails(_), Read::Correct) => bail!("{}: the read should have failed\n{}", probe.name, probe.recent_log()),
             (Quick, Read::Correct) => {
                 ensure!(took < QUICK_LIMIT, "{}: it took {took:.1?}\n{}", probe.name, probe.recent_log());
                 let blamed = probe.recent_log().contains("blob source unreachable");
-                ensure!(!blamed, "{}: it was held against a source:\n{}", probe.name, probe.recent_log());
+                ensure!(!blamed, "{}: a source was marked unreachable:\n{}", probe.name, probe.recent_log());
             }
             (MayFail, Read::Failed(_)) => drop(probe.recovers(*file).await?),
             (_, read) => expect_ok(read, probe)?,
         }
     }
-    ensure!(all > before.0, "it was never met");
+    ensure!(all > before.0, "the fault was never hit");
     Ok(Some(format!(
-        "{outcome}in {took:.1?}; met {} times, {} of them by the mirror",
+        "{outcome}in {took:.1?}; hit {} times, {} of them by the mirror",
         all - before.0,
         mirrors - before.1
     )))
