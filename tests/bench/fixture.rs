@@ -14,7 +14,7 @@ use nydus_tests::node::Setup;
 use nydus_tests::node::containerd::Containerd;
 use nydus_tests::node::fuse::Mounted;
 use nydus_tests::node::runner::{Runner, run_visibly};
-use nydus_tests::process::{bin, run};
+use nydus_tests::process::{bin, nydusify, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::registry::throttling_proxy::{LinkSpeed, ThrottlingProxy};
 use nydus_tests::scratch::Scratch;
@@ -66,8 +66,7 @@ impl Fixture {
         let source = format!("{}/image:source", registry.host);
         let workloads = match std::env::var("IMAGE") {
             Ok(image) => {
-                let mut copy = Command::new(bin("nydusify")?);
-                copy.args(["copy", "--source", &image, "--target", &source, "--work-dir"]).arg(scratch.dir("copy")?);
+                let copy = nydusify("copy", &image, &source, &scratch.dir("copy")?)?;
                 run_visibly(copy, &interrupted)?;
                 let mut workloads = vec![
                     Workload { name: "SHORT", command: shell("SHORT", "true") },

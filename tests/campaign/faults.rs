@@ -8,7 +8,6 @@ use axum::http::StatusCode;
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::signal::{Signal, kill};
 use nydus_tests::node::cache;
-use nydus_tests::registry::Registry;
 use nydus_tests::registry::fault_injector::{Audience, FaultInjector, ResponseFault};
 
 use crate::cache_evictor::Mode;
@@ -241,10 +240,7 @@ impl ActiveFault {
         let proxy = &testbed.fixture.proxy;
         match self.fault.kind {
             Kind::RegistryGone => proxy.unblock(),
-            Kind::RegistryKilled => {
-                let port = testbed.fixture.registry.host.rsplit_once(':').context("a host has a port")?.1.parse()?;
-                testbed.fixture.registry = Registry::start_at(&testbed.fixture.scratch.dir("registry")?, port)?;
-            }
+            Kind::RegistryKilled => testbed.fixture.registry.restart()?,
             Kind::RegistryWedged => kill(testbed.fixture.registry.process.pid(), Signal::SIGCONT)?,
             Kind::StoreSilent
             | Kind::ServerErrors

@@ -17,7 +17,7 @@ use nydus_tests::image::{self, debian};
 use nydus_tests::needs::{CONTAINERD, Need, met};
 use nydus_tests::node::runner::{self, Runner};
 use nydus_tests::node::{Node, Setup};
-use nydus_tests::process::bin;
+use nydus_tests::process::nydusify;
 use nydus_tests::registry::Registry;
 use nydus_tests::registry::throttling_proxy::{LinkSpeed, ThrottlingProxy};
 use nydus_tests::scratch::Scratch;
@@ -100,8 +100,7 @@ async fn demo(interrupted: &Arc<AtomicBool>) -> Result<()> {
     let source = format!("{}/python:oci", registry.host);
     if let Some(image) = &own_image {
         step(interrupted, &format!("nydusify copy --source {image} --target {source}"))?;
-        let mut copy = Command::new(bin("nydusify")?);
-        copy.args(["copy", "--source", image, "--target", &source, "--work-dir"]).arg(scratch.path().join("work"));
+        let copy = nydusify("copy", image, &source, &scratch.path().join("work"))?;
         runner::run_visibly(copy, interrupted)?;
     } else {
         if !met(&[Need::Program("mmdebstrap")]) {
@@ -125,8 +124,7 @@ async fn demo(interrupted: &Arc<AtomicBool>) -> Result<()> {
 
     step(interrupted, &format!("nydusify convert --source {source} --target {target}"))?;
     let begin = Instant::now();
-    let mut convert = Command::new(bin("nydusify")?);
-    convert.args(["convert", "--source", &source, "--target", &target, "--work-dir"]).arg(scratch.path().join("work"));
+    let convert = nydusify("convert", &source, &target, &scratch.path().join("work"))?;
     runner::run_visibly(convert, interrupted)?;
     println!("    converted and verified in {:.1} s", begin.elapsed().as_secs_f64());
 

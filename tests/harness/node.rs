@@ -230,6 +230,11 @@ impl Node {
         })
     }
 
+    /// Connects to the node's CRI service.
+    pub async fn cri(&self) -> Result<cri::Cri> {
+        cri::Cri::connect(&self.containerd.socket, &self.dir.join("pods")).await
+    }
+
     /// Restarts the mirror after a stop or kill.
     pub fn restart_mirror(&mut self) -> Result<()> {
         self.mirror = start_mirror(&self.dir, &self.mirror_config, self.health, &self.environment)?;

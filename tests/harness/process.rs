@@ -181,6 +181,13 @@ pub fn bin(name: &str) -> Result<PathBuf> {
     found.with_context(|| format!("`{name}` is not built; run `cargo build --workspace --bins` first"))
 }
 
+/// Returns the command `nydusify VERB` from `source` to `target`, with the work directory `work`.
+pub fn nydusify(verb: &str, source: &str, target: &str, work: &Path) -> Result<Command> {
+    let mut command = Command::new(bin("nydusify")?);
+    command.args([verb, "--source", source, "--target", target, "--work-dir"]).arg(work);
+    Ok(command)
+}
+
 /// Returns the directory of the workspace's binaries.
 pub fn programs() -> Result<PathBuf> {
     Ok(bin("nydus-p2p")?.parent().context("a binary has a parent directory")?.to_owned())

@@ -16,8 +16,9 @@ pub mod static_content;
 pub mod throttling_proxy;
 mod tls;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context, Result};
 
@@ -31,6 +32,8 @@ pub struct Registry {
     pub process: Process,
     /// `host:port`.
     pub host: String,
+    dir: PathBuf,
+    port: u16,
 }
 
 impl Registry {
@@ -39,8 +42,13 @@ impl Registry {
         Self::start_at(dir, free_port()?)
     }
 
-    /// Starts a registry on a given port, for restarts.
-    pub fn start_at(dir: &Path, port: u16) -> Result<Self> {
+    /// Restarts it after a kill, on the same port.
+    pub fn restart(&mut self) -> Result<()> {
+        *self = Self::start_at(&self.dir, self.port)?;
+        Ok(())
+    }
+
+    fn start_at(dir: &Path, port: u16) -> Result<Self> {
         std::fs::create_dir_all(dir)?;
         let host = format!("127.0.0.1:{port}");
         let config = dir.join("registry.yml");
@@ -54,6 +62,10 @@ impl Registry {
         command.arg("serve").arg(&config);
         let mut process = Process::start("docker-registry", command, &dir.join("registry.log"))?;
         process.wait_until(READY_TIMEOUT, || std::net::TcpStream::connect(&host).is_ok())?;
-        Ok(Self { process, host })
+        Ok(Self { process, host, dir: dir.to_owned(), port })
     }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

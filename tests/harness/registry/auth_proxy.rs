@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::io;
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
@@ -26,10 +26,10 @@ use tokio_rustls::rustls::{ServerConfig, crypto};
 use crate::registry::auth_quirk::{AuthQuirk, H2Fault};
 use crate::registry::authority::Authority;
 use crate::registry::fault_injector::{FaultInjector, ResponseFault, is_mirror};
-use crate::registry::h2_server;
 use crate::registry::response_quirk::ResponseQuirk;
 use crate::registry::throttling_proxy::{Disconnect, LinkSpeed, ThrottlingProxy, Traffic};
 use crate::registry::tls::TlsListener;
+use crate::registry::{h2_server, lock};
 
 /// The only user of the token service.
 pub const USER: &str = "puller";
@@ -103,10 +103,6 @@ impl std::fmt::Debug for Shared {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Shared").field("upstream", &self.upstream).finish_non_exhaustive()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl AuthProxy {

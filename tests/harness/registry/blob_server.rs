@@ -4,10 +4,12 @@ use std::collections::HashMap;
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use nydus_rafs::Algorithm;
+
+use crate::registry::lock;
 
 /// Bodies are written and recorded in parts that do not cross a multiple of this.
 const PART: usize = 64 << 10;
@@ -122,8 +124,4 @@ fn parse_range(header: &str) -> Option<(usize, usize)> {
     let header = header.to_ascii_lowercase();
     let (start, last) = header.strip_prefix("range: bytes=")?.split_once('-')?;
     Some((start.parse().ok()?, last.parse().map_or(usize::MAX, |last: usize| last.saturating_add(1))))
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

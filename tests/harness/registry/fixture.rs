@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::image::{self, Layer, debian};
 use crate::node::cri::Cri;
 use crate::node::{Node, Private, Setup};
-use crate::process::{bin, run};
+use crate::process::{nydusify, run};
 use crate::registry::Registry;
 use crate::registry::auth_proxy::{AuthProxy, PASSWORD, USER};
 use crate::registry::authority::Authority;
@@ -75,9 +75,7 @@ impl Fixture {
     /// Like [`Self::convert`], with another target `tag`.
     pub fn convert_to(&self, tag: &str, docker: &str, work: &Path) -> Result<Command> {
         let target = format!("{}/{REPOSITORY}:{tag}", self.proxy.host);
-        let mut convert = Command::new(bin("nydusify")?);
-        convert.arg("convert").arg("--source").arg(format!("{}/{REPOSITORY}:oci", self.proxy.host));
-        convert.arg("--target").arg(target).arg("--work-dir").arg(work);
+        let mut convert = nydusify("convert", &format!("{}/{REPOSITORY}:oci", self.proxy.host), &target, work)?;
         convert.env("DOCKER_CONFIG", self.scratch.dir(docker)?).env("SSL_CERT_FILE", self.authority.ca());
         Ok(convert)
     }
@@ -101,7 +99,7 @@ impl Fixture {
 
     /// Connects to a node's CRI and pulls both images as kubelet would.
     pub async fn pull(&self, node: &Node) -> Result<Cri> {
-        let cri = Cri::connect(&node.containerd.socket, &node.dir.join("pods")).await?;
+        let cri = node.cri().await?;
         cri.pull_as(&format!("{}/pause:1", self.proxy.host), USER, PASSWORD).await?;
         cri.pull_as(&self.image(), USER, PASSWORD).await?;
         Ok(cri)

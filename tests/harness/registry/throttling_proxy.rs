@@ -5,11 +5,13 @@
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{SockFilter, SockRef};
+
+use crate::registry::lock;
 
 /// Bandwidth and latency of a link.
 #[derive(Debug, Clone, Copy, Default)]
@@ -173,10 +175,6 @@ impl Drop for ThrottlingProxy {
         // Wakes the accept thread, if it still runs.
         drop(TcpStream::connect(&self.host));
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn accept(listener: &TcpListener, inner: &Arc<Inner>) {

@@ -12,7 +12,7 @@ use nydus_tests::image::tree::{self, Table};
 use nydus_tests::image::{self, smoke};
 use nydus_tests::needs::{CONTAINERD, Need, met};
 use nydus_tests::node::fuse::Mounted;
-use nydus_tests::process::{bin, run};
+use nydus_tests::process::{bin, nydusify, run};
 use nydus_tests::registry::throttling_proxy::LinkSpeed;
 use serde_json::json;
 
@@ -39,10 +39,8 @@ impl Image {
         println!("layers: {:.1} s", begin.elapsed().as_secs_f64());
         let plain = image::push(&client, REPOSITORY, "oci", &layers, json!({"Cmd": ["/bin/sh"]})).await?;
         println!("pushed: {:.1} s", begin.elapsed().as_secs_f64());
-        let mut convert = Command::new(bin("nydusify")?);
-        convert.args(["convert", "--source", &format!("{host}/{REPOSITORY}:oci")]);
-        convert.args(["--target", &format!("{host}/{REPOSITORY}:nydus"), "--work-dir"]);
-        run(convert.arg(cluster.scratch.dir("work")?))?;
+        let [source, target] = ["oci", "nydus"].map(|tag| format!("{host}/{REPOSITORY}:{tag}"));
+        run(&mut nydusify("convert", &source, &target, &cluster.scratch.dir("work")?)?)?;
         println!("converted: {:.1} s", begin.elapsed().as_secs_f64());
         let converted = Converted::pull(&client, REPOSITORY, "nydus", &cluster.scratch.dir("image")?).await?;
         let blobs = std::fs::read_dir(&converted.blobs)?;

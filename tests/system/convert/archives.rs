@@ -5,7 +5,6 @@
 use std::fs::File;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use nydus_backend::registry::Client;
@@ -15,7 +14,7 @@ use nydus_tests::needs::{CONTAINERD, met};
 use nydus_tests::node::containerd::{Containerd, Options};
 use nydus_tests::node::fuse::Mounted;
 use nydus_tests::node::stack::Stack;
-use nydus_tests::process::{bin, run};
+use nydus_tests::process::{nydusify, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::scratch::Scratch;
 use serde_json::{Value, json};
@@ -45,9 +44,8 @@ impl Fixture {
     }
 
     fn convert(&self, arguments: &[&str]) -> Result<String> {
-        let mut command = Command::new(bin("nydusify")?);
-        command.args(["convert", "--source", &self.name("1"), "--target", &self.name("nydus")]);
-        run(command.arg("--work-dir").arg(self.scratch.path().join("work")).args(arguments))
+        run(nydusify("convert", &self.name("1"), &self.name("nydus"), &self.scratch.path().join("work"))?
+            .args(arguments))
     }
 
     async fn layers_in_registry(&self) -> Result<Value> {

@@ -3,7 +3,6 @@
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use anyhow::{Result, ensure};
 use nydus_rafs::Algorithm;
@@ -13,7 +12,7 @@ use nydus_tests::image::tree::{self, Record, Table};
 use nydus_tests::image::{self, Layer};
 use nydus_tests::needs::{Need, met};
 use nydus_tests::node::fuse::Mounted;
-use nydus_tests::process::{bin, run};
+use nydus_tests::process::{nydusify, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::scratch::Scratch;
 use proptest::prelude::*;
@@ -106,7 +105,6 @@ impl Model {
             && !under(&self.linked)
             && match op {
                 Op::Remove => below.contains(path) && exists,
-                Op::HardLink => true,
                 _ => true,
             }
     }
@@ -274,10 +272,8 @@ fn random_layers_match_model() -> Result<()> {
             let tars = layers.iter().map(|steps| model.layer(steps)).collect::<Result<Vec<_>>>()?;
             runtime.block_on(image::push(&client, "model", &tag, &tars, json!({})))?;
             let dir = scratch.dir(&tag)?;
-            let mut convert = Command::new(bin("nydusify")?);
-            convert.arg("convert").arg("--source").arg(format!("{}/model:{tag}", registry.host));
-            convert.arg("--target").arg(format!("{}/model:{tag}-nydus", registry.host));
-            run(convert.args(["--fs-chunk-size", "0x1000", "--work-dir"]).arg(dir.join("work")))?;
+            let [source, target] = ["", "-nydus"].map(|suffix| format!("{}/model:{tag}{suffix}", registry.host));
+            run(nydusify("convert", &source, &target, &dir.join("work"))?.args(["--fs-chunk-size", "0x1000"]))?;
             let image = runtime.block_on(Converted::pull(&client, "model", &format!("{tag}-nydus"), &dir))?;
             let mounted = Mounted::localfs(&image.bootstrap, &image.blobs, &dir)?;
             let got = tree::read(&mounted.path)?;

@@ -18,7 +18,7 @@ use nydus_tests::image::tree::{self, Table};
 use nydus_tests::image::{self, smoke};
 use nydus_tests::needs::Need;
 use nydus_tests::node::fuse::Mounted;
-use nydus_tests::process::{bin, run};
+use nydus_tests::process::{bin, nydusify, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::scratch::Scratch;
 use serde_json::json;
@@ -47,15 +47,8 @@ impl Fixture {
 
     fn convert_from(&self, source: &str, target: &str, arguments: &[&str]) -> Result<String> {
         let host = &self.registry.host;
-        let mut command = Command::new(bin("nydusify")?);
-        command.args([
-            "convert",
-            "--source",
-            &format!("{host}/{source}"),
-            "--target",
-            &format!("{host}/{target}:nydus"),
-        ]);
-        run(command.arg("--work-dir").arg(self.scratch.path().join("work")).args(arguments))
+        let (source, target) = (format!("{host}/{source}"), format!("{host}/{target}:nydus"));
+        run(nydusify("convert", &source, &target, &self.scratch.path().join("work"))?.args(arguments))
     }
 
     async fn pulled(&self, target: &str) -> Result<Converted> {

@@ -11,7 +11,7 @@ use nydus_tests::image::{self, smoke};
 use nydus_tests::needs::{CONTAINERD, Need, met};
 use nydus_tests::node::containerd::{Containerd, Options};
 use nydus_tests::node::fuse::Mounted;
-use nydus_tests::process::{bin, run};
+use nydus_tests::process::{bin, nydusify, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::scratch::Scratch;
 use serde_json::json;
@@ -69,9 +69,8 @@ async fn all_readers_match_containerd() -> Result<()> {
     {
         let tag = format!("{compressor}-{chunk_size}");
         let dir = scratch.dir(&tag)?;
-        let mut convert = Command::new(bin("nydusify")?);
-        convert.arg("convert").arg("--source").arg(format!("{}/smoke:oci", registry.host));
-        convert.arg("--target").arg(format!("{}/smoke:{tag}", registry.host)).arg("--work-dir").arg(dir.join("work"));
+        let [source, target] = ["oci", &tag].map(|tag| format!("{}/smoke:{tag}", registry.host));
+        let mut convert = nydusify("convert", &source, &target, &dir.join("work"))?;
         run(convert.args(["--compressor", compressor, "--fs-chunk-size", chunk_size]))?;
         let image = Converted::pull(&client, "smoke", &tag, &dir).await?;
 
@@ -106,10 +105,8 @@ async fn independent_reader_detects_corruption() -> Result<()> {
     let registry = Registry::start(&scratch.dir("registry")?)?;
     let client = image::client(&registry.host)?;
     image::push(&client, "smoke", "oci", &smoke::layers()?, json!({})).await?;
-    let mut convert = Command::new(bin("nydusify")?);
-    convert.arg("convert").arg("--source").arg(format!("{}/smoke:oci", registry.host));
-    convert.arg("--target").arg(format!("{}/smoke:nydus", registry.host));
-    run(convert.arg("--work-dir").arg(scratch.path().join("work")))?;
+    let [source, target] = ["oci", "nydus"].map(|tag| format!("{}/smoke:{tag}", registry.host));
+    run(&mut nydusify("convert", &source, &target, &scratch.path().join("work"))?)?;
     let image = Converted::pull(&client, "smoke", "nydus", scratch.path()).await?;
     let fuse = Mounted::localfs(&image.bootstrap, &image.blobs, scratch.path())?;
     let manifest = scratch.path().join("manifest.jsonl");

@@ -9,7 +9,6 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::process::Command;
 
 use anyhow::{Result, ensure};
 use nydus_tests::image::converted::Converted;
@@ -17,7 +16,7 @@ use nydus_tests::image::{self, Layer, tree};
 use nydus_tests::needs::{CONTAINERD, met};
 use nydus_tests::node::containerd::{Containerd, Options};
 use nydus_tests::node::fuse::Mounted;
-use nydus_tests::process::{bin, run};
+use nydus_tests::process::{nydusify, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::scratch::Scratch;
 use proptest::prelude::*;
@@ -251,10 +250,8 @@ fn random_layers_match_containerd() -> Result<()> {
             run(containerd.ctr().args(["images", "unmount"]).arg(&root))?;
 
             let version = if cases.get() % 2 == 0 { "6" } else { "5" };
-            let mut convert = Command::new(bin("nydusify")?);
-            convert.args(["convert", "--fs-version", version, "--source", &source, "--target"]);
-            convert.arg(format!("{}/apply:{tag}-nydus", registry.host));
-            run(convert.args(["--fs-chunk-size", "0x1000", "--work-dir"]).arg(dir.join("work")))?;
+            let mut convert = nydusify("convert", &source, &format!("{source}-nydus"), &dir.join("work"))?;
+            run(convert.args(["--fs-version", version, "--fs-chunk-size", "0x1000"]))?;
             let image = runtime.block_on(Converted::pull(&client, "apply", &format!("{tag}-nydus"), &dir))?;
             let mounted = Mounted::localfs(&image.bootstrap, &image.blobs, &dir)?;
             let lines = tree::differences(&tree::read(&mounted.path)?, &want?, |_, got, want| {

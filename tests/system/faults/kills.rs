@@ -10,7 +10,6 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -20,7 +19,7 @@ use nydus_tests::image::{self, smoke};
 use nydus_tests::needs::{CONTAINERD, met};
 use nydus_tests::node::stack::Stack;
 use nydus_tests::process::kill_times::{KillTimes, rounds};
-use nydus_tests::process::{bin, run};
+use nydus_tests::process::{nydusify, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::scratch::{Scratch, mounts_below};
 use serde_json::json;
@@ -286,9 +285,7 @@ async fn kills_leak_no_more_than_overlayfs() -> Result<()> {
     let config = json!({"Cmd": ["/bin/sh"], "Env": ["PATH=/bin"]});
     image::push(&client, "lib/smoke", "oci", &smoke::layers()?, config).await?;
     let named = |tag: &str| format!("{}/lib/smoke:{tag}", registry.host);
-    let mut convert = Command::new(bin("nydusify")?);
-    convert.args(["convert", "--source", &named("oci"), "--target", &named("nydus")]);
-    run(convert.arg("--work-dir").arg(scratch.path().join("work")))?;
+    run(&mut nydusify("convert", &named("oci"), &named("nydus"), &scratch.path().join("work"))?)?;
 
     let mut kill_times = KillTimes::from_env()?;
     let mut nydus = Stack::mirrored(&scratch.path().join("n"), &registry.host)?;

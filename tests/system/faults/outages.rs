@@ -12,7 +12,6 @@ use nydus_tests::needs::{CONTAINERD, Need, met};
 use nydus_tests::node::cri::{Container, Cri, Exit};
 use nydus_tests::node::{Node, Private, Setup, cache};
 use nydus_tests::process::run;
-use nydus_tests::registry::Registry;
 use nydus_tests::registry::auth_proxy::{PASSWORD, USER};
 use nydus_tests::registry::authority::Authority;
 use nydus_tests::registry::fixture::{Fixture, REPOSITORY};
@@ -175,7 +174,6 @@ async fn reads_survive_mirror_and_registry_outages() -> Result<()> {
 
     // The registry restarts behind the proxy, which responds with 502 meanwhile.
     node.restart_mirror()?;
-    let port = fixture.registry.host.rsplit_once(':').context("a host has a port")?.1.parse()?;
     fixture.registry.process.crash()?;
     let waiting = {
         let cri = cri.clone();
@@ -184,7 +182,7 @@ async fn reads_survive_mirror_and_registry_outages() -> Result<()> {
     };
     tokio::time::sleep(Duration::from_secs(1)).await;
     check(&cri, &container, 8, &node).await?;
-    fixture.registry = Registry::start_at(&fixture.scratch.path().join("registry"), port)?;
+    fixture.registry.restart()?;
     let ended = waiting.await??;
     ensure!(is_correct(&ended, 12), "{ended:?}\n{}\n{}", node.nydusd_log(), node.mirror.log());
 
@@ -286,11 +284,10 @@ async fn container_survives_restarts_during_reads() -> Result<()> {
     tokio::time::sleep(pause).await;
     node.mirror.crash()?;
     tokio::time::sleep(pause).await;
-    let port = fixture.registry.host.rsplit_once(':').context("a host has a port")?.1.parse()?;
     fixture.registry.process.crash()?;
     tokio::time::sleep(pause).await;
     node.snapshotter.crash()?;
-    fixture.registry = Registry::start_at(&fixture.scratch.path().join("registry"), port)?;
+    fixture.registry.restart()?;
     tokio::time::sleep(pause).await;
     node.restart_mirror()?;
     node.restart_snapshotter()?;
@@ -363,7 +360,7 @@ async fn kubelet_secret_serves_and_refreshes_reads() -> Result<()> {
     let empty = fixture.scratch.dir("no-login")?;
     setup.private = setup.private.map(|private| Private { docker_config: empty, ..private });
     let node = Node::start(&fixture.scratch.dir("n")?, &setup)?;
-    let containers = Cri::connect(&node.containerd.socket, &node.dir.join("pods")).await?;
+    let containers = node.cri().await?;
     let images = Cri::connect(&node.dir.join("snap.sock"), &node.dir.join("pods")).await?;
     // Store URLs are signed and need no secret, so they must expire before it does.
     fixture.proxy.set_lifetime(Duration::from_secs(2));

@@ -1,14 +1,13 @@
 //! The systemd units on a machine in namespaces, through restarts and a reboot.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use nydus_tests::image::{self, debian, smoke};
 use nydus_tests::needs::{CONTAINERD, Need, met, program};
 use nydus_tests::node::machine::{Machine, Network};
-use nydus_tests::process::{bin, run};
+use nydus_tests::process::{bin, nydusify, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::scratch::Scratch;
 use serde_json::json;
@@ -103,9 +102,7 @@ async fn containers_survive_restarts_and_save_on_reboot() -> Result<()> {
     image::push(&client, "pause", "1", &[pause], json!({"Entrypoint": ["/pause"]})).await?;
     image::push(&client, "smoke", "oci", &smoke::layers()?, json!({"Env": ["PATH=/bin"]})).await?;
     let image = format!("{}/smoke:nydus", registry.host);
-    let mut convert = Command::new(bin("nydusify")?);
-    convert.arg("convert").arg("--source").arg(format!("{}/smoke:oci", registry.host)).arg("--target").arg(&image);
-    run(convert.arg("--work-dir").arg(scratch.path().join("work")))?;
+    run(&mut nydusify("convert", &format!("{}/smoke:oci", registry.host), &image, &scratch.path().join("work"))?)?;
 
     let dir = scratch.dir("m")?;
     install(&dir.join("files"), &registry.host)?;

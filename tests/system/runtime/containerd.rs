@@ -1,7 +1,6 @@
 //! End-to-end tests: containerd, snapshotter, nydusd, mirror, and containers that read lazily.
 #![expect(clippy::print_stdout, reason = "that nerdctl was not tried is for people to read")]
 
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -11,7 +10,7 @@ use nydus_tests::node::containerd::{Containerd, Options};
 use nydus_tests::node::cri::Cri;
 use nydus_tests::node::nerdctl::Nerdctl;
 use nydus_tests::node::{Node, Setup};
-use nydus_tests::process::{bin, run};
+use nydus_tests::process::{nydusify, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::registry::throttling_proxy::{LinkSpeed, ThrottlingProxy};
 use nydus_tests::scratch::{Scratch, mounts_below};
@@ -39,10 +38,8 @@ impl Fixture {
         let scratch = Scratch::new(purpose)?;
         let registry = Registry::start(&scratch.dir("registry")?)?;
         push_oci(&registry.host, &scratch).await?;
-        let mut convert = Command::new(bin("nydusify")?);
-        convert.arg("convert").arg("--source").arg(format!("{}/lib/smoke:oci", registry.host));
-        convert.arg("--target").arg(format!("{}/lib/smoke:nydus", registry.host));
-        run(convert.arg("--work-dir").arg(scratch.path().join("work")))?;
+        let [source, target] = ["oci", "nydus"].map(|tag| format!("{}/lib/smoke:{tag}", registry.host));
+        run(&mut nydusify("convert", &source, &target, &scratch.path().join("work"))?)?;
         let throttle = ThrottlingProxy::open(&registry.host, LinkSpeed::default())?;
         Ok(Self { throttle, _registry: registry, scratch })
     }
@@ -57,14 +54,8 @@ impl Fixture {
     }
 }
 
-async fn cri(node: &Node) -> Result<Cri> {
-    Cri::connect(&node.containerd.socket, &node.dir.join("pods")).await
-}
-
-const SHELL: [&str; 2] = ["/bin/sh", "-c"];
-
 fn shell(script: &str) -> [&str; 3] {
-    [SHELL[0], SHELL[1], script]
+    ["/bin/sh", "-c", script]
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -92,7 +83,7 @@ async fn converted_image_runs_lazily() -> Result<()> {
     }
     let fixture = Fixture::new("lazy").await?;
     let node = fixture.node("n")?;
-    let cri = cri(&node).await?;
+    let cri = node.cri().await?;
 
     let before = fixture.throttle.traffic();
     cri.pull(&fixture.image("nydus")).await?;
@@ -143,7 +134,7 @@ async fn plain_image_runs_on_nydus_snapshotter() -> Result<()> {
     }
     let fixture = Fixture::new("plain").await?;
     let node = fixture.node("n")?;
-    let cri = cri(&node).await?;
+    let cri = node.cri().await?;
     cri.pull(&fixture.image("oci")).await?;
     let ended = cri.run("plain", &fixture.image("oci"), &shell(smoke::CHECK)).await?;
     ensure!(ended.code == 0 && ended.output.ends_with("checked\n"), "{ended:?}");
@@ -161,7 +152,7 @@ async fn container_survives_mirror_and_snapshotter_restarts() -> Result<()> {
     }
     let fixture = Fixture::new("restart").await?;
     let mut node = fixture.node("n")?;
-    let cri = cri(&node).await?;
+    let cri = node.cri().await?;
     cri.pull(&fixture.image("nydus")).await?;
     // Reads one small file every 50 ms.
     let script = "for i in $(ls /data/small); do cat /data/small/$i > /tmp/sum || exit 1; sleep 0.05; done; echo read";
@@ -195,7 +186,7 @@ async fn second_node_reads_from_upstream_mirror() -> Result<()> {
     let script = "sha256sum < /data/random | cut -d' ' -f1";
     let sum = nydus_rafs::Algorithm::Sha256.digest(&smoke::random());
     let read = async |node: &Node| -> Result<()> {
-        let cri = cri(node).await?;
+        let cri = node.cri().await?;
         cri.pull(&fixture.image("nydus")).await?;
         let ended = cri.run("read", &fixture.image("nydus"), &shell(script)).await?;
         ensure!(ended.output == format!("{sum}\n"), "{ended:?}\n{}", node.nydusd_log());

@@ -2,14 +2,12 @@
 //!
 //! `SHOAL_CONTAINERD` selects another containerd.
 
-use std::process::Command;
-
 use anyhow::{Context, Result, ensure};
 use nydus_backend::registry::Client;
 use nydus_tests::image::{self, Layer, smoke};
 use nydus_tests::needs::{CONTAINERD, met};
 use nydus_tests::node::stack::Stack;
-use nydus_tests::process::{bin, run};
+use nydus_tests::process::{nydusify, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::scratch::Scratch;
 use serde_json::{Value, json};
@@ -73,10 +71,8 @@ async fn images_with_127_layers_run() -> Result<()> {
         plain.push(small_layer(number)?);
     }
     image::push(&client, "many", "oci", &plain, config).await?;
-    let mut convert = Command::new(bin("nydusify")?);
     let named = |name: &str| format!("{}/{name}", registry.host);
-    convert.args(["convert", "--source", &named("base:oci"), "--target", &named("base:nydus")]);
-    run(convert.arg("--work-dir").arg(scratch.path().join("work")))?;
+    run(&mut nydusify("convert", &named("base:oci"), &named("base:nydus"), &scratch.path().join("work"))?)?;
     // The converted base has one more layer, the bootstrap.
     let on_top = &plain[base.len() + 1..];
     append_layers(&client, "base", "nydus", on_top).await?;

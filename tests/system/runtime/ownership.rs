@@ -1,14 +1,12 @@
 //! File ownership, permissions and POSIX ACLs, also in a user namespace. containerd's overlayfs is the reference.
 
-use std::process::Command;
-
 use anyhow::{Context, Result, bail, ensure};
 use nydus_tests::image::rawtar::{dir, file, symlink, tar};
 use nydus_tests::image::{self, Layer};
 use nydus_tests::needs::{CONTAINERD, met, program};
 use nydus_tests::node::containerd::custom_binaries;
 use nydus_tests::node::stack::Stack;
-use nydus_tests::process::{bin, run};
+use nydus_tests::process::{nydusify, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::scratch::Scratch;
 use serde_json::json;
@@ -60,9 +58,7 @@ async fn owners_and_acls_match_overlayfs() -> Result<()> {
     let client = image::client(&registry.host)?;
     image::push(&client, "owners", "oci", &layers()?, json!({"Env": ["PATH=/bin"]})).await?;
     let name = |tag: &str| format!("{}/owners:{tag}", registry.host);
-    let mut convert = Command::new(bin("nydusify")?);
-    convert.args(["convert", "--source", &name("oci"), "--target", &name("nydus"), "--work-dir"]);
-    run(convert.arg(scratch.path().join("work")))?;
+    run(&mut nydusify("convert", &name("oci"), &name("nydus"), &scratch.path().join("work"))?)?;
     let stack = Stack::start(&scratch.dir("stack")?, &registry.host, "nydus", custom_binaries().pop())?;
     let cri = stack.cri().await?;
     for tag in ["oci", "nydus"] {

@@ -9,7 +9,7 @@ use nydus_tests::image::{self, Layer};
 use nydus_tests::needs::{CONTAINERD, Need, met, program};
 use nydus_tests::node::containerd::custom_binaries;
 use nydus_tests::node::stack::Stack;
-use nydus_tests::process::{bin, run};
+use nydus_tests::process::{nydusify, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::scratch::Scratch;
 use serde_json::json;
@@ -81,9 +81,8 @@ async fn program_output_matches_overlayfs() -> Result<()> {
     let layers = [layer(&scratch.dir("root")?)?];
     image::push(&image::client(&registry.host)?, "programs", "oci", &layers, json!({"Env": ["PATH=/bin"]})).await?;
     let name = |tag: &str| format!("{}/programs:{tag}", registry.host);
-    let mut convert = Command::new(bin("nydusify")?);
-    convert.args(["convert", "--source", &name("oci"), "--target", &name("nydus"), "--compressor", "lz4_block"]);
-    run(convert.arg("--work-dir").arg(scratch.path().join("work")))?;
+    let mut convert = nydusify("convert", &name("oci"), &name("nydus"), &scratch.path().join("work"))?;
+    run(convert.args(["--compressor", "lz4_block"]))?;
 
     let printed = async |snapshotter: &'static str, tag: &str, flag_sets: &[&[&str]]| -> Result<Vec<String>> {
         let stack = Stack::start(&scratch.dir(snapshotter)?, &registry.host, snapshotter, custom_binaries().pop())?;

@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 use std::fs;
 use std::path::PathBuf;
-use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use containerd_snapshots::api::snapshots::v1::{CommitSnapshotRequest, PrepareSnapshotRequest};
@@ -16,7 +15,7 @@ use nydus_tests::needs::{CONTAINERD, met};
 use nydus_tests::node::containerd::custom_binaries;
 use nydus_tests::node::cri::Cri;
 use nydus_tests::node::{Node, Setup, stack};
-use nydus_tests::process::{READY_TIMEOUT, bin, run};
+use nydus_tests::process::{READY_TIMEOUT, nydusify, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::registry::basic_auth::{BasicAuthProxy, Fault, USER};
 use nydus_tests::scratch::Scratch;
@@ -74,9 +73,7 @@ impl Fixture {
 
     fn nydusify(&self, verb: &str, source: &str, target: &str, more: &[&str]) -> Result<()> {
         let [source, target] = [source, target].map(|name| format!("{}/{name}", self.registry.host));
-        let mut command = Command::new(bin("nydusify")?);
-        command.args([verb, "--source", &source, "--target", &target]).args(more);
-        run(command.arg("--work-dir").arg(self.scratch.path().join("work"))).map(drop)
+        run(nydusify(verb, &source, &target, &self.scratch.path().join("work"))?.args(more)).map(drop)
     }
 
     /// Saves `app:1`, and returns the path of the archive.
@@ -124,8 +121,9 @@ fn ctr(node: &Node, words: &[&str]) -> Result<String> {
     run(node.containerd.ctr().args(["-n", "k8s.io"]).args(words))
 }
 
-async fn cri(node: &Node, socket: PathBuf) -> Result<Cri> {
-    Cri::connect(&socket, &node.dir.join("pods")).await
+/// Connects to the image service of the snapshotter.
+async fn image_service(node: &Node) -> Result<Cri> {
+    Cri::connect(&node.dir.join("snap.sock"), &node.dir.join("pods")).await
 }
 
 /// Restarts the snapshotter, and containerd, which would fail calls until it has reconnected.
@@ -173,7 +171,7 @@ async fn reads_fail_over_with_separate_secrets() -> Result<()> {
     let (first, second, tagged) =
         (fixture.proxy(Some("one")).await?, fixture.proxy(Some("two")).await?, fixture.proxy(None).await?);
     let mut node = fixture.node(&Setup { image_service: true, ..fixture.setup(&first)? }, &second)?;
-    let kubelet = cri(&node, node.dir.join("snap.sock")).await?;
+    let kubelet = image_service(&node).await?;
     kubelet.pull_as(&name(&first, "app:1"), USER, "one").await?;
     let container = Container::start(&node, &name(&first, "app:1"), "names")?;
     ctr(&node, &["images", "tag", &name(&first, "app:1"), &name(&tagged, "tagged:1")])?;
@@ -234,7 +232,7 @@ async fn other_namespace_source_omits_template_credentials() -> Result<()> {
     fs::write(&path, template.to_string())?;
     reconfigure(&mut node)?;
 
-    cri(&node, node.containerd.socket.clone()).await?.pull_as(&name(&first, "app:1"), USER, "one").await?;
+    node.cri().await?.pull_as(&name(&first, "app:1"), USER, "one").await?;
     let container = Container::start(&node, &name(&first, "app:1"), "namespaces")?;
     container.read_from(&node, 0, &first)?;
 
@@ -269,7 +267,7 @@ async fn shared_estargz_layers_use_every_repository() -> Result<()> {
     fixture.push("derived", "1", &[&lazy[..3], &[Layer::new(&tars[4])?]].concat()).await?;
     let (first, second) = (fixture.proxy(None).await?, fixture.proxy(None).await?);
     let node = fixture.node(&fixture.setup(&first)?, &second)?;
-    let cri = cri(&node, node.containerd.socket.clone()).await?;
+    let cri = node.cri().await?;
     cri.pull(&name(&first, "base:1")).await?;
     cri.pull(&name(&second, "derived:1")).await?;
     let base = Container::start(&node, &name(&first, "base:1"), "base")?;
@@ -295,7 +293,7 @@ async fn kubelet_secret_survives_restart_before_mount() -> Result<()> {
     let private = fixture.proxy(Some("one")).await?;
     let setup = Setup { image_service: true, ..fixture.setup(&private)? };
     let mut node = fixture.node(&setup, &fixture.proxy(None).await?)?;
-    cri(&node, node.dir.join("snap.sock")).await?.pull_as(&name(&private, "app:1"), USER, "one").await?;
+    image_service(&node).await?.pull_as(&name(&private, "app:1"), USER, "one").await?;
     let log = node.dir.join("snapshotter.log");
     node.snapshotter
         .wait_until(READY_TIMEOUT, || fs::read_to_string(&log).is_ok_and(|log| log.contains("sources recorded")))?;
@@ -396,7 +394,7 @@ async fn loaded_image_without_blobs_needs_pull() -> Result<()> {
         format!("{:#}", Container::start(&node, &image, "refused").err().context("the image runs without blobs")?);
     ensure!(refusal.contains("content store lacks") && refusal.contains("remove the image"), "{refusal}");
 
-    cri(&node, node.containerd.socket.clone()).await?.pull(&image).await?;
+    node.cri().await?.pull(&image).await?;
     Container::start(&node, &image, "pulled")?.read_from(&node, 0, &registry)
 }
 
@@ -417,7 +415,7 @@ async fn unannotated_import_fails_with_working_advice() -> Result<()> {
     );
     ensure!(refusal.contains("without the annotations") && refusal.contains("pull it"), "{refusal}");
 
-    cri(&node, node.containerd.socket.clone()).await?.pull(&image).await?;
+    node.cri().await?.pull(&image).await?;
     // The labels name a registry, and the content store is another source.
     registry.fail(Some(Fault::Status(404)));
     Container::start(&node, &image, "advised")?.read(&node, 0)
@@ -436,7 +434,7 @@ async fn silent_containerd_socket_blocks_no_container() -> Result<()> {
     fs::write(&config, format!("{}\n[containerd]\naddress = {socket:?}\n", fs::read_to_string(&config)?))?;
     reconfigure(&mut node)?;
 
-    let cri = cri(&node, node.containerd.socket.clone()).await?;
+    let cri = node.cri().await?;
     cri.pull(&name(&first, "app:1")).await?;
     cri.pull(&name(&second, "app:1")).await?;
     let container = Container::start(&node, &name(&second, "app:1"), "address")?;

@@ -13,7 +13,7 @@ use nydus_tests::image::{self, Layer};
 use nydus_tests::needs::{Need, met};
 use nydus_tests::node::cache::has_profile;
 use nydus_tests::node::fuse::Mounted;
-use nydus_tests::process::{READY_TIMEOUT, bin, run};
+use nydus_tests::process::{READY_TIMEOUT, nydusify, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::registry::throttling_proxy::{LinkSpeed, ThrottlingProxy};
 use nydus_tests::scratch::Scratch;
@@ -46,9 +46,7 @@ impl Fixture {
 
     fn nydusify(&self, verb: &str, source: &str, target: &str) -> Result<Command> {
         let [source, target] = [source, target].map(|tag| format!("{}/app:{tag}", self.registry.host));
-        let mut command = Command::new(bin("nydusify")?);
-        command.args([verb, "--source", &source, "--target", &target, "--work-dir"]).arg(self.scratch.dir(verb)?);
-        Ok(command)
+        nydusify(verb, &source, &target, &self.scratch.dir(verb)?)
     }
 
     /// Mounts a tag with the cache `NAME/cache`, and with `config` as the other keys.

@@ -1,12 +1,10 @@
 //! Image indexes and referrers.
 
-use std::process::Command;
-
 use anyhow::{Context, Result, ensure};
 use nydus_backend::registry::BlobRequest;
 use nydus_tests::needs::{CONTAINERD, met};
 use nydus_tests::node::containerd::{Containerd, Options};
-use nydus_tests::process::{bin, run};
+use nydus_tests::process::run;
 use nydus_tests::registry::static_content::descriptor;
 use serde_json::{Value, json};
 
@@ -40,14 +38,6 @@ impl Fixture {
         Ok(digests)
     }
 
-    fn convert_both(&self, target: &str, arguments: &[&str]) -> Result<String> {
-        let host = &self.registry.host;
-        let mut command = Command::new(bin("nydusify")?);
-        command.args(["convert", "--source", &format!("{host}/app:both")]);
-        command.args(["--target", &format!("{host}/{target}:nydus")]);
-        run(command.arg("--work-dir").arg(self.scratch.path().join("work")).args(arguments))
-    }
-
     async fn document(&self, repo: &str, target: &str) -> Result<Value> {
         Ok(serde_json::from_slice(&self.client.manifest(repo, target).await?.bytes)?)
     }
@@ -66,7 +56,7 @@ async fn index_converts_all_one_or_merged() -> Result<()> {
     }
     let fixture = Fixture::new("index").await?;
     let sources = fixture.push_index().await?;
-    fixture.convert_both("all", &["--all-platforms"])?;
+    fixture.convert_from("app:both", "all", &["--all-platforms"])?;
     let all = fixture.document("all", "nydus").await?;
     let platforms = |index: &Value| -> Vec<String> {
         let entries = index["manifests"].as_array().into_iter().flatten();
@@ -74,12 +64,12 @@ async fn index_converts_all_one_or_merged() -> Result<()> {
     };
     ensure!(platforms(&all) == [HOST, OTHER], "the index is {all}");
 
-    fixture.convert_both("one", &["--platform", &format!("linux/{OTHER}")])?;
+    fixture.convert_from("app:both", "one", &["--platform", &format!("linux/{OTHER}")])?;
     let one = fixture.document("one", "nydus").await?;
     let from = &one["annotations"]["containerd.io/snapshot/nydus-source-digest"];
     ensure!(*from == sources[1].as_str(), "--platform was ignored: {one}");
 
-    fixture.convert_both("merged", &["--merge-platform"])?;
+    fixture.convert_from("app:both", "merged", &["--merge-platform"])?;
     let merged = fixture.document("merged", "nydus").await?;
     ensure!(platforms(&merged) == [HOST, HOST], "the merged index is {merged}");
     ensure!(merged["manifests"][0]["digest"] == sources[0].as_str(), "the first manifest is not the original");

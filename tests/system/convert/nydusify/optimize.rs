@@ -1,13 +1,12 @@
 //! `nydusify optimize`.
 
 use std::path::Path;
-use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use nydus_backend::registry::BlobRequest;
 use nydus_tests::image::converted::Converted;
 use nydus_tests::needs::met;
-use nydus_tests::process::{bin, run};
+use nydus_tests::process::{nydusify, run};
 
 use super::{Fixture, NEEDS, opened};
 
@@ -24,9 +23,10 @@ async fn optimize_adds_one_startup_blob() -> Result<()> {
     )?;
     let optimize = |from: &str, to: &str, list: &Path| {
         let host = &fixture.registry.host;
-        let mut command = Command::new(bin("nydusify")?);
-        command.args(["optimize", "--source", &format!("{host}/{from}"), "--target", &format!("{host}/{to}:nydus")]);
-        run(command.arg("--work-dir").arg(fixture.scratch.path().join("work")).arg("--prefetch-files").arg(list))
+        let (source, target) = (format!("{host}/{from}"), format!("{host}/{to}:nydus"));
+        run(nydusify("optimize", &source, &target, &fixture.scratch.path().join("work"))?
+            .arg("--prefetch-files")
+            .arg(list))
     };
     for (name, arguments) in [("six", &[][..]), ("five", &["--fs-version", "5"]), ("original", &["--oci-ref"])] {
         fixture.convert(name, arguments)?;

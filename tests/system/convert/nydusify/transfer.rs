@@ -1,12 +1,10 @@
 //! `nydusify copy`, and errors of registry logins.
 
-use std::process::Command;
-
 use anyhow::{Context, Result, ensure};
 use nydus_tests::image;
 use nydus_tests::image::converted::Converted;
 use nydus_tests::needs::{Need, met};
-use nydus_tests::process::{bin, run};
+use nydus_tests::process::{nydusify, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::registry::auth_proxy::AuthProxy;
 use nydus_tests::registry::authority::Authority;
@@ -23,11 +21,8 @@ async fn copy_keeps_digest_and_referenced_layers() -> Result<()> {
     let made = fixture.client.manifest("ref", "nydus").await?;
     let other = Registry::start(&fixture.scratch.dir("other")?)?;
     let archive = fixture.scratch.path().join("copy.tar");
-    let copy = |from: String, to: String| -> Result<String> {
-        let mut command = Command::new(bin("nydusify")?);
-        command.args(["copy", "--source", &from, "--target", &to]);
-        run(command.arg("--work-dir").arg(fixture.scratch.path().join("work")))
-    };
+    let work = fixture.scratch.path().join("work");
+    let copy = |from: String, to: String| run(&mut nydusify("copy", &from, &to, &work)?);
     copy(format!("{}/ref:nydus", fixture.registry.host), format!("file://{}", archive.display()))?;
     copy(format!("file://{}", archive.display()), format!("{}/far:copied", other.host))?;
     let client = image::client(&other.host)?;
@@ -35,10 +30,8 @@ async fn copy_keeps_digest_and_referenced_layers() -> Result<()> {
     // The copy includes the referenced layers.
     Converted::pull(&client, "far", "copied", &fixture.scratch.dir("pulled")?).await?;
     // Converting a nydus image copies it.
-    let mut convert = Command::new(bin("nydusify")?);
-    convert.args(["convert", "--source", &format!("{}/ref:nydus", fixture.registry.host)]);
-    convert.args(["--target", &format!("{}/near:passed", other.host)]);
-    run(convert.arg("--work-dir").arg(fixture.scratch.path().join("work")))?;
+    let target = format!("{}/near:passed", other.host);
+    run(&mut nydusify("convert", &format!("{}/ref:nydus", fixture.registry.host), &target, &work)?)?;
     ensure!(client.manifest("near", "passed").await?.digest == made.digest, "a nydus image was changed");
     Ok(())
 }
@@ -54,9 +47,8 @@ async fn failed_login_is_explained() -> Result<()> {
     let docker = fixture.scratch.dir("docker")?;
     let config = docker.join("config.json");
     let refused = || -> Result<String> {
-        let mut command = Command::new(bin("nydusify")?);
-        command.args(["convert", "--source", &format!("{}/app:1", proxy.host), "--target", "localhost:1/x:1"]);
-        command.arg("--work-dir").arg(fixture.scratch.path().join("work"));
+        let source = format!("{}/app:1", proxy.host);
+        let mut command = nydusify("convert", &source, "localhost:1/x:1", &fixture.scratch.path().join("work"))?;
         command.env("DOCKER_CONFIG", &docker).env("SSL_CERT_FILE", authority.ca());
         Ok(format!("{:#}", run(&mut command).err().context("the login succeeded")?))
     };

@@ -30,8 +30,7 @@ async fn push_survives_registry_restart() -> Result<()> {
         return Ok(());
     }
     let fixture = Fixture::new("restart").await?;
-    let dir = fixture.scratch.dir("other")?;
-    let mut other = Registry::start(&dir)?;
+    let mut other = Registry::start(&fixture.scratch.dir("other")?)?;
     let throttle = ThrottlingProxy::open(&other.host, LinkSpeed::default())?;
     throttle.limit_uploads(6_000_000);
     let converting = tokio::spawn({
@@ -42,8 +41,7 @@ async fn push_survives_registry_restart() -> Result<()> {
     other.process.crash()?;
     throttle.limit_uploads(u64::MAX);
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let port = other.host.rsplit_once(':').context("a port")?.1.parse()?;
-    let other = Registry::start_at(&dir, port)?;
+    other.restart()?;
     let output = converting.await??;
     ensure!(output.status.success(), "the conversion did not survive:\n{}", stderr(&output));
     ensure!(stderr(&output).contains("upload interrupted"), "the interruption was not logged:\n{}", stderr(&output));
