@@ -23,7 +23,7 @@ use nydus_tests::cluster::crowd::{Crowd, Member};
 use nydus_tests::cluster::network::NETNS;
 use nydus_tests::image;
 use nydus_tests::image::converted::Converted;
-use nydus_tests::needs::met;
+use nydus_tests::needs::{met, skip_optional};
 use nydus_tests::process::programs;
 use nydus_tests::scratch::Scratch;
 
@@ -41,7 +41,7 @@ pub(crate) async fn run(rounds: usize, interrupted: &Arc<AtomicBool>) -> Result<
     let names = std::env::var("CROWDS").unwrap_or_else(|_| row::ALL.to_owned());
     let mut rows = names.split(',').map(str::parse).collect::<Result<Vec<Row>>>()?;
     if other.is_none() && rows.extract_if(.., |row| row.kind == Kind::Mixed).count() > 0 {
-        println!("skipped: +mixed needs OTHER_PROGRAMS");
+        skip_optional("OTHER_PROGRAMS for +mixed");
     }
     let mebibytes = std::env::var("MIB").map_or(Some(32), |text| text.parse().ok());
     let mebibytes: usize = mebibytes.filter(|size| (1..=4096).contains(size)).context("`MIB` must be 1 to 4096")?;

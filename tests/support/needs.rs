@@ -41,9 +41,14 @@ pub fn met(needs: &[Need]) -> bool {
 /// # Panics
 ///
 /// If `CI` is set.
-#[expect(clippy::print_stdout, reason = "the test runner shows it with the test")]
 pub fn skip(need: impl Display) {
     assert!(std::env::var_os("CI").is_none(), "this test needs {need}, and in CI nothing may be skipped");
+    skip_optional(need);
+}
+
+/// Like [`skip`], but passes under `CI`. Only for what `tests/setup.sh` cannot provide on Debian 12.
+#[expect(clippy::print_stdout, reason = "the test runner shows it with the test")]
+pub fn skip_optional(need: impl Display) {
     println!("skipped: needs {need}");
 }
 

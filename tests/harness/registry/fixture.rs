@@ -10,6 +10,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use crate::image::{self, Layer, debian};
+use crate::needs::{CONTAINERD, Need, met};
 use crate::node::cri::Cri;
 use crate::node::{Node, Private, Setup};
 use crate::process::{nydusify, run};
@@ -35,6 +36,11 @@ pub struct Fixture {
 }
 
 impl Fixture {
+    /// Checks the requirements of the fixture and its nodes, like [`met`].
+    pub fn needs_met() -> bool {
+        met(CONTAINERD) && met(&[Need::Program("openssl"), Need::Program("curl")])
+    }
+
     /// Pushes an image of `layers` and converts it. Also checks that a conversion without credentials fails.
     pub async fn new(purpose: &str, layers: &[Layer]) -> Result<Self> {
         Self::named(purpose, layers, "127.0.0.1").await

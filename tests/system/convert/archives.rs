@@ -1,6 +1,5 @@
 //! Archives and OCI layouts as source and target of a conversion: containerd exports and imports, legacy `docker save` archives, and
 //! directories.
-#![expect(clippy::print_stdout, reason = "why nothing can be run is for people to read")]
 
 use std::fs::File;
 use std::io::Write as _;
@@ -10,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use nydus_backend::registry::Client;
 use nydus_tests::image::converted::Converted;
 use nydus_tests::image::{self, smoke, tree};
-use nydus_tests::needs::{CONTAINERD, met};
+use nydus_tests::needs::{CONTAINERD, met, skip_optional};
 use nydus_tests::node::containerd::{Containerd, Options};
 use nydus_tests::node::fuse::Mounted;
 use nydus_tests::node::stack::Stack;
@@ -147,7 +146,7 @@ async fn imported_image_runs_from_content_store() -> Result<()> {
     // Without the transfer service, the client unpacks an import and passes no layer annotations to the snapshotter.
     let version = stack.containerd.version();
     if version.trim_start_matches('v').starts_with("1.6.") {
-        println!("containerd {version} imports without annotations: nothing to run");
+        skip_optional(format_args!("containerd 1.7 or newer, not {version}"));
         return Ok(());
     }
     run(stack.ctr().args(["images", "import", "--local=false", "--snapshotter", "nydus", text(&made)]))?;

@@ -16,21 +16,17 @@ mod registries;
 use std::sync::atomic::Ordering;
 
 use anyhow::{Result, ensure};
-use nydus_tests::needs::{CONTAINERD, Need, met};
+use nydus_tests::needs::{Need, met};
 use nydus_tests::node::Setup;
 use nydus_tests::registry::connect_proxy::ConnectProxy;
 use nydus_tests::registry::fixture::Fixture;
 
 use probe::Probe;
 
-fn skip() -> bool {
-    !met(CONTAINERD) || !met(&[Need::Program("openssl"), Need::Program("curl")])
-}
-
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes minutes: make test-all"]
 async fn registry_faults_recover_or_report() -> Result<()> {
-    if skip() {
+    if !Fixture::needs_met() {
         return Ok(());
     }
     let fixture = Fixture::new("matrix", &image::layers()?).await?;
@@ -58,7 +54,7 @@ async fn registry_faults_recover_or_report() -> Result<()> {
 #[test]
 #[ignore = "takes minutes: make test-all"]
 fn dns_and_proxy_faults_recover_or_report() -> Result<()> {
-    if skip() {
+    if !Fixture::needs_met() {
         return Ok(());
     }
     let hosts = tempfile::NamedTempFile::new()?;
@@ -83,7 +79,7 @@ fn dns_and_proxy_faults_recover_or_report() -> Result<()> {
 #[ignore = "takes minutes: make test-all"]
 async fn disk_and_clock_faults_keep_reads_correct() -> Result<()> {
     let library = std::path::Path::new(disks::FAKETIME_LIBRARY).exists();
-    if skip() || !met(&["mkfs.ext4", "findmnt", "python3", "strace", "faketime"].map(Need::Program)) {
+    if !Fixture::needs_met() || !met(&["mkfs.ext4", "findmnt", "python3", "strace", "faketime"].map(Need::Program)) {
         return Ok(());
     }
     ensure!(library, "{} is missing beside faketime", disks::FAKETIME_LIBRARY);

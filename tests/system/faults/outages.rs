@@ -8,7 +8,6 @@ use anyhow::{Context, Result, ensure};
 use nix::sys::signal::{Signal, kill};
 use nydus_rafs::Algorithm;
 use nydus_tests::image::{self, smoke};
-use nydus_tests::needs::{CONTAINERD, Need, met};
 use nydus_tests::node::cri::{Container, Cri, Exit};
 use nydus_tests::node::{Node, Private, Setup, cache};
 use nydus_tests::process::run;
@@ -51,10 +50,6 @@ async fn fixture(purpose: &str) -> Result<Fixture> {
     Fixture::new(purpose, &layers).await
 }
 
-fn skip() -> bool {
-    !met(CONTAINERD) || !met(&[Need::Program("openssl"), Need::Program("curl")])
-}
-
 /// Reads `/cold/NUMBER` in a container.
 async fn read(cri: &Cri, container: &Container, number: usize) -> Result<Exit> {
     let script = format!("sha256sum < /cold/{number}");
@@ -91,7 +86,7 @@ fn get_from_mirror(node: &Node, registry: &str, path: &str, token: Option<&str>)
 
 #[tokio::test(flavor = "multi_thread")]
 async fn private_registry_serves_only_authorized_clients() -> Result<()> {
-    if skip() {
+    if !Fixture::needs_met() {
         return Ok(());
     }
     let fixture = fixture("private").await?;
@@ -141,7 +136,7 @@ async fn private_registry_serves_only_authorized_clients() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reads_survive_mirror_and_registry_outages() -> Result<()> {
-    if skip() {
+    if !Fixture::needs_met() {
         return Ok(());
     }
     let mut fixture = fixture("outage").await?;
@@ -236,7 +231,7 @@ async fn reads_survive_mirror_and_registry_outages() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mirror_serves_private_image_during_outage() -> Result<()> {
-    if skip() {
+    if !Fixture::needs_met() {
         return Ok(());
     }
     let fixture = fixture("cached").await?;
@@ -270,7 +265,7 @@ async fn mirror_serves_private_image_during_outage() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn container_survives_restarts_during_reads() -> Result<()> {
-    if skip() {
+    if !Fixture::needs_met() {
         return Ok(());
     }
     let mut fixture = fixture("restarts").await?;
@@ -324,7 +319,7 @@ async fn container_survives_restarts_during_reads() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn untrusted_ca_error_names_registry() -> Result<()> {
-    if skip() {
+    if !Fixture::needs_met() {
         return Ok(());
     }
     let fixture = fixture("wrongca").await?;
@@ -351,7 +346,7 @@ async fn untrusted_ca_error_names_registry() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn kubelet_secret_serves_and_refreshes_reads() -> Result<()> {
-    if skip() {
+    if !Fixture::needs_met() {
         return Ok(());
     }
     let fixture = fixture("kubelet").await?;

@@ -1,7 +1,7 @@
 //! Runs the commands of the manual as written: from installation to a cluster of three, an upgrade and removal.
 
 use anyhow::{Context, Result, ensure};
-use nydus_tests::needs::program;
+use nydus_tests::needs::{program, skip_optional};
 use nydus_tests::node::machine::Machine;
 
 use super::artifacts::{Format, Release, deliver};
@@ -95,6 +95,8 @@ fn nerdctl(node: &Machine) -> Result<()> {
         let output =
             node.sh(&format!("nerdctl --snapshotter nydus run --rm --net host {APP}:1-nydus cat /data/text"))?;
         ensure!(output.contains("some text"), "{output}");
+    } else {
+        skip_optional("nerdctl");
     }
     Ok(())
 }

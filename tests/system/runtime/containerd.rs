@@ -1,11 +1,10 @@
 //! End-to-end tests: containerd, snapshotter, nydusd, mirror, and containers that read lazily.
-#![expect(clippy::print_stdout, reason = "that nerdctl was not tried is for people to read")]
 
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nydus_tests::image::{self, debian, smoke};
-use nydus_tests::needs::{CONTAINERD, met, program};
+use nydus_tests::needs::{CONTAINERD, met, program, skip_optional};
 use nydus_tests::node::containerd::{Containerd, Options};
 use nydus_tests::node::cri::Cri;
 use nydus_tests::node::nerdctl::Nerdctl;
@@ -217,7 +216,7 @@ async fn nerdctl_runs_both_formats() -> Result<()> {
     }
     // Optional: Debian does not package nerdctl, and the CRI tests cover the same path.
     if program("nerdctl").is_none() {
-        println!("nerdctl is not on PATH: CRI alone was tried");
+        skip_optional("nerdctl");
         return Ok(());
     }
     let fixture = Fixture::new("nerd").await?;

@@ -11,7 +11,7 @@ use nydus_tests::image;
 use nydus_tests::image::converted::Converted;
 use nydus_tests::image::oracle::Erofs;
 use nydus_tests::image::rawtar::{Entry, dir, file, hardlink, symlink, unterminated, whiteout};
-use nydus_tests::needs::{Need, met};
+use nydus_tests::needs::{Need, met, skip_optional};
 use nydus_tests::node::fuse::Mounted;
 use nydus_tests::process::bin;
 use nydus_tests::process::memory::peak_anonymous;
@@ -172,6 +172,7 @@ fn full() -> Layer {
 async fn full_8_gib_file_matches_containerd() -> Result<()> {
     if !soak() {
         // The sparse file above covers the same size.
+        skip_optional("SHOAL_SOAK=1");
         return Ok(());
     }
     let Some(fixture) = Fixture::open("full").await? else { return Ok(()) };
