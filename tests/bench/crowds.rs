@@ -36,7 +36,7 @@ pub(crate) async fn run(rounds: usize, interrupted: &Arc<AtomicBool>) -> Result<
     if !met(NETNS) {
         return Ok(());
     }
-    let ours = env_dir("PROGRAMS")?.map_or_else(programs, Ok)?;
+    let this_build = env_dir("PROGRAMS")?.map_or_else(programs, Ok)?;
     let other = env_dir("OTHER_PROGRAMS")?;
     let names = std::env::var("CROWDS").unwrap_or_else(|_| row::ALL.to_owned());
     let mut rows = names.split(',').map(str::parse).collect::<Result<Vec<Row>>>()?;
@@ -59,8 +59,8 @@ pub(crate) async fn run(rounds: usize, interrupted: &Arc<AtomicBool>) -> Result<
     println!("| --- | ---: | ---: | ---: | ---: | --- | --- | --- |");
     let mut seed = 0;
     for rows in rows.chunk_by(Row::shares_cluster) {
-        let odd = other.as_ref().filter(|_| rows[0].kind == Kind::Mixed).unwrap_or(&ours);
-        let mut crowds = vec![start(rows[0], [&ours, odd])?];
+        let odd = other.as_ref().filter(|_| rows[0].kind == Kind::Mixed).unwrap_or(&this_build);
+        let mut crowds = vec![start(rows[0], [&this_build, odd])?];
         crowds.extend(other.as_ref().map(|other| start(rows[0], [other, other])).transpose()?);
         for row in rows {
             let mut results: Vec<Vec<Round>> = crowds.iter().map(|_| Vec::new()).collect();

@@ -68,9 +68,9 @@ async fn stall(dir: &Path, images: usize, bootstrap: &Path, blobs: &Path, stalls
         let (mut longest, begin) = (Duration::ZERO, Instant::now());
         // The kernel never answers statfs from its cache.
         while !holder.status().is_ok_and(|status| status.serving && status.pid != Some(old)) {
-            let asked = Instant::now();
+            let sent = Instant::now();
             statvfs(&mount)?;
-            longest = longest.max(asked.elapsed());
+            longest = longest.max(sent.elapsed());
             ensure!(begin.elapsed() < READY_TIMEOUT, "no successor took over; the log is in {}", dir.display());
         }
         stalls.push(longest.as_secs_f64());

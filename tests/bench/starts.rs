@@ -15,7 +15,6 @@ use nydusd::api::Client;
 use crate::fixture::{Fixture, LINK, Variant, Workload};
 use crate::series::Series;
 
-/// What serves the image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stack {
     Overlayfs,

@@ -97,7 +97,7 @@ struct Window {
 
 #[derive(Debug)]
 struct Cleared {
-    /// When the fault ended.
+    /// The end of the fault.
     at: Instant,
     /// Only reads that start after this count toward recovery.
     from: Instant,

@@ -3,12 +3,12 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use axum::http::StatusCode;
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::signal::{Signal, kill};
 use nydus_tests::node::cache;
-use nydus_tests::registry::fault_injector::{Audience, FaultInjector, ResponseFault};
+use nydus_tests::registry::fault_injector::{Audience, ResponseFault};
 
 use crate::cache_evictor::Mode;
 use crate::checker::{Checker, Victim};
@@ -33,8 +33,8 @@ impl ActiveFault {
         let half = rng.below(2) == 0;
         let pause = Duration::from_millis(rng.below(400));
         let proxy = &testbed.fixture.proxy;
-        let injector = |response_fault: ResponseFault| {
-            let injector: &FaultInjector = if half { proxy.registry_faults() } else { proxy.store_faults() };
+        let inject = |response_fault: ResponseFault| {
+            let injector = if half { proxy.registry_faults() } else { proxy.store_faults() };
             injector.set(response_fault);
         };
         // Count before injecting, so that no hit is missed.
@@ -45,9 +45,9 @@ impl ActiveFault {
             Kind::RegistryWedged => kill(testbed.fixture.registry.process.pid(), Signal::SIGSTOP)?,
             Kind::StoreSilent => proxy.store_faults().set(ResponseFault::Hang),
             Kind::ServerErrors => {
-                injector(ResponseFault::Status(StatusCode::from_u16(*rng.pick(&[500, 502, 503, 504]))?));
+                inject(ResponseFault::Status(StatusCode::from_u16(*rng.pick(&[500, 502, 503, 504]))?));
             }
-            Kind::TooManyRequests => injector(ResponseFault::RetryAfter(1 + rng.below(2))),
+            Kind::TooManyRequests => inject(ResponseFault::RetryAfter(1 + rng.below(2))),
             Kind::CutBodies => {
                 proxy.store_faults().set(ResponseFault::Truncated(usize::try_from(rng.below(64 << 10))?));
             }
@@ -178,16 +178,8 @@ impl ActiveFault {
         let counted = self.count(testbed) > self.before;
         match self.fault.kind {
             Kind::AllSourcesGone => errors > 0,
-            Kind::NydusdKilled
-            | Kind::HolderKilled
-            | Kind::NydusdAndSnapshotterKilled
-            | Kind::NydusdReplaced
-            | Kind::NydusdAndReadersKilled
-            | Kind::NydusdKilledDuringMounts
-            | Kind::NydusdTerminated
-            | Kind::NydusdFilesRemoved
-            | Kind::ReadersSignalled
-            | Kind::CacheDamaged => correct > 0,
+            kind if kind.kills_nydusd() => correct > 0,
+            Kind::ReadersSignalled | Kind::CacheDamaged => correct > 0,
             Kind::SnapshotterKilled | Kind::ContainerdKilled | Kind::CacheFull | Kind::CacheCut | Kind::CacheHoles => {
                 counted && correct > 0
             }

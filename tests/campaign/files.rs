@@ -5,10 +5,9 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 use nydus_rafs::Algorithm;
-use nydus_tests::image::{Layer, smoke};
+use nydus_tests::cluster::noise;
+use nydus_tests::image::{Layer, rawtar, smoke};
 use nydus_tests::process::run;
-
-use crate::rng::Rng;
 
 /// Layers with files, each of which becomes a blob.
 const LAYERS: usize = 12;
@@ -34,48 +33,26 @@ pub(crate) fn layers(work: &Path) -> Result<(Vec<Layer>, Vec<File>)> {
     let mut layers = smoke::layers()?;
     let mut files = Vec::new();
     for number in 0..LAYERS {
-        let mut tar = tar::Builder::new(Vec::new());
+        let mut entries = Vec::new();
+        let mut add = |path: String, mode, bytes: &[u8], output| {
+            entries.push(rawtar::file(&path, bytes).mode(mode));
+            files.push(File { path, sum: Algorithm::Sha256.digest(bytes).to_string(), output });
+        };
         for at in 0..FILES {
-            let bytes = noise(number * FILES + at, BYTES);
-            append(&mut tar, &mut files, format!("cold/{number}-{at}"), 0o644, &bytes, None)?;
+            add(format!("cold/{number}-{at}"), 0o644, &noise((number * FILES + at) as u64, BYTES), None);
         }
         if number % 2 == 0 {
             let (binary, output) = program(work, number)?;
-            append(&mut tar, &mut files, format!("cold/run-{number}"), 0o755, &binary, Some(output))?;
+            add(format!("cold/run-{number}"), 0o755, &binary, Some(output));
         }
-        layers.push(Layer::new(&tar.into_inner()?)?);
+        layers.push(Layer::of(&entries)?);
     }
     Ok((layers, files))
 }
 
-fn append(
-    tar: &mut tar::Builder<Vec<u8>>,
-    files: &mut Vec<File>,
-    path: String,
-    mode: u32,
-    bytes: &[u8],
-    output: Option<String>,
-) -> Result<()> {
-    let mut header = tar::Header::new_gnu();
-    header.set_mode(mode);
-    header.set_size(bytes.len() as u64);
-    header.set_mtime(1_700_000_000);
-    tar.append_data(&mut header, &path, bytes)?;
-    files.push(File { path, sum: Algorithm::Sha256.digest(bytes).to_string(), output });
-    Ok(())
-}
-
-/// Returns incompressible bytes that depend only on `number`.
-fn noise(number: usize, len: usize) -> Vec<u8> {
-    let mut rng = Rng::new(number as u64);
-    let mut bytes: Vec<u8> = std::iter::repeat_with(|| rng.next().to_le_bytes()).take(len / 8).flatten().collect();
-    bytes.truncate(len);
-    bytes
-}
-
 /// Compiles a program that prints the checksum of an embedded table, so that running it reads every page.
 fn program(work: &Path, number: usize) -> Result<(Vec<u8>, String)> {
-    let table = noise(1000 + number, TABLE);
+    let table = noise(1000 + number as u64, TABLE);
     let (data, source, binary) = (work.join("table"), work.join("program.c"), work.join("program"));
     std::fs::write(&data, &table)?;
     std::fs::write(

@@ -115,17 +115,8 @@ impl Kind {
             Self::AllSourcesGone => (11_000, 12_000),
             // More than nydusd's timeout for a silent mirror.
             Self::MirrorWedged => (6_000, 7_000),
-            Self::NydusdKilled
-            | Self::HolderKilled
-            | Self::NydusdAndSnapshotterKilled
-            | Self::NydusdReplaced
-            | Self::NydusdAndReadersKilled
-            | Self::NydusdKilledDuringMounts
-            | Self::NydusdTerminated
-            | Self::NydusdFilesRemoved
-            | Self::ReadersSignalled
-            | Self::CacheDamaged
-            | Self::CacheHoles => (200, 600),
+            _ if self.kills_nydusd() => (200, 600),
+            Self::ReadersSignalled | Self::CacheDamaged | Self::CacheHoles => (200, 600),
             _ => (1_500, 3_000),
         };
         (Duration::from_millis(shortest), Duration::from_millis(longest))
@@ -133,28 +124,21 @@ impl Kind {
 
     /// Whether reads may fail during the fault. The other faults leave a working source, or need none.
     pub(crate) fn allows_errors(self) -> bool {
-        !matches!(
-            self,
-            Self::WrongBytesFromMirror
-                | Self::TokensRevoked
-                | Self::TokensShort
-                | Self::MirrorKilled
-                | Self::MirrorWedged
-                | Self::NydusdKilled
-                | Self::HolderKilled
-                | Self::NydusdAndSnapshotterKilled
-                | Self::NydusdReplaced
-                | Self::NydusdAndReadersKilled
-                | Self::NydusdKilledDuringMounts
-                | Self::NydusdTerminated
-                | Self::NydusdFilesRemoved
-                | Self::ReadersSignalled
-                | Self::SnapshotterKilled
-                | Self::ContainerdKilled
-                | Self::CacheFull
-                | Self::CacheCut
-                | Self::CacheHoles
-        )
+        !self.kills_nydusd()
+            && !matches!(
+                self,
+                Self::WrongBytesFromMirror
+                    | Self::TokensRevoked
+                    | Self::TokensShort
+                    | Self::MirrorKilled
+                    | Self::MirrorWedged
+                    | Self::ReadersSignalled
+                    | Self::SnapshotterKilled
+                    | Self::ContainerdKilled
+                    | Self::CacheFull
+                    | Self::CacheCut
+                    | Self::CacheHoles
+            )
     }
 
     /// Whether it kills nydusd while the sources are healthy.

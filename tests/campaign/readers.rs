@@ -18,7 +18,6 @@ use crate::checker::{Checker, LIMIT, Outcome};
 use crate::files::File;
 use crate::rng::Rng;
 
-/// How a file is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReadMode {
     /// `read(2)` on the overlay.

@@ -55,7 +55,7 @@ pub struct ClusterOptions<'k> {
     pub keys: Option<&'k str>,
     /// The link to the registry.
     pub speed: LinkSpeed,
-    /// How nodes discover each other.
+    /// The discovery method.
     pub seeds: Seeds,
     /// The nodes' `log_level`.
     pub log: &'k str,

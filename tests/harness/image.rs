@@ -35,6 +35,11 @@ impl Layer {
         Self::compressed(tar, Compression::fast())
     }
 
+    /// Builds a layer of `entries`.
+    pub fn of(entries: &[rawtar::Entry]) -> Result<Self> {
+        Self::new(&rawtar::tar(entries))
+    }
+
     /// Wraps a tar in gzip without compressing it, for incompressible content.
     pub fn stored(tar: &[u8]) -> Result<Self> {
         Self::compressed(tar, Compression::none())

@@ -105,7 +105,7 @@ impl World<'_> {
         let Some(request) = call.request.take().map(|request| *request) else { return };
         let (from, to) = (call.from, call.to);
         self.streams.insert(id, Box::new(Stream::new(Source::Peer(to), from, call.object, self.scenario.segment)));
-        self.nodes[to].asked += 1;
+        self.nodes[to].requests_received += 1;
         // A request carries the sender's address.
         self.nodes[to].known_peers.insert(from);
         let attack = self.nodes[to].attack;

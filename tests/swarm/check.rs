@@ -36,9 +36,9 @@ impl World<'_> {
         let open = !call.left && !call.closed && call.promised.has(piece) && self.reaches(call.from, call.to);
         // A node may abandon one piece of a request without notifying its peer.
         let open = open && self.nodes[call.from].scheduler.expects(call.outgoing, piece);
-        let asked = &self.nodes[call.to];
-        let has = asked.disk.contains_key(&(object, piece)) || asked.coming.contains_key(&(object, piece));
-        (open && !has && asked.attack.is_none()).then_some(call.to)
+        let server = &self.nodes[call.to];
+        let has = server.disk.contains_key(&(object, piece)) || server.coming.contains_key(&(object, piece));
+        (open && !has && server.attack.is_none()).then_some(call.to)
     }
 
     /// Checks whether a promise put its receiver on a wait cycle. No other promise can have closed one.

@@ -69,13 +69,13 @@ pub struct Node {
     pub attack: Option<Attack>,
     /// Whether its disk is full.
     pub full: bool,
-    /// When its view was created.
+    /// The creation time of its view.
     pub viewed: u64,
     /// Peers known from outside its view.
     pub known_peers: BTreeSet<usize>,
-    /// When its reader started.
+    /// The start time of its reader.
     pub began: Option<u64>,
-    /// When its reader finished.
+    /// The end time of its reader.
     pub done: Option<u64>,
     /// When its reader last made progress.
     pub progress: u64,
@@ -86,8 +86,8 @@ pub struct Node {
     /// The time of its next tick.
     pub tick: u64,
     /// Piece requests received.
-    pub asked: u64,
-    /// When objects were deleted here.
+    pub requests_received: u64,
+    /// The deletion time of each deleted object.
     pub unlinked: BTreeMap<u32, u64>,
     /// Its connections, by peer.
     pub pools: BTreeMap<usize, Pool>,
@@ -117,7 +117,7 @@ impl Node {
             readers: BTreeMap::new(),
             authorized: true,
             tick: u64::MAX,
-            asked: 0,
+            requests_received: 0,
             unlinked: BTreeMap::new(),
             pools: BTreeMap::new(),
         }

@@ -28,26 +28,13 @@ pub struct Registry {
     pub requests: u64,
     /// Requests answered with 429.
     pub refused: u64,
-    /// Requests rejected for arriving before their Retry-After.
-    pub early: u64,
     second: (u64, u64),
-    /// When throttled nodes may retry.
-    pub open_at: u64,
 }
 
 impl Registry {
     /// Returns a healthy registry.
     pub fn new(rate: u64, latency: u64) -> Self {
-        Self {
-            link: Link::new(rate),
-            latency,
-            mode: RegistryMode::Healthy,
-            requests: 0,
-            refused: 0,
-            early: 0,
-            second: (0, 0),
-            open_at: 0,
-        }
+        Self { link: Link::new(rate), latency, mode: RegistryMode::Healthy, requests: 0, refused: 0, second: (0, 0) }
     }
 
     /// Counts a request, and returns whether it exceeds the rate limit.

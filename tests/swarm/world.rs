@@ -422,7 +422,7 @@ impl<'s> World<'s> {
         self.outcome.wanted = u64::from(scenario.pieces) * PIECE * u64::from(scenario.objects);
         self.outcome.requests = self.registry.requests;
         self.outcome.refused = self.registry.refused;
-        self.outcome.busiest = self.nodes.iter().map(|node| node.asked).max().unwrap_or(0);
+        self.outcome.busiest = self.nodes.iter().map(|node| node.requests_received).max().unwrap_or(0);
         self.outcome.max_uploaded = self.up.iter().map(|link| link.carried).max().unwrap_or(0);
         self.outcome
     }

@@ -54,7 +54,7 @@ impl Converted {
         anyhow::bail!("the last layer holds no image/image.boot")
     }
 
-    /// Writes each blob's plain address space to a file of its own, in the order of the bootstrap's devices.
+    /// Writes each blob's plain address space to a separate file, in the order of the bootstrap's devices.
     pub fn devices(&self, dir: &Path) -> Result<Vec<PathBuf>> {
         use std::os::unix::fs::FileExt;
         fs::create_dir_all(dir)?;

@@ -173,7 +173,7 @@ pub fn hardlink(name: impl AsRef<[u8]>, target: impl AsRef<[u8]>) -> Entry {
 }
 
 /// An empty file, for use as a whiteout.
-pub fn whiteout(name: impl AsRef<[u8]>) -> Entry {
+pub fn empty(name: impl AsRef<[u8]>) -> Entry {
     file(name, "")
 }
 

@@ -2,7 +2,7 @@
 
 use axum::http::StatusCode;
 
-/// A deviation of the [`AuthProxy`](crate::registry::auth_proxy::Front) from its default behavior.
+/// A deviation of the [`AuthProxy`](crate::registry::auth_proxy::AuthProxy) from its default behavior.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum AuthQuirk {
     /// A 307 to the store; a challenge with quoted realm, service and scope; tokens with `expires_in`.

@@ -57,11 +57,6 @@ impl ResumableRegistry {
     pub fn received(&self) -> u64 {
         self.inner.received.load(Ordering::Relaxed)
     }
-
-    /// Returns how many uploads were started.
-    pub fn opened(&self) -> u64 {
-        self.inner.opened.load(Ordering::Relaxed)
-    }
 }
 
 async fn serve(State(inner): State<Arc<Inner>>, request: Request) -> Response {

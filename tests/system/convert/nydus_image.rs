@@ -89,7 +89,7 @@ fn blobs_match_upstream_builder() -> Result<()> {
         let golden = fs::read(upstream.path(&format!("out/{variant}/bootstrap")))?;
         ensure!(boot.len() == golden.len(), "{variant}: the bootstrap length differs from upstream");
         // The upstream builder writes the xattrs of an inode in hash map order.
-        let differing = boot.iter().zip(&golden).filter(|(ours, theirs)| ours != theirs).count();
+        let differing = boot.iter().zip(&golden).filter(|(built, expected)| built != expected).count();
         ensure!(differing < 500, "{variant}: {differing} bytes of the bootstrap differ");
         ensure!(differing == 0 || variant != "v6-meta-only", "{variant}: the bootstrap differs without xattrs");
     }

@@ -47,7 +47,7 @@ impl Fixture {
         let noise = |shift: u32| smoke::random().iter().map(|byte| byte.rotate_left(shift)).collect::<Vec<_>>();
         let large: Vec<_> = (0..4).map(|shift| rawtar::file(format!("large/{shift}"), noise(shift))).collect();
         let small = [rawtar::file("small", noise(5)), rawtar::file("text", "some text")];
-        let layers = [Layer::new(&rawtar::tar(&large))?, Layer::new(&rawtar::tar(&small))?];
+        let layers = [Layer::of(&large)?, Layer::of(&small)?];
         image::push(&client, "source", "oci", &layers[..count], json!({})).await?;
         Ok(Self { registry, scratch })
     }

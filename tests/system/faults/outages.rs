@@ -4,10 +4,10 @@ use std::process::Command;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use nix::sys::signal::{Signal, kill};
 use nydus_rafs::Algorithm;
-use nydus_tests::image::{self, smoke};
+use nydus_tests::image::{self, rawtar, smoke};
 use nydus_tests::node::cri::{Container, Cri, Exit};
 use nydus_tests::node::{Node, Private, Setup, cache};
 use nydus_tests::process::run;
@@ -32,21 +32,10 @@ fn cold(number: usize) -> Vec<u8> {
     bytes
 }
 
-fn cold_layer() -> Result<image::Layer> {
-    let mut tar = tar::Builder::new(Vec::new());
-    for number in 0..FILES {
-        let mut header = tar::Header::new_gnu();
-        header.set_mode(0o644);
-        header.set_size(FILE_BYTES as u64);
-        header.set_mtime(1_700_000_000);
-        tar.append_data(&mut header, format!("cold/{number}"), &*cold(number))?;
-    }
-    image::Layer::new(&tar.into_inner()?)
-}
-
 async fn fixture(purpose: &str) -> Result<Fixture> {
     let mut layers = smoke::layers()?;
-    layers.push(cold_layer()?);
+    let files: Vec<_> = (0..FILES).map(|number| rawtar::file(format!("cold/{number}"), cold(number))).collect();
+    layers.push(image::Layer::of(&files)?);
     Fixture::new(purpose, &layers).await
 }
 

@@ -4,7 +4,7 @@
 
 use anyhow::{Context, Result, ensure};
 use nydus_backend::registry::Client;
-use nydus_tests::image::{self, Layer, smoke};
+use nydus_tests::image::{self, Layer, rawtar, smoke};
 use nydus_tests::needs::{CONTAINERD, met};
 use nydus_tests::node::stack::Stack;
 use nydus_tests::process::{nydusify, run};
@@ -17,14 +17,7 @@ const MAX_LAYERS: usize = 127;
 
 /// A layer with one file, `/many/NUMBER`.
 fn small_layer(number: usize) -> Result<Layer> {
-    let mut tar = tar::Builder::new(Vec::new());
-    let text = format!("{number}\n");
-    let mut header = tar::Header::new_gnu();
-    header.set_mode(0o644);
-    header.set_size(text.len() as u64);
-    header.set_mtime(1_700_000_000);
-    tar.append_data(&mut header, format!("many/{number}"), text.as_bytes())?;
-    Layer::new(&tar.into_inner()?)
+    Layer::of(&[rawtar::file(format!("many/{number}"), format!("{number}\n"))])
 }
 
 /// Appends ordinary layers to an image, like a build that uses it as its base.

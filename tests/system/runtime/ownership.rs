@@ -1,7 +1,7 @@
 //! File ownership, permissions and POSIX ACLs, also in a user namespace. containerd's overlayfs is the reference.
 
 use anyhow::{Context, Result, bail, ensure};
-use nydus_tests::image::rawtar::{dir, file, symlink, tar};
+use nydus_tests::image::rawtar::{dir, file, symlink};
 use nydus_tests::image::{self, Layer};
 use nydus_tests::needs::{CONTAINERD, met, program};
 use nydus_tests::node::containerd::custom_binaries;
@@ -37,7 +37,7 @@ fn layers() -> Result<Vec<Layer>> {
         file("app/key", "secret\n").owner(0, 50).mode(0o640).pax("SCHILY.xattr.system.posix_acl_access", acl()),
         dir("app/home").owner(1000, 1000),
     ];
-    Ok(vec![Layer::new(&tar(&system))?, Layer::new(&tar(&files))?])
+    Ok(vec![Layer::of(&system)?, Layer::of(&files)?])
 }
 
 /// Prints the owners, and what each user can read and write.
@@ -85,8 +85,8 @@ async fn owners_and_acls_match_overlayfs() -> Result<()> {
     let mapped = ["--remap-labels", "--uidmap", "0:100000:65536", "--gidmap", "0:200000:65536"];
     for flags in [&[][..], &mapped] {
         for tag in ["oci", "nydus"] {
-            let shown = output("nydus", tag, flags)?;
-            ensure!(shown == expected, "{tag}, {flags:?}:\n{shown}\nand on overlayfs:\n{expected}");
+            let found = output("nydus", tag, flags)?;
+            ensure!(found == expected, "{tag}, {flags:?}:\n{found}\nand on overlayfs:\n{expected}");
         }
     }
     Ok(())

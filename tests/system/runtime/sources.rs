@@ -10,7 +10,7 @@ use nix::sys::signal::{Signal, kill};
 use nydus_backend::registry::Client;
 use nydus_rafs::Algorithm;
 use nydus_tests::image::converted::Converted;
-use nydus_tests::image::{self, Layer, estargz, smoke};
+use nydus_tests::image::{self, Layer, estargz, rawtar, smoke};
 use nydus_tests::needs::{CONTAINERD, met};
 use nydus_tests::node::containerd::custom_binaries;
 use nydus_tests::node::cri::Cri;
@@ -32,16 +32,7 @@ fn file(number: usize) -> Vec<u8> {
 /// The tars of a shell and of the files.
 fn tars() -> Result<Vec<Vec<u8>>> {
     let mut tars = vec![smoke::tars()?.swap_remove(0)];
-    for number in 0..FILES {
-        let (mut tar, mut header) = (tar::Builder::new(Vec::new()), tar::Header::new_gnu());
-        header.set_size(FILE_BYTES as u64);
-        header.set_mode(0o644);
-        header.set_uid(0);
-        header.set_gid(0);
-        header.set_mtime(0);
-        tar.append_data(&mut header, format!("file-{number}"), &file(number)[..])?;
-        tars.push(tar.into_inner()?);
-    }
+    tars.extend((0..FILES).map(|number| rawtar::tar(&[rawtar::file(format!("file-{number}"), file(number))])));
     Ok(tars)
 }
 

@@ -10,7 +10,7 @@ use nydus_rafs::Digest;
 use nydus_tests::image;
 use nydus_tests::image::converted::Converted;
 use nydus_tests::image::oracle::Erofs;
-use nydus_tests::image::rawtar::{Entry, dir, file, hardlink, symlink, unterminated, whiteout};
+use nydus_tests::image::rawtar::{Entry, dir, empty, file, hardlink, symlink, unterminated};
 use nydus_tests::needs::{Need, met, skip_optional};
 use nydus_tests::node::fuse::Mounted;
 use nydus_tests::process::bin;
@@ -47,8 +47,8 @@ fn many(entries: usize) -> Image {
             }
         }));
     }
-    let mut upper: Vec<Entry> = (0..entries / 2).step_by(7).map(|i| whiteout(format!("flat/.wh.{i:07}"))).collect();
-    upper.extend([dir("deep/0"), whiteout("deep/0/.wh..wh..opq"), whiteout("deep/.wh.1")]);
+    let mut upper: Vec<Entry> = (0..entries / 2).step_by(7).map(|i| empty(format!("flat/.wh.{i:07}"))).collect();
+    upper.extend([dir("deep/0"), empty("deep/0/.wh..wh..opq"), empty("deep/.wh.1")]);
     upper.extend((0..entries / 20).map(|i| file(format!("deep/0/{i}"), i.to_string())));
     Image::new(vec![Layer::of(&lower), Layer::of(&upper)])
 }

@@ -4,6 +4,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use nydus_tests::image::rawtar::file;
 use nydus_tests::image::{self, smoke};
 use nydus_tests::needs::met;
 use nydus_tests::process::{Process, READY_TIMEOUT, bin};
@@ -47,11 +48,7 @@ async fn check_detects_mismatches() -> Result<()> {
 
     // An extra file, another command, a layer without its annotation, and a missing blob.
     let mut layers = smoke::layers()?;
-    let mut tar = tar::Builder::new(Vec::new());
-    let mut header = tar::Header::new_gnu();
-    header.set_size(4);
-    tar.append_data(&mut header, "etc/more", &b"more"[..])?;
-    let more = image::Layer::new(&tar.into_inner()?)?;
+    let more = image::Layer::of(&[file("etc/more", "more")])?;
     let error_of = |result: Result<String>| result.err().map(|error| format!("{error:#}")).unwrap_or_default();
     image::push(&fixture.client, "app", "other", &[&layers[..], &[more]].concat(), json!({"Cmd": ["/bin/sh"]})).await?;
     let text = error_of(fixture.check("six", Some("app:other")));

@@ -4,6 +4,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use nydus_tests::image::converted::Converted;
+use nydus_tests::image::rawtar::file;
 use nydus_tests::image::{self, smoke, tree};
 use nydus_tests::needs::met;
 use nydus_tests::process::{bin, run};
@@ -51,13 +52,7 @@ async fn generated_dictionary_holds_shared_chunks() -> Result<()> {
         return Ok(());
     }
     let fixture = Fixture::new("common").await?;
-    let own = |name: &str| -> Result<image::Layer> {
-        let mut tar = tar::Builder::new(Vec::new());
-        let mut header = tar::Header::new_gnu();
-        header.set_size(9000);
-        tar.append_data(&mut header, name, &*name.repeat(9000).as_bytes()[..9000].to_vec())?;
-        image::Layer::new(&tar.into_inner()?)
-    };
+    let own = |name: &str| image::Layer::of(&[file(name, &name.repeat(9000)[..9000])]);
     for version in ["5", "6"] {
         let mut names = Vec::new();
         for number in 1..=3 {

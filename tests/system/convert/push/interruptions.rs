@@ -16,9 +16,9 @@ use nydus_tests::registry::throttling_proxy::{Disconnect, LinkSpeed, ThrottlingP
 use super::{Counter, Fixture, NEEDS, run_to_end, stderr, step};
 
 async fn until(what: &str, done: impl Fn() -> bool) -> Result<()> {
-    let begun = Instant::now();
+    let started = Instant::now();
     while !done() {
-        ensure!(begun.elapsed() < READY_TIMEOUT, "timed out waiting for {what}");
+        ensure!(started.elapsed() < READY_TIMEOUT, "timed out waiting for {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     Ok(())

@@ -161,8 +161,8 @@ impl Fixture {
 /// Runs a command and kills it after `moment`, unless it has exited.
 async fn killed_after(moment: Duration, mut command: Command) -> Result<ExitStatus> {
     let mut child = command.stderr(Stdio::null()).spawn()?;
-    let begun = Instant::now();
-    while begun.elapsed() < moment && child.try_wait()?.is_none() {
+    let started = Instant::now();
+    while started.elapsed() < moment && child.try_wait()?.is_none() {
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
     child.kill().context("killing nydusify")?;
@@ -189,10 +189,10 @@ async fn random_kill_leaves_no_partial_image() -> Result<()> {
     let mut whole = [Duration::ZERO; 3];
     for kind in [1, 2] {
         let quiet = target(kind);
-        let begun = Instant::now();
+        let started = Instant::now();
         let output = run_to_end(&mut fixture.convert_into(&from.host, &quiet)?).await?;
         ensure!(output.status.success(), "without a kill it failed:\n{}", stderr(&output));
-        whole[kind] = begun.elapsed();
+        whole[kind] = started.elapsed();
         let layers = quiet.layers(fixture.scratch.path()).await?.context("without a kill the image is missing")?;
         ensure!(*wanted.get_or_insert_with(|| layers.clone()) == layers, "an archive holds another image");
     }

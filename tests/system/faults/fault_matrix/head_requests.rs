@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use nydus_tests::process::run;
-use nydus_tests::registry::fault_injector::{FaultInjector, ResponseFault};
+use nydus_tests::registry::fault_injector::ResponseFault;
 use nydus_tests::registry::fixture::Fixture;
 use nydus_tests::registry::response_quirk::ResponseQuirk;
 
@@ -41,7 +41,6 @@ pub(crate) fn converter(fixture: &Fixture) -> Result<()> {
     let work = fixture.scratch.path().join("work");
     for (host, injector) in [("registry", fixture.proxy.registry_faults()), ("store", fixture.proxy.store_faults())] {
         for (quirk, chunk) in QUIRKS.into_iter().zip(["0x20000", "0x40000"]) {
-            let injector: &FaultInjector = injector;
             let before = injector.hits();
             injector.set(ResponseFault::Quirk(quirk));
             // Another chunk size gives new blobs.

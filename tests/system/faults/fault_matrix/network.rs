@@ -203,9 +203,9 @@ impl NamedRegistry<'_> {
     pub(crate) async fn proxy_faults(&self, http_proxy: &ConnectProxy, probes: &mut [Probe]) -> Result<()> {
         let before = http_proxy.requested_hosts().len();
         self.expect_success("proxy", probes).await?;
-        let asked = http_proxy.requested_hosts();
-        ensure!(asked.len() > before, "the proxy was not asked");
-        ensure!(asked.iter().all(|asked| *asked == self.fixture.proxy.host), "the proxy was asked for {asked:?}");
+        let hosts = http_proxy.requested_hosts();
+        ensure!(hosts.len() > before, "the proxy was not asked");
+        ensure!(hosts.iter().all(|hosts| *hosts == self.fixture.proxy.host), "the proxy was asked for {hosts:?}");
         let works = || {
             http_proxy.set(State::Up);
             Ok(())

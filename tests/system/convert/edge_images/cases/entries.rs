@@ -48,7 +48,7 @@ pub(super) fn attributes() -> Vec<Case> {
             file("sgid/f", "1"), dir("sgid/d"), file("none", "1").mode(0), dir("closed").mode(0), file("closed/f", "1"), symlink("l", "u").mode(0), file("type", "1").mode(0o100_644),
         ]]),
         case("modes with more bits", Same, &[&[file("a", "1").mode(0o777_777), dir("d").mode(0o40755), file("dirbit", "1").mode(0o40755)]]),
-        case("pax records that lie", Refused("pax record"), &[&[Entry::new(b'x', "x").body("99 path=a\n"), file("f", "1")]]),
+        case("pax record of a wrong length", Refused("pax record"), &[&[Entry::new(b'x', "x").body("99 path=a\n"), file("f", "1")]]),
         case("pax size", Same, &[&[file("f", "12345").size(0).pax("size", "5"), file("g", "1")]]),
         case("pax twice", Same, &[&[Entry::new(b'x', "x").body(record("path", b"aa")), Entry::new(b'x', "x").body(record("uid", b"77")), file("f", "1")]]),
         case("pax empty values", Same, &[&[file("f", "1").owner(3, 4).pax("path", "").pax("uid", "").pax("mtime", "")]]),

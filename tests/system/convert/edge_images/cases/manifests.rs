@@ -77,7 +77,7 @@ fn indexes() -> Vec<Case> {
             let entries = [OTHER, HOST].map(|architecture| repo.document(MANIFEST, &manifest(repo, architecture)));
             repo.document_as("oci", INDEX, &index(&entries));
         }),
-        static_case("index whose platform lies", Same, |repo| {
+        static_case("index with a wrong platform", Same, |repo| {
             repo.document_as("oci", INDEX, &index(&[entry(repo, OTHER, HOST)]));
         }),
         static_case("index of other platforms", Refused("it has linux/s390x"), |repo| {
@@ -114,7 +114,7 @@ fn indexes() -> Vec<Case> {
             repo.document_as(&digest, INDEX, &index(std::slice::from_ref(&own)));
             repo.document_as("oci", INDEX, &index(&[own]));
         }),
-        static_case("index said to be a manifest", Refused("index"), |repo| {
+        static_case("index declared as a manifest", Refused("index"), |repo| {
             let mut inner = repo.document(INDEX, &index(&[entry(repo, HOST, HOST)]));
             inner["mediaType"] = MANIFEST.into();
             inner["platform"] = json!({"architecture": HOST, "os": "linux"});
@@ -131,7 +131,7 @@ fn indexes() -> Vec<Case> {
 
 fn manifests() -> Vec<Case> {
     vec![
-        static_case("manifest told the truth", Same, |repo| changed(repo, |_| ())),
+        static_case("manifest that is valid", Same, |repo| changed(repo, |_| ())),
         static_case("manifest that is an index too", Refused("both"), |repo| {
             let entry = entry(repo, HOST, HOST);
             changed(repo, |manifest| manifest["manifests"] = json!([entry]));

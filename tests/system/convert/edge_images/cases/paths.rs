@@ -1,7 +1,7 @@
 //! Paths, symbolic links and hard links.
 
 use super::Verdict::{Refused, Same};
-use nydus_tests::image::rawtar::{Entry, dir, file, hardlink, symlink, whiteout};
+use nydus_tests::image::rawtar::{Entry, dir, empty, file, hardlink, symlink};
 
 use super::{Case, case};
 
@@ -47,7 +47,7 @@ pub(super) fn paths() -> Vec<Case> {
             Same,
             &[
                 &[file(b"\xff\xfe", "1"), dir(b"d\x80"), file(b"d\x80/\xc3\x28", "2"), symlink(b"l\xf0", b"\xff\n")],
-                &[whiteout(b".wh.\xff\xfe"), file(b"d\x80/tab\tnewline\nbackslash\\", "3")],
+                &[empty(b".wh.\xff\xfe"), file(b"d\x80/tab\tnewline\nbackslash\\", "3")],
             ],
         ),
         case("name with nul in pax", Refused("pax record `path`"), &[&[file("f", "1").pax("path", b"a\0b")]]),
@@ -200,32 +200,32 @@ pub(super) fn hard_links() -> Vec<Case> {
         case(
             "hard link to a whiteout",
             Refused("which this layer does not hold"),
-            &[&[file("a", "1")], &[whiteout(".wh.a"), hardlink("h", ".wh.a")]],
+            &[&[file("a", "1")], &[empty(".wh.a"), hardlink("h", ".wh.a")]],
         ),
         case(
             "hard link to what is whited out",
             Same,
-            &[&[file("a", "1"), file("h", "2")], &[whiteout(".wh.a"), hardlink("h", "a")]],
+            &[&[file("a", "1"), file("h", "2")], &[empty(".wh.a"), hardlink("h", "a")]],
         ),
         case(
             "hard link to nothing named",
             Refused("hard link to a directory"),
             &[&[file("a", "1"), hardlink("h", "")]],
         ),
-        case("one name whited out", Same, &[base, &[whiteout(".wh.b")]]),
-        case("two names whited out", Same, &[base, &[whiteout(".wh.b")], &[whiteout(".wh.a")]]),
+        case("one name whited out", Same, &[base, &[empty(".wh.b")]]),
+        case("two names whited out", Same, &[base, &[empty(".wh.b")], &[empty(".wh.a")]]),
         case("one name replaced above", Same, &[base, &[file("b", "two")]]),
         case(
             "all names replaced above",
             Same,
-            &[base, &[file("b", "two"), hardlink("a", "b"), hardlink("c", "b")], &[whiteout(".wh.c")]],
+            &[base, &[file("b", "two"), hardlink("a", "b"), hardlink("c", "b")], &[empty(".wh.c")]],
         ),
         case(
             "names below an opaque directory",
             Same,
             &[
                 &[dir("d"), file("d/a", "1"), hardlink("b", "d/a"), hardlink("d/c", "b")],
-                &[dir("d"), whiteout("d/.wh..wh..opq")],
+                &[dir("d"), empty("d/.wh..wh..opq")],
             ],
         ),
         case(
@@ -236,7 +236,7 @@ pub(super) fn hard_links() -> Vec<Case> {
         case(
             "links to link whited out",
             Same,
-            &[&[symlink("l", "t"), hardlink("m", "l"), hardlink("n", "l")], &[whiteout(".wh.m")]],
+            &[&[symlink("l", "t"), hardlink("m", "l"), hardlink("n", "l")], &[empty(".wh.m")]],
         ),
         case(
             "capability on a hard link",

@@ -2,7 +2,7 @@
 
 use super::Verdict::{Refused, Same};
 use crate::convert::edge_images::builder::{Image, Layer};
-use nydus_tests::image::rawtar::{dir, file, tar, unterminated, whiteout};
+use nydus_tests::image::rawtar::{dir, empty, file, tar, unterminated};
 
 use super::{Case, of};
 
@@ -60,7 +60,7 @@ pub(super) fn streams() -> Vec<Case> {
         ),
         of("uncompressed", Same, one(Layer::plain(&plain("uncompressed")))),
         of(
-            "gzip said to be uncompressed",
+            "gzip declared as uncompressed",
             Refused("is not a tar header"),
             one({
                 let tar = plain("said plain");
@@ -68,7 +68,7 @@ pub(super) fn streams() -> Vec<Case> {
             }),
         ),
         of(
-            "uncompressed said to be gzip",
+            "uncompressed declared as gzip",
             Same,
             one({
                 let tar = plain("said gzip");
@@ -94,7 +94,7 @@ pub(super) fn streams() -> Vec<Case> {
         of(
             "docker types",
             Same,
-            Image::new(vec![Layer::of(&entries("docker")), Layer::of(&[whiteout(".wh.big")])]).docker(),
+            Image::new(vec![Layer::of(&entries("docker")), Layer::of(&[empty(".wh.big")])]).docker(),
         ),
         of("no end", Same, one(Layer::tar(&unterminated(&entries("no end"))))),
         of("one block at the end", Same, one(Layer::tar(&odd))),
@@ -174,7 +174,7 @@ pub(super) fn manifests() -> Vec<Case> {
             one(layer("rootfs type")).config(|config| config["rootfs"]["type"] = "something".into()),
         ),
         of(
-            "history that lies",
+            "history that is wrong",
             Same,
             one(layer("history"))
                 .config(|config| config["history"] = serde_json::json!([{"empty_layer": true}, {"created_by": "x"}])),

@@ -2,7 +2,7 @@
 
 use super::Verdict::{Refused, Same};
 use crate::convert::edge_images::builder::{Image, Layer};
-use nydus_tests::image::rawtar::{Entry, dir, file, hardlink, symlink, tar, whiteout};
+use nydus_tests::image::rawtar::{Entry, dir, empty, file, hardlink, symlink, tar};
 
 use super::{Case, case, of};
 
@@ -14,147 +14,132 @@ pub(super) fn whiteouts() -> Vec<Case> {
     // containerd removes the unpacked layers of a rejected image, so these cases need a separate base.
     let rejected_base: &[Entry] = &layer("not for long");
     vec![
-        case("whiteout", Same, &[base, &[whiteout("d/.wh.a"), whiteout(".wh.top")]]),
-        case("whiteout of a directory", Same, &[base, &[whiteout(".wh.d")]]),
+        case("whiteout", Same, &[base, &[empty("d/.wh.a"), empty(".wh.top")]]),
+        case("whiteout of a directory", Same, &[base, &[empty(".wh.d")]]),
         case(
             "whiteout of what is not there",
             Same,
-            &[base, &[whiteout(".wh.none"), whiteout("d/.wh.none"), whiteout("new/.wh.none")]],
+            &[base, &[empty(".wh.none"), empty("d/.wh.none"), empty("new/.wh.none")]],
         ),
         case(
             "whiteouts alone in a layer of their own",
             Same,
-            &[base, &[whiteout(".wh.top")], &[whiteout("d/.wh.a")], &[whiteout("d/e/.wh.f")]],
+            &[base, &[empty(".wh.top")], &[empty("d/.wh.a")], &[empty("d/e/.wh.f")]],
         ),
         case(
             "whiteout in the lowest layer",
             Same,
-            &[&[file("a", "1"), file("b", "2"), whiteout(".wh.a"), whiteout(".wh.none"), whiteout("d/.wh.x")]],
+            &[&[file("a", "1"), file("b", "2"), empty(".wh.a"), empty(".wh.none"), empty("d/.wh.x")]],
         ),
         case(
             "whiteout in the lowest of two",
             Same,
-            &[&[file("a", "1"), file("b", "2"), whiteout(".wh.a")], &[file("c", "3")]],
+            &[&[file("a", "1"), file("b", "2"), empty(".wh.a")], &[file("c", "3")]],
         ),
-        case("whiteout before what it hides", Same, &[base, &[whiteout(".wh.top"), file("top", "5")]]),
+        case("whiteout before what it hides", Same, &[base, &[empty(".wh.top"), file("top", "5")]]),
         case(
             "whiteout after what it hides",
             Refused("whiteout of an entry in the same layer"),
-            &[rejected_base, &[file("top", "5"), whiteout(".wh.top")]],
+            &[rejected_base, &[file("top", "5"), empty(".wh.top")]],
         ),
         case(
             "whiteout after what it hides in the lowest layer",
             Same,
-            &[&[file("x", "5"), whiteout(".wh.x"), file("y", "6")]],
+            &[&[file("x", "5"), empty(".wh.x"), file("y", "6")]],
         ),
-        case("whiteout before what it hides in the lowest layer", Same, &[&[whiteout(".wh.x"), file("x", "5")]]),
+        case("whiteout before what it hides in the lowest layer", Same, &[&[empty(".wh.x"), file("x", "5")]]),
         case(
             "whiteout and directory again",
             Same,
-            &[base, &[whiteout(".wh.d"), dir("d").mode(0o700), file("d/new", "5")]],
+            &[base, &[empty(".wh.d"), dir("d").mode(0o700), file("d/new", "5")]],
         ),
         case(
             "directory and whiteout of it",
             Refused("whiteout of an entry in the same layer"),
-            &[rejected_base, &[dir("d"), file("d/new", "5"), whiteout(".wh.d")]],
+            &[rejected_base, &[dir("d"), file("d/new", "5"), empty(".wh.d")]],
         ),
-        case(
-            "whiteout twice",
-            Refused("duplicate whiteout"),
-            &[rejected_base, &[whiteout(".wh.top"), whiteout(".wh.top")]],
-        ),
+        case("whiteout twice", Refused("duplicate whiteout"), &[rejected_base, &[empty(".wh.top"), empty(".wh.top")]]),
         case(
             "whiteout then something below it",
             Refused("not a directory"),
-            &[rejected_base, &[whiteout(".wh.d"), file("d/x", "5")]],
+            &[rejected_base, &[empty(".wh.d"), file("d/x", "5")]],
         ),
         case("whiteout with a body", Same, &[base, &[file(".wh.top", "not empty")]]),
         case("whiteout that is a link", Same, &[base, &[symlink(".wh.top", "x"), hardlink("d/.wh.a", "nothing")]]),
         case("whiteout that is a directory", Same, &[base, &[dir(".wh.top"), file("d/.wh.a/x", "5")]]),
-        case("opaque", Same, &[base, &[dir("d").mode(0o700), whiteout("d/.wh..wh..opq"), file("d/new", "5")]]),
+        case("opaque", Same, &[base, &[dir("d").mode(0o700), empty("d/.wh..wh..opq"), file("d/new", "5")]]),
         case(
             "opaque after entries",
             Same,
-            &[base, &[dir("d"), file("d/new", "5"), dir("d/e"), whiteout("d/.wh..wh..opq")]],
+            &[base, &[dir("d"), file("d/new", "5"), dir("d/e"), empty("d/.wh..wh..opq")]],
         ),
-        case("opaque and nothing listed", Same, &[base, &[whiteout("d/.wh..wh..opq")]]),
+        case("opaque and nothing listed", Same, &[base, &[empty("d/.wh..wh..opq")]]),
         case(
             "opaque below opaque",
             Same,
             &[
                 base,
-                &[dir("d"), whiteout("d/.wh..wh..opq"), dir("d/e"), whiteout("d/e/.wh..wh..opq"), file("d/e/n", "5")],
-                &[whiteout("d/.wh..wh..opq"), file("d/last", "6")],
+                &[dir("d"), empty("d/.wh..wh..opq"), dir("d/e"), empty("d/e/.wh..wh..opq"), file("d/e/n", "5")],
+                &[empty("d/.wh..wh..opq"), file("d/last", "6")],
             ],
         ),
         case(
             "opaque of a missing directory",
             Same,
-            &[base, &[whiteout("none/.wh..wh..opq"), whiteout("d/none/.wh..wh..opq")]],
+            &[base, &[empty("none/.wh..wh..opq"), empty("d/none/.wh..wh..opq")]],
         ),
-        case("opaque root", Same, &[base, &[whiteout(".wh..wh..opq"), file("new", "5")]]),
+        case("opaque root", Same, &[base, &[empty(".wh..wh..opq"), file("new", "5")]]),
         case(
             "opaque in the lowest layer",
             Same,
-            &[&[dir("d"), file("d/a", "1"), whiteout("d/.wh..wh..opq"), file("d/b", "2")]],
+            &[&[dir("d"), file("d/a", "1"), empty("d/.wh..wh..opq"), file("d/b", "2")]],
         ),
         case(
             "opaque in the lowest layer with implied",
             Same,
-            &[&[file("d/i/j/a", "1"), dir("d/k"), whiteout("d/.wh..wh..opq"), file("d/b", "2")]],
+            &[&[file("d/i/j/a", "1"), dir("d/k"), empty("d/.wh..wh..opq"), file("d/b", "2")]],
         ),
         case(
             "opaque and whiteout together",
             Same,
-            &[base, &[dir("d"), whiteout("d/.wh..wh..opq"), whiteout("d/.wh.a"), file("d/b", "5")]],
+            &[base, &[dir("d"), empty("d/.wh..wh..opq"), empty("d/.wh.a"), file("d/b", "5")]],
         ),
-        case("opaque over a lower file", Same, &[base, &[whiteout("top/.wh..wh..opq")]]),
+        case("opaque over a lower file", Same, &[base, &[empty("top/.wh..wh..opq")]]),
         case(
             "opaque through a link",
             Same,
-            &[
-                &[dir("real"), file("real/f", "1"), symlink("l", "real")],
-                &[whiteout("l/.wh..wh..opq"), file("l/g", "2")],
-            ],
+            &[&[dir("real"), file("real/f", "1"), symlink("l", "real")], &[empty("l/.wh..wh..opq"), file("l/g", "2")]],
         ),
         case(
             "whiteout odd names",
             Same,
-            &[
-                base,
-                &[
-                    whiteout(".wh..wh.plnk"),
-                    whiteout(".wh..wh..opqx"),
-                    whiteout(".wh..hidden"),
-                    whiteout("d/.wh..wh.aufs"),
-                ],
-            ],
+            &[base, &[empty(".wh..wh.plnk"), empty(".wh..wh..opqx"), empty(".wh..hidden"), empty("d/.wh..wh.aufs")]],
         ),
         case(
             "whiteout that is a directory with entries",
             Same,
-            &[base, &[dir("d/.wh.a"), file("d/.wh.a/x", "5")], &[file("e/.wh.b/x", "6"), whiteout("e/.wh.b")]],
+            &[base, &[dir("d/.wh.a"), file("d/.wh.a/x", "5")], &[file("e/.wh.b/x", "6"), empty("e/.wh.b")]],
         ),
         case(
             "whiteout aufs directory",
             Same,
             &[base, &[dir(".wh..wh.plnk"), file(".wh..wh.plnk/1.2", "x"), file("n", "5")]],
         ),
-        case("whiteout without name", Refused("without a usable name"), &[rejected_base, &[whiteout(".wh.")]]),
-        case("whiteout of dot", Refused("without a usable name"), &[rejected_base, &[whiteout(".wh..")]]),
-        case("whiteout of dot dot", Refused("without a usable name"), &[rejected_base, &[whiteout("d/.wh...")]]),
-        case("whiteout without name in the lowest layer", Same, &[&[file("a", "1"), whiteout("d/.wh.x")]]),
-        case("whiteout of a whiteout", Same, &[base, &[whiteout(".wh..wh.top")], &[file("z", "5")]]),
-        case("whiteout then file two layers up", Same, &[base, &[whiteout(".wh.d")], &[file("d/a", "5")]]),
+        case("whiteout without name", Refused("without a usable name"), &[rejected_base, &[empty(".wh.")]]),
+        case("whiteout of dot", Refused("without a usable name"), &[rejected_base, &[empty(".wh..")]]),
+        case("whiteout of dot dot", Refused("without a usable name"), &[rejected_base, &[empty("d/.wh...")]]),
+        case("whiteout without name in the lowest layer", Same, &[&[file("a", "1"), empty("d/.wh.x")]]),
+        case("whiteout of a whiteout", Same, &[base, &[empty(".wh..wh.top")], &[file("z", "5")]]),
+        case("whiteout then file two layers up", Same, &[base, &[empty(".wh.d")], &[file("d/a", "5")]]),
         case(
             "opaque then file two layers up",
             Same,
-            &[base, &[dir("d"), whiteout("d/.wh..wh..opq")], &[file("d/a", "5")]],
+            &[base, &[dir("d"), empty("d/.wh..wh..opq")], &[file("d/a", "5")]],
         ),
         case(
             "whiteout of an implied directory",
             Same,
-            &[base, &[file("n/m/x", "5")], &[whiteout("n/.wh.m")], &[file("n/m/y", "6")]],
+            &[base, &[file("n/m/x", "5")], &[empty("n/.wh.m")], &[file("n/m/y", "6")]],
         ),
         case("zero device as whiteout", Same, &[base, &[Entry::new(b'3', "top"), Entry::new(b'3', "d/none")]]),
         case("zero device in the lowest layer", Same, &[&[Entry::new(b'3', "z"), file("a", "1")]]),
@@ -180,7 +165,7 @@ pub(super) fn replacements() -> Vec<Case> {
     let special = dir("s").mode(0o1777).owner(5, 6).time(1_234_567_890).pax("SCHILY.xattr.user.k", "v");
     let mut many: Vec<Layer> =
         (0..126).map(|i| Layer::of(&[file(format!("f{i}"), i.to_string()), file("each", i.to_string())])).collect();
-    many.push(Layer::of(&[whiteout(".wh.f3"), file("last", "x")]));
+    many.push(Layer::of(&[empty(".wh.f3"), file("last", "x")]));
     vec![
         case("directory by file", Same, &[base, &[file("x", "3")], &[dir("x"), file("x/new", "4")]]),
         case(
@@ -256,7 +241,7 @@ pub(super) fn replacements() -> Vec<Case> {
         case(
             "implied over a whiteout",
             Same,
-            &[std::slice::from_ref(&special), &[whiteout(".wh.s")], &[file("s/f", "1")]],
+            &[std::slice::from_ref(&special), &[empty(".wh.s")], &[file("s/f", "1")]],
         ),
         case(
             "implied then listed",
@@ -266,7 +251,7 @@ pub(super) fn replacements() -> Vec<Case> {
         case("implied root", Same, &[&[file("f", "1")], &[file("g", "2")]]),
         of("127 layers", Same, Image::new(many)),
         of("a layer twice", Same, {
-            let layer = Layer::of(&[file("f", "1"), dir("d"), whiteout("d/.wh.x")]);
+            let layer = Layer::of(&[file("f", "1"), dir("d"), empty("d/.wh.x")]);
             Image::new(vec![layer.clone(), Layer::of(&[file("f", "2"), file("d/x", "3")]), layer])
         }),
         of(
@@ -282,6 +267,6 @@ pub(super) fn replacements() -> Vec<Case> {
         ),
         of("nothing but empty layers", Same, Image::new(vec![Layer::tar(&tar(&[])), Layer::tar(&[0; 512])])),
         case("a layer of nothing", Same, &[&[]]),
-        case("nothing left", Same, &[&[file("f", "1"), dir("d")], &[whiteout(".wh.f"), whiteout(".wh.d")]]),
+        case("nothing left", Same, &[&[file("f", "1"), dir("d")], &[empty(".wh.f"), empty(".wh.d")]]),
     ]
 }
