@@ -1,7 +1,7 @@
-//! Converting an image, and making one of a directory and of a tar: seconds, CPU seconds and peak memory, in turn with
-//! another `nydusify` and another `nydus-image` where they are named.
+//! Wall time, CPU time and peak memory of converting an image, a directory and a tar, optionally in alternation with another `nydusify` and
+//! `nydus-image`.
 //!
-//! Other programs compare nothing with the source, so ours is measured without its verification as well.
+//! Other converters do not verify their output, so `--no-verify` is measured too.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike;
-use nydus_tests::memory::{Memory, held};
-use nydus_tests::process::{run as run_quietly, shoal};
+use nydus_tests::process::memory::{Memory, memory_usage};
+use nydus_tests::process::{bin, run as run_quietly};
 
-use crate::bed::Bed;
+use crate::fixture::Fixture;
 use crate::series::Series;
 
 #[derive(Default)]
@@ -25,36 +25,38 @@ struct Row {
     peak: Series,
 }
 
-/// Programs that do the same, measured in turn.
+/// The results of several programs for one task.
 struct Table {
     rows: Vec<Row>,
-    /// The row that is compared with all others.
+    /// The baseline row of the ratios.
     against: Option<usize>,
 }
 
-pub(crate) fn run(bed: &Bed) -> Result<()> {
+pub(crate) fn run(fixture: &Fixture) -> Result<()> {
     let other = |variable: &str| std::env::var_os(variable).map(PathBuf::from);
     let (nydusify, nydus_image) = (other("OTHER_NYDUSIFY"), other("OTHER_NYDUS_IMAGE"));
-    whole(bed, nydusify.as_deref(), nydus_image.as_deref())?;
-    create(bed, nydus_image.as_deref())
+    whole(fixture, nydusify.as_deref(), nydus_image.as_deref())?;
+    create(fixture, nydus_image.as_deref())
 }
 
 /// `nydusify convert` from and to the registry.
-fn whole(bed: &Bed, other: Option<&Path>, builder: Option<&Path>) -> Result<()> {
-    let own = shoal("nydusify")?;
-    let mut programs = vec![("ours", own.as_path(), vec![]), ("ours, --no-verify", &own, vec!["--no-verify".into()])];
+fn whole(fixture: &Fixture, other: Option<&Path>, builder: Option<&Path>) -> Result<()> {
+    let own = bin("nydusify")?;
+    let mut programs = vec![("Shoal", own.as_path(), vec![]), ("Shoal, --no-verify", &own, vec!["--no-verify".into()])];
     if let Some(other) = other {
         let builder: Option<Vec<OsString>> = builder.map(|path| vec!["--nydus-image".into(), path.into()]);
         programs.push(("OTHER_NYDUSIFY", other, builder.unwrap_or_default()));
     }
     let mut table = Table::of(programs.iter().map(|(name, ..)| *name), other.map(|_| 2));
-    for round in 0..bed.rounds {
+    for round in 0..fixture.rounds {
         for (number, (_, program, more)) in programs.iter().enumerate() {
-            // A repository of its own, so that nothing is found there.
-            let target = format!("{}/converted/{number}-{round}:1", bed.registry.host);
+            // A new repository, so that no blob exists yet.
+            let target = format!("{}/converted/{number}-{round}:1", fixture.registry.host);
             let mut command = Command::new(program);
-            command.args(["convert", "--source", bed.source(), "--target", &target, "--work-dir"]);
-            command.arg(bed.dir(&format!("work-{number}-{round}"))?).args(["--source-insecure", "--target-insecure"]);
+            command.args(["convert", "--source", fixture.source(), "--target", &target, "--work-dir"]);
+            command
+                .arg(fixture.dir(&format!("work-{number}-{round}"))?)
+                .args(["--source-insecure", "--target-insecure"]);
             table.rows[number].add(command.args(more))?;
         }
     }
@@ -63,18 +65,18 @@ fn whole(bed: &Bed, other: Option<&Path>, builder: Option<&Path>) -> Result<()> 
 }
 
 /// `nydus-image create` of the image's largest layer.
-fn create(bed: &Bed, other: Option<&Path>) -> Result<()> {
-    let own = shoal("nydus-image")?;
-    let (directory, tar) = largest_layer(bed)?;
+fn create(fixture: &Fixture, other: Option<&Path>) -> Result<()> {
+    let own = bin("nydus-image")?;
+    let (directory, tar) = largest_layer(fixture)?;
     let programs: Vec<_> =
-        [Some(("ours", own.as_path())), other.map(|path| ("OTHER_NYDUS_IMAGE", path))].into_iter().flatten().collect();
+        [Some(("Shoal", own.as_path())), other.map(|path| ("OTHER_NYDUS_IMAGE", path))].into_iter().flatten().collect();
     for (kind, compressor, source) in
         [("directory", "zstd", &directory), ("directory", "lz4_block", &directory), ("tar-rafs", "zstd", &tar)]
     {
         let mut table = Table::of(programs.iter().map(|(name, _)| *name), other.map(|_| 1));
-        for round in 0..bed.rounds {
+        for round in 0..fixture.rounds {
             for ((_, program), row) in programs.iter().zip(&mut table.rows) {
-                let out = bed.dir(&format!("create-{kind}-{compressor}-{round}-{}", row.name))?;
+                let out = fixture.dir(&format!("create-{kind}-{compressor}-{round}-{}", row.name))?;
                 let mut command = Command::new(program);
                 command.args(["create", "--type", kind, "--fs-version", "6", "--compressor", compressor]);
                 command.arg("--blob-dir").arg(&out).arg("--bootstrap").arg(out.join("bootstrap")).arg(source);
@@ -88,16 +90,16 @@ fn create(bed: &Bed, other: Option<&Path>) -> Result<()> {
 }
 
 /// Unpacks the image's largest layer; returns the directory, and a tar of it.
-fn largest_layer(bed: &Bed) -> Result<(PathBuf, PathBuf)> {
-    let layout = bed.dir("layout")?;
-    let mut copy = Command::new(shoal("nydusify")?);
-    copy.args(["copy", "--source", bed.source(), "--source-insecure", "--target"]);
-    copy.arg(format!("file://{}", layout.display())).arg("--work-dir").arg(bed.dir("copying")?);
+fn largest_layer(fixture: &Fixture) -> Result<(PathBuf, PathBuf)> {
+    let layout = fixture.dir("layout")?;
+    let mut copy = Command::new(bin("nydusify")?);
+    copy.args(["copy", "--source", fixture.source(), "--source-insecure", "--target"]);
+    copy.arg(format!("file://{}", layout.display())).arg("--work-dir").arg(fixture.dir("copying")?);
     run_quietly(&mut copy)?;
     let mut blobs: Vec<_> = std::fs::read_dir(layout.join("blobs/sha256"))?.collect::<std::io::Result<_>>()?;
     blobs.sort_by_key(|blob| blob.metadata().map(|metadata| metadata.len()).unwrap_or_default());
     let largest = blobs.pop().context("an image without layers")?.path();
-    let (directory, tar) = (bed.dir("layer")?, bed.dir("tar")?.join("layer.tar"));
+    let (directory, tar) = (fixture.dir("layer")?, fixture.dir("tar")?.join("layer.tar"));
     run_quietly(Command::new("tar").arg("-xf").arg(largest).arg("-C").arg(&directory))?;
     run_quietly(Command::new("tar").arg("-cf").arg(&tar).arg("-C").arg(&directory).arg("."))?;
     Ok((directory, tar))
@@ -127,7 +129,7 @@ impl Table {
 }
 
 impl Row {
-    /// Runs a program to its end.
+    /// Runs a command and records its figures.
     fn add(&mut self, command: &mut Command) -> Result<()> {
         let program = OsString::from(command.get_program());
         let before = children_cpu()?;
@@ -136,7 +138,7 @@ impl Row {
         let mut child = command.spawn().with_context(|| format!("starting {}", program.display()))?;
         let mut peak = 0.0_f64;
         let status = loop {
-            peak = peak.max(held(child.id(), Memory::Peak).unwrap_or(0) as f64 / 1e6);
+            peak = peak.max(memory_usage(child.id(), Memory::Peak).unwrap_or(0) as f64 / 1e6);
             if let Some(status) = child.try_wait()? {
                 break status;
             }
@@ -150,7 +152,7 @@ impl Row {
     }
 }
 
-/// Returns the CPU seconds of all processes that were started here and have ended, and of their children.
+/// Returns the CPU seconds of all exited descendants.
 fn children_cpu() -> Result<f64> {
     let usage = getrusage(UsageWho::RUSAGE_CHILDREN)?;
     let micros = usage.user_time().num_microseconds() + usage.system_time().num_microseconds();

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::statvfs::statvfs;
 use nix::unistd::Pid;
-use nydus_tests::process::{Process, READY, end_all_below, run as run_command, shoal};
+use nydus_tests::process::{Process, READY_TIMEOUT, bin, kill_all_below, run as run_command};
 use nydus_tests::scratch::Scratch;
 use nydusd::api::{Client, MountRequest};
 use nydusd::failover::{HolderClient, ON, VARIABLE};
@@ -30,7 +30,7 @@ pub(crate) async fn run(rounds: usize) -> Result<()> {
     }
     let blobs = scratch.dir("blobs")?;
     let bootstrap = scratch.path().join("bootstrap");
-    let mut create = Command::new(shoal("nydus-image")?);
+    let mut create = Command::new(bin("nydus-image")?);
     create.args(["create", "--fs-version", "6", "--bootstrap"]).arg(&bootstrap).arg("--blob-dir").arg(&blobs);
     run_command(create.arg(&source))?;
     println!("\nthe longest request when nydusd is killed, seconds");
@@ -44,14 +44,14 @@ pub(crate) async fn run(rounds: usize) -> Result<()> {
     Ok(())
 }
 
-/// Kills a nydusd with so many images a few times, while somebody asks it without a pause.
+/// Repeatedly kills a nydusd with `images` images, while sending it requests back to back.
 async fn stall(dir: &Path, images: usize, bootstrap: &Path, blobs: &Path, stalls: &mut Series) -> Result<()> {
     let (mount, socket) = (dir.join("mnt"), dir.join("api.sock"));
     std::fs::create_dir_all(&mount)?;
-    let mut command = Command::new(shoal("nydusd")?);
+    let mut command = Command::new(bin("nydusd")?);
     command.arg("fuse").arg("--mountpoint").arg(&mount).arg("--apisock").arg(&socket).env(VARIABLE, ON);
     let mut nydusd = Process::start("nydusd", command, &dir.join("log"))?;
-    nydusd.wait_until(READY, || std::os::unix::net::UnixStream::connect(&socket).is_ok())?;
+    nydusd.wait_until(READY_TIMEOUT, || std::os::unix::net::UnixStream::connect(&socket).is_ok())?;
     let config = json!({
         "device": {"backend": {"type": "localfs", "config": {"dir": blobs}}, "cache": {"type": "blobcache", "config": {"work_dir": dir}}},
         "mode": "direct",
@@ -66,12 +66,12 @@ async fn stall(dir: &Path, images: usize, bootstrap: &Path, blobs: &Path, stalls
         let old = holder.status()?.pid.context("nydusd runs")?;
         kill(Pid::from_raw(old), Signal::SIGKILL)?;
         let (mut longest, begin) = (Duration::ZERO, Instant::now());
-        // What the kernel never answers by itself.
+        // The kernel never answers statfs from its cache.
         while !holder.status().is_ok_and(|status| status.serving && status.pid != Some(old)) {
-            let asked = Instant::now();
+            let sent = Instant::now();
             statvfs(&mount)?;
-            longest = longest.max(asked.elapsed());
-            ensure!(begin.elapsed() < READY, "nobody takes over; the log is in {}", dir.display());
+            longest = longest.max(sent.elapsed());
+            ensure!(begin.elapsed() < READY_TIMEOUT, "no successor took over; the log is in {}", dir.display());
         }
         stalls.push(longest.as_secs_f64());
     }
@@ -80,6 +80,6 @@ async fn stall(dir: &Path, images: usize, bootstrap: &Path, blobs: &Path, stalls
     while holder.status().is_ok() || socket.exists() {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    end_all_below(dir);
+    kill_all_below(dir);
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! How soon a node is back: the snapshotter with many images after a reboot, beside one with none.
+//! Snapshotter startup time after a reboot, with many images and with none.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -10,10 +10,10 @@ use containerd_snapshots::api::snapshots::v1::snapshots_client::SnapshotsClient;
 use containerd_snapshots::api::snapshots::v1::{
     CommitSnapshotRequest, ListSnapshotsRequest, MountsRequest, PrepareSnapshotRequest,
 };
-use nydus_tests::fixture::Fixtures;
-use nydus_tests::process::{Process, READY, end_all_below, shoal};
+use nydus_tests::image::upstream::UpstreamImages;
+use nydus_tests::node::stack::snapshots;
+use nydus_tests::process::{Process, READY_TIMEOUT, bin, kill_all_below};
 use nydus_tests::scratch::{Scratch, mounts_below};
-use nydus_tests::stack::snapshots;
 use serde_json::json;
 use tonic::transport::Channel;
 
@@ -23,20 +23,20 @@ const IMAGES: usize = 200;
 
 pub(crate) async fn run(rounds: usize) -> Result<()> {
     let scratch = Scratch::new("reboot")?;
-    let fixtures = Fixtures::unpack(&scratch.dir("images")?)?;
+    let upstream = UpstreamImages::unpack(&scratch.dir("images")?)?;
     let mut nodes = [Node::new(&scratch.dir("many")?)?, Node::new(&scratch.dir("none")?)?];
     nodes[0].start().await?;
-    nodes[0].pull(&fixtures.path("out/merge6/bootstrap")).await?;
+    nodes[0].pull(&upstream.path("out/merge6/bootstrap")).await?;
     let mut serves = [Series::default(), Series::default()];
     let (mut first, mut all) = (Series::default(), Series::default());
     for _ in 0..rounds {
         for (node, serves) in nodes.iter_mut().zip(&mut serves) {
-            node.end();
+            node.power_off();
             let begin = Instant::now();
             node.start().await?;
             serves.push(begin.elapsed().as_secs_f64());
             if node.images > 0 {
-                // The last one that is mounted if nobody asks.
+                // Without a request, this image would be mounted last.
                 node.client
                     .mounts(MountsRequest { snapshotter: String::new(), key: format!("c{}", IMAGES - 1) })
                     .await?;
@@ -71,29 +71,33 @@ impl Node {
         Ok(Self { dir: dir.to_owned(), client: snapshots(&dir.join("s.sock")), snapshotter: None, images: 0 })
     }
 
-    /// Starts the snapshotter and waits until it answers.
+    /// Starts the snapshotter and waits until it responds.
     async fn start(&mut self) -> Result<()> {
         let socket = self.dir.join("s.sock");
-        let mut command = Command::new(shoal("containerd-nydus-grpc")?);
+        let mut command = Command::new(bin("containerd-nydus-grpc")?);
         command.arg("--root").arg(self.dir.join("r")).arg("--address").arg(&socket).arg("--log-to-stdout");
-        command.arg("--nydusd-config").arg(self.dir.join("template.json")).arg("--nydusd").arg(shoal("nydusd")?);
+        command.arg("--nydusd-config").arg(self.dir.join("template.json")).arg("--nydusd").arg(bin("nydusd")?);
         self.snapshotter = Some(Process::start("containerd-nydus-grpc", command, &self.dir.join("log"))?);
         let begin = Instant::now();
         loop {
-            // A new client each time: an old one may wait before it connects again.
+            // A new client each time avoids the reconnect backoff.
             self.client = snapshots(&socket);
             if self.client.list(ListSnapshotsRequest::default()).await.is_ok() {
                 return Ok(());
             }
-            ensure!(begin.elapsed() < READY, "the snapshotter does not serve; its log is in {}", self.dir.display());
+            ensure!(
+                begin.elapsed() < READY_TIMEOUT,
+                "the snapshotter does not serve; its log is in {}",
+                self.dir.display()
+            );
             tokio::time::sleep(std::time::Duration::from_millis(1)).await;
         }
     }
 
-    /// Ends everything as a power cut does.
-    fn end(&mut self) {
+    /// Kills all processes and removes their mounts, like a power failure.
+    fn power_off(&mut self) {
         self.snapshotter = None;
-        end_all_below(&self.dir);
+        kill_all_below(&self.dir);
         for mount in mounts_below(&self.dir) {
             if let Err(error) = nix::mount::umount2(&mount, nix::mount::MntFlags::MNT_DETACH) {
                 println!("could not unmount {}: {error}", mount.display());
@@ -101,7 +105,7 @@ impl Node {
         }
     }
 
-    /// Has the same image under many names, each with a container.
+    /// Prepares the same image under many names, each with a container.
     async fn pull(&mut self, bootstrap: &Path) -> Result<()> {
         let text = String::new;
         for number in 0..IMAGES {
@@ -133,12 +137,12 @@ impl Node {
     fn wait_for_all(&mut self) -> Result<()> {
         let mounts = self.dir.join("r/mnt");
         let snapshotter = self.snapshotter.as_mut().context("the snapshotter runs")?;
-        snapshotter.wait_until(READY, || std::fs::read_dir(&mounts).is_ok_and(|found| found.count() >= IMAGES))
+        snapshotter.wait_until(READY_TIMEOUT, || std::fs::read_dir(&mounts).is_ok_and(|found| found.count() >= IMAGES))
     }
 }
 
 impl Drop for Node {
     fn drop(&mut self) {
-        self.end();
+        self.power_off();
     }
 }

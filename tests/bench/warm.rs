@@ -1,4 +1,4 @@
-//! Everything read and in memory: walks and reads of our mount beside containerd's overlayfs, in turn.
+//! Directory walks and reads with warm caches, alternating between nydusd and containerd's overlayfs.
 
 use std::collections::HashMap;
 use std::fs;
@@ -10,16 +10,16 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, bail, ensure};
 use nix::mount::{MntFlags, umount2};
-use nydus_tests::containerd::Containerd;
 use nydus_tests::node::Node;
+use nydus_tests::node::containerd::Containerd;
 use nydus_tests::process::run as run_command;
 
-use crate::bed::{Bed, Form};
+use crate::fixture::{Fixture, Variant};
 use crate::series::Series;
 
-/// Rounds of one measurement for one of `ROUNDS`: each takes a fraction of a second.
-const TURNS: usize = 5;
-/// Larger files are read for the figure of reading in order, smaller ones for small files.
+/// Repetitions per round; each takes a fraction of a second.
+const REPEATS: usize = 5;
+/// Files of at least this size are used for sequential and random reads.
 const LARGE: u64 = 1 << 20;
 
 type Measure = fn(&Files) -> Result<f64>;
@@ -31,42 +31,42 @@ const MEASURES: [(&str, Measure); 5] = [
     ("open, read 4 KiB, close: each file", open_each),
 ];
 
-/// What a mount holds.
+/// The files of a mount.
 struct Files {
     root: PathBuf,
     small: Vec<PathBuf>,
     large: Vec<PathBuf>,
 }
 
-pub(crate) async fn run(bed: &Bed) -> Result<()> {
-    let setup = bed.setup();
-    let plain = setup.plain_containerd(&bed.dir("warm-plain")?)?;
-    bed.runner(&plain, "overlayfs").await?.pull(&bed.over_the_link(Form::Source)).await?;
-    let node = Node::start(&bed.dir("warm-node")?, &setup)?;
-    bed.runner(&node.containerd, "nydus").await?.pull(&bed.over_the_link(Form::Nydus)).await?;
+pub(crate) async fn run(fixture: &Fixture) -> Result<()> {
+    let setup = fixture.setup();
+    let plain = setup.plain_containerd(&fixture.dir("warm-plain")?)?;
+    fixture.runner(&plain, "overlayfs").await?.pull(&fixture.throttled_name(Variant::Source)).await?;
+    let node = Node::start(&fixture.dir("warm-node")?, &setup)?;
+    fixture.runner(&node.containerd, "nydus").await?.pull(&fixture.throttled_name(Variant::Nydus)).await?;
 
-    let theirs = Mount::new(&plain, "overlayfs", &bed.dir("warm-overlay")?)?;
-    let ours = Mount::new(&node.containerd, "nydus", &bed.dir("warm-nydus")?)?;
-    let (theirs, ours) = (Files::of(&theirs.0)?, Files::of(&ours.0)?);
-    ensure!(theirs.small.len() == ours.small.len(), "the two mounts hold different files");
+    let overlay = Mount::new(&plain, "overlayfs", &fixture.dir("warm-overlay")?)?;
+    let nydus = Mount::new(&node.containerd, "nydus", &fixture.dir("warm-nydus")?)?;
+    let (overlay, nydus) = (Files::of(&overlay.0)?, Files::of(&nydus.0)?);
+    ensure!(overlay.small.len() == nydus.small.len(), "the two mounts hold different files");
     for (_, measure) in MEASURES {
-        measure(&theirs)?;
-        measure(&ours)?;
+        measure(&overlay)?;
+        measure(&nydus)?;
     }
-    println!("\n## Warm, milliseconds: containerd's overlayfs and ours\n");
-    println!("| | overlayfs | ours | ratio |\n| --- | ---: | ---: | ---: |");
+    println!("\n## Warm, milliseconds: containerd's overlayfs and Shoal\n");
+    println!("| | overlayfs | Shoal | ratio |\n| --- | ---: | ---: | ---: |");
     for (name, measure) in MEASURES {
         let (mut a, mut b) = (Series::default(), Series::default());
-        for _ in 0..bed.rounds * TURNS {
-            a.push(measure(&theirs)?);
-            b.push(measure(&ours)?);
+        for _ in 0..fixture.rounds * REPEATS {
+            a.push(measure(&overlay)?);
+            b.push(measure(&nydus)?);
         }
         println!("| {name} | {a} | {b} | {:.2} |", b.ratio(&a));
     }
     Ok(())
 }
 
-/// What containerd would give a new container of an image as its root; unmounted when dropped.
+/// The root file system of a new container; unmounted when dropped.
 struct Mount(PathBuf);
 
 impl Mount {
@@ -79,7 +79,7 @@ impl Mount {
             };
             let listed = snapshots(&["ls"])?;
             let Some(top) = largest_chain(&listed) else { continue };
-            let target = path.to_str().context("a temporary folder has a plain name")?;
+            let target = path.to_str().context("temporary paths are UTF-8")?;
             let mount = snapshots(&["prepare", "--target", target, "bench", top])?;
             run_command(Command::new("sh").args(["-c", &mount]))?;
             return Ok(Self(path.to_owned()));
@@ -165,7 +165,7 @@ fn read_whole(path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The same places each time, from a small generator of our own.
+/// Reads at deterministic random offsets.
 fn read_random(files: &Files) -> Result<f64> {
     let mut open = Vec::new();
     for path in &files.large {

@@ -1,8 +1,7 @@
-//! The kinds of faults, and what the schedule and the ledger need to know of each.
+//! The kinds of faults and their properties.
 
 use std::time::Duration;
 
-/// A kind of fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Kind {
     RegistryGone,
@@ -26,7 +25,7 @@ pub(crate) enum Kind {
     NydusdAndSnapshotterKilled,
     NydusdReplaced,
     NydusdAndReadersKilled,
-    NydusdKilledAmongGuests,
+    NydusdKilledDuringMounts,
     NydusdTerminated,
     NydusdFilesRemoved,
     ReadersSignalled,
@@ -61,7 +60,7 @@ impl Kind {
         Self::NydusdAndSnapshotterKilled,
         Self::NydusdReplaced,
         Self::NydusdAndReadersKilled,
-        Self::NydusdKilledAmongGuests,
+        Self::NydusdKilledDuringMounts,
         Self::NydusdTerminated,
         Self::NydusdFilesRemoved,
         Self::ReadersSignalled,
@@ -76,89 +75,73 @@ impl Kind {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::RegistryGone => "registry refuses connections",
-            Self::RegistryKilled => "registry killed behind its front",
+            Self::RegistryKilled => "registry killed behind its proxy",
             Self::RegistryWedged => "registry wedged (SIGSTOP)",
-            Self::StoreSilent => "store of blobs silent",
+            Self::StoreSilent => "blob store silent",
             Self::ServerErrors => "5xx",
             Self::TooManyRequests => "429 with Retry-After",
-            Self::CutBodies => "bodies cut",
+            Self::CutBodies => "bodies truncated",
             Self::SlowBodies => "bodies slow",
             Self::WrongLengths => "wrong lengths",
-            Self::WrongBytes => "wrong bytes from everybody",
+            Self::WrongBytes => "wrong bytes from all sources",
             Self::WrongBytesFromMirror => "wrong bytes from the mirror",
             Self::TokensRevoked => "tokens revoked",
             Self::TokensShort => "tokens of one second",
             Self::MirrorKilled => "mirror killed",
             Self::MirrorWedged => "mirror wedged (SIGSTOP)",
             Self::AllSourcesGone => "mirror and registry gone",
-            Self::NydusdKilled => "nydusd killed, some times",
+            Self::NydusdKilled => "nydusd killed repeatedly",
             Self::HolderKilled => "holder of nydusd killed",
             Self::NydusdAndSnapshotterKilled => "nydusd and snapshotter killed",
             Self::NydusdReplaced => "nydusd replaced",
             Self::NydusdAndReadersKilled => "nydusd and readers killed",
-            Self::NydusdKilledAmongGuests => "nydusd killed while images come and go",
+            Self::NydusdKilledDuringMounts => "nydusd killed during mounts and unmounts",
             Self::NydusdTerminated => "SIGTERM to nydusd and holder",
             Self::NydusdFilesRemoved => "files of nydusd removed",
             Self::ReadersSignalled => "readers of nydusd signalled",
             Self::SnapshotterKilled => "snapshotter killed",
             Self::ContainerdKilled => "containerd killed",
             Self::CacheFull => "cache disk full",
-            Self::CacheCut => "cache files cut",
+            Self::CacheCut => "cache files truncated",
             Self::CacheHoles => "holes in cache files",
             Self::CacheDamaged => "cache damaged under a dead nydusd",
         }
     }
 
-    /// How long it lasts, at least and at most.
-    pub(crate) fn lasts(self) -> (Duration, Duration) {
+    /// Returns the minimum and maximum duration.
+    pub(crate) fn duration(self) -> (Duration, Duration) {
         let (shortest, longest) = match self {
-            // Over half of nydusd's deadline: what a page-cached read has.
+            // More than half of nydusd's deadline, which is the limit of a read through the page cache.
             Self::AllSourcesGone => (11_000, 12_000),
-            // Over the time that a mirror may be silent.
+            // More than nydusd's timeout for a silent mirror.
             Self::MirrorWedged => (6_000, 7_000),
-            Self::NydusdKilled
-            | Self::HolderKilled
-            | Self::NydusdAndSnapshotterKilled
-            | Self::NydusdReplaced
-            | Self::NydusdAndReadersKilled
-            | Self::NydusdKilledAmongGuests
-            | Self::NydusdTerminated
-            | Self::NydusdFilesRemoved
-            | Self::ReadersSignalled
-            | Self::CacheDamaged
-            | Self::CacheHoles => (200, 600),
+            _ if self.kills_nydusd() => (200, 600),
+            Self::ReadersSignalled | Self::CacheDamaged | Self::CacheHoles => (200, 600),
             _ => (1_500, 3_000),
         };
         (Duration::from_millis(shortest), Duration::from_millis(longest))
     }
 
-    /// Whether reads may fail in its window. Where they may not, another source, or none at all, is enough.
-    pub(crate) fn forgives(self) -> bool {
-        !matches!(
-            self,
-            Self::WrongBytesFromMirror
-                | Self::TokensRevoked
-                | Self::TokensShort
-                | Self::MirrorKilled
-                | Self::MirrorWedged
-                | Self::NydusdKilled
-                | Self::HolderKilled
-                | Self::NydusdAndSnapshotterKilled
-                | Self::NydusdReplaced
-                | Self::NydusdAndReadersKilled
-                | Self::NydusdKilledAmongGuests
-                | Self::NydusdTerminated
-                | Self::NydusdFilesRemoved
-                | Self::ReadersSignalled
-                | Self::SnapshotterKilled
-                | Self::ContainerdKilled
-                | Self::CacheFull
-                | Self::CacheCut
-                | Self::CacheHoles
-        )
+    /// Whether reads may fail during the fault. The other faults leave a working source, or need none.
+    pub(crate) fn allows_errors(self) -> bool {
+        !self.kills_nydusd()
+            && !matches!(
+                self,
+                Self::WrongBytesFromMirror
+                    | Self::TokensRevoked
+                    | Self::TokensShort
+                    | Self::MirrorKilled
+                    | Self::MirrorWedged
+                    | Self::ReadersSignalled
+                    | Self::SnapshotterKilled
+                    | Self::ContainerdKilled
+                    | Self::CacheFull
+                    | Self::CacheCut
+                    | Self::CacheHoles
+            )
     }
 
-    /// Whether nydusd dies of it while its sources are well.
+    /// Whether it kills nydusd while the sources are healthy.
     pub(crate) fn kills_nydusd(self) -> bool {
         matches!(
             self,
@@ -167,14 +150,14 @@ impl Kind {
                 | Self::NydusdAndSnapshotterKilled
                 | Self::NydusdReplaced
                 | Self::NydusdAndReadersKilled
-                | Self::NydusdKilledAmongGuests
+                | Self::NydusdKilledDuringMounts
                 | Self::NydusdTerminated
                 | Self::NydusdFilesRemoved
         )
     }
 
-    /// Whether containers have to be started to see that all is well again.
-    pub(crate) fn wants_container(self) -> bool {
+    /// Whether checking the recovery needs a new container.
+    pub(crate) fn needs_container(self) -> bool {
         matches!(
             self,
             Self::NydusdAndSnapshotterKilled | Self::SnapshotterKilled | Self::ContainerdKilled | Self::CacheDamaged

@@ -1,14 +1,14 @@
-//! What was measured, for people.
+//! The demo's result table.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use nydus_tests::gate::{Gate, Pace, Passed};
 use nydus_tests::node::Node;
+use nydus_tests::node::runner::Runner;
 use nydus_tests::process::profile;
-use nydus_tests::runner::Runner;
+use nydus_tests::registry::throttling_proxy::{LinkSpeed, ThrottlingProxy, Traffic};
 
-/// Bytes that reached a node, by the reason for which and the place from which they came.
+/// Bytes that a node fetched, by cause and source.
 #[derive(Debug, Clone, Copy, Default)]
 struct Lazy {
     demand: u64,
@@ -29,28 +29,28 @@ pub(crate) struct Row {
 }
 
 impl Row {
-    /// Pulls (if asked), runs, and reads all counters before and after.
+    /// Optionally pulls, then runs, and records the change of all counters.
     pub(crate) async fn measure(
         what: &str,
         (label, command): &(&'static str, Vec<String>),
         runner: &Runner,
-        gate: &Gate,
+        throttle: &ThrottlingProxy,
         node: Option<&Node>,
         image: &str,
         pull: bool,
     ) -> Result<Self> {
         let name = format!("{what}, {label}");
-        let (begin, before) = (Instant::now(), gate.passed());
+        let (begin, before) = (Instant::now(), throttle.traffic());
         let lazy_before = node.map(lazy).transpose()?.unwrap_or_default();
         let mut pulled = None;
         if pull {
             runner.pull(image).await.with_context(|| format!("pulling {image}"))?;
             pulled = Some(begin.elapsed());
         }
-        let at_pull = gate.passed() - before;
+        let at_pull = throttle.traffic() - before;
         let output = runner.run(image, command).await.with_context(|| format!("running {command:?} in {image}"))?;
         let answer = begin.elapsed();
-        let passed = gate.passed() - before;
+        let traffic = throttle.traffic() - before;
         println!("    {name}: {:.2} s: {}", answer.as_secs_f64(), output.trim());
         let lazy = node.map(lazy).transpose()?.map(|now| Lazy {
             demand: now.demand - lazy_before.demand,
@@ -62,16 +62,15 @@ impl Row {
             pull: pulled,
             pull_bytes: at_pull.bytes,
             answer,
-            bytes: passed.bytes,
-            requests: passed.requests,
+            bytes: traffic.bytes,
+            requests: traffic.requests,
             lazy,
         })
     }
 }
 
 impl Row {
-    /// Pulls and runs on one member of a swarm; what it took from the registry is what its mirror counted, for others read
-    /// at the same time.
+    /// Pulls and runs on one cluster member. Its registry bytes come from its mirror's counters, because other nodes share the link.
     pub(crate) async fn of_member(
         name: String,
         command: &[String],
@@ -97,14 +96,14 @@ impl Row {
         })
     }
 
-    /// What passed the gate while all members ran.
-    pub(crate) fn of_all(name: String, answer: Duration, before: Passed, after: Passed) -> Self {
-        let passed = after - before;
-        Self { name, pull: None, pull_bytes: 0, answer, bytes: passed.bytes, requests: passed.requests, lazy: None }
+    /// Returns a row for the traffic of all members.
+    pub(crate) fn of_all(name: String, answer: Duration, before: Traffic, after: Traffic) -> Self {
+        let traffic = after - before;
+        Self { name, pull: None, pull_bytes: 0, answer, bytes: traffic.bytes, requests: traffic.requests, lazy: None }
     }
 }
 
-/// Reads what nydusd and the mirror of a node have counted.
+/// Reads the counters of a node's nydusd and mirror.
 fn lazy(node: &Node) -> Result<Lazy> {
     let from = |source: &str| node.mirror_metric("nydus_p2p_source_bytes_total", source);
     let mut counted = Lazy { from_mirrors: from("mirror")? + from("peer")?, ..Lazy::default() };
@@ -122,7 +121,6 @@ fn lazy(node: &Node) -> Result<Lazy> {
     Ok(counted)
 }
 
-/// All runs.
 #[derive(Debug, Default)]
 pub(crate) struct Table {
     rows: Vec<Row>,
@@ -138,13 +136,13 @@ impl Table {
         self.rows.push(row);
     }
 
-    pub(crate) fn print(&self, pace: Pace) -> Result<()> {
+    pub(crate) fn print(&self, speed: LinkSpeed) -> Result<()> {
         println!("programs: built with cargo's profile `{}`", profile()?);
         println!("client: {}", self.client);
-        if pace.bits_per_second == 0 {
+        if speed.bits_per_second == 0 {
             println!("link to the registry: loopback");
         } else {
-            let (rate, trip) = (pace.bits_per_second / 1_000_000, pace.round_trip.as_millis());
+            let (rate, trip) = (speed.bits_per_second / 1_000_000, speed.round_trip.as_millis());
             println!("link to the registry: {rate} Mbit/s, {trip} ms");
         }
         println!(
@@ -163,10 +161,10 @@ impl Table {
             println!("{}", line(&row.name, cells.map(String::as_str)));
         }
         println!(
-            "pull: until the pull ended; answer: from its begin (or the run's) to the end of the command;\n\
-             registry: all that left the registry in that time, at pull included; demand, prefetch: what nydusd read\n\
-             because somebody waited, or in advance; other node: what this node's mirror took from other nodes';\n\
-             swarm: of one node the bytes that its own mirror read from the registry, together all that left it."
+            "pull: duration of the pull; answer: from the start of the pull (or run) until the command exits;\n\
+             registry: registry egress in that time, including the pull; demand, prefetch: what nydusd fetched\n\
+             for a waiting read, or in advance; other node: what this node's mirror got from other nodes;\n\
+             swarm: per node what its mirror read from the registry, together the total egress."
         );
         Ok(())
     }

@@ -1,12 +1,29 @@
-//! A real registry: `docker-registry` on a port of its own.
+//! Registries and the proxies that inject faults in front of them. This file runs the real `docker-registry`.
 
-use std::path::Path;
+pub mod auth_proxy;
+pub mod auth_quirk;
+pub mod authority;
+pub mod basic_auth;
+pub mod blob_server;
+pub mod connect_proxy;
+pub mod fault_injector;
+pub mod fixture;
+mod h2_server;
+pub mod response_quirk;
+pub mod resumable;
+pub mod scripted;
+pub mod static_content;
+pub mod throttling_proxy;
+mod tls;
+
+use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context, Result};
 
 use crate::needs::program;
-use crate::process::{Process, READY, free_port};
+use crate::process::{Process, READY_TIMEOUT, free_port};
 
 /// A registry without authentication, over plain HTTP, on 127.0.0.1.
 #[derive(Debug)]
@@ -15,6 +32,8 @@ pub struct Registry {
     pub process: Process,
     /// `host:port`.
     pub host: String,
+    dir: PathBuf,
+    port: u16,
 }
 
 impl Registry {
@@ -23,8 +42,13 @@ impl Registry {
         Self::start_at(dir, free_port()?)
     }
 
-    /// Starts a registry on a given port, as a restart does.
-    pub fn start_at(dir: &Path, port: u16) -> Result<Self> {
+    /// Restarts it after a kill, on the same port.
+    pub fn restart(&mut self) -> Result<()> {
+        *self = Self::start_at(&self.dir, self.port)?;
+        Ok(())
+    }
+
+    fn start_at(dir: &Path, port: u16) -> Result<Self> {
         std::fs::create_dir_all(dir)?;
         let host = format!("127.0.0.1:{port}");
         let config = dir.join("registry.yml");
@@ -37,7 +61,11 @@ impl Registry {
         let mut command = Command::new(program("docker-registry").context("docker-registry is not installed")?);
         command.arg("serve").arg(&config);
         let mut process = Process::start("docker-registry", command, &dir.join("registry.log"))?;
-        process.wait_until(READY, || std::net::TcpStream::connect(&host).is_ok())?;
-        Ok(Self { process, host })
+        process.wait_until(READY_TIMEOUT, || std::net::TcpStream::connect(&host).is_ok())?;
+        Ok(Self { process, host, dir: dir.to_owned(), port })
     }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -6,32 +6,39 @@ use nydus_scheduler::grid::group_of;
 use nydus_scheduler::port::Misbehavior;
 use nydus_scheduler::{Object, Peer};
 
-use crate::liar::Lie;
+use crate::attack::Attack;
 use crate::node::number;
 use crate::world::World;
 
 impl World<'_> {
-    pub(crate) fn blamed(&mut self, by: usize, peer: Peer, misbehavior: Misbehavior, object: Object, piece: u32) {
+    pub(crate) fn check_quarantine(
+        &mut self,
+        by: usize,
+        peer: Peer,
+        misbehavior: Misbehavior,
+        object: Object,
+        piece: u32,
+    ) {
         let culprit = number(&peer);
-        let guilty = matches!(self.nodes[culprit].lie, Some(Lie::WrongBytes | Lie::FalseAttestation));
-        // Accusations by nodes that lie about their own reads prove nothing.
-        if !guilty && self.nodes[by].lie != Some(Lie::FalseAttestation) {
+        let guilty = matches!(self.nodes[culprit].attack, Some(Attack::WrongBytes | Attack::FalseAttestation));
+        // Accusations by nodes that sign false attestations prove nothing.
+        if !guilty && self.nodes[by].attack != Some(Attack::FalseAttestation) {
             let what = format!(
                 "node {by} put honest node {culprit} in quarantine for {misbehavior:?}, {object:?} piece {piece}"
             );
-            self.outcome.wrong(what);
+            self.outcome.violation(what);
         }
     }
 
-    /// Whether a node waits on a request for a piece that the serving peer lacks too.
+    /// Returns the serving peer if a call waits for a piece that this peer lacks too.
     fn waits(&self, id: u64, object: u32, piece: u32) -> Option<usize> {
         let call = self.calls.get(&id)?;
         let open = !call.left && !call.closed && call.promised.has(piece) && self.reaches(call.from, call.to);
-        // A node may give up one piece of a request without a word to its peer.
+        // A node may abandon one piece of a request without notifying its peer.
         let open = open && self.nodes[call.from].scheduler.expects(call.outgoing, piece);
-        let asked = &self.nodes[call.to];
-        let has = asked.disk.contains_key(&(object, piece)) || asked.coming.contains_key(&(object, piece));
-        (open && !has && asked.lie.is_none()).then_some(call.to)
+        let server = &self.nodes[call.to];
+        let has = server.disk.contains_key(&(object, piece)) || server.coming.contains_key(&(object, piece));
+        (open && !has && server.attack.is_none()).then_some(call.to)
     }
 
     /// Checks whether a promise put its receiver on a wait cycle. No other promise can have closed one.
@@ -51,16 +58,16 @@ impl World<'_> {
             next.extend(to.iter().copied());
             edges.insert(node, to);
         }
-        if let Some(node) = circle(&edges) {
+        if let Some(node) = find_cycle(&edges) {
             let (now, group) = (self.now, group_of(piece));
-            let what = format!("{now} us: a circle of waits for piece {piece} (group {group}) through node {node}");
-            self.outcome.wrong(format!("{what}: {edges:?}"));
+            let what = format!("{now} us: wait cycle for piece {piece} (group {group}) through node {node}");
+            self.outcome.violation(format!("{what}: {edges:?}"));
         }
     }
 }
 
 /// Returns a node on a cycle of these edges, if there is one.
-pub fn circle(edges: &BTreeMap<usize, Vec<usize>>) -> Option<usize> {
+pub fn find_cycle(edges: &BTreeMap<usize, Vec<usize>>) -> Option<usize> {
     let mut done = BTreeSet::new();
     for start in edges.keys() {
         let mut path = vec![(*start, 0)];
@@ -76,7 +83,7 @@ pub fn circle(edges: &BTreeMap<usize, Vec<usize>>) -> Option<usize> {
                     path.push((to, 0));
                 }
                 None => {
-                    let (node, _) = path.pop().expect("it was the last");
+                    let (node, _) = path.pop().expect("the path is not empty");
                     on_path.remove(&node);
                     done.insert(node);
                 }

@@ -1,8 +1,8 @@
-//! Processes that wait for a processor: the nodes of a [`Host`] take turns on its cores with each other and with busy processes.
+//! CPU scheduling: the nodes of a [`Host`] share its cores with each other and with busy processes.
 
 use std::collections::VecDeque;
 
-use crate::event::{Happening, Job};
+use crate::event::{Job, SimEvent};
 use crate::world::World;
 
 /// Microseconds for which a process keeps its core while others wait.
@@ -22,13 +22,13 @@ pub struct Host {
 pub(crate) enum Cost {
     /// An event of the scheduler, with its share of system calls and wake-ups.
     Step,
-    /// One side's part in one flight of a handshake.
+    /// One side's work for one flight of a handshake.
     Handshake,
     /// Signing an attestation, or checking one.
     Signature,
-    /// Reading, encrypting and sending so many bytes.
+    /// Reading, encrypting and sending this many bytes.
     Send(u64),
-    /// Decrypting, hashing twice, storing and serving so many bytes, and the reader's look at them.
+    /// Decrypting, hashing twice, storing and serving this many bytes, and the reader's comparison.
     Receive(u64),
 }
 
@@ -64,13 +64,13 @@ impl Cores {
 }
 
 impl World<'_> {
-    /// Has a node do a job as soon as it runs: at once, if it has a machine of its own and is not stopped.
+    /// Queues a job for a node. It runs immediately if the node has a dedicated machine and is not paused.
     pub(crate) fn work(&mut self, node: usize, job: Job) {
         if !self.nodes[node].alive {
             return;
         }
         if self.nodes[node].asleep > self.now {
-            return self.plan(self.nodes[node].asleep, Happening::Work(node, job));
+            return self.schedule(self.nodes[node].asleep, SimEvent::Work(node, job));
         }
         let Some(cores) = &mut self.cores else { return self.run_job(node, job) };
         if cores.jobs[node].is_none() {
@@ -92,24 +92,24 @@ impl World<'_> {
             && let Some(process) = cores.runnable.pop_front()
         {
             cores.idle -= 1;
-            self.plan(self.now, Happening::Run { process, until: self.now + SLICE });
+            self.schedule(self.now, SimEvent::Run { process, until: self.now + SLICE });
         }
     }
 
-    /// A process that has a core does its next job, or gives the core up.
+    /// Runs the next job of a process that has a core, or releases the core.
     pub(crate) fn run_process(&mut self, process: usize, until: u64) {
         let Some(cores) = &mut self.cores else { return };
         let has_time = self.now < until;
         match cores.jobs.get_mut(process) {
-            None if has_time => return self.plan(until, Happening::Run { process, until }),
+            None if has_time => return self.schedule(until, SimEvent::Run { process, until }),
             Some(Some(jobs)) if has_time && !jobs.is_empty() => {
-                let job = jobs.pop_front().expect("it is not empty");
+                let job = jobs.pop_front().expect("the queue is not empty");
                 cores.spent = 0;
                 if self.nodes[process].alive {
                     self.run_job(process, job);
                 }
                 let spent = self.cores.as_ref().map_or(0, |cores| cores.spent);
-                return self.plan(self.now + spent, Happening::Run { process, until });
+                return self.schedule(self.now + spent, SimEvent::Run { process, until });
             }
             Some(jobs) if jobs.as_ref().is_none_or(VecDeque::is_empty) => *jobs = None,
             _ => cores.runnable.push_back(process),

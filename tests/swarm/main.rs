@@ -1,13 +1,13 @@
 //! `shoal-swarm`: runs a scenario, or prints the tables of docs/SIMULATOR.md.
-#![expect(clippy::print_stdout, reason = "it is a program that prints tables")]
+#![expect(clippy::print_stdout, reason = "prints results")]
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Parser;
-use nydus_swarm::{Bar, Outcome, Scenario};
+use nydus_swarm::{Limits, Outcome, Scenario};
 
-/// Simulates crowds of nodes.
+/// Simulates a P2P cluster.
 #[derive(Debug, Parser)]
 struct Options {
     /// Nodes.
@@ -28,13 +28,13 @@ struct Options {
     /// Runs every scenario whose name contains this.
     #[arg(long)]
     scenario: Option<String>,
-    /// Instead: draws how a crowd's time grows from ten nodes to `--nodes`, into this file, and prints the table.
+    /// Plots the time of a crowd from ten nodes to `--nodes` into this file and prints the table, instead of running scenarios.
     #[arg(long)]
     plot: Option<PathBuf>,
-    /// Bytes per second of a card.
+    /// Bytes per second of each node's link.
     #[arg(long)]
     rate: Option<u64>,
-    /// Bytes of a segment: of what a card sends at once.
+    /// Bytes of a segment, the unit of transmission.
     #[arg(long)]
     segment: Option<u64>,
 }
@@ -48,7 +48,7 @@ fn main() -> ExitCode {
     if let Some(name) = &options.scenario {
         scenarios = Scenario::all(options.nodes)
             .into_iter()
-            // That is much work for many nodes, and has to be asked for.
+            // This is slow for many nodes, so it must be selected by name.
             .chain((!name.is_empty() || options.nodes <= 10).then(|| Scenario::many_objects(options.nodes)))
             .chain(Scenario::benches(options.nodes).into_iter().filter(|_| !name.is_empty()))
             .filter(|scenario| scenario.name.contains(name.as_str()))
@@ -64,7 +64,7 @@ fn main() -> ExitCode {
             let outcome = scenario.run(seed);
             outcome.trace.iter().for_each(|line| println!("{line}"));
             println!(
-                "{:20} seed {seed}: egress {:.3} (least {:.3}) slowest {:.2} s median {:.2} last {:.2} stall {:.2} msgs {:.2} busiest {} reqs {} ({} sent away) given {} {:?} {:?} in {:.1?}",
+                "{:20} seed {seed}: egress {:.3} (least {:.3}) slowest {:.2} s median {:.2} last {:.2} stall {:.2} msgs {:.2} busiest {} reqs {} ({} throttled) uploaded {} {:?} {:?} in {:.1?}",
                 scenario.name,
                 outcome.egress_ratio(),
                 outcome.least_egress(),
@@ -76,7 +76,7 @@ fn main() -> ExitCode {
                 outcome.busiest,
                 outcome.requests,
                 outcome.refused,
-                outcome.most_given >> 20,
+                outcome.max_uploaded >> 20,
                 outcome.causes,
                 outcome.events,
                 begin.elapsed()
@@ -88,19 +88,19 @@ fn main() -> ExitCode {
                 println!("  {:.2} times the bytes went between zones", outcome.crossings());
             }
             if scenario.urgent > 0 {
-                println!("  what was waited for was there after {:.2} s", outcome.urgent as f64 / 1e6);
+                println!("  demand reads finished after {:.2} s", outcome.urgent as f64 / 1e6);
             }
-            let over = Bar::of(&scenario).over(&outcome);
-            for wrong in outcome.wrongs.iter().chain(&over) {
-                println!("  WRONG: {wrong}");
+            let exceeded = Limits::of(&scenario).exceeded(&outcome);
+            for violation in outcome.violations.iter().chain(&exceeded) {
+                println!("  WRONG: {violation}");
             }
-            bad += outcome.wrongs.len() + over.len();
+            bad += outcome.violations.len() + exceeded.len();
         }
     }
     if bad > 0 { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
-/// Runs crowds of ten, a hundred and so on, and draws the worst of their seeds.
+/// Runs crowds of ten, a hundred and so on, and plots the worst seed of each.
 fn plot(path: &Path, largest: usize, seeds: u64) -> ExitCode {
     let mut points = Vec::new();
     println!("| nodes | registry egress | requests | slowest node | last node | messages per piece | busiest node |");
@@ -110,21 +110,21 @@ fn plot(path: &Path, largest: usize, seeds: u64) -> ExitCode {
         // The largest crowds take minutes and gigabytes.
         let seeds = if nodes > 1000 { 1 } else { seeds };
         let outcomes: Vec<_> = (0..seeds).map(|seed| scenario.run(seed)).collect();
-        let most = |figure: fn(&Outcome) -> f64| outcomes.iter().map(figure).fold(0.0, f64::max);
-        let (median, slowest) = (most(|outcome| outcome.median as f64 / 1e6), most(Outcome::slowest_seconds));
+        let worst = |figure: fn(&Outcome) -> f64| outcomes.iter().map(figure).fold(0.0, f64::max);
+        let (median, slowest) = (worst(|outcome| outcome.median as f64 / 1e6), worst(Outcome::slowest_seconds));
         println!(
             "| {nodes} | {:.3}x | {} | {slowest:.2} s | {:.1} s | {:.1} | {} |",
-            most(Outcome::egress_ratio),
-            most(|outcome| outcome.requests as f64),
-            most(|outcome| outcome.last as f64 / 1e6),
-            most(Outcome::messages_per_piece),
-            most(|outcome| outcome.busiest as f64),
+            worst(Outcome::egress_ratio),
+            worst(|outcome| outcome.requests as f64),
+            worst(|outcome| outcome.last as f64 / 1e6),
+            worst(Outcome::messages_per_piece),
+            worst(|outcome| outcome.busiest as f64),
         );
         points.push((nodes, median, slowest));
     }
     let scenario = Scenario::crowd(10);
     let least = f64::from(scenario.pieces) * f64::from(1 << 20) / scenario.rate as f64;
-    match std::fs::write(path, nydus_swarm::plot::growth(&points, least, nydus_swarm::bar::CROWD.seconds)) {
+    match std::fs::write(path, nydus_swarm::plot::growth(&points, least, nydus_swarm::limits::CROWD.seconds)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             println!("could not write {}: {error}", path.display());

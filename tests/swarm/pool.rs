@@ -2,15 +2,15 @@
 
 use std::collections::VecDeque;
 
-/// Piece requests at once; further ones wait.
-const PER_PEER: usize = 8;
+/// Concurrent piece requests; further ones wait.
+const MAX_REQUESTS: usize = 8;
 /// Microseconds after which an idle connection is not used again.
 const IDLE_TIMEOUT: u64 = 8_000_000;
 
 /// The connections.
 #[derive(Debug, Default)]
 pub struct Pool {
-    /// From when on each is idle.
+    /// The time at which each connection becomes idle.
     idle: Vec<u64>,
     requests: usize,
     waiting: VecDeque<u64>,
@@ -21,7 +21,7 @@ pub struct Pool {
 impl Pool {
     /// Returns whether a call may begin; if not, [`Self::release`] returns it later.
     pub(crate) fn admit(&mut self, call: u64) -> bool {
-        let has_room = self.requests < PER_PEER;
+        let has_room = self.requests < MAX_REQUESTS;
         if has_room {
             self.requests += 1;
         } else {

@@ -8,12 +8,12 @@ use nydus_scheduler::port::{Caller, Order, OutgoingId, Reader, ReaderId};
 use nydus_scheduler::protocol::Urgency;
 use nydus_scheduler::{Event, LONGEST_READ, Object};
 
-use crate::event::{Happening, Job};
-use crate::liar::{Lie, silent};
+use crate::attack::{Attack, silent};
+use crate::event::{Job, SimEvent};
 use crate::node::sum;
 use crate::world::{ORIGIN, World, object, object_number};
 
-/// Pieces that are wanted at once; the next ones are wanted when half of them are left.
+/// Pieces that are subscribed at a time; the next ones follow when half are left.
 const WINDOW: u32 = LONGEST_READ;
 /// Pieces that are fetched into the cache ahead of the next, a group at a time.
 const READ_AHEAD: u32 = 32;
@@ -27,7 +27,7 @@ pub struct BlobReader {
     granted: bool,
     /// Its readers in the scheduler.
     wants: Vec<(ReaderId, Range<u32>)>,
-    /// Those for the cache, each with the end of its pieces; and the first piece that they do not cover yet.
+    /// Its readahead subscriptions, each with its end; and the first piece that they do not cover.
     ahead: Vec<(ReaderId, u32)>,
     ahead_end: u32,
     /// Pieces that it has read, or holds in memory.
@@ -47,17 +47,17 @@ impl World<'_> {
         self.nodes[number].began = Some(now);
         self.nodes[number].progress = now;
         if number >= scenario.settled {
-            // A joiner has pulled the list of members; the others hear of it in a while.
+            // A joining node has pulled the member list; the others learn of it later.
             let view = self.view.clone();
             self.nodes[number].viewed = self.viewed;
             self.step(number, Event::View(view));
         }
-        if self.nodes[number].lie == Some(Lie::Floods) {
+        if self.nodes[number].attack == Some(Attack::Floods) {
             self.flood(number);
-            self.plan(now + 100_000, Happening::Work(number, Job::Begin));
+            self.schedule(now + 100_000, SimEvent::Work(number, Job::Begin));
             return;
         }
-        if self.nodes[number].lie.is_some_and(silent) {
+        if self.nodes[number].attack.is_some_and(silent) {
             return;
         }
         self.nodes[number].readers = (0..scenario.objects).map(|name| (name, BlobReader::default())).collect();
@@ -115,13 +115,13 @@ impl World<'_> {
     }
 
     pub(crate) fn granted(&mut self, number: usize, want: ReaderId) {
-        if !self.nodes[number].right {
-            self.outcome.wrong(format!("node {number} gives its reader what that has no right to"));
+        if !self.nodes[number].authorized {
+            self.outcome.violation(format!("node {number} serves an unauthorized reader"));
         }
         let name = (want.0 >> 32) as u32;
         if self.nodes[number].readers.get_mut(&name).is_some_and(|reader| !std::mem::replace(&mut reader.granted, true))
         {
-            self.plan(self.now, Happening::Work(number, Job::Advance(name)));
+            self.schedule(self.now, SimEvent::Work(number, Job::Advance(name)));
         }
     }
 
@@ -130,23 +130,23 @@ impl World<'_> {
         let node = &mut self.nodes[number];
         if let Some(outgoing) = from {
             let Some(arrived) = node.arrived.remove(&(outgoing.0, piece)) else {
-                self.outcome.wrong(format!("node {number} keeps piece {piece} that never arrived"));
+                self.outcome.violation(format!("node {number} keeps piece {piece} that never arrived"));
                 return;
             };
             if sum(arrived.taint) != arrived.attestation.sum {
-                self.outcome.wrong(format!("node {number} keeps piece {piece} although its hash does not match"));
+                self.outcome.violation(format!("node {number} keeps piece {piece} although its hash does not match"));
             }
             node.disk.insert((object, piece), arrived);
         }
         self.outcome.pieces += 1;
         if node.full {
             // It is passed on from memory for a while.
-            self.tell(now + 500_000, number, Event::Lost { object: crate::world::object(object), piece });
+            self.notify(now + 500_000, number, Event::Lost { object: crate::world::object(object), piece });
         }
         self.unblock(number, (object, piece));
         if self.nodes[number].readers.get(&object).is_some_and(|reader| reader.wants(piece)) {
             self.receive(number, object, piece);
-            self.plan(now, Happening::Work(number, Job::Advance(object)));
+            self.schedule(now, SimEvent::Work(number, Job::Advance(object)));
         }
     }
 
@@ -154,9 +154,9 @@ impl World<'_> {
     fn receive(&mut self, number: usize, name: u32, piece: u32) {
         let node = &mut self.nodes[number];
         let Some((stored, reader)) = node.disk.get(&(name, piece)).zip(node.readers.get_mut(&name)) else { return };
-        // The reader rejects it on a digest mismatch; a liar's reader accepts its own node's corruption.
-        if stored.taint > 0 && self.scenario.verify && node.lie.is_none() {
-            self.tell(
+        // The reader rejects it on a digest mismatch; an attacker's reader accepts its own node's corruption.
+        if stored.taint > 0 && self.scenario.verify && node.attack.is_none() {
+            self.notify(
                 self.now,
                 number,
                 Event::Corrupt { object: object(name), pieces: Pieces::from(piece..piece + 1) },
@@ -166,7 +166,7 @@ impl World<'_> {
         }
     }
 
-    /// A reader takes the pieces that are next, and wants further ones.
+    /// Consumes the next pieces and subscribes to further ones.
     pub(crate) fn advance(&mut self, number: usize, name: u32) {
         let (now, scenario) = (self.now, self.scenario);
         loop {
@@ -182,7 +182,7 @@ impl World<'_> {
                 reader.wants.extract_if(.., |(_, wanted)| wanted.clone().all(|p| received.has(p))).collect();
             let is_new = |piece: &u32| !reader.received.has(*piece) && !reader.wants(*piece);
             let start = (next..scenario.pieces.min(next + WINDOW / 2 + 1)).find(is_new);
-            // A run ends before the next piece that is there already.
+            // A run ends before the next cached piece.
             let run = start.map(|start| {
                 let is_absent = |piece: &u32| is_new(piece) && !node.disk.contains_key(&(name, *piece));
                 start..start + (start..scenario.pieces.min(start + WINDOW)).take_while(is_absent).count() as u32
@@ -197,7 +197,7 @@ impl World<'_> {
         }
     }
 
-    /// A piece came before the reader wanted it; if it is corrupt, the reader wants it anew.
+    /// Consumes a piece that arrived before its subscription, or subscribes to it if it is corrupt.
     fn take_cached(&mut self, number: usize, name: u32, piece: u32) {
         if self.nodes[number].disk[&(name, piece)].taint > 0 {
             self.want(number, name, piece..piece + 1);
@@ -218,8 +218,8 @@ impl World<'_> {
         ahead.for_each(|(want, _)| self.step(number, Event::Unwant { want }));
     }
 
-    /// All pieces are there: the disk compares them with the digest.
-    pub(crate) fn whole(&mut self, number: usize, object: Object) {
+    /// Verifies a complete blob against its digest.
+    pub(crate) fn verify_blob(&mut self, number: usize, object: Object) {
         let name = object_number(&object);
         let bad = self.nodes[number].disk.range((name, 0)..(name + 1, 0)).any(|(_, stored)| stored.taint > 0);
         let event = if bad {
@@ -227,7 +227,7 @@ impl World<'_> {
         } else {
             Event::Verified { object }
         };
-        self.tell(self.now + 1000, number, event);
+        self.notify(self.now + 1000, number, event);
     }
 
     pub(crate) fn finish_reader(&mut self, number: usize) {
@@ -236,12 +236,12 @@ impl World<'_> {
             return;
         }
         node.done = Some(self.now);
-        if node.lie.is_none() {
+        if node.attack.is_none() {
             self.unfinished -= 1;
         }
         for BlobReader { wants, ahead, .. } in std::mem::take(&mut node.readers).into_values() {
             for want in wants.into_iter().map(|(want, _)| want).chain(ahead.into_iter().map(|(want, _)| want)) {
-                self.tell(self.now, number, Event::Unwant { want });
+                self.notify(self.now, number, Event::Unwant { want });
             }
         }
     }

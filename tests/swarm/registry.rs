@@ -1,16 +1,16 @@
 //! The simulated registry: uplink, latency and failure modes.
 
-use crate::net::Line;
+use crate::net::Link;
 
 /// The registry's behaviour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Mood {
-    /// It answers.
-    Well,
-    /// It answers requests beyond so many per second with 429 and a Retry-After of a second.
-    Sparing(u64),
+pub enum RegistryMode {
+    /// It serves all requests.
+    Healthy,
+    /// It responds to requests beyond this many per second with 429 and a Retry-After of one second.
+    RateLimited(u64),
     /// It requires a token.
-    Strict,
+    RequiresToken,
     /// It cannot be reached.
     Down,
 }
@@ -19,45 +19,32 @@ pub enum Mood {
 #[derive(Debug)]
 pub struct Registry {
     /// Its uplink.
-    pub line: Line,
+    pub link: Link,
     /// Microseconds to the first byte.
     pub latency: u64,
     /// Its current behaviour.
-    pub mood: Mood,
+    pub mode: RegistryMode,
     /// Requests for bytes.
     pub requests: u64,
     /// Requests answered with 429.
     pub refused: u64,
-    /// Requests rejected for arriving before their Retry-After.
-    pub early: u64,
     second: (u64, u64),
-    /// When throttled nodes may retry.
-    pub open_at: u64,
 }
 
 impl Registry {
     /// Returns a healthy registry.
     pub fn new(rate: u64, latency: u64) -> Self {
-        Self {
-            line: Line::new(rate),
-            latency,
-            mood: Mood::Well,
-            requests: 0,
-            refused: 0,
-            early: 0,
-            second: (0, 0),
-            open_at: 0,
-        }
+        Self { link: Link::new(rate), latency, mode: RegistryMode::Healthy, requests: 0, refused: 0, second: (0, 0) }
     }
 
-    /// Whether a request at `now` is one too many.
-    pub fn too_many(&mut self, now: u64) -> bool {
-        let Mood::Sparing(most) = self.mood else { return false };
+    /// Counts a request, and returns whether it exceeds the rate limit.
+    pub fn is_rate_limited(&mut self, now: u64) -> bool {
+        let RegistryMode::RateLimited(limit) = self.mode else { return false };
         if self.second.0 != now / 1_000_000 {
             self.second = (now / 1_000_000, 0);
         }
         self.second.1 += 1;
-        let refused = self.second.1 > most;
+        let refused = self.second.1 > limit;
         if refused {
             self.refused += 1;
         }

@@ -4,25 +4,25 @@ use nydus_scheduler::protocol::Urgency;
 use nydus_scheduler::{Config, Zone};
 
 use crate::Outcome;
+use crate::attack::Attack;
 use crate::host::Host;
-use crate::liar::Lie;
 use crate::net::{GIGABIT, MEGABIT};
-use crate::registry::Mood;
+use crate::registry::RegistryMode;
 use crate::world::World;
 
 /// An injected fault.
 #[derive(Debug, Clone)]
 pub enum Fault {
-    /// So many nodes die at once; with `homes`, half of them homes.
+    /// Nodes die at the same time.
     Kill {
-        /// How many.
+        /// Their number.
         nodes: usize,
         /// Whether half of them are homes.
         homes: bool,
     },
-    /// So many nodes do not run for a while, as on a host that has too much to do.
-    Nap {
-        /// How many.
+    /// Nodes are paused, as on an overloaded host.
+    Pause {
+        /// Their number.
         nodes: usize,
         /// For how long, in microseconds.
         length: u64,
@@ -34,30 +34,30 @@ pub enum Fault {
     },
     /// The partition heals.
     Heal,
-    /// The membership protocol has noticed what happened.
-    Notice,
+    /// The membership protocol updates all views.
+    UpdateViews,
     /// The registry changes its behaviour.
-    Registry(Mood),
+    Registry(RegistryMode),
     /// A node deletes everything.
     Evict {
         /// The node's number.
         node: usize,
     },
-    /// Of the nodes that have everything, a share deletes it.
+    /// A share of the finished nodes deletes everything.
     EvictDone {
         /// The share.
         share: f64,
     },
 }
 
-/// A run.
+/// The parameters of a run.
 #[derive(Debug, Clone)]
 pub struct Scenario {
-    /// What it is called.
+    /// The name that `--scenario` matches.
     pub name: String,
-    /// Nodes in the end.
+    /// The final number of nodes.
     pub nodes: usize,
-    /// Of them, those that were members long before.
+    /// The nodes that joined long before the run.
     pub settled: usize,
     /// Microseconds within which the others join, evenly.
     pub storm: u64,
@@ -65,43 +65,43 @@ pub struct Scenario {
     pub spread: u64,
     /// Objects.
     pub objects: u32,
-    /// Pieces of each.
+    /// Pieces per object.
     pub pieces: u32,
-    /// How soon they are wanted.
+    /// The urgency of the reads.
     pub urgency: Urgency,
-    /// Of the objects, so many, the last ones, are waited for in any case.
+    /// The last objects, this many, are demand reads regardless of `urgency`.
     pub urgent: u32,
     /// The machine that all nodes share; without one, processing takes no time.
     pub host: Option<Host>,
-    /// Bytes per second of each card.
+    /// Bytes per second of each node's link.
     pub rate: u64,
-    /// Nodes that are not like the others, in the ways that follow.
-    pub odd: usize,
-    /// Bytes per second of their cards.
+    /// The number of nodes to which the next four fields apply.
+    pub outliers: usize,
+    /// Bytes per second of their links.
     pub slow: Option<u64>,
-    /// How they lie.
-    pub lie: Option<Lie>,
+    /// Their attack.
+    pub attack: Option<Attack>,
     /// Their disk is full.
     pub full: bool,
     /// The registry refuses their readers.
-    pub strangers: bool,
+    pub unauthorized: bool,
     /// One-way latency between nodes in microseconds, including scheduling delay.
-    pub half: u64,
+    pub latency: u64,
     /// Bytes per second of the registry.
     pub registry_rate: u64,
     /// Microseconds until its first byte.
     pub registry_latency: u64,
     /// The registry's initial behaviour.
-    pub mood: Mood,
+    pub registry_mode: RegistryMode,
     /// Readers have tokens.
     pub tokens: bool,
-    /// Readers compare what they get with digests.
+    /// Readers verify digests.
     pub verify: bool,
-    /// How many different views there are; one is all agree.
+    /// The number of different membership views; 1 means that all nodes agree.
     pub views: usize,
     /// Zones, evenly filled.
     pub zones: u32,
-    /// What happens when, in microseconds from the first start.
+    /// The faults, with their times in microseconds from the first start.
     pub faults: Vec<(u64, Fault)>,
     /// Bytes of a segment.
     pub segment: u64,
@@ -111,7 +111,7 @@ pub struct Scenario {
     pub encode: bool,
     /// Events and commands of the schedulers are recorded.
     pub trace: bool,
-    /// When the clock starts: members that are settled were there at zero.
+    /// The time of the first start; settled members joined at zero.
     pub epoch: u64,
     /// The time at which unfinished nodes count as stranded.
     pub limit: u64,
@@ -123,7 +123,7 @@ pub struct Scenario {
 pub const SECOND: u64 = 1_000_000;
 
 impl Scenario {
-    /// Returns a crowd that starts within a second: 100 MiB, cards of 1 Gbit/s, a registry of 10 Gbit/s that answers after 30 ms.
+    /// Returns a crowd that starts within a second: 100 MiB, links of 1 Gbit/s, and a registry of 10 Gbit/s with 30 ms latency.
     pub fn crowd(nodes: usize) -> Self {
         let epoch = 100 * SECOND;
         Self {
@@ -138,15 +138,15 @@ impl Scenario {
             urgent: 0,
             host: None,
             rate: GIGABIT,
-            odd: 0,
+            outliers: 0,
             slow: None,
-            lie: None,
+            attack: None,
             full: false,
-            strangers: false,
-            half: 150,
+            unauthorized: false,
+            latency: 150,
             registry_rate: 10 * GIGABIT,
             registry_latency: 30_000,
-            mood: Mood::Well,
+            registry_mode: RegistryMode::Healthy,
             tokens: false,
             verify: true,
             views: 1,
@@ -172,7 +172,7 @@ impl Scenario {
             pieces: 32,
             host: Some(Host { cores: 2, busy }),
             rate: megabits * MEGABIT,
-            half: 20,
+            latency: 20,
             registry_latency: 500,
             verify: false,
             segment: if megabits < 1000 { 16 << 10 } else { 64 << 10 },
@@ -181,7 +181,7 @@ impl Scenario {
         }
     }
 
-    /// Returns the benchmark's rows for so many nodes.
+    /// Returns the benchmark's rows for `nodes` nodes.
     pub fn benches(nodes: usize) -> Vec<Self> {
         let rows = |busy| [25, 100, 1000].map(|megabits| Self::bench(nodes, megabits, busy));
         let variant = |name: &str| Self { name: format!("bench 100 Mbit/s, {name}"), ..Self::bench(nodes, 100, 0) };
@@ -191,11 +191,12 @@ impl Scenario {
         [0, 4].into_iter().flat_map(rows).chain(variants).collect()
     }
 
-    /// Returns every scenario for so many nodes, the plain crowd first.
+    /// Returns every scenario for `nodes` nodes, the plain crowd first.
     pub fn all(nodes: usize) -> Vec<Self> {
         let crowd = |name: &str| Self { name: name.to_owned(), ..Self::crowd(nodes) };
         let some = |share: usize| (nodes / share).max(1);
-        let liar = |lie: Lie| Self { lie: Some(lie), odd: some(20), ..crowd(&format!("lie: {lie:?}")) };
+        let attacker =
+            |attack: Attack| Self { attack: Some(attack), outliers: some(20), ..crowd(&format!("lie: {attack:?}")) };
         let mut all = vec![
             crowd("crowd"),
             Self { spread: 0, ..crowd("same instant") },
@@ -208,7 +209,7 @@ impl Scenario {
             Self {
                 faults: vec![
                     (SECOND / 2, Fault::Kill { nodes: some(20).max(2), homes: true }),
-                    (17 * SECOND, Fault::Notice),
+                    (17 * SECOND, Fault::UpdateViews),
                 ],
                 ..crowd("kill homes")
             },
@@ -218,7 +219,7 @@ impl Scenario {
             },
             Self {
                 faults: (1..6)
-                    .map(|turn| (turn * SECOND / 5, Fault::Nap { nodes: some(20), length: SECOND }))
+                    .map(|turn| (turn * SECOND / 5, Fault::Pause { nodes: some(20), length: SECOND }))
                     .collect(),
                 ..crowd("naps")
             },
@@ -226,41 +227,47 @@ impl Scenario {
                 faults: vec![(SECOND / 2, Fault::Cut { share: 0.3 }), (5 * SECOND, Fault::Heal)],
                 ..crowd("partition")
             },
-            // All were started just before, and look for copies of what they are the home of.
+            // All nodes have just started, so home nodes first look for copies on their peers.
             Self { epoch: 10 * SECOND, ..crowd("new cluster") },
             // The same with a third of a second for each round trip.
-            Self { epoch: 10 * SECOND, half: 150_000, pieces: 32, spread: SECOND / 5, ..crowd("long distances") },
+            Self { epoch: 10 * SECOND, latency: 150_000, pieces: 32, spread: SECOND / 5, ..crowd("long distances") },
             Self {
                 settled: (nodes / 10).clamp(1, 10),
                 storm: 5 * SECOND,
                 spread: 0,
-                faults: (1..8).map(|second| (second * SECOND, Fault::Notice)).collect(),
+                faults: (1..8).map(|second| (second * SECOND, Fault::UpdateViews)).collect(),
                 ..crowd("join storm")
             },
-            Self { slow: Some(GIGABIT / 20), odd: some(20), ..crowd("slow nodes") },
+            Self { slow: Some(GIGABIT / 20), outliers: some(20), ..crowd("slow nodes") },
             Self { registry_rate: GIGABIT / 2, registry_latency: 300_000, ..crowd("slow registry") },
-            Self { mood: Mood::Sparing(10), ..crowd("429") },
+            Self { registry_mode: RegistryMode::RateLimited(10), ..crowd("429") },
             Self {
                 registry_rate: GIGABIT / 2,
                 faults: vec![
-                    (11 * SECOND / 10, Fault::Registry(Mood::Down)),
-                    (3 * SECOND, Fault::Registry(Mood::Well)),
+                    (11 * SECOND / 10, Fault::Registry(RegistryMode::Down)),
+                    (3 * SECOND, Fault::Registry(RegistryMode::Healthy)),
                 ],
                 ..crowd("registry down")
             },
-            Self { mood: Mood::Strict, tokens: true, ..crowd("tokens") },
-            Self { mood: Mood::Strict, tokens: true, strangers: true, odd: some(10), ..crowd("strangers") },
+            Self { registry_mode: RegistryMode::RequiresToken, tokens: true, ..crowd("tokens") },
+            Self {
+                registry_mode: RegistryMode::RequiresToken,
+                tokens: true,
+                unauthorized: true,
+                outliers: some(10),
+                ..crowd("strangers")
+            },
             Self { views: 3, ..crowd("split views") },
-            Self { full: true, odd: some(5), ..crowd("full disks") },
+            Self { full: true, outliers: some(5), ..crowd("full disks") },
             Self { faults: vec![(SECOND / 2, Fault::Evict { node: 1 })], ..crowd("eviction") },
-            // Half of the first ones let it go after eight seconds and delete it ten seconds later; the last ones come then.
+            // Half of the early nodes evict the blob after eight seconds and delete it ten seconds later, when the last nodes start.
             Self {
                 spread: 24 * SECOND,
                 faults: vec![(8 * SECOND, Fault::EvictDone { share: 0.5 })],
                 ..crowd("late eviction")
             },
             Self {
-                mood: Mood::Strict,
+                registry_mode: RegistryMode::RequiresToken,
                 tokens: true,
                 faults: (1..6).map(|turn| (turn * SECOND / 5, Fault::Kill { nodes: some(20), homes: false })).collect(),
                 ..crowd("tokens, kill")
@@ -284,13 +291,13 @@ impl Scenario {
                 ..crowd("weak links")
             },
         ];
-        all.extend(crate::liar::ALL.map(liar));
+        all.extend(crate::attack::ALL.map(attacker));
         all.push(Self {
             name: "unused leases".to_owned(),
-            mood: Mood::Strict,
+            registry_mode: RegistryMode::RequiresToken,
             tokens: true,
-            odd: 1,
-            ..liar(Lie::Floods)
+            outliers: 1,
+            ..attacker(Attack::Floods)
         });
         all
     }

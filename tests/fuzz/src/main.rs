@@ -1,10 +1,10 @@
-//! libFuzzer on one of the parsers of `nydus_tests::parsers`: the one that `PARSER` names.
+//! Runs libFuzzer on the target of `nydus_tests::parsers` that `PARSER` names.
 #![no_main]
 
 use std::sync::LazyLock;
 
 use libfuzzer_sys::fuzz_target;
-use nydus_tests::parsers::{self, Parser};
+use nydus_tests::parsers::{Parser, self};
 
 static PARSER: LazyLock<Parser> = LazyLock::new(|| {
     let name = std::env::var("PARSER").unwrap_or_default();

@@ -1,0 +1,360 @@
+//! A minimal client of containerd's CRI service.
+//!
+//! The messages declare only the fields in use, with the tags of the published CRI; protobuf skips the rest.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use tonic::transport::{Channel, Endpoint, Uri};
+
+use crate::process::READY_TIMEOUT;
+
+mod message {
+    use prost::Message;
+
+    #[derive(Clone, PartialEq, Message)]
+    pub(super) struct ImageSpec {
+        #[prost(string, tag = "1")]
+        pub(super) image: String,
+    }
+    #[derive(Clone, PartialEq, Message)]
+    pub(super) struct PullImage {
+        #[prost(message, optional, tag = "1")]
+        pub(super) image: Option<ImageSpec>,
+        #[prost(message, optional, tag = "2")]
+        pub(super) auth: Option<Auth>,
+    }
+    #[derive(Clone, PartialEq, Message)]
+    pub(super) struct Auth {
+        #[prost(string, tag = "1")]
+        pub(super) username: String,
+        #[prost(string, tag = "2")]
+        pub(super) password: String,
+    }
+    #[derive(Clone, PartialEq, Message)]
+    pub(super) struct ImageRef {
+        #[prost(string, tag = "1")]
+        pub(super) image_ref: String,
+    }
+    #[derive(Clone, PartialEq, Message)]
+    pub(super) struct Metadata {
+        #[prost(string, tag = "1")]
+        pub(super) name: String,
+        #[prost(string, tag = "2")]
+        pub(super) uid: String,
+        #[prost(string, tag = "3")]
+        pub(super) namespace: String,
+    }
+    #[derive(Clone, PartialEq, Message)]
+    pub(super) struct NamespaceOptions {
+        #[prost(int32, tag = "1")]
+        pub(super) network: i32,
+        #[prost(int32, tag = "2")]
+        pub(super) pid: i32,
+    }
+    #[derive(Clone, PartialEq, Message)]
+    pub(super) struct ContainerSecurity {
+        #[prost(message, optional, tag = "3")]
+        pub(super) namespaces: Option<NamespaceOptions>,
+    }
+    #[derive(Clone, PartialEq, Message)]
+    pub(super) struct LinuxContainer {
+        #[prost(message, optional, tag = "2")]
+        pub(super) security: Option<ContainerSecurity>,
+    }
+    #[derive(Clone, PartialEq, Message)]
+    pub(super) struct SandboxSecurity {
+        #[prost(message, optional, tag = "1")]
+        pub(super) namespaces: Option<NamespaceOptions>,
+    }
+    #[derive(Clone, PartialEq, Message)]
+    pub(super) struct LinuxSandbox {
+        #[prost(message, optional, tag = "2")]
+        pub(super) security: Option<SandboxSecurity>,
+    }
+    #[derive(Clone, PartialEq, Message)]
+    pub(super) struct SandboxConfig {
+        #[prost(message, optional, tag = "1")]
+        pub(super) metadata: Option<Metadata>,
+        #[prost(string, tag = "3")]
+        pub(super) log_directory: String,
+        #[prost(message, optional, tag = "8")]
+        pub(super) linux: Option<LinuxSandbox>,
+    }
+    #[derive(Clone, PartialEq, Message)]
+    pub(super) struct RunSandbox {
+        #[prost(message, optional, tag = "1")]
+        pub(super) config: Option<SandboxConfig>,
+    }
+    #[derive(Clone, PartialEq, Message)]
+    pub(super) struct Exec {
+        #[prost(string, tag = "1")]
+        pub(super) container: String,
+        #[prost(string, repeated, tag = "2")]
+        pub(super) command: Vec<String>,
+        #[prost(int64, tag = "3")]
+        pub(super) timeout: i64,
+    }
+    #[derive(Clone, PartialEq, Message)]
+    pub(super) struct Executed {
+        #[prost(bytes, tag = "1")]
+        pub(super) stdout: Vec<u8>,
+        #[prost(bytes, tag = "2")]
+        pub(super) stderr: Vec<u8>,
+        #[prost(int32, tag = "3")]
+        pub(super) code: i32,
+    }
+    /// Any message whose first field is an id.
+    #[derive(Clone, PartialEq, Message)]
+    pub(super) struct Id {
+        #[prost(string, tag = "1")]
+        pub(super) id: String,
+    }
+    #[derive(Clone, PartialEq, Message)]
+    pub(super) struct ContainerMetadata {
+        #[prost(string, tag = "1")]
+        pub(super) name: String,
+    }
+    #[derive(Clone, PartialEq, Message)]
+    pub(super) struct ContainerConfig {
+        #[prost(message, optional, tag = "1")]
+        pub(super) metadata: Option<ContainerMetadata>,
+        #[prost(message, optional, tag = "2")]
+        pub(super) image: Option<ImageSpec>,
+        #[prost(string, repeated, tag = "3")]
+        pub(super) command: Vec<String>,
+        #[prost(string, tag = "11")]
+        pub(super) log_path: String,
+        #[prost(message, optional, tag = "15")]
+        pub(super) linux: Option<LinuxContainer>,
+    }
+    #[derive(Clone, PartialEq, Message)]
+    pub(super) struct CreateContainer {
+        #[prost(string, tag = "1")]
+        pub(super) sandbox: String,
+        #[prost(message, optional, tag = "2")]
+        pub(super) config: Option<ContainerConfig>,
+        #[prost(message, optional, tag = "3")]
+        pub(super) sandbox_config: Option<SandboxConfig>,
+    }
+    #[derive(Clone, PartialEq, Message)]
+    pub(super) struct Status {
+        #[prost(int32, tag = "3")]
+        pub(super) state: i32,
+        #[prost(int32, tag = "7")]
+        pub(super) exit_code: i32,
+    }
+    #[derive(Clone, PartialEq, Message)]
+    pub(super) struct StatusResponse {
+        #[prost(message, optional, tag = "1")]
+        pub(super) status: Option<Status>,
+    }
+    #[derive(Clone, PartialEq, Message)]
+    pub(super) struct Empty {}
+}
+
+/// `ContainerState::CONTAINER_EXITED`.
+const EXITED: i32 = 2;
+/// `NamespaceMode::NODE`: the pod uses the host's network.
+const NODE: i32 = 2;
+/// `NamespaceMode::CONTAINER`: the container has a private PID namespace.
+const CONTAINER: i32 = 1;
+
+/// A connection to the CRI service of a containerd.
+#[derive(Debug, Clone)]
+pub struct Cri {
+    channel: Channel,
+    logs: PathBuf,
+}
+
+/// A container and its pod.
+#[derive(Debug, Clone)]
+pub struct Container {
+    id: String,
+    sandbox: String,
+    log: PathBuf,
+}
+
+impl Container {
+    /// Returns the container ID.
+    pub fn id(&self) -> &str {
+        &self.id
+    }
+}
+
+/// The result of a command.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Exit {
+    /// Exit code.
+    pub code: i32,
+    /// Standard output and error.
+    pub output: String,
+}
+
+impl Cri {
+    /// Connects to `socket`; container logs go below `logs`.
+    pub async fn connect(socket: &Path, logs: &Path) -> Result<Self> {
+        let socket = socket.to_owned();
+        let channel = Endpoint::from_static("http://cri.invalid")
+            .connect_with_connector(tower_04::service_fn(move |_: Uri| tokio::net::UnixStream::connect(socket.clone())))
+            .await
+            .context("connecting to containerd")?;
+        std::fs::create_dir_all(logs)?;
+        Ok(Self { channel, logs: logs.to_owned() })
+    }
+
+    async fn call<Q, A>(&self, service: &str, verb: &str, request: Q) -> Result<A>
+    where
+        Q: prost::Message + Clone + 'static,
+        A: prost::Message + Default + 'static,
+    {
+        let begin = Instant::now();
+        loop {
+            let mut client = tonic::client::Grpc::new(self.channel.clone());
+            client.ready().await.context("containerd is not ready")?;
+            let path = format!("/runtime.v1.{service}/{verb}").parse().expect("service and verb make a path");
+            let codec = tonic::codec::ProstCodec::default();
+            match client.unary(tonic::Request::new(request.clone()), path, codec).await {
+                // containerd accepts calls before CRI is initialized.
+                Err(status) if status.message().contains("not initialized yet") && begin.elapsed() < READY_TIMEOUT => {
+                    tokio::time::sleep(Duration::from_millis(50)).await;
+                }
+                response => return Ok(response.with_context(|| format!("calling {verb}"))?.into_inner()),
+            }
+        }
+    }
+
+    /// Pulls an image with the snapshotter that CRI is configured for.
+    pub async fn pull(&self, image: &str) -> Result<()> {
+        self.pull_with(image, None).await
+    }
+
+    /// Pulls an image with credentials, as kubelet does with a pull secret.
+    pub async fn pull_as(&self, image: &str, user: &str, password: &str) -> Result<()> {
+        self.pull_with(image, Some(message::Auth { username: user.to_owned(), password: password.to_owned() })).await
+    }
+
+    async fn pull_with(&self, image: &str, auth: Option<message::Auth>) -> Result<()> {
+        let request = message::PullImage { image: Some(message::ImageSpec { image: image.to_owned() }), auth };
+        let response: message::ImageRef = self.call("ImageService", "PullImage", request).await?;
+        ensure!(!response.image_ref.is_empty(), "pulling {image} gave no image");
+        Ok(())
+    }
+
+    /// Starts `command` in a container of `image`, in a new pod.
+    pub async fn start(&self, name: &str, image: &str, command: &[&str]) -> Result<Container> {
+        let container = self.create(name, image, command).await?;
+        self.launch(&container).await?;
+        Ok(container)
+    }
+
+    /// Creates a container for `command`, in a new pod.
+    pub async fn create(&self, name: &str, image: &str, command: &[&str]) -> Result<Container> {
+        // Like kubelet's default: containers of a pod do not share a PID namespace, and do not exit with the pause process.
+        let namespaces = message::NamespaceOptions { network: NODE, pid: CONTAINER };
+        let pod = message::SandboxConfig {
+            metadata: Some(message::Metadata { name: name.into(), uid: name.into(), namespace: "shoal".into() }),
+            log_directory: self.logs.display().to_string(),
+            linux: Some(message::LinuxSandbox {
+                security: Some(message::SandboxSecurity { namespaces: Some(namespaces.clone()) }),
+            }),
+        };
+        let sandbox: message::Id =
+            self.call("RuntimeService", "RunPodSandbox", message::RunSandbox { config: Some(pod.clone()) }).await?;
+        let log = format!("{name}.log");
+        let config = message::ContainerConfig {
+            metadata: Some(message::ContainerMetadata { name: name.into() }),
+            image: Some(message::ImageSpec { image: image.into() }),
+            command: command.iter().map(|word| (*word).to_owned()).collect(),
+            log_path: log.clone(),
+            linux: Some(message::LinuxContainer {
+                security: Some(message::ContainerSecurity { namespaces: Some(namespaces) }),
+            }),
+        };
+        let create =
+            message::CreateContainer { sandbox: sandbox.id.clone(), config: Some(config), sandbox_config: Some(pod) };
+        let container: message::Id = self.call("RuntimeService", "CreateContainer", create).await?;
+        Ok(Container { id: container.id, sandbox: sandbox.id, log: self.logs.join(log) })
+    }
+
+    /// Starts a created container.
+    pub async fn launch(&self, container: &Container) -> Result<()> {
+        let request = message::Id { id: container.id.clone() };
+        let _: message::Empty = self.call("RuntimeService", "StartContainer", request).await?;
+        Ok(())
+    }
+
+    /// Runs `command` in a running container. containerd kills it after `limit`.
+    pub async fn exec(&self, container: &Container, command: &[&str], limit: Duration) -> Result<Exit> {
+        let request = message::Exec {
+            container: container.id.clone(),
+            command: command.iter().map(|word| (*word).to_owned()).collect(),
+            timeout: i64::try_from(limit.as_secs())?,
+        };
+        let response: message::Executed = self.call("RuntimeService", "ExecSync", request).await?;
+        let output = [response.stdout, response.stderr].concat();
+        Ok(Exit { code: response.code, output: String::from_utf8_lossy(&output).into_owned() })
+    }
+
+    /// Waits for a container to exit.
+    pub async fn wait(&self, container: &Container, limit: Duration) -> Result<Exit> {
+        let begin = Instant::now();
+        loop {
+            let request = message::Id { id: container.id.clone() };
+            let response: message::StatusResponse = self.call("RuntimeService", "ContainerStatus", request).await?;
+            let status = response.status.context("a container has a status")?;
+            if status.state == EXITED {
+                return Ok(Exit { code: status.exit_code, output: self.output(container)? });
+            }
+            if begin.elapsed() > limit {
+                bail!("the container did not exit within {limit:?}; its output:\n{}", self.output(container)?);
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    }
+
+    /// Returns a container's output so far.
+    pub fn output(&self, container: &Container) -> Result<String> {
+        let text = std::fs::read_to_string(&container.log)?;
+        // Each line is `time stream tag text`; the tag `P` marks a partial line.
+        let mut output = String::new();
+        for line in text.lines() {
+            let mut words = line.splitn(4, ' ').skip(2);
+            let (tag, rest) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+            output.push_str(rest);
+            if tag != "P" {
+                output.push('\n');
+            }
+        }
+        Ok(output)
+    }
+
+    /// Removes a container and its pod, running or not.
+    pub async fn remove(&self, container: Container) -> Result<()> {
+        for (verb, id) in [
+            ("StopContainer", &container.id),
+            ("RemoveContainer", &container.id),
+            ("StopPodSandbox", &container.sandbox),
+            ("RemovePodSandbox", &container.sandbox),
+        ] {
+            let _: message::Empty = self.call("RuntimeService", verb, message::Id { id: id.clone() }).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes an image.
+    pub async fn remove_image(&self, image: &str) -> Result<()> {
+        let request = message::PullImage { image: Some(message::ImageSpec { image: image.to_owned() }), auth: None };
+        let _: message::Empty = self.call("ImageService", "RemoveImage", request).await?;
+        Ok(())
+    }
+
+    /// Starts a container, waits for it to exit, and removes it.
+    pub async fn run(&self, name: &str, image: &str, command: &[&str]) -> Result<Exit> {
+        let container = self.start(name, image, command).await?;
+        let ended = self.wait(&container, Duration::from_secs(120)).await;
+        self.remove(container).await?;
+        ended
+    }
+}

@@ -1,0 +1,55 @@
+//! A standalone `nydusd fuse` with one mount point.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::Result;
+
+use crate::process::{Process, READY_TIMEOUT, bin};
+use crate::scratch::mounts_below;
+
+/// A mounted image; unmounted when dropped.
+#[derive(Debug)]
+pub struct Mounted {
+    /// nydusd.
+    pub process: Process,
+    /// The mount point.
+    pub path: PathBuf,
+    /// The API socket.
+    pub socket: PathBuf,
+}
+
+impl Mounted {
+    /// Mounts `bootstrap` with its blobs in `blobs`; works in `dir`.
+    pub fn localfs(bootstrap: &Path, blobs: &Path, dir: &Path) -> Result<Self> {
+        let cache = dir.join("cache");
+        let config = serde_json::json!({
+            "device": {
+                "backend": {"type": "localfs", "config": {"dir": blobs}},
+                "cache": {"type": "blobcache", "config": {"work_dir": cache}},
+            },
+            "mode": "direct", "digest_validate": false, "enable_xattr": true,
+        });
+        Self::start(bootstrap, &config, dir)
+    }
+
+    /// Mounts `bootstrap` with a configuration; works in `dir`.
+    pub fn start(bootstrap: &Path, config: &serde_json::Value, dir: &Path) -> Result<Self> {
+        Self::launch(Command::new(bin("nydusd")?), bootstrap, config, dir)
+    }
+
+    /// Like [`Self::start`], with a custom nydusd command.
+    pub fn launch(mut command: Command, bootstrap: &Path, config: &serde_json::Value, dir: &Path) -> Result<Self> {
+        let path = dir.join("mnt");
+        std::fs::create_dir_all(&path)?;
+        let (file, socket) = (dir.join("nydusd.json"), dir.join("api.sock"));
+        std::fs::write(&file, config.to_string())?;
+        command.arg("fuse").arg("--config").arg(&file).arg("--bootstrap").arg(bootstrap);
+        command.arg("--mountpoint").arg(&path).arg("--apisock").arg(&socket);
+        let mut process = Process::start("nydusd", command, &dir.join("nydusd.log"))?;
+        process.wait_until(READY_TIMEOUT, || {
+            !mounts_below(&path).is_empty() && std::os::unix::net::UnixStream::connect(&socket).is_ok()
+        })?;
+        Ok(Self { process, path, socket })
+    }
+}
