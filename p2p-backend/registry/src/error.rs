@@ -135,7 +135,7 @@ impl Failure {
 }
 
 /// Returns the suggested fix for `error`; begins with `; ` or is empty.
-fn advice(error: &RegistryError) -> &'static str {
+pub(crate) fn advice(error: &RegistryError) -> &'static str {
     match error {
         RegistryError::Http(HttpError::Untrusted { .. }) => {
             "; add its CA certificate to `ca_cert_files`, or install the system's ca-certificates"

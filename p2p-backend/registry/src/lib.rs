@@ -24,7 +24,6 @@ pub mod route;
 #[doc(hidden)]
 pub mod text;
 
-pub use compat::*;
 pub use config::{BackendKind, Config};
 pub use credentials::Credential;
-pub use route::{Avoid, CredentialSource, Priority, Route, RouteOptions, Served, SourceError, Urgency};
+pub use route::{Avoid, CredentialSource, Priority, Route, RouteOptions, Served, SourceError, Urgency, WholeBlob};

@@ -17,6 +17,7 @@ mod rounds;
 mod source;
 mod sources;
 mod warm_up;
+mod whole;
 
 use std::collections::HashMap;
 use std::fmt;
@@ -36,9 +37,8 @@ pub use priority::Priority;
 pub use renewal::CredentialSource;
 use source::{SourceRequest, SourceResponse};
 use sources::Sources;
+pub use whole::WholeBlob;
 
-#[expect(deprecated, reason = "the released path")]
-pub use crate::compat::WholeBlob;
 use crate::config::{BackendKind, Config};
 use crate::credentials::Credential;
 pub use crate::error::SourceError;
@@ -287,17 +287,22 @@ impl Route {
 
     /// Returns the size of blob `blob` as stored.
     pub async fn size(&self, blob: &BlobId) -> Result<u64, SourceError> {
-        Ok(self.size_and_source(blob, Urgency::Demand).await?.0)
+        match self.request_any(blob, &SourceRequest::Size, Urgency::Demand).await? {
+            (SourceResponse::Size(size), ..) => Ok(size),
+            _ => unreachable!("the size was asked for"),
+        }
     }
 
-    pub(crate) async fn size_and_source(
-        &self,
-        blob: &BlobId,
-        urgency: Urgency,
-    ) -> Result<(u64, Arc<str>), SourceError> {
-        match self.request_any(blob, &SourceRequest::Size, urgency).await? {
-            (SourceResponse::Size(size), source, _) => Ok((size, source)),
-            _ => unreachable!("the size was requested"),
+    /// Streams all of `blob`: for sources that ignore ranges ([`Served::ignores_ranges`]), and for callers that need
+    /// the whole blob. Opening is retried like a read; a broken stream is not.
+    #[deprecated = "use `size` and `read`, or `Client::blob`"]
+    pub async fn stream(&self, blob: &BlobId, urgency: Urgency) -> Result<WholeBlob, SourceError> {
+        match self.request_any(blob, &SourceRequest::Whole { urgency }, urgency).await? {
+            (SourceResponse::Whole(stream), source, from_mirror) => {
+                Ok(WholeBlob::from_registry(self.clone(), blob.clone(), stream, source, from_mirror))
+            }
+            (SourceResponse::Size(size), ..) => Ok(WholeBlob::in_pieces(self.clone(), blob.clone(), size, urgency)),
+            (SourceResponse::Bytes(..), ..) => unreachable!("all of it was asked for"),
         }
     }
 
@@ -315,10 +320,10 @@ impl Route {
             (Backend::Registry(sources), _) => {
                 return self.read_with_retry(sources, blob, request, urgency, deadline).await;
             }
-            (Backend::LocalFs(local), SourceRequest::Size) => {
+            (Backend::LocalFs(local), SourceRequest::Size | SourceRequest::Whole { .. }) => {
                 return local.size(blob).await.map(size);
             }
-            (Backend::Memory(memory), SourceRequest::Size) => {
+            (Backend::Memory(memory), SourceRequest::Size | SourceRequest::Whole { .. }) => {
                 return memory.size(blob).await.map(size);
             }
             (Backend::LocalFs(local), SourceRequest::Bytes { range, .. }) => local.read(blob, range.clone()).await,

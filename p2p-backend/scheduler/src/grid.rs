@@ -182,6 +182,7 @@ impl Pieces {
     }
 
     /// Replaces those in `group`.
+    #[deprecated = "has no use outside the scheduler"]
     pub fn set_group(&mut self, group: u32, mask: Mask) {
         for piece in Mask::ALL.pieces(group) {
             if mask.has(piece) {

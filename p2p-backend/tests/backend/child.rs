@@ -45,5 +45,7 @@ async fn finish(mut command: Command, name: &str, variables: &[(&str, &str)]) ->
 /// Panics with the child's output, unless it succeeded.
 pub(crate) fn succeeded(output: &Output) {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    assert!(output.status.success(), "{}\n{}", text(&output.stdout), text(&output.stderr));
+    let stdout = text(&output.stdout);
+    // A name that matches no test succeeds too.
+    assert!(output.status.success() && stdout.contains("running 1 test"), "{stdout}\n{}", text(&output.stderr));
 }

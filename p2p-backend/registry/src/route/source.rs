@@ -18,7 +18,7 @@ use super::{Avoid, Priority, Urgency};
 use crate::error::Failure;
 use crate::http::{HttpError, Step, step};
 use crate::registry::head::{AWAITED, PRIORITY};
-use crate::registry::{BlobRequest, Client, Progress, RegistryError, lock};
+use crate::registry::{BlobRequest, BlobStream, Client, Progress, RegistryError, lock};
 
 /// The pause after a 429 without `Retry-After`.
 const DEFAULT_PAUSE: Duration = Duration::from_secs(1);
@@ -27,15 +27,24 @@ const MAX_PAUSE: Duration = Duration::from_secs(60);
 
 /// A request to a source.
 pub(super) enum SourceRequest<'p> {
-    Bytes { range: Range<u64>, priority: Priority, avoid: Avoid, progress: Progress<'p> },
+    Bytes {
+        range: Range<u64>,
+        priority: Priority,
+        avoid: Avoid,
+        progress: Progress<'p>,
+    },
     Size,
+    /// All of it, as it comes.
+    Whole {
+        urgency: Urgency,
+    },
 }
 
 impl SourceRequest<'_> {
     pub(super) fn avoid(&self) -> Avoid {
         match self {
             Self::Bytes { avoid, .. } => *avoid,
-            Self::Size => Avoid::Nothing,
+            Self::Size | Self::Whole { .. } => Avoid::Nothing,
         }
     }
 
@@ -54,6 +63,7 @@ impl SourceRequest<'_> {
                 SourceRequest::Bytes { range: range.clone(), priority: priority.clone(), avoid, progress }
             }
             Self::Size => SourceRequest::Size,
+            Self::Whole { urgency } => SourceRequest::Whole { urgency },
         }
     }
 
@@ -68,7 +78,7 @@ impl SourceRequest<'_> {
     pub(super) fn length(&self) -> u64 {
         match self {
             Self::Bytes { range, .. } => range.end - range.start,
-            Self::Size => 0,
+            Self::Size | Self::Whole { .. } => 0,
         }
     }
 }
@@ -88,6 +98,7 @@ pub(super) enum SourceResponse {
     /// The bytes, and whether the whole blob was sent for them.
     Bytes(Bytes, bool),
     Size(u64),
+    Whole(Box<BlobStream>),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -143,6 +154,13 @@ impl Source {
         let digest = format!("sha256:{blob}");
         match request {
             SourceRequest::Size => self.client.blob_size(repository, &digest).await.map(SourceResponse::Size),
+            SourceRequest::Whole { urgency } => {
+                let mut blob_request = BlobRequest::default();
+                if self.is_mirror() {
+                    blob_request.headers = hints(*urgency, Avoid::Nothing);
+                }
+                self.client.blob(repository, &digest, &blob_request).await.map(Box::new).map(SourceResponse::Whole)
+            }
             SourceRequest::Bytes { range, priority, avoid, progress } => {
                 let mut blob_request = BlobRequest::range(range.clone());
                 let urgency = if priority.is_high() { Urgency::Demand } else { Urgency::Prefetch };
