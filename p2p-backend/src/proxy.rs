@@ -34,7 +34,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::mirror::config::Timeouts;
 use crate::mirror::metrics::{Metrics, ResponseLabels};
-use crate::proxy::failure::{About, Failure};
+use crate::proxy::failure::{Failure, Resource};
 use crate::proxy::manifest_cache::Manifests;
 use crate::proxy::request::{ParsedRequest, RequestParser, Target};
 use crate::transfer::Driver;
@@ -112,9 +112,9 @@ impl Proxy {
         let asked = (request.method().clone(), request.uri().path().to_owned());
         let namespace = namespace(request.uri());
         let about = match &asked.1 {
-            path if path.contains("/blobs/") => About::Blob,
-            path if path.contains("/manifests/") => About::Manifest,
-            _ => About::Repository,
+            path if path.contains("/blobs/") => Resource::Blob,
+            path if path.contains("/manifests/") => Resource::Manifest,
+            _ => Resource::Repository,
         };
         let (kind, outcome) = if request.method() == Method::CONNECT {
             ("other", self.tunnel(request).await)

@@ -29,7 +29,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use nydus_rafs::Digest;
 use nydus_scheduler::config::Trust;
-use nydus_scheduler::grid::{MOST_PIECES, Pieces};
+use nydus_scheduler::grid::{MAX_PIECES, Pieces};
 use nydus_scheduler::port::{IncomingId, OutgoingId, ReaderId, RegistryReadId};
 use nydus_scheduler::{Command, Config, Event, Object, Peer, Scheduler, Time};
 use tokio::sync::{Notify, Semaphore};
@@ -335,5 +335,5 @@ impl Driver {
 
 /// Converts a piece index to the scheduler's type; none beyond the largest blob.
 pub(crate) fn narrow(piece: u64) -> Option<u32> {
-    u32::try_from(piece).ok().filter(|piece| *piece <= MOST_PIECES)
+    u32::try_from(piece).ok().filter(|piece| *piece <= MAX_PIECES)
 }

@@ -2,7 +2,7 @@
 
 use nydus_scheduler::grid::{GROUP, Mask, Pieces};
 use nydus_scheduler::port::{End, OutgoingId};
-use nydus_scheduler::protocol::{Frame, HaveMap, Holder, MOST_HOLDERS, Other, PieceRequest, RequestMode, Urgency};
+use nydus_scheduler::protocol::{Frame, HaveMap, Holder, MAX_HOLDERS, Other, PieceRequest, RequestMode, Urgency};
 use nydus_scheduler::{Event, Peer};
 
 use crate::event::{Job, SimEvent};
@@ -76,16 +76,16 @@ impl World<'_> {
                 self.end_call(id, End::Finished);
             }
             Attack::MadeUp => {
-                let names: Vec<Peer> = (0..4 * MOST_HOLDERS).map(|_| made_up(&mut self.rng)).collect();
+                let names: Vec<Peer> = (0..4 * MAX_HOLDERS).map(|_| made_up(&mut self.rng)).collect();
                 for peer in &names {
                     self.notify(self.now, requester, Event::Introduced { outgoing, peer: *peer });
                 }
                 let holder = |peer: &Peer| Holder { peer: *peer, have: Mask::ALL, coming: Mask::NONE, backlog: 0 };
                 let have = Pieces::from(0..self.scenario.pieces);
                 let other = |peer: &Peer| Other { peer: *peer, have: have.clone(), backlog: 0 };
-                let others = names[..MOST_HOLDERS].iter().map(other).collect();
+                let others = names[..MAX_HOLDERS].iter().map(other).collect();
                 self.send_frame(id, Frame::Map(HaveMap { have: have.clone(), others, ..HaveMap::default() }));
-                let holders = names[MOST_HOLDERS..2 * MOST_HOLDERS].iter().map(holder).collect();
+                let holders = names[MAX_HOLDERS..2 * MAX_HOLDERS].iter().map(holder).collect();
                 self.send_frame(id, Frame::Refer { mask, holders });
                 self.end_call(id, End::Finished);
             }

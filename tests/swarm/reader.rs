@@ -6,7 +6,7 @@ use std::ops::Range;
 use nydus_scheduler::grid::{GROUP, PIECE, Pieces};
 use nydus_scheduler::port::{Caller, Order, OutgoingId, Reader, ReaderId};
 use nydus_scheduler::protocol::Urgency;
-use nydus_scheduler::{Event, LONGEST_READ, Object};
+use nydus_scheduler::{Event, MAX_READ_PIECES, Object};
 
 use crate::attack::{Attack, silent};
 use crate::event::{Job, SimEvent};
@@ -14,7 +14,7 @@ use crate::node::sum;
 use crate::world::{ORIGIN, World, object, object_number};
 
 /// Pieces that are subscribed at a time; the next ones follow when half are left.
-const WINDOW: u32 = LONGEST_READ;
+const WINDOW: u32 = MAX_READ_PIECES;
 /// Pieces that are fetched into the cache ahead of the next, a group at a time.
 const READ_AHEAD: u32 = 32;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::context::{Context, Timer};
 use crate::grid::Object;
-use crate::protocol::MOST_UPDATES;
+use crate::protocol::MAX_UPDATES;
 use crate::time::Time;
 use crate::view::Peer;
 
@@ -35,7 +35,7 @@ impl Announcements {
     /// Takes as many as fit into one report.
     pub(crate) fn take_updates(&mut self, cx: &mut Context, home: Peer) -> BTreeMap<(Object, u32), bool> {
         let mut updates = self.updates.remove(&home).unwrap_or_default();
-        if let Some(rest) = updates.keys().nth(MOST_UPDATES).copied() {
+        if let Some(rest) = updates.keys().nth(MAX_UPDATES).copied() {
             self.updates.insert(home, updates.split_off(&rest));
             cx.set_timer(cx.now + cx.config.report, Timer::Report(home));
         }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use crate::grid::{Object, Pieces};
 use crate::place::Place;
-use crate::protocol::{MOST_OBJECTS, Origin};
+use crate::protocol::{MAX_OBJECTS, Origin};
 use crate::time::Time;
 use crate::view::Peer;
 use attestations::Attestations;
@@ -101,7 +101,7 @@ impl Catalog {
     pub(crate) fn summary(&self) -> Vec<(Object, u8)> {
         let tenths = |blob: &Blob| blob.size.pieces().and_then(|all| (blob.have.len() * 10).checked_div(all));
         let held = self.blobs.iter().filter(|(_, blob)| !blob.have.is_empty() && blob.withdrawn.is_none());
-        held.map(|(object, blob)| (*object, tenths(blob).unwrap_or(0).min(10) as u8)).take(MOST_OBJECTS).collect()
+        held.map(|(object, blob)| (*object, tenths(blob).unwrap_or(0).min(10) as u8)).take(MAX_OBJECTS).collect()
     }
 }
 

@@ -12,7 +12,7 @@ use crate::grid::{Mask, Object};
 use crate::peers::Peers;
 use crate::place::{Place, Scope};
 use crate::port::{Command, Incident};
-use crate::protocol::{Holder, HolderUpdate, MOST_HOLDERS, Other, RequestMode, Summary};
+use crate::protocol::{Holder, HolderUpdate, MAX_HOLDERS, Other, RequestMode, Summary};
 use crate::rules::Rule;
 use crate::time::Time;
 use crate::view::{Homes, Peer};
@@ -140,7 +140,7 @@ impl Directory {
         }
         found.sort_unstable();
         let holder = |(load, _, peer, have)| Holder { peer, have, coming: Mask::NONE, backlog: saturate(load) };
-        found.into_iter().take(MOST_HOLDERS).map(holder).collect()
+        found.into_iter().take(MAX_HOLDERS).map(holder).collect()
     }
 
     /// Returns the least loaded holders of a blob near a peer, for a have-map: the well-known ones are the busiest.
@@ -154,7 +154,7 @@ impl Directory {
         let first = skip % holders.len().max(1);
         holders.rotate_left(first);
         holders.sort_by_key(|(load, ..)| *load);
-        let idlest = holders.into_iter().take(MOST_HOLDERS);
+        let idlest = holders.into_iter().take(MAX_HOLDERS);
         idlest.map(|(load, peer, have)| Other { peer, have: have.clone(), backlog: saturate(load) }).collect()
     }
 

@@ -8,12 +8,14 @@ use std::ops::Range;
 
 use nydus_rafs::Digest;
 
+pub use crate::compat::grid::*;
+
 /// Bytes of a piece; the last one of an object is shorter.
 pub const PIECE: u64 = 1 << 20;
 /// Pieces of a group; the last one of an object may have fewer.
 pub const GROUP: u32 = 4;
 /// Maximum number of pieces per object: 1 TiB.
-pub const MOST_PIECES: u32 = 1 << 20;
+pub const MAX_PIECES: u32 = 1 << 20;
 
 /// A shared object, identified by its digest, or by a hash of its URL and validator if it has none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -106,9 +108,9 @@ impl Pieces {
         Self::default()
     }
 
-    /// Returns the pieces whose bits are set; pieces beyond [`MOST_PIECES`] are left out.
+    /// Returns the pieces whose bits are set; pieces beyond [`MAX_PIECES`] are left out.
     pub fn from_words(mut words: Vec<u64>) -> Self {
-        words.truncate(MOST_PIECES as usize / 64);
+        words.truncate(MAX_PIECES as usize / 64);
         while words.last() == Some(&0) {
             words.pop();
         }
@@ -127,7 +129,7 @@ impl Pieces {
 
     /// Adds a piece; returns whether it was absent.
     pub fn insert(&mut self, piece: u32) -> bool {
-        if piece >= MOST_PIECES {
+        if piece >= MAX_PIECES {
             return false;
         }
         let at = piece as usize / 64;
@@ -273,8 +275,8 @@ mod tests {
     #[test]
     fn pieces_beyond_limit_are_rejected() {
         let mut pieces = Pieces::new();
-        assert!(!pieces.insert(MOST_PIECES));
-        assert!(pieces.insert(MOST_PIECES - 1));
-        assert_eq!(Pieces::from_words(vec![1; MOST_PIECES as usize / 64 + 1]).len(), MOST_PIECES / 64);
+        assert!(!pieces.insert(MAX_PIECES));
+        assert!(pieces.insert(MAX_PIECES - 1));
+        assert_eq!(Pieces::from_words(vec![1; MAX_PIECES as usize / 64 + 1]).len(), MAX_PIECES / 64);
     }
 }

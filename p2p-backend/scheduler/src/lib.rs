@@ -22,6 +22,7 @@
 mod access;
 mod announcements;
 mod catalog;
+mod compat;
 pub mod config;
 mod context;
 mod directory;
@@ -44,11 +45,12 @@ pub mod view;
 pub mod wire;
 
 pub use access::{Access, AuthCache, AuthKeys, Authorization, SavedGrant};
+pub use compat::LONGEST_READ;
 pub use config::Config;
 pub use download::{PieceState, ReadCause};
 pub use grid::Object;
 pub use port::{Command, Event};
-pub use scheduler::{LONGEST_READ, Scheduler};
+pub use scheduler::{MAX_READ_PIECES, Scheduler};
 pub use time::Time;
 pub use tombstones::TOMBSTONE_LIFETIME;
 pub use view::{Member, Peer, View, Zone};

@@ -8,6 +8,8 @@ use std::sync::Arc;
 use super::grid::{Mask, Object, Pieces};
 use super::view::Peer;
 
+pub use crate::compat::protocol::*;
+
 /// An object's source, `<registry>/<repository>`, as the first caller named it.
 pub type Origin = Arc<str>;
 
@@ -140,14 +142,14 @@ pub enum Frame {
     Refer {
         /// The pieces concerned.
         mask: Mask,
-        /// Up to [`MOST_HOLDERS`].
+        /// Up to [`MAX_HOLDERS`].
         holders: Vec<Holder>,
     },
     /// The sender is overloaded. It may name idle holders, as a hint that does not count as a referral.
     Busy {
         /// The pieces concerned.
         mask: Mask,
-        /// Up to [`MOST_HOLDERS`].
+        /// Up to [`MAX_HOLDERS`].
         holders: Vec<Holder>,
     },
     /// The sender neither holds nor expects these pieces.
@@ -202,7 +204,7 @@ impl Frame {
 }
 
 /// Maximum number of holders in a referral or a have-map.
-pub const MOST_HOLDERS: usize = 3;
+pub const MAX_HOLDERS: usize = 3;
 
 /// An update about one group, for its home node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -224,23 +226,23 @@ pub struct HolderUpdate {
 pub struct Report {
     /// The sender's upload backlog, in pieces.
     pub backlog: u8,
-    /// At most [`MOST_UPDATES`].
+    /// At most [`MAX_UPDATES`].
     pub updates: Vec<HolderUpdate>,
 }
 
 /// Maximum number of updates per report.
-pub const MOST_UPDATES: usize = 1024;
+pub const MAX_UPDATES: usize = 1024;
 
 /// A broadcast of a node's cache contents; supersedes earlier ones.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Summary {
     /// The sender's cache generation; invalidates the claims of older generations.
     pub generation: u64,
-    /// Objects with at least one piece, and their cached share in tenths; at most [`MOST_OBJECTS`].
+    /// Objects with at least one piece, and their cached share in tenths; at most [`MAX_OBJECTS`].
     pub objects: Vec<(Object, u8)>,
     /// Tombstones, with their remaining lifetime in seconds.
     pub forgotten: Vec<(Object, u32)>,
 }
 
 /// Maximum number of objects per summary.
-pub const MOST_OBJECTS: usize = 4096;
+pub const MAX_OBJECTS: usize = 4096;

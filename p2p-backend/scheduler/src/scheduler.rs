@@ -31,7 +31,7 @@ use crate::download::{
     Backoff, Download, Downloads, OutgoingRequest, OutgoingRequests, PieceState, ReadCause, RegistryRead,
     RegistryReads, Source,
 };
-use crate::grid::{MOST_PIECES, Object};
+use crate::grid::{MAX_PIECES, Object};
 use crate::peers::Peers;
 use crate::place::Place;
 use crate::port::{Command, Event, Failure, Order, OutgoingId, Upstream};
@@ -43,7 +43,7 @@ use crate::time::Time;
 use crate::tombstones::Tombstones;
 use crate::upload::Uploads;
 use crate::view::{Homes, Peer};
-pub use reading::LONGEST_READ;
+pub use reading::MAX_READ_PIECES;
 
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 /// A timer that fires so late shows that the process did not run.
@@ -196,7 +196,7 @@ impl Scheduler {
             Event::Tick => {}
             Event::View(view) => self.view_changed(view),
             Event::Want { want, object, size, origin, pieces, urgency, order, reader } => {
-                let end = pieces.end.min(MOST_PIECES);
+                let end = pieces.end.min(MAX_PIECES);
                 let access = Access { caller: reader.caller, object, origin };
                 let reader = LocalReader { access, refused: false, pieces: pieces.start.min(end)..end, terms: reader };
                 self.want(want, reader, size, urgency, order);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::context::{Context, Timer};
 use crate::grid::Object;
-use crate::protocol::MOST_OBJECTS;
+use crate::protocol::MAX_OBJECTS;
 use crate::time::Time;
 
 /// Longer than a node is likely to be away.
@@ -26,7 +26,7 @@ impl Tombstones {
 
     /// Returns whether the tombstone is new and there was room.
     pub(crate) fn insert(&mut self, object: Object, lasts: Duration, now: Time) -> bool {
-        let new = !self.has(object, now) && self.expiry.len() < MOST_OBJECTS;
+        let new = !self.has(object, now) && self.expiry.len() < MAX_OBJECTS;
         self.expiry.extend(new.then_some((object, now + lasts.min(TOMBSTONE_LIFETIME))));
         new
     }
@@ -34,7 +34,7 @@ impl Tombstones {
     /// The local operator goes before peers that have filled the table.
     pub(crate) fn make_room(&mut self) {
         let oldest = self.expiry.iter().min_by_key(|(_, until)| **until).map(|(object, _)| *object);
-        if let Some(oldest) = oldest.filter(|_| self.expiry.len() >= MOST_OBJECTS) {
+        if let Some(oldest) = oldest.filter(|_| self.expiry.len() >= MAX_OBJECTS) {
             self.expiry.remove(&oldest);
         }
     }

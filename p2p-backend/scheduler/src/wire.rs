@@ -3,20 +3,22 @@
 //! A message starts with its version, and an unknown version is an error. New fields are appended, and older nodes skip
 //! them.
 
-use super::grid::{MOST_PIECES, Mask, Object, PIECE, Pieces};
+use super::grid::{MAX_PIECES, Mask, Object, PIECE, Pieces};
 use super::protocol::{
-    Frame, HaveMap, Holder, HolderUpdate, MOST_HOLDERS, MOST_OBJECTS, MOST_UPDATES, Other, PieceRequest, Report,
+    Frame, HaveMap, Holder, HolderUpdate, MAX_HOLDERS, MAX_OBJECTS, MAX_UPDATES, Other, PieceRequest, Report,
     RequestMode, Size, Summary, Urgency,
 };
 use super::view::Peer;
 use nydus_rafs::Digest;
 
+pub use crate::compat::wire::*;
+
 /// The protocol version.
 pub const VERSION: u8 = 1;
 /// Maximum length of an origin, in bytes.
-pub const MOST_ORIGIN: usize = 512;
+pub const MAX_ORIGIN: usize = 512;
 /// Maximum message size: a have-map of four nodes for the largest object, plus headroom.
-pub const MOST_BYTES: usize = 5 * (MOST_PIECES as usize / 8) + 4096;
+pub const MAX_MESSAGE_SIZE: usize = 5 * (MAX_PIECES as usize / 8) + 4096;
 
 /// Why a message cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -25,7 +27,7 @@ pub enum WireError {
     #[error("message truncated after {0} bytes")]
     Short(usize),
     /// The input exceeds the size limit.
-    #[error("message of {0} bytes exceeds the limit of {MOST_BYTES}")]
+    #[error("message of {0} bytes exceeds the limit of {MAX_MESSAGE_SIZE}")]
     Long(usize),
     /// Unknown version.
     #[error("message version mismatch: the peer uses {0}, this node {VERSION}; update the older node")]
@@ -51,7 +53,7 @@ pub trait Message: Sized {
 
     /// Decodes untrusted bytes.
     fn decode(bytes: &[u8]) -> Result<Self, WireError> {
-        if bytes.len() > MOST_BYTES {
+        if bytes.len() > MAX_MESSAGE_SIZE {
             return Err(WireError::Long(bytes.len()));
         }
         let mut from = Bytes { bytes, at: 0 };
@@ -125,7 +127,7 @@ impl<'b> Bytes<'b> {
 
     fn group(&mut self) -> Result<u32, WireError> {
         let group = self.u32()?;
-        if group < MOST_PIECES / super::grid::GROUP { Ok(group) } else { Err(WireError::Field("group")) }
+        if group < MAX_PIECES / super::grid::GROUP { Ok(group) } else { Err(WireError::Field("group")) }
     }
 
     fn count(&mut self, most: usize, name: &'static str) -> Result<usize, WireError> {
@@ -137,13 +139,13 @@ impl<'b> Bytes<'b> {
     fn size(&mut self) -> Result<Option<u64>, WireError> {
         match self.u64()? {
             u64::MAX => Ok(None),
-            size if size <= u64::from(MOST_PIECES) * PIECE => Ok(Some(size)),
+            size if size <= u64::from(MAX_PIECES) * PIECE => Ok(Some(size)),
             _ => Err(WireError::Field("size")),
         }
     }
 
     fn pieces(&mut self) -> Result<Pieces, WireError> {
-        let words = self.count(MOST_PIECES as usize / 64, "pieces")?;
+        let words = self.count(MAX_PIECES as usize / 64, "pieces")?;
         let bytes = self.slice(words * 8)?;
         let (words, _) = bytes.as_chunks::<8>();
         Ok(Pieces::from_words(words.iter().map(|word| u64::from_le_bytes(*word)).collect()))
@@ -203,7 +205,7 @@ impl Message for PieceRequest {
         let below = from.u8()?;
         let urgency = if from.flag("urgency")? { Urgency::Demand } else { Urgency::Prefetch };
         let can_read = from.flag("can_read")?;
-        let length = from.count(MOST_ORIGIN, "origin")?;
+        let length = from.count(MAX_ORIGIN, "origin")?;
         let origin = std::str::from_utf8(from.slice(length)?).map_err(|_| WireError::Field("origin"))?.into();
         let (have, backlog) = (from.pieces()?, from.u8()?);
         // Optional: older nodes omit it during a rolling update.
@@ -276,7 +278,7 @@ impl Message for Frame {
                 Self::Pending { mask, depth, retry_after }
             }
             1 | 2 => {
-                let count = from.count(MOST_HOLDERS, "holders")?;
+                let count = from.count(MAX_HOLDERS, "holders")?;
                 let holder = |from: &mut Bytes<'_>| {
                     let (peer, have, coming) = (from.peer()?, from.mask()?, from.mask()?);
                     Ok(Holder { peer, have, coming, backlog: from.u8()? })
@@ -289,7 +291,7 @@ impl Message for Frame {
             5 => Self::Denied { mask },
             6 => {
                 let (have, coming, backlog) = (from.pieces()?, from.pieces()?, from.u8()?);
-                let count = from.count(MOST_HOLDERS, "others")?;
+                let count = from.count(MAX_HOLDERS, "others")?;
                 let other =
                     |from: &mut Bytes<'_>| Ok(Other { peer: from.peer()?, have: from.pieces()?, backlog: from.u8()? });
                 let others = (0..count).map(|_| other(from)).collect::<Result<_, _>>()?;
@@ -317,7 +319,7 @@ impl Message for Report {
 
     fn take(from: &mut Bytes<'_>) -> Result<Self, WireError> {
         let backlog = from.u8()?;
-        let count = from.count(MOST_UPDATES, "updates")?;
+        let count = from.count(MAX_UPDATES, "updates")?;
         let updates = |from: &mut Bytes<'_>| {
             let (object, group, have, reading) = (from.object()?, from.group()?, from.mask()?, from.mask()?);
             Ok(HolderUpdate { object, group, have, reading, all: from.flag("all")? })
@@ -344,9 +346,9 @@ impl Message for Summary {
 
     fn take(from: &mut Bytes<'_>) -> Result<Self, WireError> {
         let generation = from.u64()?;
-        let count = from.count(MOST_OBJECTS, "objects")?;
+        let count = from.count(MAX_OBJECTS, "objects")?;
         let objects = (0..count).map(|_| Ok((from.object()?, from.u8()?))).collect::<Result<_, _>>()?;
-        let count = from.count(MOST_OBJECTS, "forgotten")?;
+        let count = from.count(MAX_OBJECTS, "forgotten")?;
         let forgotten = (0..count).map(|_| Ok((from.object()?, from.u32()?))).collect::<Result<_, _>>()?;
         Ok(Self { generation, objects, forgotten })
     }
@@ -476,7 +478,7 @@ mod tests {
 
     #[test]
     fn oversized_input_is_rejected_early() {
-        assert_eq!(Frame::decode(&vec![VERSION; MOST_BYTES + 1]), Err(WireError::Long(MOST_BYTES + 1)));
+        assert_eq!(Frame::decode(&vec![VERSION; MAX_MESSAGE_SIZE + 1]), Err(WireError::Long(MAX_MESSAGE_SIZE + 1)));
         assert_eq!(Frame::decode(&[VERSION, 1, 1, 255, 255]), Err(WireError::Field("holders")));
         assert_eq!(Frame::decode(&[VERSION, 6, 0, 255, 255]), Err(WireError::Field("pieces")));
         assert_eq!(Frame::decode(&[&[VERSION, 7, 0][..], &[255; 12]].concat()), Err(WireError::Field("size")));

@@ -60,7 +60,7 @@ impl State {
 
 /// Where a piece can be read.
 #[derive(Debug)]
-pub(crate) enum Look {
+pub(crate) enum PieceLookup {
     /// From upstream.
     Absent,
     /// From a fetch in flight.
@@ -126,12 +126,12 @@ impl Table {
         ready.map(|(piece, _)| self.length(piece)).sum()
     }
 
-    /// Returns where `piece` can be read. A [`Look::Inflight`] keeps its fetch going.
-    pub(crate) fn look(&self, piece: u64) -> Look {
+    /// Returns where `piece` can be read. A [`PieceLookup::Inflight`] keeps its fetch going.
+    pub(crate) fn look(&self, piece: u64) -> PieceLookup {
         match self.state().at(piece) {
-            Some(Piece::Inflight(inflight)) => Look::Inflight(PieceSubscription::new(inflight)),
-            Some(Piece::Ready { .. }) => Look::Ready,
-            Some(Piece::Absent) | None => Look::Absent,
+            Some(Piece::Inflight(inflight)) => PieceLookup::Inflight(PieceSubscription::new(inflight)),
+            Some(Piece::Ready { .. }) => PieceLookup::Ready,
+            Some(Piece::Absent) | None => PieceLookup::Absent,
         }
     }
 

@@ -39,13 +39,13 @@ pub(crate) enum Failure {
 
 /// The kind of resource requested, which selects the protocol's error code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum About {
+pub(crate) enum Resource {
     Blob,
     Manifest,
     Repository,
 }
 
-impl About {
+impl Resource {
     /// Returns the "not found" code.
     fn unknown(self) -> &'static str {
         match self {
@@ -84,7 +84,7 @@ impl Failure {
     }
 
     /// Returns the error response, without a body for HEAD.
-    pub(crate) fn answer(&self, head: bool, about: About) -> Response {
+    pub(crate) fn answer(&self, head: bool, about: Resource) -> Response {
         let status = self.status();
         let code = match (status.as_u16(), self) {
             (401, _) => "UNAUTHORIZED",

@@ -7,9 +7,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nydus_scheduler::grid::{GROUP, MOST_PIECES, PIECE};
+use nydus_scheduler::grid::{GROUP, MAX_PIECES, PIECE};
 use nydus_scheduler::port::{ReaderId, Verdict};
-use nydus_scheduler::{Access, AuthCache, Event, LONGEST_READ, Object, Time};
+use nydus_scheduler::{Access, AuthCache, Event, MAX_READ_PIECES, Object, Time};
 use tokio::sync::oneshot;
 
 use super::context::FetchContext;
@@ -19,7 +19,7 @@ use super::readers::LocalReader;
 use super::upstream::{Call, UpstreamError};
 use super::{Driver, DriverState, narrow};
 use crate::cache::inflight::InflightPiece;
-use crate::cache::pieces::Look;
+use crate::cache::pieces::PieceLookup;
 use crate::cache::store::Pin;
 
 /// Interval between checks for a size from a peer.
@@ -119,7 +119,7 @@ impl Driver {
             }
             let launched = self.launch(&pin, context, piece..pieces.end, None);
             match pin.look(piece) {
-                Look::Inflight(subscription) if launched.is_empty() => held.push((piece, subscription)),
+                PieceLookup::Inflight(subscription) if launched.is_empty() => held.push((piece, subscription)),
                 _ => held.extend(launched),
             }
         }
@@ -140,14 +140,14 @@ impl Driver {
         let has_peers = self.state().scheduler.has_peers();
         let end = end.min(match has_peers {
             // Unproved pieces would be read from the registry by each node.
-            _ if start >= MOST_PIECES.into() || (self.wants_proof() && !context.verifies) => return (0..0, None),
-            false => start + u64::from(LONGEST_READ),
+            _ if start >= MAX_PIECES.into() || (self.wants_proof() && !context.verifies) => return (0..0, None),
+            false => start + u64::from(MAX_READ_PIECES),
             // Peers refuse a request that reaches beyond the end.
-            true if end > MOST_PIECES.into() => start + 1,
+            true if end > MAX_PIECES.into() => start + 1,
             true => (start + 1).next_multiple_of(GROUP.into()),
         });
         let end = end.min(start + self.state().room_ahead(context).max(1));
-        let is_absent = |piece: &u64| pin.is_none_or(|pin| matches!(pin.look(*piece), Look::Absent));
+        let is_absent = |piece: &u64| pin.is_none_or(|pin| matches!(pin.look(*piece), PieceLookup::Absent));
         let Some(start) = (start..end).find(is_absent) else { return (0..0, None) };
         let extent = pin.map_or(start * PIECE..(start + 1) * PIECE, |pin| pin.extent(start));
         let part = self.sparse_part(context, first, extent);

@@ -19,7 +19,7 @@ use super::readers::Held;
 use super::sparse::urgent_part;
 use super::upstream::UpstreamError;
 use crate::cache::inflight::{End, PieceSubscription, Step};
-use crate::cache::pieces::Look;
+use crate::cache::pieces::PieceLookup;
 use crate::cache::store::Pin;
 use crate::mirror::metrics::SourceLabel;
 
@@ -167,7 +167,7 @@ impl BlobReader {
             if driver.is_proved(&self.pin, piece) {
                 return Ok(true);
             }
-            if !self.whole || !matches!(self.pin.look(piece), Look::Ready) {
+            if !self.whole || !matches!(self.pin.look(piece), PieceLookup::Ready) {
                 return Ok(false);
             }
             self.want_rest(piece)?;
@@ -212,7 +212,7 @@ impl BlobReader {
         let end = (piece + WINDOW).min((self.end - 1) / PIECE + 1);
         for piece in (piece..end).filter(|piece| self.must_refetch(*piece)) {
             // All of them first, so that they are asked for in one request.
-            if let Look::Ready = self.pin.look(piece)
+            if let PieceLookup::Ready = self.pin.look(piece)
                 && let Some(source) = self.pin.drop_piece(piece)
             {
                 tracing::warn!(
@@ -229,14 +229,14 @@ impl BlobReader {
             }
             match self.pin.look(next) {
                 // It was fetched in the meantime.
-                Look::Ready if self.must_refetch(next) => {
+                PieceLookup::Ready if self.must_refetch(next) => {
                     self.pin.drop_piece(next);
                 }
                 // A peer's attestation is not enough and no proof is pending, so read the piece from the registry.
-                Look::Ready if self.must_prove(next) => {
+                PieceLookup::Ready if self.must_prove(next) => {
                     self.pin.drop_piece(next);
                 }
-                Look::Ready => next += 1,
+                PieceLookup::Ready => next += 1,
                 _ if self.driver.would_deadlock(&self.driver.state(), &self.context, next) => {
                     if next > piece {
                         break;
@@ -244,7 +244,7 @@ impl BlobReader {
                     return Err(Arc::new(UpstreamError::Entangled));
                 }
                 // It may hold the very bytes that did not verify, and is dropped once it is stored.
-                Look::Inflight(mut subscription)
+                PieceLookup::Inflight(mut subscription)
                     if self.must_refetch(next) && !subscription.piece.group.registry_only =>
                 {
                     if next > piece {
@@ -253,15 +253,15 @@ impl BlobReader {
                     self.driver.raise(&self.pin, next..next + 1);
                     subscription.finished().await;
                 }
-                Look::Inflight(subscription) => {
+                PieceLookup::Inflight(subscription) => {
                     self.driver.metrics.joins.inc();
                     self.refetched = self.refetched.max(next + 1);
                     self.held.insert(next, subscription);
                     next += 1;
                 }
                 // Read-ahead is far enough; wait to batch more pieces into one request.
-                Look::Absent if next > piece + WINDOW / 2 => break,
-                Look::Absent => {
+                PieceLookup::Absent if next > piece + WINDOW / 2 => break,
+                PieceLookup::Absent => {
                     let room = self.driver.state().room_ahead(&self.context);
                     if room == 0 && next > piece {
                         break;

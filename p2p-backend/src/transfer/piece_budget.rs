@@ -5,14 +5,14 @@
 
 use std::sync::{Arc, Weak};
 
-use nydus_scheduler::LONGEST_READ;
+use nydus_scheduler::MAX_READ_PIECES;
 
 use super::DriverState;
 use super::context::FetchContext;
 use crate::cache::inflight::InflightPiece;
 
 /// Pieces that are fetched ahead of one caller.
-pub(super) const WINDOW: u64 = LONGEST_READ as u64;
+pub(super) const WINDOW: u64 = MAX_READ_PIECES as u64;
 /// The same for all callers together.
 const BUDGET: u64 = 8 * WINDOW;
 

@@ -12,7 +12,7 @@ use nydus_scheduler::port::ReaderId;
 use super::Driver;
 use super::context::FetchContext;
 use super::readers::LocalReader;
-use crate::cache::pieces::Look;
+use crate::cache::pieces::PieceLookup;
 use crate::cache::store::Pin;
 
 /// Pieces ahead of the caller.
@@ -54,7 +54,7 @@ impl ReadAhead {
     /// The caller has reached this piece.
     pub(super) fn advance(&mut self, pin: &Pin, context: &Arc<FetchContext>, piece: u64) {
         let until = self.end.min((piece + DISTANCE) / STEP * STEP);
-        let absent = |piece: &u64| matches!(pin.look(*piece), Look::Absent);
+        let absent = |piece: &u64| matches!(pin.look(*piece), PieceLookup::Absent);
         let Some(from) = (std::mem::replace(&mut self.next, until).max(piece + 1)..until).find(absent) else { return };
         let state = &mut *self.driver.state();
         while let Some(&(id, _)) = self.readers.front().filter(|(_, end)| *end <= piece) {

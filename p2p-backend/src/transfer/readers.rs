@@ -3,10 +3,10 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use nydus_scheduler::grid::{MOST_PIECES, Pieces};
+use nydus_scheduler::grid::{MAX_PIECES, Pieces};
 use nydus_scheduler::port::{Failure, Order, Reader, ReaderId};
 use nydus_scheduler::protocol::Urgency;
-use nydus_scheduler::{Access, Event, LONGEST_READ, Object, PieceState};
+use nydus_scheduler::{Access, Event, MAX_READ_PIECES, Object, PieceState};
 use tokio::sync::oneshot;
 
 use super::context::FetchContext;
@@ -15,7 +15,7 @@ use super::inflight::Owner;
 use super::upstream::UpstreamError;
 use super::{Driver, DriverState, narrow};
 use crate::cache::inflight::{End, FetchGroup, InflightPiece, PieceSubscription, Step};
-use crate::cache::pieces::{Claim, Look};
+use crate::cache::pieces::{Claim, PieceLookup};
 use crate::cache::store::Pin;
 use std::sync::atomic::Ordering;
 
@@ -41,7 +41,7 @@ pub(super) struct LocalReader {
 
 impl LocalReader {
     pub(super) fn new(context: &Arc<FetchContext>, pieces: Range<u64>, first: Option<Range<u64>>) -> Self {
-        let pieces = narrow(pieces.start).unwrap_or(MOST_PIECES)..narrow(pieces.end).unwrap_or(MOST_PIECES);
+        let pieces = narrow(pieces.start).unwrap_or(MAX_PIECES)..narrow(pieces.end).unwrap_or(MAX_PIECES);
         let group = FetchGroup::new(context.key, context.no_peer);
         Self {
             context: context.clone(),
@@ -229,12 +229,12 @@ impl Driver {
         let mut piece = 0;
         while piece < pin.pieces() {
             let held = match pin.look(piece) {
-                Look::Ready => {
+                PieceLookup::Ready => {
                     piece += 1;
                     continue;
                 }
-                Look::Inflight(subscription) => vec![(piece, subscription)],
-                Look::Absent => self.launch(pin, context, piece..piece + u64::from(LONGEST_READ), None),
+                PieceLookup::Inflight(subscription) => vec![(piece, subscription)],
+                PieceLookup::Absent => self.launch(pin, context, piece..piece + u64::from(MAX_READ_PIECES), None),
             };
             for (_, mut subscription) in held {
                 if let Step::End(End::Unstored | End::Failed(_)) = subscription.finished().await {

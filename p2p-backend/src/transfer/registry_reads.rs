@@ -23,7 +23,7 @@ use super::storing::READERS_FIRST;
 use super::upstream::{Answer, Call, UpstreamError};
 use super::{Driver, DriverState};
 use crate::cache::inflight::{FetchGroup, InflightPiece, PieceSubscription};
-use crate::cache::pieces::{Look, PieceSource};
+use crate::cache::pieces::{PieceLookup, PieceSource};
 use crate::cache::store::Pin;
 use crate::proxy::request::is_repo;
 use nydus_registry::registry::head::length;
@@ -275,10 +275,10 @@ impl Transfer {
             return None;
         }
         match pin.look(number) {
-            Look::Inflight(earlier) => return Some(earlier),
+            PieceLookup::Inflight(earlier) => return Some(earlier),
             // The cached copy has no attestation.
-            Look::Ready if state.scheduler.piece_state(&object, piece).is_some() => _ = pin.drop_piece(number),
-            Look::Ready | Look::Absent => {}
+            PieceLookup::Ready if state.scheduler.piece_state(&object, piece).is_some() => _ = pin.drop_piece(number),
+            PieceLookup::Ready | PieceLookup::Absent => {}
         }
         let (owner, group) =
             match state.readers.iter().find(|(_, reader)| reader.is_early && reader.wants(object, piece)) {

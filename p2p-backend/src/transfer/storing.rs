@@ -7,7 +7,7 @@ use nydus_rafs::Digest;
 use nydus_scheduler::grid::Pieces;
 use nydus_scheduler::port::{OutgoingId, Upstream};
 use nydus_scheduler::protocol::Sum;
-use nydus_scheduler::{Event, LONGEST_READ, Object};
+use nydus_scheduler::{Event, MAX_READ_PIECES, Object};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::peer_requests::Arrived;
@@ -82,7 +82,7 @@ impl Driver {
             let stored = pin.blob().commit(claim, source, own.store.make_room(length));
             if stored.as_ref().is_err_and(|error| error.kind() == std::io::ErrorKind::StorageFull) {
                 // Too late for this piece; the next ones find room.
-                own.store.give_up(u64::from(LONGEST_READ) * length);
+                own.store.give_up(u64::from(MAX_READ_PIECES) * length);
             }
             own.store.report();
             match stored {

@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 
 use super::{Driver, DriverState};
 use crate::cache::inflight::{End, PieceSubscription, Step};
-use crate::cache::pieces::Look;
+use crate::cache::pieces::PieceLookup;
 use crate::cache::store::Pin;
 use crate::cluster::{BrokenOff, Parts, PeerHandler, Record};
 use nydus_scheduler::wire::Message as _;
@@ -107,7 +107,7 @@ impl Driver {
             return state.events.push_back(Event::Lost { object, piece });
         };
         let inflight =
-            if let Look::Inflight(subscription) = pin.look(piece.into()) { Some(subscription) } else { None };
+            if let PieceLookup::Inflight(subscription) = pin.look(piece.into()) { Some(subscription) } else { None };
         inflight.iter().for_each(|subscription| subscription.piece.demand(pin.extent(piece.into())));
         state.queue(id, ResponsePart::Piece { pin, piece, offset, inflight });
     }

@@ -24,7 +24,7 @@ use crate::node::{Node, ask, cluster_with, until};
 use crate::registry::{Registry, blob, random_bytes};
 
 /// A member that answers every piece request with wrong bytes, and attests them as the registry's.
-struct Liar {
+struct MaliciousPeer {
     identity: Arc<Identity>,
     reported: AtomicUsize,
     /// The size that it claims for every blob, which it declares public; zero makes no claim.
@@ -33,7 +33,7 @@ struct Liar {
     size_claims: AtomicUsize,
 }
 
-impl PeerHandler for Liar {
+impl PeerHandler for MaliciousPeer {
     fn requested(&self, _: Peer, request: &[u8]) -> Result<Parts, String> {
         let request = PieceRequest::decode(request).map_err(|error| error.to_string())?;
         let (sender, parts) = mpsc::channel(64);
@@ -65,7 +65,7 @@ impl PeerHandler for Liar {
     fn gossiped(&self, _: Peer, _: &[u8]) {}
 }
 
-impl Liar {
+impl MaliciousPeer {
     /// Starts one as a member of the cluster of `node`.
     async fn join(node: &Node) -> (Arc<Self>, Member, TempDir) {
         let dir = tempfile::tempdir().unwrap();
@@ -81,13 +81,13 @@ impl Liar {
             ..Config::default()
         };
         let bound = Bound::bind(config, dir.path()).await.unwrap();
-        let liar = Arc::new(Self {
+        let attacker = Arc::new(Self {
             identity: bound.identity().clone(),
             reported: AtomicUsize::new(0),
             size: AtomicU64::new(0),
             size_claims: AtomicUsize::new(0),
         });
-        (liar.clone(), bound.start(liar).unwrap(), dir)
+        (attacker.clone(), bound.start(attacker).unwrap(), dir)
     }
 }
 
@@ -99,7 +99,7 @@ async fn verifying_reader_exposes_false_attestation() {
     let registry = Registry::start(content.clone());
     let node = Node::start(&registry.name, 7, &[]);
     node.wait_for_members(1);
-    let (liar, _member, _dir) = Liar::join(&node).await;
+    let (attacker, _member, _dir) = MaliciousPeer::join(&node).await;
     node.wait_for_members(2);
     let part = |at: usize, headers: &str| {
         let end = (at + PIECE as usize).min(content.len());
@@ -118,13 +118,13 @@ async fn verifying_reader_exposes_false_attestation() {
             node.wait_for_log(&["peer quarantined"]);
         }
     }
-    assert_eq!(lies, 1, "one false attestation suffices; it sent {}", liar.reported.load(Ordering::SeqCst));
-    let peer = liar.identity.peer().to_string();
+    assert_eq!(lies, 1, "one false attestation suffices; it sent {}", attacker.reported.load(Ordering::SeqCst));
+    let peer = attacker.identity.peer().to_string();
     node.wait_for_log(&["WARN", "peer quarantined", "FalseAttestation", &peer]);
     // The liar gets no more requests, and reads succeed.
-    let reported = liar.reported.load(Ordering::SeqCst);
+    let reported = attacker.reported.load(Ordering::SeqCst);
     assert!(node.get(&path) == (200, content.to_vec()));
-    assert_eq!(liar.reported.load(Ordering::SeqCst), reported);
+    assert_eq!(attacker.reported.load(Ordering::SeqCst), reported);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -139,17 +139,17 @@ async fn wrong_peer_size_is_detected() {
     };
     // One anonymous read succeeds, so the registry is not asked about blobs that members declare public.
     assert_eq!(read(0, 0).0, 206);
-    let (liar, _member, _dir) = Liar::join(&node).await;
+    let (attacker, _member, _dir) = MaliciousPeer::join(&node).await;
     node.wait_for_members(2);
     let mut names = 1..;
     // Returns the next name whose home is the liar.
     let mut next = |size| {
-        liar.size.store(size, Ordering::SeqCst);
-        let before = liar.size_claims.load(Ordering::SeqCst);
+        attacker.size.store(size, Ordering::SeqCst);
+        let before = attacker.size_claims.load(Ordering::SeqCst);
         let read = |name: &u8| {
             registry.requests();
             assert_eq!(read(*name, 0).0, 206);
-            liar.size_claims.load(Ordering::SeqCst) > before
+            attacker.size_claims.load(Ordering::SeqCst) > before
         };
         names.find(read).unwrap()
     };
@@ -159,7 +159,7 @@ async fn wrong_peer_size_is_detected() {
     assert_eq!(registry.requests(), []);
     assert_eq!(read(name, 1_000_000).0, 206);
     until(node.dir.path(), || (read(name, 2_500_000) == (206, content[2_500_000..2_500_100].to_vec())).then_some(()));
-    node.wait_for_log(&["WARN", "peer quarantined", "Size", &liar.identity.peer().to_string()]);
+    node.wait_for_log(&["WARN", "peer quarantined", "Size", &attacker.identity.peer().to_string()]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -184,11 +184,11 @@ async fn proof_mode_serves_no_unproved_bytes() {
     let registry = Registry::start(content.clone());
     let node = Node::start_with(&registry.name, 9, &[], strict);
     node.wait_for_members(1);
-    let (liar, _member, _dir) = Liar::join(&node).await;
+    let (attacker, _member, _dir) = MaliciousPeer::join(&node).await;
     node.wait_for_members(2);
     let (status, part) = ask(&node.listen, "GET", &path, "Range: bytes=3000000-14000000\r\n").unwrap();
     assert!(status == 206 && part == content[3_000_000..=14_000_000], "a part is read from the registry");
-    assert_eq!(liar.reported.load(Ordering::SeqCst), 0);
+    assert_eq!(attacker.reported.load(Ordering::SeqCst), 0);
     let (status, bytes) = node.get(&path);
     assert_eq!(status, 200);
     assert!(content.starts_with(&bytes), "not one wrong byte");

@@ -102,7 +102,7 @@ fn old_image_defaults_to_blake3() {
     let bootstrap = Bootstrap::open(&bytes[..]).expect("an old image");
     assert_eq!((bootstrap.flags().algorithm(), bootstrap.flags().compressor()), (Algorithm::Blake3, Compressor::None));
     bytes[17] |= 0x80;
-    assert!(Bootstrap::open(&bytes[..]).is_err(), "a flag that nobody knows");
+    assert!(Bootstrap::open(&bytes[..]).is_err(), "an unknown flag");
 }
 
 #[test]

@@ -11,7 +11,7 @@ use crate::context::Context;
 use crate::directory::saturate;
 use crate::grid::Mask;
 use crate::peers::Peers;
-use crate::protocol::{Holder, HolderUpdate, MOST_HOLDERS};
+use crate::protocol::{Holder, HolderUpdate, MAX_HOLDERS};
 use crate::rules::Rule;
 use crate::time::Time;
 use crate::view::Peer;
@@ -138,7 +138,7 @@ impl HolderDirectory {
         });
         let mut candidates: Vec<_> = candidates.collect();
         candidates.sort_by_key(|(cost, _)| *cost);
-        let holders: Vec<Holder> = candidates.into_iter().take(MOST_HOLDERS).map(|(_, holder)| holder).collect();
+        let holders: Vec<Holder> = candidates.into_iter().take(MAX_HOLDERS).map(|(_, holder)| holder).collect();
         (holders.iter().fold(Mask::NONE, |all, holder| all.or(holder.have.or(holder.coming))).and(mask), holders)
     }
 

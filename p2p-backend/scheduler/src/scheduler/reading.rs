@@ -21,7 +21,7 @@ const BACKOFF: Duration = Duration::from_millis(250);
 const MAX_FAILURES: u32 = 5;
 const MIN_RETRY_TIME: Duration = Duration::from_secs(10);
 /// Pieces in one read of a node without peers; with peers a read ends with its group.
-pub const LONGEST_READ: u32 = 8;
+pub const MAX_READ_PIECES: u32 = 8;
 
 impl Scheduler {
     /// Reads a piece, and the following ones that need the same.
@@ -48,7 +48,7 @@ impl Scheduler {
             let is_held = || self.directory.holders(at).any(|peer| self.usable(peer));
             self.downloads.is(at, joins) && !(matches!(cause, ReadCause::Home | ReadCause::Takeover) && is_held())
         };
-        let last = if self.has_peers() { (at.group() + 1) * GROUP } else { at.piece + LONGEST_READ };
+        let last = if self.has_peers() { (at.group() + 1) * GROUP } else { at.piece + MAX_READ_PIECES };
         let pieces = at.piece..(at.piece + 1..last).find(|piece| !joins(piece)).unwrap_or(last);
         let upstream = first.next_upstream(config);
         let fresh = Received { bytes: 0, from: Provenance::of(upstream, config) };

@@ -4,7 +4,7 @@ use sha2::Digest as _;
 
 use super::*;
 use crate::cache::inflight::{End, FetchGroup, Step};
-use crate::cache::pieces::Look;
+use crate::cache::pieces::PieceLookup;
 use crate::transfer::upstream::UpstreamError;
 
 const SIZE: u64 = 3 * PIECE + 100;
@@ -65,7 +65,7 @@ fn give(blob: &Blob, claim: Claim, source: PieceSource, content: &[u8]) {
 }
 
 fn is_ready(blob: &Blob, piece: u64) -> bool {
-    matches!(blob.look(piece), Look::Ready)
+    matches!(blob.look(piece), PieceLookup::Ready)
 }
 
 #[test]
@@ -102,14 +102,14 @@ fn claim_run_stops_at_taken_piece() {
 async fn dropped_claim_releases_piece_and_wakes_waiters() {
     let fixture = fixture();
     let (claims, mut subscriptions) = fixture.blob.claim(0..1, &FetchGroup::new([0; 32], true));
-    let Look::Inflight(mut joined) = fixture.blob.look(0) else { panic!("not being filled") };
+    let PieceLookup::Inflight(mut joined) = fixture.blob.look(0) else { panic!("not being filled") };
     let waiting = tokio::spawn(async move { joined.after(0).await });
     tokio::task::yield_now().await;
     drop(claims);
     let woken = tokio::time::timeout(std::time::Duration::from_secs(30), waiting).await.expect("the waiter is woken");
     assert!(matches!(woken.unwrap(), Step::End(End::Abandoned)));
     assert!(matches!(subscriptions[0].after(0).await, Step::End(End::Abandoned)));
-    assert!(matches!(fixture.blob.look(0), Look::Absent));
+    assert!(matches!(fixture.blob.look(0), PieceLookup::Absent));
 }
 
 #[tokio::test]
@@ -122,7 +122,7 @@ async fn failure_reaches_waiters_and_is_not_cached() {
     for subscription in &mut subscriptions {
         assert!(matches!(subscription.after(0).await, Step::End(End::Failed(_))));
     }
-    assert!(matches!(fixture.blob.look(0), Look::Absent));
+    assert!(matches!(fixture.blob.look(0), PieceLookup::Absent));
     assert_eq!(fixture.blob.claim(0..4, &FetchGroup::new([0; 32], true)).0.len(), 4);
 }
 
@@ -151,7 +151,7 @@ async fn unstored_piece_stays_readable_for_subscribers() {
     let claim = claims.pop().unwrap();
     claim.inflight().push(Bytes::copy_from_slice(&content()[..PIECE as usize]));
     assert!(!fixture.blob.commit(claim, PieceSource::Registry, None).unwrap());
-    assert!(matches!(fixture.blob.look(0), Look::Absent));
+    assert!(matches!(fixture.blob.look(0), PieceLookup::Absent));
     assert!(matches!(subscriptions[0].after(7).await, Step::Bytes(bytes) if bytes == content()[7..PIECE as usize]));
     assert_eq!(fixture.usage.load(Ordering::Relaxed), 0);
 }
@@ -290,7 +290,7 @@ fn run_random_operations(blob: &Arc<Blob>, holders: &[AtomicUsize], content: &[u
                 }
             }
             6 => {
-                if let Look::Inflight(mut subscription) = blob.look(piece) {
+                if let PieceLookup::Inflight(mut subscription) = blob.look(piece) {
                     // Every fetch ends and notifies its subscribers.
                     let step = futures::executor::block_on(subscription.after(extent.end - extent.start));
                     assert!(matches!(step, Step::End(_)));

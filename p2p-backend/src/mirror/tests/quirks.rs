@@ -142,9 +142,9 @@ async fn registry_error_and_namespace_are_relayed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn proxy_serves_only_configured_registries() {
     let dir = tempfile::tempdir().unwrap();
-    let (origin, stranger) = (Origin::start().await, Origin::start().await);
+    let (origin, unlisted) = (Origin::start().await, Origin::start().await);
     let path = origin.blob("a", b"hello");
-    stranger.blob("a", b"hello");
+    unlisted.blob("a", b"hello");
     let node = Node::start(dir.path(), &origin, &format!("default_registry = \"{}\"", origin.name())).await;
     let proxy = reqwest::Proxy::all(format!("http://{}", node.at)).unwrap();
     let client = reqwest::Client::builder().proxy(proxy).build().unwrap();
@@ -153,7 +153,7 @@ async fn proxy_serves_only_configured_registries() {
         assert_eq!(get(&origin).await.2, b"hello");
     }
     assert_eq!(origin.count(&Method::GET), 1, "it is cached");
-    assert_eq!((get(&stranger).await.0, stranger.seen().len()), (502, 0));
+    assert_eq!((get(&unlisted).await.0, unlisted.seen().len()), (502, 0));
 
     let tunnel = async |place: String| {
         let mut stream = tokio::net::TcpStream::connect(node.at).await.unwrap();
@@ -162,7 +162,7 @@ async fn proxy_serves_only_configured_registries() {
         stream.read_exact(&mut head).await.unwrap();
         (String::from_utf8(head).unwrap(), stream)
     };
-    assert_eq!(tunnel(stranger.name()).await.0, "HTTP/1.1 502");
+    assert_eq!(tunnel(unlisted.name()).await.0, "HTTP/1.1 502");
     let (reply_text, mut stream) = tunnel(origin.name()).await;
     assert_eq!(reply_text, "HTTP/1.1 200");
     let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");

@@ -125,7 +125,7 @@ fn prefetch_rate_counts_every_piece() {
     scheduler.step(at(START), view(&[]));
     let mut commands = scheduler.step(at(START), want(1, 0..100, Urgency::Prefetch, None));
     commands.extend(until(&mut scheduler, at(START + 3000)));
-    assert_eq!(reads(&commands).iter().map(|(.., pieces, _)| pieces.len()).sum::<usize>(), LONGEST_READ as usize);
+    assert_eq!(reads(&commands).iter().map(|(.., pieces, _)| pieces.len()).sum::<usize>(), MAX_READ_PIECES as usize);
     let raised = scheduler.step(at(START + 3000), want(2, 50..51, Urgency::Demand, None));
     assert_eq!(
         reads(&raised).into_iter().map(|(.., pieces, _)| (pieces.start, pieces.end)).collect::<Vec<_>>(),
